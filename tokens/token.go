@@ -47,16 +47,9 @@ func (t Token) String() string { return strconv.FormatUint(uint64(t), 10) }
 func Parse(s string) (Token, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || n == 0 || n > uint64(Max) || s[0] == '0' {
-		return 0, fmt.Errorf("%w %.40q: want a decimal number from 1 to %d", ErrInvalid, clip(s), uint64(Max))
+		return 0, fmt.Errorf("%w %.40q: want a decimal number from 1 to %d", ErrInvalid, s, uint64(Max))
 	}
 	return Token(n), nil
-}
-
-func clip(s string) string {
-	if len(s) > 40 {
-		return s[:40] + "…"
-	}
-	return s
 }
 
 // MarshalText encodes the token in decimal, and zero as empty text.

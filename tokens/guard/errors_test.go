@@ -80,9 +80,9 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 			`no fencing token for lease "s": 9007199254740992 is outside the range 1 to 9007199254740991`,
 		},
 		{
-			&NoTokenError{Cause: "why"},
+			&NoTokenError{Cause: "cause"},
 			[]error{ErrNoToken},
-			`no fencing token: why`,
+			`no fencing token: cause`,
 		},
 		{
 			&InvalidError{Field: "key", Value: "x", Want: "more"},

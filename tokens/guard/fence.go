@@ -56,7 +56,7 @@ const (
 func FromEnv() (Fence, error) {
 	scope, text := os.Getenv(envScope), os.Getenv(envToken)
 	if scope == "" || text == "" {
-		return Fence{}, &NoTokenError{Scope: scope, Cause: "environment variable " + envScope + " or " + envToken + " is not set; start this program with coordd run"}
+		return Fence{}, &NoTokenError{Scope: scope, Cause: envScope + " or " + envToken + " is not set; start this program with coordd run"}
 	}
 	token, err := tokens.Parse(text)
 	if err != nil {

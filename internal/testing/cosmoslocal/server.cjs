@@ -1,14 +1,13 @@
-// The emulator of @vercel/cosmosdb-server, with what a guard rests on put right. As it comes
+// Runs @vercel/cosmosdb-server with fixes for the behavior that the guard depends on. Unpatched:
 //
-//   - a batch is not atomic, always answers 200, knows no patches, and wants the partition
-//     key in each operation, where SDKs send it as a header;
-//   - the condition of a patch is put in lower case, and evaluated over the documents of
-//     that id in every partition;
-//   - a read of what is not there answers 500, and of what has its partition key in an inner
-//     object 404; ETags are not quoted, If-Match: * is refused, a document of another
-//     partition than the header's is taken, and there are no session tokens.
+//   - Batches are not atomic, always return 200 and do not support patches. They expect the
+//     partition key in each operation, but SDKs send it as a header.
+//   - A patch condition is lowercased and evaluated against that ID in every partition.
+//   - Reading a missing document returns 500, and one with a nested partition key returns 404.
+//   - ETags are unquoted, If-Match: * fails, and there are no session tokens.
+//   - A document's partition key is not checked against the header.
 //
-// Each handler runs from its read to its write without waiting, so each request is atomic.
+// No handler awaits between its read and its write, so each request is atomic.
 "use strict";
 const lib = "@vercel/cosmosdb-server/lib/";
 const { Readable } = require("stream");
@@ -40,7 +39,7 @@ patches.patchOperation = (coll, { condition, ...input }) => {
 	return stockPatch(coll, input);
 };
 
-// wrap puts f before a handler; routes.js takes the handlers when it is loaded, below.
+// wrap intercepts a handler. It must run before the server module loads its routes.
 function wrap(name, f) {
 	const module = require(lib + "handler/" + name);
 	const stock = module.default;
@@ -52,7 +51,7 @@ function wrap(name, f) {
 }
 let lsn = 0;
 
-function refuse(res, status, code, message = code) {
+function reject(res, status, code, message = code) {
 	res.statusCode = status;
 	return { code, message };
 }
@@ -63,7 +62,7 @@ const collectionOf = (account, params) => account.database(params.dbId).collecti
 for (const name of ["create-document", "upsert-document", "replace-document"]) {
 	wrap(name, async (stock, account, req, res, params) => {
 		const coll = collectionOf(account, params);
-		if (!coll.read()) return refuse(res, 404, "NotFound");
+		if (!coll.read()) return reject(res, 404, "NotFound");
 		const chunks = [];
 		for await (const c of req) chunks.push(c);
 		const body = Buffer.concat(chunks);
@@ -71,10 +70,10 @@ for (const name of ["create-document", "upsert-document", "replace-document"]) {
 		try {
 			doc = JSON.parse(body);
 		} catch {
-			return refuse(res, 400, "BadRequest", "the document is no JSON");
+			return reject(res, 400, "BadRequest", "invalid JSON");
 		}
 		if (coll.documents._getPartition(doc) !== JSON.parse(partitionOf(req))[0])
-			return refuse(res, 400, "BadRequest", "the document is of another partition than the header says");
+			return reject(res, 400, "BadRequest", "the partition key does not match the header");
 		const again = Readable.from([body]);
 		return stock(account, Object.assign(again, { headers: req.headers, method: req.method, url: req.url }), res, params);
 	});
@@ -85,7 +84,7 @@ for (const name of ["delete-document", "patch-document"]) wrap(name, (stock, ...
 wrap("read-document", (_, account, req, res, params) => {
 	const coll = collectionOf(account, params);
 	const doc = coll.read() && coll.document(params.docId, JSON.parse(partitionOf(req))[0]).read();
-	return doc || refuse(res, 404, "NotFound");
+	return doc || reject(res, 404, "NotFound");
 });
 
 const operations = {
@@ -97,15 +96,15 @@ const operations = {
 	Patch: (coll, o) => patches.patchOperation(coll, { ...o, ...o.resourceBody }),
 };
 
-// A transactional batch: all, and 200, or nothing, 207, and 424 for all but the one that failed.
+// A failed batch is rolled back and returns 207, with 424 for all but the failed operation.
 wrap("batch-documents", async (_, account, req, res, params) => {
 	const batch = await readJSON(req);
 	const coll = collectionOf(account, params);
-	if (!coll.read()) return refuse(res, 404, "NotFound");
-	if (!Array.isArray(batch) || batch.length < 1 || batch.length > 100) return refuse(res, 400, "BadRequest", "a batch has 1 to 100 operations");
+	if (!coll.read()) return reject(res, 404, "NotFound");
+	if (!Array.isArray(batch) || batch.length < 1 || batch.length > 100) return reject(res, 400, "BadRequest", "a batch has 1 to 100 operations");
 	const foreign = (o) => ["Create", "Upsert", "Replace"].includes(o.operationType) && coll.documents._getPartition(o.resourceBody) !== JSON.parse(partitionOf(req))[0];
-	if (batch.some((o) => !operations[o.operationType] || foreign(o))) return refuse(res, 400, "BadRequest", "an operation of the batch");
-	// Documents are replaced, never changed, so the maps are all that has to be put back.
+	if (batch.some((o) => !operations[o.operationType] || foreign(o))) return reject(res, 400, "BadRequest", "invalid batch operation");
+	// Documents are immutable, so a rollback only has to restore the maps.
 	const before = { _data: new Map(coll.documents._data), _index: new Map(coll.documents._index) };
 	const results = [];
 	for (const [i, o] of batch.entries()) {

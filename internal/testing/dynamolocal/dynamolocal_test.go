@@ -18,6 +18,6 @@ func TestEndpointResponds(t *testing.T) {
 	}
 	resp.Body.Close()
 	if id := resp.Header.Get("X-Amzn-Requestid"); resp.StatusCode != http.StatusBadRequest || id == "" {
-		t.Errorf("got %s, request id %q, want 400 and an id", resp.Status, id)
+		t.Errorf("got %s, request ID %q, want 400 and an id", resp.Status, id)
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 const (
@@ -59,26 +60,18 @@ type Process struct {
 func LaunchAt(program func(port int) Program) (*Process, error) {
 	var errs []error
 	for range portAttempts {
-		port, err := freePort()
+		port, release, err := ports.Reserve(1)
 		if err != nil {
 			return nil, err
 		}
 		p, err := Launch(program(port))
+		release() // the server now holds the port, or has exited
 		if err == nil {
 			return p, nil
 		}
 		errs = append(errs, err)
 	}
 	return nil, errors.Join(errs...)
-}
-
-func freePort() (int, error) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return 0, err
-	}
-	defer l.Close()
-	return l.Addr().(*net.TCPAddr).Port, nil
 }
 
 // Launch starts a program and waits until it is ready. The caller must call Stop. On Linux the

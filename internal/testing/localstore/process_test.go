@@ -65,8 +65,8 @@ func TestStopTerminatesChildren(t *testing.T) {
 		quit         syscall.Signal
 		want         string
 	}{
-		{"kill process group", "trap 'echo asked >&3' QUIT; " + children, 0, ""},
-		{"quit signal", "trap 'kill $!; echo asked >&3; exit' QUIT; " + children, syscall.SIGQUIT, "asked\n"},
+		{"kill process group", "trap 'echo quit >&3' QUIT; " + children, 0, ""},
+		{"quit signal", "trap 'kill $!; echo quit >&3; exit' QUIT; " + children, syscall.SIGQUIT, "quit\n"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r, w := pipe(t)

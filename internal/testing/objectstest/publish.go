@@ -114,7 +114,7 @@ func publish(c *fixture) {
 	if p, err := newer.Published(c.Context(), c.key); p.Token != 8 || p.Scope != c.scope || err != nil {
 		c.Errorf("got %+v, %v, want the token of the claim", p, err)
 	}
-	for name, oldHolder := range map[string]Guard{"existing": g, "fresh": c.open(nil, true)} {
+	for name, oldHolder := range map[string]Guard{"existing": g, "new": c.open(nil, true)} {
 		if err := oldHolder.Publish(c.withToken(7), c.key, report(3)); !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown) {
 			c.Errorf("%s guard with a stale token: got %v, want ErrStale", name, err)
 		}

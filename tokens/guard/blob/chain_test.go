@@ -7,19 +7,18 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// chained is the last on the way to the service, which keeps no history here: it takes down
-// which versions of blobs its answers say were replaced by which.
-type chained struct {
+// versionRecorder records each successful write in a VersionChain, as Azurite keeps no history.
+type versionRecorder struct {
 	base  http.RoundTripper
 	chain *guardtest.VersionChain
-	field string // of the token
+	field string // token field
 }
 
 // RoundTrip implements http.RoundTripper.
-func (c *chained) RoundTrip(r *http.Request) (*http.Response, error) {
+func (c *versionRecorder) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := c.base.RoundTrip(r)
-	token, bad := tokens.Parse(header(r.Header, c.field))
-	if err != nil || bad != nil || !writes(r) || resp.StatusCode >= http.StatusMultipleChoices {
+	token, parseErr := tokens.Parse(header(r.Header, c.field))
+	if err != nil || parseErr != nil || !writes(r) || resp.StatusCode >= http.StatusMultipleChoices {
 		return resp, err
 	}
 	blob, etag := r.URL.Path, resp.Header.Get("Etag")

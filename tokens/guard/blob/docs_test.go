@@ -15,13 +15,12 @@ import (
 )
 
 const (
-	docs    = "../../../docs/guides/guards.md"
+	docs    = "../../../docs/reference/guards.md"
 	section = "\n## Azure Blob Storage\n"
 )
 
 var httpBlock = regexp.MustCompile("(?s)```http[^\n]*\n(.*?)```")
 
-// readDocs returns the requests of the docs' section: the claim and the write.
 func readDocs(t *testing.T) (claim, write string) {
 	t.Helper()
 	text, err := os.ReadFile(docs)
@@ -37,8 +36,7 @@ func readDocs(t *testing.T) (claim, write string) {
 	return found[0][1], found[1][1]
 }
 
-// send sends a request of the docs to a blob, with other values, and returns status and ETag of
-// the answer.
+// send sends a documented request, after replacing the old/new pairs in values.
 func send(t *testing.T, key, text string, values ...string) (status int, etag string) {
 	t.Helper()
 	lines := textproto.NewReader(bufio.NewReader(strings.NewReader(strings.NewReplacer(values...).Replace(text) + "\n")))
@@ -65,38 +63,37 @@ func send(t *testing.T, key, text string, values ...string) (status int, etag st
 	r.Header.Set("x-ms-version", "2021-08-06")
 	base := &http.Transport{}
 	defer base.CloseIdleConnections()
-	answer, err := base.RoundTrip(r)
+	resp, err := base.RoundTrip(r)
 	if err != nil {
 		t.Fatal(err)
 	}
-	answer.Body.Close()
-	return answer.StatusCode, answer.Header.Get("ETag")
+	resp.Body.Close()
+	return resp.StatusCode, resp.Header.Get("ETag")
 }
 
-// Whoever sends the docs' requests is fenced, among themselves and with the guard.
-func TestDocs(t *testing.T) {
-	g := New(connect(t, someRepeats, nil), "nightly-billing")
+func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
+	g := New(connect(t, someRetries, nil), "nightly-billing")
 	claim, write := readDocs(t)
-	key := fresh("cursor")
+	key := uniqueName("cursor")
 	const claimed, written = `"0x8DE2F1C3A5B7D90"`, `"0x8DE2F1C3A5B7D91"`
 	status, etag := send(t, key, write, "If-Match: "+written, "If-None-Match: *", "RANDOM", "a")
 	if again, _ := send(t, key, write, "If-Match: "+written, "If-None-Match: *", "RANDOM", "b"); status != http.StatusCreated || again != http.StatusConflict {
 		t.Errorf("first writes: got %d and %d, want 201 and 409", status, again)
 	}
-	status, now := send(t, key, claim, claimed, etag, "4294967313", "4294967314", "RANDOM", "a")
+	status, current := send(t, key, claim, claimed, etag, "4294967313", "4294967314", "RANDOM", "a")
 	if late, _ := send(t, key, write, written, etag, "RANDOM", "c"); status != http.StatusOK || late != http.StatusPreconditionFailed {
-		t.Errorf("a claim, and a write that names the ETag before it: got %d and %d, want 200 and 412", status, late)
+		t.Errorf("claim, then a write with the old ETag: got %d and %d, want 200 and 412", status, late)
 	}
-	if status, now = send(t, key, write, written, now, "4294967313", "4294967314", "RANDOM", "d"); status != http.StatusCreated {
+	if status, current = send(t, key, write, written, current, "4294967313", "4294967314", "RANDOM", "d"); status != http.StatusCreated {
 		t.Errorf("a write after the claim: got %d", status)
 	}
-	if got, err := g.Get(under(t, "nightly-billing", 4294967315), key); string(got) != "2026-11-02" || err != nil {
+	if got, err := g.Get(withToken(t, "nightly-billing", 4294967315), key); string(got) != "2026-11-02" || err != nil {
 		t.Errorf("the guard: got %q, %v", got, err)
 	}
-	if late, _ := send(t, key, write, written, now, "RANDOM", "e"); late != http.StatusPreconditionFailed {
+	if late, _ := send(t, key, write, written, current, "RANDOM", "e"); late != http.StatusPreconditionFailed {
 		t.Errorf("after the guard's claim: got %d, want 412", late)
 	}
-	if err := g.Put(under(t, "nightly-billing", 4294967314), key, nil); !errors.Is(err, guard.ErrStale) {
-		t.Errorf("the guard under a lower token: got %v, want guard.ErrStale", err)
+	if err := g.Put(withToken(t, "nightly-billing", 4294967314), key, nil); !errors.Is(err, guard.ErrStale) {
+		t.Errorf("the guard with a lower token: got %v, want guard.ErrStale", err)
 	}
 }

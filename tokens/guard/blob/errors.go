@@ -12,20 +12,19 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// changed makes of a refusal what items wants, where it is for the blob's version.
-func changed(err error) error {
-	if absent(err) || bloberror.HasCode(err, bloberror.ConditionNotMet, bloberror.BlobAlreadyExists) {
+// swapError converts the error of a conditional write to the errors of items.Store.Swap.
+func swapError(err error) error {
+	if isNotFound(err) || bloberror.HasCode(err, bloberror.ConditionNotMet, bloberror.BlobAlreadyExists) {
 		return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
 	}
-	return told(err)
+	return classify(err)
 }
 
-// absent reports whether err says that there is no such blob, in a container that is there.
-func absent(err error) bool { return bloberror.HasCode(err, bloberror.BlobNotFound) }
+// isNotFound reports whether the blob is missing. A missing container does not count.
+func isNotFound(err error) bool { return bloberror.HasCode(err, bloberror.BlobNotFound) }
 
-// told wraps what is certainly without effect as guards say it. Anything else may have been
-// carried out, also what the service answers with 5xx.
-func told(err error) error {
+// classify adds a sentinel to errors that guarantee no effect. Others, such as 5xx, are unchanged.
+func classify(err error) error {
 	if items.IsConnectError(err) {
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}
@@ -38,10 +37,10 @@ func told(err error) error {
 	return err
 }
 
-// status is that of the answer that err tells of; 0: none.
+// status returns the HTTP status in err, or 0.
 func status(err error) int {
-	if refusal, ok := errors.AsType[*azcore.ResponseError](err); ok {
-		return refusal.StatusCode
+	if respErr, ok := errors.AsType[*azcore.ResponseError](err); ok {
+		return respErr.StatusCode
 	}
 	return 0
 }

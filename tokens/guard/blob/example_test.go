@@ -13,7 +13,7 @@ import (
 	blobguard "github.com/coordd/coordd/tokens/guard/blob"
 )
 
-// ctx is that of a lease named nightly-billing.
+// ctx is the context of the lease "nightly-billing".
 func Example() {
 	bill := func(ctx context.Context, client *container.Client) error {
 		g := blobguard.New(client, "nightly-billing")
@@ -25,7 +25,7 @@ func Example() {
 		return g.Publish(ctx, "invoices/latest", map[string]io.ReadSeeker{
 			"invoices.csv": bytes.NewReader(invoices),
 			"totals.txt":   bytes.NewReader(totals),
-		}) // errors.Is(err, guard.ErrStale): a newer holder is at work
+		}) // guard.ErrStale if a newer holder has claimed
 	}
 	_ = bill
 }

@@ -7,8 +7,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// Guard guards the blobs of one scope in one container. Its methods are safe for concurrent
-// use.
+// Guard implements guard.Documents for one lease in one container. It is safe for concurrent use.
 type Guard struct {
 	*items.Documents
 	store *store
@@ -16,38 +15,34 @@ type Guard struct {
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option changes how a guard works.
+// Option configures a Guard.
 type Option func(*items.Config)
 
-// Field names the token in a blob's metadata (default "last_fencing_token"; scope, write id
-// and the mark of tombstones then stand beside it in "last_fencing_scope",
-// "last_fencing_write" and "last_fencing_deleted"); those of another name, x, are x_scope,
-// x_write and x_deleted. It begins with a letter or _, then come letters, digits and _, at
-// most 64 bytes in all. Blob Storage does not tell capital letters there from small ones.
+// Field sets the metadata name of the token (default "last_fencing_token"), a case-insensitive
+// ASCII identifier of at most 64 bytes. Field("x") also uses x_scope, x_write and x_deleted.
 func Field(name string) Option { return func(c *items.Config) { c.Field = name } }
 
-// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten.
+// WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *items.Config) { c.WriteOnce = true } }
 
-// RejectUnfenced refuses blobs without a token. Else they count as 0, and are adopted.
+// RejectUnfenced rejects blobs without a token. By default the first write adds the token.
 func RejectUnfenced() Option { return func(c *items.Config) { c.RejectUnfenced = true } }
 
-// maxData bounds a document, which is kept in memory. Blob Storage would take more.
+// maxData limits the size of a document, because it is held in memory.
 const maxData = 256 << 20
 
-// New returns the guard of a scope, a lease's name, in a container. Its client stays the
-// caller's, with its credentials and repeats. Documents are at most 256 MiB; larger blobs of
-// other programs are ErrInvalid, to Claim too. Nothing is sent; a bad option is returned by
-// every call.
+// New returns a guard for the lease named scope. It sends no requests. If an argument is invalid,
+// every call on the guard returns that error. Documents are limited to 256 MiB, and even claiming a
+// larger blob fails with guard.ErrInvalid.
 func New(client *container.Client, scope string, options ...Option) *Guard {
 	c := items.Config{Scope: scope, Field: items.DefaultField, MaxData: maxData}
 	for _, o := range options {
 		o(&c)
 	}
 	if c.Err = items.ValidateField(c.Field); client == nil {
-		c.Err = &guard.InvalidError{Field: "client", Value: "nil", Want: "a client of a container"}
+		c.Err = &guard.InvalidError{Field: "client", Value: "nil", Want: "a container client"}
 	}
-	s := &store{client: client, fields: fieldsBeside(c.Field), most: maxData}
+	s := &store{client: client, fields: newFields(c.Field), maxSize: maxData}
 	c.Store = s
 	return &Guard{Documents: items.New(c), store: s}
 }

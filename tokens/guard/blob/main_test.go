@@ -22,19 +22,19 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(azuritelocal.Main(m)) }
 
-// The container of this process's tests.
+// created is the container that all tests share.
 var created struct {
 	once sync.Once
-	url  string // with a signature in it, so that requests may be changed on their way
+	url  string // a SAS URL, so that tests can modify requests without signing them
 	err  error
 }
 
 const (
-	noRepeats   = -1
-	someRepeats = 3
+	noRetries   = -1
+	someRetries = 3
 )
 
-// connect returns a client of its own, whose requests go through wrap.
+// connect returns a new client whose transport is wrapped by wrap, if that is not nil.
 func connect(t testing.TB, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *container.Client {
 	t.Helper()
 	endpoint := azuritelocal.Endpoint(t)
@@ -57,8 +57,8 @@ func create(t testing.TB, endpoint string) (string, error) {
 	if _, err := c.Create(t.Context(), nil); err != nil {
 		return "", err
 	}
-	may := sas.ContainerPermissions{Read: true, Add: true, Create: true, Write: true, Delete: true, List: true}
-	return c.GetSASURL(may, time.Now().Add(time.Hour), nil)
+	permissions := sas.ContainerPermissions{Read: true, Add: true, Create: true, Write: true, Delete: true, List: true}
+	return c.GetSASURL(permissions, time.Now().Add(time.Hour), nil)
 }
 
 func dial(t testing.TB, url string, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *container.Client {
@@ -79,10 +79,8 @@ func dial(t testing.TB, url string, retries int32, wrap func(http.RoundTripper) 
 	return c
 }
 
-// under is the test's context with a token of scope.
-func under(t testing.TB, scope string, token tokens.Token) context.Context {
+func withToken(t testing.TB, scope string, token tokens.Token) context.Context {
 	return guard.With(t.Context(), guard.Fence{Scope: scope, Token: token})
 }
 
-// fresh returns a scope or a key that no other test has.
-func fresh(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }
+func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }

@@ -10,7 +10,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// metadata are those of a blob. Their names come back with other capitals than they were sent.
+// metadata is a blob's metadata. Names are case-insensitive, because responses change their case.
 type metadata map[string]*string
 
 func (m metadata) get(name string) string {
@@ -22,7 +22,7 @@ func (m metadata) get(name string) string {
 	return ""
 }
 
-// set replaces a value; the empty one is none.
+// set replaces a value, or removes it if value is empty.
 func (m metadata) set(name, value string) {
 	for n := range m {
 		if strings.EqualFold(n, name) {
@@ -34,36 +34,33 @@ func (m metadata) set(name, value string) {
 	}
 }
 
-// fields are the names of what a guard writes into metadata.
+// fields holds the metadata names that a guard uses.
 type fields struct{ token, scope, write, deleted string }
 
-func fieldsBeside(token string) fields {
+func newFields(token string) fields {
 	f := fields{token: token}
 	f.scope, f.write = items.MetaFields(token)
 	f.deleted = strings.TrimSuffix(f.write, "_write") + "_deleted"
 	return f
 }
 
-// stamp writes who has written a blob last.
-func (f fields) stamp(m metadata, s items.Meta) {
+func (f fields) setMeta(m metadata, s items.Meta) {
 	m.set(f.token, s.Token.String())
 	m.set(f.scope, url.PathEscape(s.Scope)) // headers are ASCII
 	m.set(f.write, s.WriteID)
 }
 
-// item reads what metadata tell of a blob that is there.
+// item decodes the metadata of an existing blob.
 func (f fields) item(key string, m metadata) (items.Item, error) {
 	scope, err := url.PathUnescape(m.get(f.scope))
 	if err != nil {
-		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.scope, Value: clip(m.get(f.scope))}
+		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.scope, Value: fmt.Sprintf("%.40s", m.get(f.scope))}
 	}
 	i := items.Item{Meta: items.Meta{Scope: scope, WriteID: m.get(f.write)}, Exists: true, Deleted: m.get(f.deleted) != ""}
 	if text := m.get(f.token); text != "" {
 		if i.Token, err = tokens.Parse(text); err != nil {
-			return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.token, Value: clip(text)}
+			return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.token, Value: fmt.Sprintf("%.40s", text)}
 		}
 	}
 	return i, nil
 }
-
-func clip(s string) string { return fmt.Sprintf("%.40s", s) }

@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// mutant plants a fault in the requests of a guard that write.
+// mutant rewrites requests to introduce a bug.
 type mutant struct {
 	base   http.RoundTripper
 	kind   guardtest.Mutant
@@ -32,19 +32,19 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 		if r.URL.Query().Get("comp") == "metadata" {
 			status = http.StatusOK
 		}
-		return answer(r, status, r.Header.Get("If-Match")), nil
+		return fakeResponse(r, status, r.Header.Get("If-Match")), nil
 	}
 	sent := r.Clone(r.Context())
 	if m.kind != guardtest.NoCondition {
-		token, etag, err := m.look(r)
+		token, etag, err := m.fetch(r)
 		switch {
 		case err != nil:
 			return nil, err
 		case token > offered:
-			return answer(r, http.StatusPreconditionFailed, ""), nil
+			return fakeResponse(r, http.StatusPreconditionFailed, ""), nil
 		case m.kind == guardtest.NoWriteID && etag != "":
 			sent.Header.Del("If-None-Match")
-			sent.Header.Set("If-Match", etag) // nobody was between: as if the store compared tokens alone
+			sent.Header.Set("If-Match", etag) // as if the store compared only tokens
 			return m.base.RoundTrip(sent)
 		case m.kind == guardtest.NoWriteID:
 			return m.base.RoundTrip(sent)
@@ -55,8 +55,8 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 	return m.base.RoundTrip(sent)
 }
 
-// look reads token and ETag of a request's blob; empty: there is none.
-func (m *mutant) look(r *http.Request) (tokens.Token, string, error) {
+// fetch returns the token and ETag of a request's blob, or zero values if it is missing.
+func (m *mutant) fetch(r *http.Request) (tokens.Token, string, error) {
 	read := r.Clone(context.WithoutCancel(r.Context()))
 	read.Method, read.Body, read.ContentLength = http.MethodHead, nil, 0
 	for name := range read.Header {
@@ -67,15 +67,15 @@ func (m *mutant) look(r *http.Request) (tokens.Token, string, error) {
 	query := read.URL.Query()
 	query.Del("comp")
 	read.URL.RawQuery = query.Encode()
-	there, err := m.base.RoundTrip(read)
+	resp, err := m.base.RoundTrip(read)
 	if err != nil {
 		return 0, "", err
 	}
-	there.Body.Close()
-	if there.StatusCode != http.StatusOK {
+	resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
 		return 0, "", nil
 	}
-	return m.token(there.Header), there.Header.Get("Etag"), nil
+	return m.token(resp.Header), resp.Header.Get("Etag"), nil
 }
 
 func (m *mutant) token(h http.Header) tokens.Token {
@@ -83,7 +83,7 @@ func (m *mutant) token(h http.Header) tokens.Token {
 	return t
 }
 
-// header is a value among metadata, whose names the SDK sends as they are.
+// header returns a metadata header. The SDK does not canonicalize their names.
 func header(h http.Header, name string) string {
 	for n, v := range h {
 		if strings.EqualFold(n, "x-ms-meta-"+name) && len(v) > 0 {
@@ -93,8 +93,7 @@ func header(h http.Header, name string) string {
 	return ""
 }
 
-// answer makes an answer that the service has not given.
-func answer(r *http.Request, status int, etag string) *http.Response {
+func fakeResponse(r *http.Request, status int, etag string) *http.Response {
 	h := http.Header{}
 	if status == http.StatusPreconditionFailed {
 		h.Set("X-Ms-Error-Code", "ConditionNotMet")

@@ -12,11 +12,10 @@ import (
 	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
-// Publish makes files visible together, in place of what was published under key before. It
-// reads each from its beginning, twice, in which it must not change, and closes none; a file
-// has a name of 1 to 200 bytes of UTF-8, and at most 5,000,000,000 bytes. It claims key,
-// writes the files, and then their list: with any error but ErrUnknown nothing of it has
-// become visible. Errors: those of Put, and any of a file's.
+// Publish atomically replaces the set of files at key. Names are 1 to 200 bytes of UTF-8, and each
+// file is at most 5,000,000,000 bytes. Files are read twice from the start, must not change
+// meanwhile, and are not closed. It returns a read error or the errors of Put. After an error other
+// than guard.ErrUnknown, none of the files is visible.
 func (g *Guard) Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error {
 	list, err := objects.List(key, files)
 	if err != nil {
@@ -27,38 +26,37 @@ func (g *Guard) Publish(ctx context.Context, key string, files map[string]io.Rea
 	}
 	for _, f := range list {
 		if err := g.store.upload(ctx, f.Object, files[f.Name]); err != nil {
-			return fmt.Errorf("nothing was published under %q: write file %q: %w", key, f.Name, err)
+			return fmt.Errorf("publish %q: upload file %q: %w", key, f.Name, err)
 		}
 	}
 	return g.Put(ctx, key, objects.Encode(list))
 }
 
-// upload writes an object that nobody else writes.
+// upload creates an object with a unique name.
 func (s *store) upload(ctx context.Context, object string, file io.ReadSeeker) error {
 	if _, err := file.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
 	_, err := s.client.NewBlockBlobClient(object).Upload(ctx, content(file), &blockblob.UploadOptions{AccessConditions: replaces("")})
 	if bloberror.HasCode(err, bloberror.BlobAlreadyExists, bloberror.ConditionNotMet) {
-		return nil // the SDK has repeated it: an earlier copy was carried out
+		return nil // the SDK retried a request that had succeeded
 	}
-	return told(err)
+	return classify(err)
 }
 
-// Published returns what was last published under key. It claims nothing and needs no token
-// in ctx: the files stay as they are, but a newer publication may follow at once. Errors:
-// ErrNotFound, ErrCorruptToken, and ErrInvalid where a document is there.
+// Published returns the current publication at key. It needs no token and does not claim. It can
+// return guard.ErrNotFound, guard.ErrCorruptToken, or guard.ErrInvalid if key holds a document.
 func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, error) {
 	if g.Err != nil {
 		return guard.Publication{}, g.Err
 	}
-	now, err := g.store.Load(ctx, key)
+	current, err := g.store.Load(ctx, key)
 	switch {
 	case err != nil:
 		return guard.Publication{}, err
-	case !now.Exists || now.Deleted:
+	case !current.Exists || current.Deleted:
 		return guard.Publication{}, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
-	list, err := objects.Decode(key, now.Data)
-	return guard.Publication{Scope: now.Scope, Token: now.Token, Files: list}, err
+	list, err := objects.Decode(key, current.Data)
+	return guard.Publication{Scope: current.Scope, Token: current.Token, Files: list}, err
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-func TestPublications(t *testing.T) {
-	client := connect(t, someRepeats, nil)
+func TestPublishIsAtomic(t *testing.T) {
+	client := connect(t, someRetries, nil)
 	objectstest.Run(t, objectstest.Store{
 		Open: func(t testing.TB, o guardtest.Options) objectstest.Guard {
 			return open(t, o, new(guardtest.VersionChain))

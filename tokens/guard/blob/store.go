@@ -16,11 +16,11 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// store is a container, as items wants it.
+// store implements items.Store on a container.
 type store struct {
-	client *container.Client
-	fields fields
-	most   int64 // bytes of a blob that is read
+	client  *container.Client
+	fields  fields
+	maxSize int64 // largest blob to read, in bytes
 }
 
 var (
@@ -32,10 +32,10 @@ func (s *store) blob(key string) *blockblob.Client {
 	return s.client.NewBlockBlobClient(objects.Name(key))
 }
 
-// conditions are the headers of which every write has one.
+// conditions lists the headers that identify a write.
 var conditions = []string{"If-Match", "If-None-Match"}
 
-// replaces is the condition that a version is there; empty: that nothing is.
+// replaces returns the condition that the blob has the version, or is missing if version is "".
 func replaces(version string) *blob.AccessConditions {
 	var c blob.ModifiedAccessConditions
 	if etag := azcore.ETag(version); etag != "" {
@@ -47,7 +47,7 @@ func replaces(version string) *blob.AccessConditions {
 	return &blob.AccessConditions{ModifiedAccessConditions: &c}
 }
 
-func text(etag *azcore.ETag) string {
+func etagString(etag *azcore.ETag) string {
 	if etag == nil {
 		return ""
 	}
@@ -58,34 +58,34 @@ func text(etag *azcore.ETag) string {
 func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	r, err := s.blob(key).DownloadStream(ctx, nil)
 	if err != nil {
-		if absent(err) {
+		if isNotFound(err) {
 			return items.Item{}, nil
 		}
-		return items.Item{}, told(err)
+		return items.Item{}, classify(err)
 	}
-	body := r.NewRetryReader(ctx, nil) // goes on with the same version
+	body := r.NewRetryReader(ctx, nil) // resumes with the same version
 	defer body.Close()
-	now, err := s.fields.item(key, r.Metadata)
+	current, err := s.fields.item(key, r.Metadata)
 	if err != nil {
 		return items.Item{}, err
 	}
-	now.Version = text(r.ETag)
-	if now.Deleted {
-		return now, nil
+	current.Version = etagString(r.ETag)
+	if current.Deleted {
+		return current, nil
 	}
-	if now.Data, err = objects.Read(objects.Name(key), body, r.ContentLength, s.most); err != nil {
-		return items.Item{}, fmt.Errorf("read the blob of %q: %w", key, told(err))
+	if current.Data, err = objects.Read(objects.Name(key), body, r.ContentLength, s.maxSize); err != nil {
+		return items.Item{}, fmt.Errorf("read the blob of %q: %w", key, classify(err))
 	}
-	return now, nil
+	return current, nil
 }
 
 // Swap implements items.Store.
 func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
-	if w.Prev.Exists && w.Prev.Version == "" { // it was not told, so it has to be read
+	if w.Prev.Exists && w.Prev.Version == "" { // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
 	}
 	m := metadata{}
-	s.fields.stamp(m, w.Next.Meta)
+	s.fields.setMeta(m, w.Next.Meta)
 	if w.Next.Deleted {
 		m.set(s.fields.deleted, "true")
 	}
@@ -93,23 +93,23 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	r, err := s.blob(w.Key).Upload(ctx, content(bytes.NewReader(w.Next.Data)), &blockblob.UploadOptions{
 		Metadata: m, AccessConditions: replaces(w.Prev.Version),
 	})
-	return text(r.ETag), attempts.Mark(changed(err))
+	return etagString(r.ETag), attempts.Mark(swapError(err))
 }
 
-// Raise implements items.Raiser. It leaves the body as it is, and all other metadata.
+// Raise implements items.Raiser. It preserves the content and the other metadata.
 func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
-	there, err := s.blob(key).GetProperties(ctx, &blob.GetPropertiesOptions{AccessConditions: replaces(prev.Version)})
+	resp, err := s.blob(key).GetProperties(ctx, &blob.GetPropertiesOptions{AccessConditions: replaces(prev.Version)})
 	if err != nil {
-		return "", changed(err)
+		return "", swapError(err)
 	}
-	m := metadata(there.Metadata)
+	m := metadata(resp.Metadata)
 	if m == nil {
 		m = metadata{}
 	}
-	s.fields.stamp(m, next)
+	s.fields.setMeta(m, next)
 	ctx, attempts := items.CountAttempts(ctx, conditions...)
 	r, err := s.blob(key).SetMetadata(ctx, m, &blob.SetMetadataOptions{AccessConditions: replaces(prev.Version)})
-	return text(r.ETag), attempts.Mark(changed(err))
+	return etagString(r.ETag), attempts.Mark(swapError(err))
 }
 
 func content(r io.ReadSeeker) io.ReadSeekCloser { return streaming.NopCloser(r) }

@@ -19,19 +19,19 @@ import (
 
 func TestConformance(t *testing.T) { guardtest.Run(t, suiteStore(t)) }
 
-func TestMutants(t *testing.T) { guardtest.RunMutants(t, suiteStore(t)) }
+func TestMutantsAreDetected(t *testing.T) { guardtest.RunMutants(t, suiteStore(t)) }
 
 func suiteStore(t *testing.T) guardtest.Store {
-	raw := &raw{New(connect(t, noRepeats, nil), "raw").store, new(guardtest.VersionChain)}
+	raw := &raw{New(connect(t, noRetries, nil), "raw").store, new(guardtest.VersionChain)}
 	return guardtest.Store{
 		Name: "blob", Raw: raw,
 		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, o, raw.chain) },
 		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Skips:   map[string]string{"stored text": "metadata are text, tokens too"},
+		Skips:   map[string]string{"stored text": "all metadata values are text"},
 	}
 }
 
-// open returns a guard over a client of its own, whose writes are taken down in a chain.
+// open returns a guard with its own client, whose writes are recorded in chain.
 func open(t testing.TB, o guardtest.Options, chain *guardtest.VersionChain) *Guard {
 	t.Helper()
 	var options []Option
@@ -44,31 +44,31 @@ func open(t testing.TB, o guardtest.Options, chain *guardtest.VersionChain) *Gua
 	if o.RejectUnfenced {
 		options = append(options, RejectUnfenced())
 	}
-	retries := int32(noRepeats)
+	retries := int32(noRetries)
 	if o.Retries {
-		retries = someRepeats
+		retries = someRetries
 	}
 	if o.Down {
-		return New(dial(t, nobody+"/account/container", retries, nil), o.Scope, options...)
+		return New(dial(t, unreachable+"/account/container", retries, nil), o.Scope, options...)
 	}
 	return New(connect(t, retries, func(base http.RoundTripper) http.RoundTripper {
-		base = &chained{base, chain, items.DefaultField}
+		base = &versionRecorder{base, chain, items.DefaultField}
 		if o.Injector != nil {
 			base = o.Injector.Transport(base, writes)
 		}
 		if o.Mutant != guardtest.NoMutant {
-			base = &mutant{base: base, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
+			base = &mutant{base: base, kind: o.Mutant, fields: newFields(items.DefaultField)}
 		}
 		return base
 	}), o.Scope, options...)
 }
 
-// nobody is an address at which nobody listens: the kernel gives its port to no test.
-const nobody = "http://127.0.0.1:1"
+// unreachable is an address with no listener.
+const unreachable = "http://127.0.0.1:1"
 
 func writes(r *http.Request) bool { return r.Method == http.MethodPut }
 
-// raw is the container past any guard.
+// raw accesses the container without a guard.
 type raw struct {
 	store *store
 	chain *guardtest.VersionChain
@@ -93,16 +93,16 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 // Inspect implements guardtest.Raw.
 func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
-	now, err := r.store.Load(t.Context(), key)
+	current, err := r.store.Load(t.Context(), key)
 	if errors.Is(err, guard.ErrCorruptToken) {
 		anyField := *r.store
-		anyField.fields = fieldsBeside("unused")
-		now, err = anyField.Load(t.Context(), key)
+		anyField.fields = newFields("unused")
+		current, err = anyField.Load(t.Context(), key)
 	}
 	if err != nil {
 		t.Error(err)
 	}
-	return now.Token, now.Data
+	return current.Token, current.Data
 }
 
 // SetFence implements guardtest.Raw.
@@ -114,11 +114,11 @@ func (r *raw) SetFence(t testing.TB, _, key string, token tokens.Token) {
 		}
 		return
 	}
-	there, err := r.store.blob(key).GetProperties(t.Context(), nil)
+	resp, err := r.store.blob(key).GetProperties(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := metadata(there.Metadata)
+	m := metadata(resp.Metadata)
 	m.set(r.store.fields.token, token.String())
 	if _, err := r.store.blob(key).SetMetadata(t.Context(), m, nil); err != nil {
 		t.Fatal(err)

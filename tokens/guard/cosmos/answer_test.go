@@ -21,15 +21,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-func refusal(status int, sub string) error {
+func responseError(status int, sub string) error {
 	return &azcore.ResponseError{StatusCode: status, RawResponse: &http.Response{
 		StatusCode: status, Header: http.Header{"X-Ms-Substatus": {sub}}, Body: io.NopCloser(strings.NewReader("")),
 		Request: &http.Request{Method: http.MethodGet},
 	}}
 }
 
-// Only what is certainly without effect is told as such.
-func TestTold(t *testing.T) {
+func TestClassifyMarksOnlyDefiniteFailures(t *testing.T) {
 	kinds := []error{guard.ErrNotSent, guard.ErrBusy, items.ErrRejected}
 	for _, tt := range []struct {
 		name string
@@ -39,24 +38,24 @@ func TestTold(t *testing.T) {
 		{"refused connection", &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}, guard.ErrNotSent},
 		{"unknown host", &net.DNSError{Err: "no such host"}, guard.ErrNotSent},
 		{"reset connection", &net.OpError{Op: "read", Err: syscall.ECONNRESET}, nil},
-		{"cut", io.ErrUnexpectedEOF, nil},
-		{"400", refusal(400, ""), items.ErrRejected},
-		{"401", refusal(401, ""), items.ErrRejected},
-		{"403", refusal(403, "3"), items.ErrRejected},
-		{"404", refusal(404, ""), nil},
-		{"404 of a replica that lags", refusal(404, "1002"), nil},
-		{"404 of the container", refusal(404, "1003"), items.ErrRejected},
-		{"408", refusal(408, ""), nil},
-		{"409", refusal(409, ""), nil},
-		{"410", refusal(410, ""), nil},
-		{"412", refusal(412, ""), nil},
-		{"413", refusal(413, ""), items.ErrRejected},
-		{"429", refusal(429, ""), guard.ErrBusy},
-		{"449", refusal(449, ""), guard.ErrBusy},
-		{"500", refusal(500, ""), nil},
-		{"503", refusal(503, ""), nil},
+		{"disconnected", io.ErrUnexpectedEOF, nil},
+		{"400", responseError(400, ""), items.ErrRejected},
+		{"401", responseError(401, ""), items.ErrRejected},
+		{"403", responseError(403, "3"), items.ErrRejected},
+		{"404", responseError(404, ""), nil},
+		{"404 from a lagging replica", responseError(404, "1002"), nil},
+		{"404 for the container", responseError(404, "1003"), items.ErrRejected},
+		{"408", responseError(408, ""), nil},
+		{"409", responseError(409, ""), nil},
+		{"410", responseError(410, ""), nil},
+		{"412", responseError(412, ""), nil},
+		{"413", responseError(413, ""), items.ErrRejected},
+		{"429", responseError(429, ""), guard.ErrBusy},
+		{"449", responseError(449, ""), guard.ErrBusy},
+		{"500", responseError(500, ""), nil},
+		{"503", responseError(503, ""), nil},
 	} {
-		got := told(fmt.Errorf("wrapped: %w", tt.err))
+		got := classify(fmt.Errorf("wrapped: %w", tt.err))
 		for _, k := range kinds {
 			if errors.Is(got, k) != (k == tt.want) {
 				t.Errorf("%s: got %v, want %v", tt.name, got, tt.want)
@@ -64,21 +63,20 @@ func TestTold(t *testing.T) {
 		}
 	}
 	for sub, want := range map[string]bool{"": true, "0": true, "1002": false, "1003": false} {
-		if absent(refusal(404, sub)) != want {
-			t.Errorf("404 with substatus %q: want absent %v", sub, want)
+		if isNotFound(responseError(404, sub)) != want {
+			t.Errorf("404 with substatus %q: want isNotFound = %v", sub, want)
 		}
 	}
 }
 
-// The answer of a batch that failed is no error of the SDK's.
-func TestFailure(t *testing.T) {
-	answer := func(codes ...int32) (r azcosmos.TransactionalBatchResponse) {
+func TestBatchErrorFindsCause(t *testing.T) {
+	response := func(codes ...int32) (r azcosmos.TransactionalBatchResponse) {
 		for _, c := range codes {
 			r.OperationResults = append(r.OperationResults, azcosmos.TransactionalBatchResult{StatusCode: c})
 		}
 		return r
 	}
-	if err := failure(azcosmos.TransactionalBatchResponse{Success: true}); err != nil {
+	if err := batchError(azcosmos.TransactionalBatchResponse{Success: true}); err != nil {
 		t.Errorf("success: got %v", err)
 	}
 	for _, tt := range []struct {
@@ -91,43 +89,42 @@ func TestFailure(t *testing.T) {
 		{[]int32{424, 429}, guard.ErrBusy},
 		{[]int32{449, 424}, guard.ErrBusy},
 	} {
-		if err := failure(answer(tt.codes...)); !errors.Is(err, tt.want) {
+		if err := batchError(response(tt.codes...)); !errors.Is(err, tt.want) {
 			t.Errorf("%v: got %v, want %v", tt.codes, err, tt.want)
 		}
 	}
-	if failed, _ := errors.AsType[*OperationError](failure(answer(424, 424, 409))); failed == nil || *failed != (OperationError{1, 409}) {
+	if failed, _ := errors.AsType[*OperationError](batchError(response(424, 424, 409))); failed == nil || *failed != (OperationError{1, 409}) {
 		t.Errorf("424 424 409: got %+v, want operation 1, status 409", failed)
 	}
-	if err := failure(answer(424, 424)); err == nil || errors.Is(err, errMoved) {
-		t.Errorf("no cause: got %v, want an error that says nothing certain", err)
+	if err := batchError(response(424, 424)); err == nil || errors.Is(err, errMoved) {
+		t.Errorf("no cause: got %v, want an unclassified error", err)
 	}
 }
 
-func TestUnfitContainers(t *testing.T) {
-	ctx := under(t, "nightly", 5)
+func TestUnsuitableContainersAreRejected(t *testing.T) {
+	ctx := withToken(t, "nightly", 5)
 	for container, mode := range map[string]Option{byID: Partition("p"), byMonth: PerDocument()} {
-		if err := New(connect(t, container, noRepeats, nil), "nightly", mode).Put(ctx, "k", nil); !errors.Is(err, guard.ErrInvalid) {
+		if err := New(connect(t, container, noRetries, nil), "nightly", mode).Put(ctx, "k", nil); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", container, err)
 		}
 	}
-	err := New(connect(t, "none", noRepeats, nil), "nightly", PerDocument()).Put(ctx, "k", nil)
+	err := New(connect(t, "none", noRetries, nil), "nightly", PerDocument()).Put(ctx, "k", nil)
 	if err == nil || errors.Is(err, guard.ErrUnknown) || !strings.Contains(err.Error(), `"none"`) {
 		t.Errorf("no container: got %v, want an error that names it", err)
 	}
 	s := testStore(false)
-	s.container = connect(t, byMonth, noRepeats, nil)
+	s.container = connect(t, byMonth, noRetries, nil)
 	for _, paths := range [][]string{nil, {"/a", "/b"}, {`/"a b"`}, {"/id"}} {
 		p := azcosmos.ContainerProperties{PartitionKeyDefinition: azcosmos.PartitionKeyDefinition{Paths: paths}}
-		if _, err := s.fit(p); !errors.Is(err, guard.ErrInvalid) {
+		if _, err := s.checkContainer(p); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("paths %q: got %v, want ErrInvalid", paths, err)
 		}
 	}
 }
 
-// Of documents without a unique key a partition takes one. The emulator looks at no such keys,
-// but tells them.
-func TestUniqueKeys(t *testing.T) {
-	db, err := client(t, cosmoslocal.Endpoint(t), noRepeats, nil).NewDatabase(database)
+// The emulator reports the policy but does not enforce it.
+func TestUniqueKeysAreRejectedWithSharedFence(t *testing.T) {
+	db, err := client(t, cosmoslocal.Endpoint(t), noRetries, nil).NewDatabase(database)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -137,18 +134,18 @@ func TestUniqueKeys(t *testing.T) {
 		mode Option
 		want error
 	}{
-		"a partition":                {"/billing/month", []azcosmos.UniqueKey{{Paths: []string{"/customer", "/night"}}}, Partition("p"), guard.ErrInvalid},
-		"a partition without":        {"/billing/month", nil, Partition("p"), nil},
-		"a partition, each document": {"/id", []azcosmos.UniqueKey{{Paths: []string{"/customer"}}}, PerDocument(), nil},
+		"Partition":                     {"/billing/month", []azcosmos.UniqueKey{{Paths: []string{"/customer", "/night"}}}, Partition("p"), guard.ErrInvalid},
+		"Partition without unique keys": {"/billing/month", nil, Partition("p"), nil},
+		"PerDocument":                   {"/id", []azcosmos.UniqueKey{{Paths: []string{"/customer"}}}, PerDocument(), nil},
 	} {
-		container := connect(t, fresh("unique"), noRepeats, nil)
+		container := connect(t, uniqueName("unique"), noRetries, nil)
 		if _, err := db.CreateContainer(t.Context(), azcosmos.ContainerProperties{
 			ID: container.ID(), PartitionKeyDefinition: azcosmos.PartitionKeyDefinition{Paths: []string{tt.path}},
 			UniqueKeyPolicy: &azcosmos.UniqueKeyPolicy{UniqueKeys: tt.keys},
 		}, nil); err != nil {
 			t.Fatal(err)
 		}
-		g, ctx := New(container, "nightly", tt.mode), under(t, "nightly", 5)
+		g, ctx := New(container, "nightly", tt.mode), withToken(t, "nightly", 5)
 		for call, err := range map[string]error{"Put": g.Put(ctx, "k", nil), "Claim": g.Claim(ctx, "k")} {
 			if !errors.Is(err, tt.want) || err != nil && !strings.Contains(err.Error(), "/customer,/night") {
 				t.Errorf("%s: %s: got %v, want %v", name, call, err, tt.want)
@@ -157,16 +154,14 @@ func TestUniqueKeys(t *testing.T) {
 	}
 }
 
-// An account that takes writes in several regions is refused: the SDK tells it by what it adds
-// to requests.
-func TestSeveralWriteRegions(t *testing.T) {
-	container := connect(t, byMonth, noRepeats, func(base http.RoundTripper) http.RoundTripper { return manyRegions{base} })
-	if err := New(container, "nightly", Partition("p")).Put(under(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
+func TestSeveralWriteRegionsAreRejected(t *testing.T) {
+	container := connect(t, byMonth, noRetries, func(base http.RoundTripper) http.RoundTripper { return manyRegions{base} })
+	if err := New(container, "nightly", Partition("p")).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
 		t.Errorf("got %v, want ErrInvalid", err)
 	}
 }
 
-// manyRegions makes the account's answer one of an account with several write regions.
+// manyRegions makes the account appear to have several write regions.
 type manyRegions struct{ base http.RoundTripper }
 
 func (m manyRegions) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -189,28 +184,27 @@ func (m manyRegions) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// A read shows how far the store's answers have come, so that no replica answers that lags
-// behind a claim.
-func TestReadsShowTheSession(t *testing.T) {
+// Without the session token, a replica could serve data from before the claim.
+func TestReadsSendSessionToken(t *testing.T) {
 	seen := &sessions{}
-	g := New(connect(t, byMonth, noRepeats, func(base http.RoundTripper) http.RoundTripper {
+	g := New(connect(t, byMonth, noRetries, func(base http.RoundTripper) http.RoundTripper {
 		seen.base = base
 		return seen
-	}), fresh("scope"), Partition(onePartition))
+	}), uniqueName("scope"), Partition(onePartition))
 	for token := range tokens.Token(3) {
-		if _, err := g.Get(under(t, g.Scope(), token+1), "absent"); !errors.Is(err, guard.ErrNotFound) {
+		if _, err := g.Get(withToken(t, g.Scope(), token+1), "absent"); !errors.Is(err, guard.ErrNotFound) {
 			t.Fatal(err)
 		}
-		if seen.shown == "" || seen.shown != seen.told {
-			t.Errorf("the read showed %q, want %q, of the claim's answer", seen.shown, seen.told)
+		if seen.sent == "" || seen.sent != seen.received {
+			t.Errorf("the read sent session token %q, want the claim's %q", seen.sent, seen.received)
 		}
 	}
 }
 
-// sessions keeps what the last write's answer told, and the last read has shown.
+// sessions records the session tokens of the last write response and the last read request.
 type sessions struct {
-	base        http.RoundTripper
-	told, shown string
+	base           http.RoundTripper
+	received, sent string
 }
 
 func (s *sessions) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -218,15 +212,14 @@ func (s *sessions) RoundTrip(r *http.Request) (*http.Response, error) {
 	switch {
 	case err != nil:
 	case writesDocument(r):
-		s.told = resp.Header.Get(headerSession)
+		s.received = resp.Header.Get(headerSession)
 	case strings.HasSuffix(r.URL.Path, "/docs/absent"):
-		s.shown = r.Header.Get(headerSession)
+		s.sent = r.Header.Get(headerSession)
 	}
 	return resp, err
 }
 
-// What keeps a token says that it never expires.
-func TestTimeToLive(t *testing.T) {
+func TestFencesAndTombstonesNeverExpire(t *testing.T) {
 	ttl := func(s *store, id string) string {
 		text, _, err := s.read(t.Context(), id)
 		if err != nil {
@@ -238,9 +231,9 @@ func TestTimeToLive(t *testing.T) {
 		}
 		return string(doc[ttlField])
 	}
-	scope, key := fresh("scope"), fresh("key")
-	ctx := under(t, scope, 5)
-	fenced, each := New(connect(t, byMonth, noRepeats, nil), scope, Partition(onePartition)), New(connect(t, byID, noRepeats, nil), scope, PerDocument())
+	scope, key := uniqueName("scope"), uniqueName("key")
+	ctx := withToken(t, scope, 5)
+	fenced, each := New(connect(t, byMonth, noRetries, nil), scope, Partition(onePartition)), New(connect(t, byID, noRetries, nil), scope, PerDocument())
 	for _, g := range []*Guard{fenced, each} {
 		if err := errors.Join(g.Put(ctx, key, nil), g.Delete(ctx, key)); err != nil {
 			t.Fatal(err)
@@ -252,8 +245,8 @@ func TestTimeToLive(t *testing.T) {
 	if got := ttl(fenced.store, fenceID(scope)); got != "-1" {
 		t.Errorf("fence: got ttl %s, want -1", got)
 	}
-	// A document of another program that would expire is kept by the claim.
-	other := fresh("other")
+	// A claim removes the expiry of another program's document.
+	other := uniqueName("other")
 	doc := document{}
 	doc.set(ttlField, 60)
 	(&raw{store: each.store}).upsert(t, documentID(other), doc)
@@ -263,40 +256,37 @@ func TestTimeToLive(t *testing.T) {
 	if got := ttl(each.store, documentID(other)); got != "-1" {
 		t.Errorf("claimed document: got ttl %s, want -1", got)
 	}
-	t.Run("sweep", func(t *testing.T) { t.Skip("the emulator deletes nothing that has expired") })
 }
 
-// Documents of other programs, and of Batch, remain documents.
-func TestUpdateOfADocument(t *testing.T) {
-	r := newRig(t)
+func TestUpdateKeepsJSONDocument(t *testing.T) {
+	r := newFixture(t)
 	g, key := r.guard(nil, false), r.key("a")
-	r.is(g.Batch(r.as(5), r.notes("before")), "Batch")
-	r.is(g.Update(r.as(5), key, func(old []byte) ([]byte, error) {
+	r.check(g.Batch(r.withToken(5), r.upsertBoth("before")), "Batch")
+	r.check(g.Update(r.withToken(5), key, func(old []byte) ([]byte, error) {
 		return bytes.Replace(old, []byte("before"), []byte("after"), 1), nil
 	}), "Update")
 	text, _, err := r.raw.store.read(t.Context(), key)
-	if err != nil || !bytes.Contains(text, []byte(`"says":"after"`)) || !bytes.Contains(text, []byte(`"last_fencing_token":5`)) {
-		t.Errorf("got %s %v, want a document that says after, and has the token", text, err)
+	if err != nil || !bytes.Contains(text, []byte(`"text":"after"`)) || !bytes.Contains(text, []byte(`"last_fencing_token":5`)) {
+		t.Errorf("got %s %v, want the updated document with the token", text, err)
 	}
-	got, err := g.Get(r.as(5), key)
-	want := fmt.Sprintf(`{"billing":{"month":%q},"id":%q,"says":"after"}`, onePartition, key)
+	got, err := g.Get(r.withToken(5), key)
+	want := fmt.Sprintf(`{"billing":{"month":%q},"id":%q,"text":"after"}`, onePartition, key)
 	if err != nil || string(got) != want {
 		t.Errorf("got %s %v, want %s", got, err, want)
 	}
 }
 
-// One's own last write is known by its version: the next one needs no read.
-func TestNoReadBeforeTheNextWrite(t *testing.T) {
+func TestConsecutiveWritesNeedNoRead(t *testing.T) {
 	for container, mode := range map[string]Option{byMonth: Partition(onePartition), byID: PerDocument()} {
 		reads := 0
-		scope, key := fresh("scope"), fresh("key")
-		g := New(connect(t, container, noRepeats, nil), scope, mode, OnCharge(func(op string, _ float32) {
+		scope, key := uniqueName("scope"), uniqueName("key")
+		g := New(connect(t, container, noRetries, nil), scope, mode, OnCharge(func(op string, _ float32) {
 			if op == opRead {
 				reads++
 			}
 		}))
 		for i := range 5 {
-			if err := g.Put(under(t, scope, 5), key, fmt.Append(nil, i)); err != nil {
+			if err := g.Put(withToken(t, scope, 5), key, fmt.Append(nil, i)); err != nil {
 				t.Fatal(err)
 			}
 		}

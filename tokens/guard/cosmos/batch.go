@@ -15,22 +15,20 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// OperationError is a batch that was not carried out since one of its operations failed.
-// Nothing was written, unless the error is guard.ErrUnknown as well: then a copy of the
-// batch may still be under way.
+// OperationError reports the operation that made a batch fail. Nothing was written, unless the
+// returned error also matches guard.ErrUnknown.
 type OperationError struct {
-	// Index is the operation's among the caller's, from 0.
+	// Index is the zero-based position among the caller's operations.
 	Index int
-	// StatusCode is the store's: 404 where there is no such document, 409 where there is one
-	// already, 412 where it is not the one that was named.
+	// StatusCode is the HTTP status, such as 404 (missing), 409 (exists) or 412 (ETag mismatch).
 	StatusCode int
 }
 
 func (e *OperationError) Error() string {
-	return fmt.Sprintf("operation %d of the batch failed, and nothing was written: %d %s", e.Index, e.StatusCode, http.StatusText(e.StatusCode))
+	return fmt.Sprintf("batch operation %d failed: %d %s", e.Index, e.StatusCode, http.StatusText(e.StatusCode))
 }
 
-// status is 0 of no error.
+// status returns the status code, or 0 if e is nil.
 func (e *OperationError) status() int {
 	if e == nil {
 		return 0
@@ -38,27 +36,22 @@ func (e *OperationError) status() int {
 	return e.StatusCode
 }
 
-// Batch carries out the operations that fill adds to a transactional batch of the guard's
-// partition, all or none, and only while the fence is at ctx's token. It claims first, once
-// per token; then it is one request, and no read. fill adds at most 99 operations, and
-// leaves the fence's document alone. It may be called again, by this goroutine, and must
-// not call the guard.
+// Batch claims the fence and atomically applies the operations that fill adds, provided that the
+// fence still equals the token in ctx. fill can add up to 99 operations in the guard's partition.
+// It may be called several times, and must not modify the fence document or call the guard. Batch
+// is unavailable with PerDocument.
 //
-// The fence is patched in the same transaction, on the condition that it is at the token and
-// that no batch has come since the last one of which this process knows (see Parallel). So
-// a late copy of a batch is refused once another one was carried out, and what came of a
-// batch without an answer is seen in the fence: it was carried out if its write id is there;
-// if the one before it still is, the same batch is sent again, up to 6 times. Where another
-// process of the same holder came between, fill is called for another attempt, up to 100
-// times, then ErrBusy.
+// Each batch stores its write ID in the fence and, unless Parallel is set, is conditional on the
+// previous one. A delayed copy therefore cannot undo a later batch. After a lost response, Batch
+// reads the fence to learn the outcome, and sends the request up to 6 times. If another process
+// with the same token wrote first, it starts over, up to 100 times.
 //
-// Errors: those of Claim; an *OperationError; ErrBusy; ErrUnknown, also beside ErrStale; what
-// the store refuses for another reason, more than 100 operations for one: the SDK does not
-// tell how many were added. Unless it is ErrUnknown nothing was written. There is no Batch
-// with PerDocument.
+// It returns an *OperationError, guard.ErrBusy, guard.ErrUnknown, an error of Claim, or the
+// service's error (for example, for too many operations). Only ErrUnknown means that the batch may
+// have been applied.
 func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatch)) error {
 	if g.Err == nil && g.store.fence == nil {
-		return &guard.InvalidError{Field: "option", Value: "PerDocument", Want: "Partition: a batch is of one partition, with the fence in it"}
+		return &guard.InvalidError{Field: "option", Value: "PerDocument", Want: "Partition, which Batch requires"}
 	}
 	if err := g.Claim(ctx); err != nil {
 		return err
@@ -67,7 +60,7 @@ func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatc
 	if err != nil {
 		return err
 	}
-	release, err := g.store.fence.take(ctx)
+	release, err := g.store.fence.lock(ctx)
 	if err != nil {
 		return err
 	}
@@ -77,27 +70,26 @@ func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatc
 		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
-		if last = g.store.fence.attempt(ctx, f.Token, fill); !errors.Is(last, errOvertaken) {
+		if last = g.store.fence.attempt(ctx, f.Token, fill); !errors.Is(last, errBatchConflict) {
 			return last
 		}
 	}
-	return fmt.Errorf("%w: other batches of %q, %d attempts", guard.ErrBusy, g.Scope(), backoff.MaxConflicts)
+	return fmt.Errorf("%w: batch for lease %q failed after %d attempts", guard.ErrBusy, g.Scope(), backoff.MaxConflicts)
 }
 
-// errOvertaken: another batch of the same token came before, and nothing was written.
-var errOvertaken = errors.New("another batch came before")
+// errBatchConflict means that another batch with the same token was applied first.
+var errBatchConflict = errors.New("conflict with another batch")
 
-// batch is one attempt to carry out a caller's batch. All copies of it are the same.
+// batch is one attempt of Batch. Its request is resent unchanged.
 type batch struct {
-	fence    *fence
-	prev     state // of the fence, on which it rests
-	write    string
-	request  azcosmos.TransactionalBatch
-	doubtful bool // a copy may have been carried out, or still may be
+	fence     *fence
+	prev      state // expected state of the fence
+	write     string
+	request   azcosmos.TransactionalBatch
+	uncertain bool // a copy may have been applied, or still may be
 }
 
-// attempt makes a batch of what fill adds, and sends it until it is certain what has come
-// of it.
+// attempt builds a batch and resends it until the outcome is known or the attempts run out.
 func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos.TransactionalBatch)) error {
 	prev, err := f.previous(ctx, t)
 	if err != nil {
@@ -106,78 +98,78 @@ func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos
 	b := batch{fence: f, prev: prev, write: rand.Text()}
 	if prev.token != t {
 		b.prev.token = t
-		return b.judge(prev)
+		return b.resolve(prev)
 	}
 	b.request = f.request(f.condition(prev, !f.parallel), b.write, fill)
 	var last error
 	for n := range backoff.MaxSends {
 		if err := backoff.Resend(ctx, n, last); err != nil {
-			return b.unknown(err)
+			return b.finalError(err)
 		}
-		var again bool
-		if again, last = b.send(ctx); !again {
+		var resend bool
+		if resend, last = b.send(ctx); !resend {
 			return last
 		}
 	}
-	return b.unknown(fmt.Errorf("%d requests: %w", backoff.MaxSends, last))
+	return b.finalError(fmt.Errorf("gave up after %d requests: %w", backoff.MaxSends, last))
 }
 
-// send sends once, and says whether to do so again.
-func (b *batch) send(ctx context.Context) (again bool, err error) {
-	_, err = b.fence.try(ctx, opBatch, state{b.prev.token, b.write}, b.request)
+// send sends the request once and reports whether to resend it.
+func (b *batch) send(ctx context.Context) (resend bool, err error) {
+	_, err = b.fence.execute(ctx, opBatch, state{b.prev.token, b.write}, b.request)
 	_, failed := errors.AsType[*OperationError](err)
-	passing := errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) && b.doubtful
-	settled := failed || errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrNotSent)
-	repeated := errors.Is(err, items.ErrRetried)
+	retryable := errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) && b.uncertain
+	definite := failed || errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrNotSent)
+	retried := errors.Is(err, items.ErrRetried)
 	switch {
 	case err == nil:
 		return false, nil
-	case passing && !repeated:
+	case retryable && !retried:
 		return true, err
-	case settled && !repeated:
-		return false, b.unknown(err)
+	case definite && !retried:
+		return false, b.finalError(err)
 	}
-	b.doubtful = b.doubtful || repeated || !errors.Is(err, errMoved)
-	now, lookErr := b.fence.look(ctx)
+	b.uncertain = b.uncertain || retried || !errors.Is(err, errMoved)
+	current, readErr := b.fence.fetch(ctx)
 	switch {
-	case lookErr == nil && now.write == b.write:
+	case readErr == nil && current.write == b.write:
 		return false, nil
-	case lookErr != nil && b.doubtful && !b.fence.parallel:
-		return true, fmt.Errorf("%w, and the fence could not be read: %w", err, lookErr)
-	case lookErr != nil:
-		return false, b.unknown(fmt.Errorf("%w, and could not be read: %w", err, lookErr))
-	case b.doubtful && now == b.prev && !b.fence.parallel:
+	case readErr != nil && b.uncertain && !b.fence.parallel:
+		return true, fmt.Errorf("%w; cannot read the fence: %w", err, readErr)
+	case readErr != nil:
+		return false, b.finalError(fmt.Errorf("%w; cannot read the fence: %w", err, readErr))
+	case b.uncertain && current == b.prev && !b.fence.parallel:
 		return true, err
-	case failed && now.token == b.prev.token:
-		return false, b.unknown(err)
+	case failed && current.token == b.prev.token:
+		return false, b.finalError(err)
 	}
-	return false, b.judge(now)
+	return false, b.resolve(current)
 }
 
-// judge tells what has come of the batch by where the fence is now.
-func (b *batch) judge(now state) error {
+// resolve determines the batch's outcome from the current state of the fence.
+func (b *batch) resolve(current state) error {
 	scope, token := b.fence.store.scope, b.prev.token
 	switch {
-	case now.write == b.write: // claims leave it
+	case current.write == b.write: // claims preserve the write ID
 		return nil
-	case now.token > token:
-		return &guard.StaleError{Scope: scope, Offered: token, Seen: now.token, Unknown: b.doubtful}
-	case now.token < token:
-		return b.unknown(&guard.FenceLostError{Scope: scope, Claimed: token, Found: now.token})
-	case b.doubtful:
-		return fmt.Errorf("%w: no answer to a batch of %q, and it cannot be seen whether it came before the newest one", guard.ErrUnknown, scope)
+	case current.token > token:
+		return &guard.StaleError{Scope: scope, Offered: token, Seen: current.token, Unknown: b.uncertain}
+	case current.token < token:
+		return b.finalError(&guard.FenceLostError{Scope: scope, Claimed: token, Found: current.token})
+	case b.uncertain:
+		return fmt.Errorf("%w: no response to a batch for lease %q, and the fence does not show its result", guard.ErrUnknown, scope)
 	}
-	return errOvertaken
+	return errBatchConflict
 }
 
-// unknown is err, as it is told where a copy may have been carried out. What says that nothing
-// was changed is then only its text.
-func (b *batch) unknown(err error) error {
-	if !b.doubtful {
+// finalError adds ErrUnknown if a copy may have been applied, and removes sentinels that imply no
+// effect.
+func (b *batch) finalError(err error) error {
+	if !b.uncertain {
 		return err
 	}
 	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRejected) {
 		err = errors.New(err.Error())
 	}
-	return fmt.Errorf("%w: a batch of %q: %w", guard.ErrUnknown, b.fence.store.scope, err)
+	return fmt.Errorf("%w: batch for lease %q: %w", guard.ErrUnknown, b.fence.store.scope, err)
 }

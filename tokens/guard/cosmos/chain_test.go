@@ -13,16 +13,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// chained is the last on the way to the emulator, which keeps no history: it takes down which
-// versions of documents its answers say were replaced by which.
-type chained struct {
+// versionRecorder records each successful write in a VersionChain, as the emulator has no history.
+type versionRecorder struct {
 	base  http.RoundTripper
 	chain *guardtest.VersionChain
-	field string // of the token
+	field string // token field
 }
 
-// written is a write of one document, in a batch or by itself.
-type written struct {
+// writeOp is a write of one document, alone or in a batch.
+type writeOp struct {
 	OperationType string
 	ID            string
 	IfMatch       string
@@ -30,7 +29,7 @@ type written struct {
 }
 
 // RoundTrip implements http.RoundTripper.
-func (c *chained) RoundTrip(r *http.Request) (*http.Response, error) {
+func (c *versionRecorder) RoundTrip(r *http.Request) (*http.Response, error) {
 	if !writesDocument(r) {
 		return c.base.RoundTrip(r)
 	}
@@ -45,35 +44,35 @@ func (c *chained) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
+	response, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return nil, err
 	}
-	resp.Body = io.NopCloser(bytes.NewReader(answer))
+	resp.Body = io.NopCloser(bytes.NewReader(response))
 	if resp.StatusCode == http.StatusMultiStatus || resp.StatusCode >= http.StatusMultipleChoices {
 		return resp, nil // nothing was written
 	}
 	if r.Header.Get("x-ms-cosmos-is-batch-request") != "" {
-		return resp, c.noteBatch(text, answer)
+		return resp, c.recordBatch(text, response)
 	}
-	return resp, c.noteOne(r, text, resp.Header.Get("Etag"))
+	return resp, c.recordOne(r, text, resp.Header.Get("Etag"))
 }
 
-func (c *chained) noteBatch(text, answer []byte) error {
-	var all []written
+func (c *versionRecorder) recordBatch(text, response []byte) error {
+	var all []writeOp
 	var results []struct{ ETag string }
-	if err := errors.Join(json.Unmarshal(text, &all), json.Unmarshal(answer, &results)); err != nil || len(all) != len(results) {
+	if err := errors.Join(json.Unmarshal(text, &all), json.Unmarshal(response, &results)); err != nil || len(all) != len(results) {
 		return fmt.Errorf("%d results of %d operations: %w", len(results), len(all), err)
 	}
 	for i, w := range all {
-		c.note(w, results[i].ETag)
+		c.record(w, results[i].ETag)
 	}
 	return nil
 }
 
-// noteOne takes down a request that is no batch.
-func (c *chained) noteOne(r *http.Request, text []byte, version string) error {
-	w := written{ID: r.URL.Path[strings.LastIndexByte(r.URL.Path, '/')+1:], IfMatch: r.Header.Get("If-Match")}
+// recordOne records a request that is not a batch.
+func (c *versionRecorder) recordOne(r *http.Request, text []byte, version string) error {
+	w := writeOp{ID: r.URL.Path[strings.LastIndexByte(r.URL.Path, '/')+1:], IfMatch: r.Header.Get("If-Match")}
 	switch {
 	case r.Method == http.MethodPatch:
 		w.OperationType = "Patch"
@@ -87,13 +86,12 @@ func (c *chained) noteOne(r *http.Request, text []byte, version string) error {
 	if err := json.Unmarshal(text, &w.ResourceBody); err != nil {
 		return err
 	}
-	c.note(w, version)
+	c.record(w, version)
 	return nil
 }
 
-// note takes down one write and the version that it has made. Fences have no chain: a claim
-// names no version.
-func (c *chained) note(w written, version string) {
+// record skips fences, because their writes are not conditional on a version.
+func (c *versionRecorder) record(w writeOp, version string) {
 	id := w.ID
 	if text, ok := w.ResourceBody[idField]; ok {
 		_ = json.Unmarshal(text, &id)
@@ -107,8 +105,8 @@ func (c *chained) note(w written, version string) {
 	}
 }
 
-// token is that of a document, or that which a patch sets.
-func (c *chained) token(body document) tokens.Token {
+// token returns the token in a document or patch.
+func (c *versionRecorder) token(body document) tokens.Token {
 	text := body[c.field]
 	if patch, ok := body["operations"]; ok {
 		var sets []struct {

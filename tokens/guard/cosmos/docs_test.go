@@ -19,11 +19,11 @@ import (
 )
 
 const (
-	docs      = "../../../docs/guides/guards.md"
+	docs      = "../../../docs/reference/guards.md"
 	docsScope = "nightly-billing"
 )
 
-// Blocks of the docs begin with the store and a name. In a list they are indented.
+// httpBlock matches a code block tagged with the store and a name. It may be indented.
 var httpBlock = regexp.MustCompile("(?sm)^( *)```http cosmos ([a-z]+)\n(.*?)^ *```$")
 
 func readDocs(t *testing.T) map[string]string {
@@ -37,13 +37,13 @@ func readDocs(t *testing.T) map[string]string {
 		found[b[2]] = strings.TrimPrefix(strings.ReplaceAll("\n"+b[3], "\n"+b[1], "\n"), "\n")
 	}
 	if n := strings.Count(string(text), "```http cosmos"); len(found) != 4 || n != 4 {
-		t.Fatalf("the docs have %d requests of %d names, want 4: claim, create, batch, repair", n, len(found))
+		t.Fatalf("the docs have %d requests with %d names, want 4: claim, create, batch, repair", n, len(found))
 	}
 	return found
 }
 
-// reader sends the docs' requests, as a program without SDK would.
-type reader struct {
+// docClient sends the documented requests without the SDK.
+type docClient struct {
 	t         *testing.T
 	docs      map[string]string
 	endpoint  string
@@ -51,15 +51,15 @@ type reader struct {
 	partition string
 }
 
-// send sends a request to the tests' container, and returns the status of the answer and,
-// of a batch, those of its operations. The emulator looks at no key.
-func (r *reader) send(name string, mine tokens.Token, write, previous string) (status int, each []int) {
+// send returns the response status and, for a batch, the status of each operation. The emulator
+// needs no authentication.
+func (r *docClient) send(name string, offered tokens.Token, write, previous string) (status int, each []int) {
 	r.t.Helper()
 	text := strings.NewReplacer(
 		"/dbs/billing/colls/invoices", "/dbs/"+database+"/colls/"+byMonth,
-		`"month": "2026-11"`, `"billing": {"month": "`+r.partition+`"}`, // the tests' path
+		`"month": "2026-11"`, `"billing": {"month": "`+r.partition+`"}`, // the tests' partition key path
 		`["2026-11"]`, `["`+r.partition+`"]`,
-		"4294967313", mine.String(), "RANDOM", write, "PREVIOUS", previous,
+		"4294967313", offered.String(), "RANDOM", write, "PREVIOUS", previous,
 	).Replace(r.docs[name])
 	lines := textproto.NewReader(bufio.NewReader(strings.NewReader(text)))
 	first, err := lines.ReadLine()
@@ -68,11 +68,11 @@ func (r *reader) send(name string, mine tokens.Token, write, previous string) (s
 	}
 	header, err := lines.ReadMIMEHeader()
 	if err != nil {
-		r.t.Fatalf("the docs' request %q: %v", name, err)
+		r.t.Fatalf("documented request %q: %v", name, err)
 	}
 	body, err := io.ReadAll(lines.R)
 	if err != nil || !json.Valid(body) {
-		r.t.Fatalf("the docs' request %q has no JSON: %s", name, body)
+		r.t.Fatalf("documented request %q has no JSON: %s", name, body)
 	}
 	method, path, _ := strings.Cut(strings.TrimSpace(first), " ")
 	req, err := http.NewRequestWithContext(r.t.Context(), method, r.endpoint+path, bytes.NewReader(body))
@@ -85,32 +85,31 @@ func (r *reader) send(name string, mine tokens.Token, write, previous string) (s
 		r.t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
+	response, err := io.ReadAll(resp.Body)
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	var operations []struct{ StatusCode int }
-	_ = json.Unmarshal(answer, &operations) // only a batch's is a list
+	_ = json.Unmarshal(response, &operations) // only a batch returns a list
 	for _, o := range operations {
 		each = append(each, o.StatusCode)
 	}
 	return resp.StatusCode, each
 }
 
-// Whoever sends the docs' requests is fenced, among themselves and with the guard.
-func TestDocs(t *testing.T) {
-	container := connect(t, byMonth, noRepeats, nil)
+func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
+	container := connect(t, byMonth, noRetries, nil)
 	base := &http.Transport{}
 	defer base.CloseIdleConnections()
-	r := &reader{t: t, docs: readDocs(t), endpoint: strings.TrimSuffix(cosmoslocal.Endpoint(t), "/"), client: &http.Client{Transport: base}, partition: fresh("docs")}
-	expect := func(name string, mine tokens.Token, write, previous string, want int) {
+	r := &docClient{t: t, docs: readDocs(t), endpoint: strings.TrimSuffix(cosmoslocal.Endpoint(t), "/"), client: &http.Client{Transport: base}, partition: uniqueName("docs")}
+	expect := func(name string, offered tokens.Token, write, previous string, want int) {
 		t.Helper()
-		status, each := r.send(name, mine, write, previous)
+		status, each := r.send(name, offered, write, previous)
 		if status != want {
-			t.Errorf("%s under %v: got %d, want %d", name, mine, status, want)
+			t.Errorf("%s with %v: got %d, want %d", name, offered, status, want)
 		}
 		if want == http.StatusMultiStatus && (len(each) != 2 || each[0] != http.StatusPreconditionFailed || each[1] != http.StatusFailedDependency) {
-			t.Errorf("%s under %v: got the codes %v, want 412 and 424", name, mine, each)
+			t.Errorf("%s with %v: got the codes %v, want 412 and 424", name, offered, each)
 		}
 	}
 	const token = tokens.Token(4294967313)
@@ -126,15 +125,15 @@ func TestDocs(t *testing.T) {
 	expect("batch", token+2, "c", "b", http.StatusOK)
 
 	g := New(container, docsScope, Partition(r.partition))
-	if err := g.Put(under(t, docsScope, token+1), "x", nil); !errors.Is(err, guard.ErrStale) {
-		t.Errorf("the guard under a lower token: got %v, want guard.ErrStale", err)
+	if err := g.Put(withToken(t, docsScope, token+1), "x", nil); !errors.Is(err, guard.ErrStale) {
+		t.Errorf("the guard with a lower token: got %v, want guard.ErrStale", err)
 	}
-	if err := g.Put(under(t, docsScope, token+3), "x", nil); err != nil {
+	if err := g.Put(withToken(t, docsScope, token+3), "x", nil); err != nil {
 		t.Error(err)
 	}
 	expect("batch", token+2, "d", "c", http.StatusMultiStatus)
 
-	expect("claim", tokens.Max, "", "", http.StatusOK) // the docs' wrong token
+	expect("claim", tokens.Max, "", "", http.StatusOK) // the bogus token in the repair example
 	expect("repair", token+4, "", "", http.StatusOK)
 	expect("claim", token+3, "", "", http.StatusPreconditionFailed)
 	expect("claim", token+5, "", "", http.StatusOK)

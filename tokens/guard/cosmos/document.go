@@ -13,13 +13,13 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// document is a JSON object, its values as they were written.
+// document is a JSON object with undecoded values.
 type document map[string]json.RawMessage
 
-// fields are the names of what a guard writes into a document.
+// fields holds the names of the fields that a guard adds.
 type fields struct{ token, scope, write, deleted, data string }
 
-func fieldsBeside(token string) fields {
+func newFields(token string) fields {
 	f := fields{token: token}
 	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
@@ -27,27 +27,26 @@ func fieldsBeside(token string) fields {
 	return f
 }
 
-// system are the fields that the store writes into every document.
-var system = []string{"_rid", "_self", "_etag", "_attachments", "_ts"}
+// systemFields are added by the service.
+var systemFields = []string{"_rid", "_self", "_etag", "_attachments", "_ts"}
 
 const (
 	idField  = "id"
 	ttlField = "ttl"
-	// forever keeps a document, whatever its container's default time to live is.
+	// forever overrides the container's default TTL.
 	forever = -1
 )
 
-// encode makes the document of an item: data that are that document, or one that keeps the
-// data as base64.
+// encode converts an item to a document, in the format described in the package comment.
 func (s *store) encode(key string, path []string, it items.Item) ([]byte, error) {
 	id := documentID(key)
-	doc, whole := parse(it.Data, id)
+	doc, isDocument := parse(it.Data, id)
 	switch {
 	case it.Deleted:
 		doc = document{}
 		doc.set(ttlField, forever)
 		doc.set(s.fields.deleted, true)
-	case whole:
+	case isDocument:
 		delete(doc, s.fields.data)
 		delete(doc, s.fields.deleted)
 	default:
@@ -56,79 +55,77 @@ func (s *store) encode(key string, path []string, it items.Item) ([]byte, error)
 	}
 	if s.perDocument {
 		if ttl, ok := doc[ttlField]; ok && string(ttl) != strconv.Itoa(forever) {
-			return nil, &guard.InvalidError{Field: "data", Value: "ttl " + string(ttl), Want: "none: the token would expire with the document"}
+			return nil, &guard.InvalidError{Field: "data", Value: "ttl " + string(ttl), Want: "no ttl, because the token would expire with the document"}
 		}
 		doc.set(ttlField, forever)
 	}
-	doc.set(s.fields.token, uint64(it.Token)) // tokens are texts in JSON, conditions want a number
+	doc.set(s.fields.token, uint64(it.Token)) // Token marshals as a string, but conditions need a number
 	doc.set(s.fields.scope, it.Scope)
 	doc.set(s.fields.write, it.WriteID)
-	return s.place(doc, id, path)
+	return s.marshal(doc, id, path)
 }
 
-// parse reads data that are a document: a JSON object with the id that is to be its own.
+// parse reports whether data is a JSON object with the given ID, and returns it.
 func parse(data []byte, id string) (doc document, ok bool) {
-	var has string
-	ok = utf8.Valid(data) && json.Unmarshal(data, &doc) == nil && json.Unmarshal(doc[idField], &has) == nil && has == id
+	var value string
+	ok = utf8.Valid(data) && json.Unmarshal(data, &doc) == nil && json.Unmarshal(doc[idField], &value) == nil && value == id
 	return doc, ok
 }
 
-// place writes id and partition key into a document, unless it has another key, and returns
-// its text.
-func (s *store) place(doc document, id string, path []string) ([]byte, error) {
+// marshal sets the ID and partition key and encodes doc. It rejects a different partition key.
+func (s *store) marshal(doc document, id string, path []string) ([]byte, error) {
 	doc.set(idField, id)
 	if !s.perDocument {
-		if err := doc.place(path, s.partition); err != nil {
+		if err := doc.setPath(path, s.partition); err != nil {
 			return nil, err
 		}
 	}
 	return json.Marshal(doc)
 }
 
-// set gives a field a value, which JSON can hold.
 func (d document) set(field string, value any) {
 	text, err := json.Marshal(value)
 	if err != nil {
-		panic(err) // all callers give numbers, texts, and bytes
+		panic(err) // callers pass only values that always marshal
 	}
 	d[field] = text
 }
 
-// place writes a text at a path, and refuses a document that has another there.
-func (d document) place(path []string, text string) error {
-	there, ok := d[path[0]]
+// setPath sets a nested field to text, and fails if it already has another value.
+func (d document) setPath(path []string, text string) error {
+	existing, ok := d[path[0]]
 	if len(path) > 1 {
 		inner := document{}
-		if ok && (json.Unmarshal(there, &inner) != nil || inner == nil) {
-			return misplaced(path[0], there, "an object")
+		if ok && (json.Unmarshal(existing, &inner) != nil || inner == nil) {
+			return partitionMismatch(path[0], existing, "an object")
 		}
-		if err := inner.place(path[1:], text); err != nil {
+		if err := inner.setPath(path[1:], text); err != nil {
 			return err
 		}
 		d.set(path[0], inner)
 		return nil
 	}
-	var has string
-	if ok && (json.Unmarshal(there, &has) != nil || has != text) {
-		return misplaced(path[0], there, fmt.Sprintf("%q, or no such field", text))
+	var value string
+	if ok && (json.Unmarshal(existing, &value) != nil || value != text) {
+		return partitionMismatch(path[0], existing, fmt.Sprintf("%q or absent", text))
 	}
 	d.set(path[0], text)
 	return nil
 }
 
-func misplaced(field string, there json.RawMessage, want string) error {
-	return &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%s: %.40s", field, there), Want: field + " to be " + want}
+func partitionMismatch(field string, existing json.RawMessage, want string) error {
+	return &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%s: %.40s", field, existing), Want: field + " to be " + want}
 }
 
-// decode makes the item of a document.
+// decode is the inverse of encode.
 func (s *store) decode(key string, text []byte, etag string) (items.Item, error) {
 	var doc document
 	if err := json.Unmarshal(text, &doc); err != nil {
-		return items.Item{}, fmt.Errorf("document of %q: %w", key, err)
+		return items.Item{}, fmt.Errorf("decode document %q: %w", key, err)
 	}
 	it := items.Item{Exists: true, Version: etag}
 	var err error
-	if it.Meta, err = s.fields.stamp(key, doc); err != nil {
+	if it.Meta, err = s.fields.meta(key, doc); err != nil {
 		return items.Item{}, err
 	}
 	if it.Deleted = string(doc[s.fields.deleted]) == "true"; it.Deleted {
@@ -136,11 +133,11 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	}
 	if data, ok := doc[s.fields.data]; ok {
 		if err := json.Unmarshal(data, &it.Data); err != nil {
-			return items.Item{}, stored(key, s.fields.data, data)
+			return items.Item{}, corruptField(key, s.fields.data, data)
 		}
 		return it, nil
 	}
-	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted}, system...) {
+	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted}, systemFields...) {
 		delete(doc, f)
 	}
 	if s.perDocument {
@@ -150,12 +147,11 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	return it, err
 }
 
-// stamp reads who has written a document last.
-func (f fields) stamp(key string, doc document) (items.Meta, error) {
+func (f fields) meta(key string, doc document) (items.Meta, error) {
 	var st items.Meta
 	for field, to := range map[string]*string{f.scope: &st.Scope, f.write: &st.WriteID} {
 		if text, ok := doc[field]; ok && json.Unmarshal(text, to) != nil {
-			return items.Meta{}, stored(key, field, text)
+			return items.Meta{}, corruptField(key, field, text)
 		}
 	}
 	text := string(doc[f.token])
@@ -164,12 +160,12 @@ func (f fields) stamp(key string, doc document) (items.Meta, error) {
 	}
 	n, err := strconv.ParseFloat(text, 64)
 	if err != nil || n != math.Trunc(n) || n < 1 || n > float64(tokens.Max) {
-		return items.Meta{}, stored(key, f.token, doc[f.token])
+		return items.Meta{}, corruptField(key, f.token, doc[f.token])
 	}
 	st.Token = tokens.Token(n)
 	return st, nil
 }
 
-func stored(key, field string, value json.RawMessage) error {
+func corruptField(key, field string, value json.RawMessage) error {
 	return &guard.CorruptTokenError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
 }

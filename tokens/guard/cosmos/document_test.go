@@ -13,8 +13,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// No two keys have one id, none has a fence's, and each id is one that the store takes.
-func TestDocumentIDs(t *testing.T) {
+func TestDocumentIDsAreValidAndUnique(t *testing.T) {
 	scope := "a lease/with ? # \\ \" é and more"
 	ids := map[string]string{fenceID(scope): "the fence"}
 	allowed := regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._:@-]*$`)
@@ -26,16 +25,16 @@ func TestDocumentIDs(t *testing.T) {
 	for _, k := range keys {
 		id := documentID(k)
 		if other, taken := ids[id]; taken {
-			t.Errorf("%q and %q have the id %q", k, other, id)
+			t.Errorf("%q and %q have the ID %q", k, other, id)
 		}
 		ids[id] = k
 		if !allowed.MatchString(id) || len(id) > 1023 {
-			t.Errorf("%q has the id %q", k, id)
+			t.Errorf("%q has the ID %q", k, id)
 		}
 	}
 	for _, k := range []string{"cursor", "invoice-2026-11.json", "A:1@2_3"} {
 		if documentID(k) != k {
-			t.Errorf("%q has the id %q, want the key itself", k, documentID(k))
+			t.Errorf("%q has the ID %q, want the key itself", k, documentID(k))
 		}
 	}
 }
@@ -43,11 +42,11 @@ func TestDocumentIDs(t *testing.T) {
 var testPath = []string{"billing", "month"}
 
 func testStore(perDocument bool) *store {
-	return &store{scope: "nightly", fields: fieldsBeside(items.DefaultField), partition: "2026-11", perDocument: perDocument}
+	return &store{scope: "nightly", fields: newFields(items.DefaultField), partition: "2026-11", perDocument: perDocument}
 }
 
-func TestDocuments(t *testing.T) {
-	stamp := items.Meta{Scope: "nightly", Token: tokens.Max, WriteID: "W1"}
+func TestDocumentEncodingRoundTrips(t *testing.T) {
+	meta := items.Meta{Scope: "nightly", Token: tokens.Max, WriteID: "W1"}
 	for _, tt := range []struct {
 		name, data, document, back string
 	}{
@@ -77,26 +76,26 @@ func TestDocuments(t *testing.T) {
 			`{"id": "j"}`,
 		},
 		{
-			"no UTF-8", "{\"a\":\"\xff\"}",
+			"invalid UTF-8", "{\"a\":\"\xff\"}",
 			`{"billing":{"month":"2026-11"},"id":"k","last_fencing_data":"eyJhIjoi/yJ9","last_fencing_scope":"nightly","last_fencing_token":9007199254740991,"last_fencing_write":"W1"}`,
 			"{\"a\":\"\xff\"}",
 		},
 	} {
 		s := testStore(false)
-		got, err := s.encode("k", testPath, items.Item{Meta: stamp, Exists: true, Data: []byte(tt.data)})
+		got, err := s.encode("k", testPath, items.Item{Meta: meta, Exists: true, Data: []byte(tt.data)})
 		if err != nil || string(got) != tt.document {
 			t.Errorf("%s: got %s %v, want %s", tt.name, got, err, tt.document)
 			continue
 		}
 		back, err := s.decode("k", got, "v")
-		want := items.Item{Meta: stamp, Exists: true, Version: "v", Data: []byte(tt.back)}
+		want := items.Item{Meta: meta, Exists: true, Version: "v", Data: []byte(tt.back)}
 		if err != nil || !reflect.DeepEqual(back, want) {
-			t.Errorf("%s: came back as %+v %v, want %+v", tt.name, back, err, want)
+			t.Errorf("%s: decoded %+v %v, want %+v", tt.name, back, err, want)
 		}
 	}
 }
 
-func TestTombstones(t *testing.T) {
+func TestTombstoneEncodingRoundTrips(t *testing.T) {
 	s := testStore(false)
 	dead := items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "W"}, Exists: true, Deleted: true}
 	got, err := s.encode("k", testPath, dead)
@@ -105,26 +104,25 @@ func TestTombstones(t *testing.T) {
 		t.Fatalf("got %s %v, want %s", got, err, want)
 	}
 	if back, err := s.decode("k", got, ""); err != nil || !reflect.DeepEqual(back, dead) {
-		t.Errorf("came back as %+v %v, want %+v", back, err, dead)
+		t.Errorf("decoded %+v %v, want %+v", back, err, dead)
 	}
 }
 
-// A document that has its own token never expires.
-func TestPerDocumentTimeToLive(t *testing.T) {
+func TestPerDocumentDisablesTTL(t *testing.T) {
 	s := testStore(true)
 	got, err := s.encode("k", []string{"id"}, items.Item{Meta: items.Meta{Token: 7}, Data: []byte(`{"id":"k","a":1}`)})
 	if want := `{"a":1,"id":"k","last_fencing_scope":"","last_fencing_token":7,"last_fencing_write":"","ttl":-1}`; err != nil || string(got) != want {
 		t.Errorf("got %s %v, want %s", got, err, want)
 	}
 	if back, err := s.decode("k", got, ""); err != nil || string(back.Data) != `{"a":1,"id":"k"}` {
-		t.Errorf("came back as %s %v", back.Data, err)
+		t.Errorf("decoded %s %v", back.Data, err)
 	}
 	if _, err := s.encode("k", []string{"id"}, items.Item{Data: []byte(`{"id":"k","ttl":60}`)}); !errors.Is(err, guard.ErrInvalid) {
 		t.Errorf("ttl 60: got %v, want ErrInvalid", err)
 	}
 }
 
-func TestMisplacedData(t *testing.T) {
+func TestWrongPartitionKeyIsRejected(t *testing.T) {
 	for _, data := range []string{`{"id":"k","billing":1}`, `{"id":"k","billing":null}`, `{"id":"k","billing":{"month":"2026-12"}}`, `{"id":"k","billing":{"month":7}}`} {
 		if _, err := testStore(false).encode("k", testPath, items.Item{Data: []byte(data)}); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", data, err)
@@ -132,7 +130,7 @@ func TestMisplacedData(t *testing.T) {
 	}
 }
 
-func TestStoredTokens(t *testing.T) {
+func TestStoredTokensAreValidated(t *testing.T) {
 	for text, want := range map[string]tokens.Token{
 		`1`: 1, `9007199254740991`: tokens.Max, `5.0`: 5, `4294967297`: 1<<32 + 1, `null`: 0, ``: 0,
 	} {
@@ -140,20 +138,20 @@ func TestStoredTokens(t *testing.T) {
 		if text != "" {
 			doc["last_fencing_token"] = json.RawMessage(text)
 		}
-		if got, err := testStore(false).fields.stamp("k", doc); err != nil || got.Token != want {
+		if got, err := testStore(false).fields.meta("k", doc); err != nil || got.Token != want {
 			t.Errorf("%s: got %v %v, want %v", text, got.Token, err, want)
 		}
 	}
 	for _, text := range []string{`0`, `-1`, `1.5`, `9007199254740992`, `1e300`, `"5"`, `true`, `{}`, `[1]`} {
 		var bad *guard.CorruptTokenError
-		_, err := testStore(false).fields.stamp("k", document{"last_fencing_token": json.RawMessage(text)})
+		_, err := testStore(false).fields.meta("k", document{"last_fencing_token": json.RawMessage(text)})
 		if !errors.As(err, &bad) || bad.Key != "k" || bad.Field != "last_fencing_token" || bad.Value != text {
-			t.Errorf("%s: got %#v, want a CorruptTokenError that has it", text, err)
+			t.Errorf("%s: got %#v, want a CorruptTokenError with that value", text, err)
 		}
 	}
 }
 
-func TestConditions(t *testing.T) {
+func TestConditionMatchesFenceState(t *testing.T) {
 	for _, tt := range []struct {
 		chained bool
 		prev    state
@@ -170,8 +168,8 @@ func TestConditions(t *testing.T) {
 	}
 }
 
-// What stands in a fence goes into conditions, so it is looked at before.
-func TestForeignFences(t *testing.T) {
+// The write ID goes into conditions unescaped, so it must be validated.
+func TestFenceDocumentIsValidated(t *testing.T) {
 	for text, want := range map[string]error{
 		`{"last_fencing_token":5,"last_fencing_write":"' OR true"}`:   guard.ErrCorruptToken,
 		`{"last_fencing_token":5,"last_fencing_write":7}`:             guard.ErrCorruptToken,
@@ -181,48 +179,47 @@ func TestForeignFences(t *testing.T) {
 		`{"last_fencing_token":5,"last_fencing_scope":"nightly"}`:     nil,
 		`{"last_fencing_token":5,"last_fencing_write":"claim-ABC-1"}`: nil,
 	} {
-		if now, err := newFence(testStore(false), false).decode([]byte(text)); !errors.Is(err, want) || err == nil && now.token != 5 {
-			t.Errorf("%s: got %v %v, want %v", text, now, err, want)
+		if current, err := newFence(testStore(false), false).decode([]byte(text)); !errors.Is(err, want) || err == nil && current.token != 5 {
+			t.Errorf("%s: got %v %v, want %v", text, current, err, want)
 		}
 	}
 }
 
-func TestBadOptions(t *testing.T) {
-	container := dial(t, "http://127.0.0.1:1", byMonth, noRepeats, nil)
+func TestInvalidOptionsFailEveryCall(t *testing.T) {
+	container := dial(t, "http://127.0.0.1:1", byMonth, noRetries, nil)
 	for name, options := range map[string][]Option{
 		"neither":         nil,
 		"both":            {Partition("p"), PerDocument()},
 		"empty partition": {Partition("")},
 		"long partition":  {Partition(strings.Repeat("x", 2049))},
 		"control":         {Partition("a\x07")},
-		"no UTF-8":        {Partition("\xff")},
+		"invalid UTF-8":   {Partition("\xff")},
 		"emoji":           {Partition("😀")},
 		"parallel":        {PerDocument(), Parallel()},
-		"own field":       {Partition("p"), Field("_token")},
+		"system field":    {Partition("p"), Field("_token")},
 		"quoted field":    {Partition("p"), Field(`a"b`)},
 		"injected field":  {Partition("p"), Field("a = 1 OR c.a")},
 		"long field":      {Partition("p"), Field(strings.Repeat("x", 65))},
 	} {
 		g := New(container, "nightly", options...)
-		if err := g.Put(under(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
+		if err := g.Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
-		if err := g.Batch(under(t, "nightly", 5), nil); !errors.Is(err, guard.ErrInvalid) {
+		if err := g.Batch(withToken(t, "nightly", 5), nil); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: Batch: got %v, want ErrInvalid", name, err)
 		}
 	}
-	if err := New(nil, "nightly", PerDocument()).Put(under(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
+	if err := New(nil, "nightly", PerDocument()).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
 		t.Errorf("no container: got %v, want ErrInvalid", err)
 	}
 }
 
-// A token of an earlier answer never takes the place of a later one's.
-func TestSession(t *testing.T) {
+func TestSessionTokenOnlyAdvances(t *testing.T) {
 	var s session
 	if s.token() != nil {
-		t.Error("a token before any answer")
+		t.Error("got a token before any response")
 	}
-	for _, tt := range []struct{ learn, want string }{
+	for _, tt := range []struct{ merge, want string }{
 		{"", ""},
 		{"0:-1#12", "0:-1#12"},
 		{"0:-1#9", "0:-1#12"},
@@ -233,9 +230,9 @@ func TestSession(t *testing.T) {
 		{"0:strange", "0:strange,1:2#3"},
 		{"nothing", "0:strange,1:2#3"},
 	} {
-		s.learn(tt.learn)
+		s.merge(tt.merge)
 		if got := s.token(); got == nil && tt.want != "" || got != nil && *got != tt.want {
-			t.Errorf("after %q: got %v, want %q", tt.learn, got, tt.want)
+			t.Errorf("after %q: got %v, want %q", tt.merge, got, tt.want)
 		}
 	}
 }

@@ -61,7 +61,7 @@ type position struct {
 }
 
 func at(cursor []byte) (p position) {
-	_ = json.Unmarshal(cursor, &p) // there is none before the first night
+	_ = json.Unmarshal(cursor, &p) // empty on the first run
 	return p
 }
 

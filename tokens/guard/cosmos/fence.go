@@ -19,30 +19,30 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// fence is a scope's document in a partition: token, scope, and the write id of the newest
-// batch. A claim changes the token and leaves the write id. Nothing deletes it.
+// fence accesses a scope's fence document, which holds the token and the write ID of the last
+// batch. A claim preserves the write ID. The document is never deleted.
 type fence struct {
 	store    *store
 	id       string
 	parallel bool
-	turn     chan struct{} // one batch of this process at a time, unless parallel
+	sem      chan struct{} // serializes this guard's batches, unless parallel is set
 
 	mu        sync.Mutex // guards what follows
-	last      state      // as this process has seen it last
-	creations []creation // the oldest first
+	last      state      // last observed state
+	creations []creation // oldest first
 }
 
-// creation is a write of a document that was not there, and the fence on which it rests.
+// creation records the fence state that a pending create expects.
 type creation struct {
 	write string
 	prev  state
 }
 
-// maxCreations bounds the creations that are remembered. Those that have failed stay, so the
-// oldest goes first: a copy of one that is forgotten is sent under a newer condition.
+// maxCreations limits fence.creations, where failed creates accumulate. The oldest is evicted
+// first, and would be resent with a newer condition.
 const maxCreations = 1024
 
-// state is what a fence says. The zero state is that of no fence.
+// state is the content of a fence. It is zero if the fence is missing.
 type state struct {
 	token tokens.Token
 	write string
@@ -51,25 +51,25 @@ type state struct {
 var _ items.Fence = (*fence)(nil)
 
 func newFence(s *store, parallel bool) *fence {
-	return &fence{store: s, id: fenceID(s.scope), parallel: parallel, turn: make(chan struct{}, 1)}
+	return &fence{store: s, id: fenceID(s.scope), parallel: parallel, sem: make(chan struct{}, 1)}
 }
 
 // Raise implements items.Fence.
 func (f *fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) {
-	path, err := f.store.look(ctx)
+	path, err := f.store.ensureChecked(ctx)
 	if err != nil {
 		return 0, err
 	}
 	err = f.patch(ctx, t)
-	if absent(err) {
+	if isNotFound(err) {
 		err = f.create(ctx, path, t)
 	}
 	switch code := status(err); {
 	case err == nil:
 		return t, nil
 	case code == http.StatusPreconditionFailed:
-		if now, err := f.look(ctx); err != nil || now.token > t {
-			return now.token, err
+		if current, err := f.fetch(ctx); err != nil || current.token > t {
+			return current.token, err
 		}
 	case code != http.StatusConflict:
 		return 0, err
@@ -77,9 +77,8 @@ func (f *fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error)
 	return 0, fmt.Errorf("%w: the fence of %q: %w", guard.ErrBusy, f.store.scope, err)
 }
 
-// patch raises the token of the fence that is there, and has it never expire, whoever made
-// it. Its answer has the whole of it, so that the write id is known that the first batch has
-// to name.
+// patch raises an existing fence and disables its expiry. The response includes the write ID, which
+// the first batch needs.
 func (f *fence) patch(ctx context.Context, t tokens.Token) error {
 	s := f.store
 	var p azcosmos.PatchOperations
@@ -91,21 +90,20 @@ func (f *fence) patch(ctx context.Context, t tokens.Token) error {
 	return err
 }
 
-// notAbove is the condition that the fence has a token, and none above t. What is lower and no
-// token, a fraction or a negative number, is left as it is.
+// notAbove returns the condition that the fence is an integer from 1 to t, so that corrupt values
+// are not overwritten.
 func (f *fence) notAbove(t tokens.Token) string {
 	return fmt.Sprintf("FROM c WHERE c.%s <= %d AND c.%[1]s >= 1 AND FLOOR(c.%[1]s) = c.%[1]s", f.store.fields.token, uint64(t))
 }
 
-// create makes the fence, which no time to live ends.
 func (f *fence) create(ctx context.Context, path []string, t tokens.Token) error {
-	s, now := f.store, state{token: t, write: rand.Text()}
+	s, current := f.store, state{token: t, write: rand.Text()}
 	doc := document{}
-	doc.set(s.fields.token, uint64(now.token))
+	doc.set(s.fields.token, uint64(current.token))
 	doc.set(s.fields.scope, s.scope)
-	doc.set(s.fields.write, now.write)
+	doc.set(s.fields.write, current.write)
 	doc.set(ttlField, forever)
-	text, err := s.place(doc, f.id, path)
+	text, err := s.marshal(doc, f.id, path)
 	if err != nil {
 		return err
 	}
@@ -113,16 +111,15 @@ func (f *fence) create(ctx context.Context, path []string, t tokens.Token) error
 		return s.container.CreateItem(ctx, s.partitionOf(f.id), text, nil)
 	})
 	if err == nil {
-		f.note(now)
+		f.remember(current)
 	}
 	return err
 }
 
-// Read implements items.Fence. It asks by a write that changes nothing: under session
-// consistency a read may miss what another process has just written. What is no fence refuses
-// the write, and is told as it is read then.
+// Read implements items.Fence. It uses a no-op patch, because with session consistency a read can
+// miss another process's claim. A corrupt fence fails the patch and is read for the error.
 func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
-	if _, err := f.store.look(ctx); err != nil {
+	if _, err := f.store.ensureChecked(ctx); err != nil {
 		return 0, err
 	}
 	var p azcosmos.PatchOperations
@@ -133,25 +130,25 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 		if err := backoff.Resend(ctx, n, last); err != nil {
 			return 0, err
 		}
-		now, err := f.change(ctx, opRead, p)
+		current, err := f.change(ctx, opRead, p)
 		if status(err) == http.StatusPreconditionFailed {
-			if _, bad := f.look(ctx); bad != nil {
-				err = bad
+			if _, readErr := f.fetch(ctx); readErr != nil {
+				err = readErr
 			}
 		}
 		switch {
-		case absent(err):
+		case isNotFound(err):
 			return 0, nil
-		case err == nil || final(err):
-			return now.token, err
+		case err == nil || isPermanent(err):
+			return current.token, err
 		}
 		last = err
 	}
 	return 0, last
 }
 
-// final reports whether another attempt to read would end in the same way.
-func final(err error) bool {
+// isPermanent reports whether a retry would fail in the same way.
+func isPermanent(err error) bool {
 	for _, e := range []error{items.ErrRejected, guard.ErrNotSent, guard.ErrCorruptToken, guard.ErrScope} {
 		if errors.Is(err, e) {
 			return true
@@ -160,7 +157,7 @@ func final(err error) bool {
 	return false
 }
 
-// change patches the fence that is there, and returns what it is then.
+// change patches the fence and returns its new state.
 func (f *fence) change(ctx context.Context, op string, p azcosmos.PatchOperations) (state, error) {
 	s := f.store
 	r, err := s.send(ctx, op, func(ctx context.Context) (azcosmos.ItemResponse, error) {
@@ -169,73 +166,69 @@ func (f *fence) change(ctx context.Context, op string, p azcosmos.PatchOperation
 	if err != nil {
 		return state{}, err
 	}
-	now, err := f.decode(r.Value)
+	current, err := f.decode(r.Value)
 	if err == nil {
-		f.note(now)
+		f.remember(current)
 	}
-	return now, err
+	return current, err
 }
 
-// look reads the fence.
-func (f *fence) look(ctx context.Context) (state, error) {
+func (f *fence) fetch(ctx context.Context) (state, error) {
 	text, _, err := f.store.read(ctx, f.id)
 	if err != nil || text == nil {
 		return state{}, err
 	}
-	now, err := f.decode(text)
+	current, err := f.decode(text)
 	if err == nil {
-		f.note(now)
+		f.remember(current)
 	}
-	return now, err
+	return current, err
 }
 
-// ids of writes are put into conditions, which the SDK does not quote.
-var writeIDs = regexp.MustCompile(`^[A-Za-z0-9-]{0,64}$`)
+// validWriteID prevents injection, because the SDK does not escape conditions.
+var validWriteID = regexp.MustCompile(`^[A-Za-z0-9-]{0,64}$`)
 
 func (f *fence) decode(text []byte) (state, error) {
 	s := f.store
 	var doc document
 	if err := json.Unmarshal(text, &doc); err != nil {
-		return state{}, fmt.Errorf("fence of %q: %w", s.scope, err)
+		return state{}, fmt.Errorf("decode the fence of %q: %w", s.scope, err)
 	}
-	stamp, err := s.fields.stamp(f.id, doc)
+	meta, err := s.fields.meta(f.id, doc)
 	switch {
 	case err != nil:
 		return state{}, err
-	case stamp.Scope != "" && stamp.Scope != s.scope:
-		return state{}, &guard.ScopeError{Key: f.id, Scope: s.scope, Stored: stamp.Scope}
-	case stamp.Token == 0:
-		return state{}, stored(f.id, s.fields.token, json.RawMessage("absent"))
-	case !writeIDs.MatchString(stamp.WriteID):
-		return state{}, stored(f.id, s.fields.write, doc[s.fields.write])
+	case meta.Scope != "" && meta.Scope != s.scope:
+		return state{}, &guard.ScopeError{Key: f.id, Scope: s.scope, Stored: meta.Scope}
+	case meta.Token == 0:
+		return state{}, corruptField(f.id, s.fields.token, json.RawMessage("absent"))
+	case !validWriteID.MatchString(meta.WriteID):
+		return state{}, corruptField(f.id, s.fields.write, doc[s.fields.write])
 	}
-	return state{token: stamp.Token, write: stamp.WriteID}, nil
+	return state{token: meta.Token, write: meta.WriteID}, nil
 }
 
-// note takes down how the fence was seen. Of one token the newest sight counts; an outdated one
-// costs the next batch a look.
-func (f *fence) note(now state) {
+// remember caches the fence's state. An outdated write ID only costs the next batch a retry.
+func (f *fence) remember(current state) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if now.token >= f.last.token {
-		f.last = now
+	if current.token >= f.last.token {
+		f.last = current
 	}
 }
 
-// previous is what the fence is before a batch under t: as the last answer left it, or, if
-// that was under another token, as it is read.
+// previous returns the cached state if it has token t, and otherwise reads the fence.
 func (f *fence) previous(ctx context.Context, t tokens.Token) (state, error) {
 	f.mu.Lock()
-	now := f.last
+	current := f.last
 	f.mu.Unlock()
-	if now.token == t {
-		return now, nil
+	if current.token == t {
+		return current, nil
 	}
-	return f.look(ctx)
+	return f.fetch(ctx)
 }
 
-// condition is that of a batch on the fence: it is at the batch's token and, in a chain,
-// no batch has come since prev.
+// condition requires the fence to have prev's token and, if chained is set, its write ID.
 func (f *fence) condition(prev state, chained bool) string {
 	is := fmt.Sprintf("FROM c WHERE c.%s = %d", f.store.fields.token, uint64(prev.token))
 	switch {
@@ -247,11 +240,10 @@ func (f *fence) condition(prev state, chained bool) string {
 	return fmt.Sprintf("%s AND c.%s = '%s'", is, f.store.fields.write, prev.write)
 }
 
-// errMoved: the fence was not as a batch's condition wants it.
-var errMoved = errors.New("the fence has moved")
+// errMoved means that a batch's condition on the fence failed.
+var errMoved = errors.New("fence has changed")
 
-// request makes a batch: the patch of the fence that leaves the batch's write id in it, and
-// the operations that fill adds.
+// request builds a batch from a patch of the fence and the operations that fill adds.
 func (f *fence) request(condition, write string, fill func(*azcosmos.TransactionalBatch)) azcosmos.TransactionalBatch {
 	var p azcosmos.PatchOperations
 	p.SetCondition(condition)
@@ -262,30 +254,29 @@ func (f *fence) request(condition, write string, fill func(*azcosmos.Transaction
 	return b
 }
 
-// try sends such a batch once, after which the fence is next, and returns what came of the
-// operations behind the patch.
-// errMoved and an *OperationError say that nothing was written.
-func (f *fence) try(ctx context.Context, op string, next state, b azcosmos.TransactionalBatch) ([]azcosmos.TransactionalBatchResult, error) {
+// execute sends a batch that changes the fence to next, and returns the results of the caller's
+// operations. errMoved and *OperationError mean that the request wrote nothing.
+func (f *fence) execute(ctx context.Context, op string, next state, b azcosmos.TransactionalBatch) ([]azcosmos.TransactionalBatchResult, error) {
 	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := f.store.container.ExecuteTransactionalBatch(ctx, b, nil)
-	if err = f.store.note(op, r.RawResponse, err); err == nil {
-		err = failure(r)
+	if err = f.store.observe(op, r.RawResponse, err); err == nil {
+		err = batchError(r)
 	}
 	if err != nil {
 		return nil, attempts.Mark(err)
 	}
-	f.note(next)
+	f.remember(next)
 	return r.OperationResults[min(1, len(r.OperationResults)):], nil
 }
 
-// transient answers say that nothing was done, and that it may be the next time.
+// transient lists the operation statuses for which a failed batch can be retried.
 var transient = []int{
 	http.StatusRequestTimeout, http.StatusGone, http.StatusTooManyRequests, statusRetryWith,
 	http.StatusInternalServerError, http.StatusServiceUnavailable,
 }
 
-// failure is why a batch that was answered was not carried out: the SDK has no error for it.
-func failure(r azcosmos.TransactionalBatchResponse) error {
+// batchError returns the cause of a failed batch, which the SDK does not report as an error.
+func batchError(r azcosmos.TransactionalBatchResponse) error {
 	if r.Success {
 		return nil
 	}
@@ -293,37 +284,36 @@ func failure(r azcosmos.TransactionalBatchResponse) error {
 		switch code := int(o.StatusCode); {
 		case code == http.StatusFailedDependency:
 		case slices.Contains(transient, code):
-			return fmt.Errorf("%w: operation %d of the batch: %d", guard.ErrBusy, i-1, code)
+			return fmt.Errorf("%w: batch operation %d failed with status %d", guard.ErrBusy, i-1, code)
 		case i > 0:
 			return &OperationError{Index: i - 1, StatusCode: code}
 		case code == http.StatusNotFound || code == http.StatusPreconditionFailed:
 			return errMoved
 		default:
-			return fmt.Errorf("%w: the patch of the fence: %d", items.ErrRejected, code)
+			return fmt.Errorf("%w: fence patch failed with status %d", items.ErrRejected, code)
 		}
 	}
-	return errors.New("the batch was answered with 207 and without a cause")
+	return errors.New("batch failed with status 207 but no failed operation")
 }
 
-// take waits for this process's turn to send a batch, and returns what ends it.
-func (f *fence) take(ctx context.Context) (func(), error) {
+// lock waits for this guard's other batches and returns the unlock function.
+func (f *fence) lock(ctx context.Context) (func(), error) {
 	if f.parallel {
 		return func() {}, nil
 	}
 	select {
-	case f.turn <- struct{}{}:
-		return func() { <-f.turn }, nil
+	case f.sem <- struct{}{}:
+		return func() { <-f.sem }, nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("%w: other batches of this guard: %w", guard.ErrBusy, context.Cause(ctx))
+		return nil, fmt.Errorf("%w: waiting for another batch: %w", guard.ErrBusy, context.Cause(ctx))
 	}
 }
 
-// swap carries out a write of one document, which fill adds, as items.Store wants it. Its
-// condition on the document's version lets at most one of its copies take effect. Only a
-// creation is in the chain as well: a late one would find nothing again after a deletion
-// by Batch.
+// swap applies the single-document write that fill adds. The ETag deduplicates replacements. A
+// create also depends on the fence's write ID, because a delayed copy could otherwise restore a
+// document that Batch has deleted.
 func (f *fence) swap(ctx context.Context, next items.Meta, creates bool, fill func(*azcosmos.TransactionalBatch)) (string, error) {
-	release, err := f.take(ctx)
+	release, err := f.lock(ctx)
 	if err != nil {
 		return "", err
 	}
@@ -335,25 +325,25 @@ func (f *fence) swap(ctx context.Context, next items.Meta, creates bool, fill fu
 		}
 	}
 	if prev.token != next.Token {
-		return "", fmt.Errorf("%w: it is at %v", items.ErrFenceMismatch, prev.token)
+		return "", fmt.Errorf("%w: found %v", items.ErrFenceMismatch, prev.token)
 	}
 	request := f.request(f.condition(prev, chained), next.WriteID, fill)
-	results, err := f.try(ctx, opWrite, state{next.Token, next.WriteID}, request)
+	results, err := f.execute(ctx, opWrite, state{next.Token, next.WriteID}, request)
 	switch {
 	case err == nil:
-		f.created(next.WriteID)
+		f.forgetCreation(next.WriteID)
 		return versionOf(results), nil
 	case errors.Is(err, errMoved):
-		return "", f.refused(ctx, next.Token, err)
+		return "", f.mismatchError(ctx, next.Token, err)
 	}
 	failed, _ := errors.AsType[*OperationError](err)
-	return "", changed(failed.status(), err)
+	return "", swapError(failed.status(), err)
 }
 
-// beforeCreation is what the fence has to be for a creation, and for all copies of it: a
-// later copy under a newer condition would make anew what a batch has deleted since.
+// beforeCreation returns the fence state that a create expects. It is the same for every resend,
+// because a newer condition could restore a deleted document.
 func (f *fence) beforeCreation(ctx context.Context, next items.Meta) (state, error) {
-	if prev, again := f.creating(next.WriteID); again {
+	if prev, again := f.pendingCreation(next.WriteID); again {
 		return prev, nil
 	}
 	prev, err := f.previous(ctx, next.Token)
@@ -369,7 +359,7 @@ func (f *fence) beforeCreation(ctx context.Context, next items.Meta) (state, err
 	return prev, nil
 }
 
-func (f *fence) creating(write string) (prev state, ok bool) {
+func (f *fence) pendingCreation(write string) (prev state, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, c := range f.creations {
@@ -380,26 +370,26 @@ func (f *fence) creating(write string) (prev state, ok bool) {
 	return state{}, false
 }
 
-func (f *fence) created(write string) {
+func (f *fence) forgetCreation(write string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.creations = slices.DeleteFunc(f.creations, func(c creation) bool { return c.write == write })
 }
 
-// refused is why the fence has refused a write. With another batch of the same token in
-// between, a copy of the same write perhaps, the document is to be looked at anew.
-func (f *fence) refused(ctx context.Context, t tokens.Token, refusal error) error {
-	now, err := f.look(ctx)
+// mismatchError explains a failed fence condition. If only the write ID changed, possibly by a copy
+// of this write, it reports a conflict so that the document is read again.
+func (f *fence) mismatchError(ctx context.Context, t tokens.Token, cause error) error {
+	current, err := f.fetch(ctx)
 	switch {
 	case err != nil:
-		return errors.Join(refusal, err)
-	case now.token != t:
-		return fmt.Errorf("%w: it is at %v (%w)", items.ErrFenceMismatch, now.token, refusal)
+		return errors.Join(cause, err)
+	case current.token != t:
+		return fmt.Errorf("%w: found %v (%w)", items.ErrFenceMismatch, current.token, cause)
 	}
-	return fmt.Errorf("%w (%w)", &items.ConflictError{}, refusal)
+	return fmt.Errorf("%w (%w)", &items.ConflictError{}, cause)
 }
 
-// versionOf is the document's, of a batch of one operation; empty if it was not told.
+// versionOf returns the ETag of the first result, if any.
 func versionOf(results []azcosmos.TransactionalBatchResult) string {
 	if len(results) == 0 {
 		return ""

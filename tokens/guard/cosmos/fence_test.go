@@ -13,14 +13,13 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// lagging answers each read of a fence as the first one was answered, as a replica may that
-// lags behind what other sessions have written.
+// lagging imitates a lagging replica by repeating the first response to all fence reads.
 type lagging struct {
 	base http.RoundTripper
 
 	mu     sync.Mutex // guards what follows
 	header http.Header
-	body   []byte // of the first answer
+	body   []byte // of the first response
 }
 
 func (l *lagging) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -43,17 +42,16 @@ func (l *lagging) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// What another process has claimed HighestToken sees, also where reads lag behind: an HTTP service
-// admits by it.
-func TestNewestDoesNotLag(t *testing.T) {
+// httpguard depends on this to reject stale requests.
+func TestHighestTokenIgnoresLaggingReplica(t *testing.T) {
 	const scope = "nightly-billing"
 	slow := &lagging{}
-	one := New(connect(t, byMonth, noRepeats, nil), scope, Partition("newest"))
-	two := New(connect(t, byMonth, noRepeats, func(base http.RoundTripper) http.RoundTripper {
+	one := New(connect(t, byMonth, noRetries, nil), scope, Partition("highest"))
+	two := New(connect(t, byMonth, noRetries, func(base http.RoundTripper) http.RoundTripper {
 		slow.base = base
 		return slow
-	}), scope, Partition("newest"))
-	under := func(f guard.Fence) error {
+	}), scope, Partition("highest"))
+	claim := func(f guard.Fence) error {
 		g := one
 		if f.Token == 5 {
 			g = two
@@ -61,10 +59,10 @@ func TestNewestDoesNotLag(t *testing.T) {
 		return g.Claim(guard.With(t.Context(), f))
 	}
 	for _, f := range []guard.Fence{{Scope: scope, Token: 5}, {Scope: scope, Token: 8}} {
-		if err := under(f); err != nil {
+		if err := claim(f); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := two.fenceState(t); err != nil { // a read that is remembered
+		if _, err := two.fenceState(t); err != nil { // freezes the lagging replica
 			t.Fatal(err)
 		}
 	}
@@ -73,15 +71,14 @@ func TestNewestDoesNotLag(t *testing.T) {
 	}
 }
 
-// A fence that somebody has changed by hand to what is no token is refused as it is.
-func TestStoredFences(t *testing.T) {
-	r := newRig(t)
+func TestCorruptFenceIsNotOverwritten(t *testing.T) {
+	r := newFixture(t)
 	for _, token := range []any{0, -17, 17.5, 0.5, int64(tokens.Max) + 1, "17", true, nil} {
-		before := r.plantFence(document{}, token)
-		for what, call := range map[string]func(*Guard) error{
-			"Claim": func(g *Guard) error { return g.Claim(r.as(20)) },
-			"Put":   func(g *Guard) error { return g.Put(r.as(20), r.key("a"), nil) },
-			"Batch": func(g *Guard) error { return g.Batch(r.as(20), r.notes("new")) },
+		before := r.seedFence(document{}, token)
+		for desc, call := range map[string]func(*Guard) error{
+			"Claim": func(g *Guard) error { return g.Claim(r.withToken(20)) },
+			"Put":   func(g *Guard) error { return g.Put(r.withToken(20), r.key("a"), nil) },
+			"Batch": func(g *Guard) error { return g.Batch(r.withToken(20), r.upsertBoth("new")) },
 			"HighestToken": func(g *Guard) error {
 				_, err := g.HighestToken(r.Context())
 				return err
@@ -90,33 +87,32 @@ func TestStoredFences(t *testing.T) {
 			err := call(r.guard(nil, false))
 			stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 			if !ok || stored.Key != fenceID(r.scope) || stored.Field != "last_fencing_token" || stored.Value == "" || errors.Is(err, guard.ErrUnknown) {
-				t.Errorf("token %v: %s: got %v, want ErrCorruptToken", token, what, err)
+				t.Errorf("token %v: %s: got %v, want ErrCorruptToken", token, desc, err)
 			}
-			if now := r.fence(); now != before {
-				t.Errorf("token %v: %s has written: the fence is %s, and was %s", token, what, now, before)
+			if current := r.fence(); current != before {
+				t.Errorf("token %v: %s changed the fence: got %s, want %s", token, desc, current, before)
 			}
 		}
 	}
-	r.says("")
+	r.wantText("")
 }
 
-// The claim of a fence that another has made, and that would expire, keeps it.
 func TestClaimedFenceNeverExpires(t *testing.T) {
-	for name, ttl := range map[string]any{"none": nil, "a minute": 60, "for ever": -1} {
-		r, doc := newRig(t), document{}
+	for name, ttl := range map[string]any{"none": nil, "a minute": 60, "forever": -1} {
+		r, doc := newFixture(t), document{}
 		if ttl != nil {
 			doc.set(ttlField, ttl)
 		}
-		r.plantFence(doc, 17)
-		r.is(r.guard(nil, false).Claim(r.as(17)), "Claim")
-		if now := r.fence(); !strings.Contains(now, `"ttl":-1`) {
-			t.Errorf("time to live %s: the fence is %s, want ttl -1", name, now)
+		r.seedFence(doc, 17)
+		r.check(r.guard(nil, false).Claim(r.withToken(17)), "Claim")
+		if current := r.fence(); !strings.Contains(current, `"ttl":-1`) {
+			t.Errorf("time to live %s: the fence is %s, want ttl -1", name, current)
 		}
 	}
 }
 
-// plantFence makes a document the fence, with token, and returns it as it is stored.
-func (r *rig) plantFence(doc document, token any) string {
+// seedFence stores doc as the fence with the given token, and returns the stored JSON.
+func (r *fixture) seedFence(doc document, token any) string {
 	r.Helper()
 	f := r.raw.store.fields
 	doc.set(f.token, token)
@@ -126,8 +122,8 @@ func (r *rig) plantFence(doc document, token any) string {
 	return r.fence()
 }
 
-// fence is the fence's document as it is stored.
-func (r *rig) fence() string {
+// fence returns the stored JSON of the fence.
+func (r *fixture) fence() string {
 	r.Helper()
 	text, _, err := r.raw.store.read(r.Context(), fenceID(r.scope))
 	if err != nil {
@@ -136,4 +132,4 @@ func (r *rig) fence() string {
 	return string(text)
 }
 
-func (g *Guard) fenceState(t *testing.T) (state, error) { return g.store.fence.look(t.Context()) }
+func (g *Guard) fenceState(t *testing.T) (state, error) { return g.store.fence.fetch(t.Context()) }

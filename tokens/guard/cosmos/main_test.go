@@ -20,14 +20,14 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(cosmoslocal.Main(m)) }
 
-// The database of this process's tests, and its containers.
+// The database and containers that all tests share.
 const (
 	database     = "tests"
 	byMonth      = "by-month" // partitioned by /billing/month
 	byID         = "by-id"
 	onePartition = "2026-11"
-	noRepeats    = -1
-	someRepeats  = 3
+	noRetries    = -1
+	someRetries  = 3
 )
 
 var created struct {
@@ -35,8 +35,7 @@ var created struct {
 	err  error
 }
 
-// connect returns a container of the emulator by a client of its own, whose requests go
-// through wrap.
+// connect returns a new client whose transport is wrapped by wrap, if that is not nil.
 func connect(t testing.TB, container string, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *azcosmos.ContainerClient {
 	t.Helper()
 	endpoint := cosmoslocal.Endpoint(t)
@@ -48,7 +47,7 @@ func connect(t testing.TB, container string, retries int32, wrap func(http.Round
 }
 
 func create(t testing.TB, endpoint string) error {
-	client := client(t, endpoint, noRepeats, nil)
+	client := client(t, endpoint, noRetries, nil)
 	if _, err := client.CreateDatabase(t.Context(), azcosmos.DatabaseProperties{ID: database}, nil); err != nil {
 		return err
 	}
@@ -97,10 +96,8 @@ func dial(t testing.TB, endpoint, container string, retries int32, wrap func(htt
 	return c
 }
 
-// under is the test's context with a token of scope.
-func under(t testing.TB, scope string, token tokens.Token) context.Context {
+func withToken(t testing.TB, scope string, token tokens.Token) context.Context {
 	return guard.With(t.Context(), guard.Fence{Scope: scope, Token: token})
 }
 
-// fresh returns a scope or a key that no other test has.
-func fresh(prefix string) string { return prefix + "-" + rand.Text() }
+func uniqueName(prefix string) string { return prefix + "-" + rand.Text() }

@@ -15,14 +15,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// mutant rewrites the requests of a guard so that they have a fault.
+// mutant rewrites requests to introduce a bug.
 type mutant struct {
 	base   http.RoundTripper
 	kind   guardtest.Mutant
 	fields fields
 }
 
-// operation is one of a batch, or the content of a request that patches.
+// operation is a batch operation or the body of a patch.
 type operation map[string]any
 
 // RoundTrip implements http.RoundTripper.
@@ -44,7 +44,7 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 	return m.write(r, text)
 }
 
-// send sends r with another content.
+// send sends r with a new body.
 func (m *mutant) send(r *http.Request, content any) (*http.Response, error) {
 	text, ok := content.([]byte)
 	if !ok {
@@ -57,8 +57,7 @@ func (m *mutant) send(r *http.Request, content any) (*http.Response, error) {
 	return m.base.RoundTrip(r)
 }
 
-// answer makes an answer that the store has not given.
-func answer(r *http.Request, status int, etag string, content any) (*http.Response, error) {
+func fakeResponse(r *http.Request, status int, etag string, content any) (*http.Response, error) {
 	text, err := json.Marshal(content)
 	if err != nil {
 		return nil, err
@@ -69,8 +68,8 @@ func answer(r *http.Request, status int, etag string, content any) (*http.Respon
 	}, nil
 }
 
-// look reads the document of an id in r's partition, and its version; nil: there is none.
-func (m *mutant) look(r *http.Request, id string) (map[string]any, string, error) {
+// fetch returns a document in r's partition and its ETag, or nil if it is missing.
+func (m *mutant) fetch(r *http.Request, id string) (map[string]any, string, error) {
 	at, _, _ := strings.Cut(r.URL.Path, "/docs")
 	read := r.Clone(context.WithoutCancel(r.Context()))
 	read.Method, read.URL.Path, read.URL.RawPath = http.MethodGet, at+"/docs/"+id, ""
@@ -96,7 +95,7 @@ func (m *mutant) look(r *http.Request, id string) (map[string]any, string, error
 	return doc, resp.Header.Get("Etag"), nil
 }
 
-// tokenIn is the token of a document, or 0.
+// tokenIn returns the token of a document, or 0.
 func (m *mutant) tokenIn(doc map[string]any) uint64 {
 	n, _ := strconv.ParseUint(fmt.Sprint(doc[m.fields.token]), 10, 64)
 	return n
@@ -104,7 +103,7 @@ func (m *mutant) tokenIn(doc map[string]any) uint64 {
 
 var compared = regexp.MustCompile(`^FROM c WHERE (c\.\w+) (<?=) (\d+)`)
 
-// batch plants the fault in a batch, which the fence's patch begins.
+// batch mutates a batch, whose first operation patches the fence.
 func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 	var all []operation
 	if err := json.Unmarshal(text, &all); err != nil {
@@ -114,12 +113,12 @@ func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 	is := compared.FindStringSubmatch(patch["condition"].(string))
 	token, _ := strconv.ParseUint(is[3], 10, 64)
 	if m.kind == guardtest.ReadThenWrite || m.kind == guardtest.UnlockedFence {
-		now, _, err := m.look(r, all[0]["id"].(string))
+		current, _, err := m.fetch(r, all[0]["id"].(string))
 		if err != nil {
 			return nil, err
 		}
-		if at := m.tokenIn(now); at != token {
-			return refusedBatch(r, len(all))
+		if at := m.tokenIn(current); at != token {
+			return rejectedBatch(r, len(all))
 		}
 	}
 	switch m.kind {
@@ -138,16 +137,16 @@ func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 	return m.send(r, all)
 }
 
-func refusedBatch(r *http.Request, n int) (*http.Response, error) {
+func rejectedBatch(r *http.Request, n int) (*http.Response, error) {
 	results := make([]operation, n)
 	for i := range results {
 		results[i] = operation{"statusCode": http.StatusFailedDependency}
 	}
 	results[0]["statusCode"] = http.StatusPreconditionFailed
-	return answer(r, http.StatusMultiStatus, "", results)
+	return fakeResponse(r, http.StatusMultiStatus, "", results)
 }
 
-// unconditional has operations write whatever is there.
+// unconditional removes the operations' preconditions.
 func unconditional(all []operation) {
 	for _, o := range all {
 		delete(o, "ifMatch")
@@ -157,7 +156,7 @@ func unconditional(all []operation) {
 	}
 }
 
-// withoutFence sends a batch without its first operation, and answers as if it had been there.
+// withoutFence sends a batch without the fence patch and fakes that operation's result.
 func (m *mutant) withoutFence(r *http.Request, rest []operation) (*http.Response, error) {
 	resp, err := m.send(r, rest)
 	if err != nil {
@@ -172,30 +171,30 @@ func (m *mutant) withoutFence(r *http.Request, rest []operation) (*http.Response
 	if resp.StatusCode == http.StatusMultiStatus {
 		first["statusCode"] = http.StatusFailedDependency
 	}
-	return answer(r, resp.StatusCode, "", append([]operation{first}, results...))
+	return fakeResponse(r, resp.StatusCode, "", append([]operation{first}, results...))
 }
 
-// patch plants the fault in a claim.
+// patch mutates a claim.
 func (m *mutant) patch(r *http.Request, text []byte) (*http.Response, error) {
 	var patch operation
 	if err := json.Unmarshal(text, &patch); err != nil {
 		return nil, err
 	}
 	first := patch["operations"].([]any)[0].(map[string]any)
-	if first["path"] != "/"+m.fields.token { // it asks where the fence is
+	if first["path"] != "/"+m.fields.token { // the no-op patch of fence.Read
 		return m.send(r, patch)
 	}
 	id, token := r.URL.Path[strings.LastIndexByte(r.URL.Path, '/')+1:], first["value"].(float64)
-	now, etag, err := m.look(r, id)
+	current, etag, err := m.fetch(r, id)
 	if err != nil {
 		return nil, err
 	}
 	switch {
-	case m.kind == guardtest.NoClaim && now != nil:
-		now[m.fields.token] = uint64(token)
-		return answer(r, http.StatusOK, etag, now)
-	case m.kind == guardtest.ReadThenWrite && now != nil && m.tokenIn(now) > uint64(token):
-		return answer(r, http.StatusPreconditionFailed, "", operation{"code": "PreconditionFailed"})
+	case m.kind == guardtest.NoClaim && current != nil:
+		current[m.fields.token] = uint64(token)
+		return fakeResponse(r, http.StatusOK, etag, current)
+	case m.kind == guardtest.ReadThenWrite && current != nil && m.tokenIn(current) > uint64(token):
+		return fakeResponse(r, http.StatusPreconditionFailed, "", operation{"code": "PreconditionFailed"})
 	case m.kind == guardtest.NoCondition || m.kind == guardtest.ReadThenWrite:
 		delete(patch, "condition")
 		r.Header.Del("If-Match")
@@ -203,8 +202,7 @@ func (m *mutant) patch(r *http.Request, text []byte) (*http.Response, error) {
 	return m.send(r, patch)
 }
 
-// write plants the fault in a write of one document with a token of its own, or in the
-// creation of a fence.
+// write mutates a per-document write or the creation of a fence.
 func (m *mutant) write(r *http.Request, text []byte) (*http.Response, error) {
 	var doc map[string]any
 	decoder := json.NewDecoder(bytes.NewReader(text))
@@ -216,15 +214,15 @@ func (m *mutant) write(r *http.Request, text []byte) (*http.Response, error) {
 	switch m.kind {
 	case guardtest.NoClaim:
 		if doc[m.fields.deleted] == true && r.Method == http.MethodPost && strings.HasPrefix(fmt.Sprint(doc[m.fields.write]), "claim-") {
-			return answer(r, http.StatusCreated, `"none"`, doc)
+			return fakeResponse(r, http.StatusCreated, `"none"`, doc)
 		}
 	case guardtest.ReadThenWrite, guardtest.NoCondition:
-		now, _, err := m.look(r, id)
+		current, _, err := m.fetch(r, id)
 		if err != nil {
 			return nil, err
 		}
-		if m.kind == guardtest.ReadThenWrite && m.tokenIn(now) > m.tokenIn(doc) {
-			return answer(r, cmp.Or(map[string]int{http.MethodPost: http.StatusConflict}[r.Method], http.StatusPreconditionFailed), "", operation{})
+		if m.kind == guardtest.ReadThenWrite && m.tokenIn(current) > m.tokenIn(doc) {
+			return fakeResponse(r, cmp.Or(map[string]int{http.MethodPost: http.StatusConflict}[r.Method], http.StatusPreconditionFailed), "", operation{})
 		}
 		return m.send(asUpsert(r), text)
 	case guardtest.NoWriteID:
@@ -235,7 +233,6 @@ func (m *mutant) write(r *http.Request, text []byte) (*http.Response, error) {
 	return m.send(r, text)
 }
 
-// asUpsert makes of a write one that writes whatever is there.
 func asUpsert(r *http.Request) *http.Request {
 	at, _, _ := strings.Cut(r.URL.Path, "/docs")
 	r.Method, r.URL.Path, r.URL.RawPath = http.MethodPost, at+"/docs", ""
@@ -244,9 +241,9 @@ func asUpsert(r *http.Request) *http.Request {
 	return r
 }
 
-// ifLower writes a document by a patch that compares its token alone, or creates it.
+// ifLower writes an existing document with a patch that compares only the token.
 func (m *mutant) ifLower(r *http.Request, text []byte, id string, doc map[string]any) (*http.Response, error) {
-	if now, _, err := m.look(r, id); err != nil || now == nil {
+	if current, _, err := m.fetch(r, id); err != nil || current == nil {
 		return m.send(r, text)
 	}
 	if _, ok := doc[m.fields.deleted]; !ok {

@@ -18,12 +18,12 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// service answers as Cosmos DB does for a container that is partitioned by /id and has all
-// documents already. It tells who asks only by a token that it gave out itself.
+// service is a fake Cosmos DB and credential provider. Its container is partitioned by /id, and
+// every document already exists.
 type service struct {
 	*httptest.Server
-	container func()     // is called before the container is told
-	document  func() int // is the status of the answer to a document
+	container func()     // called before the container's properties are returned
+	document  func() int // returns the status of a document request
 	tokens    atomic.Int64
 }
 
@@ -48,23 +48,23 @@ func newService(t *testing.T) *service {
 	return s
 }
 
-// GetToken implements azcore.TokenCredential: by a request under ctx, each time.
+// GetToken implements azcore.TokenCredential. It sends a request with ctx on every call.
 func (s *service) GetToken(ctx context.Context, _ policy.TokenRequestOptions) (azcore.AccessToken, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+"/token", nil)
 	if err != nil {
 		return azcore.AccessToken{}, err
 	}
-	answer, err := s.Client().Do(r)
+	response, err := s.Client().Do(r)
 	if err != nil {
 		return azcore.AccessToken{}, err
 	}
-	return azcore.AccessToken{Token: "token", ExpiresOn: time.Now()}, answer.Body.Close()
+	return azcore.AccessToken{Token: "token", ExpiresOn: time.Now()}, response.Body.Close()
 }
 
 func (s *service) guard(t *testing.T) *Guard {
 	t.Helper()
 	client, err := azcosmos.NewClient(s.URL, s, &azcosmos.ClientOptions{ClientOptions: azcore.ClientOptions{
-		Transport: s.Client(), Retry: policy.RetryOptions{MaxRetries: someRepeats, RetryDelay: time.Millisecond},
+		Transport: s.Client(), Retry: policy.RetryOptions{MaxRetries: someRetries, RetryDelay: time.Millisecond},
 	}})
 	if err != nil {
 		t.Fatal(err)
@@ -77,57 +77,55 @@ func (s *service) guard(t *testing.T) *Guard {
 	return New(container, "nightly", PerDocument())
 }
 
-// createAgain writes a document that is there already.
+// createAgain creates a document that already exists.
 func createAgain(t *testing.T, g *Guard) error {
 	_, err := g.store.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "w"}, Exists: true}})
 	return err
 }
 
-// What the SDK sends beside a request, for a token or about the account, is no repeat of it.
-func TestRepeats(t *testing.T) {
+func TestCredentialRequestsDoNotCountAsRetries(t *testing.T) {
 	for busy := range int64(2) {
 		s := newService(t)
 		var sent atomic.Int64
 		s.document = func() int {
 			if sent.Add(1) <= busy {
-				return http.StatusTooManyRequests // which the SDK repeats
+				return http.StatusTooManyRequests // the SDK retries this
 			}
 			return http.StatusConflict
 		}
 		err := createAgain(t, s.guard(t))
 		if _, changed := errors.AsType[*items.ConflictError](err); !changed || errors.Is(err, items.ErrRetried) != (busy > 0) {
-			t.Errorf("%d times busy: got %v, want that the document has changed, repeated: %v", busy, err, busy > 0)
+			t.Errorf("throttled %d times: got %v, want a ConflictError with retried = %v", busy, err, busy > 0)
 		}
 		if n := s.tokens.Load(); n < 3 || sent.Load() != busy+1 {
-			t.Errorf("%d tokens were fetched and %d documents sent, want each request to have fetched one", n, sent.Load())
+			t.Errorf("got %d credential requests and %d document requests, want credentials fetched for each request", n, sent.Load())
 		}
 	}
 }
 
-// A look at the container that takes its time holds up nobody else.
-func TestSlowLook(t *testing.T) {
+func TestSlowContainerReadBlocksNoOtherCall(t *testing.T) {
 	s := newService(t)
-	asked, answer := make(chan struct{}), make(chan struct{})
+	requested, response := make(chan struct{}), make(chan struct{})
 	var n atomic.Int64
 	s.container = func() {
 		if n.Add(1) == 1 {
-			close(asked)
-			<-answer
+			close(requested)
+			<-response
 		}
 	}
 	g := s.guard(t)
 	slow, other := make(chan error, 1), make(chan error, 1)
 	go func() { slow <- createAgain(t, g) }()
-	<-asked
+	<-requested
 	go func() { other <- createAgain(t, g) }()
 	select {
 	case <-other:
 	case <-time.After(10 * time.Second):
-		t.Error("a call has waited for another one's look at the container")
+		t.Error("a call waited for another call's container read")
 	}
-	close(answer)
+	close(response)
 	<-slow
 	if err := createAgain(t, g); err == nil || n.Load() > 2 {
-		t.Errorf("got %v, and the container was looked at %d times, want no look more", err, n.Load())
+		t.Errorf("got %v after %d container reads, want at most 2 reads", err, n.Load())
 	}
 }

@@ -9,16 +9,15 @@ import (
 	"sync"
 )
 
-// session keeps how far the store's answers have come, in each of its physical partitions.
-// A read that shows it sees at least that, though a replica answers that lags behind; the Go
-// SDK leaves that to its callers.
+// session tracks the latest session token of each physical partition. Reads send it so that a
+// lagging replica cannot return older data. The Go SDK does not do this itself.
 type session struct {
 	mu    sync.Mutex // guards what follows
 	parts map[string]string
 }
 
-// learn takes what an answer carries: "range:version#lsn…", or several of them, with commas.
-func (s *session) learn(token string) {
+// merge adds a response's session token, a comma-separated list of "range:version#lsn…".
+func (s *session) merge(token string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for part := range strings.SplitSeq(token, ",") {
@@ -33,7 +32,7 @@ func (s *session) learn(token string) {
 	}
 }
 
-// token is what a read shows; nil: nothing was learned yet.
+// token returns the session token for a read, or nil before the first response.
 func (s *session) token() *string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -48,8 +47,7 @@ func (s *session) token() *string {
 	return &token
 }
 
-// behind reports whether progress a is before b, by version and log sequence number. What is
-// not understood is not before anything.
+// behind reports whether a is older than b by version and LSN. It is false if either is malformed.
 func behind(a, b string) bool {
 	va, na, oka := progress(a)
 	vb, nb, okb := progress(b)

@@ -16,17 +16,17 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// store is a container, as items wants it.
+// store implements items.Store on a container.
 type store struct {
 	container   *azcosmos.ContainerClient
 	scope       string
 	fields      fields
-	partition   string // key of the only partition, unless perDocument
+	partition   string // partition key; unused with perDocument
 	perDocument bool
 	charge      func(op string, ru float32)
-	fence       *fence // nil: perDocument
+	fence       *fence // nil with perDocument
 	session     session
-	path        atomic.Pointer[[]string] // of the partition key in documents; nil: the container was not looked at
+	path        atomic.Pointer[[]string] // partition key path; nil until the container is checked
 }
 
 var (
@@ -34,24 +34,24 @@ var (
 	_ items.Raiser = (*store)(nil)
 )
 
-// look looks whether the container is fit, until it was found so, and returns the path of its
-// partition key. The first calls may look side by side: none waits for what another has asked.
-func (s *store) look(ctx context.Context) ([]string, error) {
+// ensureChecked validates the container on first use and returns its partition key path. Concurrent
+// first calls each read the container, so a slow request blocks no other call.
+func (s *store) ensureChecked(ctx context.Context) ([]string, error) {
 	if path := s.path.Load(); path != nil {
 		return *path, nil
 	}
 	r, err := s.container.Read(ctx, nil)
-	if err = s.note(opContainer, r.RawResponse, err); err != nil {
-		return nil, fmt.Errorf("read container %q, for its partition key: %w", s.container.ID(), err)
+	if err = s.observe(opContainer, r.RawResponse, err); err != nil {
+		return nil, fmt.Errorf("read container %q: %w", s.container.ID(), err)
 	}
 	if q := r.RawResponse.Request; q != nil && q.Header.Get(headerTentative) != "" {
-		return nil, &guard.InvalidError{Field: "account of container", Value: s.container.ID(), Want: "one region for writes: conditions of several hold in each of them only"}
+		return nil, &guard.InvalidError{Field: "account of container", Value: s.container.ID(), Want: "a single write region, because conditions are checked in one region only"}
 	}
 	var properties azcosmos.ContainerProperties
 	if r.ContainerProperties != nil {
 		properties = *r.ContainerProperties
 	}
-	path, err := s.fit(properties)
+	path, err := s.checkContainer(properties)
 	if err != nil {
 		return nil, err
 	}
@@ -59,24 +59,23 @@ func (s *store) look(ctx context.Context) ([]string, error) {
 	return path, nil
 }
 
-// fit checks a container's properties, and returns the path of its partition key.
-func (s *store) fit(p azcosmos.ContainerProperties) ([]string, error) {
-	paths, bounds := p.PartitionKeyDefinition.Paths, ""
+// checkContainer validates a container's properties and returns its partition key path.
+func (s *store) checkContainer(p azcosmos.ContainerProperties) ([]string, error) {
+	paths, want := p.PartitionKeyDefinition.Paths, ""
 	switch {
 	case len(paths) != 1 || strings.Contains(paths[0], `"`):
-		bounds = "one path, of plain names"
+		want = "a single path without quoted names"
 	case s.perDocument != (paths[0] == "/"+idField):
-		bounds = "/id with PerDocument, another path with Partition"
+		want = "/id with PerDocument, another path with Partition"
 	default:
-		return strings.Split(strings.TrimPrefix(paths[0], "/"), "/"), s.unique(p.UniqueKeyPolicy)
+		return strings.Split(strings.TrimPrefix(paths[0], "/"), "/"), s.checkUniqueKeys(p.UniqueKeyPolicy)
 	}
-	return nil, &guard.InvalidError{Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: bounds}
+	return nil, &guard.InvalidError{Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: want}
 }
 
-// unique refuses a policy of unique keys: of the documents without such a path a partition
-// takes one, and the next one is 409 for ever. Where each document has a partition of its own
-// all are unique.
-func (s *store) unique(p *azcosmos.UniqueKeyPolicy) error {
+// checkUniqueKeys rejects a unique key policy with a shared fence. A partition accepts only one
+// document that lacks the key, and fences, tombstones and binary data all lack it.
+func (s *store) checkUniqueKeys(p *azcosmos.UniqueKeyPolicy) error {
 	if p == nil || len(p.UniqueKeys) == 0 || s.perDocument {
 		return nil
 	}
@@ -86,7 +85,7 @@ func (s *store) unique(p *azcosmos.UniqueKeyPolicy) error {
 	}
 	return &guard.InvalidError{
 		Field: "unique keys of container " + s.container.ID(), Value: strings.Join(keys, " "),
-		Want: "none: fences, tombstones and data that are no JSON object lack them, and a partition takes one such document",
+		Want: "no unique keys, because fences and tombstones would violate them",
 	}
 }
 
@@ -97,19 +96,19 @@ func (s *store) partitionOf(id string) azcosmos.PartitionKey {
 	return azcosmos.NewPartitionKeyString(s.partition)
 }
 
-// send sends a request that concerns one document.
+// send makes a single-document request and classifies its error.
 func (s *store) send(ctx context.Context, op string, request func(context.Context) (azcosmos.ItemResponse, error)) (azcosmos.ItemResponse, error) {
 	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := request(ctx)
-	return r, attempts.Mark(s.note(op, r.RawResponse, err))
+	return r, attempts.Mark(s.observe(op, r.RawResponse, err))
 }
 
-// read reads a document, and nil where there is none.
+// read returns a document, or nil if it is missing.
 func (s *store) read(ctx context.Context, id string) (text []byte, etag string, err error) {
 	r, err := s.send(ctx, opRead, func(ctx context.Context) (azcosmos.ItemResponse, error) {
 		return s.container.ReadItem(ctx, s.partitionOf(id), id, &azcosmos.ItemOptions{SessionToken: s.session.token()})
 	})
-	if absent(err) {
+	if isNotFound(err) {
 		return nil, "", nil
 	}
 	return r.Value, string(r.ETag), err
@@ -117,7 +116,7 @@ func (s *store) read(ctx context.Context, id string) (text []byte, etag string, 
 
 // Load implements items.Store.
 func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
-	if _, err := s.look(ctx); err != nil {
+	if _, err := s.ensureChecked(ctx); err != nil {
 		return items.Item{}, err
 	}
 	text, etag, err := s.read(ctx, documentID(key))
@@ -129,7 +128,7 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 
 // Swap implements items.Store.
 func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
-	path, err := s.look(ctx)
+	path, err := s.ensureChecked(ctx)
 	if err != nil {
 		return "", err
 	}
@@ -139,7 +138,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	}
 	id, prev := documentID(w.Key), azcore.ETag(w.Prev.Version)
 	switch {
-	case w.Prev.Exists && prev == "": // it was not told, so it has to be read
+	case w.Prev.Exists && prev == "": // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
 	case s.fence != nil:
 		return s.fence.swap(ctx, w.Next.Meta, !w.Prev.Exists, func(b *azcosmos.TransactionalBatch) {
@@ -156,19 +155,19 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 		}
 		return s.container.CreateItem(ctx, s.partitionOf(id), text, nil)
 	})
-	return string(r.ETag), changed(status(err), err)
+	return string(r.ETag), swapError(status(err), err)
 }
 
-// Raise implements items.Raiser. It leaves all other fields as they are.
-func (s *store) Raise(ctx context.Context, key string, now items.Item, next items.Meta) (string, error) {
-	if _, err := s.look(ctx); err != nil {
+// Raise implements items.Raiser. It preserves the other fields.
+func (s *store) Raise(ctx context.Context, key string, current items.Item, next items.Meta) (string, error) {
+	if _, err := s.ensureChecked(ctx); err != nil {
 		return "", err
 	}
 	var p azcosmos.PatchOperations
 	p.AppendSet("/"+s.fields.token, uint64(next.Token))
 	p.AppendSet("/"+s.fields.scope, next.Scope)
 	p.AppendSet("/"+s.fields.write, next.WriteID)
-	id, prev := documentID(key), azcore.ETag(now.Version)
+	id, prev := documentID(key), azcore.ETag(current.Version)
 	if s.fence != nil {
 		return s.fence.swap(ctx, next, false, func(b *azcosmos.TransactionalBatch) {
 			b.PatchItem(id, p, &azcosmos.TransactionalBatchItemOptions{IfMatchETag: &prev})
@@ -178,11 +177,11 @@ func (s *store) Raise(ctx context.Context, key string, now items.Item, next item
 	r, err := s.send(ctx, opClaim, func(ctx context.Context) (azcosmos.ItemResponse, error) {
 		return s.container.PatchItem(ctx, s.partitionOf(id), id, p, &azcosmos.ItemOptions{IfMatchEtag: &prev})
 	})
-	return string(r.ETag), changed(status(err), err)
+	return string(r.ETag), swapError(status(err), err)
 }
 
-// changed makes of a refusal what items wants, where it is for the document's version.
-func changed(status int, err error) error {
+// swapError converts a failed version check to an *items.ConflictError.
+func swapError(status int, err error) error {
 	versions := []int{http.StatusNotFound, http.StatusConflict, http.StatusPreconditionFailed}
 	if err == nil || !slices.Contains(versions, status) || errors.Is(err, items.ErrRejected) {
 		return err

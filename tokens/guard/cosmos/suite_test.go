@@ -20,7 +20,7 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-func TestMutants(t *testing.T) {
+func TestMutantsAreDetected(t *testing.T) {
 	for _, s := range suiteStores(t) {
 		t.Run(s.Name, func(t *testing.T) { guardtest.RunMutants(t, s) })
 	}
@@ -36,7 +36,7 @@ func suiteStores(t *testing.T) []guardtest.Store {
 }
 
 func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant, mode ...Option) guardtest.Store {
-	raw := &raw{store: New(connect(t, container, noRepeats, nil), "raw", mode...).store, chain: new(guardtest.VersionChain)}
+	raw := &raw{store: New(connect(t, container, noRetries, nil), "raw", mode...).store, chain: new(guardtest.VersionChain)}
 	return guardtest.Store{
 		Name: name, SharedFence: container == byMonth, Raw: raw, Mutants: mutants,
 		Open: func(t testing.TB, o guardtest.Options) guard.Documents {
@@ -45,7 +45,7 @@ func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant
 	}
 }
 
-// open returns a guard over a client of its own, whose writes are taken down in a chain.
+// open returns a guard with its own client, whose writes are recorded in chain.
 func open(t testing.TB, container string, mode []Option, o guardtest.Options, chain *guardtest.VersionChain) *Guard {
 	t.Helper()
 	options := append([]Option{}, mode...)
@@ -58,32 +58,32 @@ func open(t testing.TB, container string, mode []Option, o guardtest.Options, ch
 	if o.RejectUnfenced {
 		options = append(options, RejectUnfenced())
 	}
-	retries := int32(noRepeats)
+	retries := int32(noRetries)
 	if o.Retries {
-		retries = someRepeats
+		retries = someRetries
 	}
 	if o.Down {
-		return New(dial(t, nobody, container, retries, nil), o.Scope, options...)
+		return New(dial(t, unreachable, container, retries, nil), o.Scope, options...)
 	}
 	return New(connect(t, container, retries, func(base http.RoundTripper) http.RoundTripper {
-		base = &chained{base, chain, items.DefaultField}
+		base = &versionRecorder{base, chain, items.DefaultField}
 		if o.Injector != nil {
 			base = o.Injector.Transport(base, writesDocument)
 		}
 		if o.Mutant != guardtest.NoMutant {
-			base = &mutant{base: base, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
+			base = &mutant{base: base, kind: o.Mutant, fields: newFields(items.DefaultField)}
 		}
 		return base
 	}), o.Scope, options...)
 }
 
-// nobody is an address at which nobody listens: the kernel gives its port to no test.
-const nobody = "http://127.0.0.1:1"
+// unreachable is an address with no listener.
+const unreachable = "http://127.0.0.1:1"
 
-// writesDocument reports whether a request writes documents: the tests send no queries.
+// writesDocument can rely on the method because the tests send no queries.
 func writesDocument(r *http.Request) bool { return r.Method != http.MethodGet }
 
-// raw is the container past any guard.
+// raw accesses the container without a guard.
 type raw struct {
 	store *store
 	chain *guardtest.VersionChain
@@ -102,11 +102,11 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 
 func (r *raw) upsert(t testing.TB, id string, doc document) {
 	t.Helper()
-	path, err := r.store.look(t.Context())
+	path, err := r.store.ensureChecked(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	text, err := r.store.place(doc, id, path)
+	text, err := r.store.marshal(doc, id, path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	if text == nil {
 		return 0, nil
 	}
-	now, err := r.store.decode(key, text, "")
+	current, err := r.store.decode(key, text, "")
 	var bad *guard.CorruptTokenError
 	if errors.As(err, &bad) {
 		var doc document
@@ -135,12 +135,12 @@ func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 		}
 		delete(doc, r.store.fields.token)
 		text, _ = json.Marshal(doc)
-		now, err = r.store.decode(key, text, "")
+		current, err = r.store.decode(key, text, "")
 	}
 	if err != nil {
 		t.Error(err)
 	}
-	return now.Token, now.Data
+	return current.Token, current.Data
 }
 
 // SetFence implements guardtest.Raw.

@@ -17,72 +17,69 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// fate is what became of a request.
-type fate int
+// outcome classifies the result of one attempt.
+type outcome int
 
 const (
-	unsent  fate = iota // it never left this process
-	done                // it was carried out
-	busy                // certainly not carried out, but the next one may be
-	refused             // certainly not carried out
-	lost                // nobody knows
+	unsent   outcome = iota // never left this process
+	done                    // applied
+	busy                    // not applied; a retry may succeed
+	rejected                // not applied
+	lost                    // may have been applied
 )
 
-// attempts watches one call: the SDK repeats by itself what got no answer, and then tells
-// the last answer alone. A condition that fails then may have failed since an earlier
-// attempt was carried out.
+// attempts observes the SDK's retries within one call. The SDK returns only the last error, but a
+// condition can fail precisely because an earlier attempt was applied.
 type attempts struct {
-	sent bool // the attempt under way has come to the HTTP client
-	last fate
-	lost int // how many attempts were
+	sent bool // the current attempt reached the HTTP client
+	last outcome
+	lost int // number of attempts with an unknown outcome
 }
 
-// answer is what came of a call.
-type answer struct {
-	fate          // of the last attempt
-	repeated bool // an attempt before that was lost
-	err      error
+type result struct {
+	outcome      // of the last attempt
+	retried bool // an earlier attempt has an unknown outcome
+	err     error
 }
 
-// call makes a call of the client.
-func call[In, Out any](ctx context.Context, f func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In) (Out, answer) {
+// call invokes an SDK operation and classifies its result.
+func call[In, Out any](ctx context.Context, f func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In) (Out, result) {
 	var a attempts
 	out, err := f(ctx, in, func(o *sdk.Options) { o.APIOptions = append(o.APIOptions, a.watch) })
 	if err == nil {
-		return out, answer{fate: done}
+		return out, result{outcome: done}
 	}
 	before := a.lost
 	if a.last == lost {
 		before--
 	}
-	return out, answer{fate: a.last, repeated: before > 0, err: err}
+	return out, result{outcome: a.last, retried: before > 0, err: err}
 }
 
-// watch puts a into the SDK's stack: within its loop of repeats, and before the HTTP client.
+// watch adds middleware inside the SDK's retry loop and just before the HTTP client.
 func (a *attempts) watch(stack *middleware.Stack) error {
 	attempt := middleware.FinalizeMiddlewareFunc("coorddAttempt", func(ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler) (middleware.FinalizeOutput, middleware.Metadata, error) {
 		a.sent = false
 		out, meta, err := next.HandleFinalize(ctx, in)
-		a.last = judge(err, a.sent)
+		a.last = classify(err, a.sent)
 		if a.last == lost {
 			a.lost++
 		}
 		return out, meta, err
 	})
-	leaving := middleware.DeserializeMiddlewareFunc("coorddLeaving", func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
+	sending := middleware.DeserializeMiddlewareFunc("coorddLeaving", func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
 		a.sent = true
 		return next.HandleDeserialize(ctx, in)
 	})
 	if err := stack.Finalize.Insert(attempt, "Retry", middleware.After); err != nil {
 		return err
 	}
-	return stack.Deserialize.Add(leaving, middleware.After)
+	return stack.Deserialize.Add(sending, middleware.After)
 }
 
-// judge tells what an attempt's error says. What was sent was certainly not carried out
-// only if DynamoDB says so: by a status of 4xx, with an error that it names. Anything else,
-// a 5xx too, may have come after the effect.
-func judge(err error, sent bool) fate {
+// classify returns the outcome of an attempt. Only a 4xx response with a DynamoDB error code proves
+// that a sent request had no effect. Other errors, including 5xx, can follow the write.
+func classify(err error, sent bool) outcome {
 	switch {
 	case err == nil:
 		return done
@@ -96,22 +93,21 @@ func judge(err error, sent bool) fate {
 	if !ok || response.HTTPStatusCode()/100 != 4 || response.HTTPStatusCode() == http.StatusRequestTimeout {
 		return lost
 	}
-	named, ok := errors.AsType[smithy.APIError](err)
-	if !ok || named.ErrorCode() == "" || named.ErrorCode() == "UnknownError" {
+	apiErr, ok := errors.AsType[smithy.APIError](err)
+	if !ok || apiErr.ErrorCode() == "" || apiErr.ErrorCode() == "UnknownError" {
 		return lost
 	}
 	if _, ok := errors.AsType[*types.TransactionInProgressException](err); ok {
-		return lost // an earlier copy of this transaction is under way
+		return lost // an earlier copy of the transaction is still running
 	}
-	if passing(err) {
+	if isTransient(err) {
 		return busy
 	}
-	return refused
+	return rejected
 }
 
-// passing reports whether a refusal may be over at the next attempt: throttling, a
-// clock that the SDK has meanwhile allowed for, or a transaction on the same item.
-func passing(err error) bool {
+// isTransient reports whether err is due to throttling, clock skew or a transaction conflict.
+func isTransient(err error) bool {
 	if _, ok := errors.AsType[*types.TransactionConflictException](err); ok {
 		return true
 	}
@@ -121,22 +117,22 @@ func passing(err error) bool {
 	return retry.IsErrorRetryables(retry.DefaultRetryables).IsErrorRetryable(err) == aws.TrueTernary
 }
 
-// told is the error of a call, so that it says what is certain.
-func (a answer) told() error {
+// wrap returns the call's error with the sentinel for its outcome.
+func (a result) wrap() error {
 	switch {
-	case a.err == nil || a.fate == lost:
+	case a.err == nil || a.outcome == lost:
 		return a.err
-	case a.fate == unsent:
+	case a.outcome == unsent:
 		return a.mark(fmt.Errorf("%w: %w", guard.ErrNotSent, a.err))
-	case a.fate == busy:
+	case a.outcome == busy:
 		return a.mark(fmt.Errorf("%w: %w", guard.ErrBusy, a.err))
 	}
 	return a.mark(fmt.Errorf("%w: %w", items.ErrRejected, a.err))
 }
 
-// mark joins to err, which tells of the last attempt, that there were others.
-func (a answer) mark(err error) error {
-	if !a.repeated {
+// mark adds items.ErrRetried to err if an earlier attempt may have been applied.
+func (a result) mark(err error) error {
+	if !a.retried {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", err, items.ErrRetried)

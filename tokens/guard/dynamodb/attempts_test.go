@@ -20,95 +20,93 @@ type roundTrip func(*http.Request) (*http.Response, error)
 func (f roundTrip) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
 var (
-	errCut  = errors.New("cut")
-	errDial = &net.OpError{Op: "dial", Net: "tcp", Err: errors.New("refused")}
+	errDisconnected = errors.New("disconnected")
+	errDial         = &net.OpError{Op: "dial", Net: "tcp", Err: errors.New("connection refused")}
 )
 
-// stamped is an item as a refusal tells it.
-func stamped(token, write string) object {
+// itemJSON returns an item as it appears in a failed condition's response.
+func itemJSON(token, write string) object {
 	return object{"id": object{"S": "k"}, "last_fencing_token": object{"N": token}, "last_fencing_write": object{"S": write}}
 }
 
-// What a swap's error says, of each answer and with each repeat of the SDK's before it.
-func TestRefusals(t *testing.T) {
-	answer := func(name string, body func() object) roundTrip {
+func TestSwapClassifiesErrors(t *testing.T) {
+	resp := func(name string, body func() object) roundTrip {
 		return func(r *http.Request) (*http.Response, error) { return exception(r, name, body()) }
 	}
 	none := func() object { return nil }
-	cut := func(*http.Request) (*http.Response, error) { return nil, errCut }
+	disconnect := func(*http.Request) (*http.Response, error) { return nil, errDisconnected }
 	dial := func(*http.Request) (*http.Response, error) { return nil, errDial }
-	broken := func(r *http.Request) (*http.Response, error) { return answerTo(r, 500, object{}) }
-	proxy := func(r *http.Request) (*http.Response, error) { return answerTo(r, 403, object{}) }
-	throttled := answer("ThrottlingException", none)
-	changed := answer("ConditionalCheckFailedException", func() object { return object{"Item": stamped("9", "x")} })
+	broken := func(r *http.Request) (*http.Response, error) { return respond(r, 500, object{}) }
+	proxy := func(r *http.Request) (*http.Response, error) { return respond(r, 403, object{}) }
+	throttled := resp("ThrottlingException", none)
+	changed := resp("ConditionalCheckFailedException", func() object { return object{"Item": itemJSON("9", "x")} })
 	for _, tt := range []struct {
-		name     string
-		answers  []roundTrip // one for each attempt
-		want     error       // nil: a ConflictError; errCut: nothing is certain
-		repeated bool
+		name      string
+		responses []roundTrip // one for each attempt
+		want      error       // nil: a ConflictError; errDisconnected: unknown outcome
+		retried   bool
 	}{
 		{"condition", []roundTrip{changed}, nil, false},
-		{"condition without item", []roundTrip{answer("ConditionalCheckFailedException", none)}, nil, false},
-		{"condition on what is no token", []roundTrip{answer("ConditionalCheckFailedException", func() object {
+		{"condition without item", []roundTrip{resp("ConditionalCheckFailedException", none)}, nil, false},
+		{"condition with corrupt token", []roundTrip{resp("ConditionalCheckFailedException", func() object {
 			return object{"Item": object{"id": object{"S": "k"}, "last_fencing_token": object{"S": "9"}}}
 		})}, guard.ErrCorruptToken, false},
-		{"cut, then condition", []roundTrip{cut, changed}, nil, true},
+		{"disconnected, then condition", []roundTrip{disconnect, changed}, nil, true},
 		{"throttled", []roundTrip{throttled, throttled, throttled}, guard.ErrBusy, false},
 		{"throttled, then condition", []roundTrip{throttled, changed}, nil, false},
-		{"cut, then throttled", []roundTrip{cut, throttled, throttled}, guard.ErrBusy, true},
-		{"transaction on the item", []roundTrip{answer("TransactionConflictException", none)}, guard.ErrBusy, false},
-		{"no permission", []roundTrip{answer("AccessDeniedException", none)}, items.ErrRejected, false},
-		{"too large", []roundTrip{answer("ValidationException", none)}, items.ErrRejected, false},
-		{"cut, then no permission", []roundTrip{cut, answer("AccessDeniedException", none)}, items.ErrRejected, true},
+		{"disconnected, then throttled", []roundTrip{disconnect, throttled, throttled}, guard.ErrBusy, true},
+		{"transaction on the item", []roundTrip{resp("TransactionConflictException", none)}, guard.ErrBusy, false},
+		{"no permission", []roundTrip{resp("AccessDeniedException", none)}, items.ErrRejected, false},
+		{"too large", []roundTrip{resp("ValidationException", none)}, items.ErrRejected, false},
+		{"disconnected, then no permission", []roundTrip{disconnect, resp("AccessDeniedException", none)}, items.ErrRejected, true},
 		{"no connection", []roundTrip{dial, dial, dial}, guard.ErrNotSent, false},
-		{"cut, then no connection", []roundTrip{cut, dial, dial}, guard.ErrNotSent, true},
-		{"cut for ever", []roundTrip{cut, cut, cut}, errCut, false},
-		{"no connection, then cut", []roundTrip{dial, dial, cut}, errCut, false},
-		{"broken", []roundTrip{broken, broken, broken}, errCut, false},
-		{"no answer of DynamoDB's", []roundTrip{proxy}, errCut, false},
+		{"disconnected, then no connection", []roundTrip{disconnect, dial, dial}, guard.ErrNotSent, true},
+		{"always disconnected", []roundTrip{disconnect, disconnect, disconnect}, errDisconnected, false},
+		{"no connection, then disconnected", []roundTrip{dial, dial, disconnect}, errDisconnected, false},
+		{"broken", []roundTrip{broken, broken, broken}, errDisconnected, false},
+		{"response from a proxy", []roundTrip{proxy}, errDisconnected, false},
 	} {
 		bubble.Test(t, func(t *testing.T) {
 			n := 0
 			s := New(newClient("http://127.0.0.1:1", roundTrip(func(r *http.Request) (*http.Response, error) {
 				n++
-				return tt.answers[n-1](r)
+				return tt.responses[n-1](r)
 			}), true), "documents", scope, PerItem()).store
-			s.looked.Store(true)
+			s.checked.Store(true)
 			_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
-			if n != len(tt.answers) {
-				t.Errorf("%s: %d attempts, want %d", tt.name, n, len(tt.answers))
+			if n != len(tt.responses) {
+				t.Errorf("%s: %d attempts, want %d", tt.name, n, len(tt.responses))
 			}
-			_, isChanged := errors.AsType[*items.ConflictError](err)
-			certain := isChanged
+			_, isConflict := errors.AsType[*items.ConflictError](err)
+			certain := isConflict
 			for _, e := range []error{guard.ErrBusy, guard.ErrNotSent, guard.ErrCorruptToken, items.ErrRejected} {
 				certain = certain || errors.Is(err, e)
 			}
 			switch {
-			case err == nil, isChanged != (tt.want == nil), certain == (tt.want == errCut):
+			case err == nil, isConflict != (tt.want == nil), certain == (tt.want == errDisconnected):
 				t.Errorf("%s: got %v", tt.name, err)
-			case tt.want != nil && tt.want != errCut && !errors.Is(err, tt.want):
+			case tt.want != nil && tt.want != errDisconnected && !errors.Is(err, tt.want):
 				t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
-			case errors.Is(err, items.ErrRetried) != tt.repeated:
-				t.Errorf("%s: got %v, repeated: want %v", tt.name, err, tt.repeated)
+			case errors.Is(err, items.ErrRetried) != tt.retried:
+				t.Errorf("%s: got %v, want retried = %v", tt.name, err, tt.retried)
 			}
 		})
 	}
 }
 
-// The same of transactions.
-func TestCancellations(t *testing.T) {
+func TestSwapClassifiesCanceledTransactions(t *testing.T) {
 	const failed = "ConditionalCheckFailed"
 	for _, tt := range []struct {
 		name    string
 		reasons []object
 		want    error // nil: a ConflictError
 	}{
-		{"fence", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": "None"}}, items.ErrFenceMismatch},
+		{"fence", []object{{"Code": failed, "Item": itemJSON("9", "x")}, {"Code": "None"}}, items.ErrFenceMismatch},
 		{"no fence", []object{{"Code": failed}, {"Code": "None"}}, items.ErrFenceMismatch},
-		{"fence that is none", []object{{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"}}, guard.ErrCorruptToken},
-		{"item", []object{{"Code": "None"}, {"Code": failed, "Item": stamped("9", "x")}}, nil},
-		{"both", []object{{"Code": failed, "Item": stamped("9", "x")}, {"Code": failed, "Item": stamped("9", "x")}}, items.ErrFenceMismatch},
-		{"item and a conflict", []object{{"Code": "TransactionConflict"}, {"Code": failed, "Item": stamped("9", "x")}}, nil},
+		{"corrupt fence", []object{{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"}}, guard.ErrCorruptToken},
+		{"item", []object{{"Code": "None"}, {"Code": failed, "Item": itemJSON("9", "x")}}, nil},
+		{"both", []object{{"Code": failed, "Item": itemJSON("9", "x")}, {"Code": failed, "Item": itemJSON("9", "x")}}, items.ErrFenceMismatch},
+		{"item and a conflict", []object{{"Code": "TransactionConflict"}, {"Code": failed, "Item": itemJSON("9", "x")}}, nil},
 		{"conflict", []object{{"Code": "TransactionConflict"}, {"Code": "None"}}, guard.ErrBusy},
 		{"throttled", []object{{"Code": "None"}, {"Code": "ThrottlingError"}}, guard.ErrBusy},
 		{"too large", []object{{"Code": "None"}, {"Code": "ValidationError"}}, items.ErrRejected},
@@ -116,7 +114,7 @@ func TestCancellations(t *testing.T) {
 		s := New(newClient("http://127.0.0.1:1", roundTrip(func(r *http.Request) (*http.Response, error) {
 			return exception(r, "TransactionCanceledException", object{"CancellationReasons": tt.reasons})
 		}), false), "documents", scope).store
-		s.looked.Store(true)
+		s.checked.Store(true)
 		_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
 		changed, ok := errors.AsType[*items.ConflictError](err)
 		if ok != (tt.want == nil) || !ok && !errors.Is(err, tt.want) || ok && changed.Current.Token != 9 {
@@ -125,11 +123,10 @@ func TestCancellations(t *testing.T) {
 	}
 }
 
-// What never came to the HTTP client was not sent.
-func TestUnsent(t *testing.T) {
+func TestFailureBeforeSendIsErrNotSent(t *testing.T) {
 	never := roundTrip(func(*http.Request) (*http.Response, error) {
 		t.Error("a request was sent")
-		return nil, errCut
+		return nil, errDisconnected
 	})
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -142,7 +139,7 @@ func TestUnsent(t *testing.T) {
 		client *sdk.Client
 	}{{ended, client}, {t.Context(), anonymous}} {
 		g := New(tt.client, "documents", scope)
-		g.store.looked.Store(true)
+		g.store.checked.Store(true)
 		ctx := guard.With(tt.ctx, guard.Fence{Scope: scope, Token: 7})
 		if err := g.Put(ctx, "k", nil); !errors.Is(err, guard.ErrNotSent) || errors.Is(err, guard.ErrUnknown) {
 			t.Errorf("got %v, want ErrNotSent", err)
@@ -150,20 +147,19 @@ func TestUnsent(t *testing.T) {
 	}
 }
 
-// A read that gets no answer is made again, and its errors say that nothing was changed.
-func TestReads(t *testing.T) {
+func TestLoadRetriesTransientErrors(t *testing.T) {
 	for _, tt := range []struct {
-		name  string
-		cut   int // that many answers are lost
-		after func(*http.Request) (*http.Response, error)
-		want  error
-		reads int
+		name    string
+		dropped int // number of responses to drop
+		after   func(*http.Request) (*http.Response, error)
+		want    error
+		reads   int
 	}{
-		{"cut once", 1, func(r *http.Request) (*http.Response, error) {
-			return answerTo(r, 200, object{"Responses": []object{{"Item": stamped("7", "w")}}})
+		{"disconnected once", 1, func(r *http.Request) (*http.Response, error) {
+			return respond(r, 200, object{"Responses": []object{{"Item": itemJSON("7", "w")}}})
 		}, nil, 2},
-		{"cut for ever", reads, nil, errCut, reads},
-		{"throttled for ever", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "ThrottlingException", nil) }, guard.ErrBusy, reads},
+		{"always disconnected", maxReads, nil, errDisconnected, maxReads},
+		{"always throttled", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "ThrottlingException", nil) }, guard.ErrBusy, maxReads},
 		{"no permission", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "AccessDeniedException", nil) }, items.ErrRejected, 1},
 		{"no connection", 0, func(*http.Request) (*http.Response, error) { return nil, errDial }, guard.ErrNotSent, 1},
 	} {
@@ -171,8 +167,8 @@ func TestReads(t *testing.T) {
 			n := 0
 			s := New(newClient("http://127.0.0.1:1", roundTrip(func(r *http.Request) (*http.Response, error) {
 				n++
-				if n <= tt.cut {
-					return nil, errCut
+				if n <= tt.dropped {
+					return nil, errDisconnected
 				}
 				return tt.after(r)
 			}), false), "documents", scope).store

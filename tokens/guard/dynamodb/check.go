@@ -15,14 +15,12 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Check looks whether the table is fit for a guard (DescribeTable, DescribeTimeToLive): it
-// is there, its key is Key alone, a string; it is no global table in which several regions
-// write and the last writer wins; and its time to live does not go by an attribute of the
-// guard's. What is found unfit is a *guard.InvalidError. That it may not look is no error.
+// Check returns a *guard.InvalidError if the table is unsuitable. The table must exist, have a
+// single string key (see Key), not be an eventually consistent global table, and not use one of the
+// guard's attributes for TTL. Checks that lack the DescribeTable or DescribeTimeToLive permission
+// are skipped.
 //
-// A guard looks by itself before its first write, and again until it has seen the table.
-// What neither can see: a copy that was restored from a backup, a stream or a program that
-// writes into the table past the guard.
+// The guard runs Check before each write until it has succeeded once.
 func (g *Guard) Check(ctx context.Context) error {
 	if g.Err != nil {
 		return g.Err
@@ -30,16 +28,15 @@ func (g *Guard) Check(ctx context.Context) error {
 	return g.store.check(ctx)
 }
 
-// look checks the table until it was found fit. What cannot be seen now keeps nobody from
-// writing, but that the store is out of reach.
-func (s *store) look(ctx context.Context) error {
-	if s.looked.Load() {
+// ensureChecked runs check until it succeeds once. An inconclusive check does not block the write.
+func (s *store) ensureChecked(ctx context.Context) error {
+	if s.checked.Load() {
 		return nil
 	}
 	err := s.check(ctx)
 	switch {
 	case err == nil:
-		s.looked.Store(true)
+		s.checked.Store(true)
 	case errors.Is(err, guard.ErrInvalid) || errors.Is(err, guard.ErrNotSent):
 		return err
 	}
@@ -49,34 +46,34 @@ func (s *store) look(ctx context.Context) error {
 func (s *store) check(ctx context.Context) error {
 	out, a := call(ctx, s.client.DescribeTable, &sdk.DescribeTableInput{TableName: &s.table})
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](a.err); absent {
-		return s.unfit("one that exists in this account and region")
+		return s.invalidTable("a table that exists in this account and region")
 	}
 	switch {
-	case a.hidden():
-		return nil // not to be seen by these credentials
+	case a.denied():
+		return nil
 	case a.err != nil:
-		return a.told()
+		return a.wrap()
 	}
 	if err := s.checkTable(out.Table); err != nil {
 		return err
 	}
 	ttl, a := call(ctx, s.client.DescribeTimeToLive, &sdk.DescribeTimeToLiveInput{TableName: &s.table})
 	switch {
-	case a.hidden():
+	case a.denied():
 		return nil
 	case a.err != nil:
-		return a.told()
+		return a.wrap()
 	}
 	return s.checkTimeToLive(ttl.TimeToLiveDescription)
 }
 
-// unidentified are refusals of the credentials, which say nothing of what valid ones may see.
-var unidentified = []string{"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException"}
+// authErrors report invalid credentials. Valid ones may still be allowed to describe the table.
+var authErrors = []string{"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException"}
 
-// hidden reports whether a look was refused for good.
-func (a answer) hidden() bool {
-	named, ok := errors.AsType[smithy.APIError](a.err)
-	return a.fate == refused && ok && !slices.Contains(unidentified, named.ErrorCode())
+// denied reports whether the request was rejected permanently.
+func (a result) denied() bool {
+	apiErr, ok := errors.AsType[smithy.APIError](a.err)
+	return a.outcome == rejected && ok && !slices.Contains(authErrors, apiErr.ErrorCode())
 }
 
 func (s *store) checkTable(t *types.TableDescription) error {
@@ -90,11 +87,11 @@ func (s *store) checkTable(t *types.TableDescription) error {
 		found = append(found, fmt.Sprintf("%s %s (%s)", k.KeyType, name, kinds[name]))
 	}
 	if got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", s.names.key); got != want {
-		return s.unfit(fmt.Sprintf("one of key %s, and this has %s: see the option Key, or put fence and documents into a table of their own and reach this one with Transact", want, got))
+		return s.invalidTable(fmt.Sprintf("key schema %s, got %s; set the Key option, or give the guard its own table and write this one with Transact", want, got))
 	}
 	global := len(t.Replicas) > 0 || t.GlobalTableVersion != nil
 	if global && t.MultiRegionConsistency != types.MultiRegionConsistencyStrong {
-		return s.unfit("one without replicas, or with strong consistency: in this global table the last writer wins, and conditions hold in one region only")
+		return s.invalidTable("a table without replicas or with strong consistency, because conditions are checked in one region only")
 	}
 	return nil
 }
@@ -104,11 +101,11 @@ func (s *store) checkTimeToLive(d *types.TimeToLiveDescription) error {
 		return nil
 	}
 	if a := aws.ToString(d.AttributeName); a != s.names.expires && slices.Contains(s.names.all(), a) {
-		return s.unfit("one whose time to live does not go by " + a + ", an attribute of this guard's")
+		return s.invalidTable("a time to live attribute other than " + a + ", which the guard uses")
 	}
 	return nil
 }
 
-func (s *store) unfit(want string) error {
+func (s *store) invalidTable(want string) error {
 	return &guard.InvalidError{Field: "table", Value: s.table, Want: want}
 }

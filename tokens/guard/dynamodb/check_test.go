@@ -9,28 +9,27 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-func TestCheckLocal(t *testing.T) {
+func TestCheckRejectsMissingTableAndWrongKey(t *testing.T) {
 	l := newLocal(t)
 	for _, m := range modes {
 		if err := l.guard(scope, m.options...).Check(t.Context()); err != nil {
 			t.Errorf("%s: %v", m.name, err)
 		}
 	}
-	for what, g := range map[string]*Guard{
-		"one of key HASH": l.guard(scope, Key("other")),
-		"one that exists": New(l.client, "absent", scope),
+	for desc, g := range map[string]*Guard{
+		"key schema HASH":     l.guard(scope, Key("other")),
+		"a table that exists": New(l.client, "absent", scope),
 	} {
-		ctx := holding(t, scope, 7)
+		ctx := withToken(t, scope, 7)
 		for call, err := range map[string]error{"check": g.Check(ctx), "put": g.Put(ctx, "k", nil), "claim": g.Claim(ctx)} {
-			if !errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), what) {
-				t.Errorf("%s: got %v, want ErrInvalid and %q", call, err, what)
+			if !errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), desc) {
+				t.Errorf("%s: got %v, want ErrInvalid and %q", call, err, desc)
 			}
 		}
 	}
 }
 
-// What a table may be, as DynamoDB describes it. Refusals to describe it keep nobody out.
-func TestCheck(t *testing.T) {
+func TestCheckRejectsUnsafeTableSettings(t *testing.T) {
 	table := func(more object) object {
 		d := object{
 			"KeySchema":            []object{{"AttributeName": "id", "KeyType": "HASH"}},
@@ -46,18 +45,18 @@ func TestCheck(t *testing.T) {
 		name     string
 		describe object // nil: not permitted
 		ttl      string // the attribute; empty: not permitted
-		want     string // in the error; empty: fit
+		want     string // error substring; empty for success
 	}{
 		{"plain", table(nil), "other", ""},
 		{"not permitted", nil, "", ""},
 		{"time to live not permitted", table(nil), "", ""},
 		{"eventual replicas", table(object{"Replicas": replicas, "MultiRegionConsistency": "EVENTUAL"}), "", "without replicas"},
-		{"replicas of unsaid consistency", table(object{"Replicas": replicas}), "", "without replicas"},
-		{"global, of the first version", table(object{"GlobalTableVersion": "2017.11.29"}), "", "without replicas"},
+		{"replicas with unspecified consistency", table(object{"Replicas": replicas}), "", "without replicas"},
+		{"legacy global table", table(object{"GlobalTableVersion": "2017.11.29"}), "", "without replicas"},
 		{"strong replicas", table(object{"Replicas": replicas, "MultiRegionConsistency": "STRONG"}), "", ""},
-		{"a number as key", table(object{"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "N"}}}), "", "one of key"},
-		{"a second key", table(object{"KeySchema": []object{{"AttributeName": "id", "KeyType": "HASH"}, {"AttributeName": "at", "KeyType": "RANGE"}}}), "", "one of key"},
-		{"time to live by the token", table(nil), "last_fencing_token", "time to live"},
+		{"numeric key", table(object{"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "N"}}}), "", "key schema"},
+		{"sort key", table(object{"KeySchema": []object{{"AttributeName": "id", "KeyType": "HASH"}, {"AttributeName": "at", "KeyType": "RANGE"}}}), "", "key schema"},
+		{"time to live on the token attribute", table(nil), "last_fencing_token", "time to live"},
 		{"time to live of tombstones", table(nil), "gone_at", ""},
 	} {
 		described := 0
@@ -66,19 +65,19 @@ func TestCheck(t *testing.T) {
 			case "DescribeTable":
 				described++
 				if tt.describe != nil {
-					return answerTo(r, 200, object{"Table": tt.describe})
+					return respond(r, 200, object{"Table": tt.describe})
 				}
 				return exception(r, "AccessDeniedException", nil)
 			case "DescribeTimeToLive":
 				if tt.ttl != "" {
-					return answerTo(r, 200, object{"TimeToLiveDescription": object{"TimeToLiveStatus": "ENABLED", "AttributeName": tt.ttl}})
+					return respond(r, 200, object{"TimeToLiveDescription": object{"TimeToLiveStatus": "ENABLED", "AttributeName": tt.ttl}})
 				}
 				return exception(r, "AccessDeniedException", nil)
 			}
-			return answerTo(r, 200, object{})
+			return respond(r, 200, object{})
 		})
 		g := New(newClient("http://127.0.0.1:1", rt, false), "documents", scope, ExpireTombstones("gone_at", minKeep))
-		ctx := holding(t, scope, 7)
+		ctx := withToken(t, scope, 7)
 		for range 2 {
 			for call, err := range map[string]error{"check": g.Check(ctx), "claim": g.Claim(ctx)} {
 				if tt.want == "" && err != nil || tt.want != "" && (!errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), tt.want)) {
@@ -87,32 +86,31 @@ func TestCheck(t *testing.T) {
 			}
 		}
 		if want := map[bool]int{true: 3, false: 4}[tt.want == ""]; described != want {
-			t.Errorf("%s: described %d times, want %d: a guard looks once", tt.name, described, want)
+			t.Errorf("%s: %d DescribeTable calls, want %d", tt.name, described, want)
 		}
 	}
 }
 
-// Credentials that were not valid at the first look do not make a table fit for ever.
-func TestCheckAfterInvalidCredentials(t *testing.T) {
+func TestCheckRunsAgainAfterInvalidCredentials(t *testing.T) {
 	for _, code := range []string{"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException"} {
 		valid := false
 		g := New(newClient("http://127.0.0.1:1", roundTrip(func(r *http.Request) (*http.Response, error) {
 			if !valid {
 				return exception(r, code, nil)
 			}
-			return answerTo(r, 200, object{"Table": object{
+			return respond(r, 200, object{"Table": object{
 				"KeySchema":            []object{{"AttributeName": "id", "KeyType": "HASH"}},
 				"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "S"}},
 				"Replicas":             []object{{"RegionName": "eu-west-1"}},
 			}})
 		}), false), "documents", scope)
-		ctx := holding(t, scope, 7)
+		ctx := withToken(t, scope, 7)
 		if check, claim := g.Check(ctx), g.Claim(ctx); check == nil || claim == nil {
 			t.Errorf("%s: got %v and %v, want errors", code, check, claim)
 		}
 		valid = true
 		if err := g.Claim(ctx); !errors.Is(err, guard.ErrInvalid) {
-			t.Errorf("%s: got %v, want the global table refused", code, err)
+			t.Errorf("%s: got %v, want ErrInvalid for the global table", code, err)
 		}
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"strconv"
 	"strings"
@@ -13,6 +12,7 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -26,7 +26,7 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-func TestMutants(t *testing.T) {
+func TestMutantsAreDetected(t *testing.T) {
 	for _, fenced := range []bool{true, false} {
 		s := conformance(t, fenced)
 		t.Run(s.Name, func(t *testing.T) { guardtest.RunMutants(t, s) })
@@ -36,13 +36,13 @@ func TestMutants(t *testing.T) {
 func conformance(t *testing.T, fenced bool) guardtest.Store {
 	l := newLocal(t)
 	s := guardtest.Store{
-		Name: "dynamodb, one fence", SharedFence: fenced, Raw: raw{l, fenced, l.newStream()},
+		Name: "dynamodb", SharedFence: fenced, Raw: raw{l, fenced, l.newStream()},
 		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
 	}
 	if fenced {
 		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
 	} else {
-		s.Name = "dynamodb, a token in each item"
+		s.Name = "dynamodb-per-item"
 	}
 	s.Open = func(t testing.TB, o guardtest.Options) guard.Documents {
 		var options []Option
@@ -60,7 +60,7 @@ func conformance(t *testing.T, fenced bool) guardtest.Store {
 		}
 		endpoint := l.endpoint
 		if o.Down {
-			endpoint = nowhere(t)
+			endpoint = "http://" + ports.Address(t)
 		}
 		var rt http.RoundTripper = newTransport(t)
 		if o.Injector != nil {
@@ -72,17 +72,6 @@ func conformance(t *testing.T, fenced bool) guardtest.Store {
 		return New(newClient(endpoint, rt, o.Retries), l.table, o.Scope, options...)
 	}
 	return s
-}
-
-// nowhere is an address at which nobody listens.
-func nowhere(t testing.TB) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return "http://" + l.Addr().String()
 }
 
 func operation(r *http.Request) string {
@@ -98,7 +87,7 @@ func writes(r *http.Request) bool {
 	return false
 }
 
-// raw is the table as people and old programs use it.
+// raw accesses the table without a guard.
 type raw struct {
 	*local
 	fenced bool
@@ -117,7 +106,7 @@ func (r raw) Seed(t testing.TB, key string, data []byte, token any) {
 	case string:
 		item[items.DefaultField] = text(v)
 	default:
-		t.Fatalf("a token of type %T", v)
+		t.Fatalf("unsupported token type %T", v)
 	}
 	r.put(item)
 }
@@ -166,8 +155,8 @@ func withBody(r *http.Request, body []byte) *http.Request {
 	return r
 }
 
-// answerTo answers in DynamoDB's place.
-func answerTo(r *http.Request, status int, body object) (*http.Response, error) {
+// respond builds a fake DynamoDB response.
+func respond(r *http.Request, status int, body object) (*http.Response, error) {
 	content, err := json.Marshal(body)
 	if err != nil {
 		return nil, err

@@ -16,12 +16,12 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-const docs = "../../../docs/guides/guards.md"
+const docs = "../../../docs/reference/guards.md"
 
-// Blocks of the docs begin with the store, the operation and a name.
+// jsonBlock matches a code block tagged with the store, an operation and a name.
 var jsonBlock = regexp.MustCompile("(?sm)^ *```json dynamodb ([A-Za-z]+) ([a-z-]+)\n(.*?)^ *```$")
 
-// request is one of the docs', with what stands in it for a token, and for ids of writes.
+// request is a documented request, with placeholders for tokens and write IDs.
 type request struct{ operation, body string }
 
 func readDocs(t *testing.T) map[string]request {
@@ -35,62 +35,61 @@ func readDocs(t *testing.T) map[string]request {
 		found[b[2]] = request{b[1], b[3]}
 	}
 	if n := strings.Count(string(text), "```json dynamodb"); len(found) != 5 || n != 5 {
-		t.Fatalf("the docs have %d requests of %d names, want 5: claim, transaction, item-claim, item, repair", n, len(found))
+		t.Fatalf("the docs have %d requests with %d names, want 5: claim, transaction, item-claim, item, repair", n, len(found))
 	}
 	return found
 }
 
-// refusal is DynamoDB's answer to what it did not do.
-type refusal struct {
+// rejection is the body of an error response.
+type rejection struct {
 	Type                string                           `json:"__type"`
-	Item                map[string]struct{ N, S string } // what is there
+	Item                map[string]struct{ N, S string } // the current item
 	CancellationReasons []struct {
 		Code string
 		Item map[string]struct{ N, S string }
 	}
 }
 
-// send sends a request of the docs. It returns nil where it was carried out.
-func (l *local) send(t *testing.T, r request, mine, found tokens.Token, write, previous string) *refusal {
+// send sends a documented request and returns nil if it succeeded.
+func (l *local) send(t *testing.T, r request, token, found tokens.Token, write, previous string) *rejection {
 	t.Helper()
 	body := strings.NewReplacer(
 		`"TableName": "billing"`, `"TableName": "`+l.table+`"`,
-		"4294967313", mine.String(), "4294967305", found.String(), "RANDOM", write, "PREVIOUS", previous,
+		"4294967313", token.String(), "4294967305", found.String(), "RANDOM", write, "PREVIOUS", previous,
 	).Replace(r.body)
 	if !json.Valid([]byte(body)) {
-		t.Fatalf("the docs' JSON is none:\n%s", body)
+		t.Fatalf("invalid JSON in the docs:\n%s", body)
 	}
-	status, answer := l.post(t, "DynamoDB_20120810."+r.operation, body)
+	status, resp := l.post(t, "DynamoDB_20120810."+r.operation, body)
 	if status == http.StatusOK {
 		return nil
 	}
-	var why refusal
-	if err := json.Unmarshal(answer, &why); err != nil || !strings.Contains(why.Type, "ConditionalCheckFailed") && !strings.Contains(why.Type, "TransactionCanceled") {
-		t.Fatalf("%s: %s\n%s", r.operation, answer, body)
+	var rej rejection
+	if err := json.Unmarshal(resp, &rej); err != nil || !strings.Contains(rej.Type, "ConditionalCheckFailed") && !strings.Contains(rej.Type, "TransactionCanceled") {
+		t.Fatalf("%s: %s\n%s", r.operation, resp, body)
 	}
-	return &why
+	return &rej
 }
 
-// Whoever sends the docs' requests is fenced, among themselves and with the guard.
-func TestDocs(t *testing.T) {
+func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 	l, docs := newLocal(t), readDocs(t)
 	const base = tokens.Token(4294967313)
-	claim := func(mine, seen tokens.Token) {
+	claim := func(token, seen tokens.Token) {
 		t.Helper()
-		why := l.send(t, docs["claim"], mine, 0, rand.Text(), "")
-		if seen == mine && why != nil || seen != mine && (why == nil || why.Item["last_fencing_token"].N != seen.String()) {
-			t.Errorf("a claim of %v: got %+v, want it refused: %v, by %v", mine, why, seen != mine, seen)
+		rej := l.send(t, docs["claim"], token, 0, rand.Text(), "")
+		if seen == token && rej != nil || seen != token && (rej == nil || rej.Item["last_fencing_token"].N != seen.String()) {
+			t.Errorf("claim with %v: got %+v, want rejected = %v with fence %v", token, rej, seen != token, seen)
 		}
 	}
-	write := func(mine tokens.Token, want bool) {
+	write := func(token tokens.Token, want bool) {
 		t.Helper()
 		l.remove("invoice-7")
-		why := l.send(t, docs["transaction"], mine, 0, rand.Text(), "")
-		if want != (why == nil) || !want && why.CancellationReasons[0].Code != "ConditionalCheckFailed" {
-			t.Errorf("a transaction under %v: got %+v, want it carried out: %v", mine, why, want)
+		rej := l.send(t, docs["transaction"], token, 0, rand.Text(), "")
+		if want != (rej == nil) || !want && rej.CancellationReasons[0].Code != "ConditionalCheckFailed" {
+			t.Errorf("transaction with %v: got %+v, want success = %v", token, rej, want)
 		}
 		if written := len(l.get("invoice-7")) > 0; written != want {
-			t.Errorf("a transaction under %v: the invoice is there: %v", mine, written)
+			t.Errorf("transaction with %v: invoice exists = %v", token, written)
 		}
 	}
 	write(base, false) // without a claim
@@ -104,96 +103,92 @@ func TestDocs(t *testing.T) {
 	write(base+2, true)
 
 	g := l.guard("nightly-billing")
-	if err := g.Put(holding(t, "nightly-billing", base+1), "x", nil); !errors.Is(err, guard.ErrStale) {
-		t.Errorf("the guard under a lower token: got %v, want guard.ErrStale", err)
+	if err := g.Put(withToken(t, "nightly-billing", base+1), "x", nil); !errors.Is(err, guard.ErrStale) {
+		t.Errorf("the guard with a lower token: got %v, want guard.ErrStale", err)
 	}
-	if err := g.Put(holding(t, "nightly-billing", base+3), "x", nil); err != nil {
+	if err := g.Put(withToken(t, "nightly-billing", base+3), "x", nil); err != nil {
 		t.Error(err)
 	}
 	write(base+2, false)
 
-	claim(tokens.Max, tokens.Max) // the docs' wrong token
-	if why := l.send(t, docs["repair"], base+4, 0, rand.Text(), ""); why != nil {
-		t.Errorf("the repair was refused: %+v", why)
+	claim(tokens.Max, tokens.Max) // the bogus token in the repair example
+	if rej := l.send(t, docs["repair"], base+4, 0, rand.Text(), ""); rej != nil {
+		t.Errorf("the repair was rejected: %+v", rej)
 	}
 	write(tokens.Max, false)
 	claim(base+3, base+4)
 	claim(base+5, base+5)
 }
 
-// step is a request about the docs' item, and whether it is to be carried out.
+// step is a documented request and its expected result.
 type step struct {
-	what, block     string
-	mine, found     tokens.Token
+	name, block     string
+	token, found    tokens.Token
 	write, previous string
 	want            bool
 }
 
-// Each request names what it replaces, so that late copies of claims and of writes, one after
-// the other, undo nothing.
-func TestDocsItem(t *testing.T) {
+func TestDocumentedItemRequestsRejectDelayedCopies(t *testing.T) {
 	l, docs := newLocal(t), readDocs(t)
-	docs["item-claim-fresh"] = docs["item-claim"].without(t, "attribute_not_exists(#t)", ":found", ":previous")
-	docs["item-claim-unsigned"] = docs["item-claim"].without(t, "#t = :found AND attribute_not_exists(#w)", ":previous")
-	docs["item-claim-absent"] = docs["item-claim-fresh"].deleting()
-	l.take(t, docs, step{"claim of nothing", "item-claim-absent", 5, 0, "0", "", true})
-	if _, err := l.guard("nightly-billing", PerItem()).Get(holding(t, "nightly-billing", 5), "cursor"); !errors.Is(err, guard.ErrNotFound) {
-		t.Errorf("the guard after a claim of nothing: got %v, want guard.ErrNotFound", err)
+	docs["item-claim-fresh"] = docs["item-claim"].withCondition(t, "attribute_not_exists(#t)", ":found", ":previous")
+	docs["item-claim-unsigned"] = docs["item-claim"].withCondition(t, "#t = :found AND attribute_not_exists(#w)", ":previous")
+	docs["item-claim-absent"] = docs["item-claim-fresh"].withTombstone()
+	l.runStep(t, docs, step{"claim of a missing key", "item-claim-absent", 5, 0, "0", "", true})
+	if _, err := l.guard("nightly-billing", PerItem()).Get(withToken(t, "nightly-billing", 5), "cursor"); !errors.Is(err, guard.ErrNotFound) {
+		t.Errorf("the guard after a claim of a missing key: got %v, want guard.ErrNotFound", err)
 	}
 	steps := []step{
-		{"a late copy of it", "item-claim-absent", 5, 0, "0", "", false},
+		{"delayed copy of the first claim", "item-claim-absent", 5, 0, "0", "", false},
 		{"write", "item", 5, 5, "a", "claim-0", true},
 		{"claim", "item-claim", 7, 5, "1", "a", true},
-		{"write of the lower one", "item", 5, 5, "b", "a", false},
-		{"claim of the lower one", "item-claim", 6, 5, "2", "a", false},
+		{"write with a lower token", "item", 5, 5, "b", "a", false},
+		{"claim with a lower token", "item-claim", 6, 5, "2", "a", false},
 		{"write", "item", 7, 7, "c", "claim-1", true},
-		{"write on top", "item", 7, 7, "d", "c", true},
-		{"a late copy of the claim", "item-claim", 7, 5, "1", "a", false},
-		{"a late copy of the first write", "item", 7, 7, "c", "claim-1", false},
-		{"a late copy of the second", "item", 7, 7, "d", "c", false},
-		{"the greatest", "item-claim", tokens.Max, 7, "3", "d", true},
+		{"second write", "item", 7, 7, "d", "c", true},
+		{"delayed copy of the claim", "item-claim", 7, 5, "1", "a", false},
+		{"delayed copy of the first write", "item", 7, 7, "c", "claim-1", false},
+		{"delayed copy of the second write", "item", 7, 7, "d", "c", false},
+		{"maximum token", "item-claim", tokens.Max, 7, "3", "d", true},
 	}
 	for _, s := range steps {
-		l.take(t, docs, s)
+		l.runStep(t, docs, s)
 	}
 	item := l.get("cursor")
 	item["last_fencing_token"] = number(3)
 	delete(item, "last_fencing_write")
 	l.put(item)
-	l.take(t, docs, step{"claim of another program's", "item-claim-unsigned", 4, 3, "4", "", true})
+	l.runStep(t, docs, step{"claim of an item without a write ID", "item-claim-unsigned", 4, 3, "4", "", true})
 	item["last_fencing_token"] = &types.AttributeValueMemberN{Value: "1.5"}
 	l.put(item)
-	l.take(t, docs, step{"claim over a fraction", "item-claim-unsigned", 4, 1, "5", "", false})
+	l.runStep(t, docs, step{"claim of an item with a fractional token", "item-claim-unsigned", 4, 1, "5", "", false})
 	delete(item, "last_fencing_token")
 	l.put(item)
-	l.take(t, docs, step{"claim of what has no token", "item-claim-fresh", 4, 0, "6", "", true})
-	if err := l.guard("nightly-billing", PerItem()).Put(holding(t, "nightly-billing", 3), "cursor", nil); !errors.Is(err, guard.ErrStale) {
-		t.Errorf("the guard under a lower token: got %v, want guard.ErrStale", err)
+	l.runStep(t, docs, step{"claim of an item without a token", "item-claim-fresh", 4, 0, "6", "", true})
+	if err := l.guard("nightly-billing", PerItem()).Put(withToken(t, "nightly-billing", 3), "cursor", nil); !errors.Is(err, guard.ErrStale) {
+		t.Errorf("the guard with a lower token: got %v, want guard.ErrStale", err)
 	}
 }
 
-// take sends a step's request.
-func (l *local) take(t *testing.T, docs map[string]request, s step) {
+func (l *local) runStep(t *testing.T, docs map[string]request, s step) {
 	t.Helper()
-	why := l.send(t, docs[s.block], s.mine, s.found, s.write, s.previous)
-	if (why == nil) != s.want {
-		t.Errorf("%s: got %+v, want it carried out: %v", s.what, why, s.want)
+	rej := l.send(t, docs[s.block], s.token, s.found, s.write, s.previous)
+	if (rej == nil) != s.want {
+		t.Errorf("%s: got %+v, want success = %v", s.name, rej, s.want)
 	}
-	if why != nil && len(why.Item) == 0 {
-		t.Errorf("%s: the refusal does not say what is there", s.what)
+	if rej != nil && len(rej.Item) == 0 {
+		t.Errorf("%s: the error does not include the item", s.name)
 	}
 }
 
-// without is a request with another condition, of which the docs tell, and without the values
-// that are not in it.
-func (r request) without(t *testing.T, condition string, unused ...string) request {
+// withCondition substitutes another documented condition and removes the unused values.
+func (r request) withCondition(t *testing.T, condition string, unused ...string) request {
 	t.Helper()
 	text, err := os.ReadFile(docs)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(string(text), "`"+condition+"`") {
-		t.Errorf("the docs do not tell of the condition %s", condition)
+		t.Errorf("the docs do not mention the condition %s", condition)
 	}
 	var body object
 	if err := json.Unmarshal([]byte(r.body), &body); err != nil {
@@ -207,11 +202,11 @@ func (r request) without(t *testing.T, condition string, unused ...string) reque
 	if err != nil {
 		t.Fatal(err)
 	}
-	// As the docs write it, for what stands in a request's place.
+	// Restore the spacing that send matches on.
 	return request{r.operation, strings.ReplaceAll(string(changed), `"TableName":"billing"`, `"TableName": "billing"`)}
 }
 
-// deleting is a claim that leaves a tombstone.
-func (r request) deleting() request {
+// withTombstone makes the claim create a tombstone.
+func (r request) withTombstone() request {
 	return request{r.operation, strings.NewReplacer(`#w = :w"`, `#w = :w, last_fencing_deleted = :true"`, `":w":`, `":true":{"BOOL":true},":w":`).Replace(r.body)}
 }

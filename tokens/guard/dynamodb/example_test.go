@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/dynamodb"
 )
 
-// ctx is that of a lease named nightly-billing.
+// ctx is the context of the lease "nightly-billing".
 func Example() {
 	bill := func(ctx context.Context, client *sdk.Client) error {
 		g := dynamodb.New(client, "billing", "nightly-billing")
@@ -36,16 +36,16 @@ func Example() {
 			ExpressionAttributeValues: map[string]types.AttributeValue{":one": &types.AttributeValueMemberN{Value: "1"}},
 		}
 		err = g.Transact(ctx, types.TransactWriteItem{Put: &invoice}, types.TransactWriteItem{Update: &total})
-		if refused := new(dynamodb.ConditionError); errors.As(err, &refused) && !errors.Is(err, guard.ErrUnknown) {
-			return fmt.Errorf("operation %d: this invoice has been written before: %w", refused.Index, err)
+		if condErr := new(dynamodb.ConditionError); errors.As(err, &condErr) && !errors.Is(err, guard.ErrUnknown) {
+			return fmt.Errorf("operation %d: invoice already exists: %w", condErr.Index, err)
 		}
-		return err // errors.Is(err, guard.ErrStale): a newer holder is at work
+		return err // guard.ErrStale if a newer holder has claimed
 	}
 	_ = bill
 }
 
-// Without a lease's context, as in a command that coordd run has started.
-func Example_environ() {
+// A command started by `coordd run` reads its token from the environment.
+func Example_fromEnv() {
 	save := func(ctx context.Context, client *sdk.Client, data []byte) error {
 		f, err := guard.FromEnv()
 		if err != nil {

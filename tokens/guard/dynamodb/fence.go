@@ -15,40 +15,39 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// fencePrefix begins the keys of fences; a scope's name follows.
+// fencePrefix plus the scope is the key of a fence item.
 const fencePrefix = "coordd-fence:"
 
-// fence is the scope's item in the same table: key, token, scope and a write id. Nothing
-// deletes it.
+// fence accesses the scope's fence item, which is never deleted.
 type fence store
 
 var _ items.Fence = (*fence)(nil)
 
 func (f *fence) key() string { return fencePrefix + f.scope }
 
-// Raise implements items.Fence. To a condition a fraction is lower than a token as well, so the
-// fence is read first, and replaced only as it was found.
+// Raise implements items.Fence. It reads the fence and then compares for equality, because a
+// less-than condition would silently overwrite a corrupt, fractional value.
 func (f *fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) {
 	s := (*store)(f)
-	if err := s.look(ctx); err != nil {
+	if err := s.ensureChecked(ctx); err != nil {
 		return 0, err
 	}
-	now, err := f.Read(ctx)
-	if err != nil || now >= t {
-		return now, err
+	current, err := f.Read(ctx)
+	if err != nil || current >= t {
+		return current, err
 	}
-	_, a := call(ctx, s.client.UpdateItem, f.raising(now, t))
+	_, a := call(ctx, s.client.UpdateItem, f.raiseRequest(current, t))
 	if c, ok := errors.AsType[*types.ConditionalCheckFailedException](a.err); ok {
-		if now, err = f.decode(c.Item); err == nil && now < t {
-			err = fmt.Errorf("%w: the fence of %q was raised to %v meanwhile", guard.ErrBusy, s.scope, now)
+		if current, err = f.decode(c.Item); err == nil && current < t {
+			err = fmt.Errorf("%w: the fence of %q was concurrently raised to %v", guard.ErrBusy, s.scope, current)
 		}
-		return now, err
+		return current, err
 	}
-	return t, a.told()
+	return t, a.wrap()
 }
 
-// raising is the request that raises the fence from a token to the next; from 0 where there is none.
-func (f *fence) raising(from, to tokens.Token) *sdk.UpdateItemInput {
+// raiseRequest builds the update of the fence. from is 0 if the fence does not exist.
+func (f *fence) raiseRequest(from, to tokens.Token) *sdk.UpdateItemInput {
 	in := &sdk.UpdateItemInput{
 		TableName:                &f.table,
 		Key:                      (*store)(f).keyOf(f.key()),
@@ -84,9 +83,9 @@ func (f *fence) decode(a attributes) (tokens.Token, error) {
 	return f.names.decodeToken(f.key(), a)
 }
 
-// fenceIs checks, in a transaction, that the fence is exactly at t. Until the transaction
-// has ended nobody else raises it.
-func (s *store) fenceIs(t tokens.Token) types.TransactWriteItem {
+// fenceCheck returns a transaction item that requires the fence to equal t. It also keeps the fence
+// from being raised until the transaction ends.
+func (s *store) fenceCheck(t tokens.Token) types.TransactWriteItem {
 	return types.TransactWriteItem{ConditionCheck: &types.ConditionCheck{
 		TableName:                           &s.table,
 		Key:                                 s.keyOf((*fence)(s).key()),
@@ -97,11 +96,11 @@ func (s *store) fenceIs(t tokens.Token) types.TransactWriteItem {
 	}}
 }
 
-// moved is the refusal of a transaction by the fence, which was found as it is.
+// moved returns the error for a failed fenceCheck, given the fence item from the response.
 func (s *store) moved(found attributes) error {
-	now, err := (*fence)(s).decode(found)
+	current, err := (*fence)(s).decode(found)
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: it is at %v", items.ErrFenceMismatch, now)
+	return fmt.Errorf("%w: found %v", items.ErrFenceMismatch, current)
 }

@@ -14,8 +14,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// Guard guards the documents of one scope in one table. Its methods are safe for
-// concurrent use.
+// Guard implements guard.Documents for one lease in one table. It is safe for concurrent use.
 type Guard struct {
 	*items.Documents
 	store *store
@@ -23,51 +22,46 @@ type Guard struct {
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option changes how a guard works.
+// Option configures a Guard.
 type Option func(*config)
 
 type config struct {
-	names     names
-	writeOnce bool
-	refuse    bool
-	perItem   bool
-	expiring  bool
-	keep      time.Duration
+	names          names
+	writeOnce      bool
+	rejectUnfenced bool
+	perItem        bool
+	expiring       bool
+	keep           time.Duration
 }
 
-// Field names the attribute of the token (default "last_fencing_token"; the scope and the
-// write id then stand beside it in "last_fencing_scope" and "last_fencing_write"); those of
-// another name, x, are x_scope and x_write. It begins with a letter or _, then come
-// letters, digits and _, at most 64 bytes in all.
-func Field(name string) Option { return func(c *config) { c.names.stamp(name) } }
+// Field sets the token attribute (default "last_fencing_token"), an ASCII identifier of at most 64
+// bytes. With Field("x"), the scope and write ID are stored in x_scope and x_write.
+func Field(name string) Option { return func(c *config) { c.names.setToken(name) } }
 
-// Key names the table's hash key, a string (default "id"): 1 to 255 bytes of UTF-8.
+// Key sets the name of the table's string hash key (default "id"), 1 to 255 bytes of UTF-8.
 func Key(name string) Option { return func(c *config) { c.names.key = name } }
 
-// Data names the attribute that documents are kept in, as binary (default "data"): 1 to 255
-// bytes of UTF-8. What is there as a string is read as its UTF-8.
+// Data sets the name of the data attribute (default "data"), 1 to 255 bytes of UTF-8. The guard
+// writes binary values and also reads strings.
 func Data(name string) Option { return func(c *config) { c.names.data = name } }
 
-// PerItem gives each document a token of its own, in place of one fence for the scope: a
-// write costs no transaction, and many may be under way at a time. A former holder is
-// then shut out of the documents that the newer one has claimed, read or written, and of
-// no others; and there is no Transact.
+// PerItem stores a token in each item instead of a shared fence. Writes need no transaction and do
+// not conflict across items. Only items that the new holder has claimed, read or written are
+// protected, and Transact is unavailable.
 func PerItem() Option { return func(c *config) { c.perItem = true } }
 
-// WriteOnce has the second write of a key under one token refused with ErrAlreadyWritten.
+// WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *config) { c.writeOnce = true } }
 
-// RejectUnfenced refuses items without a token. Else they count as 0, and are adopted.
-func RejectUnfenced() Option { return func(c *config) { c.refuse = true } }
+// RejectUnfenced rejects items without a token. By default the first write adds the token.
+func RejectUnfenced() Option { return func(c *config) { c.rejectUnfenced = true } }
 
-// minKeep is well above the time for which DynamoDB takes a signed request, so that no late
-// copy of a write finds the tombstone gone.
+// minKeep exceeds the lifetime of a request signature, so tombstones outlive delayed writes.
 const minKeep = time.Hour
 
-// ExpireTombstones writes into an attribute of tombstones, as a number of seconds since
-// 1970, when they may be deleted: keep after the Delete, at least an hour, by this
-// machine's clock. The table's time to live has to be switched on for that attribute. It
-// is not for PerItem, where the tombstone is the fence.
+// ExpireTombstones lets DynamoDB delete tombstones after keep, which must be at least an hour. It
+// stores the expiry, in Unix seconds by the local clock, in attribute; enable the table's TTL on
+// it. It cannot be combined with PerItem, where the tombstone holds the fence.
 func ExpireTombstones(attribute string, keep time.Duration) Option {
 	return func(c *config) {
 		c.expiring = true
@@ -75,19 +69,19 @@ func ExpireTombstones(attribute string, keep time.Duration) Option {
 	}
 }
 
-// New returns the guard of a scope, a lease's name, in a table whose key is one string (Key).
-// The client stays the caller's. Nothing is sent; a bad option is returned by every call.
+// New returns a guard for the lease named scope. It sends no requests. If an argument is invalid,
+// every call on the guard returns that error.
 func New(client *sdk.Client, table, scope string, options ...Option) *Guard {
 	c := config{names: names{key: "id", data: "data"}}
-	c.names.stamp(items.DefaultField)
+	c.names.setToken(items.DefaultField)
 	for _, o := range options {
 		o(&c)
 	}
 	s := &store{client: client, table: table, names: c.names, scope: scope, fenced: !c.perItem, keep: c.keep}
 	config := items.Config{
 		Scope: scope, Store: s, Optimistic: true,
-		WriteOnce: c.writeOnce, RejectUnfenced: c.refuse, Field: c.names.token,
-		MaxData: maxData, Err: c.fault(table),
+		WriteOnce: c.writeOnce, RejectUnfenced: c.rejectUnfenced, Field: c.names.token,
+		MaxData: maxData, Err: c.validate(table),
 	}
 	if s.fenced {
 		config.Fence = (*fence)(s)
@@ -95,11 +89,10 @@ func New(client *sdk.Client, table, scope string, options ...Option) *Guard {
 	return &Guard{Documents: items.New(config), store: s}
 }
 
-var tables = regexp.MustCompile(`^[A-Za-z0-9_.:/-]{3,1000}$`) // a name or an ARN
+var tableName = regexp.MustCompile(`^[A-Za-z0-9_.:/-]{3,1000}$`) // a name or an ARN
 
-// fault says what is wrong with the options.
-func (c *config) fault(table string) error {
-	if !tables.MatchString(table) {
+func (c *config) validate(table string) error {
+	if !tableName.MatchString(table) {
 		return &guard.InvalidError{Field: "table", Value: table, Want: "the name or the ARN of a table"}
 	}
 	if err := items.ValidateField(c.names.token); err != nil {
@@ -117,22 +110,22 @@ func (c *config) fault(table string) error {
 	all := c.names.all()
 	slices.Sort(all)
 	if unique := slices.Compact(slices.Clone(all)); len(unique) < len(all) {
-		return &guard.InvalidError{Field: "attributes", Value: strings.Join(all, " "), Want: "each a name of its own: key, data, token, scope, write id, tombstone and expiry"}
+		return &guard.InvalidError{Field: "attributes", Value: strings.Join(all, " "), Want: "distinct names for key, data, token, scope, write ID, tombstone and expiry"}
 	}
 	switch {
 	case c.expiring && c.perItem:
-		return &guard.InvalidError{Field: "option", Value: "ExpireTombstones", Want: "no PerItem beside it: there the tombstone keeps the token, and must never be deleted"}
+		return &guard.InvalidError{Field: "option", Value: "ExpireTombstones", Want: "either this option or PerItem, whose tombstones must never expire"}
 	case c.expiring && c.keep < minKeep:
 		return &guard.InvalidError{Field: "keep", Value: c.keep.String(), Want: fmt.Sprintf("at least %v", minKeep)}
 	}
 	return nil
 }
 
-// names are those of the attributes.
+// names holds the attribute names.
 type names struct{ key, data, token, scope, write, deleted, expires string }
 
-// stamp names what stands beside the data by the name of the token's attribute.
-func (n *names) stamp(token string) {
+// setToken sets the token attribute and the names derived from it.
+func (n *names) setToken(token string) {
 	n.token = token
 	n.scope, n.write = items.MetaFields(token)
 	n.deleted = strings.TrimSuffix(n.write, "_write") + "_deleted"

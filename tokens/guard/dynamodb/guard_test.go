@@ -20,21 +20,20 @@ import (
 
 const scope = "nightly-billing"
 
-// modes are both kinds of guard.
 var modes = []struct {
 	name    string
 	options []Option
 }{
-	{"one fence", nil},
-	{"a token in each item", []Option{PerItem()}},
+	{"shared fence", nil},
+	{"per item", []Option{PerItem()}},
 }
 
-func TestDocuments(t *testing.T) {
+func TestDocumentsRoundTrip(t *testing.T) {
 	for _, m := range modes {
 		t.Run(m.name, func(t *testing.T) {
 			l := newLocal(t)
 			g := l.guard(scope, m.options...)
-			seven, eight := holding(t, scope, 7), holding(t, scope, 8)
+			seven, eight := withToken(t, scope, 7), withToken(t, scope, 8)
 			if _, err := g.Get(seven, "k"); !errors.Is(err, guard.ErrNotFound) {
 				t.Errorf("got %v, want ErrNotFound", err)
 			}
@@ -66,93 +65,88 @@ func TestDocuments(t *testing.T) {
 			}
 			var stale *guard.StaleError
 			if err := g.Put(seven, "k", []byte("e")); !errors.As(err, &stale) || stale.Seen != 8 {
-				t.Errorf("got %v, want a stale one that has seen 8", err)
+				t.Errorf("got %v, want a StaleError with Seen 8", err)
 			}
-			if now, err := newer.HighestToken(t.Context(), "k"); now != 8 || err != nil {
-				t.Errorf("got %v, %v, want 8", now, err)
+			if current, err := newer.HighestToken(t.Context(), "k"); current != 8 || err != nil {
+				t.Errorf("got %v, %v, want 8", current, err)
 			}
 		})
 	}
 }
 
-// noTokens are what may stand in the token's field, set by hand, and is none.
-var noTokens = []types.AttributeValue{
+var corruptTokens = []types.AttributeValue{
 	text("3"), text(""), &types.AttributeValueMemberBOOL{Value: true},
 	&types.AttributeValueMemberN{Value: "0"}, &types.AttributeValueMemberN{Value: "-3"},
 	&types.AttributeValueMemberN{Value: "1.5"}, &types.AttributeValueMemberN{Value: "9007199254740992"},
 }
 
-// What is lower and no token is told, not overwritten, also by a write without a read, and
-// also where a guard had written the item before.
-func TestStoredTokens(t *testing.T) {
+// This covers optimistic writes too, and items that a guard wrote earlier.
+func TestCorruptItemTokenIsNotOverwritten(t *testing.T) {
 	for _, m := range modes {
 		t.Run(m.name, func(t *testing.T) {
 			l := newLocal(t)
 			writer := l.guard(scope, m.options...)
-			for _, stamped := range []bool{false, true} {
-				for _, v := range noTokens {
-					key := fmt.Sprint(stamped, describe(v))
+			for _, guarded := range []bool{false, true} {
+				for _, v := range corruptTokens {
+					key := fmt.Sprint(guarded, describe(v))
 					item := attributes{"id": text(key), "data": text("old")}
-					if stamped {
-						if err := writer.Put(holding(t, scope, 7), key, []byte("old")); err != nil {
+					if guarded {
+						if err := writer.Put(withToken(t, scope, 7), key, []byte("old")); err != nil {
 							t.Fatal(err)
 						}
 						item = l.get(key)
 					}
 					item["last_fencing_token"] = v
 					l.put(item)
-					l.refusesStored(scope, key, key, v, m.options...)
+					l.wantCorruptToken(scope, key, key, v, m.options...)
 				}
 			}
 		})
 	}
 }
 
-// A fence is not claimed over what is no token either.
-func TestStoredFences(t *testing.T) {
-	for _, v := range append(noTokens, &types.AttributeValueMemberNULL{Value: true}) {
+func TestCorruptFenceIsNotOverwritten(t *testing.T) {
+	for _, v := range append(corruptTokens, &types.AttributeValueMemberNULL{Value: true}) {
 		l := newLocal(t)
-		if err := l.guard(scope).Claim(holding(t, scope, 6)); err != nil {
+		if err := l.guard(scope).Claim(withToken(t, scope, 6)); err != nil {
 			t.Fatal(err)
 		}
 		fence := l.get(fencePrefix + scope)
 		fence["last_fencing_token"] = v
 		l.put(fence)
-		l.refusesStored(scope, "k", fencePrefix+scope, v)
+		l.wantCorruptToken(scope, "k", fencePrefix+scope, v)
 	}
 }
 
-// refusesStored checks that fresh guards refuse to write and to read key since the token of
-// an item is v, and that they leave it as it is.
-func (l *local) refusesStored(scope, key, of string, v types.AttributeValue, options ...Option) {
+// wantCorruptToken checks that Put and Get of key report the corrupt value v and leave it in place.
+func (l *local) wantCorruptToken(scope, key, corruptKey string, v types.AttributeValue, options ...Option) {
 	l.t.Helper()
-	before := l.get(of)
-	for what, err := range map[string]error{
-		"put": l.guard(scope, options...).Put(holding(l.t, scope, 7), key, []byte("new")),
-		"get": second(l.guard(scope, options...).Get(holding(l.t, scope, 7), key)),
+	before := l.get(corruptKey)
+	for desc, err := range map[string]error{
+		"put": l.guard(scope, options...).Put(withToken(l.t, scope, 7), key, []byte("new")),
+		"get": errOf(l.guard(scope, options...).Get(withToken(l.t, scope, 7), key)),
 	} {
 		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
-		if !ok || stored.Key != of || stored.Field != "last_fencing_token" || stored.Value == "" {
-			l.t.Errorf("%s of %q: got %v, want ErrCorruptToken for %s", what, key, err, describe(v))
+		if !ok || stored.Key != corruptKey || stored.Field != "last_fencing_token" || stored.Value == "" {
+			l.t.Errorf("%s of %q: got %v, want ErrCorruptToken for %s", desc, key, err, describe(v))
 		}
 	}
-	if now := l.get(of); !reflect.DeepEqual(now, before) {
-		l.t.Errorf("%q was changed: it is %v, and was %v", of, now, before)
+	if current := l.get(corruptKey); !reflect.DeepEqual(current, before) {
+		l.t.Errorf("%q changed: got %v, want %v", corruptKey, current, before)
 	}
 }
 
-func second[T any](_ T, err error) error { return err }
+func errOf[T any](_ T, err error) error { return err }
 
-// Documents of others are adopted: their token counts, or that they have none, and a
-// claim leaves all other attributes as they are.
-func TestAdoption(t *testing.T) {
+// The guard honors a token written by another program, and a claim preserves other attributes.
+func TestLegacyItemsAreAccepted(t *testing.T) {
 	l := newLocal(t)
 	l.put(attributes{"id": text("none"), "data": text("old"), "colour": text("red")})
 	l.put(attributes{"id": text("null"), "data": text("old"), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true}})
 	l.put(attributes{"id": text("three"), "data": text("old"), "last_fencing_token": number(3)})
 	l.put(attributes{"id": text("nine"), "data": text("old"), "last_fencing_token": number(9)})
 	g := l.guard(scope, PerItem())
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	for _, key := range []string{"none", "null", "three"} {
 		if got, err := g.Get(ctx, key); err != nil || string(got) != "old" {
 			t.Errorf("%s: got %q, %v", key, got, err)
@@ -173,45 +167,43 @@ func TestAdoption(t *testing.T) {
 	}
 }
 
-// The SDK's own repeats change nothing: a put whose answer was lost is found to be saved,
-// and an update that another has replaced since is unknown.
-func TestLostAnswers(t *testing.T) {
+func TestPutSurvivesLostMessages(t *testing.T) {
 	for _, m := range modes {
-		for _, repeats := range []bool{true, false} {
-			t.Run(m.name+", repeats "+strconv.FormatBool(repeats), func(t *testing.T) {
+		for _, retries := range []bool{true, false} {
+			t.Run(m.name+", retries "+strconv.FormatBool(retries), func(t *testing.T) {
 				l := newLocal(t)
-				w := new(guardtest.Injector)
-				g := l.wired(scope, w, repeats, m.options...)
-				ctx := holding(t, scope, 7)
+				inj := new(guardtest.Injector)
+				g := l.faultyGuard(scope, inj, retries, m.options...)
+				ctx := withToken(t, scope, 7)
 				if err := g.Claim(ctx, "k"); err != nil {
 					t.Fatal(err)
 				}
-				w.Plan(first(guardtest.DropResponse))
+				inj.Plan(first(guardtest.DropResponse))
 				if err := g.Put(ctx, "k", []byte("a")); err != nil {
 					t.Error(err)
 				}
-				w.Plan(first(guardtest.DropRequest))
+				inj.Plan(first(guardtest.DropRequest))
 				if err := g.Put(ctx, "k", []byte("b")); err != nil {
 					t.Error(err)
 				}
-				w.Plan(first(guardtest.Delay))
+				inj.Plan(first(guardtest.Delay))
 				if err := g.Put(ctx, "k", []byte("c")); err != nil {
 					t.Error(err)
 				}
-				w.Plan(nil)
+				inj.Plan(nil)
 				if err := g.Put(ctx, "k", []byte("d")); err != nil {
 					t.Error(err)
 				}
-				w.Release()
+				inj.Release()
 				if got, err := g.Get(ctx, "k"); err != nil || string(got) != "d" {
-					t.Errorf("got %q, %v: the late copy undid a later write", got, err)
+					t.Errorf("got %q, %v: the delayed copy undid a later write", got, err)
 				}
 			})
 		}
 	}
 }
 
-// first gives the first request a fate, all others pass.
+// first injects f into the first request only.
 func first(f guardtest.Fault) func(int) guardtest.Fault {
 	return func(n int) guardtest.Fault {
 		if n == 0 {
@@ -221,9 +213,9 @@ func first(f guardtest.Fault) func(int) guardtest.Fault {
 	}
 }
 
-func TestTombstones(t *testing.T) {
+func TestOnlyTombstonesExpire(t *testing.T) {
 	l := newLocal(t)
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	g := l.guard(scope, ExpireTombstones("gone_at", 24*time.Hour))
 	if err := g.Put(ctx, "k", []byte("a")); err != nil {
 		t.Fatal(err)
@@ -239,7 +231,7 @@ func TestTombstones(t *testing.T) {
 	if _, ok := l.get(fencePrefix + scope)["gone_at"]; ok {
 		t.Error("the fence expires")
 	}
-	l.remove("k") // as time to live does
+	l.remove("k") // simulates TTL expiry
 	if err := g.Put(ctx, "k", []byte("b")); err != nil {
 		t.Error(err)
 	}
@@ -248,7 +240,7 @@ func TestTombstones(t *testing.T) {
 	}
 }
 
-func TestFaultyOptions(t *testing.T) {
+func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	for _, tt := range []struct {
 		name, table string
 		options     []Option
@@ -257,19 +249,19 @@ func TestFaultyOptions(t *testing.T) {
 		{"field", "documents", []Option{Field("a-b")}},
 		{"key", "documents", []Option{Key("")}},
 		{"data", "documents", []Option{Data(strings.Repeat("d", 256))}},
-		{"two of one name", "documents", []Option{Data("id")}},
-		{"scope beside field", "documents", []Option{Field("x"), Data("x_scope")}},
+		{"duplicate attribute", "documents", []Option{Data("id")}},
+		{"attribute collides with scope", "documents", []Option{Field("x"), Data("x_scope")}},
 		{"tombstones", "documents", []Option{ExpireTombstones("at", time.Minute)}},
 		{"tombstones without name", "documents", []Option{ExpireTombstones("", time.Hour)}},
 		{"tombstones per item", "documents", []Option{ExpireTombstones("at", time.Hour), PerItem()}},
 	} {
 		g := New(newClient("http://127.0.0.1:1", nil, false), tt.table, scope, tt.options...)
-		ctx := holding(t, scope, 7)
-		for what, err := range map[string]error{
-			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx), "newest": second(g.HighestToken(ctx, "k")),
+		ctx := withToken(t, scope, 7)
+		for desc, err := range map[string]error{
+			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx), "highest": errOf(g.HighestToken(ctx, "k")),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) {
-				t.Errorf("%s: %s: got %v, want ErrInvalid", tt.name, what, err)
+				t.Errorf("%s: %s: got %v, want ErrInvalid", tt.name, desc, err)
 			}
 		}
 	}
@@ -277,24 +269,23 @@ func TestFaultyOptions(t *testing.T) {
 
 func TestKeysOfFencesAreReserved(t *testing.T) {
 	l := newLocal(t)
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	for _, m := range modes {
 		g := l.guard(scope, m.options...)
-		for what, err := range map[string]error{
-			"put": g.Put(ctx, fencePrefix+scope, nil), "get": second(g.Get(ctx, fencePrefix+scope)), "delete": g.Delete(ctx, fencePrefix+"x"),
+		for desc, err := range map[string]error{
+			"put": g.Put(ctx, fencePrefix+scope, nil), "get": errOf(g.Get(ctx, fencePrefix+scope)), "delete": g.Delete(ctx, fencePrefix+"x"),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), "key") {
-				t.Errorf("%s, %s: got %v, want ErrInvalid", m.name, what, err)
+				t.Errorf("%s, %s: got %v, want ErrInvalid", m.name, desc, err)
 			}
 		}
 	}
 }
 
-// Another key and other names, as one's own table may have them; and a longest key and data.
-func TestNames(t *testing.T) {
+func TestCustomAttributesAndMaximumSizes(t *testing.T) {
 	l := newLocal(t)
 	g := l.guard(scope, Field("fence"), Data("the body: #1"))
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	key := strings.Repeat("k", 512)
 	if err := g.Put(ctx, key, make([]byte, maxData)); err != nil {
 		t.Fatal(err)
@@ -310,9 +301,9 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// DynamoDB refuses transactions that meet on one item, and so on the fence; DynamoDB Local
-// has them wait instead.
-func TestConflicts(t *testing.T) {
+// DynamoDB rejects concurrent transactions on one item. DynamoDB Local serializes them, so the test
+// injects the conflicts.
+func TestUpdateRetriesTransactionConflicts(t *testing.T) {
 	l := newLocal(t)
 	next := newTransport(t)
 	var n atomic.Int64
@@ -326,7 +317,7 @@ func TestConflicts(t *testing.T) {
 		return next.RoundTrip(r)
 	}), false)
 	g := New(client, l.table, scope)
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	var all sync.WaitGroup
 	for range 8 {
 		all.Go(func() {
@@ -341,13 +332,13 @@ func TestConflicts(t *testing.T) {
 	}
 }
 
-func TestRescope(t *testing.T) {
+func TestRescopeKeepsData(t *testing.T) {
 	for _, m := range modes {
 		l := newLocal(t)
-		if err := l.guard("old", m.options...).Put(holding(t, "old", 9), "k", []byte("a")); err != nil {
+		if err := l.guard("old", m.options...).Put(withToken(t, "old", 9), "k", []byte("a")); err != nil {
 			t.Fatal(err)
 		}
-		g, ctx := l.guard(scope, m.options...), holding(t, scope, 7)
+		g, ctx := l.guard(scope, m.options...), withToken(t, scope, 7)
 		if err := g.Put(ctx, "k", nil); !errors.Is(err, guard.ErrScope) {
 			t.Errorf("%s: got %v, want ErrScope", m.name, err)
 		}

@@ -14,7 +14,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// maxData leaves room, in an item's 400 KB, for the key, the stamp and the names.
+// maxData leaves room for the key and metadata within the 400 KB item limit.
 const maxData = 400_000
 
 type attributes = map[string]types.AttributeValue
@@ -25,7 +25,7 @@ func number(t tokens.Token) types.AttributeValue {
 	return &types.AttributeValueMemberN{Value: t.String()}
 }
 
-// encode makes an item; expires is 0 where nothing deletes it.
+// encode converts i to attributes. A zero expires means that a tombstone is permanent.
 func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 	a := attributes{
 		n.key:   text(key),
@@ -34,7 +34,7 @@ func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 		n.write: text(i.WriteID),
 	}
 	if !i.Deleted {
-		a[n.data] = &types.AttributeValueMemberB{Value: append([]byte{}, i.Data...)} // nil would be no value
+		a[n.data] = &types.AttributeValueMemberB{Value: append([]byte{}, i.Data...)} // must not be nil
 		return a
 	}
 	a[n.deleted] = &types.AttributeValueMemberBOOL{Value: true}
@@ -44,8 +44,7 @@ func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 	return a
 }
 
-// decode reads an item; no attributes: there is none. Where a field of the stamp is none
-// it returns a *guard.CorruptTokenError.
+// decode is the inverse of encode. Empty attributes mean a missing item.
 func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	if len(a) == 0 {
 		return items.Item{}, nil
@@ -75,12 +74,12 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	case *types.AttributeValueMemberS:
 		i.Data = []byte(v.Value)
 	default:
-		return items.Item{}, &guard.InvalidError{Field: "attribute " + n.data + " of item", Value: key, Want: "binary or a string, and it is " + describe(v)}
+		return items.Item{}, &guard.InvalidError{Field: "attribute " + n.data + " of item", Value: key, Want: "a binary or string value, got " + describe(v)}
 	}
 	return i, nil
 }
 
-// decodeToken reads the token of an item that exists: 0 without the attribute, or NULL.
+// decodeToken returns the item's token, or 0 if the attribute is missing or NULL.
 func (n names) decodeToken(key string, a attributes) (tokens.Token, error) {
 	switch v := a[n.token].(type) {
 	case nil, *types.AttributeValueMemberNULL:
@@ -93,7 +92,7 @@ func (n names) decodeToken(key string, a attributes) (tokens.Token, error) {
 	return 0, &guard.CorruptTokenError{Key: key, Field: n.token, Value: describe(a[n.token])}
 }
 
-// describe says what an attribute is, in at most 40 bytes.
+// describe formats an attribute value for an error, truncated to 40 characters.
 func describe(v types.AttributeValue) string {
 	switch v := v.(type) {
 	case *types.AttributeValueMemberN:
@@ -101,26 +100,26 @@ func describe(v types.AttributeValue) string {
 	case *types.AttributeValueMemberS:
 		return fmt.Sprintf("%.38q", v.Value)
 	}
-	return "of type " + strings.TrimPrefix(fmt.Sprintf("%T", v), "*types.AttributeValueMember")
+	return "a value of type " + strings.TrimPrefix(fmt.Sprintf("%T", v), "*types.AttributeValueMember")
 }
 
-// condition is an expression and what stands for names and values in it.
+// condition is a condition expression with its placeholders.
 type condition struct {
 	expression string
 	names      map[string]string
-	values     attributes // nil: none
+	values     attributes // nil if there are none
 }
 
-// replaces is the condition that what is replaced is prev.
+// replaces returns the condition that the stored item is prev.
 func (n names) replaces(prev items.Item) condition {
 	if !prev.Exists {
 		return condition{expression: "attribute_not_exists(#k)", names: map[string]string{"#k": n.key}}
 	}
-	return n.is(prev.Meta)
+	return n.hasMeta(prev.Meta)
 }
 
-// holds adds to c that the item has data, in any form that decode reads so.
-func (n names) holds(c *condition, data []byte) {
+// requireData extends c to require the given data, in any form that decode accepts.
+func (n names) requireData(c *condition, data []byte) {
 	c.names["#d"], c.values[":pb"] = n.data, &types.AttributeValueMemberB{Value: data}
 	forms := "#d = :pb"
 	if utf8.Valid(data) {
@@ -133,8 +132,8 @@ func (n names) holds(c *condition, data []byte) {
 	c.expression += " AND (" + forms + ")"
 }
 
-// is the condition that an item exists and has a stamp.
-func (n names) is(s items.Meta) condition {
+// hasMeta returns the condition that the item exists with the given metadata.
+func (n names) hasMeta(s items.Meta) condition {
 	c := condition{names: map[string]string{"#t": n.token, "#w": n.write}, values: attributes{}}
 	if s.Token != 0 {
 		c.expression, c.values[":pt"] = "#t = :pt", number(s.Token)

@@ -20,9 +20,8 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// newClient makes a client of what rt leads to. With repeats it sends again by itself what
-// got no answer, as the SDK does by default.
-func newClient(endpoint string, rt http.RoundTripper, repeats bool) *sdk.Client {
+// newClient returns a client that uses rt, with or without the SDK's retries.
+func newClient(endpoint string, rt http.RoundTripper, retries bool) *sdk.Client {
 	o := sdk.Options{
 		BaseEndpoint: &endpoint,
 		Region:       "eu-central-1",
@@ -32,25 +31,24 @@ func newClient(endpoint string, rt http.RoundTripper, repeats bool) *sdk.Client 
 		HTTPClient: &http.Client{Transport: rt},
 		Retryer:    aws.NopRetryer{},
 	}
-	if repeats {
+	if retries {
 		o.Retryer = retry.NewStandard(func(o *retry.StandardOptions) { o.MaxBackoff = 20 * time.Millisecond })
 	}
 	return sdk.New(o)
 }
 
-// newTransport is a way to DynamoDB Local of its own.
 func newTransport(t testing.TB) *http.Transport {
 	rt := &http.Transport{MaxIdleConnsPerHost: 64}
 	t.Cleanup(rt.CloseIdleConnections)
 	return rt
 }
 
-// local is a table of DynamoDB Local that was made for one test.
+// local is a DynamoDB Local table for one test.
 type local struct {
 	t        testing.TB
 	endpoint string
 	table    string
-	client   *sdk.Client // without any guard
+	client   *sdk.Client
 }
 
 func newLocal(t testing.TB) *local {
@@ -69,18 +67,18 @@ func newLocal(t testing.TB) *local {
 	return l
 }
 
-// guard is a guard of its own, as another process would have it.
+// guard returns a guard that acts as a separate process.
 func (l *local) guard(scope string, options ...Option) *Guard {
 	return New(l.client, l.table, scope, options...)
 }
 
-// wired is a guard whose requests that write go through a wire.
-func (l *local) wired(scope string, w *guardtest.Injector, repeats bool, options ...Option) *Guard {
-	return New(newClient(l.endpoint, w.Transport(newTransport(l.t), writes), repeats), l.table, scope, options...)
+// faultyGuard returns a guard whose writes pass through an injector.
+func (l *local) faultyGuard(scope string, inj *guardtest.Injector, retries bool, options ...Option) *Guard {
+	return New(newClient(l.endpoint, inj.Transport(newTransport(l.t), writes), retries), l.table, scope, options...)
 }
 
-// post sends a request as a program without SDK would. DynamoDB Local looks at no signature.
-func (l *local) post(t testing.TB, target, body string) (status int, answer []byte) {
+// post sends a request without the SDK. DynamoDB Local does not verify the signature.
+func (l *local) post(t testing.TB, target, body string) (status int, content []byte) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, l.endpoint, strings.NewReader(body))
 	if err != nil {
@@ -95,10 +93,10 @@ func (l *local) post(t testing.TB, target, body string) (status int, answer []by
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	if answer, err = io.ReadAll(resp.Body); err != nil {
+	if content, err = io.ReadAll(resp.Body); err != nil {
 		t.Fatal(err)
 	}
-	return resp.StatusCode, answer
+	return resp.StatusCode, content
 }
 
 func (l *local) get(key string) attributes {
@@ -124,6 +122,6 @@ func (l *local) remove(key string) {
 	}
 }
 
-func holding(t testing.TB, scope string, token tokens.Token) context.Context {
+func withToken(t testing.TB, scope string, token tokens.Token) context.Context {
 	return guard.With(t.Context(), guard.Fence{Scope: scope, Token: token})
 }

@@ -11,15 +11,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// mutant plants a fault in the requests that write.
+// mutant rewrites requests to introduce a bug.
 type mutant struct {
 	kind  guardtest.Mutant
 	next  http.RoundTripper
-	fence string // its key
-	field string // of the token
+	fence string // key of the fence item
+	field string // token attribute
 
 	mu      sync.Mutex   // guards what follows
-	claimed tokens.Token // what NoClaim has answered a claim of the fence for
+	claimed tokens.Token // the highest claim that NoClaim acknowledged
 }
 
 // RoundTrip implements http.RoundTripper.
@@ -49,16 +49,16 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 	case guardtest.NoWriteID:
 		for _, p := range parts {
 			c, _ := p["ConditionExpression"].(string)
-			c = strings.ReplaceAll(c, "#d = :pb", "#d = :pb OR NOT #d = :pb") // else the data would stand in for it
+			c = strings.ReplaceAll(c, "#d = :pb", "#d = :pb OR NOT #d = :pb") // the data check would mask the bug
 			p["ConditionExpression"] = strings.ReplaceAll(c, "#w = :pw", "(#w = :pw OR NOT #w = :pw)")
 		}
 	case guardtest.ReadThenWrite, guardtest.UnlockedFence:
 		if m.kind == guardtest.UnlockedFence && len(parts) == 1 {
 			break
 		}
-		refusal, err := m.read(r, parts[0], len(parts))
-		if refusal != nil || err != nil {
-			return refusal, err
+		rej, err := m.read(r, parts[0], len(parts))
+		if rej != nil || err != nil {
+			return rej, err
 		}
 		if m.kind == guardtest.ReadThenWrite {
 			unconditional(parts...)
@@ -69,7 +69,7 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 	return m.send(r, request)
 }
 
-// send sends r with another content.
+// send sends r with a new body.
 func (m *mutant) send(r *http.Request, request object) (*http.Response, error) {
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -78,8 +78,8 @@ func (m *mutant) send(r *http.Request, request object) (*http.Response, error) {
 	return m.next.RoundTrip(withBody(r, body))
 }
 
-// withoutClaim answers claims, and does nothing. The fence is raised by writes alone; whoever
-// has claimed it reads it as if it had been raised.
+// withoutClaim acknowledges claims without applying them. Only writes raise the fence, but the
+// claimant's reads see it as raised.
 func (m *mutant) withoutClaim(r *http.Request) (*http.Response, error) {
 	reads := operation(r) == "GetItem"
 	if !reads && !writes(r) {
@@ -90,15 +90,15 @@ func (m *mutant) withoutClaim(r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	key, _ := request["Key"].(object)
-	ofFence := textOf(key["id"]) == m.fence
+	isFence := textOf(key["id"]) == m.fence
 	switch {
-	case reads && ofFence:
+	case reads && isFence:
 		return m.readFence(r, request)
 	case isClaim(request):
-		if ofFence {
+		if isFence {
 			m.claim(request)
 		}
-		return answerTo(r, http.StatusOK, object{})
+		return respond(r, http.StatusOK, object{})
 	}
 	if list, ok := request["TransactItems"].([]any); ok {
 		raiseFence(list[0].(object))
@@ -113,7 +113,7 @@ func (m *mutant) claim(request object) {
 	m.claimed = max(m.claimed, tokenOf(values[":t"]))
 }
 
-// raiseFence makes of a check of the fence an update that raises it.
+// raiseFence turns a fence check into an update.
 func raiseFence(operation object) {
 	check := operation["ConditionCheck"].(object)
 	delete(operation, "ConditionCheck")
@@ -122,7 +122,7 @@ func raiseFence(operation object) {
 	check["ConditionExpression"] = "attribute_not_exists(#t) OR #t <= :t"
 }
 
-// readFence reads the fence as it would be if it had been claimed.
+// readFence returns the fence as if the claim had been applied.
 func (m *mutant) readFence(r *http.Request, request object) (*http.Response, error) {
 	response, err := m.send(r, request)
 	if err != nil || response.StatusCode != http.StatusOK {
@@ -136,9 +136,9 @@ func (m *mutant) readFence(r *http.Request, request object) (*http.Response, err
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if tokenOf(found.Item[m.field]) >= m.claimed {
-		return answerTo(r, http.StatusOK, object{"Item": found.Item})
+		return respond(r, http.StatusOK, object{"Item": found.Item})
 	}
-	return answerTo(r, http.StatusOK, object{"Item": object{"id": object{"S": m.fence}, m.field: object{"N": m.claimed.String()}}})
+	return respond(r, http.StatusOK, object{"Item": object{"id": object{"S": m.fence}, m.field: object{"N": m.claimed.String()}}})
 }
 
 func decodeBody(r *http.Request) (request object, err error) {
@@ -147,7 +147,7 @@ func decodeBody(r *http.Request) (request object, err error) {
 	return request, err
 }
 
-// unconditional makes conditions true that use the same names and values.
+// unconditional makes conditions always true. They must keep using all their placeholders.
 func unconditional(parts ...object) {
 	for _, p := range parts {
 		p["ConditionExpression"] = fmt.Sprintf("(%s) OR NOT (%[1]s)", p["ConditionExpression"])
@@ -161,9 +161,9 @@ func isClaim(p object) bool {
 	return strings.HasPrefix(textOf(values[":w"]), "claim-") || strings.HasPrefix(textOf(item["last_fencing_write"]), "claim-")
 }
 
-// read reads the item of a request of n parts, and refuses the request if that has a
-// greater token (or for UnlockedFence another one).
-func (m *mutant) read(r *http.Request, p object, n int) (refusal *http.Response, err error) {
+// read checks the token with a separate GetItem, and fakes the rejection of a request with n parts
+// if the token is higher (or, for UnlockedFence, different).
+func (m *mutant) read(r *http.Request, p object, n int) (rej *http.Response, err error) {
 	item, _ := p["Item"].(object)
 	values, _ := p["ExpressionAttributeValues"].(object)
 	key, _ := p["Key"].(object)
@@ -185,19 +185,19 @@ func (m *mutant) read(r *http.Request, p object, n int) (refusal *http.Response,
 	if err := json.NewDecoder(response.Body).Decode(&found); err != nil {
 		return nil, err
 	}
-	now := tokenOf(found.Item[m.field])
-	if now < offered && m.kind == guardtest.ReadThenWrite || now == offered {
+	current := tokenOf(found.Item[m.field])
+	if current < offered && m.kind == guardtest.ReadThenWrite || current == offered {
 		return nil, nil
 	}
 	if n == 1 {
-		return answerTo(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException", "Item": found.Item})
+		return respond(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException", "Item": found.Item})
 	}
 	reasons := make([]object, n)
 	for i := range reasons {
 		reasons[i] = object{"Code": "None"}
 	}
 	reasons[0] = object{"Code": "ConditionalCheckFailed", "Item": found.Item}
-	return answerTo(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#TransactionCanceledException", "CancellationReasons": reasons})
+	return respond(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#TransactionCanceledException", "CancellationReasons": reasons})
 }
 
 func tokenOf(v any) tokens.Token {

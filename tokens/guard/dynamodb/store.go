@@ -18,15 +18,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// store is the table, as items wants it.
+// store implements items.Store on a table.
 type store struct {
-	client *sdk.Client
-	table  string
-	names  names
-	scope  string
-	fenced bool          // each write checks the scope's fence
-	keep   time.Duration // of tombstones; 0: for ever
-	looked atomic.Bool   // the table was found fit
+	client  *sdk.Client
+	table   string
+	names   names
+	scope   string
+	fenced  bool          // each write checks the scope's fence
+	keep    time.Duration // tombstone lifetime; 0 means forever
+	checked atomic.Bool   // check has succeeded
 }
 
 var (
@@ -36,11 +36,10 @@ var (
 
 func (s *store) keyOf(key string) attributes { return attributes{s.names.key: text(key)} }
 
-// Load implements items.Store. Beside a fence it reads in a transaction: while one that the
-// fence has let through is being carried out, GetItem may still find what was there before
-// it, also when the fence has been raised since. A transaction is refused until then.
+// Load implements items.Store. With a shared fence it reads in a transaction, which conflicts with
+// writes still in progress. GetItem could miss a write that passed the fence before the claim.
 func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
-	if err := reserved(key); err != nil {
+	if err := checkKey(key); err != nil {
 		return items.Item{}, err
 	}
 	read := s.getItem
@@ -54,11 +53,11 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	return s.names.decode(key, a)
 }
 
-// reads is how often an item is read at most, where no answer comes.
-const reads = 3
+// maxReads limits the attempts of a read that is throttled or gets no response.
+const maxReads = 3
 
-// get reads an item; transactions in the way of that are waited for.
-func (s *store) get(ctx context.Context, key string, read func(context.Context, string) (attributes, answer)) (attributes, error) {
+// get reads an item and retries transient failures.
+func (s *store) get(ctx context.Context, key string, read func(context.Context, string) (attributes, result)) (attributes, error) {
 	var last error
 	failures := 0
 	for n := range backoff.MaxConflicts {
@@ -70,19 +69,19 @@ func (s *store) get(ctx context.Context, key string, read func(context.Context, 
 			return item, nil
 		}
 		if c, ok := errors.AsType[*types.TransactionCanceledException](a.err); ok && anyBusy(c.CancellationReasons) {
-			a.fate = busy
+			a.outcome = busy
 		} else {
 			failures++
 		}
-		last = a.told()
-		if a.fate != lost && a.fate != busy || failures == reads {
+		last = a.wrap()
+		if a.outcome != lost && a.outcome != busy || failures == maxReads {
 			break
 		}
 	}
 	return nil, last
 }
 
-func (s *store) getItem(ctx context.Context, key string) (attributes, answer) {
+func (s *store) getItem(ctx context.Context, key string) (attributes, result) {
 	out, a := call(ctx, s.client.GetItem, &sdk.GetItemInput{TableName: &s.table, Key: s.keyOf(key), ConsistentRead: aws.Bool(true)})
 	if a.err != nil {
 		return nil, a
@@ -90,14 +89,14 @@ func (s *store) getItem(ctx context.Context, key string) (attributes, answer) {
 	return out.Item, a
 }
 
-func (s *store) transactGetItem(ctx context.Context, key string) (attributes, answer) {
+func (s *store) transactGetItem(ctx context.Context, key string) (attributes, result) {
 	get := types.TransactGetItem{Get: &types.Get{TableName: &s.table, Key: s.keyOf(key)}}
 	out, a := call(ctx, s.client.TransactGetItems, &sdk.TransactGetItemsInput{TransactItems: []types.TransactGetItem{get}})
 	switch {
 	case a.err != nil:
 		return nil, a
 	case len(out.Responses) != 1:
-		return nil, answer{fate: lost, err: fmt.Errorf("%d items in the answer to a read of one", len(out.Responses))}
+		return nil, result{outcome: lost, err: fmt.Errorf("TransactGetItems returned %d items, want 1", len(out.Responses))}
 	}
 	return out.Responses[0].Item, a
 }
@@ -107,12 +106,12 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	var expires time.Time
 	request := w.Next.WriteID
 	if w.Next.Deleted && s.keep > 0 {
-		expires = time.Now().Add(s.keep) // no guard decides by it
+		expires = time.Now().Add(s.keep) // fencing does not depend on this clock
 		request = fmt.Sprintf("%s-%x", request, expires.Unix())
 	}
 	c := s.names.replaces(w.Prev)
 	if s.fenced && w.Prev.Data != nil { // Transact changes data without a new write id
-		s.names.holds(&c, w.Prev.Data)
+		s.names.requireData(&c, w.Prev.Data)
 	}
 	return "", s.write(ctx, w.Key, w.Next.Token, request, types.TransactWriteItem{Put: &types.Put{
 		TableName:                           &s.table,
@@ -124,9 +123,9 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	}})
 }
 
-// Raise implements items.Raiser. It leaves all other attributes as they are.
+// Raise implements items.Raiser. It preserves the other attributes.
 func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
-	c := s.names.is(prev.Meta)
+	c := s.names.hasMeta(prev.Meta)
 	c.names["#s"] = s.names.scope
 	c.values[":t"], c.values[":s"], c.values[":w"] = number(next.Token), text(next.Scope), text(next.WriteID)
 	return "", s.write(ctx, key, next.Token, next.WriteID, types.TransactWriteItem{Update: &types.Update{
@@ -140,56 +139,56 @@ func (s *store) Raise(ctx context.Context, key string, prev items.Item, next ite
 	}})
 }
 
-// write sends a Put or an Update, under token t: by itself, or behind a check of the fence
-// with request as ClientRequestToken.
+// write sends a Put or Update. With a shared fence it uses a transaction that checks for token t,
+// with request as the ClientRequestToken.
 func (s *store) write(ctx context.Context, key string, t tokens.Token, request string, w types.TransactWriteItem) error {
-	if err := reserved(key); err != nil {
+	if err := checkKey(key); err != nil {
 		return err
 	}
-	if err := s.look(ctx); err != nil {
+	if err := s.ensureChecked(ctx); err != nil {
 		return err
 	}
-	var a answer
+	var a result
 	switch {
 	case s.fenced:
 		_, a = call(ctx, s.client.TransactWriteItems, &sdk.TransactWriteItemsInput{
 			ClientRequestToken: &request,
-			TransactItems:      []types.TransactWriteItem{s.fenceIs(t), w},
+			TransactItems:      []types.TransactWriteItem{s.fenceCheck(t), w},
 		})
 	case w.Put != nil:
 		_, a = call(ctx, s.client.PutItem, putItem(w.Put))
 	default:
 		_, a = call(ctx, s.client.UpdateItem, updateItem(w.Update))
 	}
-	return s.refusal(key, a)
+	return s.swapError(key, a)
 }
 
-// refusal makes of a write's answer what items wants.
-func (s *store) refusal(key string, a answer) error {
+// swapError converts the result of a write to the errors of items.Store.Swap.
+func (s *store) swapError(key string, a result) error {
 	if c, ok := errors.AsType[*types.ConditionalCheckFailedException](a.err); ok {
-		return a.mark(s.changed(key, c.Item))
+		return a.mark(s.conflict(key, c.Item))
 	}
 	c, ok := errors.AsType[*types.TransactionCanceledException](a.err)
 	if !ok || len(c.CancellationReasons) != 2 {
-		return a.told()
+		return a.wrap()
 	}
 	switch fence, item := c.CancellationReasons[0], c.CancellationReasons[1]; {
 	case failed(fence):
 		return a.mark(s.moved(fence.Item))
 	case failed(item):
-		return a.mark(s.changed(key, item.Item))
+		return a.mark(s.conflict(key, item.Item))
 	case anyBusy(c.CancellationReasons):
-		a.fate = busy
+		a.outcome = busy
 	}
-	return a.told()
+	return a.wrap()
 }
 
-// changed is the refusal of a write since another item is there.
-func (s *store) changed(key string, now attributes) error {
-	if len(now) == 0 {
-		return &items.ConflictError{} // nothing is there, or it was not told
+// conflict returns the error for a failed condition on the item.
+func (s *store) conflict(key string, current attributes) error {
+	if len(current) == 0 {
+		return &items.ConflictError{} // the item is missing or was not returned
 	}
-	found, err := s.names.decode(key, now)
+	found, err := s.names.decode(key, current)
 	if err != nil {
 		return err
 	}
@@ -198,7 +197,7 @@ func (s *store) changed(key string, now attributes) error {
 
 func failed(r types.CancellationReason) bool { return aws.ToString(r.Code) == "ConditionalCheckFailed" }
 
-// anyBusy reports whether a transaction was refused for what may be over the next time.
+// anyBusy reports whether a transaction was canceled for a transient reason.
 func anyBusy(reasons []types.CancellationReason) bool {
 	for _, r := range reasons {
 		switch aws.ToString(r.Code) {
@@ -209,10 +208,10 @@ func anyBusy(reasons []types.CancellationReason) bool {
 	return false
 }
 
-// reserved refuses keys that fences have.
-func reserved(key string) error {
+// checkKey rejects the keys that are reserved for fences.
+func checkKey(key string) error {
 	if strings.HasPrefix(key, fencePrefix) {
-		return &guard.InvalidError{Field: "key", Value: key, Want: "one that does not begin with " + fencePrefix + ", as those of fences do"}
+		return &guard.InvalidError{Field: "key", Value: key, Want: "a key without the prefix " + fencePrefix + " (reserved for fences)"}
 	}
 	return nil
 }

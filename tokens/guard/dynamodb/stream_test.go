@@ -14,13 +14,13 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// stream is a table's own record of its writes, in the order in which it took them.
+// stream reads the order of writes from a table's DynamoDB stream.
 type stream struct {
 	local *local
 	arn   string
 }
 
-// newStream has the table keep one from now on.
+// newStream enables the table's stream.
 func (l *local) newStream() *stream {
 	l.t.Helper()
 	out, err := l.client.UpdateTable(l.t.Context(), &sdk.UpdateTableInput{
@@ -33,16 +33,16 @@ func (l *local) newStream() *stream {
 	return &stream{l, aws.ToString(out.TableDescription.LatestStreamArn)}
 }
 
-// tokensOf are those of all writes of some keys.
+// tokensOf returns the tokens of all writes to keys, in order.
 func (s *stream) tokensOf(t testing.TB, keys ...string) (all []tokens.Token) {
 	t.Helper()
 	var described struct {
 		StreamDescription struct{ Shards []struct{ ShardID string } }
 	}
-	s.ask(t, "DescribeStream", object{"StreamArn": s.arn}, &described)
+	s.call(t, "DescribeStream", object{"StreamArn": s.arn}, &described)
 	for _, shard := range described.StreamDescription.Shards {
 		var at struct{ ShardIterator string }
-		s.ask(t, "GetShardIterator", object{"StreamArn": s.arn, "ShardId": shard.ShardID, "ShardIteratorType": "TRIM_HORIZON"}, &at)
+		s.call(t, "GetShardIterator", object{"StreamArn": s.arn, "ShardId": shard.ShardID, "ShardIteratorType": "TRIM_HORIZON"}, &at)
 		for next := at.ShardIterator; next != ""; {
 			var page struct {
 				Records []struct {
@@ -52,7 +52,7 @@ func (s *stream) tokensOf(t testing.TB, keys ...string) (all []tokens.Token) {
 				}
 				NextShardIterator string
 			}
-			s.ask(t, "GetRecords", object{"ShardIterator": next}, &page)
+			s.call(t, "GetRecords", object{"ShardIterator": next}, &page)
 			if len(page.Records) == 0 {
 				break
 			}
@@ -67,8 +67,8 @@ func (s *stream) tokensOf(t testing.TB, keys ...string) (all []tokens.Token) {
 	return all
 }
 
-// ask sends a request about streams, for which there is another SDK.
-func (s *stream) ask(t testing.TB, operation string, request object, answer any) {
+// call sends a raw request, which avoids a dependency on the Streams SDK.
+func (s *stream) call(t testing.TB, operation string, request object, resp any) {
 	t.Helper()
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -78,7 +78,7 @@ func (s *stream) ask(t testing.TB, operation string, request object, answer any)
 	if status != http.StatusOK {
 		t.Fatalf("%s: %d %s", operation, status, content)
 	}
-	if err := json.Unmarshal(content, answer); err != nil {
+	if err := json.Unmarshal(content, resp); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -19,51 +19,43 @@ import (
 )
 
 const (
-	// maxItems is what a transaction holds, 100, without the check of the fence.
+	// maxItems is DynamoDB's limit of 100, minus the fence check.
 	maxItems = 99
-	// exact is shorter than the 10 minutes for which DynamoDB knows a transaction by its
-	// ClientRequestToken, and answers its repetition without carrying it out again.
-	exact = 9 * time.Minute
+	// retryTimeout stays within the 10 minutes for which DynamoDB deduplicates transactions.
+	retryTimeout = 9 * time.Minute
 )
 
-// ConditionError is a transaction that was refused for an item of the caller's. Nothing was
-// written, unless the error is guard.ErrUnknown as well: then a copy of the transaction may
-// still be under way.
+// ConditionError reports that a condition of one of the caller's operations failed. Nothing was
+// written, unless the returned error also matches guard.ErrUnknown.
 type ConditionError struct {
-	// Index is the item's among those that were given to Transact, from 0; the first, if
-	// there are several.
+	// Index is the zero-based position of the first failed operation in the call to Transact.
 	Index int
-	// Reason is what DynamoDB says of it, with the item where that was asked for.
+	// Reason is DynamoDB's explanation. It includes the item if the operation requested it.
 	Reason types.CancellationReason
 	// Err is the SDK's *types.TransactionCanceledException.
 	Err error
 }
 
 func (e *ConditionError) Error() string {
-	return fmt.Sprintf("the condition of item %d was not met: %v", e.Index, e.Err)
+	return fmt.Sprintf("condition of operation %d failed: %v", e.Index, e.Err)
 }
 
 // Unwrap returns the SDK's error.
 func (e *ConditionError) Unwrap() error { return e.Err }
 
-// Transact carries out 1 to 99 operations of the caller's own, on any tables and items of
-// the account and region, all or none, and only while the scope's fence is at ctx's token.
-// It claims first, once per token. The operations belong to the caller again when it
-// returns.
+// Transact claims the fence and atomically applies 1 to 99 operations, provided that the fence
+// still equals the token in ctx. The operations can use any table in the account and region, and
+// are not retained. Transact is unavailable with PerItem.
 //
-// A transaction that met another one, or was throttled, is sent again, up to 100 times;
-// then ErrBusy. One whose answer was lost is sent again as it was, under the same
-// ClientRequestToken, by which DynamoDB tells for 10 minutes whether it was carried out: so
-// it is carried out once at most, and nil says that it was. What remains unknown is
-// ErrUnknown: such a transaction may still be carried out after a later one of the same
-// token, and undo it, unless a condition of the caller's own keeps it from that. Such a
-// condition is also all that helps where the machine is suspended for longer than those 10
-// minutes between two copies, and no newer holder has claimed meanwhile.
+// It retries conflicts and throttling up to 100 times, then returns guard.ErrBusy. After a lost
+// response it resends the same ClientRequestToken, so DynamoDB applies the transaction at most
+// once. Other errors are a *ConditionError, those of Claim, and DynamoDB's own.
 //
-// Other errors: those of Claim; a *ConditionError; what DynamoDB refuses for another
-// reason. Then nothing was written. There is no Transact with PerItem.
+// Use your own conditions to cover two cases. A transaction that returned guard.ErrUnknown may
+// still be applied after a later one with the same token. And if the machine is suspended for over
+// 10 minutes between two attempts, DynamoDB no longer deduplicates them.
 func (g *Guard) Transact(ctx context.Context, operations ...types.TransactWriteItem) error {
-	if err := g.transactable(len(operations)); err != nil {
+	if err := g.checkTransact(len(operations)); err != nil {
 		return err
 	}
 	if err := g.Claim(ctx); err != nil {
@@ -73,21 +65,21 @@ func (g *Guard) Transact(ctx context.Context, operations ...types.TransactWriteI
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, exact, fmt.Errorf("DynamoDB tells a repetition for %v only", exact))
+	ctx, cancel := context.WithTimeoutCause(ctx, retryTimeout, fmt.Errorf("transaction timed out after %v", retryTimeout))
 	defer cancel()
 	t := transaction{guard: g, token: f.Token, in: &sdk.TransactWriteItemsInput{
 		ClientRequestToken: aws.String(rand.Text()),
-		TransactItems:      append([]types.TransactWriteItem{g.store.fenceIs(f.Token)}, operations...),
+		TransactItems:      append([]types.TransactWriteItem{g.store.fenceCheck(f.Token)}, operations...),
 	}}
 	return t.run(ctx)
 }
 
-func (g *Guard) transactable(n int) error {
+func (g *Guard) checkTransact(n int) error {
 	switch {
 	case g.Err != nil:
 		return g.Err
 	case !g.store.fenced:
-		return &guard.InvalidError{Field: "option", Value: "PerItem", Want: "a guard without it: Transact checks the scope's fence"}
+		return &guard.InvalidError{Field: "option", Value: "PerItem", Want: "a guard with a shared fence, which Transact requires"}
 	case n == 0 || n > maxItems:
 		return &guard.InvalidError{Field: "number of operations", Value: strconv.Itoa(n), Want: fmt.Sprintf("1 to %d", maxItems)}
 	}
@@ -99,37 +91,37 @@ type transaction struct {
 	guard *Guard
 	token tokens.Token
 	in    *sdk.TransactWriteItemsInput
-	lost  int // how many answers were
+	lost  int // number of lost responses
 }
 
-// run sends until it is certain what has come of it, always the same.
+// run resends the same request until the outcome is known or the attempts run out.
 func (t *transaction) run(ctx context.Context) error {
 	var last error
 	for n := range backoff.MaxConflicts {
 		if err := backoff.Conflict(ctx, n, last); err != nil {
-			return t.unknown(err)
+			return t.finalError(err)
 		}
-		again, err := t.send(ctx)
-		if !again || t.lost == backoff.MaxSends {
-			return t.unknown(err)
+		retryable, err := t.send(ctx)
+		if !retryable || t.lost == backoff.MaxSends {
+			return t.finalError(err)
 		}
-		last = errors.New(err.Error()) // that ctx ends while others are in the way is not their being in the way
+		last = errors.New(err.Error()) // keep only the text, so that a cancellation is not ErrBusy
 	}
-	return t.unknown(fmt.Errorf("%w: a transaction of %q, %d attempts, the last: %w", guard.ErrBusy, t.guard.Scope(), backoff.MaxConflicts, last))
+	return t.finalError(fmt.Errorf("%w: transaction for lease %q failed after %d attempts: %w", guard.ErrBusy, t.guard.Scope(), backoff.MaxConflicts, last))
 }
 
-// send sends once, and says whether to do so again.
-func (t *transaction) send(ctx context.Context) (again bool, err error) {
+// send makes one attempt and reports whether to retry.
+func (t *transaction) send(ctx context.Context) (retryable bool, err error) {
 	_, a := call(ctx, t.guard.store.client.TransactWriteItems, t.in)
 	if a.err == nil {
 		return false, nil
 	}
-	if a.fate == lost || a.repeated {
+	if a.outcome == lost || a.retried {
 		t.lost++
 	}
 	c, ok := errors.AsType[*types.TransactionCanceledException](a.err)
 	if !ok || len(c.CancellationReasons) == 0 {
-		return a.fate == lost || a.fate == busy || t.lost > 0 && a.fate == unsent, a.told()
+		return a.outcome == lost || a.outcome == busy || t.lost > 0 && a.outcome == unsent, a.wrap()
 	}
 	if failed(c.CancellationReasons[0]) {
 		return t.moved(ctx, c.CancellationReasons[0].Item)
@@ -140,37 +132,36 @@ func (t *transaction) send(ctx context.Context) (again bool, err error) {
 		}
 	}
 	if anyBusy(c.CancellationReasons) {
-		a.fate = busy
+		a.outcome = busy
 	}
-	return a.fate == busy, a.told()
+	return a.outcome == busy, a.wrap()
 }
 
-// moved says where the fence is that a transaction was refused for. No copy of it was carried
-// out: DynamoDB would have told so; and none will be any more.
-func (t *transaction) moved(ctx context.Context, found attributes) (again bool, err error) {
+// moved handles a failed fence check. If the token is stale the outcome is certain: DynamoDB would
+// have reported an applied copy as a success, and no copy can pass the fence now.
+func (t *transaction) moved(ctx context.Context, found attributes) (retryable bool, err error) {
 	if err := t.guard.store.moved(found); !errors.Is(err, items.ErrFenceMismatch) {
 		return false, err
 	}
 	scope := t.guard.Scope()
-	now, err := t.guard.HighestToken(ctx)
+	current, err := t.guard.HighestToken(ctx)
 	switch {
 	case errors.Is(err, guard.ErrFenceLost) || errors.Is(err, guard.ErrCorruptToken):
 		return false, err
-	case err == nil && now == t.token:
-		return true, fmt.Errorf("%w: the fence of %q moved and came back", guard.ErrBusy, scope)
+	case err == nil && current == t.token:
+		return true, fmt.Errorf("%w: the fence of %q changed during the transaction", guard.ErrBusy, scope)
 	}
 	t.lost = 0
-	return false, &guard.StaleError{Scope: scope, Offered: t.token, Seen: now}
+	return false, &guard.StaleError{Scope: scope, Offered: t.token, Seen: current}
 }
 
-// unknown is err, as it is told after answers that were lost. What says that nothing was
-// changed is then only its text.
-func (t *transaction) unknown(err error) error {
+// finalError adds ErrUnknown after a lost response, and removes sentinels that imply no effect.
+func (t *transaction) finalError(err error) error {
 	if t.lost == 0 || err == nil {
 		return err
 	}
 	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRejected) {
 		err = errors.New(err.Error())
 	}
-	return fmt.Errorf("%w: %d answers to a transaction of %q were lost: %w", guard.ErrUnknown, t.lost, t.guard.Scope(), err)
+	return fmt.Errorf("%w: lost %d responses to a transaction for lease %q: %w", guard.ErrUnknown, t.lost, t.guard.Scope(), err)
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// add is an operation that shows how often it was carried out.
+// add returns an operation that increments a counter.
 func (l *local) add(key string) types.TransactWriteItem {
 	return types.TransactWriteItem{Update: &types.Update{
 		TableName: &l.table, Key: attributes{"id": text(key)},
@@ -28,8 +28,8 @@ func (l *local) add(key string) types.TransactWriteItem {
 	}}
 }
 
-// absent is an operation that fails where there is an item.
-func (l *local) absent(key string) types.TransactWriteItem {
+// create returns an operation that fails if the item exists.
+func (l *local) create(key string) types.TransactWriteItem {
 	return types.TransactWriteItem{Put: &types.Put{
 		TableName: &l.table, Item: attributes{"id": text(key)},
 		ConditionExpression:                 aws.String("attribute_not_exists(id)"),
@@ -37,33 +37,33 @@ func (l *local) absent(key string) types.TransactWriteItem {
 	}}
 }
 
-// times is how often an add was carried out.
-func (l *local) times(key string) string {
+// count returns how many times add was applied.
+func (l *local) count(key string) string {
 	if n, ok := l.get(key)["n"].(*types.AttributeValueMemberN); ok {
 		return n.Value
 	}
 	return "0"
 }
 
-func (l *local) want(key, times string) {
+func (l *local) wantCount(key, times string) {
 	l.t.Helper()
-	if got := l.times(key); got != times {
+	if got := l.count(key); got != times {
 		l.t.Errorf("%s was written %s times, want %s", key, got, times)
 	}
 }
 
-func TestTransactAllOrNone(t *testing.T) {
+func TestTransactIsAtomic(t *testing.T) {
 	l := newLocal(t)
 	older, newer := l.guard(scope), l.guard(scope)
-	seven, eight := holding(t, scope, 7), holding(t, scope, 8)
+	seven, eight := withToken(t, scope, 7), withToken(t, scope, 8)
 	if err := older.Transact(seven, l.add("a"), l.add("b"), l.add("c")); err != nil {
 		t.Fatal(err)
 	}
 
-	err := older.Transact(seven, l.add("a"), l.absent("b"), l.add("c"))
+	err := older.Transact(seven, l.add("a"), l.create("b"), l.add("c"))
 	condition, ok := errors.AsType[*ConditionError](err)
 	if !ok || condition.Index != 1 || describe(condition.Reason.Item["n"]) != "1" || errors.Is(err, guard.ErrUnknown) {
-		t.Errorf("got %v, want the condition of item 1 and what is there", err)
+		t.Errorf("got %v, want a ConditionError with Index 1 and the item", err)
 	}
 	if _, ok := errors.AsType[*types.TransactionCanceledException](err); !ok {
 		t.Errorf("got %v, want the SDK's error in it", err)
@@ -74,113 +74,111 @@ func TestTransactAllOrNone(t *testing.T) {
 	}
 	stale, ok := errors.AsType[*guard.StaleError](older.Transact(seven, l.add("a"), l.add("b"), l.add("d")))
 	if !ok || stale.Seen != 8 || stale.Unknown {
-		t.Errorf("got %v, want a stale one that has seen 8", stale)
+		t.Errorf("got %v, want a StaleError with Seen 8", stale)
 	}
 	for key, times := range map[string]string{"a": "1", "b": "1", "c": "1", "d": "0"} {
-		l.want(key, times)
+		l.wantCount(key, times)
 	}
 }
 
-func TestTransactLostAnswers(t *testing.T) {
-	for _, repeats := range []bool{true, false} {
+func TestTransactAppliesOnceDespiteLostMessages(t *testing.T) {
+	for _, retries := range []bool{true, false} {
 		l := newLocal(t)
-		w := new(guardtest.Injector)
-		g := l.wired(scope, w, repeats)
-		ctx := holding(t, scope, 7)
+		inj := new(guardtest.Injector)
+		g := l.faultyGuard(scope, inj, retries)
+		ctx := withToken(t, scope, 7)
 		if err := g.Claim(ctx); err != nil {
 			t.Fatal(err)
 		}
-		for key, fate := range map[string]guardtest.Fault{"answer": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
-			w.Plan(first(fate))
+		for key, fault := range map[string]guardtest.Fault{"response": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
+			inj.Plan(first(fault))
 			if err := g.Transact(ctx, l.add(key), l.add(key+"2")); err != nil {
 				t.Errorf("%s: %v", key, err)
 			}
-			w.Plan(nil)
-			w.Release()
-			l.want(key, "1")
-			l.want(key+"2", "1")
+			inj.Plan(nil)
+			inj.Release()
+			l.wantCount(key, "1")
+			l.wantCount(key+"2", "1")
 		}
 
-		w.Plan(func(int) guardtest.Fault { return guardtest.DropResponse })
+		inj.Plan(func(int) guardtest.Fault { return guardtest.DropResponse })
 		if err := g.Transact(ctx, l.add("never")); !errors.Is(err, guard.ErrUnknown) {
-			t.Errorf("repeats %v: got %v, want ErrUnknown", repeats, err)
+			t.Errorf("retries %v: got %v, want ErrUnknown", retries, err)
 		}
-		l.want("never", "1")
+		l.wantCount("never", "1")
 
-		// An item's condition fails, and a copy is still under way.
-		w.Plan(first(guardtest.Delay))
-		err := g.Transact(ctx, l.absent("never"), l.add("b"))
+		// A condition fails while a delayed copy is still in flight.
+		inj.Plan(first(guardtest.Delay))
+		err := g.Transact(ctx, l.create("never"), l.add("b"))
 		if _, ok := errors.AsType[*ConditionError](err); !ok || !errors.Is(err, guard.ErrUnknown) {
-			t.Errorf("repeats %v: got %v, want a ConditionError that is ErrUnknown", repeats, err)
+			t.Errorf("retries %v: got %v, want a ConditionError that is ErrUnknown", retries, err)
 		}
-		w.Plan(nil)
-		w.Release()
-		l.want("b", "0")
+		inj.Plan(nil)
+		inj.Release()
+		l.wantCount("b", "0")
 	}
 }
 
-// A newer holder comes while a transaction is without answer. Whether it was carried out
-// before that is told.
-func TestTransactLostThenStale(t *testing.T) {
-	for _, repeats := range []bool{true, false} {
-		for _, fate := range []guardtest.Fault{guardtest.DropResponse, guardtest.DropRequest} {
+func TestTransactResolvesOutcomeAfterNewerClaim(t *testing.T) {
+	for _, retries := range []bool{true, false} {
+		for _, fault := range []guardtest.Fault{guardtest.DropResponse, guardtest.DropRequest} {
 			l := newLocal(t)
-			w := new(guardtest.Injector)
-			g, newer := l.wired(scope, w, repeats), l.guard(scope)
-			ctx := holding(t, scope, 7)
+			inj := new(guardtest.Injector)
+			g, newer := l.faultyGuard(scope, inj, retries), l.guard(scope)
+			ctx := withToken(t, scope, 7)
 			if err := g.Claim(ctx); err != nil {
 				t.Fatal(err)
 			}
-			w.Plan(func(n int) guardtest.Fault {
+			inj.Plan(func(n int) guardtest.Fault {
 				switch n {
 				case 0:
-					return fate
+					return fault
 				case 1:
 					return guardtest.Hold
 				}
 				return guardtest.Pass
 			})
-			answer := make(chan error, 1)
-			go func() { answer <- g.Transact(ctx, l.add("k")) }()
-			if err := w.Await(t.Context(), 2); err != nil {
+			resp := make(chan error, 1)
+			go func() { resp <- g.Transact(ctx, l.add("k")) }()
+			if err := inj.Await(t.Context(), 2); err != nil {
 				t.Fatal(err)
 			}
-			if err := newer.Claim(holding(t, scope, 8)); err != nil {
+			if err := newer.Claim(withToken(t, scope, 8)); err != nil {
 				t.Error(err)
 			}
-			w.Release()
-			switch err := <-answer; {
-			case fate == guardtest.DropResponse:
+			inj.Release()
+			switch err := <-resp; {
+			case fault == guardtest.DropResponse:
 				if err != nil {
-					t.Errorf("repeats %v: got %v, and it was carried out", repeats, err)
+					t.Errorf("retries %v: got %v, want success", retries, err)
 				}
-				l.want("k", "1")
+				l.wantCount("k", "1")
 			default:
 				if !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown) {
-					t.Errorf("repeats %v: got %v, want ErrStale alone", repeats, err)
+					t.Errorf("retries %v: got %v, want only ErrStale", retries, err)
 				}
-				l.want("k", "0")
+				l.wantCount("k", "0")
 			}
 		}
 	}
 }
 
-func TestTransactFence(t *testing.T) {
+func TestTransactReportsCorruptOrLostFence(t *testing.T) {
 	l := newLocal(t)
-	ctx := holding(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	key := fencePrefix + scope
 	g := l.guard(scope)
 	if err := g.Transact(ctx, l.add("k")); err != nil {
 		t.Fatal(err)
 	}
 	l.put(attributes{"id": text(key), "last_fencing_token": text("7")})
-	for what, err := range map[string]error{
+	for desc, err := range map[string]error{
 		"transact": g.Transact(ctx, l.add("k")), "put": g.Put(ctx, "d", nil),
-		"claim": l.guard(scope).Claim(ctx), "newest": second(g.HighestToken(ctx)),
+		"claim": l.guard(scope).Claim(ctx), "highest": errOf(g.HighestToken(ctx)),
 	} {
 		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || stored.Key != key || stored.Value != `"7"` {
-			t.Errorf("%s: got %v, want ErrCorruptToken", what, err)
+			t.Errorf("%s: got %v, want ErrCorruptToken", desc, err)
 		}
 	}
 	l.put(attributes{"id": text(key), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true}})
@@ -195,31 +193,30 @@ func TestTransactFence(t *testing.T) {
 	if err := g.Transact(ctx, l.add("k")); !errors.Is(err, guard.ErrFenceLost) {
 		t.Errorf("got %v, want ErrFenceLost", err)
 	}
-	l.want("k", "1")
+	l.wantCount("k", "1")
 }
 
-// What is out of bounds is refused before anything is sent.
-func TestTransactBounds(t *testing.T) {
+func TestTransactValidatesBeforeSending(t *testing.T) {
 	l := newLocal(t)
-	w := new(guardtest.Injector)
-	ctx := holding(t, scope, 7)
-	g := l.wired(scope, w, false)
+	inj := new(guardtest.Injector)
+	ctx := withToken(t, scope, 7)
+	g := l.faultyGuard(scope, inj, false)
 	many := make([]types.TransactWriteItem, 100)
 	for i := range many {
 		many[i] = l.add(strings.Repeat("k", i+1))
 	}
-	for what, err := range map[string]error{
-		"100": g.Transact(ctx, many...), "none": g.Transact(ctx), "per item": l.wired(scope, w, false, PerItem()).Transact(ctx, many[:1]...),
+	for desc, err := range map[string]error{
+		"100": g.Transact(ctx, many...), "none": g.Transact(ctx), "per item": l.faultyGuard(scope, inj, false, PerItem()).Transact(ctx, many[:1]...),
 	} {
 		if !errors.Is(err, guard.ErrInvalid) {
-			t.Errorf("%s: got %v, want ErrInvalid", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", desc, err)
 		}
 	}
-	if err := g.Transact(holding(t, "another", 7), many[0]); !errors.Is(err, guard.ErrNoToken) {
+	if err := g.Transact(withToken(t, "another", 7), many[0]); !errors.Is(err, guard.ErrNoToken) {
 		t.Errorf("got %v, want ErrNoToken", err)
 	}
-	if w.Count() != 0 {
-		t.Errorf("%d requests were sent", w.Count())
+	if inj.Count() != 0 {
+		t.Errorf("%d requests were sent", inj.Count())
 	}
 	if err := g.Transact(ctx, many[:99]...); err != nil {
 		t.Error(err)
@@ -229,14 +226,12 @@ func TestTransactBounds(t *testing.T) {
 	}
 }
 
-// A guard of 64 goroutines, with a quarter of the answers lost: each transaction that is said
-// to be carried out was, once.
-func TestTransactCounts(t *testing.T) {
+func TestConcurrentTransactionsApplyOnce(t *testing.T) {
 	l := newLocal(t)
-	w := new(guardtest.Injector)
-	g := l.wired(scope, w, true)
-	ctx := holding(t, scope, 7)
-	w.Plan(func(n int) guardtest.Fault {
+	inj := new(guardtest.Injector)
+	g := l.faultyGuard(scope, inj, true)
+	ctx := withToken(t, scope, 7)
+	inj.Plan(func(n int) guardtest.Fault {
 		if n%4 == 3 {
 			return guardtest.DropResponse
 		}
@@ -257,23 +252,23 @@ func TestTransactCounts(t *testing.T) {
 		})
 	}
 	all.Wait()
-	n, err := strconv.ParseInt(l.times("k"), 10, 64)
+	n, err := strconv.ParseInt(l.count("k"), 10, 64)
 	if err != nil || n < saved.Load() || n > saved.Load()+unknown.Load() {
 		t.Errorf("counted %d (%v), want from %d to %d", n, err, saved.Load(), saved.Load()+unknown.Load())
 	}
 }
 
-// scripted answers in DynamoDB's place: the n-th request of its kind, from 0.
+// scripted is a fake DynamoDB that calls transact for the nth transaction, counting from 0.
 type scripted struct {
 	transact func(n int, r *http.Request) (*http.Response, error)
 	n        int
-	tokens   map[string]bool // ClientRequestToken of each
+	tokens   map[string]bool // the ClientRequestTokens seen
 }
 
 func (s *scripted) RoundTrip(r *http.Request) (*http.Response, error) {
 	switch operation(r) {
 	case "DescribeTable":
-		return answerTo(r, 200, object{"Table": object{
+		return respond(r, 200, object{"Table": object{
 			"KeySchema":            []object{{"AttributeName": "id", "KeyType": "HASH"}},
 			"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "S"}},
 		}})
@@ -289,7 +284,7 @@ func (s *scripted) RoundTrip(r *http.Request) (*http.Response, error) {
 		s.n++
 		return s.transact(s.n-1, r)
 	}
-	return answerTo(r, 200, object{})
+	return respond(r, 200, object{})
 }
 
 func canceled(r *http.Request, codes ...string) (*http.Response, error) {
@@ -304,12 +299,11 @@ func exception(r *http.Request, name string, body object) (*http.Response, error
 	if body == nil {
 		body = object{}
 	}
-	body["__type"], body["message"] = "com.amazonaws.dynamodb.v20120810#"+name, "so it is"
-	return answerTo(r, http.StatusBadRequest, body)
+	body["__type"], body["message"] = "com.amazonaws.dynamodb.v20120810#"+name, "injected error"
+	return respond(r, http.StatusBadRequest, body)
 }
 
-// Other transactions and throttling are waited out, within bounds and under one token.
-func TestTransactConflicts(t *testing.T) {
+func TestTransactRetriesWithSameRequestToken(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		each  func(n int, r *http.Request) (*http.Response, error)
@@ -320,7 +314,7 @@ func TestTransactConflicts(t *testing.T) {
 			if n < 5 {
 				return canceled(r, "TransactionConflict", "None")
 			}
-			return answerTo(r, 200, object{})
+			return respond(r, 200, object{})
 		}, nil, 6},
 		{"throttling", func(n int, r *http.Request) (*http.Response, error) {
 			switch n {
@@ -331,33 +325,33 @@ func TestTransactConflicts(t *testing.T) {
 			case 2:
 				return canceled(r, "ProvisionedThroughputExceeded", "None")
 			}
-			return answerTo(r, 200, object{})
+			return respond(r, 200, object{})
 		}, nil, 4},
-		{"conflicts for ever", func(_ int, r *http.Request) (*http.Response, error) {
+		{"endless conflicts", func(_ int, r *http.Request) (*http.Response, error) {
 			return canceled(r, "None", "TransactionConflict")
 		}, guard.ErrBusy, backoff.MaxConflicts},
-		{"an earlier copy is under way", func(n int, r *http.Request) (*http.Response, error) {
+		{"earlier copy in progress", func(n int, r *http.Request) (*http.Response, error) {
 			if n < 3 {
 				return exception(r, "TransactionInProgressException", nil)
 			}
-			return answerTo(r, 200, object{})
+			return respond(r, 200, object{})
 		}, nil, 4},
-		{"never an answer", func(_ int, r *http.Request) (*http.Response, error) { return answerTo(r, 500, object{}) }, guard.ErrUnknown, backoff.MaxSends},
-		{"lost, then conflicts for ever", func(n int, r *http.Request) (*http.Response, error) {
+		{"endless server errors", func(_ int, r *http.Request) (*http.Response, error) { return respond(r, 500, object{}) }, guard.ErrUnknown, backoff.MaxSends},
+		{"lost, then endless conflicts", func(n int, r *http.Request) (*http.Response, error) {
 			if n == 0 {
-				return nil, errors.New("cut")
+				return nil, errors.New("disconnected")
 			}
 			return canceled(r, "TransactionConflict", "None")
 		}, guard.ErrUnknown, backoff.MaxConflicts},
-		{"refused", func(_ int, r *http.Request) (*http.Response, error) {
+		{"rejected", func(_ int, r *http.Request) (*http.Response, error) {
 			return exception(r, "AccessDeniedException", nil)
 		}, items.ErrRejected, 1},
 		{"too large", func(_ int, r *http.Request) (*http.Response, error) {
 			return canceled(r, "None", "ItemCollectionSizeLimitExceeded")
 		}, items.ErrRejected, 1},
-		{"lost, then refused", func(n int, r *http.Request) (*http.Response, error) {
+		{"lost, then rejected", func(n int, r *http.Request) (*http.Response, error) {
 			if n == 0 {
-				return nil, errors.New("cut")
+				return nil, errors.New("disconnected")
 			}
 			return exception(r, "AccessDeniedException", nil)
 		}, guard.ErrUnknown, 2},
@@ -365,25 +359,24 @@ func TestTransactConflicts(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			s := &scripted{transact: tt.each}
 			g := New(newClient("http://127.0.0.1:1", s, false), "documents", scope)
-			err := g.Transact(holding(t, scope, 7), types.TransactWriteItem{Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}}})
+			err := g.Transact(withToken(t, scope, 7), types.TransactWriteItem{Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}}})
 			if !errors.Is(err, tt.want) || s.n != tt.sends || len(s.tokens) != 1 {
-				t.Errorf("%s: got %v after %d requests of %d tokens, want %v after %d of one", tt.name, err, s.n, len(s.tokens), tt.want, tt.sends)
+				t.Errorf("%s: got %v after %d requests with %d request tokens, want %v after %d with one", tt.name, err, s.n, len(s.tokens), tt.want, tt.sends)
 			}
 			if errors.Is(err, guard.ErrUnknown) && (errors.Is(err, guard.ErrBusy) || errors.Is(err, items.ErrRejected)) {
-				t.Errorf("%s: %v says that nothing was changed", tt.name, err)
+				t.Errorf("%s: %v also matches an error that implies no effect", tt.name, err)
 			}
 		})
 	}
 }
 
-// When ctx ends it is said whether anything may have been written.
-func TestTransactEnds(t *testing.T) {
+func TestCanceledTransactIsUnknownOnlyAfterLostResponse(t *testing.T) {
 	for _, lostOne := range []bool{true, false} {
 		bubble.Test(t, func(t *testing.T) {
-			ctx, cancel := context.WithCancel(holding(t, scope, 7))
+			ctx, cancel := context.WithCancel(withToken(t, scope, 7))
 			s := &scripted{transact: func(n int, r *http.Request) (*http.Response, error) {
 				if n == 0 && lostOne {
-					return nil, errors.New("cut")
+					return nil, errors.New("disconnected")
 				}
 				if n == 2 {
 					cancel()
@@ -399,10 +392,10 @@ func TestTransactEnds(t *testing.T) {
 	}
 }
 
-// Transact leaves no write id, yet an Update does not lose the data that it has written.
-func TestTransactWithinAnUpdate(t *testing.T) {
+// Transact does not change the write ID, so Update must compare the data.
+func TestUpdateDetectsConcurrentTransact(t *testing.T) {
 	l := newLocal(t)
-	g, ctx := l.guard(scope), holding(t, scope, 7)
+	g, ctx := l.guard(scope), withToken(t, scope, 7)
 	set := func(key, data string) error {
 		return g.Transact(ctx, types.TransactWriteItem{Update: &types.Update{
 			TableName: &l.table, Key: attributes{"id": text(key)}, UpdateExpression: aws.String("SET #d = :d"),
@@ -410,14 +403,14 @@ func TestTransactWithinAnUpdate(t *testing.T) {
 		}})
 	}
 	for key, before := range map[string]func(key string) error{
-		"no stamp": func(key string) error { return set(key, "a") },
-		"no data":  func(key string) error { return g.Transact(ctx, l.add(key)) },
-		"empty":    func(key string) error { return g.Put(ctx, key, nil) },
-		"no text":  func(key string) error { return g.Put(ctx, key, []byte{0xff}) },
-		"large":    func(key string) error { return g.Put(ctx, key, make([]byte, maxData-1)) },
+		"no metadata":   func(key string) error { return set(key, "a") },
+		"no data":       func(key string) error { return g.Transact(ctx, l.add(key)) },
+		"empty":         func(key string) error { return g.Put(ctx, key, nil) },
+		"invalid UTF-8": func(key string) error { return g.Put(ctx, key, []byte{0xff}) },
+		"large":         func(key string) error { return g.Put(ctx, key, make([]byte, maxData-1)) },
 	} {
 		wipe := func(old []byte) ([]byte, error) {
-			clear(old) // they are the caller's
+			clear(old) // the function may modify its argument
 			return old, nil
 		}
 		if err := errors.Join(before(key), before(key+" alone"), g.Update(ctx, key+" alone", wipe)); err != nil {

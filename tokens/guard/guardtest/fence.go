@@ -29,8 +29,8 @@ func fenceLost(c *fixture, to tokens.Token) {
 			c.store.Raw.SetFence(c.TB, g.Scope(), c.key, to)
 			_, before := c.store.Raw.Inspect(c.TB, g.Scope(), c.key)
 			err := op.do(c.withFence(g.Scope(), t), g, c.key)
-			c.wantErr(err, op.name+" under "+name+" token", guard.ErrFenceLost)
-			c.wantNotErr(err, op.name+" under "+name+" token", guard.ErrUnknown, guard.ErrStale)
+			c.wantErr(err, op.name+" with "+name+" token", guard.ErrFenceLost)
+			c.wantNotErr(err, op.name+" with "+name+" token", guard.ErrUnknown, guard.ErrStale)
 			if lost, ok := errors.AsType[*guard.FenceLostError](err); ok && (lost.Scope != g.Scope() || lost.Claimed != base+5 || lost.Found != to) {
 				c.Errorf("%s with %s token: got %+v, want claimed %v, found %v", op.name, name, lost, base+5, to)
 			}

@@ -32,27 +32,27 @@ func fieldCases() []testCase {
 }
 
 func acceptUnfenced(c *fixture) {
-	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), nil)
+	c.store.Raw.Seed(c.TB, c.key, []byte("legacy"), nil)
 	g := c.newGuard()
-	c.get(g, base+1, "wild")
+	c.get(g, base+1, "legacy")
 	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) { return append(old, " updated"...), nil }), "Update")
 	c.wantStored(base+1, "legacy updated")
-	c.wantErr(writes[0].do(c.withToken(base), c.newGuard(), c.key), "Put under a lower token", guard.ErrStale)
+	c.wantErr(writes[0].do(c.withToken(base), c.newGuard(), c.key), "Put with a lower token", guard.ErrStale)
 	for _, op := range writes { // without a prior read
 		key := c.key + op.name
-		c.store.Raw.Seed(c.TB, key, []byte("wild"), nil)
+		c.store.Raw.Seed(c.TB, key, []byte("legacy"), nil)
 		c.must(op.do(c.withToken(base+1), c.newGuard(), key), op.name)
-		c.wantErr(op.do(c.withToken(base), c.newGuard(), key), op.name+" under a lower token", guard.ErrStale)
+		c.wantErr(op.do(c.withToken(base), c.newGuard(), key), op.name+" with a lower token", guard.ErrStale)
 	}
 }
 
 func rejectUnfenced(c *fixture) {
-	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), nil)
+	c.store.Raw.Seed(c.TB, c.key, []byte("legacy"), nil)
 	g := c.open(Options{RejectUnfenced: true})
 	for _, op := range c.documentOps() {
 		c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name, guard.ErrCorruptToken)
 	}
-	if c.data() != "wild" {
+	if c.data() != "legacy" {
 		c.Errorf("the store has %q, want it unchanged", c.data())
 	}
 	c.must(g.Put(c.withToken(base+1), c.key+"-2", []byte("a")), "Put of another document")
@@ -73,21 +73,21 @@ func legacyToken(c *fixture) {
 		for _, by := range []tokens.Token{base + 5, base + 6} {
 			key := fmt.Sprint(c.key, op.name, by)
 			c.scope += "x"
-			c.store.Raw.Seed(c.TB, key, []byte("wild"), int64(base+5))
+			c.store.Raw.Seed(c.TB, key, []byte("legacy"), int64(base+5))
 			for _, op := range c.documentOps() {
-				c.wantErr(op.do(c.withToken(base+4), c.newGuard(), key), op.name+" under a lower token", guard.ErrStale)
+				c.wantErr(op.do(c.withToken(base+4), c.newGuard(), key), op.name+" with a lower token", guard.ErrStale)
 			}
-			if _, data := c.store.Raw.Inspect(c.TB, c.scope, key); string(data) != "wild" {
+			if _, data := c.store.Raw.Inspect(c.TB, c.scope, key); string(data) != "legacy" {
 				c.Errorf("the store has %q, want it unchanged", data)
 			}
 			c.must(op.do(c.withToken(by), c.newGuard(), key), op.name)
-			c.wantErr(op.do(c.withToken(base+4), c.newGuard(), key), op.name+" under a lower token", guard.ErrStale)
+			c.wantErr(op.do(c.withToken(base+4), c.newGuard(), key), op.name+" with a lower token", guard.ErrStale)
 		}
 	}
 }
 
 func corruptToken(c *fixture, injected any) {
-	c.store.Raw.Seed(c.TB, c.key, []byte("wild"), injected)
+	c.store.Raw.Seed(c.TB, c.key, []byte("legacy"), injected)
 	g := c.newGuard()
 	for _, op := range c.documentOps() {
 		err := op.do(c.withToken(base+1), g, c.key)
@@ -96,7 +96,7 @@ func corruptToken(c *fixture, injected any) {
 		if bad, ok := errors.AsType[*guard.CorruptTokenError](err); ok && (bad.Key != c.key || bad.Field == "" || bad.Value == "") {
 			c.Errorf("%s: got %+v, want key %q, the field and its value", op.name, bad, c.key)
 		}
-		if c.data() != "wild" {
+		if c.data() != "legacy" {
 			c.Fatalf("%s wrote %q", op.name, c.data())
 		}
 	}

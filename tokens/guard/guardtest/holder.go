@@ -34,9 +34,9 @@ func holderCases() []testCase {
 func newDocument(c *fixture) {
 	g := c.newGuard()
 	if highest, err := g.HighestToken(c.ctx, c.key); highest != 0 || err != nil {
-		c.Errorf("HighestToken of nothing: got %v (%v), want 0", highest, err)
+		c.Errorf("HighestToken of a missing key: got %v (%v), want 0", highest, err)
 	}
-	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of nothing", guard.ErrNotFound)
+	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound)
 	c.put(g, base+1, "a")
 	c.get(g, base+1, "a")
 	c.wantStored(base+1, "a")
@@ -45,12 +45,12 @@ func newDocument(c *fixture) {
 	}
 	err := g.Update(c.withToken(base+1), c.key+"-2", func(old []byte) ([]byte, error) {
 		if old != nil {
-			c.Errorf("Update of nothing: got %q, want nil", old)
+			c.Errorf("Update of a missing key: got %q, want nil", old)
 		}
 		return []byte("made"), nil
 	})
-	c.must(err, "Update of nothing")
-	c.must(g.Delete(c.withToken(base+1), c.key+"-3"), "Delete of nothing")
+	c.must(err, "Update of a missing key")
+	c.must(g.Delete(c.withToken(base+1), c.key+"-3"), "Delete of a missing key")
 	if g.Scope() != c.scope {
 		c.Errorf("Scope: got %q, want %q", g.Scope(), c.scope)
 	}
@@ -83,7 +83,7 @@ func lowerToken(c *fixture) {
 	c.put(oldHolder, base+1, "older")
 	c.put(newer, base+7, "newer")
 	for _, op := range operations() {
-		for name, g := range map[string]guard.Documents{"fresh": c.newGuard(), "the old holder's": oldHolder, "the new holder's": newer} {
+		for name, g := range map[string]guard.Documents{"new": c.newGuard(), "the old holder's": oldHolder, "the new holder's": newer} {
 			c.wantStale(op.do(c.withToken(base+1), g, c.key), fmt.Sprintf("%s on %s guard", op.name, name), base+1, base+7)
 		}
 	}
@@ -109,7 +109,7 @@ func maxTokens(c *fixture) {
 	c.put(g, tokens.Max, "b")
 	c.wantStale(writes[0].do(c.withToken(tokens.Max-1), c.newGuard(), c.key), "Put", tokens.Max-1, tokens.Max)
 	if token, data := c.store.Raw.Inspect(c.TB, c.scope, c.key); token != tokens.Max || string(data) != "b" {
-		c.Errorf("the store has %q under %v, want %q under %v", data, token, "b", tokens.Max)
+		c.Errorf("the store has %q with %v, want %q with %v", data, token, "b", tokens.Max)
 	}
 }
 
@@ -118,7 +118,7 @@ func badTokens(c *fixture) {
 	for _, bad := range []tokens.Token{0, tokens.Max + 1, tokens.Max + 2, 1 << 63} {
 		for _, op := range operations() {
 			err := op.do(c.withToken(bad), g, c.key)
-			c.wantErr(err, fmt.Sprintf("%s under %d", op.name, uint64(bad)), guard.ErrNoToken)
+			c.wantErr(err, fmt.Sprintf("%s with %d", op.name, uint64(bad)), guard.ErrNoToken)
 		}
 	}
 	if n := inj.Count(); n != 0 || c.data() != "" {
@@ -129,7 +129,7 @@ func badTokens(c *fixture) {
 func writeOnce(c *fixture) {
 	inj := c.newInjector()
 	g, other := c.open(Options{WriteOnce: true, Injector: inj}), c.open(Options{WriteOnce: true})
-	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of nothing", guard.ErrNotFound) // a claim is not a write
+	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound) // a claim is not a write
 	inj.Plan(func(n int) Fault { return []Fault{DropResponse, Pass}[min(n, 1)] })
 	c.put(g, base+1, "once") // a retry is not a second write
 	inj.Plan(nil)

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -97,9 +96,9 @@ func (c *fixture) writeTwice(g guard.Documents, t tokens.Token, r *ackTracker) {
 		case err == nil:
 			r.record(t)
 		case !errors.Is(err, guard.ErrStale):
-			c.Errorf("Put under %v: %v", t, err)
+			c.Errorf("Put with %v: %v", t, err)
 		case t == base+numWriters:
-			c.Errorf("Put under the highest token: %v", err)
+			c.Errorf("Put with the highest token: %v", err)
 		}
 	}
 }
@@ -115,7 +114,7 @@ func (c *fixture) watch() (end func()) {
 				return fmt.Errorf("the stored token decreased from %v to %v", last, now)
 			}
 			last = now
-			runtime.Gosched()
+			time.Sleep(time.Millisecond)
 		}
 		return nil
 	})

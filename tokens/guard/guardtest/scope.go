@@ -29,7 +29,7 @@ func names(c *fixture) {
 	for i, scope := range []string{"@eu-west/" + c.scope, c.scope + " /ü?#\\'\"%41+", c.scope + "é", c.scope + ".a_b-c", c.scope + "X", c.scope + "x"} {
 		g, key := c.open(Options{Scope: scope}), c.key+string(rune('a'+i))
 		c.must(g.Put(c.withFence(scope, base+tokens.Token(9-i)), key, []byte(scope)), "Put in "+scope)
-		c.wantErr(g.Put(c.withFence(scope, base), key, nil), "Put under a lower token", guard.ErrStale)
+		c.wantErr(g.Put(c.withFence(scope, base), key, nil), "Put with a lower token", guard.ErrStale)
 	}
 }
 
@@ -38,12 +38,12 @@ func twoScopes(c *fixture) {
 	other := c.scope + "-other"
 	g, h := c.newGuard(), c.open(Options{Scope: other})
 	c.put(g, base+100, "a")
-	c.must(h.Put(c.withFence(other, base+5), c.key+"-2", []byte("b")), "Put under a lower token of another lease")
+	c.must(h.Put(c.withFence(other, base+5), c.key+"-2", []byte("b")), "Put with a lower token of another lease")
 	c.put(g, base+100, "c")
 	both := guard.With(c.withToken(base+100), guard.Fence{Scope: other, Token: base + 5})
 	c.must(g.Put(both, c.key, []byte("d")), "Put with both tokens")
 	c.must(h.Put(both, c.key+"-2", []byte("e")), "Put with both tokens")
-	c.wantErr(h.Put(c.withFence(other, base+4), c.key+"-2", nil), "Put under a lower token", guard.ErrStale)
+	c.wantErr(h.Put(c.withFence(other, base+4), c.key+"-2", nil), "Put with a lower token", guard.ErrStale)
 	c.wantStored(base+100, "d")
 }
 
@@ -113,5 +113,5 @@ func rescope(c *fixture) {
 		c.Errorf("Get: got %q (%v), want the data unchanged", got, err)
 	}
 	c.must(g.Put(ctx, c.key, []byte("b")), "Put")
-	c.wantErr(g.Put(c.withFence(to, base+2), c.key, nil), "Put under a lower token", guard.ErrStale)
+	c.wantErr(g.Put(c.withFence(to, base+2), c.key, nil), "Put with a lower token", guard.ErrStale)
 }

@@ -57,7 +57,7 @@ const (
 	// instead, so that the guard still works for a single holder.
 	NoClaim Mutant = "no claim"
 	// NoWriteID removes the write ID from conditions, so that only tokens are compared.
-	NoWriteID Mutant = "no write id"
+	NoWriteID Mutant = "no write ID"
 )
 
 // Raw accesses a store without a guard, as an operator or a legacy program would.

@@ -40,7 +40,7 @@ func (u brokenGuard) Put(context.Context, string, []byte) error {
 }
 
 func TestDetectMutantHasNoFalsePositives(t *testing.T) {
-	const injected Mutant = "planted"
+	const injected Mutant = "injected"
 	store := memory.NewStore()
 	good := func(_ testing.TB, o Options) guard.Documents { return memory.New(store, o.Scope) }
 	for name, tt := range map[string]struct {

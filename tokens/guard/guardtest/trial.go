@@ -83,7 +83,7 @@ func (c *fixture) claim(g guard.Documents, t tokens.Token) {
 func (c *fixture) put(g guard.Documents, t tokens.Token, data string) {
 	c.Helper()
 	if err := g.Put(c.withToken(t), c.key, []byte(data)); err != nil {
-		c.Fatalf("Put %q under %v: %v", data, t, err)
+		c.Fatalf("Put %q with %v: %v", data, t, err)
 	}
 }
 
@@ -92,7 +92,7 @@ func (c *fixture) get(g guard.Documents, t tokens.Token, data string) {
 	c.Helper()
 	got, err := g.Get(c.withToken(t), c.key)
 	if err != nil || string(got) != data {
-		c.Fatalf("Get under %v: got %q (%v), want %q", t, got, err, data)
+		c.Fatalf("Get with %v: got %q (%v), want %q", t, got, err, data)
 	}
 }
 
@@ -101,7 +101,7 @@ func (c *fixture) wantStored(t tokens.Token, data string) {
 	c.Helper()
 	token, got := c.store.Raw.Inspect(c.TB, c.scope, c.key)
 	if token < t || string(got) != data {
-		c.Errorf("the store has %q under %v, want %q under %v", got, token, data, t)
+		c.Errorf("the store has %q with %v, want %q with %v", got, token, data, t)
 	}
 }
 
@@ -123,7 +123,7 @@ func (c *fixture) wantErr(err error, desc string, targets ...error) {
 	c.Helper()
 	for _, target := range targets {
 		if !errors.Is(err, target) {
-			c.Errorf("%s: got error %v, want one that matches %q", desc, err, target)
+			c.Errorf("%s: got %v, want %q", desc, err, target)
 		}
 	}
 }

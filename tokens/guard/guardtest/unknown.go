@@ -43,7 +43,7 @@ func lost(c *fixture, retries bool, fault Fault) {
 			},
 		} {
 			inj.Plan(sequence(fault, Pass))
-			c.must(do(), fmt.Sprintf("call %d under %v", i, t))
+			c.must(do(), fmt.Sprintf("call %d with %v", i, t))
 		}
 		c.wantStored(t, "7")
 	}
@@ -115,15 +115,15 @@ func delayedThenNewer(c *fixture, retries bool) {
 			newer := c.newGuard()
 			got, err := newer.Get(c.withToken(base+2), c.key)
 			if existing {
-				c.must(err, "Get of the newer")
+				c.must(err, "Get by the new holder")
 			} else {
-				c.wantErr(err, "Get of the newer", guard.ErrNotFound)
+				c.wantErr(err, "Get by the new holder", guard.ErrNotFound)
 			}
 			inj.Release()
 			if c.data() != want || string(got) != want {
 				c.Errorf("the new holder read %q; after a delayed %s the store has %q, want %q", got, op.name, c.data(), want)
 			}
-			c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name+" of the older", guard.ErrStale)
+			c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name+" by the old holder", guard.ErrStale)
 			c.put(newer, base+2, "newer")
 			c.wantStored(base+2, "newer")
 		}
@@ -146,13 +146,13 @@ func delayedClaim(c *fixture, retries bool) {
 		c.Error("Claim without a response: got no error")
 	}
 	newer := c.newGuard()
-	c.must(newer.Claim(c.withToken(base+3), c.key), "Claim of the newer")
+	c.must(newer.Claim(c.withToken(base+3), c.key), "Claim by the new holder")
 	inj.Plan(nil)
 	inj.Release()
 	if highest, err := c.newGuard().HighestToken(c.ctx, c.key); highest != base+3 || err != nil {
-		c.Errorf("HighestToken after a late claim: got %v (%v), want %v", highest, err, base+3)
+		c.Errorf("HighestToken after a delayed claim: got %v (%v), want %v", highest, err, base+3)
 	}
-	c.wantErr(read.do(c.withToken(base+2), g, c.key), "Get of the older", guard.ErrStale)
+	c.wantErr(read.do(c.withToken(base+2), g, c.key), "Get by the old holder", guard.ErrStale)
 	c.get(newer, base+3, "a")
 }
 
@@ -187,7 +187,7 @@ func unknownThenNewer(c *fixture, retries bool, fault Fault) {
 			c.Fatalf("%s was not retried", op.name)
 		}
 		newer := c.newGuard()
-		c.must(newer.Claim(c.withToken(base+2), c.key), "Claim of the newer")
+		c.must(newer.Claim(c.withToken(base+2), c.key), "Claim by the new holder")
 		if fault == DropResponse {
 			c.put(newer, base+2, "newer")
 		}

@@ -36,7 +36,7 @@ func TestInjectorAppliesFaults(t *testing.T) {
 			go func() { result <- inj.Do(t.Context(), func(context.Context) error { sent++; return nil }) }()
 			synctest.Wait()
 			if sent != c.sent {
-				t.Errorf("fate %d: sent %d times before Release, want %d", c.fault, sent, c.sent)
+				t.Errorf("fault %d: sent %d times before Release, want %d", c.fault, sent, c.sent)
 			}
 			if got := len(result) == 0; got != c.waiting {
 				t.Errorf("fault %d: caller blocked = %v, want %v", c.fault, got, c.waiting)
@@ -44,7 +44,7 @@ func TestInjectorAppliesFaults(t *testing.T) {
 			inj.Release()
 			synctest.Wait()
 			if sent != c.after {
-				t.Errorf("fate %d: sent %d times after Release, want %d", c.fault, sent, c.after)
+				t.Errorf("fault %d: sent %d times after Release, want %d", c.fault, sent, c.after)
 			}
 			if err := <-result; errors.Is(err, ErrDisconnected) != c.wantErr {
 				t.Errorf("fault %d: got %v, want disconnected = %v", c.fault, err, c.wantErr)
@@ -122,7 +122,7 @@ func TestTransportInjectsOnlyIntoWrites(t *testing.T) {
 	}
 	for i, fault := range faults {
 		if err := put(fmt.Sprint(i)); errors.Is(err, ErrDisconnected) != (fault != Pass) {
-			t.Errorf("fate %d: got %v", fault, err)
+			t.Errorf("fault %d: got %v", fault, err)
 		}
 	}
 	result, err := client.Get(server.URL)

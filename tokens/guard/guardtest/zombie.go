@@ -13,7 +13,7 @@ import (
 func staleHolderCases() []testCase {
 	return []testCase{
 		{name: "claim before read", run: claimBeforeRead, detects: []Mutant{NoClaim, NoCondition}},
-		{name: "claim before read of nothing", run: claimBeforeReadOfMissing, detects: []Mutant{NoClaim, NoCondition}},
+		{name: "claim before read of a missing key", run: claimBeforeReadOfMissing, detects: []Mutant{NoClaim, NoCondition}},
 		{name: "claim covers all documents", run: claimCovers, fenced: true, detects: []Mutant{NoClaim, NoCondition}},
 		{name: "write held in flight", run: func(c *fixture) { heldWrite(c, false) }, detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
 		{name: "first write held in flight", run: func(c *fixture) { heldWrite(c, true) }, detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
@@ -39,12 +39,12 @@ func claimBeforeRead(c *fixture) {
 
 func claimBeforeReadOfMissing(c *fixture) {
 	newer := c.newGuard()
-	c.wantErr(read.do(c.withToken(base+2), newer, c.key), "Get of nothing", guard.ErrNotFound)
+	c.wantErr(read.do(c.withToken(base+2), newer, c.key), "Get of a missing key", guard.ErrNotFound)
 	for _, op := range writes {
 		c.wantErr(op.do(c.withToken(base+1), c.newGuard(), c.key), op.name+" by the old holder", guard.ErrStale)
 	}
 	c.wantStored(0, "")
-	c.wantErr(read.do(c.withToken(base+2), newer, c.key), "Get of nothing", guard.ErrNotFound)
+	c.wantErr(read.do(c.withToken(base+2), newer, c.key), "Get of a missing key", guard.ErrNotFound)
 }
 
 // claimCovers checks that a shared fence protects documents that the new holder never accessed.
@@ -76,7 +76,7 @@ func heldWrite(c *fixture, first bool) {
 			}
 			return Pass
 		})
-		writeDone := c.start(func() error { return older.Put(c.withToken(base+1), c.key, []byte("zombie")) })
+		writeDone := c.start(func() error { return older.Put(c.withToken(base+1), c.key, []byte("stale")) })
 		if !c.arrived(inj, at+1, writeDone) {
 			if at == 0 {
 				c.Error("Put bypassed the injector")
@@ -98,17 +98,17 @@ func (c *fixture) readDuringWrite(inj *Injector, writeDone <-chan error) {
 	select {
 	case err := <-readDone:
 		inj.Release()
-		c.must(err, "Get of the newer")
+		c.must(err, "Get by the new holder")
 	case <-time.After(blockedAfter):
 		inj.Release()
-		c.must(<-readDone, "Get of the newer")
+		c.must(<-readDone, "Get by the new holder")
 	}
 	err := <-writeDone
 	switch {
-	case err == nil && string(got) != "zombie":
+	case err == nil && string(got) != "stale":
 		c.Errorf("the old holder's write succeeded after the new holder read %q", got)
 	case err != nil && !errors.Is(err, guard.ErrStale) && !errors.Is(err, guard.ErrBusy):
-		c.Errorf("Put of the older: got %v, want success before the claim, or ErrStale", err)
+		c.Errorf("Put by the old holder: got %v, want success before the claim, or ErrStale", err)
 	}
 	if data := c.data(); data != string(got) {
 		c.Errorf("the store has %q after the new holder read %q (old holder's Put: %v)", data, got, err)

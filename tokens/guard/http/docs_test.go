@@ -14,6 +14,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/http"
 	"github.com/coordd/coordd/tokens/guard/memory"
@@ -23,16 +24,8 @@ const docs = "../../../docs/guides/guards.md"
 
 var curlBlock = regexp.MustCompile("(?s)\n```sh curl\n(.*?)\n```\n")
 
-// The docs' curl command is admitted and refused as they say.
-func TestDocsCurl(t *testing.T) {
-	for _, program := range []string{"sh", "curl"} {
-		if _, err := exec.LookPath(program); err != nil {
-			if os.Getenv("CI") != "" {
-				t.Fatal(err)
-			}
-			t.Skip(err)
-		}
-	}
+func TestDocumentedCurlCommandIsFenced(t *testing.T) {
+	tier.Require(t, tier.Integration) // needs curl
 	text, err := os.ReadFile(docs)
 	if err != nil {
 		t.Fatal(err)
@@ -66,9 +59,9 @@ func TestDocsCurl(t *testing.T) {
 		saved = nil
 		code, out := runCurl(t, command, c.token)
 		var p httpguard.Problem
-		_ = json.Unmarshal(out, &p) // what is no problem has no type
+		_ = json.Unmarshal(out, &p) // other output leaves Type empty
 		if code != c.code || p.Type != c.kind {
-			t.Errorf("token %q: curl ended with %d and printed %s; want %d and %q", c.token, code, out, c.code, c.kind)
+			t.Errorf("token %q: curl exited with %d and printed %s; want %d and %q", c.token, code, out, c.code, c.kind)
 		}
 		if want := c.code == 0; (len(saved) == 1 && saved[0] == `PUT /invoices/7 {"paid":true}`) != want {
 			t.Errorf("token %q: the handler saw %q; want the invoice: %v", c.token, saved, want)
@@ -76,16 +69,15 @@ func TestDocsCurl(t *testing.T) {
 	}
 }
 
-// runCurl runs a command in a folder with an invoice, and returns how it ended and what it
-// has printed.
+// runCurl runs command in a directory that contains invoice.json.
 func runCurl(t *testing.T, command, token string) (code int, out []byte) {
 	t.Helper()
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "invoice.json"), []byte(`{"paid":true}`), 0o600); err != nil {
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "invoice.json"), []byte(`{"paid":true}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cmd := exec.CommandContext(t.Context(), "sh", "-c", command)
-	cmd.Dir = folder
+	cmd.Dir = dir
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "COORDD_FENCING_TOKEN=" + token}
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr

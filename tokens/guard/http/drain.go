@@ -13,8 +13,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// drain knows the requests of this process that were admitted and have not ended, and
-// those that are asking.
+// drain tracks this process's active requests, including those whose token is still being checked.
 type drain struct {
 	mu     sync.Mutex // guards what follows
 	scopes map[string]map[*entry]struct{}
@@ -22,15 +21,15 @@ type drain struct {
 
 // entry is one request.
 type entry struct {
-	token tokens.Token
-	end   context.CancelCauseFunc
-	done  chan struct{} // closed when the request has ended
+	token  tokens.Token
+	cancel context.CancelCauseFunc
+	done   chan struct{} // closed when the request has ended
 }
 
-// enter adds a request, and returns the context with which it can be ended.
-func (d *drain) enter(ctx context.Context, f guard.Fence) (context.Context, *entry) {
-	ctx, end := context.WithCancelCause(ctx)
-	e := &entry{token: f.Token, end: end, done: make(chan struct{})}
+// register adds a request and returns its cancelable context.
+func (d *drain) register(ctx context.Context, f guard.Fence) (context.Context, *entry) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	e := &entry{token: f.Token, cancel: cancel, done: make(chan struct{})}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.scopes[f.Scope] == nil {
@@ -40,8 +39,8 @@ func (d *drain) enter(ctx context.Context, f guard.Fence) (context.Context, *ent
 	return ctx, e
 }
 
-func (d *drain) leave(scope string, e *entry) {
-	e.end(nil)
+func (d *drain) unregister(scope string, e *entry) {
+	e.cancel(nil)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.scopes[scope], e)
@@ -51,24 +50,24 @@ func (d *drain) leave(scope string, e *entry) {
 	close(e.done)
 }
 
-// supersede ends the requests of tokens below f's, and returns when all of them have ended,
-// or ctx has. f was admitted, so that whoever enters later with such a token is refused.
+// supersede cancels the requests with tokens lower than f's and waits for them or for ctx. f must
+// have been accepted, so that no new request with a lower token can start.
 func (d *drain) supersede(ctx context.Context, f guard.Fence) error {
-	for _, e := range d.end(f) {
+	for _, e := range d.cancelOlder(f) {
 		select {
 		case <-e.done:
 		case <-ctx.Done():
-			return newProblem(TypeDraining, "requests of older tokens are still being carried out, and this one was not; it may be sent again")
+			return newProblem(TypeDraining, "requests with older tokens are still running; this request was not processed, retry it")
 		}
 	}
 	return nil
 }
 
-// end ends the contexts of the requests of tokens below f's, and returns these requests.
-func (d *drain) end(f guard.Fence) []*entry {
+// cancelOlder cancels and returns the requests with tokens lower than f's.
+func (d *drain) cancelOlder(f guard.Fence) []*entry {
 	older := d.older(f)
 	for _, e := range older {
-		e.end(&guard.StaleError{Scope: f.Scope, Offered: e.token, Seen: f.Token})
+		e.cancel(&guard.StaleError{Scope: f.Scope, Offered: e.token, Seen: f.Token})
 	}
 	return older
 }
@@ -84,7 +83,7 @@ func (d *drain) older(f guard.Fence) (found []*entry) {
 	return found
 }
 
-// superseded returns the error with which a newer request has ended ctx, or nil.
+// superseded returns the cause if a newer request canceled ctx, and nil otherwise.
 func superseded(ctx context.Context) *guard.StaleError {
 	var stale *guard.StaleError
 	if errors.As(context.Cause(ctx), &stale) {
@@ -93,18 +92,17 @@ func superseded(ctx context.Context) *guard.StaleError {
 	return nil
 }
 
-// body is a request's body whose Read and Close, which reads what is left, end with the
-// request's context: else a handler would wait for a caller that has stopped in the middle
-// of it.
+// body interrupts Read and Close when the request's context ends. Both would otherwise block on a
+// client that stalls in the middle of its body.
 type body struct {
 	io.ReadCloser
 	ctx        context.Context
 	controller *http.ResponseController
-	read       atomic.Bool // to its end: nothing waits any more
-	spoilt     atomic.Bool // the connection is not to be used again
+	eof        atomic.Bool // fully read, so no call can block
+	connBroken atomic.Bool // the connection must not be reused
 }
 
-// withBody gives a request the context, and a body that ends with it.
+// withBody returns a copy of r with ctx and an interruptible body.
 func withBody(ctx context.Context, w http.ResponseWriter, r *http.Request) (*http.Request, *body) {
 	b := &body{ReadCloser: r.Body, ctx: ctx, controller: http.NewResponseController(w)}
 	r = r.WithContext(ctx)
@@ -114,43 +112,42 @@ func withBody(ctx context.Context, w http.ResponseWriter, r *http.Request) (*htt
 	return r, b
 }
 
-// past is a deadline that is over.
+// past is an expired deadline.
 var past = time.Unix(1, 0)
 
 func (b *body) Read(p []byte) (n int, err error) {
-	cut := b.until(func() { n, err = b.ReadCloser.Read(p) })
+	interrupted := b.interruptible(func() { n, err = b.ReadCloser.Read(p) })
 	if err == io.EOF {
-		b.read.Store(true)
+		b.eof.Store(true)
 	}
-	if !cut {
+	if !interrupted {
 		return n, err
 	}
 	if err == io.EOF {
-		// An HTTP/1 server begins to read what follows the body then, and the deadline ends the
-		// context of the whole connection.
-		b.spoilt.Store(true)
+		// At EOF an HTTP/1 server starts a background read, and the expired deadline then cancels
+		// the context of the whole connection.
+		b.connBroken.Store(true)
 	}
 	return n, context.Cause(b.ctx)
 }
 
 func (b *body) Close() (err error) {
-	if !b.until(func() { err = b.ReadCloser.Close() }) {
+	if !b.interruptible(func() { err = b.ReadCloser.Close() }) {
 		return err
 	}
-	b.spoilt.Store(true) // as above, or the rest of the body would be read as the next request
+	b.connBroken.Store(true) // the unread body would be parsed as the next request
 	return context.Cause(b.ctx)
 }
 
-// until calls f, which may wait for the caller, with a deadline that is over as soon as the
-// context has ended, and reports whether it was.
-func (b *body) until(f func()) (cut bool) {
-	if b.read.Load() {
+// interruptible calls f and expires the read deadline if the context ends meanwhile.
+func (b *body) interruptible(f func()) (interrupted bool) {
+	if b.eof.Load() {
 		f()
 		return false
 	}
 	set := make(chan struct{})
 	stop := context.AfterFunc(b.ctx, func() {
-		b.controller.SetReadDeadline(past) // a server without it has the handler wait
+		b.controller.SetReadDeadline(past) // if this is unsupported, f keeps blocking
 		close(set)
 	})
 	f()

@@ -19,33 +19,33 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// holding is a handler that holds requests of token 5 until they are let go, or ended where
-// it heeds that, and then has each write by the guard.
-type holding struct {
-	guard   guard.Documents
-	heeds   bool
-	held    chan struct{} // a request of 5 has come
-	release chan struct{} // closed: it goes on
-	letGo   func()
-	wrote   map[string]chan error // by token
-	ended   chan error            // why a request of 5 was ended
+// blockingHandler writes through a guard. It blocks requests with token 5 until they are released
+// or, if cancelable is set, canceled.
+type blockingHandler struct {
+	guard      guard.Documents
+	cancelable bool
+	held       chan struct{} // receives when a request blocks
+	release    chan struct{} // closed to unblock
+	unblock    func()
+	wrote      map[string]chan error // by token
+	ended      chan error            // cancellation causes
 }
 
-func newHolding(g guard.Documents, heeds bool) *holding {
-	h := &holding{guard: g, heeds: heeds, held: make(chan struct{}, 8), release: make(chan struct{}), ended: make(chan error, 8), wrote: map[string]chan error{}}
-	h.letGo = sync.OnceFunc(func() { close(h.release) })
+func newBlockingHandler(g guard.Documents, cancelable bool) *blockingHandler {
+	h := &blockingHandler{guard: g, cancelable: cancelable, held: make(chan struct{}, 8), release: make(chan struct{}), ended: make(chan error, 8), wrote: map[string]chan error{}}
+	h.unblock = sync.OnceFunc(func() { close(h.release) })
 	for _, token := range []string{"5", "6", "7"} {
 		h.wrote[token] = make(chan error, 8)
 	}
 	return h
 }
 
-func (h *holding) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (h *blockingHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	token := r.Header.Get(httpguard.HeaderToken)
 	if token == "5" {
 		h.held <- struct{}{}
 		var end <-chan struct{}
-		if h.heeds {
+		if h.cancelable {
 			end = r.Context().Done()
 		}
 		select {
@@ -59,48 +59,44 @@ func (h *holding) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	err := h.guard.Put(r.Context(), "invoice", []byte(token))
 	h.wrote[token] <- err
 	if errors.Is(err, guard.ErrStale) {
-		http.Error(w, "the store has refused it", http.StatusConflict)
+		http.Error(w, "rejected by the store", http.StatusConflict)
 	}
 }
 
-// take receives what has to come.
-func take[T any](t testing.TB, c <-chan T) (got T) {
+func receive[T any](t testing.TB, c <-chan T) (got T) {
 	t.Helper()
 	select {
 	case got = <-c:
 	case <-time.After(10 * time.Second):
-		t.Fatal("waited for 10 s")
+		t.Fatal("timed out after 10s")
 	}
 	return got
 }
 
-// later sends a request of its own goroutine.
-func later(s *server, token string) <-chan answer {
-	c := make(chan answer, 1)
+func putAsync(s *server, token string) <-chan result {
+	c := make(chan result, 1)
 	go func() { c <- s.put(token) }()
 	return c
 }
 
-// Without Drain an older request finishes after the newer one was answered, which is all
-// that is promised; its own guarded write is refused.
-func TestHeldWithoutDrain(t *testing.T) {
+func TestWithoutDrainStoreRejectsOlderRequest(t *testing.T) {
 	shared := &store{}
-	h := newHolding(shared.replica(), true)
-	s := serve(t, httpguard.New(fixed(), always(shared.replica()))(h))
-	t.Cleanup(h.letGo) // before the server is closed
-	old := later(s, "5")
-	take(t, h.held)
+	h := newBlockingHandler(shared.replica(), true)
+	s := serve(t, httpguard.New(fixed(), fixedState(shared.replica()))(h))
+	t.Cleanup(h.unblock) // before the server is closed
+	old := putAsync(s, "5")
+	receive(t, h.held)
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
-	if err := take(t, h.wrote["6"]); err != nil {
+	if err := receive(t, h.wrote["6"]); err != nil {
 		t.Errorf("6 wrote: %v", err)
 	}
-	h.letGo()
-	if got := take(t, old); got.status != http.StatusConflict {
-		t.Errorf("5: got %d %s, want it to finish, and the handler's own answer", got.status, got.body)
+	h.unblock()
+	if got := receive(t, old); got.status != http.StatusConflict {
+		t.Errorf("5: got %d %s, want the handler's response", got.status, got.body)
 	}
-	if err := take(t, h.wrote["5"]); !errors.Is(err, guard.ErrStale) {
+	if err := receive(t, h.wrote["5"]); !errors.Is(err, guard.ErrStale) {
 		t.Errorf("5 wrote: got %v, want ErrStale", err)
 	}
 	if shared.items["invoice"].Token != 6 {
@@ -109,130 +105,125 @@ func TestHeldWithoutDrain(t *testing.T) {
 	wantStale(t, "5 again", s.put("5"), 5, 6)
 }
 
-// With Drain it is ended, and has ended when the newer one's handler starts.
-func TestHeldWithDrain(t *testing.T) {
+func TestDrainCancelsOlderRequestsFirst(t *testing.T) {
 	shared := &store{}
-	h := newHolding(shared.replica(), true)
-	s := serve(t, httpguard.New(fixed(), always(shared.replica()), httpguard.Drain())(h))
-	t.Cleanup(h.letGo)                                   // before the server is closed
-	old := []<-chan answer{later(s, "5"), later(s, "5")} // side by side
-	take(t, h.held)
-	take(t, h.held)
-	newer := later(s, "6")
-	if err := take(t, h.wrote["6"]); err != nil {
+	h := newBlockingHandler(shared.replica(), true)
+	s := serve(t, httpguard.New(fixed(), fixedState(shared.replica()), httpguard.Drain())(h))
+	t.Cleanup(h.unblock)                                       // before the server is closed
+	old := []<-chan result{putAsync(s, "5"), putAsync(s, "5")} // concurrent
+	receive(t, h.held)
+	receive(t, h.held)
+	newer := putAsync(s, "6")
+	if err := receive(t, h.wrote["6"]); err != nil {
 		t.Errorf("6 wrote: %v", err)
 	}
 	for range old {
 		var stale *guard.StaleError
 		select {
-		case cause := <-h.ended: // before the newer one has written
+		case cause := <-h.ended: // must precede the newer request's write
 			if !errors.As(cause, &stale) || *stale != (guard.StaleError{Scope: scope, Offered: 5, Seen: 6}) {
-				t.Errorf("5 was ended by %v", cause)
+				t.Errorf("5 was canceled by %v", cause)
 			}
 		default:
-			t.Fatal("6 was carried out while 5 was")
+			t.Fatal("6 started while 5 was running")
 		}
 	}
-	if got := take(t, newer); got.status != 200 {
+	if got := receive(t, newer); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
 	for _, c := range old {
-		if got := take(t, c); got.status != http.StatusConflict {
-			t.Errorf("5: got %d %s, want the handler's own answer", got.status, got.body)
+		if got := receive(t, c); got.status != http.StatusConflict {
+			t.Errorf("5: got %d %s, want the handler's response", got.status, got.body)
 		}
 	}
 }
 
-// One that does not heed its context is waited for, as long as the newer one's context
-// lasts; one that waits and is overtaken itself is never carried out.
-func TestDrainWaits(t *testing.T) {
+// A waiting request fails if its own context ends or an even newer token arrives.
+func TestDrainWaitsForUncancelableHandler(t *testing.T) {
 	shared := &store{}
-	h := newHolding(shared.replica(), false)
+	h := newBlockingHandler(shared.replica(), false)
 	claimed := make(chan tokens.Token, 8)
 	g := shared.replica()
-	state := always(&hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
-		now, err := g.HighestToken(ctx)
-		claimed <- now
-		return now, err
+	state := fixedState(&hooked{Guard: g, highest: func(ctx context.Context) (tokens.Token, error) {
+		current, err := g.HighestToken(ctx)
+		claimed <- current
+		return current, err
 	}})
-	impatient, giveUp := context.WithCancel(t.Context())
-	defer giveUp()
-	answered := make(chan error, 8)
-	guarded := httpguard.New(fixed(), state, httpguard.Drain(), httpguard.OnReject(func(_ *http.Request, err error) { answered <- err }))(h)
+	shortCtx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	rejected := make(chan error, 8)
+	guarded := httpguard.New(fixed(), state, httpguard.Drain(), httpguard.OnReject(func(_ *http.Request, err error) { rejected <- err }))(h)
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/impatient" {
-			r = r.WithContext(impatient)
+		if r.URL.Path == "/cancel" {
+			r = r.WithContext(shortCtx)
 		}
 		guarded.ServeHTTP(w, r)
 	}))
-	t.Cleanup(h.letGo)
+	t.Cleanup(h.unblock)
 
-	old := later(s, "5")
-	take(t, h.held)
-	take(t, claimed)
-	short := make(chan answer, 1)
+	old := putAsync(s, "5")
+	receive(t, h.held)
+	receive(t, claimed)
+	short := make(chan result, 1)
 	go func() {
-		short <- do(t, s.Client(), request(t, "PUT", s.URL+"/impatient", http.Header{httpguard.HeaderToken: {"6"}}))
+		short <- do(t, s.Client(), request(t, "PUT", s.URL+"/cancel", http.Header{httpguard.HeaderToken: {"6"}}))
 	}()
-	take(t, claimed)
-	giveUp()
+	receive(t, claimed)
+	cancel()
 	var p *httpguard.Problem
-	if got := take(t, short); got.status != 503 || !errors.As(got.err, &p) || p.Type != httpguard.TypeDraining || p.Offered != "6" {
-		t.Errorf("6, impatient: got %d %s", got.status, got.body)
+	if got := receive(t, short); got.status != 503 || !errors.As(got.err, &p) || p.Type != httpguard.TypeDraining || p.Offered != "6" {
+		t.Errorf("6, canceled: got %d %s", got.status, got.body)
 	}
-	take(t, answered)
+	receive(t, rejected)
 
-	middle := later(s, "6")
-	take(t, claimed)
-	newest := later(s, "7")
-	take(t, claimed)
-	wantStale(t, "6, overtaken as it waited", take(t, middle), 6, 7)
+	middle := putAsync(s, "6")
+	receive(t, claimed)
+	newest := putAsync(s, "7")
+	receive(t, claimed)
+	wantStale(t, "6, superseded while waiting", receive(t, middle), 6, 7)
 	select {
 	case got := <-newest:
-		t.Errorf("7: got %d %s while 5 was carried out", got.status, got.body)
+		t.Errorf("7: got %d %s while 5 was running", got.status, got.body)
 	default:
 	}
-	h.letGo()
-	take(t, old)
-	if err := take(t, h.wrote["5"]); !errors.Is(err, guard.ErrStale) {
+	h.unblock()
+	receive(t, old)
+	if err := receive(t, h.wrote["5"]); !errors.Is(err, guard.ErrStale) {
 		t.Errorf("5 wrote: got %v, want ErrStale", err)
 	}
-	if got := take(t, newest); got.status != 200 {
+	if got := receive(t, newest); got.status != 200 {
 		t.Errorf("7: got %d %s", got.status, got.body)
 	}
 	if len(h.wrote["6"]) != 0 {
-		t.Error("6 was carried out")
+		t.Error("6 reached the handler")
 	}
 }
 
-// A request that has been told it is the newest, but has not started, is waited for as well.
-func TestDrainKnowsWhoAsks(t *testing.T) {
+func TestDrainCancelsRequestDuringTokenCheck(t *testing.T) {
 	shared := &store{}
 	g := shared.replica()
 	read := make(chan struct{})
-	state := always(&hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
-		now, err := g.HighestToken(ctx)
-		if now == 5 {
+	state := fixedState(&hooked{Guard: g, highest: func(ctx context.Context) (tokens.Token, error) {
+		current, err := g.HighestToken(ctx)
+		if current == 5 {
 			close(read)
 			<-ctx.Done()
 		}
-		return now, err
+		return current, err
 	}})
 	started := make(chan string, 2)
 	s := serve(t, httpguard.New(fixed(), state, httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		started <- r.Header.Get(httpguard.HeaderToken)
 	})))
-	old := later(s, "5")
-	take(t, read)
-	if got := s.put("6"); got.status != 200 || take(t, started) != "6" || len(started) != 0 {
-		t.Errorf("6: got %d %s, or 5 was carried out", got.status, got.body)
+	old := putAsync(s, "5")
+	receive(t, read)
+	if got := s.put("6"); got.status != 200 || receive(t, started) != "6" || len(started) != 0 {
+		t.Errorf("6: got %d %s, or 5 reached the handler", got.status, got.body)
 	}
-	wantStale(t, "5", take(t, old), 5, 6)
+	wantStale(t, "5", receive(t, old), 5, 6)
 }
 
-// A caller that stops in the middle of a body does not hold up the next one; over HTTP/1 its
-// connection is closed, over HTTP/2 only the stream ends.
-func TestDrainWakesBodies(t *testing.T) {
+func TestDrainInterruptsBodyRead(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			reading := make(chan struct{}, 1)
@@ -262,17 +253,17 @@ func TestDrainWakesBodies(t *testing.T) {
 				old <- err
 			}()
 			io.WriteString(stopped, "x")
-			take(t, reading)
+			receive(t, reading)
 			r := request(t, "PUT", s.URL, http.Header{httpguard.HeaderToken: {"6"}})
 			r.Body = io.NopCloser(strings.NewReader("invoice"))
 			if got := do(t, s.Client(), r); got.status != 200 || got.body != "invoice" {
 				t.Errorf("6: got %d %s", got.status, got.body)
 			}
-			if err := take(t, readErr); !errors.Is(err, guard.ErrStale) {
+			if err := receive(t, readErr); !errors.Is(err, guard.ErrStale) {
 				t.Errorf("5 read: %v, want ErrStale", err)
 			}
 			stopped.Close()
-			take(t, old)
+			receive(t, old)
 			if got := s.put("6"); got.status != 200 {
 				t.Errorf("6 afterwards: got %d %s", got.status, got.body)
 			}
@@ -280,17 +271,16 @@ func TestDrainWakesBodies(t *testing.T) {
 	}
 }
 
-// Where the body ended at the moment at which its request was superseded, the connection is
-// closed: the deadline may have ended the context of all its later requests.
-func TestDrainSpoiltConnection(t *testing.T) {
+// The expired deadline may have canceled the context of later requests on the connection.
+func TestDrainAtEOFClosesConnection(t *testing.T) {
 	atEnd, set := make(chan struct{}), make(chan struct{})
 	guarded := httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		io.Copy(io.Discard, r.Body)
 	}))
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/lingering" {
-			r.Body = &lingering{r.Body, func() { close(atEnd); <-set }}
-			w = &telling{w, set}
+		if r.URL.Path == "/eof" {
+			r.Body = &eofHook{r.Body, func() { close(atEnd); <-set }}
+			w = &deadlineSpy{w, set}
 		}
 		guarded.ServeHTTP(w, r)
 	}))
@@ -299,8 +289,8 @@ func TestDrainSpoiltConnection(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	fmt.Fprint(conn, "PUT /lingering HTTP/1.1\r\nHost: a\r\nFencing-Token: 5\r\nContent-Length: 1\r\n\r\nx")
-	take(t, atEnd)
+	fmt.Fprint(conn, "PUT /eof HTTP/1.1\r\nHost: a\r\nFencing-Token: 5\r\nContent-Length: 1\r\n\r\nx")
+	receive(t, atEnd)
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
@@ -310,13 +300,13 @@ func TestDrainSpoiltConnection(t *testing.T) {
 	}
 }
 
-// lingering is a body of which something is done at its end, before that is told.
-type lingering struct {
+// eofHook calls a function before it returns EOF.
+type eofHook struct {
 	io.ReadCloser
 	last func()
 }
 
-func (l *lingering) Read(p []byte) (int, error) {
+func (l *eofHook) Read(p []byte) (int, error) {
 	n, err := l.ReadCloser.Read(p)
 	if err == io.EOF {
 		l.last()
@@ -324,19 +314,18 @@ func (l *lingering) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// telling tells when a deadline was set.
-type telling struct {
+// deadlineSpy signals when the read deadline is set.
+type deadlineSpy struct {
 	http.ResponseWriter
 	set chan struct{}
 }
 
-func (w *telling) SetReadDeadline(t time.Time) error {
+func (w *deadlineSpy) SetReadDeadline(t time.Time) error {
 	defer close(w.set)
 	return http.NewResponseController(w.ResponseWriter).SetReadDeadline(t)
 }
 
-// A handler that closes a body whose caller has stopped does not hold up the next one either.
-func TestDrainWakesClose(t *testing.T) {
+func TestDrainInterruptsBodyClose(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			started, closed := make(chan struct{}), make(chan error, 1)
@@ -359,21 +348,20 @@ func TestDrainWakesClose(t *testing.T) {
 				}
 			}()
 			io.WriteString(stopped, "x")
-			take(t, started)
-			if got := take(t, later(s, "6")); got.status != 200 {
+			receive(t, started)
+			if got := receive(t, putAsync(s, "6")); got.status != 200 {
 				t.Errorf("6: got %d %s", got.status, got.body)
 			}
-			if err := take(t, closed); version == 1 && !errors.Is(err, guard.ErrStale) {
+			if err := receive(t, closed); version == 1 && !errors.Is(err, guard.ErrStale) {
 				t.Errorf("5 closed its body: %v, want ErrStale", err)
 			}
 			stopped.Close()
-			take(t, old)
+			receive(t, old)
 		})
 	}
 }
 
-// The rest of a body whose Close was cut short is not taken for a request.
-func TestDrainClosedConnection(t *testing.T) {
+func TestDrainPreventsRequestSmuggling(t *testing.T) {
 	started := make(chan struct{})
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/closes" {
@@ -393,18 +381,17 @@ func TestDrainClosedConnection(t *testing.T) {
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(10 * time.Second))
 	fmt.Fprintf(conn, "PUT /closes HTTP/1.1\r\nHost: a\r\nFencing-Token: 5\r\nContent-Length: %d\r\n\r\n", len(smuggled))
-	take(t, started)
-	if got := take(t, later(s, "6")); got.status != 200 {
+	receive(t, started)
+	if got := receive(t, putAsync(s, "6")); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
 	io.WriteString(conn, smuggled)
 	if all, err := io.ReadAll(conn); strings.Count(string(all), "HTTP/1.1 ") != 1 || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("got %q, %v, want one answer and a closed connection", all, err)
+		t.Errorf("got %q, %v, want one response and a closed connection", all, err)
 	}
 }
 
-// One that was read to its end is closed without more, and the answer arrives.
-func TestDrainClosesWhatWasRead(t *testing.T) {
+func TestDrainAfterFullReadDeliversResponse(t *testing.T) {
 	started := make(chan struct{})
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer r.Body.Close()
@@ -417,21 +404,20 @@ func TestDrainClosesWhatWasRead(t *testing.T) {
 	})))
 	r := request(t, "PUT", s.URL, http.Header{httpguard.HeaderToken: {"5"}})
 	r.Body = io.NopCloser(strings.NewReader("invoice"))
-	old := make(chan answer, 1)
+	old := make(chan result, 1)
 	go func() { old <- do(t, s.Client(), r) }()
-	take(t, started)
+	receive(t, started)
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
-	wantStale(t, "5", take(t, old), 5, 6)
+	wantStale(t, "5", receive(t, old), 5, 6)
 }
 
-// A claim at a SQL database waits for the transactions of older requests, which end only with
-// their contexts.
-func TestDrainEndsWhatHoldsUpTheClaim(t *testing.T) {
+// A SQL claim waits for the transactions of older requests, so Drain must cancel those first.
+func TestDrainCancelsBeforeClaim(t *testing.T) {
 	shared := &store{}
-	h, g := newHolding(shared.replica(), true), shared.replica()
-	state := always(&hooked{Guard: g, claim: func(ctx context.Context) error {
+	h, g := newBlockingHandler(shared.replica(), true), shared.replica()
+	state := fixedState(&hooked{Guard: g, claim: func(ctx context.Context) error {
 		if f, _ := guard.From(ctx, scope); f.Token == 6 {
 			select {
 			case <-h.ended:
@@ -442,12 +428,12 @@ func TestDrainEndsWhatHoldsUpTheClaim(t *testing.T) {
 		return g.Claim(ctx)
 	}})
 	s := serve(t, httpguard.New(fixed(), state, httpguard.Drain())(h))
-	t.Cleanup(h.letGo)
-	old := later(s, "5")
-	take(t, h.held)
+	t.Cleanup(h.unblock)
+	old := putAsync(s, "5")
+	receive(t, h.held)
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s, want 200", got.status, got.body)
 	}
-	h.letGo()
-	take(t, old)
+	h.unblock()
+	receive(t, old)
 }

@@ -7,18 +7,17 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Nothing is kept of requests that have ended.
-func TestDrainForgets(t *testing.T) {
+func TestDrainRemovesFinishedRequests(t *testing.T) {
 	d := &drain{scopes: map[string]map[*entry]struct{}{}}
 	f := guard.Fence{Scope: "a", Token: 5}
-	ctx, first := d.enter(t.Context(), f)
-	_, second := d.enter(t.Context(), f)
-	d.leave(f.Scope, first)
+	ctx, first := d.register(t.Context(), f)
+	_, second := d.register(t.Context(), f)
+	d.unregister(f.Scope, first)
 	if context.Cause(ctx) == nil || len(d.scopes["a"]) != 1 {
-		t.Errorf("one has left: its context ended with %v, %d are kept", context.Cause(ctx), len(d.scopes["a"]))
+		t.Errorf("after the first request: cause %v, %d entries; want a cause and 1 entry", context.Cause(ctx), len(d.scopes["a"]))
 	}
-	d.leave(f.Scope, second)
+	d.unregister(f.Scope, second)
 	if len(d.scopes) != 0 {
-		t.Errorf("all have left, and %v is kept", d.scopes)
+		t.Errorf("entries remain after all requests: %v", d.scopes)
 	}
 }

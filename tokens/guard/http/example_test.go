@@ -13,9 +13,9 @@ import (
 	"github.com/coordd/coordd/tokens/guard/memory"
 )
 
-// A service whose handler writes by a guard of the same scope.
+// The handler writes through a guard with the same scope.
 func Example() {
-	g := memory.New(memory.NewStore(), "nightly-billing") // a service has one that its replicas share
+	g := memory.New(memory.NewStore(), "nightly-billing") // in production, use a shared store
 	guarded := httpguard.New(httpguard.FixedScope(g.Scope()), func(string) guard.Guard { return g })
 	mux := http.NewServeMux()
 	mux.Handle("/invoices/", guarded(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -26,7 +26,7 @@ func Example() {
 	s := httptest.NewServer(mux)
 	defer s.Close()
 
-	// The caller. A lease's context has the fence; here it is put there by hand.
+	// The client. A lease's context already carries the fence; this example adds it manually.
 	api := &http.Client{Transport: httpguard.NewTransport(nil, httpguard.Origins{s.URL: "nightly-billing"})}
 	defer api.CloseIdleConnections()
 	pay := func(f guard.Fence) error {
@@ -46,10 +46,10 @@ func Example() {
 	fmt.Println(err, errors.Is(err, guard.ErrStale))
 	// Output:
 	// <nil>
-	// stale fencing token 7 of "nightly-billing": the store has seen 8 true
+	// stale fencing token 7 for lease "nightly-billing": the store has seen 8 true
 }
 
-// Each resource has a lease of its own.
+// Each resource has its own lease.
 func ExampleNew() {
 	scope := func(r *http.Request) (string, error) {
 		id := r.PathValue("id")

@@ -15,8 +15,7 @@ import (
 
 var grammar = regexp.MustCompile(`\A[1-9][0-9]{0,15}\z`)
 
-// FuzzHeaders has what is not written as the grammar says refused with 400, and all else
-// understood as the number that it is. A scope that SetHeader writes is read back.
+// FuzzHeaders checks that exactly the well-formed tokens are accepted, and that scopes round-trip.
 func FuzzHeaders(f *testing.F) {
 	for _, token := range []string{
 		"", "0", "1", "5", "007", "+5", "-1", "5, 6", "5 6", " 5", "5\t", "1e3", "0x5", "5.0", "1_0", `"5"`, "５",
@@ -54,12 +53,12 @@ func FuzzHeaders(f *testing.F) {
 			t.Errorf("%q of %q: got %+v", token, name, got)
 		}
 		if want != http.StatusOK && !json.Valid(w.Body.Bytes()) {
-			t.Errorf("%q of %q: the body is no JSON: %s", token, name, w.Body)
+			t.Errorf("%q of %q: invalid JSON body: %s", token, name, w.Body)
 		}
 	})
 }
 
-// FuzzScope reads any Fencing-Scope: it agrees, or is refused with 400.
+// FuzzScope checks that any Fencing-Scope either matches or is rejected with 400.
 func FuzzScope(f *testing.F) {
 	for _, value := range []string{"", "nightly-billing", "nightly%2Dbilling", "%", "%z", "%00", "nightly-billing, a", "é", "%C3"} {
 		f.Add(value)

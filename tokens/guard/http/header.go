@@ -11,28 +11,27 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// The headers of a request.
+// Request header names.
 const (
 	HeaderToken = "Fencing-Token"
 	HeaderScope = "Fencing-Scope"
 )
 
-// SetHeader puts a fence into the headers of a request, in place of what was there. Who has
-// no context with the fence, or several scopes at one origin, does it by hand.
+// SetHeader sets the fencing headers. Use it instead of Transport if the context has no fence, or
+// if one origin serves several scopes.
 func SetHeader(h http.Header, f guard.Fence) {
 	h.Set(HeaderToken, f.Token.String())
 	h.Set(HeaderScope, escape(f.Scope))
 }
 
-// parseToken reads the lines of Fencing-Token. The server has taken the white space around
-// them away.
+// parseToken parses the values of Fencing-Token. net/http has already trimmed their whitespace.
 func parseToken(lines []string) (tokens.Token, error) {
 	switch len(lines) {
 	case 0:
-		return 0, newProblem(TypeMissing, "send the fencing token of the lease in "+HeaderToken)
+		return 0, newProblem(TypeMissing, "send the lease's fencing token in "+HeaderToken)
 	case 1:
 	default:
-		return 0, newProblem(TypeMalformed, fmt.Sprintf("%d lines of %s: want one", len(lines), HeaderToken))
+		return 0, newProblem(TypeMalformed, fmt.Sprintf("got %d %s headers, want one", len(lines), HeaderToken))
 	}
 	t, err := tokens.Parse(lines[0])
 	if err != nil {
@@ -41,25 +40,25 @@ func parseToken(lines []string) (tokens.Token, error) {
 	return t, nil
 }
 
-// checkScope compares the lines of Fencing-Scope, if there are any, with the server's scope.
+// checkScope verifies that Fencing-Scope, if present, matches the server's scope.
 func checkScope(lines []string, scope string) error {
 	if len(lines) == 0 {
 		return nil
 	}
 	if len(lines) > 1 {
-		return newProblem(TypeMalformed, fmt.Sprintf("%d lines of %s: want one", len(lines), HeaderScope))
+		return newProblem(TypeMalformed, fmt.Sprintf("got %d %s headers, want one", len(lines), HeaderScope))
 	}
-	meant, err := unescape(lines[0])
+	sent, err := unescape(lines[0])
 	switch {
 	case err != nil:
 		return newProblem(TypeMalformed, HeaderScope+": "+err.Error())
-	case meant != scope:
-		return newProblem(TypeScope, fmt.Sprintf("the token is of the lease %q, and this is guarded by %q", clip(meant), scope))
+	case sent != scope:
+		return newProblem(TypeScope, fmt.Sprintf("the token is for lease %.40q, but the resource belongs to lease %q", sent, scope))
 	}
 	return nil
 }
 
-// escape writes a lease's name as a header's value.
+// escape percent-encodes a lease name for use in a header.
 func escape(name string) string {
 	var b strings.Builder
 	for i := range len(name) {
@@ -75,14 +74,7 @@ func escape(name string) string {
 func unescape(value string) (string, error) {
 	name, err := url.PathUnescape(value)
 	if err != nil || name == "" {
-		return "", errors.New("want a lease's name, with % and what is not printable ASCII as %XX")
+		return "", errors.New("want a percent-encoded lease name")
 	}
 	return name, nil
-}
-
-func clip(s string) string {
-	if len(s) > 40 {
-		return s[:40] + "…"
-	}
-	return s
 }

@@ -11,68 +11,64 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Scope tells the name of the lease that guards what a request is about. It comes from the
-// server's own knowledge of its resources; the caller's Fencing-Scope is only compared with it.
-// An error that matches guard.ErrInvalid says that the request names nothing that has a
-// lease, and is told to the caller (400); any other that the name is not known now (503).
+// Scope returns the name of the lease that guards a request's resource. It must not rely on the
+// client's Fencing-Scope. An error that matches guard.ErrInvalid is sent to the client with status
+// 400. Any other error results in 503.
 type Scope func(*http.Request) (string, error)
 
-// FixedScope is the Scope of a service with one lease.
+// FixedScope returns the Scope of a service with one lease.
 func FixedScope(name string) Scope {
 	return func(*http.Request) (string, error) { return name, nil }
 }
 
-// Option changes what New returns.
+// Option configures the middleware.
 type Option func(*middleware)
 
-// AllMethods has every request guarded. By default those of safe methods (GET, HEAD,
-// OPTIONS, TRACE; RFC 9110, section 9.2.1) pass as they are, with no token in the context.
-func AllMethods() Option { return func(m *middleware) { m.all = true } }
+// AllMethods guards every request. By default GET, HEAD, OPTIONS and TRACE (RFC 9110, section
+// 9.2.1) pass unchecked, with no token in their context.
+func AllMethods() Option { return func(m *middleware) { m.allMethods = true } }
 
-// Key names the document that keeps the fence, where each document of the state's guard has
-// a token of its own. Nothing else is to be kept in it.
+// Key names the document that holds the fence if the State uses per-document guards. Do not store
+// anything else in it.
 func Key(key string) Option { return func(m *middleware) { m.keys = []string{key} } }
 
-// StateTimeout bounds how long the state may take to answer; default 5 s.
+// StateTimeout limits how long a token check may take (default 5s).
 func StateTimeout(d time.Duration) Option { return func(m *middleware) { m.timeout = d } }
 
-// OnReject is told each refusal, with its cause: a *guard.StaleError, a *Problem, or what the
-// state or the Scope returned, which the caller is not told. It is called before the
-// answer is written, by many goroutines at the same time.
-func OnReject(f func(*http.Request, error)) Option { return func(m *middleware) { m.refused = f } }
+// OnReject calls f before each rejection is written. The error is a *guard.StaleError, a *Problem,
+// or an error from the State or Scope. f must be safe for concurrent use.
+func OnReject(f func(*http.Request, error)) Option { return func(m *middleware) { m.onReject = f } }
 
-// Drain has the requests of a newer token wait, before their handlers start, for those of
-// older tokens in this process, whose contexts they end with a *guard.StaleError as the
-// cause. A body that is being read or closed then returns that error too, so that a caller
-// who stopped in the middle of it delays nobody; a handler that heeds neither is waited for,
-// until the newer request's own context ends (503, TypeDraining). A Write is not ended: it
-// waits for a caller that takes no long answer, and the first one may wait for the rest of
-// a body that was not read. Set WriteTimeout and ReadTimeout of http.Server. It covers the
-// handlers that one result of New wraps; what a handler leaves behind when it returns, a
-// hijacked connection too, is not waited for. The contexts are ended before the state is
-// asked, so also by a request that is then refused.
+// Drain makes a request cancel those with older tokens and wait for them before its handler starts.
+// It covers the handlers wrapped by one call to New. Cancellation precedes the token check, so a
+// request that is then rejected also cancels older ones.
+//
+// The cancellation cause is a *guard.StaleError, which blocked reads and closes of the body also
+// return. If an older handler keeps running until the new request's context ends, the new request
+// fails with TypeDraining. Drain does not interrupt response writes, so set the server's
+// WriteTimeout and ReadTimeout. It does not wait for work that outlives a handler, such as a
+// hijacked connection.
 func Drain() Option {
 	return func(m *middleware) { m.drain = &drain{scopes: map[string]map[*entry]struct{}{}} }
 }
 
 type middleware struct {
-	scope   Scope
-	state   State
-	all     bool
-	keys    []string
-	timeout time.Duration
-	refused func(*http.Request, error)
-	drain   *drain // nil: none
+	scope      Scope
+	state      State
+	allMethods bool
+	keys       []string
+	timeout    time.Duration
+	onReject   func(*http.Request, error)
+	drain      *drain // nil without Drain
 }
 
-// New returns a middleware, which may wrap several handlers. It wraps no
-// ResponseWriter: whatever the server's can do, handlers can. A handler finds the fence
-// in its request's context (guard.From). It panics without a scope or a state.
+// New returns a middleware that can wrap several handlers. Handlers get the original ResponseWriter
+// and can read the fence with guard.From. New panics if scope or state is nil.
 func New(scope Scope, state State, opts ...Option) func(http.Handler) http.Handler {
 	if scope == nil || state == nil {
-		panic("httpguard: New needs a scope and a state: that of a guard which all replicas share, or InMemory()")
+		panic("httpguard: New requires a non-nil Scope and State")
 	}
-	m := &middleware{scope: scope, state: state, timeout: 5 * time.Second, refused: func(*http.Request, error) {}}
+	m := &middleware{scope: scope, state: state, timeout: 5 * time.Second, onReject: func(*http.Request, error) {}}
 	for _, o := range opts {
 		o(m)
 	}
@@ -82,19 +78,19 @@ func New(scope Scope, state State, opts ...Option) func(http.Handler) http.Handl
 }
 
 func (m *middleware) serve(w http.ResponseWriter, r *http.Request, next http.Handler) {
-	if !m.all && safe(r.Method) {
+	if !m.allMethods && isSafe(r.Method) {
 		next.ServeHTTP(w, r)
 		return
 	}
 	f, err := m.fence(r)
 	if err != nil {
-		m.refuse(w, r, f, err)
+		m.reject(w, r, f, err)
 		return
 	}
 	ctx := guard.With(r.Context(), f)
 	if m.drain == nil {
-		if err := m.admit(ctx, f); err != nil {
-			m.refuse(w, r, f, err)
+		if err := m.verifyToken(ctx, f); err != nil {
+			m.reject(w, r, f, err)
 			return
 		}
 		next.ServeHTTP(w, r.WithContext(ctx))
@@ -103,13 +99,13 @@ func (m *middleware) serve(w http.ResponseWriter, r *http.Request, next http.Han
 	m.serveDraining(w, r.WithContext(ctx), f, next)
 }
 
-// serveDraining enters the request before it is admitted: one that is entered later than a
-// newer one looked around asks the state later than that, and is refused.
+// serveDraining registers the request before checking its token. A newer request therefore either
+// finds it, or has already raised the fence so that the check fails.
 func (m *middleware) serveDraining(w http.ResponseWriter, r *http.Request, f guard.Fence, next http.Handler) {
-	ctx, e := m.drain.enter(r.Context(), f)
-	defer m.drain.leave(f.Scope, e)
-	m.drain.end(f) // a claim may wait for their transactions
-	err := m.admit(ctx, f)
+	ctx, e := m.drain.register(r.Context(), f)
+	defer m.drain.unregister(f.Scope, e)
+	m.drain.cancelOlder(f) // the claim may wait for the older requests' transactions
+	err := m.verifyToken(ctx, f)
 	if err == nil {
 		err = m.drain.supersede(ctx, f)
 	}
@@ -117,23 +113,23 @@ func (m *middleware) serveDraining(w http.ResponseWriter, r *http.Request, f gua
 		err = stale
 	}
 	if err != nil {
-		m.refuse(w, r, f, err)
+		m.reject(w, r, f, err)
 		return
 	}
 	r, b := withBody(ctx, w, r)
 	next.ServeHTTP(w, r)
-	if b.spoilt.Load() && r.ProtoMajor == 1 {
+	if b.connBroken.Load() && r.ProtoMajor == 1 {
 		panic(http.ErrAbortHandler)
 	}
 }
 
-// fence reads what a request shows. With an error the fence has what is known of it.
+// fence returns the request's scope and token. On error, f has the parts that are known.
 func (m *middleware) fence(r *http.Request) (f guard.Fence, err error) {
 	if f.Scope, err = m.scope(r); err != nil {
-		return f, fmt.Errorf("the lease of the request: %w", err)
+		return f, fmt.Errorf("determine the request's lease: %w", err)
 	}
 	if f.Scope == "" {
-		return f, errors.New("the lease of the request: the Scope has returned no name")
+		return f, errors.New("determine the request's lease: Scope returned an empty name")
 	}
 	if f.Token, err = parseToken(r.Header.Values(HeaderToken)); err != nil {
 		return f, err
@@ -141,41 +137,41 @@ func (m *middleware) fence(r *http.Request) (f guard.Fence, err error) {
 	return f, checkScope(r.Header.Values(HeaderScope), f.Scope)
 }
 
-// admit raises the state's fence to f, and sees that it is there.
-func (m *middleware) admit(ctx context.Context, f guard.Fence) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, m.timeout, fmt.Errorf("the state of %q has not answered for %v", f.Scope, m.timeout))
+// verifyToken claims the fence and checks that it equals f's token.
+func (m *middleware) verifyToken(ctx context.Context, f guard.Fence) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, m.timeout, fmt.Errorf("token check for lease %q timed out after %v", f.Scope, m.timeout))
 	defer cancel()
 	g := m.state(f.Scope)
 	if g == nil {
-		return fmt.Errorf("there is no state of %q", f.Scope)
+		return fmt.Errorf("no guard for lease %q", f.Scope)
 	}
 	err := g.Claim(ctx, m.keys...)
-	var now tokens.Token
+	var current tokens.Token
 	if err == nil {
-		// The claim may have been remembered in this process: what the fence is now only the
-		// store knows. Before the claim this would prove nothing.
-		now, err = g.HighestToken(ctx, m.keys...)
+		// Claim may have used its cache while another replica raised the fence, so read the store.
+		// Reading before the claim would miss a newer holder that arrives in between.
+		current, err = g.HighestToken(ctx, m.keys...)
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", context.Cause(ctx), err)
 	case err != nil:
 		return err
-	case now > f.Token:
-		return &guard.StaleError{Scope: f.Scope, Offered: f.Token, Seen: now}
-	case now < f.Token:
-		return &guard.FenceLostError{Scope: f.Scope, Claimed: f.Token, Found: now}
+	case current > f.Token:
+		return &guard.StaleError{Scope: f.Scope, Offered: f.Token, Seen: current}
+	case current < f.Token:
+		return &guard.FenceLostError{Scope: f.Scope, Claimed: f.Token, Found: current}
 	}
 	return nil
 }
 
-func (m *middleware) refuse(w http.ResponseWriter, r *http.Request, f guard.Fence, err error) {
-	m.refused(r, err)
+func (m *middleware) reject(w http.ResponseWriter, r *http.Request, f guard.Fence, err error) {
+	m.onReject(r, err)
 	problemOf(f, err).write(w)
 }
 
-// safe reports whether a method is defined to change nothing.
-func safe(method string) bool {
+// isSafe reports whether method is read-only according to RFC 9110.
+func isSafe(method string) bool {
 	switch method {
 	case http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace:
 		return true

@@ -19,35 +19,35 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// row is one of the code table. The fence is at 100 before it.
-type row struct {
-	name    string
-	method  string // default PUT
-	token   []string
-	scope   []string
-	before  func(*store)
-	options []httpguard.Option
-	named   httpguard.Scope
-	state   httpguard.State
-	status  int
-	kind    string // of the problem; empty: the handler has answered
-	offered string
-	seen    string
+// statusCase is a request and its expected response, with the fence initially at 100.
+type statusCase struct {
+	name      string
+	method    string // default PUT
+	token     []string
+	scope     []string
+	before    func(*store)
+	options   []httpguard.Option
+	scopeFunc httpguard.Scope
+	state     httpguard.State
+	status    int
+	kind      string // problem type; empty if the handler responds
+	offered   string
+	seen      string
 }
 
-func codeTable() (rows []row) {
-	malformed := func(why string, lines ...string) {
-		rows = append(rows, row{name: why, token: lines, status: 400, kind: httpguard.TypeMalformed})
+func statusCases() (rows []statusCase) {
+	malformed := func(name string, lines ...string) {
+		rows = append(rows, statusCase{name: name, token: lines, status: 400, kind: httpguard.TypeMalformed})
 	}
-	malformed("two lines", "100", "101")
-	malformed("two lines of the same", "100", "100")
+	malformed("two headers", "100", "101")
+	malformed("two equal headers", "100", "100")
 	malformed("a list", "100, 101")
 	malformed("two numbers", "100 101")
 	malformed("empty", "")
 	malformed("leading zeros", "007")
 	malformed("zero", "0")
 	malformed("17 digits", "10000000000000000")
-	malformed("16 digits, too great", "9999999999999999")
+	malformed("16 digits, too large", "9999999999999999")
 	malformed("2^53", "9007199254740992")
 	malformed("plus", "+5")
 	malformed("minus", "-1")
@@ -56,7 +56,7 @@ func codeTable() (rows []row) {
 	malformed("hexadecimal", "0x64")
 	malformed("underscore", "1_000")
 	malformed("quoted", `"100"`)
-	malformed("other digits", "١٠٠")
+	malformed("non-ASCII digits", "١٠٠")
 	malformed("a parameter", "100;a=1")
 	malformed("long", strings.Repeat("1", 4096))
 
@@ -66,12 +66,12 @@ func codeTable() (rows []row) {
 	}
 	at := func(token string) []string { return []string{token} }
 	all := []httpguard.Option{httpguard.AllMethods()}
-	soon := []httpguard.Option{httpguard.StateTimeout(50 * time.Millisecond)} // a guard goes on asking until then
-	return append(rows, []row{
+	soon := []httpguard.Option{httpguard.StateTimeout(50 * time.Millisecond)} // the guard retries until the timeout
+	return append(rows, []statusCase{
 		{name: "missing", status: 428, kind: httpguard.TypeMissing},
 		{name: "missing, POST", method: "POST", status: 428, kind: httpguard.TypeMissing},
 		{name: "missing, DELETE", method: "DELETE", status: 428, kind: httpguard.TypeMissing},
-		{name: "missing, a method of one's own", method: "PURGE", status: 428, kind: httpguard.TypeMissing},
+		{name: "missing, custom method", method: "PURGE", status: 428, kind: httpguard.TypeMissing},
 		{name: "missing, GET", method: "GET", status: 200},
 		{name: "missing, OPTIONS", method: "OPTIONS", status: 200},
 		{name: "lower, GET", method: "GET", token: at("99"), status: 200},
@@ -80,49 +80,49 @@ func codeTable() (rows []row) {
 		{name: "lower", token: at("99"), status: 412, kind: httpguard.TypeStale, offered: "99", seen: "100"},
 		{name: "lower, draining", options: []httpguard.Option{httpguard.Drain()}, token: at("99"), status: 412, kind: httpguard.TypeStale, offered: "99", seen: "100"},
 		{name: "one", token: at("1"), status: 412, kind: httpguard.TypeStale, offered: "1", seen: "100"},
-		{name: "the same", token: at("100"), status: 200},
+		{name: "equal", token: at("100"), status: 200},
 		{name: "higher", token: at("101"), status: 200},
 		{name: "higher, draining", options: []httpguard.Option{httpguard.Drain()}, token: at("101"), status: 200},
-		{name: "the greatest", token: at("9007199254740991"), status: 200},
-		{name: "the scope", token: at("100"), scope: at(scope), status: 200},
-		{name: "the scope, escaped", token: at("100"), scope: at("%6eightly%2Dbilling"), status: 200},
+		{name: "maximum", token: at("9007199254740991"), status: 200},
+		{name: "matching scope", token: at("100"), scope: at(scope), status: 200},
+		{name: "escaped scope", token: at("100"), scope: at("%6eightly%2Dbilling"), status: 200},
 		{name: "another scope", token: at("101"), scope: at("nightly"), status: 400, kind: httpguard.TypeScope, offered: "101"},
-		{name: "another case", token: at("101"), scope: at("Nightly-billing"), status: 400, kind: httpguard.TypeScope, offered: "101"},
-		{name: "no scope", token: at("101"), scope: at(""), status: 400, kind: httpguard.TypeMalformed, offered: "101"},
+		{name: "scope in different case", token: at("101"), scope: at("Nightly-billing"), status: 400, kind: httpguard.TypeScope, offered: "101"},
+		{name: "empty scope", token: at("101"), scope: at(""), status: 400, kind: httpguard.TypeMalformed, offered: "101"},
 		{name: "a malformed scope", token: at("101"), scope: at("%zz"), status: 400, kind: httpguard.TypeMalformed, offered: "101"},
 		{name: "two scopes", token: at("101"), scope: []string{scope, scope}, status: 400, kind: httpguard.TypeMalformed, offered: "101"},
 		{name: "the state is down", options: soon, token: at("101"), before: down, status: 503, kind: httpguard.TypeState, offered: "101"},
 		{name: "the state is down, lower", options: soon, token: at("99"), before: down, status: 503, kind: httpguard.TypeState, offered: "99"},
 		{name: "the state is down, GET", method: "GET", before: down, status: 200},
-		{name: "there is no state", token: at("101"), state: func(string) guard.Guard { return nil }, status: 503, kind: httpguard.TypeState, offered: "101"},
-		{name: "the state is of another scope", token: at("101"), named: is("other", nil), status: 503, kind: httpguard.TypeState, offered: "101"},
-		{name: "no lease is known", token: at("101"), named: is("", nil), status: 503, kind: httpguard.TypeState},
-		{name: "the lease cannot be found out", token: at("101"), named: is("", errDown), status: 503, kind: httpguard.TypeState},
-		{name: "a path without a lease", token: at("101"), named: is("", &guard.InvalidError{Field: "path", Value: "/x", Want: "an invoice"}), status: 400, kind: httpguard.TypeScope},
+		{name: "State returns nil", token: at("101"), state: func(string) guard.Guard { return nil }, status: 503, kind: httpguard.TypeState, offered: "101"},
+		{name: "guard has another scope", token: at("101"), scopeFunc: is("other", nil), status: 503, kind: httpguard.TypeState, offered: "101"},
+		{name: "Scope returns no name", token: at("101"), scopeFunc: is("", nil), status: 503, kind: httpguard.TypeState},
+		{name: "Scope fails", token: at("101"), scopeFunc: is("", errDown), status: 503, kind: httpguard.TypeState},
+		{name: "a path without a lease", token: at("101"), scopeFunc: is("", &guard.InvalidError{Field: "path", Value: "/x", Want: "an invoice"}), status: 400, kind: httpguard.TypeScope},
 	}...)
 }
 
-func TestCodeTable(t *testing.T) {
-	for _, tt := range codeTable() {
+func TestMiddlewareStatusCodes(t *testing.T) {
+	for _, tt := range statusCases() {
 		t.Run(tt.name, func(t *testing.T) { tt.check(t) })
 	}
 }
 
-func (tt *row) check(t *testing.T) {
+func (tt *statusCase) check(t *testing.T) {
 	shared := &store{fence: 100}
 	if tt.before != nil {
 		tt.before(shared)
 	}
 	if tt.state == nil {
-		tt.state = always(shared.replica())
+		tt.state = fixedState(shared.replica())
 	}
-	if tt.named == nil {
-		tt.named = fixed()
+	if tt.scopeFunc == nil {
+		tt.scopeFunc = fixed()
 	}
-	var refusals []error
+	var rejections []error
 	called := false
-	options := append(tt.options, httpguard.OnReject(func(_ *http.Request, err error) { refusals = append(refusals, err) }))
-	s := serve(t, httpguard.New(tt.named, tt.state, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	options := append(tt.options, httpguard.OnReject(func(_ *http.Request, err error) { rejections = append(rejections, err) }))
+	s := serve(t, httpguard.New(tt.scopeFunc, tt.state, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		called = true
 		ok(w, r)
 	})))
@@ -134,15 +134,15 @@ func (tt *row) check(t *testing.T) {
 	if got.status != tt.status {
 		t.Errorf("got %d %s, want %d", got.status, got.body, tt.status)
 	}
-	if admitted := tt.kind == ""; called != admitted || (len(refusals) == 0) != admitted || (got.err == nil) != admitted {
-		t.Errorf("the handler was called: %v; refusals told: %v; ErrorFromResponse: %v", called, refusals, got.err)
+	if accepted := tt.kind == ""; called != accepted || (len(rejections) == 0) != accepted || (got.err == nil) != accepted {
+		t.Errorf("handler called: %v; OnReject: %v; ErrorFromResponse: %v", called, rejections, got.err)
 	}
 	if tt.kind != "" {
 		tt.checkProblem(t, got)
 	}
 }
 
-func (tt *row) checkProblem(t *testing.T, got answer) {
+func (tt *statusCase) checkProblem(t *testing.T, got result) {
 	var p httpguard.Problem
 	if err := json.Unmarshal([]byte(got.body), &p); err != nil {
 		t.Fatalf("the body %q: %v", got.body, err)
@@ -150,16 +150,16 @@ func (tt *row) checkProblem(t *testing.T, got answer) {
 	if p.Type != tt.kind || p.Status != tt.status || p.Offered != tt.offered || p.Seen != tt.seen || p.Title == "" || p.Detail == "" {
 		t.Errorf("got %+v, want type %s, status %d, offered %q, seen %q", p, tt.kind, tt.status, tt.offered, tt.seen)
 	}
-	if named, _ := tt.named(nil); p.Scope != named {
+	if named, _ := tt.scopeFunc(nil); p.Scope != named {
 		t.Errorf("got the scope %q, want %q", p.Scope, named)
 	}
 	if strings.Contains(got.body, errDown.Error()) {
-		t.Errorf("the caller is told what the state has said: %s", got.body)
+		t.Errorf("the response leaks the internal error: %s", got.body)
 	}
 }
 
-// White space around a value is not part of it (RFC 9110, section 5.5).
-func TestSpacesAround(t *testing.T) {
+// See RFC 9110, section 5.5.
+func TestHeaderWhitespaceIsIgnored(t *testing.T) {
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
 	for _, tt := range []struct {
 		line string
@@ -189,7 +189,7 @@ func TestSpacesAround(t *testing.T) {
 	}
 }
 
-func TestTheHandlerHasTheFence(t *testing.T) {
+func TestHandlerContextCarriesFence(t *testing.T) {
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		f, err := guard.From(r.Context(), scope)
 		fmt.Fprint(w, f.Token, err)
@@ -199,8 +199,7 @@ func TestTheHandlerHasTheFence(t *testing.T) {
 	}
 }
 
-// A 412 of the handler's is no stale token, and If-Match is the handler's only.
-func TestIfMatch(t *testing.T) {
+func TestIfMatchFailureIsNotStale(t *testing.T) {
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("If-Match") != `"b"` {
 			w.Header().Set("Content-Type", "application/problem+json")
@@ -220,58 +219,54 @@ func TestIfMatch(t *testing.T) {
 	}
 }
 
-// A fence that was set back, or deleted, admits nobody whom this process knows to be late,
-// and nobody whom it does not.
-func TestFenceLost(t *testing.T) {
+func TestLostFenceRejectsAllTokens(t *testing.T) {
 	for _, left := range []tokens.Token{0, 4} {
 		shared := &store{}
-		var told error
-		s := serve(t, httpguard.New(fixed(), always(shared.replica()), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok))
+		var cause error
+		s := serve(t, httpguard.New(fixed(), fixedState(shared.replica()), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
 		if got := s.put("5"); got.status != 200 {
 			t.Fatalf("got %d", got.status)
 		}
 		shared.set(false, left)
 		for _, token := range []string{"5", "6"} {
-			if got := s.put(token); got.status != 503 || !errors.Is(told, guard.ErrFenceLost) || !strings.Contains(got.body, "has to be repaired") {
-				t.Errorf("%s, the fence set back to %d: got %d %s (%v), want 503, ErrFenceLost, and what is to be done", token, left, got.status, got.body, told)
+			if got := s.put(token); got.status != 503 || !errors.Is(cause, guard.ErrFenceLost) || !strings.Contains(got.body, "needs repair") {
+				t.Errorf("%s, fence lowered to %d: got %d %s (%v), want 503, ErrFenceLost and a repair hint", token, left, got.status, got.body, cause)
 			}
 		}
 	}
 }
 
-// A guard of somebody else's may not notice that itself.
-func TestFenceLostAfterTheClaim(t *testing.T) {
-	g := &hooked{Guard: (&store{}).replica(), newest: func(context.Context) (tokens.Token, error) { return 4, nil }}
-	var told error
-	s := serve(t, httpguard.New(fixed(), always(g), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok))
-	if got := s.put("5"); got.status != 503 || !errors.Is(told, guard.ErrFenceLost) {
-		t.Errorf("got %d %s (%v), want 503 and ErrFenceLost", got.status, got.body, told)
+// A third-party guard may not detect a lost fence itself.
+func TestMiddlewareDetectsFenceLostAfterClaim(t *testing.T) {
+	g := &hooked{Guard: (&store{}).replica(), highest: func(context.Context) (tokens.Token, error) { return 4, nil }}
+	var cause error
+	s := serve(t, httpguard.New(fixed(), fixedState(g), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
+	if got := s.put("5"); got.status != 503 || !errors.Is(cause, guard.ErrFenceLost) {
+		t.Errorf("got %d %s (%v), want 503 and ErrFenceLost", got.status, got.body, cause)
 	}
 }
 
-// A state that does not answer holds nobody for ever, and is named.
-func TestStateTimeout(t *testing.T) {
+func TestSlowStateTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		for _, hang := range []*hooked{
 			{Guard: (&store{}).replica(), claim: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }},
-			{Guard: (&store{}).replica(), newest: func(ctx context.Context) (tokens.Token, error) { <-ctx.Done(); return 0, ctx.Err() }},
+			{Guard: (&store{}).replica(), highest: func(ctx context.Context) (tokens.Token, error) { <-ctx.Done(); return 0, ctx.Err() }},
 		} {
-			var told error
-			h := httpguard.New(fixed(), always(hang), httpguard.StateTimeout(2*time.Second), httpguard.OnReject(func(_ *http.Request, err error) { told = err }))(ok)
+			var cause error
+			h := httpguard.New(fixed(), fixedState(hang), httpguard.StateTimeout(2*time.Second), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok)
 			w := httptest.NewRecorder()
 			r := httptest.NewRequestWithContext(t.Context(), "PUT", "/", nil)
 			r.Header.Set(httpguard.HeaderToken, "5")
 			begun := time.Now()
 			h.ServeHTTP(w, r)
-			if took := time.Since(begun); w.Code != 503 || took != 2*time.Second || !strings.Contains(told.Error(), "has not answered for 2s") {
-				t.Errorf("got %d after %v: %v", w.Code, took, told)
+			if took := time.Since(begun); w.Code != 503 || took != 2*time.Second || !strings.Contains(cause.Error(), "timed out after 2s") {
+				t.Errorf("got %d after %v: %v", w.Code, took, cause)
 			}
 		}
 	})
 }
 
-// One middleware wraps several handlers; scopes have nothing to do with one another.
-func TestSeveralScopes(t *testing.T) {
+func TestScopesAreIndependent(t *testing.T) {
 	byPath := func(r *http.Request) (string, error) { return strings.TrimPrefix(r.URL.Path, "/"), nil }
 	guarded := httpguard.New(byPath, httpguard.InMemory())
 	mux := http.NewServeMux()
@@ -289,10 +284,10 @@ func TestSeveralScopes(t *testing.T) {
 	}
 }
 
-func TestNewNeedsAState(t *testing.T) {
+func TestNewPanicsWithoutState(t *testing.T) {
 	defer func() {
 		if recover() == nil {
-			t.Error("New took no state")
+			t.Error("New accepted a nil State")
 		}
 	}()
 	httpguard.New(fixed(), nil)

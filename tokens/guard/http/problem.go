@@ -14,28 +14,23 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-const types = "https://pkg.go.dev/github.com/coordd/coordd/tokens/guard/http#"
+const typePrefix = "https://pkg.go.dev/github.com/coordd/coordd/tokens/guard/http#"
 
-// The types of the problems, each the address of its own description.
+// Problem types. Each is the URL of its documentation.
 const (
-	// TypeMissing (428): the resource is guarded, and the request has no Fencing-Token.
-	TypeMissing = types + "TypeMissing"
-	// TypeMalformed (400): Fencing-Token is not one plain decimal number from 1 to 2⁵³−1, or
-	// Fencing-Scope no name.
-	TypeMalformed = types + "TypeMalformed"
-	// TypeScope (400): the token is of another lease than the resource's, or the request
-	// names nothing that has a lease.
-	TypeScope = types + "TypeScope"
-	// TypeStale (412): a greater token was admitted before; whoever sent this one does not
-	// hold the lease any more.
-	TypeStale = types + "TypeStale"
-	// TypeState (503): it could not be found out whether the token is the newest. The request
-	// may be sent again. If that does not help, the fence at the store is lost, malformed or
-	// under another lease, and stays so until it is repaired: see Repair in docs/guides/guards.md.
-	TypeState = types + "TypeState"
-	// TypeDraining (503): requests of older tokens did not end as long as this one could wait.
-	// It may be sent again.
-	TypeDraining = types + "TypeDraining"
+	// TypeMissing (428) means that the request has no Fencing-Token.
+	TypeMissing = typePrefix + "TypeMissing"
+	// TypeMalformed (400) means that Fencing-Token or Fencing-Scope is invalid or repeated.
+	TypeMalformed = typePrefix + "TypeMalformed"
+	// TypeScope (400) means that the token is for another lease, or the resource has no lease.
+	TypeScope = typePrefix + "TypeScope"
+	// TypeStale (412) means that a higher token was accepted, so the caller has lost the lease.
+	TypeStale = typePrefix + "TypeStale"
+	// TypeState (503) means that the token could not be checked. Retry the request. If the error
+	// persists, see "Repair" in docs/reference/guards.md.
+	TypeState = typePrefix + "TypeState"
+	// TypeDraining (503) means that older requests did not finish in time. Retry the request.
+	TypeDraining = typePrefix + "TypeDraining"
 )
 
 var kinds = map[string]struct {
@@ -45,25 +40,24 @@ var kinds = map[string]struct {
 }{
 	TypeMissing:   {http.StatusPreconditionRequired, "A fencing token is required", guard.ErrNoToken},
 	TypeMalformed: {http.StatusBadRequest, "The fencing token is malformed", guard.ErrInvalid},
-	TypeScope:     {http.StatusBadRequest, "The fencing token is of another lease", guard.ErrScope},
+	TypeScope:     {http.StatusBadRequest, "The fencing token is for another lease", guard.ErrScope},
 	TypeStale:     {http.StatusPreconditionFailed, "The fencing token is stale", guard.ErrStale},
 	TypeState:     {http.StatusServiceUnavailable, "The fencing token could not be checked", nil},
-	TypeDraining:  {http.StatusServiceUnavailable, "Requests of older fencing tokens have not ended", nil},
+	TypeDraining:  {http.StatusServiceUnavailable, "Requests with older fencing tokens are still running", nil},
 }
 
-// Problem is the body of a refusal (RFC 9457). The request was not carried out, unless it is
-// Unknown.
+// Problem is the body of a rejection (RFC 9457). The request had no effect unless Unknown is set.
 type Problem struct {
 	Type   string `json:"type"`
 	Title  string `json:"title"`
 	Status int    `json:"status"`
 	Detail string `json:"detail,omitempty"`
-	// Scope is the resource's lease, Offered the request's token, Seen the greatest admitted;
-	// empty where it is not known.
+	// Scope is the resource's lease, Offered is the request's token, and Seen is the highest
+	// accepted token. Each is empty if unknown.
 	Scope   string `json:"scope,omitempty"`
 	Offered string `json:"offered,omitempty"`
 	Seen    string `json:"seen,omitempty"`
-	// Unknown says that a write of the handler's may have been saved before a newer holder came.
+	// Unknown is set if the handler's write may have been applied before the newer claim.
 	Unknown bool `json:"unknown,omitempty"`
 }
 
@@ -79,28 +73,27 @@ func (p *Problem) Error() string {
 // (TypeScope) and ErrStale (TypeStale).
 func (p *Problem) Is(target error) bool { return target != nil && kinds[p.Type].is == target }
 
-// problemOf is what the caller is told of an error. Errors of the state and the Scope stay
-// inside.
+// problemOf converts err to a response. It hides internal errors of the State and Scope.
 func problemOf(f guard.Fence, err error) *Problem {
 	var p *Problem
 	var stale *guard.StaleError
 	switch {
 	case errors.As(err, &p):
-		told := *p
-		p = &told
+		clone := *p
+		p = &clone
 	case errors.As(err, &stale):
 		p = newProblem(TypeStale, (&guard.StaleError{Scope: stale.Scope, Offered: stale.Offered, Seen: stale.Seen}).Error())
-		p.Seen = text(stale.Seen)
+		p.Seen = formatToken(stale.Seen)
 	case f.Scope == "" && errors.Is(err, guard.ErrInvalid):
 		p = newProblem(TypeScope, err.Error())
 	default:
-		p = newProblem(TypeState, "it is not known whether a newer token was admitted; the request was not carried out and may be sent again; if that does not help, the service's fence has to be repaired")
+		p = newProblem(TypeState, "the request was not processed, retry it; if this persists, the service's fence needs repair")
 	}
-	p.Scope, p.Offered = f.Scope, text(f.Token)
+	p.Scope, p.Offered = f.Scope, formatToken(f.Token)
 	return p
 }
 
-func text(t tokens.Token) string {
+func formatToken(t tokens.Token) string {
 	if t == 0 {
 		return ""
 	}
@@ -114,18 +107,18 @@ func (p *Problem) write(w http.ResponseWriter) {
 	h.Set("Content-Type", problemJSON)
 	h.Set("Cache-Control", "no-store")
 	w.WriteHeader(p.Status)
-	json.NewEncoder(w).Encode(p) // who does not take it is gone
+	json.NewEncoder(w).Encode(p) // fails only if the client is gone
 }
 
-// WriteError answers a request that was admitted as the middleware would, where the
-// handler's own write was refused by a guard, and reports whether it did so: 412 (TypeStale)
-// if the token of r's context is stale, also where Drain has ended it (context.Cause); 503
-// (TypeState) if the fence was not to be trusted or reached. Both say that the request was not
-// carried out, so it is for handlers that have changed nothing else. Other errors, of other
-// leases or with an unknown outcome, are left to the handler; so are all after it has
-// begun its answer.
+// WriteError lets a handler respond to a guard error as the middleware would, and reports whether
+// it wrote a response. It sends TypeStale if the request's token is stale, including Drain's
+// cancellation cause, and TypeState if the fence is unreachable or damaged. It ignores other
+// errors, such as those of other leases or a plain guard.ErrUnknown.
+//
+// Both responses say that the request had no effect. Call it only if the handler has changed
+// nothing else and has not started its response.
 func WriteError(w http.ResponseWriter, r *http.Request, err error) bool {
-	f, ok := refusedUnder(r.Context(), err)
+	f, ok := rejectedFence(r.Context(), err)
 	if ok {
 		p := problemOf(f, err)
 		p.Unknown = errors.Is(err, guard.ErrUnknown)
@@ -134,9 +127,8 @@ func WriteError(w http.ResponseWriter, r *http.Request, err error) bool {
 	return ok
 }
 
-// refusedUnder returns the fence that a guard's error is about, as far as it says, and whether
-// it is one of ctx, and a refusal.
-func refusedUnder(ctx context.Context, err error) (f guard.Fence, ok bool) {
+// rejectedFence reports whether WriteError handles err, and returns the fence if err names one.
+func rejectedFence(ctx context.Context, err error) (f guard.Fence, ok bool) {
 	if stale, is := errors.AsType[*guard.StaleError](err); is {
 		f, err = guard.From(ctx, stale.Scope)
 		return f, err == nil && f.Token == stale.Offered
@@ -158,23 +150,21 @@ func refusedUnder(ctx context.Context, err error) (f guard.Fence, ok bool) {
 	return f, ok
 }
 
-// maxProblem bounds what ErrorFromResponse reads of a body, in bytes.
+// maxProblem limits how many bytes ErrorFromResponse reads.
 const maxProblem = 64 << 10
 
-// ErrorFromResponse returns the refusal that a response is, and nil if it is none of this package's: a
-// 412 of If-Match too is left to the caller. A stale token is a *guard.StaleError, all
-// else a *Problem; nothing was carried out, unless it is guard.ErrUnknown. The answer to HEAD
-// has no body, so its status is all there is.
+// ErrorFromResponse returns a *guard.StaleError or a *Problem if resp is a rejection by this
+// package. It returns nil for other responses, including a 412 from If-Match and any response to
+// HEAD. A rejected request had no effect unless the error matches guard.ErrUnknown.
 //
-// It reads at most 64 KiB of the body, and puts back what it has read. Closing it remains
-// the caller's.
+// It reads at most 64 KiB and restores resp.Body, which the caller must still close.
 func ErrorFromResponse(resp *http.Response) error {
 	media, _, err := mime.ParseMediaType(resp.Header.Get("Content-Type"))
 	if err != nil || media != problemJSON || resp.Body == nil {
 		return nil
 	}
 	read, readErr := io.ReadAll(io.LimitReader(resp.Body, maxProblem))
-	resp.Body = &putBack{io.MultiReader(bytes.NewReader(read), resp.Body), resp.Body}
+	resp.Body = &replayBody{io.MultiReader(bytes.NewReader(read), resp.Body), resp.Body}
 	var p Problem
 	if readErr != nil || json.Unmarshal(read, &p) != nil {
 		return nil
@@ -184,7 +174,7 @@ func ErrorFromResponse(resp *http.Response) error {
 	case !ours || kind.status != resp.StatusCode:
 		return nil
 	case p.Type == TypeStale:
-		// What is no number stays 0, which says that it is not known.
+		// A malformed token is reported as 0 (unknown).
 		offered, _ := tokens.Parse(p.Offered)
 		seen, _ := tokens.Parse(p.Seen)
 		return &guard.StaleError{Scope: p.Scope, Offered: offered, Seen: seen, Unknown: p.Unknown}
@@ -192,8 +182,8 @@ func ErrorFromResponse(resp *http.Response) error {
 	return &p
 }
 
-// putBack is a body whose beginning was read already.
-type putBack struct {
+// replayBody replays the consumed start of a body before the rest.
+type replayBody struct {
 	io.Reader
 	io.Closer
 }

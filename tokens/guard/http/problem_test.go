@@ -18,26 +18,26 @@ func response(status int, media, body string) *http.Response {
 	return &http.Response{StatusCode: status, Header: http.Header{"Content-Type": {media}}, Body: io.NopCloser(strings.NewReader(body))}
 }
 
-func TestErrorOf(t *testing.T) {
+func TestErrorFromResponseDecodesOnlyRejections(t *testing.T) {
 	const media = "application/problem+json"
 	problem := func(kind, more string) string { return fmt.Sprintf(`{"type":%q%s}`, kind, more) }
 	stale := problem(httpguard.TypeStale, `,"scope":"a","offered":"5","seen":"6","new":[1]`)
 	for _, tt := range []struct {
 		name string
 		resp *http.Response
-		want error // nil: none of ours
+		want error // nil if the response is not a rejection
 	}{
 		{"stale", response(412, media, stale), guard.ErrStale},
 		{"with a charset", response(412, "Application/Problem+JSON; charset=utf-8", stale), guard.ErrStale},
 		{"missing", response(428, media, problem(httpguard.TypeMissing, "")), guard.ErrNoToken},
 		{"malformed", response(400, media, problem(httpguard.TypeMalformed, "")), guard.ErrInvalid},
 		{"scope", response(400, media, problem(httpguard.TypeScope, "")), guard.ErrScope},
-		{"a long one", response(412, media, problem(httpguard.TypeStale, `,"x":"`+strings.Repeat("x", 60<<10)+`"`)), guard.ErrStale},
+		{"large body", response(412, media, problem(httpguard.TypeStale, `,"x":"`+strings.Repeat("x", 60<<10)+`"`)), guard.ErrStale},
 		{"If-Match", response(412, media, problem("about:blank", "")), nil},
 		{"another status", response(409, media, stale), nil},
 		{"another media type", response(412, "application/json", stale), nil},
 		{"no media type", response(412, "", stale), nil},
-		{"no JSON", response(412, media, stale[:20]), nil},
+		{"invalid JSON", response(412, media, stale[:20]), nil},
 		{"another shape", response(412, media, `{"type":7}`), nil},
 		{"too long", response(412, media, problem(httpguard.TypeStale, `,"x":"`+strings.Repeat("x", 1<<20)+`"`)), nil},
 		{"success", response(200, "text/plain", "done"), nil},
@@ -49,12 +49,12 @@ func TestErrorOf(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 		}
 		if got, err := io.ReadAll(tt.resp.Body); string(got) != string(want) || err != nil {
-			t.Errorf("%s: the body is not what it was: %d bytes of %d, %v", tt.name, len(got), len(want), err)
+			t.Errorf("%s: the body was not restored: %d bytes of %d, %v", tt.name, len(got), len(want), err)
 		}
 	}
 }
 
-func TestErrorOfState(t *testing.T) {
+func TestUnavailableProblemsMatchNoSentinel(t *testing.T) {
 	for _, kind := range []string{httpguard.TypeState, httpguard.TypeDraining} {
 		var p *httpguard.Problem
 		err := httpguard.ErrorFromResponse(response(503, "application/problem+json", fmt.Sprintf(`{"type":%q,"status":503,"title":"T","detail":"d"}`, kind)))
@@ -63,14 +63,13 @@ func TestErrorOfState(t *testing.T) {
 		}
 		for _, is := range []error{nil, guard.ErrStale, guard.ErrUnknown} {
 			if errors.Is(err, is) {
-				t.Errorf("%s: it is %v", kind, is)
+				t.Errorf("%s: unexpectedly matches %v", kind, is)
 			}
 		}
 	}
 }
 
-// What is said of tokens in a refusal is not trusted to be tokens.
-func TestErrorOfNumbers(t *testing.T) {
+func TestErrorFromResponseIgnoresMalformedTokens(t *testing.T) {
 	var stale *guard.StaleError
 	err := httpguard.ErrorFromResponse(response(412, "application/problem+json", fmt.Sprintf(`{"type":%q,"scope":"a","offered":"05","seen":"9007199254740992"}`, httpguard.TypeStale)))
 	if !errors.As(err, &stale) || *stale != (guard.StaleError{Scope: "a"}) {
@@ -78,9 +77,7 @@ func TestErrorOfNumbers(t *testing.T) {
 	}
 }
 
-// A handler whose own write was refused answers as the middleware does; what is no refusal of
-// its request's fence it answers itself.
-func TestWriteError(t *testing.T) {
+func TestWriteErrorHandlesOnlyOwnFence(t *testing.T) {
 	stale := func(scope string, offered tokens.Token, unknown bool) error {
 		return fmt.Errorf("bill: %w", &guard.StaleError{Scope: scope, Key: "invoice", Offered: offered, Seen: 6, Unknown: unknown})
 	}
@@ -110,7 +107,7 @@ func TestWriteError(t *testing.T) {
 		resp := w.Result()
 		err := httpguard.ErrorFromResponse(resp)
 		if wrote != (tt.kind != "") || wrote != (err != nil) || wrote != strings.Contains(w.Body.String(), tt.kind+`"`) || strings.Contains(w.Body.String(), "secret") {
-			t.Errorf("%v: it wrote: %v; %d %s, want %q", tt.err, wrote, resp.StatusCode, w.Body, tt.kind)
+			t.Errorf("%v: wrote = %v, response %d %s, want %q", tt.err, wrote, resp.StatusCode, w.Body, tt.kind)
 		}
 		if got, ok := errors.AsType[*guard.StaleError](err); ok != (tt.kind == httpguard.TypeStale) || ok && *got != tt.want {
 			t.Errorf("%v: ErrorFromResponse: got %#v, want %+v", tt.err, err, tt.want)

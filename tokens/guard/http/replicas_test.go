@@ -16,14 +16,13 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// kind makes the state of one replica from what all share. between is called in the middle
-// of each check.
-type kind func(shared *store, between func()) guard.Guard
+// guardFactory returns one replica's guard. The guard calls between during each token check.
+type guardFactory func(shared *store, between func()) guard.Guard
 
-// What the middleware does is to hold wherever it is overtaken. Each of the mutants is a state
-// that makes of it the one of that name.
+// overtakenBefore lets a newer token arrive at each step of the check. mutants imitates incorrect
+// implementations of the check.
 var (
-	overtakenBefore = map[string]kind{
+	overtakenBefore = map[string]guardFactory{
 		"the claim": func(shared *store, between func()) guard.Guard {
 			g := shared.replica()
 			return &hooked{Guard: g, claim: func(ctx context.Context) error {
@@ -33,19 +32,19 @@ var (
 		},
 		"the read": func(shared *store, between func()) guard.Guard {
 			g := shared.replica()
-			return &hooked{Guard: g, newest: func(ctx context.Context) (tokens.Token, error) {
+			return &hooked{Guard: g, highest: func(ctx context.Context) (tokens.Token, error) {
 				between()
 				return g.HighestToken(ctx)
 			}}
 		},
 	}
-	mutants = map[string]kind{
+	mutants = map[string]guardFactory{
 		"no check": func(shared *store, between func()) guard.Guard {
-			return &hooked{Guard: shared.replica(), claim: func(context.Context) error { between(); return nil }, newest: offered}
+			return &hooked{Guard: shared.replica(), claim: func(context.Context) error { between(); return nil }, highest: offered}
 		},
-		"the remembered claim only": func(shared *store, between func()) guard.Guard {
+		"cached claim only": func(shared *store, between func()) guard.Guard {
 			g := shared.replica()
-			return &hooked{Guard: g, newest: offered, claim: func(ctx context.Context) error {
+			return &hooked{Guard: g, highest: offered, claim: func(ctx context.Context) error {
 				err := g.Claim(ctx)
 				between()
 				return err
@@ -53,22 +52,22 @@ var (
 		},
 		"read, then claim": func(shared *store, between func()) guard.Guard {
 			g := shared.replica()
-			return &hooked{Guard: g, newest: offered, claim: func(ctx context.Context) error {
+			return &hooked{Guard: g, highest: offered, claim: func(ctx context.Context) error {
 				f, _ := guard.From(ctx, scope)
-				now, err := g.HighestToken(ctx)
-				if err != nil || now > f.Token {
-					return errors.Join(err, &guard.StaleError{Scope: scope, Offered: f.Token, Seen: now})
+				current, err := g.HighestToken(ctx)
+				if err != nil || current > f.Token {
+					return errors.Join(err, &guard.StaleError{Scope: scope, Offered: f.Token, Seen: current})
 				}
 				between()
 				return g.Claim(ctx)
 			}}
 		},
 		"read, then write": func(shared *store, between func()) guard.Guard {
-			return &hooked{Guard: shared.replica(), newest: offered, claim: func(ctx context.Context) error {
+			return &hooked{Guard: shared.replica(), highest: offered, claim: func(ctx context.Context) error {
 				f, _ := guard.From(ctx, scope)
-				now, err := shared.Read(ctx)
-				if err != nil || now > f.Token {
-					return errors.Join(err, &guard.StaleError{Scope: scope, Offered: f.Token, Seen: now})
+				current, err := shared.Read(ctx)
+				if err != nil || current > f.Token {
+					return errors.Join(err, &guard.StaleError{Scope: scope, Offered: f.Token, Seen: current})
 				}
 				between()
 				shared.set(false, f.Token)
@@ -78,25 +77,24 @@ var (
 	}
 )
 
-// offered says of each token that it is the newest.
+// offered reports the request's own token as the highest.
 func offered(ctx context.Context) (tokens.Token, error) {
 	f, err := guard.From(ctx, scope)
 	return f.Token, err
 }
 
-// story has two replicas, of which the first is overtaken: before a request that it gets, and
-// in the middle of one; then it is started again. It returns what was admitted against
-// the promise.
-func story(t *testing.T, k kind) (wrong []string) {
+// runReplicas sends newer tokens to replica b before and during requests to replica a, then
+// restarts a. It returns the unexpected responses.
+func runReplicas(t *testing.T, k guardFactory) (wrong []string) {
 	shared := &store{}
 	var between func()
-	a := serve(t, httpguard.New(fixed(), always(k(shared, func() {
+	a := serve(t, httpguard.New(fixed(), fixedState(k(shared, func() {
 		if f := between; f != nil {
 			between = nil
 			f()
 		}
 	})))(ok))
-	b := serve(t, httpguard.New(fixed(), always(k(shared, func() {})))(ok))
+	b := serve(t, httpguard.New(fixed(), fixedState(k(shared, func() {})))(ok))
 	send := func(s *server, token string, want int) {
 		if got := s.put(token); got.status != want {
 			wrong = append(wrong, fmt.Sprintf("%s: got %d, want %d", token, got.status, want))
@@ -105,14 +103,14 @@ func story(t *testing.T, k kind) (wrong []string) {
 	send(a, "5", 200)
 	send(a, "5", 200)
 	send(b, "6", 200)
-	send(a, "5", 412) // which it has claimed before
+	send(a, "5", 412) // a has cached this claim
 	send(a, "6", 200)
 	between = func() { send(b, "7", 200) }
-	send(a, "6", 412) // b admits 7 while a asks
+	send(a, "6", 412) // b accepts 7 during a's check
 	send(a, "7", 200)
 
 	a.Close()
-	a = serve(t, httpguard.New(fixed(), always(k(shared, func() {})))(ok))
+	a = serve(t, httpguard.New(fixed(), fixedState(k(shared, func() {})))(ok))
 	send(a, "6", 412)
 	send(a, "7", 200)
 	send(b, "8", 200)
@@ -120,24 +118,23 @@ func story(t *testing.T, k kind) (wrong []string) {
 	return wrong
 }
 
-func TestTwoReplicas(t *testing.T) {
+func TestReplicasShareFence(t *testing.T) {
 	for name, k := range overtakenBefore {
-		for _, wrong := range story(t, k) {
+		for _, wrong := range runReplicas(t, k) {
 			t.Errorf("overtaken before %s: %s", name, wrong)
 		}
 	}
 }
 
-func TestTwoReplicasFindMutants(t *testing.T) {
+func TestMutantsAreDetected(t *testing.T) {
 	for name, k := range mutants {
-		if len(story(t, k)) == 0 {
-			t.Errorf("%s: nothing was noticed", name)
+		if len(runReplicas(t, k)) == 0 {
+			t.Errorf("%s: mutant not detected", name)
 		}
 	}
 }
 
-// A state that forgets is told from one that does not by the same story.
-func TestForgetful(t *testing.T) {
+func TestInMemoryStateIsNotShared(t *testing.T) {
 	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
 	again := serve(t, httpguard.New(fixed(), httpguard.InMemory())(ok))
 	for _, tt := range []struct {
@@ -151,33 +148,32 @@ func TestForgetful(t *testing.T) {
 	}
 }
 
-// attempt is one request of many; begun, admitted and over count the events of all.
+// attempt is one request. Its times come from a shared event counter.
 type attempt struct {
-	token                 tokens.Token
-	begun, admitted, over int64
-	status                int
+	token                  tokens.Token
+	begun, accepted, ended int64
+	status                 int
 }
 
-// Sixty-four requests with shuffled tokens, sixteen at the same time, at two replicas. None
-// is admitted that began after one of a higher token had been.
-func TestShuffledTokens(t *testing.T) {
+// No request may be accepted if it started after a higher token was accepted.
+func TestConcurrentRequestsRespectTokenOrder(t *testing.T) {
 	for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
 		for seed := range uint64(3) {
 			attempts := shuffled(t, seed, options)
 			if wrong := overtaken(attempts); wrong != "" {
 				t.Errorf("seed %d: %s", seed, wrong)
 			}
-			greatest := attempts[0]
+			highest := attempts[0]
 			for _, a := range attempts {
-				if a.token > greatest.token {
-					greatest = a
+				if a.token > highest.token {
+					highest = a
 				}
 				if a.status != 200 && a.status != 412 {
 					t.Errorf("seed %d: %v: got %d", seed, a.token, a.status)
 				}
 			}
-			if greatest.status != 200 {
-				t.Errorf("seed %d: the greatest, %v: got %d", seed, greatest.token, greatest.status)
+			if highest.status != 200 {
+				t.Errorf("seed %d: highest token %v: got %d", seed, highest.token, highest.status)
 			}
 		}
 	}
@@ -196,44 +192,43 @@ func shuffled(t *testing.T, seed uint64, options []httpguard.Option) []*attempt 
 			t.Error(err)
 			return
 		}
-		attempts[n].admitted = events.Add(1)
+		attempts[n].accepted = events.Add(1)
 	})
 	var replicas [2]*server
 	for i := range replicas {
-		replicas[i] = serve(t, httpguard.New(fixed(), always(shared.replica()), options...)(handler))
+		replicas[i] = serve(t, httpguard.New(fixed(), fixedState(shared.replica()), options...)(handler))
 	}
 	var wg sync.WaitGroup
-	room := make(chan struct{}, 16)
+	sem := make(chan struct{}, 16)
 	for i, a := range attempts {
-		room <- struct{}{}
+		sem <- struct{}{}
 		wg.Go(func() {
 			s := replicas[i%2]
 			r := request(t, "PUT", s.URL+"?n="+strconv.Itoa(i), http.Header{httpguard.HeaderToken: {a.token.String()}})
 			a.begun = events.Add(1)
 			a.status = do(t, s.Client(), r).status
-			a.over = events.Add(1)
-			<-room
+			a.ended = events.Add(1)
+			<-sem
 		})
 	}
 	wg.Wait()
 	return attempts
 }
 
-// overtaken looks for a request that was admitted though it began after the admission of a
-// higher token.
+// overtaken describes a request that was accepted although it started after a higher token was.
 func overtaken(attempts []*attempt) string {
 	for _, late := range attempts {
 		for _, high := range attempts {
-			if late.admitted != 0 && high.admitted != 0 && high.token > late.token && high.admitted < late.begun {
-				return fmt.Sprintf("%v was admitted, though it began (event %d) after %v had been admitted (event %d)", late.token, late.begun, high.token, high.admitted)
+			if late.accepted != 0 && high.accepted != 0 && high.token > late.token && high.accepted < late.begun {
+				return fmt.Sprintf("%v was accepted although it started (event %d) after %v was accepted (event %d)", late.token, late.begun, high.token, high.accepted)
 			}
 		}
 	}
 	return ""
 }
 
-func TestOvertakenIsFound(t *testing.T) {
-	if overtaken([]*attempt{{token: 6, begun: 1, admitted: 2}, {token: 5, begun: 3, admitted: 4}}) == "" {
-		t.Error("a request that was admitted late is not found")
+func TestOrderCheckerDetectsStaleRequest(t *testing.T) {
+	if overtaken([]*attempt{{token: 6, begun: 1, accepted: 2}, {token: 5, begun: 3, accepted: 4}}) == "" {
+		t.Error("the checker missed a stale request")
 	}
 }

@@ -20,7 +20,7 @@ const scope = "nightly-billing"
 
 var errDown = errors.New("the store is down")
 
-// store is what all replicas share: one fence, and items whose every write checks it.
+// store is a fence and items that all replicas share.
 type store struct {
 	mu    sync.Mutex // guards what follows
 	fence tokens.Token
@@ -28,7 +28,7 @@ type store struct {
 	down  bool
 }
 
-// replica returns a guard with a memory of its own, as each process has one.
+// replica returns a guard with its own cache, as in a separate process.
 func (s *store) replica() *items.Documents {
 	return items.New(items.Config{Scope: scope, Store: s, Fence: s})
 }
@@ -49,17 +49,17 @@ func (s *store) set(down bool, fence tokens.Token) {
 	s.down, s.fence = down, fence
 }
 
-func (s *store) Raise(_ context.Context, t tokens.Token) (now tokens.Token, err error) {
+func (s *store) Raise(_ context.Context, t tokens.Token) (current tokens.Token, err error) {
 	err = s.locked(func() {
 		s.fence = max(s.fence, t)
-		now = s.fence
+		current = s.fence
 	})
-	return now, err
+	return current, err
 }
 
-func (s *store) Read(context.Context) (now tokens.Token, err error) {
-	err = s.locked(func() { now = s.fence })
-	return now, err
+func (s *store) Read(context.Context) (current tokens.Token, err error) {
+	err = s.locked(func() { current = s.fence })
+	return current, err
 }
 
 func (s *store) Load(_ context.Context, key string) (found items.Item, err error) {
@@ -68,13 +68,13 @@ func (s *store) Load(_ context.Context, key string) (found items.Item, err error
 }
 
 func (s *store) Swap(_ context.Context, w items.Swap) (version string, err error) {
-	var refused error
+	var rejected error
 	err = s.locked(func() {
-		switch now := s.items[w.Key]; {
+		switch current := s.items[w.Key]; {
 		case s.fence != w.Next.Token:
-			refused = items.ErrFenceMismatch
-		case now.Exists != w.Prev.Exists || now.WriteID != w.Prev.WriteID:
-			refused = &items.ConflictError{}
+			rejected = items.ErrFenceMismatch
+		case current.Exists != w.Prev.Exists || current.WriteID != w.Prev.WriteID:
+			rejected = &items.ConflictError{}
 		default:
 			if s.items == nil {
 				s.items = map[string]items.Item{}
@@ -82,17 +82,16 @@ func (s *store) Swap(_ context.Context, w items.Swap) (version string, err error
 			s.items[w.Key] = w.Next
 		}
 	})
-	return "", errors.Join(refused, err)
+	return "", errors.Join(rejected, err)
 }
 
-// always is a State of one guard.
-func always(g guard.Guard) httpguard.State { return func(string) guard.Guard { return g } }
+func fixedState(g guard.Guard) httpguard.State { return func(string) guard.Guard { return g } }
 
-// hooked is a guard with other methods where they are set.
+// hooked overrides a guard's methods with the functions that are set.
 type hooked struct {
 	guard.Guard
-	claim  func(context.Context) error
-	newest func(context.Context) (tokens.Token, error)
+	claim   func(context.Context) error
+	highest func(context.Context) (tokens.Token, error)
 }
 
 func (h *hooked) Claim(ctx context.Context, keys ...string) error {
@@ -103,13 +102,12 @@ func (h *hooked) Claim(ctx context.Context, keys ...string) error {
 }
 
 func (h *hooked) HighestToken(ctx context.Context, keys ...string) (tokens.Token, error) {
-	if h.newest == nil {
+	if h.highest == nil {
 		return h.Guard.HighestToken(ctx, keys...)
 	}
-	return h.newest(ctx)
+	return h.highest(ctx)
 }
 
-// server is a running service.
 type server struct {
 	*httptest.Server
 	t testing.TB
@@ -121,22 +119,22 @@ func serve(t testing.TB, h http.Handler) *server {
 	return s
 }
 
-// answer is a response that was read to its end.
-type answer struct {
+// result is a fully read response.
+type result struct {
 	status int
 	body   string
-	err    error // as ErrorFromResponse has it
+	err    error // from ErrorFromResponse
 }
 
-func do(t testing.TB, c *http.Client, r *http.Request) answer {
+func do(t testing.TB, c *http.Client, r *http.Request) result {
 	t.Helper()
 	resp, err := c.Do(r)
 	if err != nil {
 		t.Errorf("%s %s: %v", r.Method, r.URL, err)
-		return answer{err: err}
+		return result{err: err}
 	}
 	defer resp.Body.Close()
-	a := answer{status: resp.StatusCode, err: httpguard.ErrorFromResponse(resp)}
+	a := result{status: resp.StatusCode, err: httpguard.ErrorFromResponse(resp)}
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Errorf("%s %s: the body: %v", r.Method, r.URL, err)
@@ -145,8 +143,8 @@ func do(t testing.TB, c *http.Client, r *http.Request) answer {
 	return a
 }
 
-// put sends a token as it is written.
-func (s *server) put(tokenLines ...string) answer {
+// put sends a request with the given Fencing-Token values.
+func (s *server) put(tokenLines ...string) result {
 	s.t.Helper()
 	return do(s.t, s.Client(), request(s.t, "PUT", s.URL, http.Header{httpguard.HeaderToken: tokenLines}))
 }
@@ -165,18 +163,17 @@ var ok = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { io.Writ
 
 func fixed() httpguard.Scope { return httpguard.FixedScope(scope) }
 
-// wantStale checks a refusal.
-func wantStale(t testing.TB, what string, a answer, offered, seen tokens.Token) {
+func wantStale(t testing.TB, desc string, a result, offered, seen tokens.Token) {
 	t.Helper()
 	var stale *guard.StaleError
 	if a.status != http.StatusPreconditionFailed || !errors.As(a.err, &stale) {
-		t.Errorf("%s: got %d %v %s, want 412 and a StaleError", what, a.status, a.err, a.body)
+		t.Errorf("%s: got %d %v %s, want 412 and a StaleError", desc, a.status, a.err, a.body)
 		return
 	}
 	if want := (guard.StaleError{Scope: scope, Offered: offered, Seen: seen}); *stale != want {
-		t.Errorf("%s: got %+v, want %+v", what, *stale, want)
+		t.Errorf("%s: got %+v, want %+v", desc, *stale, want)
 	}
 	if !strings.Contains(a.body, httpguard.TypeStale) {
-		t.Errorf("%s: ErrorFromResponse has not put back the body: %q", what, a.body)
+		t.Errorf("%s: ErrorFromResponse did not restore the body: %q", desc, a.body)
 	}
 }

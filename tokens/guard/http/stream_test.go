@@ -24,17 +24,16 @@ func serveVersion(t testing.TB, version int, h http.Handler) *server {
 	return s
 }
 
-// Whatever the server's ResponseWriter can do, a guarded handler can.
-func TestStreaming(t *testing.T) {
+func TestHandlerCanStream(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
-			goOn := make(chan struct{})
+			proceed := make(chan struct{})
 			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.ProtoMajor != version {
 					t.Errorf("got HTTP/%d, want %d", r.ProtoMajor, version)
 				}
 				if _, ok := w.(http.Flusher); !ok {
-					t.Error("the writer is no Flusher")
+					t.Error("the writer does not implement http.Flusher")
 				}
 				c := http.NewResponseController(w)
 				if err := c.SetWriteDeadline(time.Time{}); err != nil {
@@ -47,7 +46,7 @@ func TestStreaming(t *testing.T) {
 				if err := c.Flush(); err != nil {
 					t.Error(err)
 				}
-				<-goOn
+				<-proceed
 				io.WriteString(w, "second\n")
 			})))
 			resp, err := s.Client().Do(request(t, "POST", s.URL, http.Header{httpguard.HeaderToken: {"5"}}))
@@ -59,7 +58,7 @@ func TestStreaming(t *testing.T) {
 			if first != "first\n" {
 				t.Errorf("got %q, %v", first, err)
 			}
-			close(goOn)
+			close(proceed)
 			if second, err := lines.ReadString('\n'); second != "second\n" {
 				t.Errorf("got %q, %v", second, err)
 			}
@@ -68,7 +67,7 @@ func TestStreaming(t *testing.T) {
 	}
 }
 
-func TestHijack(t *testing.T) {
+func TestHandlerCanHijack(t *testing.T) {
 	for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
 		s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			conn, rw, err := http.NewResponseController(w).Hijack()
@@ -101,14 +100,14 @@ func TestHijack(t *testing.T) {
 	}
 }
 
-func TestHTTP2(t *testing.T) {
+func TestMiddlewareWorksOverHTTP2(t *testing.T) {
 	s := serveVersion(t, 2, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(ok))
 	if got := s.put("6"); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
 	wantStale(t, "5", s.put("5"), 5, 6)
 	if got := s.put("6", "6"); got.status != 400 {
-		t.Errorf("two lines: got %d %s", got.status, got.body)
+		t.Errorf("two headers: got %d %s", got.status, got.body)
 	}
 	if got := s.put(); got.status != 428 {
 		t.Errorf("none: got %d %s", got.status, got.body)

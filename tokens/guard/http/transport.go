@@ -3,6 +3,7 @@ package httpguard
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/url"
@@ -11,26 +12,24 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Origins has, for each origin that is guarded ("scheme://host" or "scheme://host:port"), the
-// lease's name.
+// Origins maps each guarded origin ("scheme://host" or "scheme://host:port") to its lease name.
 type Origins map[string]string
 
-// Transport is the caller's side: an http.RoundTripper that adds the fence of the request's
-// context, token and scope. It is safe for concurrent use.
+// Transport is an http.RoundTripper that adds the fencing headers from the request's context. It is
+// safe for concurrent use.
 type Transport struct {
 	base   http.RoundTripper
 	scopes Origins
-	fault  error
+	err    error
 }
 
-// NewTransport returns a Transport over base (nil: http.DefaultTransport). It adds the fence
-// for the origins named only, also where a redirect leads to one of them. It leaves a
-// Fencing-Token that is there, but takes away one that redirects would carry from an origin
-// of another lease, or to or from one that is not named: so let one Transport name all. It
-// repeats nothing. A request without a fence of the origin's scope in its context is sent
-// as it is.
+// NewTransport wraps base, or http.DefaultTransport if base is nil. It adds the headers to requests
+// for the listed origins, unless Fencing-Token is already set or the context has no token for the
+// origin's lease. It never retries.
 //
-// What is no origin is a *guard.InvalidError, which every RoundTrip returns.
+// If a redirect chain includes an unlisted origin or one with another lease, the original headers
+// are removed, so list all origins in one Transport. If an origin is malformed, every RoundTrip
+// returns a *guard.InvalidError.
 func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 	if base == nil {
 		base = http.DefaultTransport
@@ -39,11 +38,11 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 	for o, scope := range origins {
 		u, err := url.Parse(o)
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || *u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
-			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Want: "http://host:port or https://host:port, and nothing else"}
+			t.err = &guard.InvalidError{Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "http://host[:port] or https://host[:port]"}
 			continue
 		}
 		if before, ok := t.scopes[originOf(u)]; ok && before != scope {
-			t.fault = &guard.InvalidError{Field: "origin", Value: clip(o), Want: "one scope for an origin"}
+			t.err = &guard.InvalidError{Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "one scope per origin"}
 		}
 		t.scopes[originOf(u)] = scope
 	}
@@ -52,21 +51,21 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 
 // RoundTrip implements http.RoundTripper.
 func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
-	if t.fault != nil {
-		return nil, refuse(r, t.fault)
+	if t.err != nil {
+		return nil, abort(r, t.err)
 	}
-	scope, named := t.scopes[originOf(r.URL)]
+	scope, listed := t.scopes[originOf(r.URL)]
 	has := len(r.Header.Values(HeaderToken)) > 0
-	if has && t.strayed(r) {
+	if has && t.crossedScopes(r) {
 		r = r.Clone(r.Context())
 		r.Header.Del(HeaderToken)
 		r.Header.Del(HeaderScope)
 		has = false
 	}
-	if named && !has {
+	if listed && !has {
 		f, err := fenceOf(r.Context(), scope)
 		if err != nil {
-			return nil, refuse(r, err)
+			return nil, abort(r, err)
 		}
 		if f.Token != 0 {
 			r = r.Clone(r.Context())
@@ -76,40 +75,40 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return t.base.RoundTrip(r)
 }
 
-// strayed reports whether redirects have led r away from origins of one scope. All of them
-// count: an http.Client copies the headers of its first request into each later one.
-func (t *Transport) strayed(r *http.Request) bool {
-	here, named := t.scopes[originOf(r.URL)]
+// crossedScopes reports whether r's redirect chain left the origins of one scope. It checks the
+// whole chain, because http.Client copies the first request's headers into every redirect.
+func (t *Transport) crossedScopes(r *http.Request) bool {
+	here, listed := t.scopes[originOf(r.URL)]
 	for r.Response != nil {
 		if r = r.Response.Request; r == nil {
-			return true // the base does not say where from
+			return true // the source of the redirect is unknown
 		}
-		if scope, ok := t.scopes[originOf(r.URL)]; !ok || !named || scope != here {
+		if scope, ok := t.scopes[originOf(r.URL)]; !ok || !listed || scope != here {
 			return true
 		}
 	}
 	return false
 }
 
-// fenceOf is the zero Fence where ctx has none of the scope.
+// fenceOf returns the fence for scope, or the zero Fence if ctx has none.
 func fenceOf(ctx context.Context, scope string) (guard.Fence, error) {
 	f, err := guard.From(ctx, scope)
-	var none *guard.NoTokenError
-	if errors.As(err, &none) && none.Invalid == 0 {
+	var noToken *guard.NoTokenError
+	if errors.As(err, &noToken) && noToken.Invalid == 0 {
 		return guard.Fence{}, nil
 	}
 	return f, err
 }
 
-// refuse closes the body of a request that is not sent, as a RoundTripper has to.
-func refuse(r *http.Request, err error) error {
+// abort closes the body of an unsent request, as a RoundTripper must.
+func abort(r *http.Request, err error) error {
 	if r.Body != nil {
 		r.Body.Close()
 	}
 	return err
 }
 
-// CloseIdleConnections is what http.Client's of the same name calls.
+// CloseIdleConnections forwards the call to the underlying transport.
 func (t *Transport) CloseIdleConnections() {
 	if c, ok := t.base.(interface{ CloseIdleConnections() }); ok {
 		c.CloseIdleConnections()

@@ -16,15 +16,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/http"
 )
 
-// seeing is a server that keeps the headers of the last request, after following its plan.
-type seeing struct {
+// spyServer records the headers of the last request.
+type spyServer struct {
 	*server
 	header atomic.Pointer[http.Header]
 	n      atomic.Int64
 }
 
-func newSeeing(t *testing.T, h http.HandlerFunc) *seeing {
-	s := &seeing{}
+func newSpyServer(t *testing.T, h http.HandlerFunc) *spyServer {
+	s := &spyServer{}
 	s.server = serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.n.Add(1)
 		header := r.Header.Clone()
@@ -36,13 +36,13 @@ func newSeeing(t *testing.T, h http.HandlerFunc) *seeing {
 	return s
 }
 
-// saw is the token and the scope of the last request.
-func (s *seeing) saw() string {
+// saw returns the token and scope of the last request.
+func (s *spyServer) saw() string {
 	h := s.header.Load()
 	return strings.Join(h.Values(httpguard.HeaderToken), "|") + " " + strings.Join(h.Values(httpguard.HeaderScope), "|")
 }
 
-func redirect(to **seeing, status int) http.HandlerFunc {
+func redirect(to **spyServer, status int) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, (*to).URL+"/there", status) }
 }
 
@@ -73,24 +73,24 @@ func send(t *testing.T, c *http.Client, ctx context.Context, method, url, body s
 	}
 }
 
-func TestTransportAdds(t *testing.T) {
-	s, other := newSeeing(t, nil), newSeeing(t, nil)
+func TestTransportAddsHeadersForListedOrigins(t *testing.T) {
+	s, other := newSpyServer(t, nil), newSpyServer(t, nil)
 	c := client(t, httpguard.Origins{s.URL: "nightly billing/é%"})
 	ctx := fenced(fenced(t.Context(), "nightly billing/é%", 5), "another", 7)
 	for _, tt := range []struct {
 		name   string
-		to     *seeing
+		to     *spyServer
 		ctx    context.Context
 		header http.Header
 		want   string
 	}{
-		{"a named origin", s, ctx, nil, "5 nightly%20billing/%C3%A9%25"},
+		{"listed origin", s, ctx, nil, "5 nightly%20billing/%C3%A9%25"},
 		{"another port", other, ctx, nil, " "},
 		{"no fence", s, t.Context(), nil, " "},
 		{"the fence of another scope", s, fenced(t.Context(), "another", 7), nil, " "},
 		{"no token", s, fenced(t.Context(), "nightly billing/é%", 0), nil, " "},
-		{"one that is there", s, ctx, http.Header{httpguard.HeaderToken: {"3"}}, "3 "},
-		{"one by hand to another port", other, ctx, http.Header{httpguard.HeaderToken: {"3"}}, "3 "},
+		{"manual header", s, ctx, http.Header{httpguard.HeaderToken: {"3"}}, "3 "},
+		{"manual header to another port", other, ctx, http.Header{httpguard.HeaderToken: {"3"}}, "3 "},
 	} {
 		for _, method := range []string{"PUT", "GET"} {
 			send(t, c, tt.ctx, method, tt.to.URL+"/here", "", tt.header)
@@ -101,32 +101,32 @@ func TestTransportAdds(t *testing.T) {
 	}
 }
 
-func TestTransportRedirects(t *testing.T) {
+func TestRedirectDoesNotLeakToken(t *testing.T) {
 	for _, status := range []int{301, 302, 303, 307, 308} {
-		var to *seeing
-		from := newSeeing(t, redirect(&to, status))
-		named, other := newSeeing(t, nil), newSeeing(t, nil)
+		var to *spyServer
+		from := newSpyServer(t, redirect(&to, status))
+		named, other := newSpyServer(t, nil), newSpyServer(t, nil)
 		c := client(t, httpguard.Origins{from.URL: "a", named.URL: "a"})
 		apart := client(t, httpguard.Origins{from.URL: "b", named.URL: "a"})
 		only := client(t, httpguard.Origins{named.URL: "a"})
 		ctx := fenced(t.Context(), "a", 5)
-		hand := http.Header{httpguard.HeaderToken: {"4"}, httpguard.HeaderScope: {"a"}}
+		manual := http.Header{httpguard.HeaderToken: {"4"}, httpguard.HeaderScope: {"a"}}
 		token := http.Header{httpguard.HeaderToken: {"4"}}
 		for _, tt := range []struct {
 			name   string
 			client *http.Client
-			to     *seeing
+			to     *spyServer
 			header http.Header
 			want   string
 		}{
-			{"to a named one", c, named, nil, "5 a"},
-			{"to another", c, other, nil, " "},
-			{"from another to a named one", only, named, nil, "5 a"},
-			{"to a named one, by hand", c, named, hand, "4 a"},
-			{"to another, by hand", c, other, hand, " "},
-			{"to one of another lease", apart, named, nil, "5 a"},
-			{"to one of another lease, by hand", apart, named, token, "5 a"},
-			{"from another to a named one, by hand", only, named, token, "5 a"},
+			{"to a listed origin", c, named, nil, "5 a"},
+			{"to an unlisted origin", c, other, nil, " "},
+			{"from unlisted to listed", only, named, nil, "5 a"},
+			{"to a listed origin, manual header", c, named, manual, "4 a"},
+			{"to an unlisted origin, manual header", c, other, manual, " "},
+			{"to another lease", apart, named, nil, "5 a"},
+			{"to another lease, manual header", apart, named, token, "5 a"},
+			{"from unlisted to listed, manual header", only, named, token, "5 a"},
 		} {
 			to = tt.to
 			n := from.n.Load()
@@ -138,37 +138,36 @@ func TestTransportRedirects(t *testing.T) {
 	}
 }
 
-// A client copies what its first request had into each later one.
-func TestTransportRedirectedTwice(t *testing.T) {
-	last := newSeeing(t, nil)
-	middle := newSeeing(t, redirect(&last, 307))
-	first := newSeeing(t, redirect(&middle, 307))
-	hand := http.Header{httpguard.HeaderToken: {"4"}}
+// http.Client copies the first request's headers into every redirect.
+func TestRedirectChainDoesNotLeakToken(t *testing.T) {
+	last := newSpyServer(t, nil)
+	middle := newSpyServer(t, redirect(&last, 307))
+	first := newSpyServer(t, redirect(&middle, 307))
+	manual := http.Header{httpguard.HeaderToken: {"4"}}
 	for _, tt := range []struct {
-		name, first, middle, last string // their leases
+		name, first, middle, last string // lease of each hop
 		wantMiddle, want          string
 	}{
 		{"one lease", "a", "a", "a", "4 ", "4 "},
-		{"another from the second on", "b", "a", "a", "5 a", "5 a"},
-		{"another at the third", "b", "b", "a", "4 ", "5 a"},
-		{"there and back", "a", "b", "a", " ", "5 a"},
-		{"by way of one that is not named", "a", "", "a", " ", "5 a"},
+		{"lease changes at the second hop", "b", "a", "a", "5 a", "5 a"},
+		{"lease changes at the third hop", "b", "b", "a", "4 ", "5 a"},
+		{"lease changes and returns", "a", "b", "a", " ", "5 a"},
+		{"via an unlisted origin", "a", "", "a", " ", "5 a"},
 	} {
 		origins := httpguard.Origins{first.URL: tt.first, middle.URL: tt.middle, last.URL: tt.last}
 		if tt.middle == "" {
 			delete(origins, middle.URL)
 		}
-		send(t, client(t, origins), fenced(t.Context(), "a", 5), "PUT", first.URL, "x", hand)
+		send(t, client(t, origins), fenced(t.Context(), "a", 5), "PUT", first.URL, "x", manual)
 		if got := []string{first.saw(), middle.saw(), last.saw()}; !slices.Equal(got, []string{"4 ", tt.wantMiddle, tt.want}) {
 			t.Errorf("%s: got %q, want %q", tt.name, got, []string{"4 ", tt.wantMiddle, tt.want})
 		}
 	}
 }
 
-// Whatever comes back, one call is one request.
 func TestTransportRetriesNothing(t *testing.T) {
 	for _, status := range []int{412, 428, 429, 503} {
-		s := newSeeing(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) })
+		s := newSpyServer(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) })
 		send(t, client(t, httpguard.Origins{s.URL: "a"}), fenced(t.Context(), "a", 5), "PUT", s.URL, "x", nil)
 		if got := s.n.Load(); got != 1 {
 			t.Errorf("%d: got %d requests, want 1", status, got)
@@ -186,7 +185,7 @@ type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-func TestTransportOrigins(t *testing.T) {
+func TestTransportMatchesExactOrigin(t *testing.T) {
 	for _, tt := range []struct {
 		origin, url string
 		want        bool
@@ -212,7 +211,7 @@ func TestTransportOrigins(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r.Host = "billing.example" // the header of this name is no address
+		r.Host = "billing.example" // the Host header must not affect the origin
 		if resp, err := httpguard.NewTransport(base, httpguard.Origins{tt.origin: "a"}).RoundTrip(r); err != nil {
 			t.Errorf("%s: %v", tt.origin, err)
 		} else {
@@ -224,14 +223,14 @@ func TestTransportOrigins(t *testing.T) {
 	}
 }
 
-type closing struct {
+type closeSpy struct {
 	io.Reader
 	closed bool
 }
 
-func (c *closing) Close() error { c.closed = true; return nil }
+func (c *closeSpy) Close() error { c.closed = true; return nil }
 
-func TestTransportRefuses(t *testing.T) {
+func TestTransportRejectsInvalidInput(t *testing.T) {
 	for _, tt := range []struct {
 		origins httpguard.Origins
 		token   tokens.Token
@@ -247,8 +246,8 @@ func TestTransportRefuses(t *testing.T) {
 		{httpguard.Origins{"http://a": "a", "http://A:80": "b"}, 5, guard.ErrInvalid},
 		{httpguard.Origins{"http://a": "a"}, tokens.Max + 1, guard.ErrNoToken},
 	} {
-		base := roundTripper(func(*http.Request) (*http.Response, error) { t.Error("it was sent"); return nil, nil })
-		body := &closing{Reader: strings.NewReader("x")}
+		base := roundTripper(func(*http.Request) (*http.Response, error) { t.Error("the request was sent"); return nil, nil })
+		body := &closeSpy{Reader: strings.NewReader("x")}
 		r := httptest.NewRequestWithContext(fenced(t.Context(), "a", tt.token), "PUT", "http://a/", body)
 		if _, err := httpguard.NewTransport(base, tt.origins).RoundTrip(r); !errors.Is(err, tt.want) || !body.closed {
 			t.Errorf("%v: got %v, body closed: %v", tt.origins, err, body.closed)
@@ -256,8 +255,7 @@ func TestTransportRefuses(t *testing.T) {
 	}
 }
 
-// The caller's side and the server's understand one another.
-func TestTransportToMiddleware(t *testing.T) {
+func TestTransportWorksWithMiddleware(t *testing.T) {
 	s := serve(t, httpguard.New(httpguard.FixedScope("nightly billing/é%"), httpguard.InMemory())(ok))
 	c := client(t, httpguard.Origins{s.URL: "nightly billing/é%"})
 	for _, tt := range []struct {

@@ -19,7 +19,7 @@ var fieldName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
 func ValidateField(name string) error {
 	if len(name) > maxField || !fieldName.MatchString(name) {
 		return &guard.InvalidError{
-			Field: "field", Value: clip(name),
+			Field: "field", Value: fmt.Sprintf("%.40s", name),
 			Want: fmt.Sprintf("a letter or _, then letters, digits and _, at most %d bytes", maxField),
 		}
 	}

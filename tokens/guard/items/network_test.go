@@ -13,7 +13,7 @@ import (
 )
 
 var (
-	errDisconnected = errors.New("cut")
+	errDisconnected = errors.New("disconnected")
 	errBusy         = fmt.Errorf("%w: throttled", guard.ErrBusy)
 	errDial         = fmt.Errorf("%w: dial", guard.ErrNotSent)
 )
@@ -86,26 +86,26 @@ func (f fence) Read(ctx context.Context) (tokens.Token, error) {
 func (w *model) request(ctx context.Context, deliver func(context.Context) (string, error)) (string, error) {
 	wasRetried := false
 	for {
-		fault := w.pick("pass", "pass", "pass", "pass", "pass", "lose", "unanswered", "late", "busy", "dial", "repeat", "repeat late")
+		fault := w.pick("pass", "pass", "pass", "pass", "pass", "lose", "no response", "late", "busy", "dial", "retry", "retry late")
 		time.Sleep(w.randDuration(10 * time.Millisecond))
 		if ctx.Err() != nil && fault == "pass" {
-			fault = "unanswered"
+			fault = "no response"
 		}
 		var version string
 		var err error
 		switch fault {
 		case "pass":
 			version, err = deliver(ctx)
-		case "unanswered":
+		case "no response":
 			_, _ = deliver(ctx)
 			err = errDisconnected
-		case "repeat":
+		case "retry":
 			_, _ = deliver(ctx)
 			wasRetried = true
 			continue
-		case "late", "repeat late":
+		case "late", "retry late":
 			w.later(ctx, deliver)
-			if fault == "repeat late" {
+			if fault == "retry late" {
 				wasRetried = true
 				continue
 			}
@@ -184,7 +184,7 @@ func (w *model) check(c *call, current items.Item, s items.Swap) {
 	}
 	for _, later := range w.done {
 		if later.key == c.key && later.token == c.token && later.began > c.ended && w.saved[later] > 0 {
-			w.violation("event %d: a late copy of the %s of events %d to %d undoes the %s of events %d to %d",
+			w.violation("event %d: delayed copy of the %s of events %d to %d undoes the %s of events %d to %d",
 				w.now, c.op, c.began, c.ended, later.op, later.began, later.ended)
 		}
 	}

@@ -217,7 +217,7 @@ func (w *model) verify(calls []*call) {
 	for _, c := range calls {
 		writes := c.op == "put" || c.op == "update" || c.op == "delete"
 		n := w.saved[c]
-		target := fmt.Sprintf("%s of %q under %v, events %d to %d: %v", c.op, c.key, c.token, c.began, c.ended, c.err)
+		target := fmt.Sprintf("%s of %q with %v, events %d to %d: %v", c.op, c.key, c.token, c.began, c.ended, c.err)
 		switch {
 		case writes && c.err == nil && n == 0:
 			w.violation("%s: not applied", target)

@@ -134,7 +134,7 @@ func TestWriteOutcomeForEachResponseSequence(t *testing.T) {
 		{name: "no response, then throttled", call: update, swaps: responses{noResponse, throttled, saved}, sent: 3, resent: true},
 		{name: "unreachable", call: put, swaps: responses{unreachable}, want: []error{guard.ErrNotSent}, not: []error{guard.ErrUnknown}, sent: 1},
 		{name: "no response, then unreachable", call: put, swaps: responses{noResponse, unreachable, saved}, sent: 3, resent: true},
-		{name: "refused", call: put, swaps: responses{rejected}, want: []error{items.ErrRejected}, not: []error{guard.ErrUnknown}, sent: 1},
+		{name: "rejected", call: put, swaps: responses{rejected}, want: []error{items.ErrRejected}, not: []error{guard.ErrUnknown}, sent: 1},
 		{name: "no response, then rejected", call: put, swaps: responses{noResponse, rejected}, want: []error{items.ErrRejected, guard.ErrUnknown}, sent: 2, resent: true},
 		{name: "rejected after SDK retries", call: put, swaps: responses{retried(rejected)}, want: []error{guard.ErrUnknown}, sent: 1},
 		{name: "conflict after SDK retries", call: update, swaps: responses{retried(changedTo(other))}, want: []error{guard.ErrUnknown}, sent: 1},
@@ -183,7 +183,7 @@ func checkError(t *testing.T, err error, want, not []error) {
 	}
 	for _, w := range want {
 		if !errors.Is(err, w) {
-			t.Errorf("got %v, want one that matches %q", err, w)
+			t.Errorf("got %v, want %q", err, w)
 		}
 	}
 	for _, n := range not {
@@ -278,7 +278,7 @@ func TestOptimisticPutChecksConflictingItem(t *testing.T) {
 		now  items.Item
 		want error
 	}{
-		"without a token": {storedItem(0, "wild"), guard.ErrCorruptToken},
+		"without a token": {storedItem(0, "legacy"), guard.ErrCorruptToken},
 		"a lower token":   {storedItem(5, "before"), nil},
 		"a higher token":  {storedItem(9, "newer"), guard.ErrStale},
 	} {
@@ -312,7 +312,7 @@ func TestRolledBackItemIsFenceLost(t *testing.T) {
 	if err := put(holder(t), g); err != nil {
 		t.Fatal(err)
 	}
-	for name, err := range map[string]error{"put": put(holder(t), g), "update": update(holder(t), g), "newest": highestTokenErr(t, g)} {
+	for name, err := range map[string]error{"put": put(holder(t), g), "update": update(holder(t), g), "highest": highestTokenErr(t, g)} {
 		var lost *guard.FenceLostError
 		if !errors.As(err, &lost) || lost.Claimed != ownToken || lost.Found != 5 {
 			t.Errorf("%s: got %v, want FenceLostError with Found 5, Claimed %v", name, err, ownToken)

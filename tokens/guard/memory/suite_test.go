@@ -26,19 +26,25 @@ type variant struct {
 var variants = []variant{
 	{name: "memory"},
 	{name: "memory-per-document", perDocument: true},
-	{name: "memory-blind", perDocument: true, optimistic: true},
+	{name: "memory-optimistic", perDocument: true, optimistic: true},
 	{name: "memory-raise", perDocument: true, raise: true},
 }
 
 func TestConformance(t *testing.T) {
 	for _, v := range variants {
-		t.Run(v.name, func(t *testing.T) { guardtest.Run(t, newSuiteStore(v)) })
+		t.Run(v.name, func(t *testing.T) {
+			t.Parallel()
+			guardtest.Run(t, newSuiteStore(v))
+		})
 	}
 }
 
 func TestMutantsAreDetected(t *testing.T) {
 	for _, v := range variants {
-		t.Run(v.name, func(t *testing.T) { guardtest.RunMutants(t, newSuiteStore(v)) })
+		t.Run(v.name, func(t *testing.T) {
+			t.Parallel()
+			guardtest.RunMutants(t, newSuiteStore(v))
+		})
 	}
 }
 

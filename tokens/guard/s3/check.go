@@ -13,9 +13,9 @@ import (
 	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
-// Check sees whether the bucket's store keeps the conditions that a guard rests on, with an
-// object that it removes afterwards: some stores that are like S3 ignore them. One that does
-// is an *guard.InvalidError. It is for whoever sets a store up; no call of a guard makes it.
+// Check verifies that the store enforces conditional writes, which some S3-compatible stores
+// ignore. It returns a *guard.InvalidError if not. It creates and deletes a temporary object. The
+// guard never calls Check itself, so run it when you set up a bucket.
 func (g *Guard) Check(ctx context.Context) error {
 	if g.Err != nil {
 		return g.Err
@@ -27,7 +27,7 @@ func (g *Guard) Check(ctx context.Context) error {
 	defer func() {
 		_, _ = s.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.bucket, Key: &object})
 	}()
-	wrong := strings.Repeat("0", 32) // no content has this sum
+	wrong := strings.Repeat("0", 32) // matches no ETag
 	for condition, in := range map[string]s3.PutObjectInput{
 		"If-None-Match: *": {IfNoneMatch: aws.String("*")},
 		"If-Match":         {IfMatch: aws.String(`"` + wrong + `"`)},
@@ -35,9 +35,9 @@ func (g *Guard) Check(ctx context.Context) error {
 		in.Bucket, in.Key, in.Body = &s.bucket, &object, strings.NewReader("check again")
 		switch _, err := s.client.PutObject(ctx, &in); {
 		case err == nil:
-			return &guard.InvalidError{Field: "bucket", Value: s.bucket, Want: "one whose store keeps the condition " + condition + " of PutObject"}
-		case !there(err):
-			return fmt.Errorf("check bucket %q for the condition %s: %w", s.bucket, condition, told(err))
+			return &guard.InvalidError{Field: "bucket", Value: s.bucket, Want: "a store that enforces " + condition + " on PutObject"}
+		case !isPreconditionFailed(err):
+			return fmt.Errorf("check bucket %q for the condition %s: %w", s.bucket, condition, classify(err))
 		}
 	}
 	return nil

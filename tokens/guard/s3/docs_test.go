@@ -12,14 +12,12 @@ import (
 )
 
 const (
-	docs    = "../../../docs/guides/guards.md"
+	docs    = "../../../docs/reference/guards.md"
 	section = "\n## S3\n"
 )
 
 var httpBlock = regexp.MustCompile("(?s)```http[^\n]*\n(.*?)```")
 
-// readDocs returns the requests of the docs' section: one that writes data, and one that
-// writes the manifest.
 func readDocs(t *testing.T) (data, manifest string) {
 	t.Helper()
 	text, err := os.ReadFile(docs)
@@ -35,7 +33,7 @@ func readDocs(t *testing.T) (data, manifest string) {
 	return found[0][1], found[1][1]
 }
 
-// send sends a request of the docs, with other values, and returns status and ETag of the answer.
+// send sends a documented request, after replacing the old/new pairs in values.
 func send(t *testing.T, endpoint, text string, values ...string) (status int, etag string) {
 	t.Helper()
 	values = append(values, "/billing/", "/"+bucket+"/", "4294967313", "7", "If-Match: \"9b2cf535f27731c974343645a3985328\"", "If-None-Match: *")
@@ -58,20 +56,19 @@ func send(t *testing.T, endpoint, text string, values ...string) (status int, et
 		t.Fatal(err)
 	}
 	r.Header = http.Header(header)
-	answer, err := newTransport(t).RoundTrip(r)
+	resp, err := newTransport(t).RoundTrip(r)
 	if err != nil {
 		t.Fatal(err)
 	}
-	answer.Body.Close()
-	return answer.StatusCode, answer.Header.Get("ETag")
+	resp.Body.Close()
+	return resp.StatusCode, resp.Header.Get("ETag")
 }
 
-// Whoever sends the docs' requests is fenced, among themselves and with the guard.
-func TestDocs(t *testing.T) {
+func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 	endpoint := serve(t)
 	g := New(newClient(endpoint, newTransport(t), true), bucket, "nightly-billing")
 	data, manifest := readDocs(t)
-	sum := describe("", []byte("2026-11-02")).SHA256
+	sum := newDataRef("", []byte("2026-11-02")).SHA256
 	for _, name := range []string{"a", "c"} {
 		if status, _ := send(t, endpoint, data, "RANDOM", name); status != http.StatusOK {
 			t.Errorf("data: got %d", status)
@@ -81,20 +78,20 @@ func TestDocs(t *testing.T) {
 	if again, _ := send(t, endpoint, manifest, "RANDOM", "b", "…", sum); status != http.StatusOK || again != http.StatusPreconditionFailed {
 		t.Errorf("first manifests: got %d and %d, want 200 and 412", status, again)
 	}
-	if got, err := g.Get(under(t, "nightly-billing", 7), "cursor"); string(got) != "2026-11-02" || err != nil {
+	if got, err := g.Get(withToken(t, "nightly-billing", 7), "cursor"); string(got) != "2026-11-02" || err != nil {
 		t.Errorf("the guard: got %q, %v", got, err)
 	}
 	match := `If-Match: "9b2cf535f27731c974343645a3985328"`
 	if status, etag = send(t, endpoint, manifest, match, "If-Match: "+etag, "RANDOM", "c", "…", sum); status != http.StatusOK {
 		t.Errorf("next manifest: got %d", status)
 	}
-	if err := g.Claim(under(t, "nightly-billing", 8), "cursor"); err != nil {
+	if err := g.Claim(withToken(t, "nightly-billing", 8), "cursor"); err != nil {
 		t.Error(err)
 	}
 	if status, _ = send(t, endpoint, manifest, match, "If-Match: "+etag, "RANDOM", "d", "…", sum); status != http.StatusPreconditionFailed {
 		t.Errorf("after a claim: got %d, want 412", status)
 	}
-	if newest, err := g.HighestToken(t.Context(), "cursor"); newest != 8 || err != nil {
-		t.Errorf("got %v, %v", newest, err)
+	if highest, err := g.HighestToken(t.Context(), "cursor"); highest != 8 || err != nil {
+		t.Errorf("got %v, %v", highest, err)
 	}
 }

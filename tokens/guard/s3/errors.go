@@ -13,49 +13,47 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// The errors that S3 names and a guard has to tell apart.
+// S3 error codes.
 const (
-	codeAbsent    = "NoSuchKey"
+	codeNotFound  = "NoSuchKey"
 	codeCondition = "PreconditionFailed"
 )
 
-// passing are refusals that may be over at the next attempt.
-var passing = []string{"ConditionalRequestConflict", "OperationAborted", "SlowDown", "TooManyRequests", "RequestTimeout"}
+// transientCodes are rejections for which a retry may succeed.
+var transientCodes = []string{"ConditionalRequestConflict", "OperationAborted", "SlowDown", "TooManyRequests", "RequestTimeout"}
 
-// changed makes of a refusal what items wants, where it is for the manifest's version.
-func changed(err error) error {
-	if absent(err) || there(err) {
+// swapError converts the error of a conditional write to the errors of items.Store.Swap.
+func swapError(err error) error {
+	if isNotFound(err) || isPreconditionFailed(err) {
 		return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
 	}
-	return told(err)
+	return classify(err)
 }
 
-// absent reports whether err says that there is no such object, in a bucket that is there.
-func absent(err error) bool { return code(err) == codeAbsent }
+// isNotFound reports whether the object is missing. A missing bucket does not count.
+func isNotFound(err error) bool { return code(err) == codeNotFound }
 
-// there reports whether err says that a condition has failed.
-func there(err error) bool { return code(err) == codeCondition }
+func isPreconditionFailed(err error) bool { return code(err) == codeCondition }
 
-// code is the name that S3 gives an error; empty: it has not answered.
+// code returns the S3 error code in err, or "".
 func code(err error) string {
-	if named, ok := errors.AsType[smithy.APIError](err); ok {
-		return named.ErrorCode()
+	if apiErr, ok := errors.AsType[smithy.APIError](err); ok {
+		return apiErr.ErrorCode()
 	}
 	return ""
 }
 
-// told wraps what is certainly without effect as guards say it. Anything else may have been
-// carried out, also what S3 answers with 5xx.
-func told(err error) error {
+// classify adds a sentinel to errors that guarantee no effect. Others, such as 500, are unchanged.
+func classify(err error) error {
 	if err == nil {
 		return nil
 	}
-	if items.IsConnectError(err) || unsigned(err) {
+	if items.IsConnectError(err) || isCredentialError(err) {
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}
 	switch s := status(err); {
-	case s == http.StatusRequestTimeout: // of what is between; S3's own is a 400
-	case slices.Contains(passing, code(err)):
+	case s == http.StatusRequestTimeout: // from a proxy; S3 reports its own timeouts as 400
+	case slices.Contains(transientCodes, code(err)):
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
 	case s/100 == 4 || s == http.StatusNotImplemented:
 		return fmt.Errorf("%w: %w", items.ErrRejected, err)
@@ -63,9 +61,9 @@ func told(err error) error {
 	return err
 }
 
-// unsigned reports whether the answer that err tells of is to another request: the SDK asks
-// for credentials before each copy, and sends none without them.
-func unsigned(err error) bool {
+// isCredentialError reports whether the response in err came from a credential provider. The SDK
+// fetches credentials before each attempt and sends nothing if that fails.
+func isCredentialError(err error) bool {
 	call, ok := errors.AsType[*smithy.OperationError](err)
 	if !ok || status(err) == 0 {
 		return false
@@ -75,13 +73,13 @@ func unsigned(err error) bool {
 	return nested || !own
 }
 
-// status is that of the answer that err tells of; 0: none.
+// status returns the HTTP status in err, or 0.
 func status(err error) int {
-	if answer, ok := errors.AsType[interface {
+	if resp, ok := errors.AsType[interface {
 		error
 		HTTPStatusCode() int
 	}](err); ok {
-		return answer.HTTPStatusCode()
+		return resp.HTTPStatusCode()
 	}
 	return 0
 }

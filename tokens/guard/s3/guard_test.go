@@ -18,8 +18,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// beside are the objects that belong to a key.
-func (s *store) beside(t testing.TB, key string) (all []string) {
+func (s *store) dataObjects(t testing.TB, key string) (all []string) {
 	t.Helper()
 	out, err := s.client.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: &s.bucket, Prefix: aws.String(objects.DataPrefix(key))})
 	if err != nil {
@@ -31,60 +30,57 @@ func (s *store) beside(t testing.TB, key string) (all []string) {
 	return all
 }
 
-// Of what was written only the data remain that the manifest names.
-func TestReplacedDataAreRemoved(t *testing.T) {
-	scope := fresh("scope")
+func TestReplacedDataIsRemoved(t *testing.T) {
+	scope := uniqueName("scope")
 	g := New(newClient(serve(t), newTransport(t), true), bucket, scope)
 	for n := range 3 {
-		ctx := under(t, scope, 7)
+		ctx := withToken(t, scope, 7)
 		if err := g.Put(ctx, "k", fmt.Append(nil, n)); err != nil {
 			t.Fatal(err)
 		}
 		if err := g.Update(ctx, "k", func(old []byte) ([]byte, error) { return append(old, 'x'), nil }); err != nil {
 			t.Fatal(err)
 		}
-		if all := g.store.beside(t, "k"); len(all) != 1 {
+		if all := g.store.dataObjects(t, "k"); len(all) != 1 {
 			t.Errorf("got %v, want one object", all)
 		}
 	}
 	other := New(g.store.client, bucket, scope)
-	if _, err := other.Get(under(t, scope, 8), "k"); err != nil {
+	if _, err := other.Get(withToken(t, scope, 8), "k"); err != nil {
 		t.Fatal(err)
 	}
-	if err := other.Delete(under(t, scope, 8), "k"); err != nil {
+	if err := other.Delete(withToken(t, scope, 8), "k"); err != nil {
 		t.Fatal(err)
 	}
-	if all := g.store.beside(t, "k"); len(all) != 0 {
+	if all := g.store.dataObjects(t, "k"); len(all) != 0 {
 		t.Errorf("got %v after Delete, want none", all)
 	}
 }
 
-// What is not in the folder of its key is nobody's to remove.
-func TestDataElsewhereStay(t *testing.T) {
-	scope := fresh("scope")
+func TestDataOutsidePrefixIsKept(t *testing.T) {
+	scope := uniqueName("scope")
 	g := New(newClient(serve(t), newTransport(t), true), bucket, scope)
 	r := &raw{g.store}
-	r.put(t, "shared", []byte("wild"))
+	r.put(t, "shared", []byte("legacy"))
 	m := manifest{}
-	m.set("last_fencing_data", describe("shared", []byte("wild")))
+	m.set("last_fencing_data", newDataRef("shared", []byte("legacy")))
 	r.putManifest(t, "k", m)
-	ctx := under(t, scope, 7)
-	if got, err := g.Get(ctx, "k"); string(got) != "wild" || err != nil {
+	ctx := withToken(t, scope, 7)
+	if got, err := g.Get(ctx, "k"); string(got) != "legacy" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 	if err := g.Put(ctx, "k", nil); err != nil {
 		t.Fatal(err)
 	}
-	if content, _, err := g.store.get(ctx, "shared"); string(content) != "wild" || err != nil {
-		t.Errorf("got %q, %v, want what another program has written", content, err)
+	if content, _, err := g.store.get(ctx, "shared"); string(content) != "legacy" || err != nil {
+		t.Errorf("got %q, %v, want the object unchanged", content, err)
 	}
 }
 
-// Readers find data, old or new, while they are replaced.
-func TestReadersAndWriters(t *testing.T) {
-	scope := fresh("scope")
+func TestReadsSucceedDuringWrites(t *testing.T) {
+	scope := uniqueName("scope")
 	g := New(newClient(serve(t), newTransport(t), true), bucket, scope)
-	ctx := under(t, scope, 7)
+	ctx := withToken(t, scope, 7)
 	if err := g.Put(ctx, "k", []byte("0")); err != nil {
 		t.Fatal(err)
 	}
@@ -106,12 +102,12 @@ func TestReadersAndWriters(t *testing.T) {
 	all.Wait()
 }
 
-func TestDataThatAreGone(t *testing.T) {
-	scope := fresh("scope")
+func TestMissingOrModifiedDataIsReported(t *testing.T) {
+	scope := uniqueName("scope")
 	g := New(newClient(serve(t), newTransport(t), true), bucket, scope)
 	r := &raw{g.store}
-	ctx := under(t, scope, 7)
-	for name, spoil := range map[string]func(object string){
+	ctx := withToken(t, scope, 7)
+	for name, damage := range map[string]func(object string){
 		"changed": func(object string) { r.put(t, object, []byte("other")) },
 		"gone": func(object string) {
 			if _, err := g.store.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
@@ -122,20 +118,19 @@ func TestDataThatAreGone(t *testing.T) {
 		if err := g.Put(ctx, name, []byte("data")); err != nil {
 			t.Fatal(err)
 		}
-		object := g.store.beside(t, name)[0]
-		spoil(object)
+		object := g.store.dataObjects(t, name)[0]
+		damage(object)
 		if _, err := g.Get(ctx, name); err == nil || !strings.Contains(err.Error(), object) || errors.Is(err, guard.ErrNotFound) || !errors.Is(err, items.ErrRejected) {
 			t.Errorf("%s: got %v, want an error that names %s", name, err, object)
 		}
 	}
 }
 
-// JSON of other programs counts with the token that is in it, and remains the data.
-func TestAdoptedJSON(t *testing.T) {
-	scope := fresh("scope")
+func TestTokenInLegacyJSONIsHonored(t *testing.T) {
+	scope := uniqueName("scope")
 	g := New(newClient(serve(t), newTransport(t), true), bucket, scope)
 	r := &raw{g.store}
-	for text, wanted := range map[string]error{
+	for text, wantErr := range map[string]error{
 		`{"total": 3, "last_fencing_token": 6}`:    nil,
 		`{"total": 3, "last_fencing_token": null}`: nil,
 		`{"total": 3}`:                          nil,
@@ -149,27 +144,27 @@ func TestAdoptedJSON(t *testing.T) {
 		`{"last_fencing_data": {"sha256": "x"}}`:    guard.ErrCorruptToken,
 		`{"x": 1, "last_fencing_scope": "another"}`: guard.ErrScope,
 	} {
-		key := fresh("key")
+		key := uniqueName("key")
 		r.put(t, objects.Name(key), []byte(text))
-		got, err := g.Get(under(t, scope, 7), key)
-		if !errors.Is(err, wanted) || wanted == nil && string(got) != text {
-			t.Errorf("%s: got %q, %v, want %v", text, got, err, wanted)
+		got, err := g.Get(withToken(t, scope, 7), key)
+		if !errors.Is(err, wantErr) || wantErr == nil && string(got) != text {
+			t.Errorf("%s: got %q, %v, want %v", text, got, err, wantErr)
 		}
-		now, _, _ := g.store.get(t.Context(), objects.Name(key))
-		if wanted != nil && string(now) != text {
-			t.Errorf("%s was changed to %s", text, now)
+		current, _, _ := g.store.get(t.Context(), objects.Name(key))
+		if wantErr != nil && string(current) != text {
+			t.Errorf("%s was changed to %s", text, current)
 		}
 	}
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckDetectsIgnoredConditions(t *testing.T) {
 	endpoint := serve(t)
 	g := New(newClient(endpoint, newTransport(t), true), bucket, "scope")
 	if err := g.Check(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if all := g.store.beside(t, "coordd-check"); len(all) != 0 {
-		t.Errorf("%v stay", all)
+	if all := g.store.dataObjects(t, "coordd-check"); len(all) != 0 {
+		t.Errorf("Check left %v behind", all)
 	}
 	for _, header := range []string{"If-Match", "If-None-Match"} {
 		ignoring := roundTrip(func(r *http.Request) (*http.Response, error) {
@@ -182,7 +177,7 @@ func TestCheck(t *testing.T) {
 		}
 	}
 	if err := New(g.store.client, "none", "scope").Check(t.Context()); err == nil || errors.Is(err, guard.ErrInvalid) {
-		t.Errorf("got %v, want that there is no such bucket", err)
+		t.Errorf("got %v, want a missing-bucket error", err)
 	}
 }
 
@@ -190,21 +185,21 @@ type roundTrip func(*http.Request) (*http.Response, error)
 
 func (f roundTrip) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-// What the service answers and the store of these tests does not.
-func TestAnswers(t *testing.T) {
-	scope := fresh("scope")
+// The real service returns these errors, but the fake does not.
+func TestServiceErrorsAreClassified(t *testing.T) {
+	scope := uniqueName("scope")
 	for _, tt := range []struct {
-		status   int
-		code     string
-		times    int64
-		wanted   error // nil: saved after all
-		unwanted error
+		status  int
+		code    string
+		times   int64
+		wantErr error // nil: a retry succeeds
+		notErr  error
 	}{
 		{http.StatusConflict, "ConditionalRequestConflict", 3, nil, nil},
 		{http.StatusServiceUnavailable, "SlowDown", 3, nil, nil},
 		{http.StatusInternalServerError, "InternalError", 3, nil, nil},
 		{http.StatusInternalServerError, "InternalError", 1000, guard.ErrUnknown, guard.ErrBusy},
-		{http.StatusNotFound, "NoSuchKey", 2, nil, nil}, // If-Match where another has deleted the object
+		{http.StatusNotFound, "NoSuchKey", 2, nil, nil}, // If-Match on a deleted object
 		{http.StatusForbidden, "AccessDenied", 1, items.ErrRejected, guard.ErrUnknown},
 		{http.StatusNotFound, "NoSuchBucket", 1, items.ErrRejected, guard.ErrUnknown},
 		{http.StatusNotImplemented, "NotImplemented", 1, items.ErrRejected, guard.ErrUnknown},
@@ -212,7 +207,8 @@ func TestAnswers(t *testing.T) {
 		{http.StatusRequestTimeout, "", 1000, guard.ErrUnknown, nil},
 	} {
 		t.Run(fmt.Sprint(tt.status, tt.code), func(t *testing.T) {
-			key, n := fresh("key"), new(atomic.Int64)
+			t.Parallel()
+			key, n := uniqueName("key"), new(atomic.Int64)
 			endpoint := serveBehind(t, func(store http.Handler) http.Handler {
 				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					if writesManifest(r) && r.Header.Get("If-Match") != "" {
@@ -228,16 +224,16 @@ func TestAnswers(t *testing.T) {
 				})
 			})
 			client := newClient(endpoint, newTransport(t), false)
-			g, ctx := New(client, bucket, scope), under(t, scope, 7)
+			g, ctx := New(client, bucket, scope), withToken(t, scope, 7)
 			if err := g.Put(ctx, key, []byte("a")); err != nil {
 				t.Fatal(err)
 			}
 			err := g.Put(ctx, key, []byte("b"))
-			if tt.wanted == nil && err != nil || !errors.Is(err, tt.wanted) || tt.unwanted != nil && errors.Is(err, tt.unwanted) {
-				t.Errorf("got %v, want %v", err, tt.wanted)
+			if tt.wantErr == nil && err != nil || !errors.Is(err, tt.wantErr) || tt.notErr != nil && errors.Is(err, tt.notErr) {
+				t.Errorf("got %v, want %v", err, tt.wantErr)
 			}
 			want := "a"
-			if tt.wanted == nil {
+			if tt.wantErr == nil {
 				want = "b"
 			}
 			if got, err := New(client, bucket, scope).Get(ctx, key); string(got) != want || err != nil {
@@ -247,13 +243,13 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-func TestFaultyOptions(t *testing.T) {
+func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	client := newClient("http://127.0.0.1:1", newTransport(t), false)
 	for name, g := range map[string]*Guard{
 		"client": New(nil, bucket, "scope"), "bucket": New(client, "", "scope"),
 		"field": New(client, bucket, "scope", Field("a-b")), "scope": New(client, bucket, ""),
 	} {
-		ctx := under(t, "scope", 7)
+		ctx := withToken(t, "scope", 7)
 		_, published := g.Published(ctx, "k")
 		for call, err := range map[string]error{
 			"Put": g.Put(ctx, "k", nil), "Publish": g.Publish(ctx, "k", nil), "Published": published, "Check": g.Check(ctx),
@@ -265,43 +261,42 @@ func TestFaultyOptions(t *testing.T) {
 	}
 }
 
-// What is too large to be kept in memory is refused, be it the object of a key or its data,
-// and also where the store does not tell a size.
-func TestLargeObjects(t *testing.T) {
-	endpoint, scope := serve(t), fresh("scope")
+// The limit applies to legacy and data objects, with or without a Content-Length.
+func TestOversizedObjectsAreRejected(t *testing.T) {
+	endpoint, scope := serve(t), uniqueName("scope")
 	rt := newTransport(t)
 	for name, transport := range map[string]http.RoundTripper{
-		"told": rt,
-		"untold": roundTrip(func(r *http.Request) (*http.Response, error) {
-			answer, err := rt.RoundTrip(r)
+		"with length": rt,
+		"without length": roundTrip(func(r *http.Request) (*http.Response, error) {
+			resp, err := rt.RoundTrip(r)
 			if err == nil && r.Method == http.MethodGet {
-				answer.ContentLength = -1
-				answer.Header.Del("Content-Length")
+				resp.ContentLength = -1
+				resp.Header.Del("Content-Length")
 			}
-			return answer, err
+			return resp, err
 		}),
 	} {
 		g := New(newClient(endpoint, transport, true), bucket, scope)
-		if g.store.most != maxObject || maxObject <= maxData {
-			t.Fatalf("got a bound of %d bytes, want %d", g.store.most, maxObject)
+		if g.store.maxSize != maxObject || maxObject <= maxData {
+			t.Fatalf("got a limit of %d bytes, want %d", g.store.maxSize, maxObject)
 		}
-		r, ctx, key := &raw{g.store}, under(t, scope, 7), fresh("key")
+		r, ctx, key := &raw{g.store}, withToken(t, scope, 7), uniqueName("key")
 		r.put(t, objects.Name(key), bytes.Repeat([]byte("x"), 1000))
 		if err := g.Put(ctx, name, bytes.Repeat([]byte("x"), 1000)); err != nil {
 			t.Fatal(err)
 		}
-		g.store.most = 999 // more than the manifest has
+		g.store.maxSize = 999 // still larger than the manifest
 		_, published := g.Published(ctx, key)
 		_, foreign := g.Get(ctx, key)
 		_, data := g.Get(ctx, name)
 		for call, err := range map[string]error{
-			"Published": published, "Get of another program's": foreign, "Get of data": data, "Put": g.Put(ctx, key, nil),
+			"Published": published, "Get of a legacy object": foreign, "Get of data": data, "Put": g.Put(ctx, key, nil),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) {
 				t.Errorf("%s, %s: got %v, want ErrInvalid", name, call, err)
 			}
 		}
-		g.store.most = 1000
+		g.store.maxSize = 1000
 		if got, err := g.Get(ctx, key); len(got) != 1000 || err != nil {
 			t.Errorf("%s: got %d bytes, %v, want 1000", name, len(got), err)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"go.uber.org/goleak"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )
@@ -24,19 +25,19 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const bucket = "tests"
 
-// serve starts a store of its own, in this process, and returns its URL.
+// serve starts an in-process S3 server and returns its URL.
 func serve(t testing.TB) string {
 	t.Helper()
 	return serveBehind(t, func(store http.Handler) http.Handler { return store })
 }
 
-// serveBehind starts one with something before it.
+// serveBehind is like serve with a middleware.
 func serveBehind(t testing.TB, before func(store http.Handler) http.Handler) string {
 	t.Helper()
 	return serveBackend(t, newBackend(t), before)
 }
 
-// serveVersions starts one that keeps all versions of its objects, and returns those too.
+// serveVersions is like serve with versioning enabled.
 func serveVersions(t testing.TB) (endpoint string, backend *s3mem.Backend) {
 	t.Helper()
 	backend = newBackend(t)
@@ -48,6 +49,7 @@ func serveVersions(t testing.TB) (endpoint string, backend *s3mem.Backend) {
 
 func newBackend(t testing.TB) *s3mem.Backend {
 	t.Helper()
+	tier.Require(t, tier.Integration)
 	backend := s3mem.New()
 	if err := backend.CreateBucket(bucket); err != nil {
 		t.Fatal(err)
@@ -61,16 +63,14 @@ func serveBackend(t testing.TB, backend *s3mem.Backend, before func(store http.H
 	return s.URL
 }
 
-// newTransport is a way to the store of its own.
 func newTransport(t testing.TB) *http.Transport {
 	rt := &http.Transport{MaxIdleConnsPerHost: 64}
 	t.Cleanup(rt.CloseIdleConnections)
 	return rt
 }
 
-// newClient makes a client of what rt leads to. With repeats it sends again by itself what
-// got no answer, as the SDK does by default.
-func newClient(endpoint string, rt http.RoundTripper, repeats bool) *s3.Client {
+// newClient returns a client that uses rt, with or without the SDK's retries.
+func newClient(endpoint string, rt http.RoundTripper, retries bool) *s3.Client {
 	o := s3.Options{
 		BaseEndpoint: &endpoint,
 		UsePathStyle: true,
@@ -81,16 +81,14 @@ func newClient(endpoint string, rt http.RoundTripper, repeats bool) *s3.Client {
 		HTTPClient: &http.Client{Transport: rt},
 		Retryer:    aws.NopRetryer{},
 	}
-	if repeats {
+	if retries {
 		o.Retryer = retry.NewStandard(func(o *retry.StandardOptions) { o.MaxBackoff = 20 * time.Millisecond })
 	}
 	return s3.New(o)
 }
 
-// under is the test's context with a token of scope.
-func under(t testing.TB, scope string, token tokens.Token) context.Context {
+func withToken(t testing.TB, scope string, token tokens.Token) context.Context {
 	return guard.With(t.Context(), guard.Fence{Scope: scope, Token: token})
 }
 
-// fresh returns a scope or a key that no other test has.
-func fresh(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }
+func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }

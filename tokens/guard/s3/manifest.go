@@ -12,10 +12,10 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// fields are the names of what is in a manifest.
+// fields holds the names of a manifest's fields.
 type fields struct{ token, scope, write, deleted, data, files string }
 
-func fieldsBeside(token string) fields {
+func newFields(token string) fields {
 	f := fields{token: token}
 	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
@@ -23,74 +23,68 @@ func fieldsBeside(token string) fields {
 	return f
 }
 
-// manifest is the object of a key, its values as they were written.
+// manifest is the JSON object stored at a key, with undecoded values.
 type manifest map[string]json.RawMessage
 
-// data names the object that has a document's data.
-type data struct {
+// dataRef identifies the object that holds a document's data.
+type dataRef struct {
 	Object string `json:"object"`
 	Size   int    `json:"size"`   // in bytes
 	SHA256 string `json:"sha256"` // in hexadecimal
 }
 
-func describe(object string, content []byte) data {
+func newDataRef(object string, content []byte) dataRef {
 	sum := sha256.Sum256(content)
-	return data{Object: object, Size: len(content), SHA256: hex.EncodeToString(sum[:])}
+	return dataRef{Object: object, Size: len(content), SHA256: hex.EncodeToString(sum[:])}
 }
 
-// fits reports whether content is what was written.
-func (d data) fits(content []byte) bool { return describe(d.Object, content) == d }
+func (d dataRef) matches(content []byte) bool { return newDataRef(d.Object, content) == d }
 
-// parse reads the object of a key. Where another program has written it, whole is true: then
-// all of it is the data.
-func (f fields) parse(text []byte) (m manifest, whole bool) {
+// parse decodes the object at a key. legacy is set if it is plain data instead of a manifest.
+func (f fields) parse(text []byte) (m manifest, legacy bool) {
 	if json.Unmarshal(text, &m) != nil || m == nil {
 		return manifest{}, true
 	}
 	return m, m[f.deleted] == nil && m[f.data] == nil && m[f.files] == nil
 }
 
-// set gives a field a value, which JSON can hold.
 func (m manifest) set(field string, value any) {
 	text, err := json.Marshal(value)
 	if err != nil {
-		panic(err) // all callers give numbers, texts, and lists of them
+		panic(err) // callers pass only values that always marshal
 	}
 	m[field] = text
 }
 
-// sign writes who has written a manifest last.
-func (f fields) sign(m manifest, s items.Meta) {
-	m.set(f.token, uint64(s.Token)) // tokens are texts in JSON, people expect a number
+func (f fields) setMeta(m manifest, s items.Meta) {
+	m.set(f.token, uint64(s.Token)) // Token marshals as a string, but the format has a number
 	m.set(f.scope, s.Scope)
 	m.set(f.write, s.WriteID)
 }
 
-// stamp reads it.
-func (f fields) stamp(key string, m manifest) (items.Meta, error) {
+func (f fields) meta(key string, m manifest) (items.Meta, error) {
 	var s items.Meta
 	for field, to := range map[string]*string{f.scope: &s.Scope, f.write: &s.WriteID} {
 		if text, ok := m[field]; ok && json.Unmarshal(text, to) != nil {
-			return items.Meta{}, stored(key, field, text)
+			return items.Meta{}, corruptField(key, field, text)
 		}
 	}
 	if text := string(m[f.token]); text != "" && text != "null" {
 		var err error
 		if s.Token, err = tokens.Parse(text); err != nil {
-			return items.Meta{}, stored(key, f.token, m[f.token])
+			return items.Meta{}, corruptField(key, f.token, m[f.token])
 		}
 	}
 	return s, nil
 }
 
-// data reads which object has the data.
-func (f fields) dataOf(key string, m manifest) (d data, err error) {
+func (f fields) dataOf(key string, m manifest) (d dataRef, err error) {
 	if json.Unmarshal(m[f.data], &d) != nil || d.Object == "" {
-		return data{}, stored(key, f.data, m[f.data])
+		return dataRef{}, corruptField(key, f.data, m[f.data])
 	}
 	return d, nil
 }
 
-func stored(key, field string, value json.RawMessage) error {
+func corruptField(key, field string, value json.RawMessage) error {
 	return &guard.CorruptTokenError{Key: key, Field: field, Value: fmt.Sprintf("%.40s", value)}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// mutant plants a fault in the requests of a guard that write manifests.
+// mutant rewrites manifest writes to introduce a bug.
 type mutant struct {
 	base   http.RoundTripper
 	kind   guardtest.Mutant
@@ -39,18 +39,18 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 		if etag == "" {
 			etag = `"none"`
 		}
-		return answer(r, http.StatusOK, etag, ""), nil
+		return fakeResponse(r, http.StatusOK, etag, ""), nil
 	}
 	if m.kind != guardtest.NoCondition {
-		token, etag, err := m.look(r)
+		token, etag, err := m.fetch(r)
 		switch {
 		case err != nil:
 			return nil, err
 		case token > offered:
-			return answer(r, http.StatusPreconditionFailed, "", "<Error><Code>PreconditionFailed</Code></Error>"), nil
+			return fakeResponse(r, http.StatusPreconditionFailed, "", "<Error><Code>PreconditionFailed</Code></Error>"), nil
 		case m.kind == guardtest.NoWriteID && etag != "":
 			sent.Header.Del("If-None-Match")
-			sent.Header.Set("If-Match", etag) // nobody was between: as if the store compared tokens alone
+			sent.Header.Set("If-Match", etag) // as if the store compared only tokens
 			return m.base.RoundTrip(sent)
 		case m.kind == guardtest.NoWriteID:
 			return m.base.RoundTrip(sent)
@@ -61,34 +61,33 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 	return m.base.RoundTrip(sent)
 }
 
-// read reads the token of a manifest, and whether a claim has written it.
+// read returns a manifest's token and whether a claim wrote it.
 func (m *mutant) read(text []byte) (token tokens.Token, claim bool) {
 	found, _ := m.fields.parse(text)
-	stamp, _ := m.fields.stamp("", found)
-	return stamp.Token, strings.HasPrefix(stamp.WriteID, "claim-")
+	meta, _ := m.fields.meta("", found)
+	return meta.Token, strings.HasPrefix(meta.WriteID, "claim-")
 }
 
-// look reads token and ETag of the object that a request writes; empty: there is none.
-func (m *mutant) look(r *http.Request) (tokens.Token, string, error) {
+// fetch returns the token and ETag of a request's object, or zero values if it is missing.
+func (m *mutant) fetch(r *http.Request) (tokens.Token, string, error) {
 	read, err := http.NewRequestWithContext(context.WithoutCancel(r.Context()), http.MethodGet, r.URL.Scheme+"://"+r.URL.Host+r.URL.EscapedPath(), nil)
 	if err != nil {
 		return 0, "", err
 	}
-	there, err := m.base.RoundTrip(read)
+	resp, err := m.base.RoundTrip(read)
 	if err != nil {
 		return 0, "", err
 	}
-	defer there.Body.Close()
-	text, err := io.ReadAll(there.Body)
-	if err != nil || there.StatusCode != http.StatusOK {
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	if err != nil || resp.StatusCode != http.StatusOK {
 		return 0, "", err
 	}
 	token, _ := m.read(text)
-	return token, there.Header.Get("Etag"), nil
+	return token, resp.Header.Get("Etag"), nil
 }
 
-// answer makes an answer that the store has not given.
-func answer(r *http.Request, status int, etag, content string) *http.Response {
+func fakeResponse(r *http.Request, status int, etag, content string) *http.Response {
 	h := http.Header{"Content-Type": {"application/xml"}}
 	if etag != "" {
 		h.Set("Etag", etag)

@@ -18,7 +18,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
-func TestPublications(t *testing.T) {
+func TestPublishIsAtomic(t *testing.T) {
 	endpoint := serve(t)
 	raw := New(newClient(endpoint, newTransport(t), true), bucket, "raw").store
 	objectstest.Run(t, objectstest.Store{
@@ -35,41 +35,40 @@ func TestPublications(t *testing.T) {
 
 func puts(r *http.Request) bool { return r.Method == http.MethodPut }
 
-// A fence that is lost between calls for documents and for publications is noticed by both.
-func TestFenceLostBetween(t *testing.T) {
+func TestPutAndPublishBothDetectLostFence(t *testing.T) {
 	endpoint := serve(t)
 	claim := func(g *Guard, ctx context.Context, key string) error { return g.Claim(ctx, key) }
 	put := func(g *Guard, ctx context.Context, key string) error { return g.Put(ctx, key, nil) }
 	publish := func(g *Guard, ctx context.Context, key string) error {
 		return g.Publish(ctx, key, map[string]io.ReadSeeker{"a": strings.NewReader("a")})
 	}
-	newest := func(g *Guard, ctx context.Context, key string) error { _, err := g.HighestToken(ctx, key); return err }
+	highest := func(g *Guard, ctx context.Context, key string) error { _, err := g.HighestToken(ctx, key); return err }
 	type call func(*Guard, context.Context, string) error
 	for name, tt := range map[string]struct {
 		first, second call
-		token         tokens.Token // of the second
+		token         tokens.Token // for the second call
 	}{
-		"Claim, Publish":                 {claim, publish, 9},
-		"Claim, Publish of a newer one":  {claim, publish, 10},
-		"Claim, Publish of a former one": {claim, publish, 8},
-		"Publish, Put":                   {publish, put, 9},
-		"Publish, Put of a newer one":    {publish, put, 10},
-		"Publish, HighestToken":          {publish, newest, 9},
+		"Claim, Publish":                     {claim, publish, 9},
+		"Claim, Publish with a higher token": {claim, publish, 10},
+		"Claim, Publish with a lower token":  {claim, publish, 8},
+		"Publish, Put":                       {publish, put, 9},
+		"Publish, Put with a higher token":   {publish, put, 10},
+		"Publish, HighestToken":              {publish, highest, 9},
 	} {
-		key, scope := fresh("key"), fresh("scope")
+		key, scope := uniqueName("key"), uniqueName("scope")
 		g := New(newClient(endpoint, newTransport(t), true), bucket, scope)
-		if err := tt.first(g, under(t, scope, 9), key); err != nil {
+		if err := tt.first(g, withToken(t, scope, 9), key); err != nil {
 			t.Fatal(err)
 		}
 		object := objects.Name(key)
 		if _, err := g.store.client.DeleteObject(t.Context(), &s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
 			t.Fatal(err)
 		}
-		if err := tt.second(g, under(t, scope, tt.token), key); !errors.Is(err, guard.ErrFenceLost) {
+		if err := tt.second(g, withToken(t, scope, tt.token), key); !errors.Is(err, guard.ErrFenceLost) {
 			t.Errorf("%s: got %v, want ErrFenceLost", name, err)
 		}
 		if _, etag, err := g.store.get(t.Context(), object); etag != "" || err != nil {
-			t.Errorf("%s: got %q, %v, want that nothing was written", name, etag, err)
+			t.Errorf("%s: got %q, %v, want no object", name, etag, err)
 		}
 	}
 }

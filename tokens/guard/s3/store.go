@@ -17,15 +17,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// store is a bucket, as items wants it.
+// store implements items.Store on a bucket.
 type store struct {
-	client *s3.Client
-	bucket string
-	fields fields
-	most   int64 // bytes of an object that is read
+	client  *s3.Client
+	bucket  string
+	fields  fields
+	maxSize int64 // largest object to read, in bytes
 }
 
-// inline is a store that keeps data, a list of files, in the manifest.
+// inline stores its data, a file list, in the manifest itself.
 type inline struct{ *store }
 
 var (
@@ -35,23 +35,23 @@ var (
 	_ items.Raiser = inline{}
 )
 
-// get reads an object, and its ETag; empty: there is none.
+// get returns an object and its ETag. The ETag is empty if the object is missing.
 func (s *store) get(ctx context.Context, object string) (content []byte, etag string, err error) {
 	r, err := s.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &s.bucket, Key: &object})
 	switch {
-	case absent(err):
+	case isNotFound(err):
 		return nil, "", nil
 	case err != nil:
-		return nil, "", told(err)
+		return nil, "", classify(err)
 	}
 	defer r.Body.Close()
-	if content, err = objects.Read(object, r.Body, r.ContentLength, s.most); err != nil {
+	if content, err = objects.Read(object, r.Body, r.ContentLength, s.maxSize); err != nil {
 		return nil, "", fmt.Errorf("read %q: %w", object, err)
 	}
 	return content, aws.ToString(r.ETag), nil
 }
 
-// version is what items keeps of a manifest: its ETag, and the object of its data.
+// version packs a manifest's ETag and the name of its data object into an Item.Version.
 func version(etag, object string) string { return strings.TrimSuffix(etag+" "+object, " ") }
 
 func parseVersion(v string) (etag, object string) {
@@ -70,46 +70,46 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 		if err != nil || etag == "" {
 			return items.Item{}, err
 		}
-		now, d, err := s.read(key, text, etag)
+		current, d, err := s.decode(key, text, etag)
 		if err != nil || d.Object == "" {
-			return now, err
+			return current, err
 		}
 		content, found, err := s.get(ctx, d.Object)
 		switch {
 		case err != nil:
 			return items.Item{}, err
-		case found != "" && d.fits(content):
-			now.Data = content
-			return now, nil
+		case found != "" && d.matches(content):
+			current.Data = content
+			return current, nil
 		case found != "" || etag == before:
-			return items.Item{}, fmt.Errorf("%w: the object of %q names %q as its data, which is gone or is not what was written: restore it, or write the manifest anew by hand", items.ErrRejected, key, d.Object)
+			return items.Item{}, fmt.Errorf("%w: manifest %q refers to missing or modified object %q; restore it or rewrite the manifest", items.ErrRejected, key, d.Object)
 		}
 		before = etag
 	}
-	return items.Item{}, fmt.Errorf("%w: %q was replaced while it was read, %d times", guard.ErrBusy, key, backoff.MaxConflicts)
+	return items.Item{}, fmt.Errorf("%w: %q changed during each of %d reads", guard.ErrBusy, key, backoff.MaxConflicts)
 }
 
-// read makes an item of the object of a key; d has no Object where the data are in it.
-func (s *store) read(key string, text []byte, etag string) (now items.Item, d data, err error) {
-	m, whole := s.fields.parse(text)
-	now = items.Item{Exists: true, Version: version(etag, "")}
-	if now.Meta, err = s.fields.stamp(key, m); err != nil {
-		return items.Item{}, data{}, err
+// decode converts the object at key to an item. If d.Object is set, the data must be read from it.
+func (s *store) decode(key string, text []byte, etag string) (current items.Item, d dataRef, err error) {
+	m, legacy := s.fields.parse(text)
+	current = items.Item{Exists: true, Version: version(etag, "")}
+	if current.Meta, err = s.fields.meta(key, m); err != nil {
+		return items.Item{}, dataRef{}, err
 	}
 	switch {
-	case whole:
-		now.Data = text
+	case legacy:
+		current.Data = text
 	case m[s.fields.deleted] != nil:
-		now.Deleted = true
+		current.Deleted = true
 	case m[s.fields.files] != nil:
-		now.Data = m[s.fields.files]
+		current.Data = m[s.fields.files]
 	default:
 		if d, err = s.fields.dataOf(key, m); err != nil {
-			return items.Item{}, data{}, err
+			return items.Item{}, dataRef{}, err
 		}
-		now.Version = version(etag, d.Object)
+		current.Version = version(etag, d.Object)
 	}
-	return now, d, nil
+	return current, d, nil
 }
 
 // Swap implements items.Store.
@@ -122,19 +122,18 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 		if err := s.create(ctx, object, bytes.NewReader(w.Next.Data)); err != nil {
 			return "", fmt.Errorf("write the data of %q: %w", w.Key, err)
 		}
-		m.set(s.fields.data, describe(object, w.Next.Data))
+		m.set(s.fields.data, newDataRef(object, w.Next.Data))
 	}
 	etag, err := s.swap(ctx, w.Key, m, w.Prev, w.Next.Meta)
 	if err != nil {
 		return "", err
 	}
-	s.remove(ctx, w)
+	s.removeOldData(ctx, w)
 	return version(etag, object), nil
 }
 
-// remove removes the data of what a write has replaced: nothing names them any more. If
-// that fails they stay, as an orphan.
-func (s *store) remove(ctx context.Context, w items.Swap) {
+// removeOldData deletes the data object that a write replaced. A failure only leaks the object.
+func (s *store) removeOldData(ctx context.Context, w items.Swap) {
 	if _, old := parseVersion(w.Prev.Version); strings.HasPrefix(old, objects.DataPrefix(w.Key)) {
 		_, _ = s.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.bucket, Key: &old})
 	}
@@ -149,32 +148,32 @@ func (s inline) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	s.remove(ctx, w)
+	s.removeOldData(ctx, w)
 	return version(etag, ""), nil
 }
 
-// Raise implements items.Raiser. It leaves the rest of a manifest as it is; what is none it
-// replaces by one.
+// Raise implements items.Raiser. It preserves the rest of a manifest, and converts a legacy object
+// to one.
 func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
 	text, etag, err := s.get(ctx, objects.Name(key))
 	if err != nil {
 		return "", err
 	}
-	was, object := parseVersion(prev.Version)
-	if etag != was {
+	prevETag, object := parseVersion(prev.Version)
+	if etag != prevETag {
 		return "", &items.ConflictError{}
 	}
-	m, whole := s.fields.parse(text)
-	if whole {
+	m, legacy := s.fields.parse(text)
+	if legacy {
 		return s.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Data: text}})
 	}
 	etag, err = s.swap(ctx, key, m, prev, next)
 	return version(etag, object), err
 }
 
-// swap writes the manifest of a key where that of prev is.
+// swap writes key's manifest if the current one is prev.
 func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Item, next items.Meta) (etag string, err error) {
-	s.fields.sign(m, next)
+	s.fields.setMeta(m, next)
 	text, err := json.Marshal(m)
 	if err != nil {
 		return "", err
@@ -182,31 +181,31 @@ func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Ite
 	in := &s3.PutObjectInput{
 		Bucket: &s.bucket, Key: aws.String(objects.Name(key)), Body: bytes.NewReader(text), ContentType: aws.String("application/json"),
 	}
-	was, _ := parseVersion(prev.Version)
+	prevETag, _ := parseVersion(prev.Version)
 	switch {
 	case !prev.Exists:
 		in.IfNoneMatch = aws.String("*")
-	case was == "": // it was not told, so it has to be read
+	case prevETag == "": // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
 	default:
-		in.IfMatch = &was
+		in.IfMatch = &prevETag
 	}
 	ctx, attempts := items.CountAttempts(ctx, "If-Match", "If-None-Match")
 	out, err := s.client.PutObject(ctx, in)
 	if err != nil {
-		return "", attempts.Mark(changed(err))
+		return "", attempts.Mark(swapError(err))
 	}
 	return aws.ToString(out.ETag), nil
 }
 
-// create writes an object that nobody else writes. It may be repeated.
+// create writes an object with a unique name. It is idempotent.
 func (s *store) create(ctx context.Context, object string, content io.ReadSeeker) error {
 	if _, err := content.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
 	_, err := s.client.PutObject(ctx, &s3.PutObjectInput{Bucket: &s.bucket, Key: &object, Body: content, IfNoneMatch: aws.String("*")})
-	if there(err) {
-		return nil // an earlier copy of this request was carried out
+	if isPreconditionFailed(err) {
+		return nil // an earlier attempt succeeded
 	}
-	return told(err)
+	return classify(err)
 }

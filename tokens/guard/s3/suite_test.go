@@ -26,23 +26,23 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-func TestMutants(t *testing.T) { guardtest.RunMutants(t, suiteStores(t)[0]) }
+func TestMutantsAreDetected(t *testing.T) { guardtest.RunMutants(t, suiteStores(t)[0]) }
 
-// suiteStores are a store that keeps all versions, where manifests alone go over the wires, and
-// one that does not, where all that is written does.
+// suiteStores returns a versioned store with faults on manifest writes only, and an unversioned one
+// with faults on all writes.
 func suiteStores(t *testing.T) []guardtest.Store {
 	versions, backend := serveVersions(t)
 	manifests := suiteStore("s3", versions, writesManifest, &versioned{newRaw(t, versions), backend})
 	endpoint := serve(t)
-	dataToo := suiteStore("s3-data-too", endpoint, puts, newRaw(t, endpoint))
-	dataToo.Skips = map[string]string{}
-	for _, name := range []string{"unknown write, then a newer claim", "saved without an answer, then a newer write"} {
-		dataToo.Skips[name+", repeats on"] = "the request without an answer is one of data, which the SDK repeats, and which alone has no effect"
+	allWrites := suiteStore("s3-all-writes", endpoint, puts, newRaw(t, endpoint))
+	allWrites.Skips = map[string]string{}
+	for _, name := range []string{"unacknowledged write, then a newer claim", "lost response, then a newer write"} {
+		allWrites.Skips[name+", retries on"] = "the fault hits the data upload, which the SDK retries and which has no effect by itself"
 	}
-	for _, name := range []string{"64 writers of nothing", "64 writers of a document", "64 updates"} {
-		dataToo.Skips[name] = "it loses no requests, and is run where manifests go over the wires"
+	for _, name := range []string{"64 writers of a new document", "64 writers of an existing document", "64 updates"} {
+		allWrites.Skips[name] = "no requests are lost, so the s3 configuration covers it"
 	}
-	return []guardtest.Store{manifests, dataToo}
+	return []guardtest.Store{manifests, allWrites}
 }
 
 func suiteStore(name, endpoint string, writes func(*http.Request) bool, raw guardtest.Raw) guardtest.Store {
@@ -57,13 +57,11 @@ func newRaw(t *testing.T, endpoint string) *raw {
 	return &raw{New(newClient(endpoint, newTransport(t), false), bucket, "raw").store}
 }
 
-// writesManifest reports whether a request writes what a guard puts under a condition of its
-// ETag, and no data.
 func writesManifest(r *http.Request) bool {
 	return r.Method == http.MethodPut && !strings.Contains(r.URL.Path, ".data/")
 }
 
-// open returns a guard over a client of its own.
+// open returns a guard with its own client.
 func open(t testing.TB, endpoint string, writes func(*http.Request) bool, o guardtest.Options) *Guard {
 	t.Helper()
 	var options []Option
@@ -77,22 +75,22 @@ func open(t testing.TB, endpoint string, writes func(*http.Request) bool, o guar
 		options = append(options, RejectUnfenced())
 	}
 	if o.Down {
-		endpoint = nobody
+		endpoint = unreachable
 	}
 	var rt http.RoundTripper = newTransport(t)
 	if o.Injector != nil {
 		rt = o.Injector.Transport(rt, writes)
 	}
 	if o.Mutant != guardtest.NoMutant {
-		rt = &mutant{base: rt, kind: o.Mutant, fields: fieldsBeside(items.DefaultField)}
+		rt = &mutant{base: rt, kind: o.Mutant, fields: newFields(items.DefaultField)}
 	}
 	return New(newClient(endpoint, rt, o.Retries), bucket, o.Scope, options...)
 }
 
-// nobody is an address at which nobody listens: the kernel gives its port to no test.
-const nobody = "http://127.0.0.1:1"
+// unreachable is an address with no listener.
+const unreachable = "http://127.0.0.1:1"
 
-// raw is the bucket past any guard.
+// raw accesses the bucket without a guard.
 type raw struct{ store *store }
 
 func (r *raw) put(t testing.TB, object string, content []byte) {
@@ -125,14 +123,14 @@ func (r *raw) manifest(t testing.TB, key string) manifest {
 func (r *raw) Seed(t testing.TB, key string, content []byte, token any) {
 	t.Helper()
 	if token == nil {
-		r.put(t, objects.Name(key), content) // as most programs do
+		r.put(t, objects.Name(key), content) // a plain object
 		return
 	}
-	object := objects.DataPrefix(key) + "planted"
+	object := objects.DataPrefix(key) + "injected"
 	r.put(t, object, content)
 	m := manifest{}
 	m.set(r.store.fields.token, token)
-	m.set(r.store.fields.data, describe(object, content))
+	m.set(r.store.fields.data, newDataRef(object, content))
 	r.putManifest(t, key, m)
 }
 
@@ -140,17 +138,17 @@ func (r *raw) Seed(t testing.TB, key string, content []byte, token any) {
 func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
 	m := r.manifest(t, key)
-	stamp, _ := r.store.fields.stamp(key, m)
+	meta, _ := r.store.fields.meta(key, m)
 	anyField := *r.store
 	anyField.fields.token = "unused"
-	now, err := anyField.Load(t.Context(), key)
+	current, err := anyField.Load(t.Context(), key)
 	if err != nil {
 		t.Error(err)
 	}
-	if stamp.WriteID != now.WriteID { // replaced between the two
+	if meta.WriteID != current.WriteID { // replaced between the two reads
 		return r.Inspect(t, "", key)
 	}
-	return stamp.Token, now.Data
+	return meta.Token, current.Data
 }
 
 // SetFence implements guardtest.Raw.
@@ -173,8 +171,7 @@ type versioned struct {
 	backend *s3mem.Backend
 }
 
-// History implements guardtest.History, by the versions of the manifest. This store lists the
-// oldest first.
+// History implements guardtest.History. The fake lists versions oldest first.
 func (v *versioned) History(t testing.TB, _, key string) (all []tokens.Token) {
 	t.Helper()
 	object := objects.Name(key)
@@ -192,19 +189,19 @@ func (v *versioned) History(t testing.TB, _, key string) (all []tokens.Token) {
 
 func (v *versioned) token(t testing.TB, object string, version gofakes3.VersionID) tokens.Token {
 	t.Helper()
-	there, err := v.backend.GetObjectVersion(bucket, object, version, nil)
+	resp, err := v.backend.GetObjectVersion(bucket, object, version, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer there.Contents.Close()
-	text, err := io.ReadAll(there.Contents)
+	defer resp.Contents.Close()
+	text, err := io.ReadAll(resp.Contents)
 	if err != nil {
 		t.Fatal(err)
 	}
 	m, _ := v.store.fields.parse(text)
-	stamp, err := v.store.fields.stamp("", m)
+	meta, err := v.store.fields.meta("", m)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return stamp.Token
+	return meta.Token
 }

@@ -11,21 +11,20 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// What the doc shows is what is sent.
-func TestStatements(t *testing.T) {
+func TestStatementsMatchDialect(t *testing.T) {
 	_, documents := configure(nil)
 	for _, c := range []struct {
 		dialect Dialect
 		want    map[string]string
 	}{
 		{PostgreSQL, map[string]string{
-			"share":     `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock_shared(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token, txid_current() FROM coordd_fence f, gate WHERE f.scope = $1::text FOR SHARE OF f`,
-			"exclusive": `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token FROM coordd_fence f, gate WHERE f.scope = $1::text FOR UPDATE OF f`,
-			"raise":     `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`,
-			"leave":     `INSERT INTO coordd_fence_write (scope, token, slot, write_id) SELECT $1::text, $2::bigint, $3::text, $4::text WHERE txid_current_if_assigned() = $5::bigint ON CONFLICT (scope, token, slot) DO UPDATE SET write_id = excluded.write_id`,
-			"forget":    `DELETE FROM coordd_fence_write WHERE scope = $1 AND token < $2`,
-			"insert":    `INSERT INTO coordd_document (data, last_fencing_token, last_fencing_scope, last_fencing_write, id) VALUES ($1, $2, $3, $4, $5) ON CONFLICT (id) DO NOTHING`,
-			"replace":   `UPDATE coordd_document SET data = $1, last_fencing_token = $2, last_fencing_scope = $3, last_fencing_write = $4 WHERE id = $5 AND last_fencing_write = $6`,
+			"share":         `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock_shared(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token, txid_current() FROM coordd_fence f, gate WHERE f.scope = $1::text FOR SHARE OF f`,
+			"exclusive":     `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token FROM coordd_fence f, gate WHERE f.scope = $1::text FOR UPDATE OF f`,
+			"raise":         `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`,
+			"insertMarker":  `INSERT INTO coordd_fence_write (scope, token, slot, write_id) SELECT $1::text, $2::bigint, $3::text, $4::text WHERE txid_current_if_assigned() = $5::bigint ON CONFLICT (scope, token, slot) DO UPDATE SET write_id = excluded.write_id`,
+			"deleteMarkers": `DELETE FROM coordd_fence_write WHERE scope = $1 AND token < $2`,
+			"insert":        `INSERT INTO coordd_document (data, last_fencing_token, last_fencing_scope, last_fencing_write, id) VALUES ($1, $2, $3, $4, $5) ON CONFLICT (id) DO NOTHING`,
+			"replace":       `UPDATE coordd_document SET data = $1, last_fencing_token = $2, last_fencing_scope = $3, last_fencing_write = $4 WHERE id = $5 AND last_fencing_write = $6`,
 		}},
 		{MySQL, map[string]string{
 			"share":       `SELECT token FROM coordd_fence WHERE scope = ? LOCK IN SHARE MODE`,
@@ -37,11 +36,11 @@ func TestStatements(t *testing.T) {
 			"insert":      `INSERT INTO coordd_document (data, last_fencing_token, last_fencing_scope, last_fencing_write, id) VALUES (?, ?, ?, ?, ?)`,
 		}},
 		{SQLite, map[string]string{
-			"share":   `UPDATE coordd_fence SET token = token WHERE scope = ? RETURNING token`,
-			"save":    `SAVEPOINT coordd_fence`,
-			"release": `RELEASE SAVEPOINT coordd_fence`,
-			"leave":   `INSERT INTO coordd_fence_write (scope, token, slot, write_id) VALUES (?, ?, ?, ?) ON CONFLICT (scope, token, slot) DO UPDATE SET write_id = excluded.write_id`,
-			"adopt":   `UPDATE coordd_document SET data = ?, last_fencing_token = ?, last_fencing_scope = ?, last_fencing_write = ? WHERE id = ? AND COALESCE(last_fencing_write, '') = '' AND COALESCE(last_fencing_token, 0) = ?`,
+			"share":         `UPDATE coordd_fence SET token = token WHERE scope = ? RETURNING token`,
+			"save":          `SAVEPOINT coordd_fence`,
+			"release":       `RELEASE SAVEPOINT coordd_fence`,
+			"insertMarker":  `INSERT INTO coordd_fence_write (scope, token, slot, write_id) VALUES (?, ?, ?, ?) ON CONFLICT (scope, token, slot) DO UPDATE SET write_id = excluded.write_id`,
+			"replaceLegacy": `UPDATE coordd_document SET data = ?, last_fencing_token = ?, last_fencing_scope = ?, last_fencing_write = ? WHERE id = ? AND COALESCE(last_fencing_write, '') = '' AND COALESCE(last_fencing_token, 0) = ?`,
 		}},
 	} {
 		all := reflect.ValueOf(c.dialect.statements(documents))
@@ -52,13 +51,13 @@ func TestStatements(t *testing.T) {
 		}
 		for i := range all.NumField() {
 			if s := all.Field(i).String(); strings.Contains(s, "{") || c.dialect == PostgreSQL && strings.Contains(s, "?") {
-				t.Errorf("%v %s has an open parameter: %s", c.dialect, all.Type().Field(i).Name, s)
+				t.Errorf("%v %s has an unexpanded placeholder: %s", c.dialect, all.Type().Field(i).Name, s)
 			}
 		}
 	}
 }
 
-func TestSchema(t *testing.T) {
+func TestSchemaUsesConfiguredNames(t *testing.T) {
 	for _, d := range []Dialect{PostgreSQL, MySQL, SQLite} {
 		all := Schema(d, Table("mine"), Field("x"))
 		for _, want := range []string{"coordd_fence (", "coordd_fence_write (", "mine (", " x_scope ", " x_write ", "BETWEEN 1 AND 9007199254740991"} {
@@ -67,19 +66,18 @@ func TestSchema(t *testing.T) {
 			}
 		}
 		if strings.Count(all, ";\n") != 3 || strings.Contains(all, "{") {
-			t.Errorf("%v: want three statements without anything open:\n%s", d, all)
+			t.Errorf("%v: want three statements without placeholders:\n%s", d, all)
 		}
 	}
 	if got := Schema(0); got != "" {
-		t.Errorf("of no dialect: got %q", got)
+		t.Errorf("invalid dialect: got %q", got)
 	}
 	if !strings.Contains(Schema(SQLite), "STRICT") || strings.Contains(Schema(MySQL), "scope varchar") {
-		t.Error("scopes must be compared byte by byte, and SQLite must refuse what is no integer")
+		t.Error("scopes must be compared bytewise, and SQLite must reject non-integer tokens")
 	}
 }
 
-// Options and names out of bounds are errors of every call, before anything is sent.
-func TestFaults(t *testing.T) {
+func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	for _, g := range []*Guard{
 		New(nil, 0, "s"), New(nil, 4, "s"), New(nil, SQLite, ""), New(nil, SQLite, "s", Table("a b")), New(nil, SQLite, "s", Table("")), New(nil, SQLite, "s", Field("1")),
 	} {

@@ -8,12 +8,12 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// documents is the table of them. A tombstone's data are NULL.
+// documents implements items.Store on the document table. A tombstone has NULL data.
 type documents struct{ *Guard }
 
 // Load implements items.Store.
 func (s documents) Load(ctx context.Context, key string) (found items.Item, err error) {
-	err = s.repeat(ctx, func() (err error) {
+	err = s.withRetry(ctx, func() (err error) {
 		found, err = s.load(ctx, key)
 		return err
 	})
@@ -40,9 +40,9 @@ func (s documents) load(ctx context.Context, key string) (items.Item, error) {
 	return found, err
 }
 
-// Swap implements items.Store, by a transaction under the fence.
+// Swap implements items.Store with a guarded transaction.
 func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
-	if err := s.outside(ctx); err != nil {
+	if err := s.checkNotNested(ctx); err != nil {
 		return "", err
 	}
 	tx, err := s.begin(ctx, nil, w.Next.Token)
@@ -62,13 +62,13 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 		return "", s.dialect.uncommitted(context.Cause(ctx))
 	}
 	err = tx.Commit()
-	if s.dialect.judge(err) == busy {
-		err = s.dialect.failure(err)
+	if s.dialect.classify(err) == busy {
+		err = s.dialect.wrap(err)
 	}
 	return "", err
 }
 
-// write carries out a swap, and reports whether what was to be replaced was there.
+// write executes a swap and reports whether the row matched w.Prev.
 func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bool, error) {
 	var data any // NULL
 	if !w.Next.Deleted {
@@ -79,7 +79,7 @@ func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bo
 	case w.Prev.WriteID != "":
 		return changed(tx.ExecContext(ctx, s.sql.replace, append(args, s.dialect.text(w.Prev.WriteID))...))
 	case w.Prev.Exists:
-		return changed(tx.ExecContext(ctx, s.sql.adopt, append(args, int64(w.Prev.Token))...))
+		return changed(tx.ExecContext(ctx, s.sql.replaceLegacy, append(args, int64(w.Prev.Token))...))
 	}
 	inserted, err := changed(tx.ExecContext(ctx, s.sql.insert, args...))
 	if s.dialect.isDuplicate(err) {
@@ -88,8 +88,8 @@ func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bo
 	return inserted, err
 }
 
-// changed reports whether a statement has changed a row. All of them write a new id, so
-// that MySQL counts alike the rows that it has found and those that it has changed.
+// changed reports whether a statement affected a row. Every statement writes a new ID, so MySQL's
+// count does not depend on clientFoundRows.
 func changed(r sql.Result, err error) (bool, error) {
 	if err != nil {
 		return false, err

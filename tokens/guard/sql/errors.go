@@ -12,134 +12,131 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// verdict is what an error says about the statement that it is the answer to.
-type verdict int
+// outcome classifies the error of a statement.
+type outcome int
 
 const (
-	// unclear: the statement may have taken effect, or still may.
-	unclear verdict = iota
-	// busy: it has not, since others were in the way. The transaction is to be repeated.
+	// uncertain: the statement may have taken effect, or still may.
+	uncertain outcome = iota
+	// busy: it conflicted with another transaction and can be retried.
 	busy
-	// refused: it has not, and would not the next time.
-	refused
+	// rejected: it had no effect, and a retry would also fail.
+	rejected
 	// unsent: it never left this process.
 	unsent
 )
 
-// judge tells what an error of the database's driver says. Drivers are not linked: their
-// errors are known by what they have in common.
+// classify returns the outcome for a driver error. No driver is imported, so it recognizes errors
+// by their shape:
 //
-//   - PostgreSQL: a method SQLState() string (pgx, lib/pq).
-//   - MySQL: a struct with an integer field Number (go-sql-driver/mysql).
-//   - SQLite: a method Code() int (modernc.org/sqlite), or a struct with an integer field
-//     Code (mattn/go-sqlite3), of a type that has "sqlite" in its package's path or its name.
-//
-// What none of these has is an error of the connection, of the driver or of the context.
-func (d Dialect) judge(err error) verdict {
+//   - PostgreSQL: a SQLState() string method (pgx, lib/pq).
+//   - MySQL: an integer field Number (go-sql-driver/mysql).
+//   - SQLite: a Code() int method (modernc.org/sqlite) or an integer field Code (mattn/go-sqlite3),
+//     on a type with "sqlite" in its name or package path.
+func (d Dialect) classify(err error) outcome {
 	if dial := (*net.OpError)(nil); errors.As(err, &dial) && dial.Op == "dial" {
 		return unsent
 	}
 	switch d {
 	case PostgreSQL:
-		return judgePostgres(sqlState(err))
+		return classifyPostgres(sqlState(err))
 	case MySQL:
-		return judgeMySQL(number(err, "Number"))
+		return classifyMySQL(errorNumber(err, "Number"))
 	case SQLite:
-		return judgeSQLite(sqliteCode(err))
+		return classifySQLite(sqliteCode(err))
 	}
-	return unclear
+	return uncertain
 }
 
-func judgePostgres(state string) verdict {
+func classifyPostgres(state string) outcome {
 	switch {
 	case state == "":
-		return unclear
+		return uncertain
 	case slices.Contains([]string{
 		"40001", // serialization failure
 		"40P01", // deadlock
-		"55P03", // lock_timeout has passed
+		"55P03", // lock_timeout expired
 		"53300", // too many connections
 	}, state):
 		return busy
-	case state == "57P03": // the server does not take connections yet
+	case state == "57P03": // not accepting connections yet
 		return unsent
-	case state == "40003", // it is not known whether the statement has completed
-		state == "57014",                // statement_timeout has passed, or it was cancelled
-		strings.HasPrefix(state, "08"),  // the connection broke
-		strings.HasPrefix(state, "57P"), // the server ends the connection, perhaps after a commit
+	case state == "40003", // statement completion unknown
+		state == "57014",                // timed out or canceled
+		strings.HasPrefix(state, "08"),  // connection failure
+		strings.HasPrefix(state, "57P"), // server closed the connection, possibly after a commit
 		strings.HasPrefix(state, "58"), strings.HasPrefix(state, "XX"):
-		return unclear
+		return uncertain
 	}
-	return refused
+	return rejected
 }
 
-func judgeMySQL(number int64) verdict {
+func classifyMySQL(number int64) outcome {
 	switch number {
 	case 0:
-		return unclear
+		return uncertain
 	case 1213, // deadlock
-		1205, // innodb_lock_wait_timeout has passed
+		1205, // innodb_lock_wait_timeout expired
 		1020, // innodb_snapshot_isolation: the row has changed since the snapshot
 		1040: // too many connections
 		return busy
-	case 1053, 1079, // the server shuts down
-		1152, 1153, 1154, 1155, 1156, 1157, 1158, 1159, 1160, 1161, 1184, // the connection broke
+	case 1053, 1079, // server shutdown
+		1152, 1153, 1154, 1155, 1156, 1157, 1158, 1159, 1160, 1161, 1184, // connection failure
 		1180, // an error during COMMIT
 		1317, // the statement was interrupted
 		1927, // the connection was killed
-		1969: // max_statement_time has passed
-		return unclear
+		1969: // max_statement_time expired
+		return uncertain
 	}
-	return refused
+	return rejected
 }
 
-func judgeSQLite(code int64) verdict {
-	switch code & 0xff { // above that there are details
-	case 0, 9, 10: // none; interrupted; a fault of the disk
-		return unclear
+func classifySQLite(code int64) outcome {
+	switch code & 0xff { // the primary result code
+	case 0, 9, 10: // no code, INTERRUPT, IOERR
+		return uncertain
 	case 5, 6: // BUSY, LOCKED
 		return busy
-	case 14: // the file cannot be opened
+	case 14: // CANTOPEN
 		return unsent
 	}
-	return refused
+	return rejected
 }
 
-// isDuplicate reports whether a row or a table was there already.
+// isDuplicate reports whether err says that a row or table already exists.
 func (d Dialect) isDuplicate(err error) bool {
 	switch d {
 	case PostgreSQL:
 		return slices.Contains([]string{"23505", "42P07", "42710"}, sqlState(err))
 	case MySQL:
-		return number(err, "Number") == 1062
+		return errorNumber(err, "Number") == 1062
 	}
 	return false
 }
 
-// isNoSavepoint reports whether a savepoint to be released was gone with its transaction.
+// isNoSavepoint reports whether RELEASE failed because the savepoint does not exist.
 func (d Dialect) isNoSavepoint(err error) bool {
 	switch d {
 	case MySQL:
-		return number(err, "Number") == 1305
-	case SQLite: // it has no code of its own for that; nothing else makes a RELEASE an SQLITE_ERROR
+		return errorNumber(err, "Number") == 1305
+	case SQLite: // there is no specific code, but this is the only SQLITE_ERROR from RELEASE
 		return sqliteCode(err)&0xff == 1
 	}
 	return false
 }
 
-// ends reports whether an error may be what has ended its transaction, all of which is undone
-// then: in MySQL that of a deadlock is.
-func (d Dialect) ends(err error) bool { return d == MySQL && d.judge(err) == busy }
+// mayRollBack reports whether err is a conflict that can roll back the whole transaction.
+func (d Dialect) mayRollBack(err error) bool { return d == MySQL && d.classify(err) == busy }
 
-// failure is an error of a statement of its own, with what is certain about it.
-func (d Dialect) failure(err error) error {
+// wrap adds the sentinel for its outcome to the error of a standalone statement.
+func (d Dialect) wrap(err error) error {
 	if err == nil {
 		return nil
 	}
-	switch d.judge(err) {
+	switch d.classify(err) {
 	case busy:
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)
-	case refused:
+	case rejected:
 		return fmt.Errorf("%w: %w", items.ErrRejected, err)
 	case unsent:
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
@@ -147,13 +144,12 @@ func (d Dialect) failure(err error) error {
 	return err
 }
 
-// uncommitted is an error of a transaction of which no COMMIT was sent: whatever it is,
-// nothing was saved.
+// uncommitted wraps an error that occurred before COMMIT was sent, so nothing was saved.
 func (d Dialect) uncommitted(err error) error {
-	if d.judge(err) == unclear {
-		return fmt.Errorf("%w: the transaction ended before its COMMIT: %w", guard.ErrNotSent, err)
+	if d.classify(err) == uncertain {
+		return fmt.Errorf("%w: transaction failed before COMMIT: %w", guard.ErrNotSent, err)
 	}
-	return d.failure(err)
+	return d.wrap(err)
 }
 
 func sqlState(err error) string {
@@ -164,10 +160,10 @@ func sqlState(err error) string {
 	return ""
 }
 
-// sqliteCode is the code of the first error in err's tree that is SQLite's; 0: none is. Many
-// other errors have a Code, too.
+// sqliteCode returns the first SQLite result code in err's tree, or 0. It checks the type's name
+// because many unrelated errors also have a Code.
 func sqliteCode(err error) int64 {
-	return first(err, func(err error) int64 {
+	return firstCode(err, func(err error) int64 {
 		t := reflect.TypeOf(err)
 		if t.Kind() == reflect.Pointer {
 			t = t.Elem()
@@ -178,18 +174,17 @@ func sqliteCode(err error) int64 {
 		if e, ok := err.(interface{ Code() int }); ok {
 			return int64(e.Code())
 		}
-		return integer(reflect.ValueOf(err), "Code")
+		return intField(reflect.ValueOf(err), "Code")
 	})
 }
 
-// number returns the integer field of that name of the first error in err's tree that has
-// one; 0: none has.
-func number(err error, field string) int64 {
-	return first(err, func(err error) int64 { return integer(reflect.ValueOf(err), field) })
+// errorNumber returns the first nonzero value of the named field in err's tree, or 0.
+func errorNumber(err error, field string) int64 {
+	return firstCode(err, func(err error) int64 { return intField(reflect.ValueOf(err), field) })
 }
 
-// first returns the first code in err's tree that is not 0.
-func first(err error, code func(error) int64) int64 {
+// firstCode returns the first nonzero code in err's tree, or 0.
+func firstCode(err error, code func(error) int64) int64 {
 	if err == nil {
 		return 0
 	}
@@ -198,10 +193,10 @@ func first(err error, code func(error) int64) int64 {
 	}
 	switch e := err.(type) {
 	case interface{ Unwrap() error }:
-		return first(e.Unwrap(), code)
+		return firstCode(e.Unwrap(), code)
 	case interface{ Unwrap() []error }:
 		for _, inner := range e.Unwrap() {
-			if n := first(inner, code); n != 0 {
+			if n := firstCode(inner, code); n != 0 {
 				return n
 			}
 		}
@@ -209,7 +204,7 @@ func first(err error, code func(error) int64) int64 {
 	return 0
 }
 
-func integer(v reflect.Value, field string) int64 {
+func intField(v reflect.Value, field string) int64 {
 	if v.Kind() == reflect.Pointer {
 		v = v.Elem()
 	}

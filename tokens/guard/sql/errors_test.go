@@ -14,7 +14,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// The errors of drivers, as these have them.
+// These types imitate the errors of real drivers.
 
 type pgError string
 
@@ -33,7 +33,7 @@ type sqliteError struct{ code int }
 func (e *sqliteError) Error() string { return fmt.Sprint("code ", e.code) }
 func (e *sqliteError) Code() int     { return e.code }
 
-// coded is an error with a code that is of no database.
+// coded is an error with a code that does not come from a database.
 type coded struct{ Number int }
 
 func (e coded) Error() string { return fmt.Sprint("code ", e.Number) }
@@ -41,7 +41,7 @@ func (e coded) Code() int     { return e.Number }
 
 type errNo int
 
-// sqliteStruct is an error as a driver has it that gives the code by a field.
+// sqliteStruct imitates a driver that exposes the code as a field.
 type sqliteStruct struct {
 	Code         errNo
 	ExtendedCode int
@@ -49,7 +49,6 @@ type sqliteStruct struct {
 
 func (e sqliteStruct) Error() string { return fmt.Sprint("code ", int(e.Code)) }
 
-// databaseError is the error of a code.
 func databaseError(d Dialect, code string) error {
 	n, _ := strconv.Atoi(code)
 	switch d {
@@ -61,67 +60,66 @@ func databaseError(d Dialect, code string) error {
 	return &sqliteError{n}
 }
 
-func TestJudge(t *testing.T) {
+func TestClassifyDriverErrors(t *testing.T) {
 	for _, c := range []struct {
 		dialect Dialect
-		want    verdict
+		want    outcome
 		codes   []string
 	}{
 		{PostgreSQL, busy, []string{"40001", "40P01", "55P03", "53300"}},
-		{PostgreSQL, unclear, []string{"40003", "08006", "08003", "57014", "57P01", "57P02", "58030", "XX000", ""}},
-		{PostgreSQL, refused, []string{"23505", "23514", "42501", "42P01", "22021", "25006", "25P02"}},
+		{PostgreSQL, uncertain, []string{"40003", "08006", "08003", "57014", "57P01", "57P02", "58030", "XX000", ""}},
+		{PostgreSQL, rejected, []string{"23505", "23514", "42501", "42P01", "22021", "25006", "25P02"}},
 		{PostgreSQL, unsent, []string{"57P03"}},
 		{MySQL, busy, []string{"1213", "1205", "1020", "1040"}},
-		{MySQL, unclear, []string{"1053", "1317", "1180", "1927", "0"}},
-		{MySQL, refused, []string{"1062", "1045", "1142", "1146", "1406", "4025"}},
+		{MySQL, uncertain, []string{"1053", "1317", "1180", "1927", "0"}},
+		{MySQL, rejected, []string{"1062", "1045", "1142", "1146", "1406", "4025"}},
 		{SQLite, busy, []string{"5", "6", "261", "517", "262"}},
-		{SQLite, unclear, []string{"0", "9", "10", "266"}},
-		{SQLite, refused, []string{"1", "8", "13", "19", "1555", "2067"}},
+		{SQLite, uncertain, []string{"0", "9", "10", "266"}},
+		{SQLite, rejected, []string{"1", "8", "13", "19", "1555", "2067"}},
 		{SQLite, unsent, []string{"14"}},
 	} {
 		for _, code := range c.codes {
 			err := databaseError(c.dialect, code)
-			for _, err := range []error{err, fmt.Errorf("in a function: %w", err), errors.Join(io.EOF, err)} {
-				if got := c.dialect.judge(err); got != c.want {
-					t.Errorf("%v: %v: got verdict %d, want %d", c.dialect, err, got, c.want)
+			for _, err := range []error{err, fmt.Errorf("wrapped: %w", err), errors.Join(io.EOF, err)} {
+				if got := c.dialect.classify(err); got != c.want {
+					t.Errorf("%v: %v: got outcome %d, want %d", c.dialect, err, got, c.want)
 				}
 			}
 		}
 	}
-	if got := SQLite.judge(sqliteStruct{Code: 5, ExtendedCode: 517}); got != busy {
+	if got := SQLite.classify(sqliteStruct{Code: 5, ExtendedCode: 517}); got != busy {
 		t.Errorf("a struct with a field Code: got %d, want %d", got, busy)
 	}
 }
 
-// What comes of the connection, or of another database's driver, says nothing.
-func TestJudgeOtherErrors(t *testing.T) {
+func TestClassifyNonDriverErrors(t *testing.T) {
 	dial := &net.OpError{Op: "dial", Net: "tcp", Err: errors.New("connection refused")}
 	read := &net.OpError{Op: "read", Net: "tcp", Err: errors.New("connection reset")}
 	for _, d := range []Dialect{PostgreSQL, MySQL, SQLite} {
 		for _, err := range []error{nil, read, io.ErrUnexpectedEOF, driver.ErrBadConn, context.Canceled, errors.New("Error 1213 (40001): Deadlock")} {
-			if got := d.judge(err); got != unclear {
-				t.Errorf("%v: %v: got %d, want %d", d, err, got, unclear)
+			if got := d.classify(err); got != uncertain {
+				t.Errorf("%v: %v: got %d, want %d", d, err, got, uncertain)
 			}
 		}
-		if got := d.judge(fmt.Errorf("connect: %w", dial)); got != unsent {
+		if got := d.classify(fmt.Errorf("connect: %w", dial)); got != unsent {
 			t.Errorf("%v: %v: got %d, want %d", d, dial, got, unsent)
 		}
 	}
-	if got := SQLite.judge(coded{5}); got != unclear {
-		t.Errorf("an error with a code of something else: got %d, want %d", got, unclear)
+	if got := SQLite.classify(coded{5}); got != uncertain {
+		t.Errorf("unrelated error with a code: got %d, want %d", got, uncertain)
 	}
-	if got := SQLite.judge(fmt.Errorf("%w, so %w", coded{1}, &sqliteError{5})); got != busy {
-		t.Errorf("such an error beside SQLite's: got %d, want %d", got, busy)
+	if got := SQLite.classify(fmt.Errorf("%w, so %w", coded{1}, &sqliteError{5})); got != busy {
+		t.Errorf("unrelated error joined with a SQLite error: got %d, want %d", got, busy)
 	}
-	if got := PostgreSQL.judge(&mysqlError{Number: 1213}); got != unclear {
-		t.Errorf("an error of another database: got %d, want %d", got, unclear)
+	if got := PostgreSQL.classify(&mysqlError{Number: 1213}); got != uncertain {
+		t.Errorf("an error of another database: got %d, want %d", got, uncertain)
 	}
 }
 
-func TestFailure(t *testing.T) {
+func TestWrapAddsSentinel(t *testing.T) {
 	for _, c := range []struct {
 		code        string
-		want        error // nil: as it is
+		want        error // nil: unchanged
 		uncommitted error
 	}{
 		{"40001", guard.ErrBusy, guard.ErrBusy},
@@ -130,15 +128,15 @@ func TestFailure(t *testing.T) {
 		{"57P01", nil, guard.ErrNotSent},
 	} {
 		err := pgError(c.code)
-		if got := PostgreSQL.failure(err); !errors.Is(got, err) || c.want != nil && !errors.Is(got, c.want) || c.want == nil && got != err {
-			t.Errorf("failure of %v: got %v, want it with %v", err, got, c.want)
+		if got := PostgreSQL.wrap(err); !errors.Is(got, err) || c.want != nil && !errors.Is(got, c.want) || c.want == nil && got != err {
+			t.Errorf("wrap(%v) = %v, want it to match %v", err, got, c.want)
 		}
 		if got := PostgreSQL.uncommitted(err); !errors.Is(got, err) || !errors.Is(got, c.uncommitted) {
-			t.Errorf("uncommitted with %v: got %v, want it with %v", err, got, c.uncommitted)
+			t.Errorf("uncommitted(%v) = %v, want it to match %v", err, got, c.uncommitted)
 		}
 	}
-	if got := PostgreSQL.failure(nil); got != nil {
-		t.Errorf("failure of nil: got %v", got)
+	if got := PostgreSQL.wrap(nil); got != nil {
+		t.Errorf("wrap(nil) = %v", got)
 	}
 }
 
@@ -170,7 +168,7 @@ func TestIsNoSavepoint(t *testing.T) {
 		{MySQL, "1305", true},
 		{MySQL, "1213", false},
 		{SQLite, "1", true},
-		{SQLite, "5", false}, // an open statement that writes
+		{SQLite, "5", false}, // a write statement is still open
 		{PostgreSQL, "3B001", false},
 	} {
 		if got := c.dialect.isNoSavepoint(databaseError(c.dialect, c.code)); got != c.want {

@@ -10,9 +10,9 @@ import (
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// In a child of `coordd run` the environment has the token.
+// A command started by `coordd run` reads its token from the environment.
 func Example() {
-	var db *sql.DB // of the program's own driver
+	var db *sql.DB // opened with your driver
 	fence, err := guard.FromEnv()
 	if err != nil {
 		log.Print(err)
@@ -29,11 +29,11 @@ func Example() {
 	})
 	switch {
 	case errors.Is(err, guard.ErrUnknown):
-		log.Print("it may have been booked: ", err)
+		log.Print("the payment may have been committed: ", err)
 	case errors.Is(err, guard.ErrStale):
-		log.Print("a newer holder does it: ", err)
+		log.Print("lease lost to a newer holder: ", err)
 	case err != nil:
-		log.Print("nothing was booked: ", err)
+		log.Print("the payment was not committed: ", err)
 	}
 }
 

@@ -14,30 +14,29 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// fake is a PostgreSQL that knows the fence of one scope and the marks of transactions.
+// fake is a PostgreSQL driver that models one fence and its commit markers.
 type fake struct {
-	mu    sync.Mutex // guards what follows
-	fence tokens.Token
-	marks map[string]string // ids, by slot
-	sent  []string          // what was sent, each by a word
-	ids   int64             // of transactions, the last
+	mu      sync.Mutex // guards what follows
+	fence   tokens.Token
+	markers map[string]string // write IDs by slot
+	sent    []string          // one keyword per statement
+	ids     int64             // last transaction ID
 
-	// fail says what comes of a statement (its text) instead.
+	// fail returns the error to inject for a statement, if any.
 	fail func(query string) error
-	// commit is what comes of each COMMIT, in turn; then they succeed.
+	// commit holds the results of the next COMMITs. Later ones succeed.
 	commit []commit
 }
 
-// commit is an answer: an error, after it was carried out or instead.
+// commit is the scripted result of a COMMIT.
 type commit struct {
 	err     error
 	saved   bool
-	raiseTo tokens.Token // by a claim that comes right after it, and removes all marks
+	raiseTo tokens.Token // a claim that follows at once and removes all markers
 }
 
-// open returns a guard over a fake, and closes its pool when t ends.
 func (f *fake) open(t testing.TB) *Guard {
-	f.marks = map[string]string{}
+	f.markers = map[string]string{}
 	db := sql.OpenDB(f)
 	t.Cleanup(func() { _ = db.Close() })
 	return New(db, PostgreSQL, "s")
@@ -46,39 +45,40 @@ func (f *fake) open(t testing.TB) *Guard {
 func (f *fake) Connect(context.Context) (driver.Conn, error) { return &fakeConn{fake: f}, nil }
 func (f *fake) Driver() driver.Driver                        { return nil }
 
-// log is what was sent.
+// log returns the keywords of the statements received.
 func (f *fake) log() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return strings.Join(f.sent, " ")
 }
 
-// fakeConn is a connection; id is its transaction's (0: none), and left the mark that this
-// leaves, slot and id.
+// fakeConn holds the current transaction's ID (0 for none) and pending marker (slot and write ID).
 type fakeConn struct {
 	*fake
-	id   int64
-	left []string
+	id      int64
+	pending []string
 }
 
-func (c *fakeConn) Prepare(string) (driver.Stmt, error) { return nil, errors.New("not prepared") }
-func (c *fakeConn) Close() error                        { return nil }
-func (c *fakeConn) Begin() (driver.Tx, error)           { return nil, errors.New("not without a context") }
+func (c *fakeConn) Prepare(string) (driver.Stmt, error) {
+	return nil, errors.New("Prepare is not supported")
+}
+func (c *fakeConn) Close() error              { return nil }
+func (c *fakeConn) Begin() (driver.Tx, error) { return nil, errors.New("use BeginTx") }
 
 func (c *fakeConn) BeginTx(context.Context, driver.TxOptions) (driver.Tx, error) {
 	c.begin()
-	return c, c.note("BEGIN", "BEGIN")
+	return c, c.record("BEGIN", "BEGIN")
 }
 
 func (c *fakeConn) begin() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ids++
-	c.id, c.left = c.ids, nil
+	c.id, c.pending = c.ids, nil
 }
 
-// note takes down what is sent, and returns what comes of it.
-func (f *fake) note(word, query string) error {
+// record logs a statement and returns the error to inject.
+func (f *fake) record(word, query string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.sent = append(f.sent, word)
@@ -98,7 +98,7 @@ func (c *fakeConn) ExecContext(_ context.Context, query string, args []driver.Na
 	case isClaim:
 		word = "CLAIM"
 	}
-	if err := c.note(word, query); err != nil {
+	if err := c.record(word, query); err != nil {
 		return nil, err
 	}
 	c.mu.Lock()
@@ -109,7 +109,7 @@ func (c *fakeConn) ExecContext(_ context.Context, query string, args []driver.Na
 	case isMark && args[4].Value.(int64) != c.id:
 		return driver.RowsAffected(0), nil
 	case isMark:
-		c.left = []string{args[2].Value.(string), args[3].Value.(string)}
+		c.pending = []string{args[2].Value.(string), args[3].Value.(string)}
 	case isClaim:
 		c.fence = max(c.fence, tokens.Token(args[1].Value.(int64)))
 	}
@@ -124,14 +124,14 @@ func (c *fakeConn) QueryContext(_ context.Context, query string, args []driver.N
 	case strings.HasSuffix(query, "FOR UPDATE OF f"):
 		word = "LOCK"
 	}
-	if err := c.note(word, query); err != nil {
+	if err := c.record(word, query); err != nil {
 		return nil, err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
 	case strings.Contains(query, "FROM coordd_fence_write"):
-		id, found := c.marks[args[2].Value.(string)]
+		id, found := c.markers[args[2].Value.(string)]
 		return &fakeRow{values: []driver.Value{id}, none: !found}, nil
 	case word == "SHARE":
 		return &fakeRow{values: []driver.Value{int64(c.fence), c.id}, none: c.fence == 0}, nil
@@ -140,28 +140,28 @@ func (c *fakeConn) QueryContext(_ context.Context, query string, args []driver.N
 }
 
 func (c *fakeConn) Commit() error {
-	if err := c.note("COMMIT", "COMMIT"); err != nil {
+	if err := c.record("COMMIT", "COMMIT"); err != nil {
 		return err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	answer := commit{saved: true}
+	result := commit{saved: true}
 	if len(c.commit) > 0 {
-		answer, c.fake.commit = c.commit[0], c.commit[1:]
+		result, c.fake.commit = c.commit[0], c.commit[1:]
 	}
-	if answer.saved && c.left != nil {
-		c.marks[c.left[0]] = c.left[1]
+	if result.saved && c.pending != nil {
+		c.markers[c.pending[0]] = c.pending[1]
 	}
-	if answer.raiseTo != 0 {
-		c.fence = answer.raiseTo
-		clear(c.marks)
+	if result.raiseTo != 0 {
+		c.fence = result.raiseTo
+		clear(c.markers)
 	}
-	return answer.err
+	return result.err
 }
 
-func (c *fakeConn) Rollback() error { return c.note("ROLLBACK", "ROLLBACK") }
+func (c *fakeConn) Rollback() error { return c.record("ROLLBACK", "ROLLBACK") }
 
-// fakeRow is one row, or none.
+// fakeRow is a result with at most one row.
 type fakeRow struct {
 	values []driver.Value
 	none   bool
@@ -178,7 +178,6 @@ func (r *fakeRow) Next(into []driver.Value) error {
 	return nil
 }
 
-// sentTimes is how often a word was sent.
 func (f *fake) sentTimes(word string) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()

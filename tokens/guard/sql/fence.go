@@ -11,19 +11,18 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-// fence is the scope's row of coordd_fence.
+// fence implements items.Fence on the scope's row in coordd_fence.
 type fence struct{ *Guard }
 
-// sender is a pool, or one connection of it.
-type sender interface {
+// querier is a *sql.DB or a *sql.Conn.
+type querier interface {
 	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
 	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
 }
 
-// Raise implements items.Fence. It waits for the end of all transactions that share the
-// fence under a lower token.
+// Raise implements items.Fence. It waits for all guarded transactions with lower tokens to end.
 func (f fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) {
-	if err := f.outside(ctx); err != nil {
+	if err := f.checkNotNested(ctx); err != nil {
 		return 0, err
 	}
 	if f.dialect != MySQL {
@@ -31,71 +30,70 @@ func (f fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) 
 	}
 	conn, err := f.db.Conn(ctx)
 	if err != nil {
-		return 0, f.dialect.failure(err)
+		return 0, f.dialect.wrap(err)
 	}
 	defer func() { _ = conn.Close() }()
-	if err := f.commits(ctx, conn); err != nil {
+	if err := f.checkAutocommit(ctx, conn); err != nil {
 		return 0, err
 	}
 	return f.raise(ctx, conn, t)
 }
 
-// commits sees that MySQL commits by itself what is sent over a connection: else a claim
-// takes effect for nobody.
-func (f fence) commits(ctx context.Context, conn *sql.Conn) error {
-	var on bool
-	if err := conn.QueryRowContext(ctx, `SELECT @@autocommit`).Scan(&on); err != nil {
-		return f.dialect.failure(err)
+// checkAutocommit rejects a MySQL connection on which a claim would never be committed.
+func (f fence) checkAutocommit(ctx context.Context, conn *sql.Conn) error {
+	var q bool
+	if err := conn.QueryRowContext(ctx, `SELECT @@autocommit`).Scan(&q); err != nil {
+		return f.dialect.wrap(err)
 	}
-	if !on {
-		return &guard.InvalidError{Field: "autocommit", Value: "0", Want: "1 on each connection of the pool (see its DSN, init_connect, and SET): else no claim is committed"}
+	if !q {
+		return &guard.InvalidError{Field: "autocommit", Value: "0", Want: "1 on every connection, so that claims are committed; check the DSN and init_connect"}
 	}
 	return nil
 }
 
-func (f fence) raise(ctx context.Context, on sender, t tokens.Token) (tokens.Token, error) {
-	now, err := f.read(ctx, on)
-	if now >= t || err != nil {
-		return now, err
+func (f fence) raise(ctx context.Context, q querier, t tokens.Token) (tokens.Token, error) {
+	current, err := f.read(ctx, q)
+	if current >= t || err != nil {
+		return current, err
 	}
 	scope, token := f.dialect.text(f.Scope()), int64(t)
 	switch {
 	case f.sql.insertFence == "":
-		_, err = on.ExecContext(ctx, f.sql.raise, scope, token)
-	case now == 0:
-		_, err = on.ExecContext(ctx, f.sql.insertFence, scope, token)
+		_, err = q.ExecContext(ctx, f.sql.raise, scope, token)
+	case current == 0:
+		_, err = q.ExecContext(ctx, f.sql.insertFence, scope, token)
 	default:
-		_, err = on.ExecContext(ctx, f.sql.raise, token, scope, token)
+		_, err = q.ExecContext(ctx, f.sql.raise, token, scope, token)
 	}
 	if err != nil && !f.dialect.isDuplicate(err) {
-		return 0, f.dialect.failure(err)
+		return 0, f.dialect.wrap(err)
 	}
-	if now, err = f.read(ctx, on); err == nil && now < t {
-		err = fmt.Errorf("%w: another has claimed %q at the same time", guard.ErrBusy, f.Scope())
+	if current, err = f.read(ctx, q); err == nil && current < t {
+		err = fmt.Errorf("%w: concurrent claim of %q", guard.ErrBusy, f.Scope())
 	}
-	if now == t {
-		// Whoever still looks for these finds the greater token. What remains for an error here
-		// the next claim removes.
-		_, _ = on.ExecContext(ctx, f.sql.forget, scope, token)
+	if current == t {
+		// A former holder that looks for its marker sees the higher token instead. If the delete
+		// fails, the next claim cleans up.
+		_, _ = q.ExecContext(ctx, f.sql.deleteMarkers, scope, token)
 	}
-	return now, err
+	return current, err
 }
 
 // Read implements items.Fence.
 func (f fence) Read(ctx context.Context) (tokens.Token, error) { return f.read(ctx, f.db) }
 
-func (f fence) read(ctx context.Context, on sender) (now tokens.Token, err error) {
-	err = f.repeat(ctx, func() (err error) {
-		now, err = f.scanToken(on.QueryRowContext(ctx, f.sql.readFence, f.dialect.text(f.Scope())))
+func (f fence) read(ctx context.Context, q querier) (current tokens.Token, err error) {
+	err = f.withRetry(ctx, func() (err error) {
+		current, err = f.scanToken(q.QueryRowContext(ctx, f.sql.readFence, f.dialect.text(f.Scope())))
 		return err
 	})
-	return now, err
+	return current, err
 }
 
-// scanToken reads the fence's token, and the columns beside it; 0: there is no fence.
-func (g *Guard) scanToken(row *sql.Row, beside ...any) (tokens.Token, error) {
+// scanToken scans the fence's token, or 0 if there is no row, and any extra columns.
+func (g *Guard) scanToken(row *sql.Row, extra ...any) (tokens.Token, error) {
 	var v any
-	switch err := row.Scan(append([]any{&v}, beside...)...); {
+	switch err := row.Scan(append([]any{&v}, extra...)...); {
 	case errors.Is(err, sql.ErrNoRows):
 		return 0, nil
 	case err != nil:
@@ -104,18 +102,18 @@ func (g *Guard) scanToken(row *sql.Row, beside ...any) (tokens.Token, error) {
 	return parseToken(g.Scope(), "token", v)
 }
 
-// parseToken is the token in a field of key's row.
+// parseToken converts a scanned value to a token. key and field are used in the error.
 func parseToken(key, field string, v any) (tokens.Token, error) {
 	text := fmt.Sprint(v)
-	whole := false
+	isInt := false
 	switch v := v.(type) {
 	case int64, uint64:
-		whole = true
-	case []byte: // so a driver may have what the database sent as text
-		text, whole = string(v), true
+		isInt = true
+	case []byte: // drivers that use the text protocol
+		text, isInt = string(v), true
 	}
 	n, err := strconv.ParseInt(text, 10, 64)
-	if !whole || err != nil || n < 1 || n > int64(tokens.Max) {
+	if !isInt || err != nil || n < 1 || n > int64(tokens.Max) {
 		return 0, &guard.CorruptTokenError{Key: key, Field: field, Value: text[:min(len(text), 40)]}
 	}
 	return tokens.Token(n), nil

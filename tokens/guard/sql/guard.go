@@ -2,15 +2,16 @@ package sqlguard
 
 import (
 	"cmp"
+	"context"
 	"database/sql"
 
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-// Guard is the fence of one lease in a database. It is a guard.Documents, over a table of
-// their own, and guards transactions on the caller's tables. Its methods are safe for
-// concurrent use.
+// Guard guards the transactions of one lease in one database, and implements guard.Documents. It is
+// safe for concurrent use.
 type Guard struct {
 	*items.Documents
 	db      *sql.DB
@@ -22,12 +23,11 @@ type Guard struct {
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option changes what New returns. None of them bears on transactions.
+// Option configures the guard's document table. Options do not affect WithinTx.
 type Option func(*items.Config, *table)
 
-// Table names the table of documents (default coordd_document): the keys of one table are
-// of all scopes together. An existing one is adopted if it has the columns of Schema, of
-// these types.
+// Table sets the document table (default coordd_document). All scopes in a table share one key
+// space. An existing table works if it has the columns in Schema.
 func Table(name string) Option {
 	return func(c *items.Config, t *table) {
 		t.name = name
@@ -35,9 +35,8 @@ func Table(name string) Option {
 	}
 }
 
-// Field names the token's column in the table of documents (default last_fencing_token),
-// and with it those of scope and write id, name_scope and name_write (default
-// last_fencing_scope and last_fencing_write).
+// Field sets the token column of the document table (default last_fencing_token). With Field("x"),
+// the scope and write ID are stored in x_scope and x_write.
 func Field(name string) Option {
 	return func(c *items.Config, t *table) {
 		c.Field, t.token = name, name
@@ -46,12 +45,11 @@ func Field(name string) Option {
 	}
 }
 
-// WriteOnce has the second write of a document under one token refused with
-// guard.ErrAlreadyWritten.
+// WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
 func WriteOnce() Option { return func(c *items.Config, _ *table) { c.WriteOnce = true } }
 
-// RejectUnfenced has documents without a token refused with guard.ErrCorruptToken. Else they are
-// adopted by the first write.
+// RejectUnfenced rejects documents without a token with guard.ErrCorruptToken. By default the first
+// write adds the token.
 func RejectUnfenced() Option { return func(c *items.Config, _ *table) { c.RejectUnfenced = true } }
 
 func configure(opts []Option) (c items.Config, t table) {
@@ -63,9 +61,8 @@ func configure(opts []Option) (c items.Config, t table) {
 	return c, t
 }
 
-// New returns the guard of a scope, a lease's name. db stays the caller's, with its
-// settings; it has to reach the one server that takes writes. Nothing is sent. A dialect, a
-// scope or an option that is out of bounds is an error of every call.
+// New returns a guard for the lease named scope. db must connect to the primary server. New sends
+// no requests. If an argument is invalid, every call on the guard returns that error.
 func New(db *sql.DB, dialect Dialect, scope string, opts ...Option) *Guard {
 	c, t := configure(opts)
 	g := &Guard{db: db, dialect: dialect, sql: dialect.statements(t), schema: Schema(dialect, opts...)}
@@ -73,4 +70,19 @@ func New(db *sql.DB, dialect Dialect, scope string, opts ...Option) *Guard {
 	c.Err = cmp.Or(c.Err, dialect.validate())
 	g.Documents = items.New(c)
 	return g
+}
+
+// withRetry runs a standalone statement, retries conflicts and classifies the error.
+func (g *Guard) withRetry(ctx context.Context, statement func() error) error {
+	if err := g.checkNotNested(ctx); err != nil {
+		return err
+	}
+	last := statement()
+	for n := 1; n < backoff.MaxConflicts && g.dialect.classify(last) == busy; n++ {
+		if err := backoff.Conflict(ctx, n, last); err != nil {
+			return err
+		}
+		last = statement()
+	}
+	return g.dialect.wrap(last)
 }

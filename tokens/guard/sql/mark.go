@@ -13,16 +13,15 @@ import (
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
 )
 
-// mark is what a transaction leaves in coordd_fence_write: by it one tells whether the
-// transaction was committed when COMMIT got no answer.
-type mark struct {
+// marker is a transaction's row in coordd_fence_write. It shows whether the transaction committed
+// when the response to COMMIT is lost.
+type marker struct {
 	token    tokens.Token
 	slot, id string
 }
 
-// slots are the names of rows in coordd_fence_write, each for one transaction at a time:
-// those of one holder do not wait for each other's, and there are no more rows than
-// transactions side by side.
+// slots is a pool of row keys for markers. Each running transaction has its own, so transactions do
+// not block each other, and reuse keeps the table small.
 type slots struct {
 	mu   sync.Mutex // guards what follows
 	free []string
@@ -40,15 +39,15 @@ func (s *slots) take() string {
 	return rand.Text()
 }
 
-// put frees a slot. One whose transaction may still land is never used again.
+// put returns a slot to the pool. The caller must know the outcome of its transaction.
 func (s *slots) put(slot string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.free = append(s.free, slot)
 }
 
-// save has leave notice the end of a transaction, where a savepoint is needed for that.
-func (g *Guard) save(ctx context.Context, tx *transaction) error {
+// setSavepoint lets writeMarker detect that the transaction has ended, in dialects that need it.
+func (g *Guard) setSavepoint(ctx context.Context, tx *transaction) error {
 	if g.sql.save == "" {
 		return nil
 	}
@@ -56,25 +55,24 @@ func (g *Guard) save(ctx context.Context, tx *transaction) error {
 	return err
 }
 
-// errEnded: a transaction is not the one any more that shares the fence.
-var errEnded = errors.New("it has ended")
+var errEnded = errors.New("transaction is no longer active")
 
-// leave leaves a mark, if the transaction is still the one that shares the fence: else
-// whatever came after its end may have been saved, and the error matches guard.ErrUnknown.
-func (g *Guard) leave(ctx context.Context, tx *transaction, w mark) error {
-	err := g.leaveInside(ctx, tx, w)
+// writeMarker writes the commit marker. If the guarded transaction has already ended, later
+// statements ran without the fence, and it returns guard.ErrUnknown.
+func (g *Guard) writeMarker(ctx context.Context, tx *transaction, m marker) error {
+	err := g.tryWriteMarker(ctx, tx, m)
 	if errors.Is(err, errEnded) || errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil {
-		return fmt.Errorf("%w: the transaction ended before its function did (%w): does that end it, hold DDL, or go on after an error that has ended it?", guard.ErrUnknown, err)
+		return fmt.Errorf("%w: %w; the WithinTx function must not commit, roll back, run DDL or ignore errors", guard.ErrUnknown, err)
 	}
 	return err
 }
 
-// leaveInside leaves a mark. Its error matches errEnded where the database says so.
-func (g *Guard) leaveInside(ctx context.Context, tx *transaction, w mark) error {
-	args := []any{g.dialect.text(g.Scope()), int64(w.token), g.dialect.text(w.slot), g.dialect.text(w.id)}
+// tryWriteMarker returns errEnded if the database reports that the transaction has ended.
+func (g *Guard) tryWriteMarker(ctx context.Context, tx *transaction, m marker) error {
+	args := []any{g.dialect.text(g.Scope()), int64(m.token), g.dialect.text(m.slot), g.dialect.text(m.id)}
 	if g.sql.release == "" {
-		left, err := changed(tx.ExecContext(ctx, g.sql.leave, append(args, tx.id)...))
-		if err == nil && !left {
+		written, err := changed(tx.ExecContext(ctx, g.sql.insertMarker, append(args, tx.id)...))
+		if err == nil && !written {
 			return errEnded
 		}
 		return err
@@ -84,49 +82,49 @@ func (g *Guard) leaveInside(ctx context.Context, tx *transaction, w mark) error 
 	} else if err != nil {
 		return err
 	}
-	_, err := tx.ExecContext(ctx, g.sql.leave, args...)
+	_, err := tx.ExecContext(ctx, g.sql.insertMarker, args...)
 	return err
 }
 
-// resolve finds out whether a transaction was committed whose COMMIT ended with lost, and
-// reports whether it may be made again.
-func (g *Guard) resolve(ctx context.Context, w mark, lost error) (again bool, err error) {
-	last := lost
+// resolve determines whether a transaction committed after COMMIT failed with commitErr, and
+// reports whether to retry it.
+func (g *Guard) resolve(ctx context.Context, m marker, commitErr error) (retryable bool, err error) {
+	last := commitErr
 	for n := range backoff.MaxConflicts {
-		why := context.Cause(ctx) // not Pause's guard.ErrNotSent: COMMIT was sent
-		if why == nil && n > 0 {
-			why = backoff.Conflict(ctx, n, last)
+		cause := context.Cause(ctx) // backoff would report ErrNotSent for attempt 0
+		if cause == nil && n > 0 {
+			cause = backoff.Conflict(ctx, n, last)
 		}
-		if why != nil {
-			return false, g.unresolved(lost, why)
+		if cause != nil {
+			return false, g.unresolved(commitErr, cause)
 		}
-		now, found, err := g.find(ctx, w)
+		current, found, err := g.findMarker(ctx, m)
 		switch {
 		case err != nil:
 			last = err
 		case found:
 			return false, nil
-		case now == w.token: // it has ended, and left nothing
-			return g.dialect.judge(lost) != refused, lost
-		case now > w.token: // what it has left is removed by then
-			return false, &guard.StaleError{Scope: g.Scope(), Offered: w.token, Seen: now, Unknown: true}
+		case current == m.token: // the transaction ended without committing
+			return g.dialect.classify(commitErr) != rejected, commitErr
+		case current > m.token: // the newer claim may have deleted the marker
+			return false, &guard.StaleError{Scope: g.Scope(), Offered: m.token, Seen: current, Unknown: true}
 		default:
-			return false, g.unresolved(lost, &guard.FenceLostError{Scope: g.Scope(), Claimed: w.token, Found: now})
+			return false, g.unresolved(commitErr, &guard.FenceLostError{Scope: g.Scope(), Claimed: m.token, Found: current})
 		}
 	}
-	return false, g.unresolved(lost, last)
+	return false, g.unresolved(commitErr, last)
 }
 
-func (g *Guard) unresolved(lost, err error) error {
-	return fmt.Errorf("%w: COMMIT got no answer (%w), and whether it was carried out could not be read: %w", guard.ErrUnknown, lost, err)
+func (g *Guard) unresolved(commitErr, err error) error {
+	return fmt.Errorf("%w: COMMIT failed (%w) and its result could not be read: %w", guard.ErrUnknown, commitErr, err)
 }
 
-// find reads the fence and a mark when nobody shares the fence any more: it waits for the
-// end of the transaction that left the mark, if that is still under way.
-func (g *Guard) find(ctx context.Context, w mark) (now tokens.Token, found bool, err error) {
+// findMarker reads the fence and the marker under the fence's exclusive lock, which waits for the
+// marker's transaction to end.
+func (g *Guard) findMarker(ctx context.Context, m marker) (current tokens.Token, found bool, err error) {
 	opts := &sql.TxOptions{}
 	if g.dialect != SQLite {
-		// The mark must be read as it is once the lock is there, not as it was before.
+		// The read must not use a snapshot from before the lock was granted.
 		opts.Isolation = sql.LevelReadCommitted
 	}
 	tx, err := g.db.BeginTx(ctx, opts)
@@ -135,13 +133,13 @@ func (g *Guard) find(ctx context.Context, w mark) (now tokens.Token, found bool,
 	}
 	defer func() { _ = tx.Rollback() }()
 	scope := g.dialect.text(g.Scope())
-	if now, err = g.scanToken(tx.QueryRowContext(ctx, g.sql.exclusive, scope)); err != nil {
+	if current, err = g.scanToken(tx.QueryRowContext(ctx, g.sql.exclusive, scope)); err != nil {
 		return 0, false, err
 	}
 	var id string
-	err = tx.QueryRowContext(ctx, g.sql.findWrite, scope, int64(w.token), g.dialect.text(w.slot)).Scan(&id)
+	err = tx.QueryRowContext(ctx, g.sql.readMarker, scope, int64(m.token), g.dialect.text(m.slot)).Scan(&id)
 	if errors.Is(err, sql.ErrNoRows) {
-		return now, false, nil
+		return current, false, nil
 	}
-	return now, id == w.id, err
+	return current, id == m.id, err
 }

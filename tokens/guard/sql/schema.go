@@ -5,12 +5,12 @@ import (
 	"strings"
 )
 
-// table is where documents are kept: its name and those of the columns beside id and data.
+// table holds the names of the document table and its metadata columns.
 type table struct{ name, token, scope, write string }
 
-// schemas are the tables. Scopes are compared byte by byte: a collation that takes
-// "Billing" for "billing " would give two leases one fence. The CHECK keeps out what is no
-// token: in SQLite a text is above every number, and would refuse for ever.
+// schemas holds the DDL. Scopes compare bytewise, because a collation that equates "Billing" and
+// "billing " would give two leases one fence. The constraints keep out invalid tokens: in SQLite,
+// text sorts above all numbers and would block every claim.
 var schemas = map[Dialect]string{
 	PostgreSQL: `CREATE TABLE IF NOT EXISTS coordd_fence (
   scope text COLLATE "C" NOT NULL PRIMARY KEY,
@@ -71,19 +71,18 @@ CREATE TABLE IF NOT EXISTS {table} (
 `,
 }
 
-// Schema returns the statements that create the tables of a guard with these options, each
-// ended by a semicolon: for migrations, where a program may not create tables itself. For
-// what is no dialect it is empty.
+// Schema returns the semicolon-terminated statements that create the guard's tables, for use in
+// migrations. It returns "" for an invalid dialect.
 //
-// A program needs SELECT, INSERT and UPDATE on all of them, and DELETE on
-// coordd_fence_write. Rows of coordd_fence must never be deleted.
+// The guard needs SELECT, INSERT and UPDATE on all the tables, and DELETE on coordd_fence_write.
+// Never delete rows from coordd_fence.
 func Schema(d Dialect, opts ...Option) string {
 	_, t := configure(opts)
 	return strings.NewReplacer("{table}", t.name, "{token}", t.token, "{scope}", t.scope, "{write}", t.write).Replace(schemas[d])
 }
 
-// CreateTables creates the tables that are not there. It needs no token, and may be called
-// by several programs at once.
+// CreateTables creates any missing tables. It needs no token, and processes may call it
+// concurrently.
 func (g *Guard) CreateTables(ctx context.Context) error {
 	if g.Err != nil {
 		return g.Err
@@ -97,9 +96,9 @@ func (g *Guard) CreateTables(ctx context.Context) error {
 }
 
 func (g *Guard) createTable(ctx context.Context, statement string) error {
-	return g.repeat(ctx, func() error {
+	return g.withRetry(ctx, func() error {
 		_, err := g.db.ExecContext(ctx, statement)
-		// PostgreSQL's IF NOT EXISTS does not look at what another creates right now.
+		// PostgreSQL's IF NOT EXISTS can fail if another session is creating the table.
 		if g.dialect.isDuplicate(err) {
 			_, err = g.db.ExecContext(ctx, statement)
 		}

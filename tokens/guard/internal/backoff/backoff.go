@@ -1,3 +1,4 @@
+// Package backoff holds the retry limits and delays that all guards use.
 package backoff
 
 import (

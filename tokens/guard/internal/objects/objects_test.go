@@ -76,7 +76,7 @@ func TestInvalidFilesAreRejected(t *testing.T) {
 	if _, err := List("k", map[string]io.ReadSeeker{"a": broken}); !errors.Is(err, errBroken) {
 		t.Errorf("got %v, want %v", err, errBroken)
 	}
-	for _, text := range []string{"", "wild", "null", "{}", `[1]`, `[{"name":"a"}]`, `[{"name":"a","object":"b","other":1}]`} {
+	for _, text := range []string{"", "legacy", "null", "{}", `[1]`, `[{"name":"a"}]`, `[{"name":"a","object":"b","other":1}]`} {
 		if _, err := Decode("k", []byte(text)); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", text, err)
 		}

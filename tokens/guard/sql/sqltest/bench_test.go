@@ -14,38 +14,40 @@ import (
 )
 
 const (
-	// base is below all tokens here.
+	// base is lower than the tokens that the tests use.
 	base tokens.Token = 1 << 32
-	// grace is how long is waited for what must not come.
-	grace = 150 * time.Millisecond
-	// limit is how long one thing may take.
-	limit = 20 * time.Second
+	// blockedAfter is how long a call must not return to count as blocked.
+	blockedAfter = 150 * time.Millisecond
+	testTimeout  = 20 * time.Second
 )
 
-// bench is a database with an account table, and guards of one scope.
-type bench struct {
+// fixture is a database with an account table and a scope.
+type fixture struct {
 	database
-	db    *sql.DB // past any guard
-	where string
-	scope string
+	db     *sql.DB // unguarded
+	source string
+	scope  string
 }
 
-// onEach runs a test with each database.
-func onEach(t *testing.T, run func(t *testing.T, b *bench)) {
+// forEachDatabase runs a parallel subtest for each database configuration.
+func forEachDatabase(t *testing.T, run func(t *testing.T, b *fixture)) {
+	t.Parallel()
 	for _, d := range databases() {
-		t.Run(d.name, func(t *testing.T) { run(t, d.bench(t)) })
+		t.Run(d.name, func(t *testing.T) {
+			t.Parallel()
+			run(t, d.newFixture(t))
+		})
 	}
 }
 
-func (d database) bench(t *testing.T) *bench {
-	where := d.dsn(t)
-	b := &bench{database: d, db: pool(t, d.connector(t, where), 8), where: where, scope: "scope-" + rand.Text()}
+func (d database) newFixture(t *testing.T) *fixture {
+	source := d.dsn(t)
+	b := &fixture{database: d, db: pool(t, d.connector(t, source), 8), source: source, scope: "scope-" + rand.Text()}
 	engine := ""
 	if d.dialect == sqlguard.MySQL {
 		engine = " ENGINE=InnoDB"
 	}
 	for _, table := range []string{"account", "entry"} {
-		exec(t, b.db, "DROP TABLE IF EXISTS "+table)
 		exec(t, b.db, "CREATE TABLE "+table+" (id integer PRIMARY KEY, n integer NOT NULL CHECK (n >= 0))"+engine)
 	}
 	exec(t, b.db, "INSERT INTO account (id, n) VALUES (1, 0)")
@@ -55,26 +57,24 @@ func (d database) bench(t *testing.T) *bench {
 	return b
 }
 
-// guard returns a guard with a pool of its own.
-func (b *bench) guard(t testing.TB) *sqlguard.Guard { return b.over(t, &connector{}) }
+// guard returns a guard with its own connection pool.
+func (b *fixture) guard(t testing.TB) *sqlguard.Guard { return b.faultyGuard(t, &connector{}) }
 
-// over returns a guard over connections with faults.
-func (b *bench) over(t testing.TB, c *connector) *sqlguard.Guard {
-	c.Connector = b.connector(t, b.where)
+// faultyGuard returns a guard that connects through c.
+func (b *fixture) faultyGuard(t testing.TB, c *connector) *sqlguard.Guard {
+	c.Connector = b.connector(t, b.source)
 	return sqlguard.New(pool(t, c, 20), b.dialect, b.scope)
 }
 
-// mutated returns a guard with a mutant's fault.
-func (b *bench) mutated(t testing.TB, m guardtest.Mutant) *sqlguard.Guard {
-	return b.over(t, &connector{rewrite: mutant{Mutant: m, dialect: b.dialect, scope: b.scope}.rewrite})
+func (b *fixture) mutated(t testing.TB, m guardtest.Mutant) *sqlguard.Guard {
+	return b.faultyGuard(t, &connector{rewrite: mutant{Mutant: m, dialect: b.dialect, scope: b.scope}.rewrite})
 }
 
-func (b *bench) as(ctx context.Context, t tokens.Token) context.Context {
+func (b *fixture) withToken(ctx context.Context, t tokens.Token) context.Context {
 	return guard.With(ctx, guard.Fence{Scope: b.scope, Token: t})
 }
 
-// n is the account's number.
-func (b *bench) n(t testing.TB) (n int) {
+func (b *fixture) balance(t testing.TB) (n int) {
 	t.Helper()
 	if err := b.db.QueryRowContext(t.Context(), "SELECT n FROM account WHERE id = 1").Scan(&n); err != nil {
 		t.Fatal(err)
@@ -82,44 +82,43 @@ func (b *bench) n(t testing.TB) (n int) {
 	return n
 }
 
-// add adds one to the account.
+// add increments the balance.
 func add(ctx context.Context, tx *sql.Tx) error {
 	_, err := tx.ExecContext(ctx, "UPDATE account SET n = n + 1 WHERE id = 1")
 	return err
 }
 
-// background calls f in a goroutine that t waits for, and returns its answer.
+// background runs f in a goroutine that t waits for.
 func background(t testing.TB, f func() error) <-chan error {
-	answer, done := make(chan error, 1), make(chan struct{})
+	errc, done := make(chan error, 1), make(chan struct{})
 	go func() {
 		defer close(done)
-		answer <- f()
+		errc <- f()
 	}()
 	t.Cleanup(func() { <-done })
-	return answer
+	return errc
 }
 
-// answered returns an answer that must come in time.
-func answered(t testing.TB, answer <-chan error) error {
+func await(t testing.TB, errc <-chan error) error {
 	t.Helper()
 	select {
-	case err := <-answer:
+	case err := <-errc:
 		return err
-	case <-time.After(limit):
-		t.Fatalf("no answer in %v", limit)
+	case <-time.After(testTimeout):
+		t.Fatalf("timed out after %v", testTimeout)
 		return nil
 	}
 }
 
-// found runs a check with a fault until it finds it, at most 5 times.
-func (b *bench) found(t *testing.T, check func() error) {
+// wantDetected expects check, which uses a mutant, to fail within 5 attempts.
+func (b *fixture) wantDetected(t *testing.T, check func() error) {
 	t.Helper()
-	for round := range 5 {
+	for attempt := range 5 {
 		b.scope = "scope-" + rand.Text()
 		if err := check(); err != nil {
-			t.Logf("found in round %d: %v", round+1, err)
+			t.Logf("detected in attempt %d: %v", attempt+1, err)
 			return
 		}
 	}
-	t.Error("the fault was not found in 5 rounds")
+	t.Error("mutant not detected in 5 attempts")
 }

@@ -16,14 +16,13 @@ import (
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// claimWaits has a newer holder claim while a transaction of the older one's is open. It
-// returns what is wrong.
-func (b *bench) claimWaits(t *testing.T, older, newer *sqlguard.Guard) error {
-	before := b.n(t)
+// claimWaits returns an error unless a new holder's claim waits for an open transaction.
+func (b *fixture) claimWaits(t *testing.T, older, newer *sqlguard.Guard) error {
+	before := b.balance(t)
 	opened, end := make(chan struct{}), make(chan struct{})
-	wrote := background(t, func() error {
+	writeDone := background(t, func() error {
 		var once sync.Once
-		return older.WithinTx(b.as(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
+		return older.WithinTx(b.withToken(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
 			if err := add(ctx, tx); err != nil {
 				return err
 			}
@@ -33,14 +32,14 @@ func (b *bench) claimWaits(t *testing.T, older, newer *sqlguard.Guard) error {
 		})
 	})
 	var once sync.Once
-	letEnd := func() { once.Do(func() { close(end) }) }
-	t.Cleanup(letEnd)
+	finish := func() { once.Do(func() { close(end) }) }
+	t.Cleanup(finish)
 	select {
 	case <-opened:
-	case err := <-wrote:
-		return fmt.Errorf("the older one's transaction did not open: %w", err)
+	case err := <-writeDone:
+		return fmt.Errorf("the old holder's transaction did not open: %w", err)
 	}
-	claimed := background(t, func() error { return newer.Claim(b.as(t.Context(), base+2)) })
+	claimed := background(t, func() error { return newer.Claim(b.withToken(t.Context(), base+2)) })
 	var early bool
 	select {
 	case err := <-claimed:
@@ -48,103 +47,106 @@ func (b *bench) claimWaits(t *testing.T, older, newer *sqlguard.Guard) error {
 			return err
 		}
 		early = true
-	case <-time.After(grace):
+	case <-time.After(blockedAfter):
 	}
-	letEnd()
-	err := answered(t, wrote)
+	finish()
+	err := await(t, writeDone)
 	if early && err == nil {
-		return fmt.Errorf("the older one's transaction was committed after the newer one's claim was answered")
+		return fmt.Errorf("the old holder committed after the new holder's claim returned")
 	}
 	if err != nil {
-		return fmt.Errorf("the older one's transaction, which had begun before: %w", err)
+		return fmt.Errorf("the old holder's open transaction: %w", err)
 	}
-	if err := answered(t, claimed); err != nil {
+	if err := await(t, claimed); err != nil {
 		return err
 	}
-	if err := older.WithinTx(b.as(t.Context(), base+1), nil, add); !errors.Is(err, guard.ErrStale) {
-		return fmt.Errorf("the older one's next transaction: got %w, want guard.ErrStale", err)
+	if err := older.WithinTx(b.withToken(t.Context(), base+1), nil, add); !errors.Is(err, guard.ErrStale) {
+		return fmt.Errorf("the old holder's next transaction: got %w, want guard.ErrStale", err)
 	}
-	if n := b.n(t); n != before+1 {
-		return fmt.Errorf("the account is at %d, want %d", n, before+1)
+	if n := b.balance(t); n != before+1 {
+		return fmt.Errorf("balance is %d, want %d", n, before+1)
 	}
 	return nil
 }
 
-func TestClaimWaits(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestClaimWaitsForOpenTransaction(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		if err := b.claimWaits(t, b.guard(t), b.guard(t)); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// A fence that is read without its lock is found by it, in PostgreSQL at SERIALIZABLE too.
-// In SQLite and in MariaDB at SERIALIZABLE every transaction waits for what another reads
-// or writes.
-func TestClaimWaitsFindsPlainFence(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+// PostgreSQL needs the lock even at SERIALIZABLE. SQLite and serializable MariaDB lock implicitly.
+func TestUnlockedFenceIsDetected(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		if b.serial && b.dialect != sqlguard.PostgreSQL {
-			t.Skip("the database locks what is read by itself")
+			t.Skip("the database locks reads implicitly")
 		}
-		b.found(t, func() error { return b.claimWaits(t, b.mutated(t, guardtest.UnlockedFence), b.guard(t)) })
+		b.wantDetected(t, func() error { return b.claimWaits(t, b.mutated(t, guardtest.UnlockedFence), b.guard(t)) })
 	})
 }
 
-// A claim that waits when its context ends may land afterwards; a newer one wins all the same.
-func TestClaimHeldByALock(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+// A claim that timed out on a lock may still be applied later.
+func TestTimedOutClaimDoesNotUndoNewerClaim(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		older := b.guard(t)
 		opened, end := make(chan struct{}), make(chan struct{})
-		wrote := background(t, func() error {
-			return older.WithinTx(b.as(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
+		writeDone := background(t, func() error {
+			return older.WithinTx(b.withToken(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
 				close(opened)
 				<-end
 				return add(ctx, tx)
 			})
 		})
 		<-opened
-		ctx, cancel := context.WithTimeout(b.as(t.Context(), base+2), grace)
+		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+2), blockedAfter)
 		defer cancel()
 		if err := b.guard(t).Claim(ctx); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("a claim that has to wait: got %v, want the context's error", err)
+			t.Errorf("blocked claim: got %v, want DeadlineExceeded", err)
 		}
 		close(end)
-		if err := answered(t, wrote); err != nil {
-			t.Errorf("the older one: %v", err)
+		if err := await(t, writeDone); err != nil {
+			t.Errorf("the old holder: %v", err)
 		}
-		newest := b.guard(t)
-		if err := newest.WithinTx(b.as(t.Context(), base+3), nil, add); err != nil {
-			t.Errorf("the newest one: %v", err)
+		highest := b.guard(t)
+		if err := highest.WithinTx(b.withToken(t.Context(), base+3), nil, add); err != nil {
+			t.Errorf("the latest holder: %v", err)
 		}
 		for _, late := range []tokens.Token{base + 1, base + 2} {
-			if err := b.guard(t).WithinTx(b.as(t.Context(), late), nil, add); !errors.Is(err, guard.ErrStale) {
+			if err := b.guard(t).WithinTx(b.withToken(t.Context(), late), nil, add); !errors.Is(err, guard.ErrStale) {
 				t.Errorf("token %v: got %v, want guard.ErrStale", late, err)
 			}
 		}
-		if n := b.n(t); n != 2 {
-			t.Errorf("the account is at %d, want 2", n)
+		if n := b.balance(t); n != 2 {
+			t.Errorf("balance is %d, want 2", n)
 		}
 	})
 }
 
-// few transactions may begin while a claim waits, or is on its way. No more than many are made.
-const few, many = 80, 300
+// A claim is starved if starvedAt transactions start while it waits. The test stops at
+// maxOvertakes.
+const starvedAt, maxOvertakes = 80, 300
 
-// overtaken has a newer holder claim while the older one's transactions never leave the
-// fence alone: each begins before another ends. It returns how many have begun before the
-// claim was answered, at most many.
-func (b *bench) overtaken(t *testing.T, older, newer *sqlguard.Guard) int64 {
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
+// overtaken claims while the old holder's transactions overlap continuously. It returns how many of
+// them started before the claim returned.
+func (b *fixture) overtaken(t *testing.T, older, newer *sqlguard.Guard) int64 {
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
+	// Long transactions leave the claim time to reach the server on a busy machine.
+	hold := 50 * time.Millisecond
+	if b.dialect == sqlguard.SQLite {
+		hold = time.Millisecond // they run one at a time
+	}
 	var begun atomic.Int64
 	var group sync.WaitGroup
 	for i := range 8 {
 		group.Go(func() {
 			for ctx.Err() == nil {
-				err := older.WithinTx(b.as(ctx, base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
+				err := older.WithinTx(b.withToken(ctx, base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
 					begun.Add(1)
-					_, err := tx.ExecContext(ctx, b.numbered("DELETE FROM entry WHERE id = ?"), 1000+i)
-					<-time.After(5 * time.Millisecond)
+					_, err := tx.ExecContext(ctx, b.rebind("DELETE FROM entry WHERE id = ?"), 1000+i)
+					<-time.After(hold + time.Duration(i)*time.Millisecond)
 					return err
 				})
 				if errors.Is(err, guard.ErrStale) {
@@ -165,8 +167,8 @@ func (b *bench) overtaken(t *testing.T, older, newer *sqlguard.Guard) int64 {
 		t.Error(err)
 	}
 	before := begun.Load()
-	claimed := background(t, func() error { return newer.Claim(b.as(ctx, base+2)) })
-	for begun.Load()-before < many {
+	claimed := background(t, func() error { return newer.Claim(b.withToken(ctx, base+2)) })
+	for begun.Load()-before < maxOvertakes {
 		select {
 		case err := <-claimed:
 			if err != nil {
@@ -177,42 +179,40 @@ func (b *bench) overtaken(t *testing.T, older, newer *sqlguard.Guard) int64 {
 		}
 	}
 	cancel()
-	return many
+	return maxOvertakes
 }
 
 func TestClaimIsNotStarved(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		n := b.overtaken(t, b.guard(t), b.guard(t))
-		t.Logf("%d transactions of the older holder's began before the claim was answered", n)
-		if n >= few && b.dialect != sqlguard.SQLite { // which has no queue
-			t.Error("the claim has to wait for transactions that begin after it")
+		t.Logf("%d transactions started before the claim returned", n)
+		if n >= starvedAt && b.dialect != sqlguard.SQLite { // SQLite's lock is not fair
+			t.Error("the claim was starved by later transactions")
 		}
 	})
 }
 
-// Without its queue PostgreSQL lets others share a lock that somebody waits for.
-func TestClaimIsStarvedWithoutQueue(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestClaimIsStarvedWithoutAdvisoryLock(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		if b.dialect != sqlguard.PostgreSQL {
-			t.Skip("the database has no such queue")
+			t.Skip("only PostgreSQL uses an advisory lock")
 		}
-		b.found(t, func() error {
-			if n := b.overtaken(t, b.mutated(t, noGate), b.mutated(t, noGate)); n >= few {
-				return fmt.Errorf("%d transactions began before the claim was answered", n)
+		b.wantDetected(t, func() error {
+			if n := b.overtaken(t, b.mutated(t, noAdvisoryLock), b.mutated(t, noAdvisoryLock)); n >= starvedAt {
+				return fmt.Errorf("%d transactions started before the claim returned", n)
 			}
 			return nil
 		})
 	})
 }
 
-// A claim that nobody commits is none.
-func TestAutocommit(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestClaimRequiresAutocommit(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		if b.dialect != sqlguard.MySQL {
 			t.Skip("the database has no such setting")
 		}
-		b.where += "&autocommit=0"
-		if err := b.guard(t).Claim(b.as(t.Context(), base+1)); !errors.Is(err, guard.ErrInvalid) {
+		b.source += "&autocommit=0"
+		if err := b.guard(t).Claim(b.withToken(t.Context(), base+1)); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("got %v, want guard.ErrInvalid", err)
 		}
 		if token, err := sqlguard.New(b.db, b.dialect, b.scope).HighestToken(t.Context()); token != 0 || err != nil {

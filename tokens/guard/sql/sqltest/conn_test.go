@@ -13,29 +13,27 @@ import (
 	"github.com/coordd/coordd/tokens/guard/guardtest"
 )
 
-// connector makes connections through which a guard's statements go on their way to the
-// database: a wire gives transactions and claims their fates, and a mutant's fault is
-// planted in them.
+// connector wraps a driver to inject faults into transactions and claims, and to apply mutants.
 type connector struct {
 	driver.Connector
-	wire    *guardtest.Injector // nil: all pass
-	repeats bool
-	rewrite func(context.Context, *statement) // nil: nothing is changed
-	// late takes the COMMIT of the first transaction, whose caller gets no answer: it may be
-	// carried out, or the connection closed, whenever the test likes.
+	injector *guardtest.Injector // optional
+	retries  bool
+	rewrite  func(context.Context, *statement) // optional
+	// late, if set, receives the first transaction instead of committing it. The caller gets an
+	// error, and the test decides when and how the transaction ends.
 	late chan driver.Tx
 
-	cut     atomic.Bool // the last transaction was
-	isLate  atomic.Bool // late has one
-	mu      sync.Mutex  // guards what follows
-	severed []driver.Conn
+	lastDropped atomic.Bool // the last transaction was disconnected
+	isLate      atomic.Bool // a transaction was sent to late
+	mu          sync.Mutex  // guards what follows
+	detached    []driver.Conn
 }
 
-// statement is one on its way; done says that there is nothing left to be sent.
+// statement is a query that a mutant can rewrite, or suppress by setting done.
 type statement struct {
 	query string
 	args  []driver.NamedValue
-	// before are statements that a mutant sends first.
+	// before holds statements to send first.
 	before []string
 	done   bool
 }
@@ -46,26 +44,26 @@ func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &conn{Conn: base, from: c}, nil
+	return &conn{Conn: base, parent: c}, nil
 }
 
-// close closes what a late statement may still have been on its way over.
+// close closes the connections that were kept open for delayed statements.
 func (c *connector) close(t testing.TB) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, base := range c.severed {
+	for _, base := range c.detached {
 		if err := base.Close(); err != nil {
-			t.Logf("close a connection that was cut: %v", err)
+			t.Logf("close a disconnected connection: %v", err)
 		}
 	}
 }
 
-// conn is a connection that can be cut. database/sql uses it for one call at a time.
+// conn is a connection that can be disconnected. database/sql never uses it concurrently.
 type conn struct {
 	driver.Conn
-	from  *connector
-	inTx  bool
-	isCut bool // the caller has it no more; a late statement may
+	parent       *connector
+	inTx         bool
+	disconnected bool // closed to the caller, but a delayed statement may still use it
 }
 
 var (
@@ -87,7 +85,7 @@ func (c *conn) CheckNamedValue(v *driver.NamedValue) error {
 
 // ResetSession implements driver.SessionResetter.
 func (c *conn) ResetSession(ctx context.Context) error {
-	if c.isCut {
+	if c.disconnected {
 		return driver.ErrBadConn
 	}
 	if r, ok := c.Conn.(driver.SessionResetter); ok {
@@ -99,17 +97,17 @@ func (c *conn) ResetSession(ctx context.Context) error {
 // IsValid implements driver.Validator.
 func (c *conn) IsValid() bool {
 	v, ok := c.Conn.(driver.Validator)
-	return !c.isCut && (!ok || v.IsValid())
+	return !c.disconnected && (!ok || v.IsValid())
 }
 
 // Close implements driver.Conn.
 func (c *conn) Close() error {
-	if !c.isCut {
+	if !c.disconnected {
 		return c.Conn.Close()
 	}
-	c.from.mu.Lock()
-	defer c.from.mu.Unlock()
-	c.from.severed = append(c.from.severed, c.Conn)
+	c.parent.mu.Lock()
+	defer c.parent.mu.Unlock()
+	c.parent.detached = append(c.parent.detached, c.Conn)
 	return nil
 }
 
@@ -119,11 +117,11 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 	if err := c.prepare(ctx, s); err != nil || s.done {
 		return driver.RowsAffected(1), err
 	}
-	if c.from.wire == nil || c.inTx || !isClaim(query) {
+	if c.parent.injector == nil || c.inTx || !isClaim(query) {
 		return c.exec(ctx, s)
 	}
 	var result driver.Result
-	err := c.from.wire.Do(ctx, func(ctx context.Context) error {
+	err := c.parent.injector.Do(ctx, func(ctx context.Context) error {
 		r, err := c.exec(ctx, s)
 		if err == nil {
 			result = r
@@ -131,8 +129,8 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 		return err
 	})
 	if errors.Is(err, guardtest.ErrDisconnected) {
-		c.isCut = true
-		if c.from.repeats { // database/sql sends it again on another connection
+		c.disconnected = true
+		if c.parent.retries { // database/sql sends it again on another connection
 			err = driver.ErrBadConn
 		}
 		return nil, err
@@ -145,12 +143,12 @@ func isClaim(query string) bool {
 	return strings.Contains(query, "INSERT INTO coordd_fence ") || strings.HasPrefix(query, "UPDATE coordd_fence SET token = ?")
 }
 
-// prepare plants the mutant's fault.
+// prepare applies the mutant.
 func (c *conn) prepare(ctx context.Context, s *statement) error {
-	if c.from.rewrite == nil {
+	if c.parent.rewrite == nil {
 		return nil
 	}
-	c.from.rewrite(ctx, s)
+	c.parent.rewrite(ctx, s)
 	for _, query := range s.before {
 		if _, err := c.exec(ctx, &statement{query: query}); err != nil {
 			return err
@@ -159,8 +157,7 @@ func (c *conn) prepare(ctx context.Context, s *statement) error {
 	return nil
 }
 
-// exec sends a statement as database/sql would, by a prepared one where the driver asks
-// for it.
+// exec falls back to a prepared statement if the driver requires it, as database/sql does.
 func (c *conn) exec(ctx context.Context, s *statement) (driver.Result, error) {
 	result, err := c.Conn.(driver.ExecerContext).ExecContext(ctx, s.query, s.args)
 	if !errors.Is(err, driver.ErrSkip) {
@@ -195,7 +192,7 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 	return preparedRows{rows, prepared}, nil
 }
 
-// preparedRows end their statement.
+// preparedRows closes its statement when it is closed.
 type preparedRows struct {
 	driver.Rows
 	statement io.Closer
@@ -203,22 +200,21 @@ type preparedRows struct {
 
 func (r preparedRows) Close() error { return errors.Join(r.Rows.Close(), r.statement.Close()) }
 
-// BeginTx implements driver.ConnBeginTx. To the wire a transaction's COMMIT is a request: one
-// that is held has the fence. That of a transaction which follows a cut is on its way from
-// its beginning: held or lost there, it does not keep a newer holder from the fence.
+// BeginTx implements driver.ConnBeginTx. The injector normally intercepts a transaction at COMMIT,
+// while it holds the fence lock. After a disconnect it intercepts the next one at BEGIN instead, so
+// that a held retry does not block a newer holder.
 //
-// A COMMIT never comes late here: a connection that is cut is closed, and the database then
-// ends its transaction.
+// The injector cannot delay a COMMIT, because a disconnect closes the connection and rolls back.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	t := &tx{conn: c, ctx: ctx, begun: make(chan struct{}), end: make(chan func() error, 1), done: make(chan error, 1)}
-	if c.from.wire != nil && c.from.cut.Load() {
+	if c.parent.injector != nil && c.parent.lastDropped.Load() {
 		t.start()
 		if err := t.wait(); err != nil {
-			c.isCut = errors.Is(err, guardtest.ErrDisconnected)
+			c.disconnected = errors.Is(err, guardtest.ErrDisconnected)
 			return nil, err
 		}
 	}
-	if c.from.late != nil { // its caller may be gone by then
+	if c.parent.late != nil { // the transaction must outlive its caller
 		ctx = context.WithoutCancel(ctx)
 	}
 	base, err := c.Conn.(driver.ConnBeginTx).BeginTx(ctx, opts)
@@ -230,23 +226,23 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 	return t, nil
 }
 
-// tx is a transaction on its way.
+// tx presents a transaction to the injector as one request.
 type tx struct {
-	conn  *conn
-	ctx   context.Context
-	base  driver.Tx
-	isOn  bool          // the wire knows of it
-	begun chan struct{} // closed when the wire lets it go
-	end   chan func() error
-	done  chan error
+	conn    *conn
+	ctx     context.Context
+	base    driver.Tx
+	started bool          // passed to the injector
+	begun   chan struct{} // closed when the injector delivers it
+	end     chan func() error
+	done    chan error
 }
 
 func (t *tx) start() {
-	t.isOn = true
-	go func() { t.done <- t.conn.from.wire.Do(t.ctx, t.send) }()
+	t.started = true
+	go func() { t.done <- t.conn.parent.injector.Do(t.ctx, t.send) }()
 }
 
-// send is what the wire calls: it carries out how the transaction ends.
+// send is called by the injector. It waits for the commit or rollback and executes it.
 func (t *tx) send(ctx context.Context) error {
 	close(t.begun)
 	select {
@@ -257,71 +253,70 @@ func (t *tx) send(ctx context.Context) error {
 	}
 }
 
-// wait returns when the wire has let the transaction go, or with an error when it has cut
-// it or its context has ended.
+// wait blocks until the injector delivers the transaction, drops it, or its context ends.
 func (t *tx) wait() error {
 	select {
 	case <-t.begun:
 		return nil
 	case err := <-t.done:
-		t.end <- func() error { return nil } // for who lets it go later
+		t.end <- func() error { return nil } // unblocks a later Release
 		return err
 	}
 }
 
-// finish ends the transaction, unless the wire cuts it.
+// finish ends the transaction, unless the injector drops it.
 func (t *tx) finish(end func() error) error {
-	if t.conn.from.wire == nil {
+	if t.conn.parent.injector == nil {
 		return end()
 	}
-	if !t.isOn {
+	if !t.started {
 		t.start()
 	}
 	var once sync.Once
 	t.end <- func() (err error) {
-		err = errCutBefore
+		err = errTxEnded
 		once.Do(func() { err = end() })
 		return err
 	}
 	err := <-t.done
-	once.Do(func() {}) // whoever lets it go later finds it ended
+	once.Do(func() {}) // makes a later Release a no-op
 	return err
 }
 
-var errCutBefore = errors.New("the transaction has ended")
+var errTxEnded = errors.New("the transaction has ended")
 
 // Commit implements driver.Tx.
 func (t *tx) Commit() error {
-	if t.conn.from.late != nil && t.conn.from.isLate.CompareAndSwap(false, true) {
-		t.conn.inTx, t.conn.isCut = false, true
-		t.conn.from.late <- t.base
+	if t.conn.parent.late != nil && t.conn.parent.isLate.CompareAndSwap(false, true) {
+		t.conn.inTx, t.conn.disconnected = false, true
+		t.conn.parent.late <- t.base
 		return guardtest.ErrDisconnected
 	}
 	return t.ended(t.finish(t.base.Commit))
 }
 
-// Rollback implements driver.Tx. The wire has no say in what it comes to.
+// Rollback implements driver.Tx. It is not subject to faults.
 func (t *tx) Rollback() error {
 	err := t.base.Rollback()
-	if t.isOn {
+	if t.started {
 		t.end <- func() error { return nil }
 	}
 	return t.ended(err)
 }
 
-// ended notes what has become of the connection.
+// ended closes the connection if err is an injected disconnect.
 func (t *tx) ended(err error) error {
 	c := t.conn
 	c.inTx = false
-	c.from.cut.Store(errors.Is(err, guardtest.ErrDisconnected))
-	if c.from.cut.Load() {
+	c.parent.lastDropped.Store(errors.Is(err, guardtest.ErrDisconnected))
+	if c.parent.lastDropped.Load() {
 		_ = c.Conn.Close()
-		c.Conn, c.isCut = closed{c.Conn}, true
+		c.Conn, c.disconnected = closed{c.Conn}, true
 	}
 	return err
 }
 
-// closed is a connection that is.
+// closed prevents a second Close.
 type closed struct{ driver.Conn }
 
 func (closed) Close() error { return nil }

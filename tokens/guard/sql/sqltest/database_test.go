@@ -2,6 +2,7 @@ package sqltest
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"database/sql/driver"
 	"fmt"
@@ -15,28 +16,28 @@ import (
 	"modernc.org/sqlite"
 
 	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/tier"
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// database is a real one, with settings of its connections.
+// database is a real database with one set of connection settings.
 type database struct {
 	name    string
 	dialect sqlguard.Dialect
-	// dsn returns where it is, and skips a test where it cannot be had.
+	// dsn creates an empty database and returns its data source name.
 	dsn func(t testing.TB) string
-	// serial says that the database itself refuses who has read before another's write, or
-	// keeps others from writing what was read, whatever locks are asked for. (Not always: see
-	// TestClaimWaits.)
+	// serial is set if the database serializes transactions without explicit locks. That is not
+	// always enough: see TestUnlockedFenceIsDetected.
 	serial bool
-	// nowhere is the same where nobody listens.
-	nowhere string
+	// unreachable is a data source name that cannot be connected to.
+	unreachable string
 }
 
-// databases are all with which the tests are run.
 func databases() []database {
 	all := []database{{
-		name: "sqlite", dialect: sqlguard.SQLite, serial: true, nowhere: "file:/nonexistent/folder/x.db",
+		name: "sqlite", dialect: sqlguard.SQLite, serial: true, unreachable: "file:/nonexistent/dir/x.db",
 		dsn: func(t testing.TB) string {
+			tier.Require(t, tier.Integration)
 			return "file:" + filepath.Join(t.TempDir(), "x.db") + "?_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(OFF)"
 		},
 	}}
@@ -44,8 +45,11 @@ func databases() []database {
 		parameters := "&default_transaction_isolation=" + url.QueryEscape(isolation)
 		all = append(all, database{
 			name: "postgres, " + isolation, dialect: sqlguard.PostgreSQL, serial: isolation == "serializable",
-			nowhere: "postgres://test@127.0.0.1:1/postgres?sslmode=disable",
-			dsn:     func(t testing.TB) string { return sqllocal.Postgres(t) + strings.ReplaceAll(parameters, "+", "%20") },
+			unreachable: "postgres://test@127.0.0.1:1/postgres?sslmode=disable",
+			dsn: func(t testing.TB) string {
+				dsn := sqllocal.Postgres(t)
+				return dsn + "&search_path=" + createSchema(t, "pgx", dsn) + strings.ReplaceAll(parameters, "+", "%20")
+			},
 		})
 	}
 	for _, s := range []struct{ name, parameters string }{
@@ -55,14 +59,30 @@ func databases() []database {
 		{"serializable, snapshot isolation", "?tx_isolation=%27SERIALIZABLE%27&innodb_snapshot_isolation=ON&interpolateParams=true"},
 	} {
 		all = append(all, database{
-			name: "mariadb, " + s.name, dialect: sqlguard.MySQL, serial: strings.HasPrefix(s.name, "serializable"), nowhere: "root@tcp(127.0.0.1:1)/test",
-			dsn: func(t testing.TB) string { return sqllocal.MariaDB(t) + s.parameters },
+			name: "mariadb, " + s.name, dialect: sqlguard.MySQL, serial: strings.HasPrefix(s.name, "serializable"), unreachable: "root@tcp(127.0.0.1:1)/test",
+			dsn: func(t testing.TB) string {
+				dsn := sqllocal.MariaDB(t)
+				return strings.TrimSuffix(dsn, "test") + createSchema(t, "mysql", dsn) + s.parameters
+			},
 		})
 	}
 	return all
 }
 
-// connector makes connections to dsn by the real driver.
+// createSchema gives a test its own tables on a shared server and returns the schema's name.
+func createSchema(t testing.TB, driverName, dsn string) string {
+	t.Helper()
+	db, err := sql.Open(driverName, dsn)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	name := "test_" + strings.ToLower(rand.Text())
+	exec(t, db, "CREATE SCHEMA "+name)
+	return name
+}
+
+// connector returns the real driver's connector.
 func (d database) connector(t testing.TB, dsn string) driver.Connector {
 	t.Helper()
 	var drv driver.Driver
@@ -72,7 +92,7 @@ func (d database) connector(t testing.TB, dsn string) driver.Connector {
 	case sqlguard.MySQL:
 		drv = mysql.MySQLDriver{}
 	default:
-		return named{new(sqlite.Driver), dsn}
+		return dsnConnector{new(sqlite.Driver), dsn}
 	}
 	c, err := drv.(driver.DriverContext).OpenConnector(dsn)
 	if err != nil {
@@ -81,20 +101,20 @@ func (d database) connector(t testing.TB, dsn string) driver.Connector {
 	return c
 }
 
-// named is a driver.Connector of a driver that has none.
-type named struct {
+// dsnConnector adapts a driver that has no connector.
+type dsnConnector struct {
 	driver driver.Driver
 	dsn    string
 }
 
-func (n named) Connect(context.Context) (driver.Conn, error) { return n.driver.Open(n.dsn) }
-func (n named) Driver() driver.Driver                        { return n.driver }
+func (n dsnConnector) Connect(context.Context) (driver.Conn, error) { return n.driver.Open(n.dsn) }
+func (n dsnConnector) Driver() driver.Driver                        { return n.driver }
 
-// pool returns a pool of at most so many connections, closed when t ends.
-func pool(t testing.TB, c driver.Connector, most int) *sql.DB {
+// pool returns a connection pool that is closed when t ends.
+func pool(t testing.TB, c driver.Connector, size int) *sql.DB {
 	db := sql.OpenDB(c)
-	db.SetMaxOpenConns(most)
-	db.SetMaxIdleConns(most)
+	db.SetMaxOpenConns(size)
+	db.SetMaxIdleConns(size)
 	t.Cleanup(func() {
 		if err := db.Close(); err != nil {
 			t.Errorf("close the pool: %v", err)
@@ -106,7 +126,7 @@ func pool(t testing.TB, c driver.Connector, most int) *sql.DB {
 	return db
 }
 
-// exec carries out a statement past any guard.
+// exec runs a statement without a guard.
 func exec(t testing.TB, db *sql.DB, query string, args ...any) {
 	t.Helper()
 	if _, err := db.ExecContext(context.WithoutCancel(t.Context()), query, args...); err != nil {
@@ -114,8 +134,8 @@ func exec(t testing.TB, db *sql.DB, query string, args ...any) {
 	}
 }
 
-// numbered has the dialect's parameters for ?.
-func (d database) numbered(query string) string {
+// rebind converts ? placeholders to the dialect's syntax.
+func (d database) rebind(query string) string {
 	if d.dialect != sqlguard.PostgreSQL {
 		return query
 	}

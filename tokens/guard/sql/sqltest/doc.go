@@ -1,4 +1,3 @@
-// Package sqltest tests package sqlguard with real databases: PostgreSQL and MariaDB, which
-// make deps installs and the tests start, and SQLite in this process. It is a module
-// of its own, so that their drivers stay out of everybody else's.
+// Package sqltest tests package sqlguard against PostgreSQL, MariaDB and SQLite. It is a separate
+// module to keep the drivers out of the root module's dependencies.
 package sqltest

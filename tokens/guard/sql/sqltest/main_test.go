@@ -6,6 +6,10 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(sqllocal.Main(m)) }
+func TestMain(m *testing.M) {
+	tier.SetParallelism(7) // most tests wait for locks
+	goleak.VerifyTestMain(sqllocal.Main(m))
+}

@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	// plainLook looks without the exclusive lock for what has come of a COMMIT.
-	plainLook guardtest.Mutant = "look without lock"
-	// noGate leaves out the advisory lock of PostgreSQL.
-	noGate guardtest.Mutant = "no queue"
-	// noLook does not look whether a transaction is still the same one when its function ends.
-	noLook guardtest.Mutant = "no look at the end"
+	// unlockedLookup reads the commit marker without the exclusive lock.
+	unlockedLookup guardtest.Mutant = "marker lookup without lock"
+	// noAdvisoryLock omits PostgreSQL's advisory lock.
+	noAdvisoryLock guardtest.Mutant = "no advisory lock"
+	// noEndCheck does not check whether the function ended its transaction.
+	noEndCheck guardtest.Mutant = "no end check"
 )
 
-// mutant plants a fault in the statements of a guard.
+// mutant rewrites a guard's statements to introduce a bug.
 type mutant struct {
 	guardtest.Mutant
 	dialect sqlguard.Dialect
@@ -31,7 +31,7 @@ type mutant struct {
 	read func(scope string) tokens.Token
 }
 
-// The conditions of a document's writes, and what tells the statements that read the fence.
+// Fragments that identify the statements to rewrite.
 const (
 	byWrite   = " AND last_fencing_write = "
 	byAbsence = " AND COALESCE(last_fencing_write, '') = '' AND COALESCE(last_fencing_token, 0) = "
@@ -43,23 +43,23 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 	switch m.Mutant {
 	case guardtest.NoCondition:
 		m.withoutCondition(s)
-		if m.shares(s.query) { // whatever the fence is, it is ours
+		if m.isFenceCheck(s.query) { // the check always passes
 			s.query, s.args = m.selectToken(holder.Token), nil
 		}
 	case guardtest.ReadThenWrite:
 		m.withoutCondition(s)
-		if m.shares(s.query) {
+		if m.isFenceCheck(s.query) {
 			s.query, s.args = m.selectToken(m.read(m.scope)), nil
-			<-time.After(rand.N(3 * time.Millisecond)) // the way of the answer, and of the next request
+			<-time.After(rand.N(3 * time.Millisecond)) // network latency
 		}
 	case guardtest.UnlockedFence:
 		m.withoutLock(s)
-	case plainLook:
+	case unlockedLookup:
 		s.query = strings.TrimSuffix(strings.TrimSuffix(s.query, " FOR UPDATE"), " FOR UPDATE OF f")
 		s.query = strings.Replace(s.query, "pg_advisory_xact_lock(", "pg_try_advisory_xact_lock(", 1)
-	case noGate:
+	case noAdvisoryLock:
 		s.query = strings.Replace(strings.Replace(s.query, "pg_advisory_xact_lock(", "abs(", 1), "pg_advisory_xact_lock_shared(", "abs(", 1)
-	case noLook:
+	case noEndCheck:
 		s.done = strings.HasSuffix(s.query, "SAVEPOINT coordd_fence")
 		s.query = strings.Replace(s.query, "txid_current_if_assigned() = $5::bigint", "$5::bigint > 0", 1)
 	case guardtest.NoClaim:
@@ -72,12 +72,12 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 	}
 }
 
-// shares reports whether a query is the first of a guarded transaction.
-func (m mutant) shares(query string) bool {
+// isFenceCheck reports whether query is the first statement of a guarded transaction.
+func (m mutant) isFenceCheck(query string) bool {
 	return strings.HasSuffix(query, "FOR SHARE OF f") || strings.HasSuffix(query, "LOCK IN SHARE MODE") || strings.HasSuffix(query, "RETURNING token")
 }
 
-// selectToken is a query that answers with a token as that does.
+// selectToken returns a stand-in for the fence check that yields t.
 func (m mutant) selectToken(t tokens.Token) string {
 	if m.dialect == sqlguard.PostgreSQL {
 		return fmt.Sprintf("SELECT %d, txid_current()", t)
@@ -87,7 +87,7 @@ func (m mutant) selectToken(t tokens.Token) string {
 
 func (m mutant) withoutLock(s *statement) {
 	switch {
-	case !m.shares(s.query):
+	case !m.isFenceCheck(s.query):
 	case m.dialect == sqlguard.PostgreSQL:
 		s.query = "SELECT token, txid_current() FROM coordd_fence WHERE scope = $1"
 	default:
@@ -95,7 +95,7 @@ func (m mutant) withoutLock(s *statement) {
 	}
 }
 
-// withoutCondition makes a document's write replace whatever is there.
+// withoutCondition makes a document write unconditional.
 func (m mutant) withoutCondition(s *statement) {
 	for _, condition := range []string{byWrite, byAbsence} {
 		if i := strings.Index(s.query, condition); i > 0 {
@@ -115,8 +115,7 @@ func (m mutant) withoutCondition(s *statement) {
 	}
 }
 
-// withoutClaim has the fence raised by writes only, and claims and reads of it told that it
-// was.
+// withoutClaim raises the fence only on writes, but lets claims and reads see it as raised.
 func (m mutant) withoutClaim(s *statement, t tokens.Token) {
 	greatest, conflict := "GREATEST", "ON CONFLICT (scope) DO UPDATE SET token = GREATEST(coordd_fence.token, excluded.token)"
 	switch m.dialect {
@@ -128,7 +127,7 @@ func (m mutant) withoutClaim(s *statement, t tokens.Token) {
 	switch {
 	case isClaim(s.query):
 		s.done = true
-	case m.shares(s.query):
+	case m.isFenceCheck(s.query):
 		s.before = []string{fmt.Sprintf("INSERT INTO coordd_fence (scope, token) VALUES ('%s', %d) %s", m.scope, t, conflict)}
 	case strings.HasPrefix(s.query, readFence) && t != 0:
 		s.query, s.args = fmt.Sprintf("SELECT %s(COALESCE((SELECT token FROM coordd_fence WHERE scope = '%s'), 0), %d)", greatest, m.scope, t), nil

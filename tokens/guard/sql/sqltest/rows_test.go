@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"math/rand/v2"
 	"os"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -14,7 +15,7 @@ import (
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// The statements for rows with a token of their own, as the package's doc has them.
+// The documented statements for rows that carry their own token.
 const (
 	upsertRow = `INSERT INTO document AS d (id, body, last_fencing_token, last_fencing_write) VALUES ($1, $2, $3, $4)
   ON CONFLICT (id) DO UPDATE SET body = excluded.body,
@@ -27,7 +28,7 @@ const (
 	insertRow = `INSERT INTO document (id, body, last_fencing_token, last_fencing_write) VALUES (?, ?, ?, ?)`
 )
 
-// The same for the fence, for programs in other languages.
+// The documented fence statements for other languages.
 var fenceStatements = map[sqlguard.Dialect]struct {
 	claim []string
 	share string
@@ -41,27 +42,29 @@ var fenceStatements = map[sqlguard.Dialect]struct {
 	sqlguard.SQLite: {nil, `UPDATE coordd_fence SET token = token WHERE scope = ? RETURNING token`},
 }
 
-// What is tested here is what the doc shows.
-func TestDocHasTheStatements(t *testing.T) {
-	text, err := os.ReadFile("../doc.go")
+func TestStatementsMatchDocs(t *testing.T) {
+	text, err := os.ReadFile(docs)
 	if err != nil {
 		t.Fatal(err)
 	}
-	doc := strings.Join(strings.Fields(strings.ReplaceAll(string(text), "//", " ")), " ")
+	placeholder := regexp.MustCompile(`:[a-z]+|\$\d`)
+	normalize := func(s string) string {
+		return placeholder.ReplaceAllString(strings.Join(strings.Fields(s), " "), "?")
+	}
+	doc := normalize(string(text))
 	all := []string{upsertRow, updateRow, insertRow}
 	for _, s := range fenceStatements {
 		all = append(append(all, s.claim...), s.share)
 	}
 	for _, s := range all {
-		if want := strings.Join(strings.Fields(s), " ") + ";"; !strings.Contains(doc, want) {
-			t.Errorf("doc.go has no\n%s", want)
+		if want := normalize(s) + ";"; !strings.Contains(doc, want) {
+			t.Errorf("the docs do not contain\n%s", want)
 		}
 	}
 }
 
-// writeRow writes a row by these statements, on top of the write previous under the same
-// token. It returns whether it was saved.
-func (b *bench) writeRow(ctx context.Context, id, body string, t tokens.Token, write, previous string) (bool, error) {
+// writeRow writes a row and reports whether it was saved. previous is the holder's last write ID.
+func (b *fixture) writeRow(ctx context.Context, id, body string, t tokens.Token, write, previous string) (bool, error) {
 	if b.dialect != sqlguard.MySQL {
 		statement := upsertRow
 		if b.dialect == sqlguard.SQLite {
@@ -91,59 +94,59 @@ func (b *bench) writeRow(ctx context.Context, id, body string, t tokens.Token, w
 	}
 }
 
-func (b *bench) row(ctx context.Context, id string) (token tokens.Token, body string) {
+func (b *fixture) row(ctx context.Context, id string) (token tokens.Token, body string) {
 	var n sql.NullInt64
-	_ = b.db.QueryRowContext(ctx, b.numbered("SELECT last_fencing_token, body FROM document WHERE id = ?"), id).Scan(&n, &body)
+	_ = b.db.QueryRowContext(ctx, b.rebind("SELECT last_fencing_token, body FROM document WHERE id = ?"), id).Scan(&n, &body)
 	return tokens.Token(n.Int64), body
 }
 
-// 64 writers with tokens in a random order: the greatest one's write stays, and no write is
-// saved that began when a greater one had been answered.
-func TestRowsWithTokens(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
-		exec(t, b.db, "DROP TABLE IF EXISTS document")
+// The highest of 64 tokens must win, and no write may succeed after a higher one was acknowledged.
+func TestRowTokenOrdersConcurrentWriters(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		exec(t, b.db, "CREATE TABLE document (id varchar(100) PRIMARY KEY, body varchar(100), last_fencing_token bigint, last_fencing_write varchar(64))")
 		exec(t, b.db, "INSERT INTO document (id, body) VALUES ('old', 'without a token')")
 		for _, id := range []string{"new", "old"} {
-			var mu sync.Mutex // guards newest
-			var newest tokens.Token
+			var mu sync.Mutex // guards highest
+			var highest tokens.Token
 			var group sync.WaitGroup
 			for _, i := range rand.Perm(64) {
 				group.Go(func() {
-					mine := base + 1 + tokens.Token(i)
+					ownToken := base + 1 + tokens.Token(i)
 					mu.Lock()
-					before := newest
+					before := highest
 					mu.Unlock()
-					saved, err := b.retried(t, func() (bool, error) { return b.writeRow(t.Context(), id, mine.String(), mine, mine.String(), "") })
+					saved, err := b.retried(t, func() (bool, error) {
+						return b.writeRow(t.Context(), id, ownToken.String(), ownToken, ownToken.String(), "")
+					})
 					mu.Lock()
 					defer mu.Unlock()
 					switch {
 					case err != nil:
-						t.Errorf("token %v: %v", mine, err)
-					case saved && before > mine:
-						t.Errorf("token %v was saved, after one of %v had been answered", mine, before)
+						t.Errorf("token %v: %v", ownToken, err)
+					case saved && before > ownToken:
+						t.Errorf("token %v was saved after %v was acknowledged", ownToken, before)
 					case saved:
-						newest = max(newest, mine)
+						highest = max(highest, ownToken)
 					}
 				})
 			}
 			group.Wait()
 			if token, body := b.row(t.Context(), id); token != base+64 || body != token.String() {
-				t.Errorf("%s: got %q under %v, want that of %v", id, body, token, base+64)
+				t.Errorf("%s: got %q with %v, want that of %v", id, body, token, base+64)
 			}
 			first := (base + 64).String()
 			if saved, err := b.writeRow(t.Context(), id, "again", base+64, "second", first); !saved || err != nil {
 				t.Errorf("the same token again: got %v (%v)", saved, err)
 			}
 			if saved, err := b.writeRow(t.Context(), id, first, base+64, first, ""); saved || err != nil {
-				t.Errorf("a late copy of the earlier write: saved: %v (%v)", saved, err)
+				t.Errorf("delayed copy of the earlier write: saved: %v (%v)", saved, err)
 			}
 		}
 	})
 }
 
-// retried repeats a statement that the database refuses for others' sake.
-func (b *bench) retried(t *testing.T, do func() (bool, error)) (bool, error) {
+// retried repeats a statement until it does not conflict.
+func (b *fixture) retried(t *testing.T, do func() (bool, error)) (bool, error) {
 	for {
 		saved, err := do()
 		if err == nil || !b.conflict(err) || t.Context().Err() != nil {
@@ -152,8 +155,8 @@ func (b *bench) retried(t *testing.T, do func() (bool, error)) (bool, error) {
 	}
 }
 
-// conflict reports whether an error is one of a database's at SERIALIZABLE.
-func (b *bench) conflict(err error) bool {
+// conflict reports whether err is a serialization failure.
+func (b *fixture) conflict(err error) bool {
 	for _, code := range []string{"SQLSTATE 40001", "Error 1213", "Error 1020"} {
 		if strings.Contains(err.Error(), code) {
 			return true
@@ -162,12 +165,10 @@ func (b *bench) conflict(err error) bool {
 	return false
 }
 
-// A program in another language claims and locks by the doc's statements, and the guard
-// and it keep each other out.
-func TestOtherLanguages(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestGuardHonorsExternalClaimsAndLocks(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g := b.guard(t)
-		if err := g.WithinTx(b.as(t.Context(), base+1), nil, add); err != nil {
+		if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); err != nil {
 			t.Fatal(err)
 		}
 		scope, s := any(b.scope), fenceStatements[b.dialect]
@@ -181,8 +182,8 @@ func TestOtherLanguages(t *testing.T) {
 			exec(t, b.db, s.claim[0], int64(base+2), scope, int64(base+2))
 			exec(t, b.db, s.claim[1], []byte(b.scope+"-new"), int64(base+2))
 		}
-		if err := g.WithinTx(b.as(t.Context(), base+1), nil, add); b.n(t) != 1 || err == nil {
-			t.Errorf("the older one: got %v, the account is at %d", err, b.n(t))
+		if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); b.balance(t) != 1 || err == nil {
+			t.Errorf("the old holder: got %v, balance is %d", err, b.balance(t))
 		}
 		tx, err := b.db.BeginTx(t.Context(), nil)
 		if err != nil {
@@ -197,24 +198,23 @@ func TestOtherLanguages(t *testing.T) {
 			t.Fatal(err)
 		}
 		newer := b.guard(t)
-		ctx, cancel := context.WithTimeout(b.as(t.Context(), base+3), grace)
+		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+3), blockedAfter)
 		defer cancel()
 		if err := newer.Claim(ctx); err == nil {
-			t.Error("a newer one's claim did not wait for the transaction")
+			t.Error("the new holder's claim did not wait for the transaction")
 		}
 		if err := tx.Commit(); err != nil {
 			t.Fatal(err)
 		}
-		if err := newer.WithinTx(b.as(t.Context(), base+3), nil, add); err != nil || b.n(t) != 3 {
-			t.Errorf("the newer one: got %v, the account is at %d, want 3", err, b.n(t))
+		if err := newer.WithinTx(b.withToken(t.Context(), base+3), nil, add); err != nil || b.balance(t) != 3 {
+			t.Errorf("the new holder: got %v, balance is %d, want 3", err, b.balance(t))
 		}
 	})
 }
 
-// Several programs may create the tables at once. What is no token cannot get into the
-// fence, and names are told apart byte by byte.
-func TestTables(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+// The tables are also created concurrently.
+func TestSchemaRejectsInvalidTokensAndSeparatesScopes(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		for _, table := range []string{"coordd_fence", "coordd_fence_write", "coordd_document"} {
 			exec(t, b.db, "DROP TABLE IF EXISTS "+table)
 		}
@@ -228,74 +228,72 @@ func TestTables(t *testing.T) {
 			})
 		}
 		group.Wait()
-		insert := b.numbered("INSERT INTO coordd_fence (scope, token) VALUES (?, ?)")
+		insert := b.rebind("INSERT INTO coordd_fence (scope, token) VALUES (?, ?)")
 		for _, bad := range []any{0, -1, int64(1) << 53, nil} {
 			if _, err := b.db.ExecContext(t.Context(), insert, cryptorand.Text(), bad); err == nil {
-				t.Errorf("the fence took token %v", bad)
+				t.Errorf("the fence accepted token %v", bad)
 			}
 		}
 		if b.dialect == sqlguard.SQLite {
 			for _, bad := range []any{"x", 1.5, []byte("1")} {
 				if _, err := b.db.ExecContext(t.Context(), insert, cryptorand.Text(), bad); err == nil {
-					t.Errorf("the fence took token %v", bad)
+					t.Errorf("the fence accepted token %v", bad)
 				}
 			}
 		}
 		for i, scope := range []string{"Billing", "billing", "billing ", "bílling"} {
 			g := sqlguard.New(b.db, b.dialect, scope)
 			b.scope = scope
-			if err := g.Put(b.as(t.Context(), base+tokens.Token(9-i)), scope, []byte(scope)); err != nil {
+			if err := g.Put(b.withToken(t.Context(), base+tokens.Token(9-i)), scope, []byte(scope)); err != nil {
 				t.Errorf("scope %q: %v", scope, err)
 			}
 		}
 	})
 }
 
-// However many transactions there were, few marks are left, and none of former holders.
-func TestMarks(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestMarkersDoNotAccumulate(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g := b.guard(t)
 		count := func() (n int) {
 			scope := any(b.scope)
 			if b.dialect == sqlguard.MySQL {
 				scope = []byte(b.scope)
 			}
-			if err := b.db.QueryRowContext(t.Context(), b.numbered("SELECT COUNT(*) FROM coordd_fence_write WHERE scope = ?"), scope).Scan(&n); err != nil {
+			if err := b.db.QueryRowContext(t.Context(), b.rebind("SELECT COUNT(*) FROM coordd_fence_write WHERE scope = ?"), scope).Scan(&n); err != nil {
 				t.Fatal(err)
 			}
 			return n
 		}
 		for range 20 {
-			if err := g.WithinTx(b.as(t.Context(), base+1), nil, add); err != nil {
+			if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if n := count(); n != 1 {
-			t.Errorf("20 transactions one after the other left %d marks, want 1", n)
+			t.Errorf("20 sequential transactions left %d markers, want 1", n)
 		}
-		if err := b.guard(t).Claim(b.as(t.Context(), base+2)); err != nil {
+		if err := b.guard(t).Claim(b.withToken(t.Context(), base+2)); err != nil {
 			t.Fatal(err)
 		}
 		if n := count(); n != 0 {
-			t.Errorf("%d marks are left after the next claim, want none", n)
+			t.Errorf("%d markers remain after the next claim, want none", n)
 		}
 	})
 }
 
-// A document whose write id is the empty text was written without a guard, too.
-func TestAdoptsEmptyWriteID(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestEmptyWriteIDCountsAsLegacyRow(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		key := cryptorand.Text()
-		exec(t, b.db, b.numbered("INSERT INTO coordd_document (id, last_fencing_scope, last_fencing_write) VALUES (?, '', '')"), b.argument(key))
+		exec(t, b.db, b.rebind("INSERT INTO coordd_document (id, last_fencing_scope, last_fencing_write) VALUES (?, '', '')"), b.argument(key))
 		g := b.guard(t)
-		if err := g.Put(b.as(t.Context(), base+1), key, []byte("1")); err != nil {
+		if err := g.Put(b.withToken(t.Context(), base+1), key, []byte("1")); err != nil {
 			t.Error(err)
 		}
-		if data, err := g.Get(b.as(t.Context(), base+1), key); string(data) != "1" {
+		if data, err := g.Get(b.withToken(t.Context(), base+1), key); string(data) != "1" {
 			t.Errorf("got %q (%v), want 1", data, err)
 		}
 	})
 }
 
-// argument is one for a column that is binary in MySQL.
-func (b *bench) argument(s string) any { return (&raw{database: b.database}).text(s) }
+// argument converts s for a column that is binary in MySQL.
+func (b *fixture) argument(s string) any { return (&raw{database: b.database}).text(s) }

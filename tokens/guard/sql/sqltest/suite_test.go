@@ -14,18 +14,23 @@ import (
 
 func TestConformance(t *testing.T) {
 	for _, d := range databases() {
-		t.Run(d.name, func(t *testing.T) { guardtest.Run(t, d.store(t)) })
+		t.Run(d.name, func(t *testing.T) {
+			t.Parallel()
+			guardtest.Run(t, d.store(t))
+		})
 	}
 }
 
-func TestMutants(t *testing.T) {
+func TestMutantsAreDetected(t *testing.T) {
 	for _, d := range databases() {
-		t.Run(d.name, func(t *testing.T) { guardtest.RunMutants(t, d.store(t)) })
+		t.Run(d.name, func(t *testing.T) {
+			t.Parallel()
+			guardtest.RunMutants(t, d.store(t))
+		})
 	}
 }
 
-// store is a database as the suite sees it. Its documents are in a table that other
-// programs have made, without any check of the token.
+// store adapts d to the suite. The document table has no constraints, like a legacy table.
 func (d database) store(t *testing.T) guardtest.Store {
 	dsn := d.dsn(t)
 	r := &raw{database: d, db: pool(t, d.connector(t, dsn), 4)}
@@ -53,9 +58,9 @@ func (r *raw) open(t testing.TB, dsn string, o guardtest.Options) guard.Document
 		opts = append(opts, sqlguard.Table("suite_field"), sqlguard.Field(o.Field))
 	}
 	if o.Down {
-		return sqlguard.New(pool(t, r.connector(t, r.nowhere), 1), r.dialect, o.Scope, opts...)
+		return sqlguard.New(pool(t, r.connector(t, r.unreachable), 1), r.dialect, o.Scope, opts...)
 	}
-	c := &connector{Connector: r.connector(t, dsn), wire: o.Injector, repeats: o.Retries}
+	c := &connector{Connector: r.connector(t, dsn), injector: o.Injector, retries: o.Retries}
 	if o.Mutant != guardtest.NoMutant {
 		c.rewrite = mutant{Mutant: o.Mutant, dialect: r.dialect, scope: o.Scope, read: func(scope string) tokens.Token { return r.fence(t, scope) }}.rewrite
 	}
@@ -68,14 +73,13 @@ func (r *raw) open(t testing.TB, dsn string, o guardtest.Options) guard.Document
 	return g
 }
 
-// raw is the database past any guard.
+// raw accesses the database without a guard.
 type raw struct {
 	database
 	db *sql.DB
 }
 
-// tables of the suite: that of documents as another program may have made it, and what a
-// trigger notes of each write.
+// tables creates the document table and a trigger that records the order of writes.
 var tables = map[sqlguard.Dialect][]string{
 	sqlguard.PostgreSQL: {
 		`CREATE TABLE suite_document (id text COLLATE "C" PRIMARY KEY, data bytea, last_fencing_token bigint, last_fencing_scope text, last_fencing_write text)`,
@@ -98,14 +102,7 @@ var tables = map[sqlguard.Dialect][]string{
 	},
 }
 
-// create makes the suite's tables anew.
 func (r *raw) create(t testing.TB) {
-	for _, table := range []string{"suite_document", "suite_history", "suite_field"} {
-		exec(t, r.db, "DROP TABLE IF EXISTS "+table)
-	}
-	if r.dialect == sqlguard.PostgreSQL {
-		exec(t, r.db, "DROP FUNCTION IF EXISTS suite_note")
-	}
 	for _, statement := range tables[r.dialect] {
 		exec(t, r.db, statement)
 	}
@@ -119,20 +116,20 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	switch token.(type) {
 	case string, float64:
 		if r.dialect != sqlguard.SQLite {
-			t.Skip("the column is of integers")
+			t.Skip("the token column holds only integers")
 		}
 	}
-	exec(t, r.db, r.numbered("INSERT INTO suite_document (id, data, last_fencing_token) VALUES (?, ?, ?)"), key, data, token)
+	exec(t, r.db, r.rebind("INSERT INTO suite_document (id, data, last_fencing_token) VALUES (?, ?, ?)"), key, data, token)
 }
 
 // Inspect implements guardtest.Raw.
 func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	var token any
 	var data []byte
-	query := r.numbered("SELECT last_fencing_token, data FROM suite_document WHERE id = ?")
+	query := r.rebind("SELECT last_fencing_token, data FROM suite_document WHERE id = ?")
 	err := r.db.QueryRowContext(context.WithoutCancel(t.Context()), query, r.text(key)).Scan(&token, &data)
 	if err != nil && !errors.Is(err, sql.ErrNoRows) {
-		t.Errorf("look at %q: %v", key, err)
+		t.Errorf("inspect %q: %v", key, err)
 	}
 	n, _ := token.(int64)
 	return tokens.Token(max(n, 0)), data
@@ -140,7 +137,7 @@ func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 
 // fence reads the fence of a scope.
 func (r *raw) fence(t testing.TB, scope string) (token tokens.Token) {
-	query := r.numbered("SELECT token FROM coordd_fence WHERE scope = ?")
+	query := r.rebind("SELECT token FROM coordd_fence WHERE scope = ?")
 	err := r.db.QueryRowContext(context.WithoutCancel(t.Context()), query, r.text(scope)).Scan(&token)
 	if err != nil && !errors.Is(err, sql.ErrNoRows) {
 		t.Errorf("read the fence of %q: %v", scope, err)
@@ -150,15 +147,15 @@ func (r *raw) fence(t testing.TB, scope string) (token tokens.Token) {
 
 // SetFence implements guardtest.Raw.
 func (r *raw) SetFence(t testing.TB, scope, _ string, token tokens.Token) {
-	exec(t, r.db, r.numbered("DELETE FROM coordd_fence WHERE scope = ?"), r.text(scope))
+	exec(t, r.db, r.rebind("DELETE FROM coordd_fence WHERE scope = ?"), r.text(scope))
 	if token != 0 {
-		exec(t, r.db, r.numbered("INSERT INTO coordd_fence (scope, token) VALUES (?, ?)"), r.text(scope), int64(token))
+		exec(t, r.db, r.rebind("INSERT INTO coordd_fence (scope, token) VALUES (?, ?)"), r.text(scope), int64(token))
 	}
 }
 
 // History implements guardtest.History.
 func (r *raw) History(t testing.TB, _, key string) (all []tokens.Token) {
-	rows, err := r.db.QueryContext(t.Context(), r.numbered("SELECT token FROM suite_history WHERE id = ? ORDER BY n"), r.text(key))
+	rows, err := r.db.QueryContext(t.Context(), r.rebind("SELECT token FROM suite_history WHERE id = ? ORDER BY n"), r.text(key))
 	if err != nil {
 		t.Error(err)
 		return nil
@@ -174,7 +171,7 @@ func (r *raw) History(t testing.TB, _, key string) (all []tokens.Token) {
 	return all
 }
 
-// text is an argument for a column that is binary in MySQL.
+// text converts s for a column that is binary in MySQL.
 func (r *raw) text(s string) any {
 	if r.dialect == sqlguard.MySQL {
 		return []byte(s)

@@ -4,47 +4,46 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/coordd/coordd/tokens/guard"
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
 
-// A transaction is saved with all that it does, or not at all.
-func TestAllOrNone(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestTransactionIsAtomic(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g, newer := b.guard(t), b.guard(t)
 		both := func(entry int) func(ctx context.Context, tx *sql.Tx) error {
 			return func(ctx context.Context, tx *sql.Tx) error {
 				if err := add(ctx, tx); err != nil {
 					return err
 				}
-				_, err := tx.ExecContext(ctx, b.numbered("INSERT INTO entry (id, n) VALUES (?, ?)"), entry, 1)
+				_, err := tx.ExecContext(ctx, b.rebind("INSERT INTO entry (id, n) VALUES (?, ?)"), entry, 1)
 				return err
 			}
 		}
-		check := func(what string, account, entries int) {
+		check := func(desc string, account, entries int) {
 			t.Helper()
 			var count int
 			if err := b.db.QueryRowContext(t.Context(), "SELECT COUNT(*) FROM entry").Scan(&count); err != nil {
 				t.Fatal(err)
 			}
-			if n := b.n(t); n != account || count != entries {
-				t.Errorf("%s: the account is at %d, with %d entries; want %d and %d", what, n, count, account, entries)
+			if n := b.balance(t); n != account || count != entries {
+				t.Errorf("%s: balance is %d, with %d entries; want %d and %d", desc, n, count, account, entries)
 			}
 		}
-		ctx := b.as(t.Context(), base+1)
+		ctx := b.withToken(t.Context(), base+1)
 		if err := g.WithinTx(ctx, nil, both(1)); err != nil {
 			t.Fatal(err)
 		}
-		check("a transaction", 1, 1)
+		check("success", 1, 1)
 		if err := g.WithinTx(ctx, nil, both(1)); err == nil || errors.Is(err, guard.ErrUnknown) {
-			t.Errorf("an operation that fails in the middle: got %v, want the database's error", err)
+			t.Errorf("failing statement: got %v, want the database's error", err)
 		}
-		check("one that fails in the middle", 1, 1)
+		check("failing statement", 1, 1)
 		func() {
 			defer func() { _ = recover() }()
 			_ = g.WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
@@ -52,92 +51,88 @@ func TestAllOrNone(t *testing.T) {
 				panic("no")
 			})
 		}()
-		check("one that panics", 1, 1)
-		if err := newer.Claim(b.as(t.Context(), base+2)); err != nil {
+		check("panic", 1, 1)
+		if err := newer.Claim(b.withToken(t.Context(), base+2)); err != nil {
 			t.Fatal(err)
 		}
 		err := g.WithinTx(ctx, nil, both(3))
 		if stale, ok := errors.AsType[*guard.StaleError](err); !ok || stale.Seen != base+2 || stale.Unknown {
-			t.Errorf("a zombie: got %v, want a *guard.StaleError that has seen %v", err, base+2)
+			t.Errorf("stale token: got %v, want a StaleError with Seen %v", err, base+2)
 		}
-		check("a zombie", 1, 1)
-		if err := newer.WithinTx(b.as(t.Context(), base+2), nil, both(2)); err != nil {
+		check("stale token", 1, 1)
+		if err := newer.WithinTx(b.withToken(t.Context(), base+2), nil, both(2)); err != nil {
 			t.Error(err)
 		}
-		check("the newer", 2, 2)
+		check("new holder", 2, 2)
 	})
 }
 
-func TestExec(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestExecIsGuarded(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g := b.guard(t)
-		result, err := g.Exec(b.as(t.Context(), base+2), b.numbered("UPDATE account SET n = ? WHERE id = ?"), 7, 1)
+		result, err := g.Exec(b.withToken(t.Context(), base+2), b.rebind("UPDATE account SET n = ? WHERE id = ?"), 7, 1)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n, err := result.RowsAffected(); n != 1 || err != nil || b.n(t) != 7 {
-			t.Errorf("got %d rows (%v), the account is at %d", n, err, b.n(t))
+		if n, err := result.RowsAffected(); n != 1 || err != nil || b.balance(t) != 7 {
+			t.Errorf("got %d rows (%v), balance is %d", n, err, b.balance(t))
 		}
-		if _, err := b.guard(t).Exec(b.as(t.Context(), base+1), "UPDATE account SET n = 0"); !errors.Is(err, guard.ErrStale) || b.n(t) != 7 {
-			t.Errorf("a zombie: got %v, the account is at %d; want guard.ErrStale and 7", err, b.n(t))
+		if _, err := b.guard(t).Exec(b.withToken(t.Context(), base+1), "UPDATE account SET n = 0"); !errors.Is(err, guard.ErrStale) || b.balance(t) != 7 {
+			t.Errorf("stale token: got %v, balance %d; want guard.ErrStale and 7", err, b.balance(t))
 		}
-		if _, err := g.Exec(b.as(t.Context(), base+2), "UPDATE account SET n = -1"); err == nil || b.n(t) != 7 {
-			t.Errorf("a refused statement: got %v, the account is at %d", err, b.n(t))
+		if _, err := g.Exec(b.withToken(t.Context(), base+2), "UPDATE account SET n = -1"); err == nil || b.balance(t) != 7 {
+			t.Errorf("a rejected statement: got %v, balance is %d", err, b.balance(t))
 		}
 	})
 }
 
-// One holder's transactions run side by side.
-func TestSideBySide(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+func TestHolderTransactionsRunConcurrently(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		if b.dialect == sqlguard.SQLite {
 			t.Skip("SQLite has one writer at a time")
 		}
-		const many, each = 16, 20 * time.Millisecond
+		const count = 16
 		g := b.guard(t)
-		ctx := b.as(t.Context(), base+1)
-		var calls atomic.Int64
-		run := func() time.Duration {
-			calls.Store(0)
-			var group sync.WaitGroup
-			begin := time.Now()
-			for range many {
-				group.Go(func() {
-					err := g.WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
-						calls.Add(1)
-						_, err := tx.ExecContext(ctx, "SELECT 1")
-						<-time.After(each)
-						return err
-					})
-					if err != nil {
-						t.Error(err)
+		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+1), testTimeout)
+		defer cancel()
+		// Claim first, because a concurrent claim would wait for the open transactions.
+		if err := g.Claim(ctx); err != nil {
+			t.Fatal(err)
+		}
+		var open atomic.Int64
+		allOpen := make(chan struct{})
+		var group sync.WaitGroup
+		for range count {
+			group.Go(func() {
+				err := g.WithinTx(ctx, nil, func(ctx context.Context, _ *sql.Tx) error {
+					if open.Add(1) == count {
+						close(allOpen)
+					}
+					select {
+					case <-allOpen:
+						return nil
+					case <-ctx.Done():
+						return fmt.Errorf("only %d of %d transactions were open at once", open.Load(), count)
 					}
 				})
-			}
-			group.Wait()
-			return time.Since(begin)
+				if err != nil {
+					t.Error(err)
+				}
+			})
 		}
-		run() // connects
-		took := run()
-		for n := 0; took > many*each/2 && n < 5; n++ { // others may have kept the machine busy
-			took = run()
-		}
-		t.Logf("%d transactions of %v took %v, with %d calls", many, each, took.Round(time.Millisecond), calls.Load())
-		if took > many*each/2 {
-			t.Errorf("%d transactions of %v took %v: one after the other", many, each, took)
-		}
+		group.Wait()
 	})
 }
 
-// A statement that waits for a lock when its context ends may be carried out afterwards;
-// its transaction is not. The fence is free then, and what comes later stays.
-func TestStatementHeldByALock(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
+// A statement that timed out on a lock may still run, but its transaction must not commit or keep
+// the fence locked.
+func TestTimedOutStatementIsRolledBack(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g := b.guard(t)
-		if err := g.WithinTx(b.as(t.Context(), base+1), nil, add); err != nil {
+		if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); err != nil {
 			t.Fatal(err)
 		}
-		before := b.n(t)
+		before := b.balance(t)
 		lock, err := b.db.BeginTx(t.Context(), nil)
 		if err != nil {
 			t.Fatal(err)
@@ -146,43 +141,42 @@ func TestStatementHeldByALock(t *testing.T) {
 		if _, err := lock.ExecContext(t.Context(), "UPDATE account SET n = n WHERE id = 1"); err != nil {
 			t.Fatal(err)
 		}
-		ctx, cancel := context.WithTimeout(b.as(t.Context(), base+1), grace)
+		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+1), blockedAfter)
 		defer cancel()
 		if err := g.WithinTx(ctx, nil, add); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, guard.ErrUnknown) {
-			t.Errorf("got %v, want the context's error alone", err)
+			t.Errorf("got %v, want only the context's error", err)
 		}
 		if err := lock.Rollback(); err != nil {
 			t.Fatal(err)
 		}
 		newer := b.guard(t)
-		answer := background(t, func() error {
-			return newer.WithinTx(b.as(t.Context(), base+2), nil, func(ctx context.Context, tx *sql.Tx) error {
+		errc := background(t, func() error {
+			return newer.WithinTx(b.withToken(t.Context(), base+2), nil, func(ctx context.Context, tx *sql.Tx) error {
 				_, err := tx.ExecContext(ctx, "UPDATE account SET n = 100 WHERE id = 1")
 				return err
 			})
 		})
-		if err := answered(t, answer); err != nil {
-			t.Errorf("the newer one: %v", err)
+		if err := await(t, errc); err != nil {
+			t.Errorf("the new holder: %v", err)
 		}
-		if n := b.n(t); n != 100 {
-			t.Errorf("the account is at %d, was at %d; want the newer one's 100", n, before)
+		if n := b.balance(t); n != 100 {
+			t.Errorf("balance is %d (was %d), want the new holder's 100", n, before)
 		}
 	})
 }
 
-// Transactions that the database refuses for others' sake are made again.
-func TestConflictsAreRepeated(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
-		const many = 16
+func TestConflictsAreRetried(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
+		const count = 16
 		g := b.guard(t)
-		ctx := b.as(t.Context(), base+1)
+		ctx := b.withToken(t.Context(), base+1)
 		var opts *sql.TxOptions
 		if b.dialect != sqlguard.SQLite {
 			opts = &sql.TxOptions{Isolation: sql.LevelSerializable}
 		}
 		var calls atomic.Int64
 		var group sync.WaitGroup
-		for range many {
+		for range count {
 			group.Go(func() {
 				err := g.WithinTx(ctx, opts, func(ctx context.Context, tx *sql.Tx) error {
 					calls.Add(1)
@@ -190,7 +184,7 @@ func TestConflictsAreRepeated(t *testing.T) {
 					if err := tx.QueryRowContext(ctx, "SELECT n FROM account WHERE id = 1").Scan(&n); err != nil {
 						return err
 					}
-					_, err := tx.ExecContext(ctx, b.numbered("UPDATE account SET n = ? WHERE id = 1"), n+1)
+					_, err := tx.ExecContext(ctx, b.rebind("UPDATE account SET n = ? WHERE id = 1"), n+1)
 					return err
 				})
 				if err != nil {
@@ -199,19 +193,19 @@ func TestConflictsAreRepeated(t *testing.T) {
 			})
 		}
 		group.Wait()
-		t.Logf("%d transactions, %d calls", many, calls.Load())
-		if n := b.n(t); n != many {
-			t.Errorf("the account is at %d, want %d", n, many)
+		t.Logf("%d transactions, %d calls", count, calls.Load())
+		if n := b.balance(t); n != count {
+			t.Errorf("balance is %d, want %d", n, count)
 		}
 	})
 }
 
-// One connection is enough, also where somebody calls the guard inside the function.
-func TestOneConnection(t *testing.T) {
-	onEach(t, func(t *testing.T, b *bench) {
-		g := sqlguard.New(pool(t, b.connector(t, b.where), 1), b.dialect, b.scope)
-		ctx := b.as(t.Context(), base+1)
-		answer := background(t, func() error {
+// A nested call must fail instead of waiting for a second connection.
+func TestSingleConnectionDoesNotDeadlock(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
+		g := sqlguard.New(pool(t, b.connector(t, b.source), 1), b.dialect, b.scope)
+		ctx := b.withToken(t.Context(), base+1)
+		errc := background(t, func() error {
 			return g.WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
 				if err := g.Put(ctx, "k", nil); !errors.Is(err, guard.ErrInvalid) {
 					t.Errorf("a Put inside the function: got %v, want guard.ErrInvalid", err)
@@ -219,8 +213,8 @@ func TestOneConnection(t *testing.T) {
 				return add(ctx, tx)
 			})
 		})
-		if err := answered(t, answer); err != nil || b.n(t) != 1 {
-			t.Errorf("got %v, the account is at %d", err, b.n(t))
+		if err := await(t, errc); err != nil || b.balance(t) != 1 {
+			t.Errorf("got %v, balance is %d", err, b.balance(t))
 		}
 	})
 }
