@@ -27,7 +27,7 @@ func TestAddressSkipsOrFailsByTier(t *testing.T) {
 	} {
 		t.Run(tt.role+","+tt.stores, func(t *testing.T) {
 			t.Parallel() // a race-enabled process takes a second to exit
-			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestOfOneRole$", "-test.v")
+			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestHelperProcess$", "-test.v")
 			cmd.Env = append(os.Environ(), envRole+"="+tt.role, envDepsDir+"="+t.TempDir(), "COORDD_TIER="+tt.stores)
 			out, err := cmd.CombinedOutput()
 			if (err != nil) != (tt.want == "--- FAIL") || !strings.Contains(string(out), tt.want) || !strings.Contains(string(out), tt.hint) {

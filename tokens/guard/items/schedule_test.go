@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/items"
@@ -41,7 +42,7 @@ var variants = []variant{
 func TestGuaranteesHoldUnderRandomFaults(t *testing.T) {
 	for _, s := range variants {
 		t.Run(s.name, func(t *testing.T) {
-			for seed := range uint64(150) {
+			for seed := range tier.Seeds(t, 50, 150) {
 				if violations := schedule(t, s, seed); len(violations) > 0 {
 					t.Fatalf("seed %d: %s", seed, strings.Join(violations, "\n"))
 				}
