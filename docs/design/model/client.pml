@@ -1,17 +1,21 @@
-/* client.pml - clients' requests (sections 2, 3, W7, W8 of protocol.md), for Spin.   ./check-client.sh runs everything.
+/* Spin model of client requests (protocol.md, sections 2 and 3, W7 and W8; S45 to S55 in
+ * protocol-rationale.md). Run it with check-client.sh.
  *
- * Without -DM_... the model is the CORRECTED protocol (S45-S55 of protocol-rationale.md). Each -DM_x removes one rule or puts the former
- * wording back; check-client.sh says what Spin must find then. Features are switched on one by one: WITHDRAW, TRANSFER, COOL, BREAK.
+ * By default the model follows the specification. Each mutation (-DM_x) disables or weakens one
+ * rule, and the comment next to it describes the faulty behavior. WITHDRAW, TRANSFER and BREAK
+ * enable those requests. COOL enables release with a cooldown, which is not part of the protocol
+ * (S50).
  *
- * Time as in authority.pml: one tick, countdown timers, nothing is urgent; a validity and the wait against it are exactly equal.
- * The authority is the atomic table of delegation.pml (see there why that is enough), for one name: a leader change loses the
- * deadlines, the waiters and all else that is in the leader's memory, and the deposed leader, with the lease as it was, may renew
- * for L more; a takeover loses the table, opens reclaims and begins a grace; F1-F3 in one step carry the lease over.
+ * Time works as in authority.pml. The authority is the atomic table of delegation.pml, with one
+ * name. A leader change loses the deadlines, waiters and other leader state. The deposed leader may
+ * renew from its old table for another L. A takeover loses the table, allows reclaims and starts a
+ * grace period. Failback is one step and keeps the lease.
  *
- * Two clients. Each has two places on the wire; a place holds a request on its way or a positive answer on its way back. What is
- * on the wire may be lost, or arrive at any later time (it outlives its sender). A copy is a second place with the same request.
- * A refusal arrives at once or is lost. Attempt ids: two per client, drawn again only when nothing refers to them any more.
- * The leader's memory of withdrawn attempts is bounded and may be gone at any time: so it is not there at all.
+ * There are two clients, each with two message slots. A slot holds a request or a success response.
+ * A message can be lost or delayed indefinitely, even after its sender stops. A duplicate occupies
+ * the second slot. A rejection arrives immediately or is lost. Each client has two attempt IDs, and
+ * reuses one only when nothing refers to it. The leader's record of withdrawn attempts can be lost
+ * at any time, so the model omits it.
  */
 #ifndef L
 #define L    1                     /* authority lease */
@@ -32,10 +36,10 @@
 #define EMAX 1                     /* epochs: 1 raft, 2 fallback, 3 raft again, 4 fallback */
 #endif
 #ifndef LEADERS
-#define LEADERS 255                /* leader changes; 255: without limit */
+#define LEADERS 255                /* leader changes; 255 means unlimited */
 #endif
 #ifndef GRANTS
-#define GRANTS 3                   /* grants in all (tokens) */
+#define GRANTS 3                   /* total grants */
 #endif
 #ifndef ATT1
 #define ATT1 2                     /* attempts of client 1 */
@@ -71,44 +75,45 @@ hidden byte x, y, z; hidden int u;
 #else
 #define I5(p)
 #endif
-#if ONLY == 0 || ONLY == 6         /* a cooling name is free when its cooldown is over, not before, and no request prolongs it */
+#if ONLY == 0 || ONLY == 6         /* a cooldown never ends early, and no request extends it */
 #define I6(p) assert(p);
 #else
 #define I6(p)
 #endif
-#if ONLY == 0 || ONLY == 7         /* an orphan lives for TTL at most (with a leader change or a new authority: anew) */
+/* an orphan's deadline grows only when the leader or authority changes */
+#if ONLY == 0 || ONLY == 7
 #define I7(p) assert(p);
 #else
 #define I7(p)
 #endif
 #define DEC(v) if :: v > 0 -> v-- :: else fi
 
-/* the rules that a mutation removes */
-#ifdef M_HALF                      /* S45: former wording: a grant is confirmed only if less than half of the TTL is left */
+/* Rules that mutations disable. */
+#ifdef M_HALF             /* a grant is confirmed only if less than half of the TTL remains (S45) */
 #define MUSTCONFIRM(c,f) (fa[c] < HALF)
 #elif defined(M_NOCONFIRM)
 #define MUSTCONFIRM(c,f) 0
 #else
 #define MUSTCONFIRM(c,f) ((f) || fa[c] < HALF)
 #endif
-#ifdef M_FLAG                      /* S45: only the first answer says that the request waited, not that to a repeat */
+#ifdef M_FLAG               /* the response to a retry does not say that the request waited (S45) */
 #define WAITED 0
 #else
 #define WAITED unc
 #endif
-#ifdef M_UNCONF                    /* S46: "a lease that is still valid" read as "counted from its first sending" */
-#define MAYRECLAIM(c) ((st[c] == HOLD && bel[c]) || (st[c] == CONF && fa[c]))
+#ifdef M_UNCONF                    /* an unconfirmed grant can be reclaimed (S46) */
+#define MAYRECLAIM(c) ((st[c] == HOLD && valid[c]) || (st[c] == CONF && fa[c]))
 #else
-#define MAYRECLAIM(c) (st[c] == HOLD && bel[c])
+#define MAYRECLAIM(c) (st[c] == HOLD && valid[c])
 #endif
-#ifdef M_SENT                      /* S40: counted from the last sending of the attempt */
-#define AGAIN(c) fa[c] = TTL
+#ifdef M_SENT                      /* a grant counts from the last retry (S40) */
+#define RETRY(c) fa[c] = TTL
 #else
-#define AGAIN(c) skip
+#define RETRY(c) skip
 #endif
-#ifdef M_BYHOLDER                  /* S21: a repeat is recognized by its session */
+#ifdef M_BYHOLDER                  /* a retry is recognized by its session (S21) */
 #define MATCH(c,a) (th == c && !co)
-#elif defined(M_COUNTER)           /* S52: two processes with one session id, attempt ids from a counter */
+#elif defined(M_COUNTER)    /* two processes share a session and use sequential attempt IDs (S52) */
 #define MATCH(c,a) (th && ta == a)
 #else
 #define MATCH(c,a) (th == c && ta == a)
@@ -118,79 +123,79 @@ hidden byte x, y, z; hidden int u;
 #else
 #define W4 (L+TTL)
 #endif
-#ifdef M_XFGRACE                   /* S49: a transfer is not taken for a fresh grant */
+#ifdef M_XFGRACE                   /* a transfer ignores the rules for new grants (S49) */
 #define MAYXFER SERVES
 #else
 #define MAYXFER MAYGRANT
 #endif
-#ifdef M_BREAKANY                  /* S51: Break names the name only */
+#ifdef M_BREAKANY                  /* Break carries no token (S51) */
 #define BREAKS (th == 1 || th == 2)
 #else
 #define BREAKS (th && tt == bk)
 #endif
-#ifdef M_BYWORD                    /* S50: the cooling lease stays as it was but for its TTL: "one that nobody renews" */
+#ifdef M_COOLTTL                   /* a cooldown changes only the lease's TTL (S50) */
 #define COOLHOLDER c
 #define COOLATTEMPT ta
 #else
 #define COOLHOLDER 3
 #define COOLATTEMPT 0
 #endif
-#if defined(M_BYWORD) || defined(M_COOLTOKEN)      /* S50: the cooling lease keeps the token */
+#if defined(M_COOLTTL) || defined(M_COOLTOKEN)     /* a cooldown keeps the token (S50) */
 #define COOLTOKEN tt
 #else
 #define COOLTOKEN newtok
 #endif
 
-/* the table (of the leader, or the shard), and the leader's memory */
+/* The lease table (in Raft or in the shard) and the leader's in-memory state. */
 #define RAFT 0
 #define FALL 1
 bit  mode; byte ep = 1, ctr = 1, gb = GRANTS;
 bit  gd = 1, closed; byte gr;      /* fallback */
-byte th, tt, ta;                   /* holder (0 nobody's, 3 cooling), token, attempt */
-bit  co, br;                       /* cooling, broken */
-byte ddl; bit unc;                 /* leader's memory: deadline; the grant waited and is not confirmed yet */
-byte wc[2], wa[2];                 /* ... the FIFO: client, attempt */
-byte xp;                           /* ... the token of an expiry that is decided, not yet applied */
-byte ow, oh, ot;                   /* deposed leader: window left (at 1 it is just ending), its table's lease */
+byte th, tt, ta;                   /* holder (0 none, 3 cooldown), token, attempt */
+bit  co, br;                       /* in cooldown, broken */
+byte ddl; bit unc;                 /* leader: deadline; the grant waited and is unconfirmed */
+byte wc[2], wa[2];                 /* leader: wait queue (client, attempt) */
+byte xp;                           /* leader: token of an expiry that is decided but not applied */
+byte ow, oh, ot;           /* deposed leader: window left (1 means about to close), holder, token */
 byte lc = LEADERS;
-byte anew;                         /* the greatest token granted */
+byte lasttok;                      /* the greatest token granted */
 #define newtok (ep*8 + ctr)
 #define SERVES   1
 #define MAYGRANT (mode == RAFT || gd)
 
 /* the clients */
 #define IDLE 0
-#define ASK  1                     /* its attempt's answer is not known */
+#define ACQUIRING  1               /* the outcome of its attempt is unknown */
 #define CONF 2                     /* granted, still to be confirmed */
 #define HOLD 3
-#define GIVE 4                     /* M_GOON: has sent a transfer, waits for the refusal */
-byte st[3], at[3], fa[3];          /* attempt; what is left of TTL since its first sending */
-byte bel[3], tk[3];                /* ticks of belief left; token */
+#define TRANSFERRING 4             /* M_CONTINUE: sent a transfer and resumes if it is rejected */
+byte st[3], at[3], fa[3];          /* state, attempt, TTL left since the attempt was first sent */
+byte valid[3], tk[3];              /* remaining validity in ticks, token */
 byte ab[3];                        /* attempts made */
-byte maxtok, maxwho;
-byte og;                           /* the deadline as last set by the authority, or by a client that cares */
+byte maxtok, maxholder;
+byte og;                           /* deadline as last set by the authority or an active holder */
 #ifdef BREAK
-byte bk, bt, bb = 1;               /* Break on its way: token; the token that it was meant for */
+byte bk, bt, bb = 1;               /* token of the Break in flight, intended token, breaks left */
 #define BROKEN(t) (bt == t)
 #else
 #define BROKEN(t) 0
 #endif
 
-/* the wire */
+/* Message kinds and their arguments. */
 #define ACQ 1                      /* attempt */
 #define WDR 2                      /* attempt */
 #define REN 3                      /* token */
 #define REL 4                      /* token, cooldown or not */
 #define XFR 5                      /* token; to the other client's waiter */
 #define RCL 6                      /* token, epoch */
-#define GRA 7                      /* answer "granted": attempt, token, waited */
-#define YES 8                      /* answer "renewed": token */
-#define REF 9                      /* M_GOON: answer "no such waiter": token */
-byte k[4], p[4], q[4], g[4];       /* kind, see above; g: age (TTL - ticks since it was sent) or flag */
+#define GRA 7                      /* response "granted": attempt, token, waited */
+#define ACK 8                      /* response "renewed": token */
+#define REJ 9                      /* M_CONTINUE: response "no such waiter": token */
+byte k[4], p[4], q[4], g[4];       /* per slot: kind, two arguments, validity left or waited flag */
 #define S0(c) (2*(c)-2)
 #define S1(c) (2*(c)-1)
 #define MAXATT(c) (c == 1 -> ATT1 : ATT2)
-#define ROOM(c) (k[S0(c)] == 0 || k[S1(c)] == 0)
+#define FREESLOT(c) (k[S0(c)] == 0 || k[S1(c)] == 0)
 #define REFERS(s,a) ((k[s] == ACQ || k[s] == WDR || k[s] == GRA) && p[s] == a)
 #define WAITS(i,c,a) (wc[i] == c && wa[i] == a)
 #ifdef M_COUNTER
@@ -198,26 +203,26 @@ byte k[4], p[4], q[4], g[4];       /* kind, see above; g: age (TTL - ticks since
 #else
 #define UNUSED(c,a) (!REFERS(S0(c),a) && !REFERS(S1(c),a) && !(th == c && ta == a) && !WAITS(0,c,a) && !WAITS(1,c,a))
 #endif
-#define INFLIGHT(s,t) ((k[s] == REN || k[s] == RCL || k[s] == YES) && p[s] == t)
-#define CARES(c) ((st[c] >= CONF && tk[c] == tt) || (st[c] == ASK && at[c] == ta) || INFLIGHT(S0(c),tt) || INFLIGHT(S1(c),tt))
+#define INFLIGHT(s,t) ((k[s] == REN || k[s] == RCL || k[s] == ACK) && p[s] == t)
+#define INUSE(c) ((st[c] >= CONF && tk[c] == tt) || (st[c] == ACQUIRING && at[c] == ta) || INFLIGHT(S0(c),tt) || INFLIGHT(S1(c),tt))
 
 #if WITNESS == 1                   /* a grant that waited longer than its TTL is usable */
-#define GOOD (bel[2] == TTL && tk[2] == 10 && wl)
-#elif WITNESS == 2                 /* a transfer; the heir learns of it from a new leader */
-#define GOOD (bel[2] && tk[2] == 10 && xf == 2)
+#define GOOD (valid[2] == TTL && tk[2] == 10 && wl)
+#elif WITNESS == 2                 /* the successor learns of a transfer from a new leader */
+#define GOOD (valid[2] && tk[2] == 10 && xf == 2)
 #elif WITNESS == 3                 /* a late Acquire after its Withdraw: an orphan */
 #define GOOD (th == 1 && st[1] == IDLE && k[0] == 0 && k[1] == 0 && wd == 2 && ddl)
-#elif WITNESS == 4                 /* a cooling name outlives a leader change and then goes to the waiter */
-#define GOOD (bel[2] && wcool == 2)
-#elif WITNESS == 5                 /* a broken lease: the next one has it after its deadline */
-#define GOOD (bel[2] && bt == 9 && tk[2] == 10)
+#elif WITNESS == 4          /* a cooldown survives a leader change, then the waiter gets the name */
+#define GOOD (valid[2] && wcool == 2)
+#elif WITNESS == 5              /* the name of a broken lease is granted again after its deadline */
+#define GOOD (valid[2] && bt == 9 && tk[2] == 10)
 #elif WITNESS == 6                 /* lease and token kept: raft, fallback, raft */
-#define GOOD (mode == RAFT && ep == 3 && bel[1] && tk[1] == 9 && th == 1 && ddl == TTL)
-#elif WITNESS == 7                 /* a repeat gets the token of the first copy from a new leader */
-#define GOOD (bel[1] && tk[1] == 9 && rp == 2)
+#define GOOD (mode == RAFT && ep == 3 && valid[1] && tk[1] == 9 && th == 1 && ddl == TTL)
+#elif WITNESS == 7                 /* a retry gets the original token from a new leader */
+#define GOOD (valid[1] && tk[1] == 9 && rp == 2)
 #endif
 #ifdef WITNESS
-byte xf, wd, wcool, rp, wl;            /* ghosts */
+byte xf, wd, wcool, rp, wl;            /* ghost variables, used only by witnesses */
 #define G(s) s
 #else
 #define G(s) skip
@@ -225,7 +230,7 @@ byte xf, wd, wcool, rp, wl;            /* ghosts */
 
 #define KEY(s) (((k[s]*64 + p[s])*64 + q[s])*8 + g[s])
 #define SWAP(v,s,t) u = v[s]; v[s] = v[t]; v[t] = u
-inline norm(C_) {                  /* the order of a client's two places means nothing */
+inline norm(C_) {                  /* sort a client's slots, since their order is irrelevant */
   if :: KEY(S0(C_)) < KEY(S1(C_)) ->
        SWAP(k,S0(C_),S1(C_)); SWAP(p,S0(C_),S1(C_)); SWAP(q,S0(C_),S1(C_)); SWAP(g,S0(C_),S1(C_)); u = 0
      :: else fi
@@ -238,32 +243,32 @@ inline send(C_, K_, P_, Q_, G_) {
 inline nolease() { th = 0; tt = 0; ta = 0; co = 0; br = 0; ddl = 0; unc = 0; og = 0 }
 inline noq() { wc[0] = 0; wa[0] = 0; wc[1] = 0; wa[1] = 0; unc = 0; xp = 0 }
 inline grant(C_, A_, D_, U_) {
-  gb--; th = C_; tt = newtok; ctr++; ta = A_; co = 0; br = 0; ddl = D_; unc = U_; anew = tt; og = D_;
+  gb--; th = C_; tt = newtok; ctr++; ta = A_; co = 0; br = 0; ddl = D_; unc = U_; lasttok = tt; og = D_;
   closed = (mode == FALL)
 }
-inline believe(C_, W_) {
-  if :: W_ > bel[C_] -> bel[C_] = W_ :: else fi;
+inline hold(C_, W_) {
+  if :: W_ > valid[C_] -> valid[C_] = W_ :: else fi;
   st[C_] = HOLD;
-  I3(tk[C_] > maxtok || (tk[C_] == maxtok && C_ == maxwho))
-  maxtok = tk[C_]; maxwho = C_;
-  I2(!(bel[1] && bel[2]))
+  I3(tk[C_] > maxtok || (tk[C_] == maxtok && C_ == maxholder))
+  maxtok = tk[C_]; maxholder = C_;
+  I2(!(valid[1] && valid[2]))
 }
-inline idle(C_) { st[C_] = IDLE; at[C_] = 0; fa[C_] = 0; bel[C_] = 0; tk[C_] = 0 }
+inline idle(C_) { st[C_] = IDLE; at[C_] = 0; fa[C_] = 0; valid[C_] = 0; tk[C_] = 0 }
 inline dequeue(I_) {
   if :: I_ == 0 -> wc[0] = wc[1]; wa[0] = wa[1] :: else fi;
   wc[1] = 0; wa[1] = 0
 }
-/* the name goes to the waiter in place I_: the answer is pushed, or lost */
-inline giveto(I_) {
+/* Grant the name to the waiter at position I_. The response may be lost. */
+inline grant_waiter(I_) {
   x = wc[I_]; z = wa[I_]; dequeue(I_);
   grant(x, z, (mode == RAFT -> FD : TTL), 1);
-  if :: ROOM(x) -> send(x, GRA, z, tt, 1) :: else fi
+  if :: FREESLOT(x) -> send(x, GRA, z, tt, 1) :: else fi
 }
 
 proctype table() {
 end: do
   /* a waiter is granted the name */
-  :: d_step { MAYGRANT && th == 0 && wc[0] && gb -> giveto(0) }
+  :: d_step { MAYGRANT && th == 0 && wc[0] && gb -> grant_waiter(0) }
   /* expiry: decided, applied */
 #ifdef COOL
   :: d_step { mode == RAFT && th && ddl == 0 && xp == 0 -> xp = tt }
@@ -274,7 +279,7 @@ end: do
             nolease()
           :: else fi; xp = 0 }
   :: d_step { mode == FALL && th && ddl == 0 -> nolease() }
-#else                              /* (but for a cooldown, whatever comes between has ended that token's lease anyway) */
+#else                /* one step: without cooldowns, any op in between would end the lease anyway */
   :: d_step { th && ddl == 0 -> nolease() }
 #endif
   /* a waiter's stream ends */
@@ -283,8 +288,8 @@ end: do
   /* leader change */
   :: d_step { mode == RAFT && ow <= 1 && lc -> if :: lc < 255 -> lc-- :: else fi;
        ow = L+1; oh = (co -> 0 : th); ot = (co -> 0 : tt); ddl = (th -> (co -> L+CD : W4) : 0); noq(); og = ddl;
-       G(rp = (rp == 0 && th == 1 && st[1] == ASK -> 1 : rp)); G(wcool = (co -> 1 : wcool)); G(xf = (xf == 1 -> 2 : xf)) }
-  /* takeover; the end of the grace; failback */
+       G(rp = (rp == 0 && th == 1 && st[1] == ACQUIRING -> 1 : rp)); G(wcool = (co -> 1 : wcool)); G(xf = (xf == 1 -> 2 : xf)) }
+  /* takeover, end of the grace period, failback */
   :: d_step { mode == RAFT && ow <= 1 && ep < EMAX ->
        mode = FALL; ep++; ctr = 1; gd = 0; gr = TTL; closed = 0; nolease(); noq(); ow = 0; oh = 0; ot = 0 }
   :: d_step { mode == FALL && !gd && gr == 0 -> gd = 1 }
@@ -301,13 +306,15 @@ end: do
   od
 }
 
-/* what is in place s of the wire arrives, or is lost */
+/* Deliver or lose the message in slot s. */
 proctype wire(byte s; byte c) {
 end: do
   :: d_step { k[s] -> wipe(s) }
-  /* Acquire: repeated | granted at once | queued. Refusals, and a repeat of one that waits, leave no trace. */
+  /* An Acquire is a retry, is granted immediately, or is queued. Rejections and retries of a
+   * waiting attempt change nothing.
+   */
   :: d_step { k[s] == ACQ && MATCH(c,p[s]) ->
-#ifdef M_REPEATMOVES
+#ifdef M_RETRYEXTENDS
        if :: ddl < TTL -> ddl = TTL :: else fi;
 #endif
        I6(!co)
@@ -329,16 +336,16 @@ end: do
   /* Renew: the serving authority, or the deposed leader */
   :: d_step { k[s] == REN && th == c && tt == p[s] && !br && (mode == FALL || (ddl && xp != tt)) ->
        I6(!co)
-       if :: ddl < TTL -> ddl = TTL :: else fi; unc = 0; og = ddl; k[s] = YES; norm(c) }
-  :: d_step { k[s] == REN && ow && oh == c && ot == p[s] -> k[s] = YES; norm(c) }
+       if :: ddl < TTL -> ddl = TTL :: else fi; unc = 0; og = ddl; k[s] = ACK; norm(c) }
+  :: d_step { k[s] == REN && ow && oh == c && ot == p[s] -> k[s] = ACK; norm(c) }
   :: d_step { k[s] == REN && (mode == RAFT || gd) && (th != c || tt != p[s] || br || (mode == RAFT && (ddl == 0 || xp == tt))) ->
-       I4(!(bel[c] && tk[c] == p[s]) || BROKEN(p[s]))
+       I4(!(valid[c] && tk[c] == p[s]) || BROKEN(p[s]))
        if :: (st[c] == HOLD || st[c] == CONF) && tk[c] == p[s] -> idle(c) :: else fi; wipe(s) }
   /* Reclaim */
   :: d_step { k[s] == RCL && mode == FALL && q[s] == ep && !closed && p[s] < ep*8 && !br &&
               (th == 0 || tt < p[s] || (th == c && tt == p[s])) ->
-       I5(!(th == 0 && p[s] < anew)) I6(!co)
-       th = c; if :: tt != p[s] -> ta = 0 :: else fi; tt = p[s]; ddl = TTL; unc = 0; og = ddl; k[s] = YES; q[s] = 0; norm(c) }
+       I5(!(th == 0 && p[s] < lasttok)) I6(!co)
+       th = c; if :: tt != p[s] -> ta = 0 :: else fi; tt = p[s]; ddl = TTL; unc = 0; og = ddl; k[s] = ACK; q[s] = 0; norm(c) }
   /* Release */
   :: d_step { k[s] == REL && th == c && tt == p[s] ->
        I6(!co)
@@ -348,28 +355,29 @@ end: do
 #ifdef TRANSFER
   :: d_step { k[s] == XFR && th == c && tt == p[s] && MAYXFER && (wc[0] == 3-c || wc[1] == 3-c) && gb ->
        wipe(s);
-       if :: wc[0] == 3-c -> giveto(0) :: else -> giveto(1) fi;
+       if :: wc[0] == 3-c -> grant_waiter(0) :: else -> grant_waiter(1) fi;
 #ifdef M_XFGRACE
        closed = (gd && mode == FALL);
 #endif
        G(xf = (xf == 0 -> 1 : xf)) }
-#ifndef M_GOON
+#ifndef M_CONTINUE
   :: d_step { k[s] == XFR && th == c && tt == p[s] && !(MAYXFER && (wc[0] == 3-c || wc[1] == 3-c)) -> nolease(); wipe(s) }
 #else
   :: d_step { k[s] == XFR && th == c && tt == p[s] && wc[0] != 3-c && wc[1] != 3-c ->
-#ifdef DUP                         /* the network has delivered a copy of the request, another one is still on its way */
-       if :: st[c] == GIVE && tk[c] == p[s] -> believe(c, fa[c]); fa[c] = 0 :: else fi
+#ifdef DUP                 /* the network duplicated the request, and one copy is still in flight */
+       if :: st[c] == TRANSFERRING && tk[c] == p[s] -> hold(c, fa[c]); fa[c] = 0 :: else fi
 #else
-       k[s] = REF; norm(c)
+       k[s] = REJ; norm(c)
 #endif
      }
-  :: d_step { k[s] == XFR && ow && wc[0] != 3-c && wc[1] != 3-c -> k[s] = REF; norm(c) }   /* the deposed leader, which has no waiters */
-  :: d_step { k[s] == REF -> if :: st[c] == GIVE && tk[c] == p[s] -> believe(c, fa[c]); fa[c] = 0 :: else fi; wipe(s) }
+  /* the deposed leader, which has no waiters */
+  :: d_step { k[s] == XFR && ow && wc[0] != 3-c && wc[1] != 3-c -> k[s] = REJ; norm(c) }
+  :: d_step { k[s] == REJ -> if :: st[c] == TRANSFERRING && tk[c] == p[s] -> hold(c, fa[c]); fa[c] = 0 :: else fi; wipe(s) }
 #endif
 #endif
-  /* answers */
+  /* responses */
   :: d_step { k[s] == GRA ->
-       if :: st[c] == ASK && at[c] == p[s] ->
+       if :: st[c] == ACQUIRING && at[c] == p[s] ->
             tk[c] = q[s];
             G(wl = (c == 2 && g[s] && fa[c] == 0));
             if :: MUSTCONFIRM(c, g[s]) -> st[c] = CONF
@@ -377,62 +385,62 @@ end: do
 #ifdef M_NOCONFIRM
                           x = TTL;
 #endif
-                          believe(c, x)
+                          hold(c, x)
             fi
           :: else fi; wipe(s) }
-  :: d_step { k[s] == YES ->
-       if :: st[c] == HOLD && bel[c] && tk[c] == p[s] -> believe(c, g[s])
+  :: d_step { k[s] == ACK ->
+       if :: st[c] == HOLD && valid[c] && tk[c] == p[s] -> hold(c, g[s])
           :: else ->
-            if :: st[c] == CONF && tk[c] == p[s] && g[s] -> fa[c] = 0; believe(c, g[s]) :: else fi
+            if :: st[c] == CONF && tk[c] == p[s] && g[s] -> fa[c] = 0; hold(c, g[s]) :: else fi
        fi; wipe(s) }
   od
 }
 
 proctype client(byte c) {
 end: do
-  /* (The clients are alike: the first attempt is client 1's.) */
-  :: d_step { st[c] == IDLE && ab[c] < MAXATT(c) && UNUSED(c,1) && ROOM(c) && (c == 1 || ab[1]) ->
-       ab[c]++; st[c] = ASK; at[c] = 1; fa[c] = TTL; send(c, ACQ, 1, 0, 0) }
-  :: d_step { st[c] == IDLE && ab[c] < MAXATT(c) && !UNUSED(c,1) && UNUSED(c,2) && ROOM(c) && (c == 1 || ab[1]) ->
-       ab[c]++; st[c] = ASK; at[c] = 2; fa[c] = TTL; send(c, ACQ, 2, 0, 0) }
-  :: d_step { st[c] == ASK && ROOM(c) -> AGAIN(c); send(c, ACQ, at[c], 0, 0) }
-  /* given up: withdrawn, or not (crash) */
+  /* The clients are symmetric, so client 1 makes the first attempt. */
+  :: d_step { st[c] == IDLE && ab[c] < MAXATT(c) && UNUSED(c,1) && FREESLOT(c) && (c == 1 || ab[1]) ->
+       ab[c]++; st[c] = ACQUIRING; at[c] = 1; fa[c] = TTL; send(c, ACQ, 1, 0, 0) }
+  :: d_step { st[c] == IDLE && ab[c] < MAXATT(c) && !UNUSED(c,1) && UNUSED(c,2) && FREESLOT(c) && (c == 1 || ab[1]) ->
+       ab[c]++; st[c] = ACQUIRING; at[c] = 2; fa[c] = TTL; send(c, ACQ, 2, 0, 0) }
+  :: d_step { st[c] == ACQUIRING && FREESLOT(c) -> RETRY(c); send(c, ACQ, at[c], 0, 0) }
+  /* The client withdraws its attempt or crashes. */
 #ifdef WITHDRAW
-  :: d_step { (st[c] == ASK || st[c] == CONF) && ROOM(c) -> send(c, WDR, at[c], 0, 0);
-#ifndef M_WITHDRAWN                /* S47: an answer that comes after all counts */
+  :: d_step { (st[c] == ACQUIRING || st[c] == CONF) && FREESLOT(c) -> send(c, WDR, at[c], 0, 0);
+#ifndef M_WITHDRAWN           /* with M_WITHDRAWN, the client still accepts a late response (S47) */
        idle(c)
 #endif
      }
 #endif
-  :: d_step { st[c] == ASK || st[c] == CONF -> idle(c) }
-  /* renewed, confirmed */
-  :: d_step { (st[c] == HOLD || st[c] == CONF) && ROOM(c) -> send(c, REN, tk[c], 0, TTL) }
-  /* reclaimed */
-  :: d_step { mode == FALL && MAYRECLAIM(c) && tk[c] < ep*8 && ROOM(c) -> send(c, RCL, tk[c], ep, TTL) }
-  /* released: one copy or two */
-  :: d_step { st[c] == HOLD && ROOM(c) -> send(c, REL, tk[c], 0, 0); if :: ROOM(c) -> send(c, REL, tk[c], 0, 0) :: else fi;
-#if defined(M_AGAIN)               /* S47: ... and the same attempt is used again */
-       x = at[c]; bel[c] = 0; tk[c] = 0; st[c] = ASK; fa[c] = 0
-#elif !defined(M_RELKEEP)          /* S13: ... and used (renewed, reclaimed) until the answer is there */
+  :: d_step { st[c] == ACQUIRING || st[c] == CONF -> idle(c) }
+  /* renew or confirm */
+  :: d_step { (st[c] == HOLD || st[c] == CONF) && FREESLOT(c) -> send(c, REN, tk[c], 0, TTL) }
+  /* reclaim */
+  :: d_step { mode == FALL && MAYRECLAIM(c) && tk[c] < ep*8 && FREESLOT(c) -> send(c, RCL, tk[c], ep, TTL) }
+  /* release, possibly duplicated */
+  :: d_step { st[c] == HOLD && FREESLOT(c) -> send(c, REL, tk[c], 0, 0); if :: FREESLOT(c) -> send(c, REL, tk[c], 0, 0) :: else fi;
+#if defined(M_REUSE)               /* the client reuses the attempt (S47) */
+       x = at[c]; valid[c] = 0; tk[c] = 0; st[c] = ACQUIRING; fa[c] = 0
+#elif !defined(M_RELKEEP)          /* with M_RELKEEP, the client keeps using the lease (S13) */
        idle(c)
 #endif
      }
 #ifdef COOL
-  :: d_step { st[c] == HOLD && ROOM(c) -> send(c, REL, tk[c], 1, 0); if :: ROOM(c) -> send(c, REL, tk[c], 1, 0) :: else fi; idle(c) }
+  :: d_step { st[c] == HOLD && FREESLOT(c) -> send(c, REL, tk[c], 1, 0); if :: FREESLOT(c) -> send(c, REL, tk[c], 1, 0) :: else fi; idle(c) }
 #endif
 #ifdef TRANSFER
-#ifndef M_GOON
-  :: d_step { st[c] == HOLD && ROOM(c) -> send(c, XFR, tk[c], 0, 0); if :: ROOM(c) -> send(c, XFR, tk[c], 0, 0) :: else fi;
-#ifndef M_XFKEEP                   /* W8: ... and used until the answer is there */
+#ifndef M_CONTINUE
+  :: d_step { st[c] == HOLD && FREESLOT(c) -> send(c, XFR, tk[c], 0, 0); if :: FREESLOT(c) -> send(c, XFR, tk[c], 0, 0) :: else fi;
+#ifndef M_XFKEEP                   /* with M_XFKEEP, the client keeps using the lease (W8) */
        idle(c)
 #endif
      }
-#else                              /* former wording: one copy; the giver goes on after "no such waiter" */
-  :: d_step { st[c] == HOLD && ROOM(c) -> send(c, XFR, tk[c], 0, 0);
+#else                       /* the holder sends one copy and resumes after "no such waiter" (S48) */
+  :: d_step { st[c] == HOLD && FREESLOT(c) -> send(c, XFR, tk[c], 0, 0);
 #ifdef M_TWO
-       if :: ROOM(c) -> send(c, XFR, tk[c], 0, 0) :: else fi;
+       if :: FREESLOT(c) -> send(c, XFR, tk[c], 0, 0) :: else fi;
 #endif
-       st[c] = GIVE; fa[c] = bel[c]; bel[c] = 0 }
+       st[c] = TRANSFERRING; fa[c] = valid[c]; valid[c] = 0 }
 #endif
 #endif
   od
@@ -440,14 +448,14 @@ end: do
 
 inline age(C_) {
   DEC(fa[C_]);
-  if :: bel[C_] == 1 -> idle(C_) :: bel[C_] > 1 -> bel[C_]-- :: else fi;
-#ifdef M_GOON
-  if :: st[C_] == GIVE && fa[C_] == 0 -> idle(C_) :: else fi
+  if :: valid[C_] == 1 -> idle(C_) :: valid[C_] > 1 -> valid[C_]-- :: else fi;
+#ifdef M_CONTINUE
+  if :: st[C_] == TRANSFERRING && fa[C_] == 0 -> idle(C_) :: else fi
 #endif
 }
 inline old(S_) {
-  if :: k[S_] == REN || k[S_] == RCL || k[S_] == YES -> DEC(g[S_]);
-       if :: k[S_] == YES && g[S_] == 0 -> wipe(S_) :: else fi
+  if :: k[S_] == REN || k[S_] == RCL || k[S_] == ACK -> DEC(g[S_]);
+       if :: k[S_] == ACK && g[S_] == 0 -> wipe(S_) :: else fi
      :: else fi
 }
 proctype clock() {
@@ -456,7 +464,7 @@ end: do
 #ifdef WITNESS
        assert(!(GOOD));
 #endif
-       if :: (th == 1 || th == 2) && ddl && !CARES(th) -> I7(ddl <= og) :: else fi;
+       if :: (th == 1 || th == 2) && ddl && !INUSE(th) -> I7(ddl <= og) :: else fi;
        DEC(ddl); og = ddl; DEC(gr); DEC(ow);
        if :: ow == 0 -> oh = 0; ot = 0 :: else fi;
        age(1); age(2); old(1); old(0); old(3); old(2); norm(1); norm(2) }
