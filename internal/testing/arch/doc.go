@@ -1,4 +1,3 @@
-// Package arch holds the tests that keep the module's structure: which package
-// may import which, what the deterministic parts may not do, and what tests and
-// files may not contain. docs/design/architecture.md says why.
+// Package arch tests the structure of the repository: allowed imports, deterministic state
+// machines, test conventions and documentation links.
 package arch

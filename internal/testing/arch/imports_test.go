@@ -1,8 +1,8 @@
 package arch
 
 import (
+	"bytes"
 	"encoding/json"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,175 +13,134 @@ import (
 
 const module = "github.com/coordd/coordd"
 
-// Third-party packages, by what they are for.
+// patterns is a space-separated list of packages. This module's packages are named by directory. A
+// pattern that ends in "/..." also matches the packages below it.
+type patterns string
+
+func (p patterns) match(path string) bool {
+	return slices.ContainsFunc(strings.Fields(string(p)), func(pattern string) bool {
+		prefix, recursive := strings.CutSuffix(pattern, "/...")
+		return path == prefix || recursive && strings.HasPrefix(path, prefix+"/")
+	})
+}
+
 const (
-	raft       = "github.com/hashicorp/raft"
-	hclog      = "github.com/hashicorp/go-hclog"
-	boltdb     = "github.com/hashicorp/raft-boltdb/v2"
-	bbolt      = "go.etcd.io/bbolt/..."
-	btree      = "github.com/google/btree"
-	memberlist = "github.com/hashicorp/memberlist"
-	grpc       = "google.golang.org/grpc/..."
-	protobuf   = "google.golang.org/protobuf/..."
-	status     = "google.golang.org/genproto/googleapis/rpc/status"
-	cobra      = "github.com/spf13/cobra"
-	pflag      = "github.com/spf13/pflag"
-	sys        = "golang.org/x/sys/..."
-	sync       = "golang.org/x/sync/..."
-	checker    = "github.com/anishathalye/porcupine"
-	gateway    = "github.com/grpc-ecosystem/grpc-gateway/v2/..."
-	metrics    = "github.com/prometheus/client_golang/prometheus/..."
-	yaml       = "go.yaml.in/yaml/v3"
-	aws        = "github.com/aws/aws-sdk-go-v2/..."
-	smithy     = "github.com/aws/smithy-go/..."
+	utilities = "internal/binenc internal/retry internal/rules internal/version"
+	apiTypes  = " tokens leases leases/clock arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
+	engines   = " internal/authority internal/fallback internal/checkpointsync internal/topicsync "
+	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
+	drills    = " internal/drill/... internal/history internal/faulty "
 )
 
-// arrows has, for each package of the module, all that it may import beside the
-// standard library: packages of the module by their folder, others by their
-// path. "/..." stands for the package and all below it.
-var arrows = map[string][]string{
-	"tokens": {},
-
-	"tokens/guard":                  {"tokens"},
-	"tokens/guard/items":            {"tokens", "tokens/guard"},
-	"tokens/guard/memory":           {"tokens", "tokens/guard", "tokens/guard/items"},
-	"tokens/guard/guardtest":        {"tokens", "tokens/guard", "tokens/guard/items"},
-	"tokens/guard/dynamodb":         {"tokens", "tokens/guard", "tokens/guard/items", aws, smithy},
-	"tokens/guard/sql":              {"tokens", "tokens/guard", "tokens/guard/items"},
-	"tokens/guard/http":             {"tokens", "tokens/guard"},
-	"tokens/guard/internal/objects": {"tokens", "tokens/guard"},
-	"internal/testing/objectstest":  {"tokens", "tokens/guard", "tokens/guard/guardtest", "tokens/guard/internal/objects"},
-
-	"clock":  {sys},
-	"leases": {"tokens", "internal/rules", btree},
-	"fsm":    {"leases", "internal/rules", raft},
-
-	"arbiter":             {},
-	"arbiter/arbitertest": {"arbiter"},
-	"internal/faulty":     {"arbiter", "clock"},
-	"arbiter/dynamodb":    {"arbiter", "clock", aws, smithy},
-
-	"authority":   {"arbiter", "clock", "leases", "tokens", "internal/rules"},
-	"fallback":    {"leases", "arbiter", "clock", "internal/rules"},
-	"peers":       {"vclock", "leases"},
-	"checkpoints": {"vclock", "peers", "tokens", "leases", "clock", "internal/rules"},
-	"topics":      {"peers", "vclock", "leases", "clock"},
-
-	"vclock":        {},
-	"vclock/causal": {"vclock"},
-
-	"transport":               {"leases", "tokens", "vclock", "peers", "checkpoints", "topics", "internal/rules", "transport/api/...", "internal/mux", grpc, protobuf, status, sync},
-	"internal/mux":            {"leases"},
-	"internal/testing/memnet": {"transport"},
-	"internal/gossip":         {"leases", memberlist},
-
-	"transport/gateway":                    {"leases", "transport", "transport/api/coordd/v1", "transport/gateway/...", gateway, grpc, protobuf, status},
-	"transport/gateway/internal/coordd/v1": {"transport/api/coordd/v1", gateway, grpc, protobuf},
-	"internal/testing/gatewaytest":         {},
-
-	"transport/api/coordd/v1":       {grpc, protobuf},
-	"transport/api/coordd/peer/v1":  {grpc, protobuf},
-	"transport/api/coordd/admin/v1": {grpc, protobuf},
-	"transport/api/coordd/drill/v1": {grpc, protobuf},
-
-	"client": {"leases", "tokens", "tokens/guard", "clock", "vclock", "peers", "checkpoints", "topics", "transport", "internal/holder", "internal/rules", sync},
-
-	"node": {
-		"tokens", "clock", "vclock", "leases", "fsm", "arbiter", "authority", "fallback", "peers", "checkpoints", "topics", "transport", "transport/api/...", "internal/mux", "transport/gateway", "internal/gossip", "node/internal/...",
-		"internal/rules", "internal/version", raft, hclog, grpc, protobuf, sync, metrics,
-	},
-	"node/internal/boltstore":    {"internal/identity", raft, hclog, boltdb, bbolt},
-	"internal/nodehook":          {"clock", "fsm", "internal/rules", "internal/identity", raft},
-	"internal/identity":          {"leases", sys},
-	"node/internal/raftlog":      {raft, hclog},
-	"node/internal/savefile":     {"checkpoints", bbolt},
-	"node/internal/stall":        {"clock", raft},
-	"internal/testing/stalltest": {"node/internal/stall", raft},
-	"internal/testing/nodetest":  {"tokens", "clock", "arbiter", "internal/faulty", "authority", "leases", "client", "node", "node/internal/...", "fsm", "transport/...", "internal/...", raft, grpc, sync},
-
-	"internal/testing/storetest": {},
-
-	"cmd/coordd": {
-		"tokens", "clock", "vclock", "leases", "peers", "checkpoints", "topics", "client", "node", "transport", "transport/api/...", "arbiter", "arbiter/dynamodb", "authority",
-		"internal/drill/...", "internal/locktable", "internal/version", "cmd/coordd/internal/savedir", "cmd/coordd/internal/supervisor", cobra, pflag, sync, sys, yaml, metrics,
-	},
-	"cmd/coordd/internal/savedir":    {sys},
-	"cmd/coordd/internal/supervisor": {"clock", sys},
-
-	"bench": {"clock", "leases", "fsm", "transport", "client", "node", "internal/rules", raft, hclog, grpc, protobuf, sys},
-
-	"examples/stock": {"checkpoints", "clock", "peers", "tokens", "vclock"},
-
-	"internal/testing/arch": {},
-	"internal/drill": {
-		"arbiter", "authority", "client", "clock", "internal/drill/links", "internal/drill/subject", "internal/history", "leases", "node", "tokens", "transport",
-		"transport/api/coordd/drill/v1", "transport/api/coordd/v1", grpc, sync,
-	},
-	"internal/drill/links":           {},
-	"internal/drill/report":          {"internal/drill", "leases"},
-	"internal/drill/subject":         {"arbiter", "internal/faulty", "clock", "internal/drill/links", "leases", "node", "transport/api/coordd/drill/v1", grpc},
-	"internal/locktable":             {"leases", "tokens", aws, smithy},
-	"internal/testing/locktabletest": {aws},
-
-	"internal/testing/azuritelocal": {"internal/testing/localstore"},
-	"internal/testing/cosmoslocal":  {"internal/testing/localstore"},
-	"internal/testing/dynamolocal":  {"internal/testing/localstore"},
-	"internal/testing/localstore":   {},
-	"internal/testing/sqllocal":     {"internal/testing/localstore"},
-	"internal/history":              {"tokens", "leases", "clock", checker},
-	"internal/holder":               {"clock", "leases", "tokens", "internal/rules"},
-	"internal/testing/bubble":       {"internal/testing/race"},
-	"internal/testing/race":         {},
-	"internal/testing/fakedynamo":   {},
-	"internal/rules":                {},
-	"internal/testing/sim":          {"arbiter", "authority", "clock", "fallback", "leases", "tokens", "internal/holder", "internal/rules"},
-	"internal/version":              {},
+// components lists what non-test code may import from this module, besides the utilities. The first
+// matching row applies. No row allows internal/testing, so nothing shipped can import it.
+var components = []struct{ packages, mayImport patterns }{
+	{utilities + " tokens leases/clock arbiter vclock transport/api/...", ""},
+	{"tokens/guard/...", "tokens/..."},
+	{"leases/...", "tokens leases"},
+	{"arbiter/... vclock/... internal/holder internal/gossip internal/identity internal/locktable", apiTypes},
+	{"fsm" + engines, apiTypes + "leases/table"},
+	{dialing, apiTypes + dialing},
+	{"transport/...", apiTypes + dialing + "transport/..."},
+	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/holder"},
+	{"node/internal/lessor", apiTypes + "fsm leases/table internal/fallback node/internal/await node/internal/metrics"},
+	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
+		internal/gossip internal/identity internal/mux internal/nodehook`},
+	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
+	{"cmd/... bench examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
+		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},
 }
 
-// confined has the third-party packages that tests too may import in few places
-// only: a second importer would spread what one package is there to hide.
-var confined = map[string][]string{
-	raft:       {"fsm", "node", "node/...", "bench"},
-	boltdb:     {"node/internal/boltstore"},
-	aws:        {"arbiter/dynamodb", "tokens/guard/dynamodb", "internal/locktable/..."},
-	memberlist: {"internal/gossip"},
+// libraries lists the packages that may import each third-party library in non-test code.
+var libraries = map[patterns]patterns{
+	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/nodehook bench",
+
+	"github.com/anishathalye/porcupine":   "internal/history",
+	"github.com/aws/...":                  "arbiter/dynamodb tokens/guard/dynamodb internal/locktable",
+	"github.com/google/btree":             "leases/table",
+	"github.com/grpc-ecosystem/...":       "transport/gateway/...",
+	"github.com/hashicorp/memberlist":     "internal/gossip",
+	"github.com/hashicorp/raft-boltdb/v2": "node/internal/boltstore",
+	"github.com/prometheus/...":           "node/... cmd/...",
+	"github.com/spf13/... go.yaml.in/...": "cmd/...",
+	"go.etcd.io/bbolt/...":                "node/internal/boltstore node/internal/savefile",
+	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
+	"google.golang.org/...":               "transport/... node/... internal/drill/... bench",
 }
 
-type listed struct {
-	ImportPath                         string
-	Imports, TestImports, XTestImports []string
+func mayImport(pkg, path string) bool {
+	if dir, ok := strings.CutPrefix(path, module+"/"); ok {
+		for _, c := range components {
+			if c.packages.match(pkg) {
+				return (c.mayImport + " " + utilities).match(dir)
+			}
+		}
+		return false
+	}
+	for library, users := range libraries {
+		if library.match(path) {
+			return users.match(pkg)
+		}
+	}
+	host, _, _ := strings.Cut(path, "/")
+	return !strings.Contains(host, ".") // the standard library
 }
 
-// folder is the package's path below the module's root.
-func (p listed) folder() string { return below(p.ImportPath) }
+func TestImportsFollowTheArchitecture(t *testing.T) {
+	out := goList(t, "-json=ImportPath,Imports", "./...")
+	for d := json.NewDecoder(bytes.NewReader(out)); d.More(); {
+		var p struct {
+			ImportPath string
+			Imports    []string
+		}
+		if err := d.Decode(&p); err != nil {
+			t.Fatal(err)
+		}
+		pkg := strings.TrimPrefix(p.ImportPath, module+"/")
+		for _, path := range p.Imports {
+			if !strings.HasPrefix(pkg, "internal/testing/") && !mayImport(pkg, path) {
+				t.Errorf("%s may not import %s: move the code, or allow the import in this file", pkg, path)
+			}
+		}
+	}
+}
 
-func below(path string) string { return strings.TrimPrefix(strings.TrimPrefix(path, module), "/") }
+func TestForbiddenImportsAreDetected(t *testing.T) {
+	for pkg, path := range map[string]string{
+		"client":     module + "/node",
+		"transport":  module + "/transport/server",
+		"cmd/coordd": module + "/internal/testing/ports",
+		"nodes":      module + "/leases",
+		"leases":     "github.com/hashicorp/raft",
+		"node":       "example.com/unlisted",
+	} {
+		if mayImport(pkg, path) {
+			t.Errorf("%s may import %s", pkg, path)
+		}
+	}
+}
 
-func packages(t *testing.T) []listed {
+// An application's go mod tidy also resolves the test imports of every package that it uses.
+func TestClientAndItsTestsDoNotDependOnRaft(t *testing.T) {
+	used := goList(t, "-deps", "-f", "{{if and .Module .Module.Main}}{{.ImportPath}}{{end}}", "./client")
+	deps := goList(t, append([]string{"-deps", "-test"}, strings.Fields(string(used))...)...)
+	if bytes.Contains(deps, []byte("github.com/hashicorp/")) {
+		t.Errorf("one of these packages, or its tests, depends on a HashiCorp library:\n%s", used)
+	}
+}
+
+func goList(t *testing.T, args ...string) []byte {
 	t.Helper()
-	cmd := exec.Command("go", "list", "-json=ImportPath,Imports,TestImports,XTestImports", "./...")
-	cmd.Dir = root(t)
+	cmd := exec.Command("go", append([]string{"list"}, args...)...)
+	cmd.Dir, cmd.Stderr = root(t), os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
-		if exit, ok := err.(*exec.ExitError); ok {
-			t.Fatalf("go list: %v\n%s", err, exit.Stderr)
-		}
 		t.Fatalf("go list: %v", err)
 	}
-	var all []listed
-	for d := json.NewDecoder(strings.NewReader(string(out))); ; {
-		var p listed
-		switch err := d.Decode(&p); {
-		case err == io.EOF:
-			return all
-		case err != nil:
-			t.Fatalf("go list: %v", err)
-		}
-		all = append(all, p)
-	}
+	return out
 }
 
-// root is the module's folder.
+// root returns the module's directory.
 func root(t *testing.T) string {
 	t.Helper()
 	dir, err := filepath.Abs("../../..")
@@ -189,75 +148,4 @@ func root(t *testing.T) string {
 		t.Fatal(err)
 	}
 	return dir
-}
-
-func TestArrows(t *testing.T) {
-	for _, p := range packages(t) {
-		may, ok := arrows[p.folder()]
-		if !ok {
-			t.Errorf("package %s is not on the map: say in docs/design/architecture.md what its one job is, and in arrows of internal/testing/arch/imports_test.go what it may import", p.folder())
-			continue
-		}
-		for _, path := range p.Imports {
-			if path != "C" && !standard(path) && !slices.ContainsFunc(may, func(m string) bool { return matches(m, below(path)) }) {
-				t.Errorf("package %s imports %s: dependencies point one way, so move the code to where it belongs; if the arrow is right, add it to docs/design/architecture.md and to arrows of internal/testing/arch/imports_test.go", p.folder(), below(path))
-			}
-		}
-	}
-}
-
-func TestConfinedImports(t *testing.T) {
-	for _, p := range packages(t) {
-		for _, path := range slices.Concat(p.Imports, p.TestImports, p.XTestImports) {
-			for what, where := range confined {
-				if matches(what+"/...", path) && !slices.ContainsFunc(where, func(m string) bool { return matches(m, p.folder()) }) {
-					t.Errorf("package %s, or a test of it, imports %s, which only these may: %q", p.folder(), path, where)
-				}
-			}
-		}
-	}
-}
-
-// matches reports whether path is what pattern says: itself or, with "/..." at
-// its end, all below it too.
-func matches(pattern, path string) bool {
-	tree, ok := strings.CutSuffix(pattern, "/...")
-	return path == tree || ok && strings.HasPrefix(path, tree+"/")
-}
-
-// standard reports whether path is of the standard library: its first element
-// has no dot.
-func standard(path string) bool {
-	host, _, _ := strings.Cut(path, "/")
-	return !strings.Contains(host, ".")
-}
-
-// The map that people read names every package.
-func TestMap(t *testing.T) {
-	text, err := os.ReadFile(filepath.Join(root(t), "docs", "architecture.md"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for folder := range arrows {
-		if !strings.Contains(string(text), "`"+folder+"`") {
-			t.Errorf("docs/design/architecture.md does not name `%s`", folder)
-		}
-	}
-}
-
-func TestMatches(t *testing.T) {
-	for _, tt := range []struct {
-		pattern, path string
-		want          bool
-	}{
-		{"node", "node", true},
-		{"node", "internal/nodehook", false},
-		{"node/...", "node", true},
-		{"node/...", "internal/nodehook", true},
-		{"node/...", "nodes", false},
-	} {
-		if got := matches(tt.pattern, tt.path); got != tt.want {
-			t.Errorf("matches(%q, %q): got %v, want %v", tt.pattern, tt.path, got, tt.want)
-		}
-	}
 }

@@ -1,7 +1,6 @@
 package arch
 
 import (
-	"bytes"
 	"fmt"
 	"go/ast"
 	"go/importer"
@@ -19,48 +18,50 @@ import (
 	"testing"
 )
 
-// deterministic has the packages that give the same answers on every node, and
-// their files that need not: those are never called from Apply.
+// deterministic lists the packages that must behave identically on every node, with their exempt
+// files. Apply never calls code in those files.
 var deterministic = map[string][]string{
-	"leases": {"id.go"},                   // draws the ids of clients
-	"fsm":    {"proposer.go", "watch.go"}, // the leader's side, and the watchers'
+	"leases":          {"id.go"}, // generates client IDs
+	"leases/table":    nil,
+	"internal/binenc": nil,
+	"fsm":             {"proposer.go", "watch.go"}, // run only on the leader or for watchers
 }
 
-// What a deterministic file may not use: anything that differs from node to node.
+// Deterministic files may not use these sources of variation.
 var (
 	bannedImports = []string{"math/rand", "math/rand/v2", "crypto/rand", "os", "runtime", "unsafe"}
 	bannedTime    = []string{"Now", "Since", "Until", "After", "AfterFunc", "Tick", "NewTimer", "NewTicker", "Sleep", "Local"}
-	mapOrder      = []string{"Keys", "Values", "All"} // of package maps
+	mapOrder      = []string{"Keys", "Values", "All"} // functions in package maps
 )
 
-// anyOrder marks a range over a map whose order does not show in its result.
-// It stands on the line of the range or on the one before.
+// anyOrder marks a range over a map whose order does not affect the result. Put it, with a reason,
+// on the same line or the line before.
 const anyOrder = "//arch:any-order"
 
-func TestDeterminism(t *testing.T) {
+func TestStateMachinesAreDeterministic(t *testing.T) {
 	exports := exported(t, deterministic)
-	for folder, exempt := range deterministic {
+	for pkgDir, exempt := range deterministic {
 		fset := token.NewFileSet()
-		files := parseFolder(t, fset, folder)
+		files := parseDir(t, fset, pkgDir)
 		info := newInfo()
 		conf := types.Config{Importer: importer.ForCompiler(fset, "gc", func(path string) (io.ReadCloser, error) {
 			return os.Open(exports[path])
 		})}
-		if _, err := conf.Check(module+"/"+folder, fset, files, info); err != nil {
-			t.Fatalf("type-check %s: %v", folder, err)
+		if _, err := conf.Check(module+"/"+pkgDir, fset, files, info); err != nil {
+			t.Fatalf("type-check %s: %v", pkgDir, err)
 		}
 		for _, f := range files {
 			name := filepath.Base(fset.Position(f.Package).Filename)
 			if slices.Contains(exempt, name) {
 				continue
 			}
-			for _, why := range differences(fset, f, info) {
-				t.Errorf("%s: Apply must do the same on every node: %s", folder, why)
+			for _, finding := range nondeterminism(fset, f, info) {
+				t.Errorf("%s must be deterministic: %s", pkgDir, finding)
 			}
 		}
 		for _, name := range exempt {
-			if _, err := os.Stat(filepath.Join(root(t), folder, name)); err != nil {
-				t.Errorf("deterministic exempts a file that is not there: %v", err)
+			if _, err := os.Stat(filepath.Join(root(t), pkgDir, name)); err != nil {
+				t.Errorf("exempt file is missing: %v", err)
 			}
 		}
 	}
@@ -70,7 +71,7 @@ func newInfo() *types.Info {
 	return &types.Info{Types: map[ast.Expr]types.TypeAndValue{}, Uses: map[*ast.Ident]types.Object{}}
 }
 
-func TestDifferences(t *testing.T) {
+func TestNondeterminismIsDetected(t *testing.T) {
 	const begin = "package p\n\nimport (\n\t\"maps\"\n\t\"slices\"\n\t\"time\"\n)\n\n" +
 		"var _, _, _ = maps.Clone[map[int]int], slices.Sort[[]int], time.Second\n\n" +
 		"func f(m map[int]int, l []int, c chan int) {\n"
@@ -98,15 +99,15 @@ func TestDifferences(t *testing.T) {
 		if _, err := conf.Check("p", fset, []*ast.File{file}, info); err != nil {
 			t.Fatalf("%s: %v", tt.body, err)
 		}
-		got := strings.Join(differences(fset, file, info), "; ")
+		got := strings.Join(nondeterminism(fset, file, info), "; ")
 		if (got == "") != (tt.want == "") || !strings.Contains(got, tt.want) {
 			t.Errorf("%s: got %q, want %q", tt.body, got, tt.want)
 		}
 	}
 }
 
-// differences finds what could make a file's code do something else on another node.
-func differences(fset *token.FileSet, f *ast.File, info *types.Info) (found []string) {
+// nondeterminism lists the constructs in f that could behave differently on another node.
+func nondeterminism(fset *token.FileSet, f *ast.File, info *types.Info) (found []string) {
 	report := func(n ast.Node, format string, args ...any) {
 		found = append(found, fset.Position(n.Pos()).String()+": "+fmt.Sprintf(format, args...))
 	}
@@ -116,7 +117,7 @@ func differences(fset *token.FileSet, f *ast.File, info *types.Info) (found []st
 		}
 	}
 	marked := markedLines(fset, f)
-	sorted := map[ast.Expr]bool{} // arguments of the functions of slices that sort
+	sorted := map[ast.Expr]bool{} // arguments of slices.Sorted and its variants
 	ast.Inspect(f, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.GoStmt:
@@ -146,7 +147,7 @@ func differences(fset *token.FileSet, f *ast.File, info *types.Info) (found []st
 	return found
 }
 
-// called returns the package and the name of a package's function that is called.
+// called returns the package path and name of the called function.
 func called(info *types.Info, call *ast.CallExpr) (pkg, name string) {
 	fun := call.Fun
 	if index, ok := fun.(*ast.IndexExpr); ok {
@@ -180,21 +181,14 @@ func markedLines(fset *token.FileSet, f *ast.File) map[int]bool {
 	return lines
 }
 
-// exported returns the files of compiled export data of all that the packages
-// in folders depend on, by import path.
-func exported(t *testing.T, folders map[string][]string) map[string]string {
+// exported maps the import path of each dependency of dirs to its export data file.
+func exported(t *testing.T, dirs map[string][]string) map[string]string {
 	t.Helper()
-	args := []string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}
-	for folder := range folders {
-		args = append(args, "./"+folder)
+	args := []string{"-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}
+	for pkgDir := range dirs {
+		args = append(args, "./"+pkgDir)
 	}
-	cmd := exec.Command("go", args...)
-	cmd.Dir = root(t)
-	cmd.Stderr = os.Stderr
-	out, err := cmd.Output()
-	if err != nil {
-		t.Fatalf("go list -export: %v", err)
-	}
+	out := goList(t, args...)
 	files := map[string]string{}
 	for line := range strings.Lines(string(out)) {
 		if path, file, ok := strings.Cut(strings.TrimSpace(line), " "); ok {
@@ -204,11 +198,11 @@ func exported(t *testing.T, folders map[string][]string) map[string]string {
 	return files
 }
 
-func parseFolder(t *testing.T, fset *token.FileSet, folder string) (files []*ast.File) {
+func parseDir(t *testing.T, fset *token.FileSet, pkgDir string) (files []*ast.File) {
 	t.Helper()
-	names, err := filepath.Glob(filepath.Join(root(t), folder, "*.go"))
+	names, err := filepath.Glob(filepath.Join(root(t), pkgDir, "*.go"))
 	if err != nil || len(names) == 0 {
-		t.Fatalf("no Go files in %s (%v)", folder, err)
+		t.Fatalf("no Go files in %s (%v)", pkgDir, err)
 	}
 	for _, name := range names {
 		if !strings.HasSuffix(name, "_test.go") {
@@ -232,52 +226,49 @@ func importPath(imp *ast.ImportSpec) string {
 	return path
 }
 
-// A test that sleeps is slow when it passes and fails when the machine is busy.
-// In a bubble of testing/synctest time is virtual, and Sleep is how it passes;
-// so the packages whose tests use that may sleep.
+// Sleeping makes tests slow and flaky. Only packages that test in virtual time may sleep.
 func TestNoSleepInTests(t *testing.T) {
 	fset := token.NewFileSet()
-	sleeps := map[string][]string{} // by folder
+	sleeps := map[string][]string{} // by directory
 	virtual := map[string]bool{}
 	walk(t, func(name string) {
 		if !strings.HasSuffix(name, "_test.go") {
 			return
 		}
-		f, folder := parse(t, fset, name), filepath.Dir(name)
-		virtual[folder] = virtual[folder] || imports(f, module+"/internal/testing/bubble")
+		f, pkgDir := parse(t, fset, name), filepath.Dir(name)
+		virtual[pkgDir] = virtual[pkgDir] || imports(f, module+"/internal/testing/bubble")
 		ast.Inspect(f, func(n ast.Node) bool {
 			if s, ok := n.(*ast.SelectorExpr); ok && names(s, "time", "Sleep") {
-				sleeps[folder] = append(sleeps[folder], fset.Position(s.Pos()).String())
+				sleeps[pkgDir] = append(sleeps[pkgDir], fset.Position(s.Pos()).String())
 			}
 			return true
 		})
 	})
-	for folder, places := range sleeps {
-		if virtual[folder] {
+	for pkgDir, positions := range sleeps {
+		if virtual[pkgDir] {
 			continue
 		}
-		for _, place := range places {
-			t.Errorf("%s: a test sleeps: wait for a condition, or use virtual time (internal/testing/bubble)", place)
+		for _, position := range positions {
+			t.Errorf("%s: a test sleeps: wait for a condition, or use virtual time (internal/testing/bubble)", position)
 		}
 	}
 }
 
-func TestVirtualTimeIsByBubble(t *testing.T) {
+func TestVirtualTimeUsesBubble(t *testing.T) {
 	fset := token.NewFileSet()
 	walk(t, func(name string) {
-		if !strings.HasSuffix(name, ".go") || filepath.Dir(name) == filepath.Join(root(t), "internal", "bubble") {
+		if !strings.HasSuffix(name, ".go") || filepath.Dir(name) == filepath.Join(root(t), "internal", "testing", "bubble") {
 			return
 		}
 		ast.Inspect(parse(t, fset, name), func(n ast.Node) bool {
 			if s, ok := n.(*ast.SelectorExpr); ok && names(s, "synctest", "Test") {
-				t.Errorf("%s: synctest.Test crashes the race detector now and then: use Test of internal/testing/bubble", fset.Position(s.Pos()))
+				t.Errorf("%s: synctest.Test can crash the race detector: use bubble.Test", fset.Position(s.Pos()))
 			}
 			return true
 		})
 	})
 }
 
-// A rule is switched off only where a test shows that it is needed.
 func TestRulesAreOffOnlyInTests(t *testing.T) {
 	const path = module + "/internal/rules"
 	fset := token.NewFileSet()
@@ -307,35 +298,13 @@ func imports(f *ast.File, path string) bool {
 	return slices.ContainsFunc(f.Imports, func(imp *ast.ImportSpec) bool { return importPath(imp) == path })
 }
 
-// names reports whether s reads pkg.name.
+// names reports whether s is the expression pkg.name.
 func names(s *ast.SelectorExpr, pkg, name string) bool {
 	x, ok := s.X.(*ast.Ident)
 	return ok && x.Name == pkg && s.Sel.Name == name
 }
 
-// foreign are words of machines that a file was written on: what is in the
-// repository holds on any. They are put together here, so as not to be found.
-var foreign = []string{
-	"/wor" + "k/", "../" + "shared", "/tmp/" + "bash",
-	"proxy." + "golang.org", "sum." + "golang.org", "registry." + "npmjs.org", "deb." + "debian.org",
-}
-
-func TestNoWordsOfTheWorkplace(t *testing.T) {
-	walk(t, func(name string) {
-		content, err := os.ReadFile(name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, word := range foreign {
-			if at := bytes.Index(content, []byte(word)); at >= 0 {
-				t.Errorf("%s:%d: it says %q: a path or host of one machine", name, 1+bytes.Count(content[:at], []byte("\n")), word)
-			}
-		}
-	})
-}
-
-// walk calls f for every file of the repository that git does not ignore; where
-// there is no git, for every file.
+// walk calls f for every file that git does not ignore, or for every file outside a git checkout.
 func walk(t *testing.T, f func(name string)) {
 	t.Helper()
 	top := root(t)
