@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -588,6 +589,7 @@ func key(t *testing.T) *ecdsa.PrivateKey {
 }
 
 func TestEighthMemberWaitsForVoterSlot(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	var addresses []string
 	for range node.MaxVoters + 1 {

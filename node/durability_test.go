@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/stalltest"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/savefile"
@@ -257,6 +258,7 @@ func (p *diskCluster) delete(token tokens.Token, name string) error {
 // A node with a hung disk confirms nothing, for clients or for peers. With the rule disabled, a
 // confirmed write is lost.
 func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	for _, c := range []struct {
 		name    string

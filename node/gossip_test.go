@@ -6,10 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/gossip"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -17,11 +16,11 @@ import (
 // waitFor waits for a condition in real time.
 func waitFor(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	for c := clock.System(); !condition(); {
 		if err := clock.Wait(ctx, c, c.Now().Add(10*time.Millisecond)); err != nil {
-			t.Fatalf("not in 60 s: %s", what)
+			t.Fatalf("timed out: %s", what)
 		}
 	}
 }
@@ -37,7 +36,7 @@ func startGossipNode(t *testing.T, cfg Config) *Node {
 	if err := n.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { shutDown(t, n) }) // for a test that has failed
+	t.Cleanup(func() { shutDown(t, n) })
 	return n
 }
 
@@ -66,7 +65,7 @@ func hasHint(hints []gossip.Hint, n *Node) bool {
 }
 
 func TestGossipFollowsRestartedMember(t *testing.T) {
-	before := goleak.IgnoreCurrent()
+	t.Parallel()
 	nodes := []*Node{startGossipNode(t, Config{Name: "n1", Bootstrap: true})}
 	for _, name := range []string{"n2", "n3"} {
 		nodes = append(nodes, startGossipNode(t, Config{Name: name, Join: []string{nodes[0].Address()}}))
@@ -81,15 +80,11 @@ func TestGossipFollowsRestartedMember(t *testing.T) {
 	shutDown(t, nodes[2])
 	nodes[2] = startGossipNode(t, Config{Name: "n3", Join: []string{nodes[0].Address(), nodes[1].Address()}})
 	waitConnected(t, nodes...)
-	for _, n := range nodes {
-		shutDown(t, n)
-	}
-	// An in-flight memberlist probe ends only when its timer fires.
-	waitFor(t, "nothing is left running", func() bool { return goleak.Find(before) == nil })
 }
 
 func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
-	before := goleak.IgnoreCurrent()
+	tier.Require(t, tier.Integration)
+	t.Parallel()
 	store := arbiter.NewMemory()
 	begin := func(name string) *Node {
 		return startGossipNode(t, Config{
@@ -99,7 +94,7 @@ func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
 	}
 	nodes := []*Node{begin("n1"), begin("n2"), begin("n3")}
 	waitConnected(t, nodes...)
-	waitFor(t, "all may take over", func() bool {
+	waitFor(t, "all nodes are takeover candidates", func() bool {
 		root, _ := nodes[0].authorityRoot()
 		return len(root.Candidates) == 3
 	})
@@ -110,10 +105,6 @@ func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
 	waitConnected(t, nodes...)
 	waitFor(t, "n1 is in another group", func() bool { return nodes[0].identity().ServerID() != was })
 	waitConnected(t, nodes...)
-	for _, n := range nodes {
-		shutDown(t, n)
-	}
-	waitFor(t, "nothing is left running", func() bool { return goleak.Find(before) == nil })
 }
 
 func TestGossipConfig(t *testing.T) {

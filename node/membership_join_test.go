@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/node/internal/boltstore"
@@ -192,6 +193,7 @@ func TestBootstrapNodeRejoinsAfterDiskLoss(t *testing.T) {
 
 // A client pins the cluster ID from its first response.
 func TestClientRejectsAnotherCluster(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	one := start(t, node.Config{Name: "one", InMemory: true, Listen: ports.Address(t), Bootstrap: true})
 	serving(t, []*node.Node{one})

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
@@ -31,6 +32,7 @@ func peerClient(t *testing.T, address string, tls *transport.TLS) peerv1.PeerCli
 
 // Recording non-members would let the identity file outgrow its size limit.
 func TestHelloDoesNotRecordNonMembers(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	config := threeConfigs(t)[0]
 	config.Join, config.DataDir = nil, filepath.Join(t.TempDir(), "data")
 	n := start(t, config)

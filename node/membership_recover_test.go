@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
@@ -79,6 +80,7 @@ func TestRecoverFromOneLog(t *testing.T) {
 
 // A recovered node neither serves nor adds members until unknown leases must have expired.
 func TestRecoveredNodeWaits(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	configs := threeConfigs(t)
 	configs[0].Join = nil

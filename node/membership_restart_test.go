@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
@@ -39,6 +40,7 @@ func acquire(t *testing.T, c *client.Client, name string) tokens.Token {
 // acknowledges a grant that n2 never saw, and then loses its log. With the handshake disabled, n3
 // elects n2, which would issue the same token again.
 func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	for _, off := range []bool{false, true} {
 		t.Run(fmt.Sprintf("handshake off %v", off), func(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -19,7 +20,23 @@ import (
 
 func TestMain(m *testing.M) {
 	tier.SetParallelism(6)
-	goleak.VerifyTestMain(m)
+	if race.Enabled {
+		tier.SetParallelism(4) // leaves enough CPU for 300 ms election timeouts
+	}
+	goleak.VerifyTestMain(settlingMain{m})
+}
+
+// settlingMain delays the leak check, because a memberlist probe ends only when its timer fires.
+type settlingMain struct{ *testing.M }
+
+func (m settlingMain) Run() int {
+	code := m.M.Run()
+	for range 60 { // each Find retries for about half a second
+		if code != 0 || goleak.Find() == nil {
+			break
+		}
+	}
+	return code
 }
 
 // testLog writes a node's log into the test's output.
