@@ -330,6 +330,8 @@ func (a *attempt) failure(ctx context.Context) error {
 	switch {
 	case a.lastErr == nil:
 		a.lastErr = fmt.Errorf("%w: no response yet", leases.ErrUnknownOutcome)
+	case errors.Is(a.lastErr, leases.ErrHeld): // it already names the lease
+		return fmt.Errorf("%w: %w", a.lastErr, cause)
 	case errors.As(a.lastErr, &grace):
 		a.lastErr = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now()))}
 	}

@@ -195,6 +195,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		err = visit(try, l, s)
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
+		// A share of the caller's deadline means nothing to the user. Give hung nodes a common cause.
+		if _, shared := ctx.Deadline(); shared && errors.Is(err, leases.ErrUnavailable) &&
+			errors.Is(try.Err(), context.DeadlineExceeded) && causeOf(err) == context.Cause(try).Error() {
+			err = wire.WithMessage("timed out", err)
+		}
 		done()
 		if err == nil {
 			return addr, nil

@@ -103,7 +103,7 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 		return view.ReportedBy == s.name(by) && view.Leader == ""
 	})
 	startTime := time.Now()
-	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), cli.ExitUnavailable, "no quorum", "tried for 1s, --timeout")
+	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), cli.ExitUnavailable, "no quorum", "gave up after 1s (--timeout)")
 	if took := time.Since(startTime); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
 	}

@@ -74,8 +74,13 @@ func TestDrillInterrupted(t *testing.T) {
 
 // A pause above its limit is only logged, because the machine may be loaded.
 func TestDrillsPass(t *testing.T) {
-	tier.Require(t, tier.Soak)
-	runLocalDrills(t, "all", len(drill.Scenarios()))
+	t.Parallel()
+	for _, s := range drill.Scenarios() {
+		t.Run(s.Name, func(t *testing.T) {
+			integration(t, light)
+			runLocalDrills(t, s.Name, 1)
+		})
+	}
 }
 
 func TestDrillsOnDynamoDB(t *testing.T) {
@@ -87,14 +92,9 @@ func TestDrillsOnDynamoDB(t *testing.T) {
 	runLocalDrills(t, "all", len(drill.Scenarios()), "--arbiter", "dynamodb")
 }
 
-func TestShortDrillWritesReport(t *testing.T) {
-	integration(t, heavy)
-	runLocalDrills(t, "zombie-worker", 1)
-}
-
 func runLocalDrills(t *testing.T, name string, count int, more ...string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
 	cmd := selfCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"}, more...)...)

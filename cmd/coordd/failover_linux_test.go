@@ -33,5 +33,5 @@ func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 		}
 	}
 	got := command(t, "failover", "--to", "raft", "--admin-socket", path, "--timeout", time.Second.String())
-	wantFailure(t, got, cli.ExitUnavailable, "tried for 1s, --timeout")
+	wantFailure(t, got, cli.ExitUnavailable, "gave up after 1s (--timeout)")
 }

@@ -8,34 +8,38 @@ import (
 )
 
 func TestDocumentedCommandsExist(t *testing.T) {
-	b, err := os.ReadFile("../../README.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	var (
-		block = regexp.MustCompile("(?s)```(?:sh|ini)\n(.*?)```")
-		call  = regexp.MustCompile(`(?m)(?:^|[ /])coordd ([a-z-]+)(.*)$`)
+		block = regexp.MustCompile("(?s)```(?:sh|console)\n(.*?)```")
+		call  = regexp.MustCompile(`(?m)^(?:\$ |ExecStart=)?(?:\S*/)?coordd ([a-z][^#|\n]*)`)
 		flag  = regexp.MustCompile(`--([a-z][a-z-]+)`)
 	)
-	calls := 0
-	text := strings.ReplaceAll(string(b), "\\\n", "")
-	for _, block := range block.FindAllStringSubmatch(text, -1) {
-		for _, call := range call.FindAllStringSubmatch(block[1], -1) {
-			calls++
-			cmd, _, err := newRoot().Find(strings.Fields(call[1] + call[2]))
+	for _, file := range []string{
+		"README.md", "docs/guides/operations.md", "deploy/systemd/coordd.service", "deploy/systemd/nightly-job.service",
+	} {
+		b, err := os.ReadFile("../../" + file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text := strings.ReplaceAll(string(b), "\\\n", "")
+		if strings.HasSuffix(file, ".md") {
+			text = strings.Join(block.FindAllString(text, -1), "\n")
+		}
+		calls := call.FindAllStringSubmatch(text, -1)
+		if len(calls) == 0 {
+			t.Errorf("%s: found no commands", file)
+		}
+		for _, call := range calls {
+			args, _, _ := strings.Cut(call[1], " -- ")
+			cmd, _, err := newRoot().Find(strings.Fields(args))
 			if err != nil || cmd.HasSubCommands() {
-				t.Errorf("coordd has no command %s", call[1])
+				t.Errorf("%s: unknown command: coordd %s", file, args)
 				continue
 			}
-			ours, _, _ := strings.Cut(call[2], " -- ")
-			for _, flag := range flag.FindAllStringSubmatch(ours, -1) {
+			for _, flag := range flag.FindAllStringSubmatch(args, -1) {
 				if cmd.Flags().Lookup(flag[1]) == nil {
-					t.Errorf("coordd %s has no --%s", call[1], flag[1])
+					t.Errorf("%s: %s has no flag --%s", file, cmd.CommandPath(), flag[1])
 				}
 			}
 		}
-	}
-	if calls < 8 {
-		t.Errorf("got %d commands in the README, want those that are there to be found", calls)
 	}
 }

@@ -137,7 +137,7 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 
 // reason explains why the cluster cannot grant leases.
 func (v ClusterView) reason() string {
-	var reason string
+	var reason, next string
 	arbiter := v.Authority.reason(v.isLeader())
 	switch {
 	case v.ReportedBy == "":
@@ -145,13 +145,13 @@ func (v ClusterView) reason() string {
 	case arbiter != "":
 		reason = arbiter
 	case v.Leader == "":
-		reason = "no leader" + v.quorum()
+		reason, next = "no leader"+v.quorum(), "; check that a majority of the voters is running"
 	case v.isLeader():
 		reason = "the leader is not serving yet"
 	default:
 		reason = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
 	}
-	return fmt.Sprintf("%s; node %s: %s", reason, v.ReportedBy, orNone(v.State))
+	return fmt.Sprintf("%s (node %s: %s)%s", reason, v.ReportedBy, orNone(v.State), next)
 }
 
 // isLeader reports whether the responding node is the leader.
@@ -171,7 +171,7 @@ func (v ClusterView) quorum() string {
 	if reachable > voters/2 || voters == 0 {
 		return ""
 	}
-	return fmt.Sprintf(" (%d of %d voters reachable, %d needed)", reachable, voters, voters/2+1)
+	return fmt.Sprintf(", %d of %d voters reachable, %d needed", reachable, voters, voters/2+1)
 }
 
 func (v ClusterView) WriteText(w io.Writer) {

@@ -61,7 +61,7 @@ func (o *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.Timeout))
 		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (o.RetryUnavailable || late):
 			if !Sleep(ctx, pause) {
-				return Exit(ExitUnavailable, fmt.Errorf("%w (tried for %v, --timeout)", err, o.Timeout))
+				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(o.Timeout, "--timeout")))
 			}
 		default:
 			return err

@@ -37,7 +37,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 		if code == ExitUsage {
 			err = withSource(cmd.Flags(), err)
 		}
-		fmt.Fprintf(stderr, "coordd: %s\n", OneLine(err))
+		fmt.Fprintf(stderr, "coordd: %s\n", explain(err))
 	}
 	if _, ok := errors.AsType[*InterruptedError](err); ok {
 		interruptSelf()

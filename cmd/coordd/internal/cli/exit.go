@@ -139,3 +139,27 @@ func SplitErrors(err error) []error {
 	}
 	return []error{err}
 }
+
+// explain formats a command's final error as "cause; next step". Lower layers append a flag's
+// timeout to their own advice, so it is moved back to the cause.
+func explain(err error) string {
+	text := strings.TrimPrefix(OneLine(err), leases.ErrUnavailable.Error()+": ")
+	suffix := ""
+	if timeout, ok := errors.AsType[flagTimeout](err); ok {
+		if rest, ok := strings.CutSuffix(text, ": "+timeout.Error()); ok {
+			text, suffix = rest, ", "+timeout.Error()
+		}
+	}
+	if i := strings.LastIndex(text, "; "); i >= 0 {
+		return text[:i] + suffix + text[i:]
+	}
+	switch {
+	case errors.Is(err, leases.ErrHeld):
+		suffix += "; retry later or increase --wait"
+	case errors.Is(err, leases.ErrNoQuorum):
+		suffix += "; check that a majority of the voters is running"
+	case errors.Is(err, leases.ErrUnavailable) && suffix != "":
+		suffix += "; check the nodes with coordd status"
+	}
+	return text + suffix
+}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/leases"
@@ -38,6 +39,24 @@ func TestExitCode(t *testing.T) {
 	} {
 		if got := ExitCode(c.err); got != c.want {
 			t.Errorf("%v: got %d, want %d", c.err, got, c.want)
+		}
+	}
+}
+
+func TestErrorsEndWithTheNextStep(t *testing.T) {
+	late := func(err error) error { return fmt.Errorf("%w: %w", err, timeoutError(time.Second, "--timeout")) }
+	for _, c := range []struct {
+		err  error
+		want string
+	}{
+		{errors.New("disk full"), "disk full"},
+		{leases.ErrHeld, leases.ErrHeld.Error() + "; retry later or increase --wait"},
+		{late(leases.ErrNoQuorum), "no quorum, gave up after 1s (--timeout); check that a majority of the voters is running"},
+		{late(&leases.UnavailableError{Reason: "n1 is down; start it"}), "n1 is down, gave up after 1s (--timeout); start it"},
+		{late(&leases.UnavailableError{Reason: "n1 hangs"}), "n1 hangs, gave up after 1s (--timeout); check the nodes with coordd status"},
+	} {
+		if got := explain(c.err); got != c.want {
+			t.Errorf("got %q, want %q", got, c.want)
 		}
 	}
 }

@@ -30,8 +30,11 @@ func WithFlagTimeout(ctx context.Context, after time.Duration, flag string) (con
 	return context.WithTimeoutCause(ctx, after, timeoutError(after, flag))
 }
 
+// flagTimeout reports that the time limit set by a flag has elapsed.
+type flagTimeout struct{ error }
+
 func timeoutError(after time.Duration, flag string) error {
-	return Exit(ExitUnavailable, fmt.Errorf("gave up after %v (%s)", after, flag))
+	return Exit(ExitUnavailable, flagTimeout{fmt.Errorf("gave up after %v (%s)", after, flag)})
 }
 
 // WithIdleTimeout limits ctx by --timeout. The caller stops or resets the timer on progress.

@@ -30,7 +30,7 @@ func sampleResult(o drill.Outcome) drill.Result {
 	return drill.Result{
 		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
-			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "looked"},
+			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "sampled"},
 			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: o, Detail: "a detail", Evidence: []string{"a\n\tb"}},
 			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Passed},
 			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.Passed},
@@ -48,19 +48,19 @@ func sampleResult(o drill.Outcome) drill.Result {
 }
 
 func TestDrillText(t *testing.T) {
-	half := strings.Repeat
+	repeat := strings.Repeat
 	var b strings.Builder
 	DrillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{sampleResult(drill.Violated)})}}.WriteText(&b)
 	for _, want := range []string{
 		"zombie-worker, seed 7\n", "   4.0 s  something happens\n",
-		"      faults  " + half(" ", 18) + "#\n",
-		"   authority  " + half("R", 36) + half("g", 36) + "\n",
-		"lease grants  " + half("+", 36) + half("!", 18) + half("+", 18) + "\n",
-		"     n1 east  " + half("L", 72) + "\n",
-		"          w1  " + half("j", 36) + half(" ", 35) + "*\n",
+		"      faults  " + repeat(" ", 18) + "#\n",
+		"   authority  " + repeat("R", 36) + repeat("g", 36) + "\n",
+		"lease grants  " + repeat("+", 36) + repeat("!", 18) + repeat("+", 18) + "\n",
+		"     n1 east  " + repeat("L", 72) + "\n",
+		"          w1  " + repeat("j", 36) + repeat(" ", 35) + "*\n",
 		"first phase  2.50s        1.00s  exceeded: a reason\n",
-		"authority   passed          one authority at a time: looked\n",
-		"exclusion   violated        one holder at a time: a detail\n      a\n      \tb\n",
+		"passed          one authority at a time: sampled\n",
+		"violated        one holder at a time: a detail\n      a\n      \tb\n",
 		"for up to 400 ms",
 	} {
 		if !strings.Contains(b.String(), want) {

@@ -141,7 +141,7 @@ func limitCells(p drill.PhaseSummary) []string {
 
 func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 	for _, v := range verdicts {
-		fmt.Fprintf(w, "%-10s  %-14s  %s: %s\n", v.Invariant, v.Outcome, v.Name, v.Detail)
+		fmt.Fprintf(w, "%-14s  %s: %s\n", v.Outcome, v.Name, v.Detail)
 		if v.Outcome != drill.Violated {
 			continue
 		}

@@ -296,7 +296,7 @@ func TestAcquireAttempts(t *testing.T) {
 func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 	hang := func(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
 		<-ctx.Done()
-		return leases.Grant{}, fmt.Errorf("%w: no answer: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
+		return leases.Grant{}, fmt.Errorf("%w: no response: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
 	for _, c := range []struct {
 		name     string
