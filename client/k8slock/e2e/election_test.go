@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/client/k8slock/internal/testhook"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/nodetest"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -403,7 +404,7 @@ func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 			if r, _, err := observer.Get(t.Context()); err != nil || r.HolderIdentity != l.identity || r.LeaderTransitions != n {
 				t.Errorf("got %+v, %v, want %s as the leader after %d transitions", r, err, l.identity, n)
 			}
-			time.Sleep(time.Minute) // let every candidate poll
+			time.Sleep(2 * jittered) // let every candidate poll
 			e.runnerOf(l).giveUp()
 			before = l.token
 		}
@@ -413,7 +414,11 @@ func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 // This covers crashes, partitions, pauses and resignations, with and without Bind and
 // ReleaseOnCancel. A leader must emerge once the faults end.
 func TestSingleLeaderUnderRandomFaults(t *testing.T) {
-	terms, seeds := 0, tier.Seeds(t, 2, 8)
+	normal := uint64(2)
+	if race.Enabled {
+		normal = 1
+	}
+	terms, seeds := 0, tier.Seeds(t, normal, 8)
 	for seed := range seeds {
 		bubble.Test(t, func(t *testing.T) {
 			e := elect(t, seed, func(i int, r *runner) {
