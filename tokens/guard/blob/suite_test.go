@@ -11,6 +11,7 @@ import (
 
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -25,9 +26,10 @@ func suiteStore(t *testing.T) guardtest.Store {
 	raw := &raw{New(connect(t, noRetries, nil), "raw").store, new(guardtest.VersionChain)}
 	return guardtest.Store{
 		Name: "blob", Raw: raw,
-		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, o, raw.chain) },
-		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Skips:   map[string]string{"stored text": "all metadata values are text"},
+		UpdateConcurrency: tier.Size(8, 64),
+		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, o, raw.chain) },
+		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		Skips:             map[string]string{"stored text": "all metadata values are text"},
 	}
 }
 

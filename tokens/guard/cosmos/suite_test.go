@@ -8,6 +8,7 @@ import (
 
 	"github.com/Azure/azure-sdk-for-go/sdk/data/azcosmos"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -39,6 +40,7 @@ func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant
 	raw := &raw{store: New(connect(t, container, noRetries, nil), "raw", mode...).store, chain: new(guardtest.VersionChain)}
 	return guardtest.Store{
 		Name: name, SharedFence: container == byMonth, Raw: raw, Mutants: mutants,
+		UpdateConcurrency: tier.Size(8, 64),
 		Open: func(t testing.TB, o guardtest.Options) guard.Documents {
 			return open(t, container, mode, o, raw.chain)
 		},

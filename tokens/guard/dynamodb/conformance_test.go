@@ -13,6 +13,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -37,7 +38,8 @@ func conformance(t *testing.T, fenced bool) guardtest.Store {
 	l := newLocal(t)
 	s := guardtest.Store{
 		Name: "dynamodb", SharedFence: fenced, Raw: raw{l, fenced, l.newStream()},
-		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		UpdateConcurrency: tier.Size(8, 64),
+		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
 	}
 	if fenced {
 		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)

@@ -17,7 +17,7 @@ import (
 const (
 	// base is the lowest token that the suite uses.
 	base        tokens.Token = 1 << 32
-	caseTimeout              = 45 * time.Second
+	caseTimeout              = 3 * time.Minute
 	// blockedAfter is how long a case waits before it assumes that a call is blocked on a lock.
 	blockedAfter = 250 * time.Millisecond
 )

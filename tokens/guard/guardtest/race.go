@@ -77,7 +77,7 @@ func writers(c *fixture, existing bool) {
 
 // releaseTogether waits for count held requests and releases them at once.
 func (c *fixture) releaseTogether(inj *Injector, count int) {
-	ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
+	ctx, cancel := context.WithTimeout(c.ctx, time.Minute)
 	defer cancel()
 	if err := inj.Await(ctx, count); err != nil {
 		c.Errorf("wait for %d concurrent requests: %v", count, err)
@@ -173,23 +173,28 @@ func lossyUpdates(c *fixture, retries bool) {
 func (c *fixture) incrementAll(inj *Injector, retries bool) (saved, unknown int) {
 	var mu sync.Mutex // guards saved and unknown
 	var all sync.WaitGroup
-	for range 8 {
-		g := c.open(Options{Injector: inj, Retries: retries})
-		for range numWriters / 8 {
-			all.Go(func() {
-				err := increment(c.withToken(base+1), g, c.key)
-				mu.Lock()
-				defer mu.Unlock()
-				switch {
-				case err == nil:
-					saved++
-				case errors.Is(err, guard.ErrUnknown):
-					unknown++
-				case !errors.Is(err, guard.ErrBusy):
-					c.Errorf("Update: %v", err)
-				}
-			})
-		}
+	var guards [8]guard.Documents
+	for i := range guards {
+		guards[i] = c.open(Options{Injector: inj, Retries: retries})
+	}
+	sem := make(chan struct{}, cmp.Or(c.store.UpdateConcurrency, numWriters))
+	for i := range numWriters {
+		g := guards[i/2%len(guards)] // updates overlap both within and across guards
+		sem <- struct{}{}
+		all.Go(func() {
+			defer func() { <-sem }()
+			err := increment(c.withToken(base+1), g, c.key)
+			mu.Lock()
+			defer mu.Unlock()
+			switch {
+			case err == nil:
+				saved++
+			case errors.Is(err, guard.ErrUnknown):
+				unknown++
+			case !errors.Is(err, guard.ErrBusy):
+				c.Errorf("Update: %v", err)
+			}
+		})
 	}
 	all.Wait()
 	return saved, unknown

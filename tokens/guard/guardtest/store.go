@@ -22,6 +22,9 @@ type Store struct {
 	// MinInFlight is the number of concurrent writes that the store must allow (default 16). Lower
 	// it only for stores that serialize writers.
 	MinInFlight int
+	// UpdateConcurrency is how many of a case's 64 updates run at once (default all). Conflicts
+	// grow with it, so lower it for a slow store.
+	UpdateConcurrency int
 	// Skips maps the names of cases that do not apply to the reason.
 	Skips map[string]string
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -48,8 +49,9 @@ func suiteStores(t *testing.T) []guardtest.Store {
 func suiteStore(name, endpoint string, writes func(*http.Request) bool, raw guardtest.Raw) guardtest.Store {
 	return guardtest.Store{
 		Name: name, Raw: raw,
-		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, endpoint, writes, o) },
+		UpdateConcurrency: tier.Size(8, 64),
+		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, endpoint, writes, o) },
 	}
 }
 

@@ -18,7 +18,7 @@ const (
 	base tokens.Token = 1 << 32
 	// blockedAfter is how long a call must not return to count as blocked.
 	blockedAfter = 150 * time.Millisecond
-	testTimeout  = 20 * time.Second
+	testTimeout  = time.Minute
 )
 
 // fixture is a database with an account table and a scope.

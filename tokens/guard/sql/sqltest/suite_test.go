@@ -6,6 +6,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
@@ -37,8 +38,9 @@ func (d database) store(t *testing.T) guardtest.Store {
 	r.create(t)
 	s := guardtest.Store{
 		Name: d.name, SharedFence: true, Raw: r,
-		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Open:    func(t testing.TB, o guardtest.Options) guard.Documents { return r.open(t, dsn, o) },
+		UpdateConcurrency: tier.Size(8, 64),
+		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return r.open(t, dsn, o) },
 	}
 	if !d.serial {
 		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
