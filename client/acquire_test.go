@@ -25,7 +25,7 @@ func TestAcquireReturnsConfiguredLease(t *testing.T) {
 			t.Errorf("Deadline: got %d, want %d, counted from the send time", got, want)
 		}
 		if l.Name() != "x" || l.Token() != c.holder("x") {
-			t.Errorf("got lease %q under token %v, want \"x\" under %v", l.Name(), l.Token(), c.holder("x"))
+			t.Errorf("got lease %q with token %v, want \"x\" under %v", l.Name(), l.Token(), c.holder("x"))
 		}
 		if g := c.held["x"]; string(g.Attributes) != "blue" || g.Owner.Label != "me" {
 			t.Errorf("the cluster has attributes %q, owner %v", g.Attributes, g.Owner)
@@ -183,7 +183,7 @@ func TestCanceledAcquireReportsLastFailure(t *testing.T) {
 		{"held, deadline", nil, func(ctx context.Context) (context.Context, context.CancelFunc) {
 			return context.WithTimeout(ctx, 10*time.Second)
 		}, []error{leases.ErrHeld, context.DeadlineExceeded}},
-		{"held, cancelled", nil, func(ctx context.Context) (context.Context, context.CancelFunc) {
+		{"held, canceled", nil, func(ctx context.Context) (context.Context, context.CancelFunc) {
 			ctx, cancel := context.WithCancel(ctx)
 			time.AfterFunc(10*time.Second, cancel)
 			return ctx, cancel

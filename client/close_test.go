@@ -65,7 +65,7 @@ func TestCloseCancelsPendingAcquires(t *testing.T) {
 func TestCloseWaitsForTheWork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		run, byHand := make(chan error), make(chan struct{})
+		run, manual := make(chan error), make(chan struct{})
 		started := make(chan struct{})
 		go func() {
 			run <- a.Run(t.Context(), "x", func(ctx context.Context) error {
@@ -79,7 +79,7 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 		<-started
 		l := acquire(t, a, "y")
 		go func() {
-			defer close(byHand)
+			defer close(manual)
 			<-l.Done()
 			time.Sleep(30 * time.Second)
 			release(t, l)
@@ -94,7 +94,7 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 		if err := <-run; err != nil {
 			t.Errorf("Run: got %v, want nil: it kept its lease", err)
 		}
-		<-byHand
+		<-manual
 		if c.expired != 0 || c.holder("x") != 0 || c.holder("y") != 0 {
 			t.Errorf("%d leases expired; held are %v and %v, want none", c.expired, c.holder("x"), c.holder("y"))
 		}

@@ -14,7 +14,7 @@ type arbiter struct {
 	active   bool // in fallback mode
 	graceEnd time.Time
 	closed   bool // a new grant has ended reclaims
-	lax      bool // accept reclaims from any epoch, which violates the protocol
+	anyEpoch bool // accept reclaims from any epoch, which violates the protocol
 }
 
 // takeOver drops all leases and waiters and starts a grace period. Sessions stay open.
@@ -106,11 +106,11 @@ func (c *cluster) reclaim(session leases.ID, epoch uint32, h leases.ReclaimReque
 	switch {
 	case h.Validate() != nil:
 		return h.Validate()
-	case epoch != c.epoch && c.lost(h.Ref) && !c.arbiter.lax:
+	case epoch != c.epoch && c.lost(h.Ref) && !c.arbiter.anyEpoch:
 		return c.graceError()
 	case mine && (epoch != c.epoch || c.arbiter.closed):
 		return &leases.UnavailableError{Reason: "another epoch, or closed"}
-	case epoch != c.epoch && !c.arbiter.lax, !c.arbiter.active, c.arbiter.closed, h.Token.Epoch() >= c.epoch:
+	case epoch != c.epoch && !c.arbiter.anyEpoch, !c.arbiter.active, c.arbiter.closed, h.Token.Epoch() >= c.epoch:
 		return rejected
 	case mine && g.broken:
 		rejected.Reason = leases.ReasonBroken

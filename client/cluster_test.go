@@ -385,11 +385,11 @@ func (c *cluster) insert(session leases.ID, req leases.AcquireRequest, waited bo
 	c.arbiter.closed = true
 	g := &grant{AcquireRequest: req, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
 	c.held[req.Name] = g
-	life := req.TTL
+	lifetime := req.TTL
 	if waited {
-		life = min(life, leases.FirstDeadline)
+		lifetime = min(lifetime, leases.FirstDeadline)
 	}
-	c.expireAfter(g, leases.AddDrift(life))
+	c.expireAfter(g, leases.AddDrift(lifetime))
 	return g
 }
 

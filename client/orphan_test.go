@@ -41,10 +41,10 @@ func TestFailedAcquiresLeaveNoOrphans(t *testing.T) {
 		var kept atomic.Int32
 		for i := range names {
 			c.mu.Lock()
-			life := ms(80)
+			lifetime := ms(80)
 			c.mu.Unlock()
 			wg.Go(func() {
-				ctx, cancel := context.WithTimeout(t.Context(), life)
+				ctx, cancel := context.WithTimeout(t.Context(), lifetime)
 				defer cancel()
 				l, err := a.Acquire(ctx, fmt.Sprint(i), WithTTL(time.Minute))
 				if err == nil {
@@ -184,7 +184,7 @@ func (b *exclusionChecker) begin(t *testing.T, l *Lease) {
 			t.Errorf("lease %q is held with both tokens %v and %v", l.Name(), b.last.Token(), l.Token())
 		}
 		if b.last.Token() >= l.Token() {
-			t.Errorf("lease %q was granted under token %v after %v", l.Name(), l.Token(), b.last.Token())
+			t.Errorf("lease %q was granted with token %v after %v", l.Name(), l.Token(), b.last.Token())
 		}
 	}
 	b.last = l

@@ -382,12 +382,12 @@ func TestOldSessionDoesNotAffectCurrentOne(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for range maxStrikes {
+		for range maxTransientErrors {
 			keeper.onResponse(old, leases.ErrUnavailable, true)
 			keeper.onTimeout(old, time.Second)
 		}
-		if s, _ := keeper.get(t.Context()); s != current || keeper.timeouts != 1 || keeper.strikes != 0 {
-			t.Errorf("got session %v, %d timeouts, %d strikes, want the current session, 1, 0", s, keeper.timeouts, keeper.strikes)
+		if s, _ := keeper.get(t.Context()); s != current || keeper.timeouts != 1 || keeper.transientErrors != 0 {
+			t.Errorf("got session %v, %d timeouts, %d strikes, want the current session, 1, 0", s, keeper.timeouts, keeper.transientErrors)
 		}
 	})
 }

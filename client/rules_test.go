@@ -205,13 +205,13 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 // a's lease expires while its reclaim is in transit. b gets the lease after the grace period. After
-// a second takeover, the lax cluster accepts the old reclaim.
+// a second takeover, the faulty cluster accepts the old reclaim.
 func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	const ttl = 16 * time.Second
 	a, b := c.client(clienttest.WithRules(r)), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
-	c.arbiter.lax = true
+	c.arbiter.anyEpoch = true
 	l := acquire(t, a, "x", WithTTL(ttl))
 	grace := leases.AddDrift(ttl)
 	c.takeOver(grace)

@@ -23,9 +23,9 @@ const (
 	backoffBase = 20 * time.Millisecond
 	backoffCap  = time.Second
 
-	// maxStrikes is the number of consecutive transient errors after which the client switches
+	// maxTransientErrors is the number of consecutive transient errors after which the client switches
 	// nodes.
-	maxStrikes = 2
+	maxTransientErrors = 2
 )
 
 // requestTimeout returns the timeout for one request about a lease with the given TTL.
@@ -75,14 +75,14 @@ type sessionKeeper struct {
 	client  *Client
 	backend leases.Backend
 
-	mu       sync.Mutex     // guards the fields below
-	session  leases.Session // nil while disconnected
-	opening  chan struct{}  // closed when the pending open finishes; nil if there is none
-	failed   int            // consecutive failed opens
-	err      error          // why the last session ended or failed to open
-	closed   bool           // the last open found the backend closed
-	strikes  int            // consecutive transient errors
-	timeouts int            // consecutive sessions that timed out
+	mu              sync.Mutex     // guards the fields below
+	session         leases.Session // nil while disconnected
+	opening         chan struct{}  // closed when the pending open finishes; nil if there is none
+	failed          int            // consecutive failed opens
+	err             error          // why the last session ended or failed to open
+	closed          bool           // the last open found the backend closed
+	transientErrors int            // consecutive transient errors
+	timeouts        int            // consecutive sessions that timed out
 }
 
 func newSessionKeeper(c *Client, b leases.Backend) *sessionKeeper {
@@ -235,13 +235,13 @@ func (c *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 
 // onResponse records a response from s, and discards s if another node should be tried.
 func (c *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
-	if c.countStrike(s, err, inTime) {
+	if c.recordFailure(s, err, inTime) {
 		c.discard(s, err)
 	}
 }
 
-// countStrike updates the failure counters and reports whether to discard s.
-func (c *sessionKeeper) countStrike(s leases.Session, err error, inTime bool) bool {
+// recordFailure updates the failure counters and reports whether to discard s.
+func (c *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
@@ -251,11 +251,11 @@ func (c *sessionKeeper) countStrike(s leases.Session, err error, inTime bool) bo
 		c.timeouts = 0
 	}
 	if isDefinite(err) {
-		c.strikes = 0
+		c.transientErrors = 0
 		return false
 	}
-	c.strikes++
-	return c.strikes >= maxStrikes || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
+	c.transientErrors++
+	return c.transientErrors >= maxTransientErrors || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
 
 // onTimeout discards s because its node may be hung.
@@ -271,7 +271,7 @@ func (c *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	c.mu.Lock()
 	isCurrent := c.session == s
 	if isCurrent {
-		c.session, c.strikes, c.err = nil, 0, reason
+		c.session, c.transientErrors, c.err = nil, 0, reason
 		c.timeouts += timeouts
 	}
 	c.mu.Unlock()

@@ -523,8 +523,8 @@ func TestClientLeavesNodeWithoutArbiter(t *testing.T) {
 		c.takeOver(grace)
 		time.Sleep(8 * time.Second)
 		calls := c.callsOf("renew")
-		if len(calls) < 3 || calls[1].conn != 1 || calls[maxStrikes].conn != 2 {
-			t.Fatalf("got %+v, want a node switch after %d transient errors", calls, maxStrikes)
+		if len(calls) < 3 || calls[1].conn != 1 || calls[maxTransientErrors].conn != 2 {
+			t.Fatalf("got %+v, want a node switch after %d transient errors", calls, maxTransientErrors)
 		}
 		checkReclaims(t, c, 2, 2)
 		synctest.Wait()

@@ -91,11 +91,11 @@ func TestUnreadableEntryHaltsFSM(t *testing.T) {
 
 type sink struct {
 	bytes.Buffer
-	cancelled bool
+	canceled bool
 }
 
 func (*sink) ID() string      { return "test" }
-func (s *sink) Cancel() error { s.cancelled = true; return nil }
+func (s *sink) Cancel() error { s.canceled = true; return nil }
 func (*sink) Close() error    { return nil }
 
 func TestSnapshotRestoresTheSameBytes(t *testing.T) {

@@ -26,7 +26,7 @@ type AuthorityChange struct {
 
 // Handover moves authority to the given mode, "fallback" or "raft". After a handover to fallback
 // mode, the cluster stays pinned there until a handover to "raft".
-func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error) {
+func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error) {
 	a := n.driver
 	if !n.usesArbiter() {
 		return AuthorityChange{}, errNoArbiter()
@@ -45,7 +45,7 @@ func (n *Node) HandOver(ctx context.Context, to string) (AuthorityChange, error)
 			return a.pin(ctx)
 		}
 		result := make(chan error, 1)
-		a.update(func(m *authority.Machine, now clock.Instant) { m.HandOver(now, func(err error) { result <- err }) })
+		a.update(func(m *authority.Machine, now clock.Instant) { m.Handover(now, func(err error) { result <- err }) })
 		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			if !m.HandingOver() {
 				began = now // grants are not paused yet
@@ -108,7 +108,7 @@ func errNoArbiter() error {
 func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest) (*adminv1.HandoverResponse, error) {
 	n := a.node
 	if g := n.raftGroup(); g != nil && g.Raft.State() == raft.Leader || n.activeLessor() != nil {
-		c, err := n.HandOver(ctx, req.GetTo())
+		c, err := n.Handover(ctx, req.GetTo())
 		return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
 	}
 	leader, err := n.leaderClient()
@@ -124,13 +124,13 @@ func (p *peerServer) Handover(ctx context.Context, req *peerv1.HandoverRequest) 
 	if _, err := p.verifyForwarded(ctx, req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
-	c, err := p.node.HandOver(ctx, req.GetTo())
+	c, err := p.node.Handover(ctx, req.GetTo())
 	return &peerv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
 }
 
 // Takeover forces a switch to fallback mode. The operator must first make sure that all takeover
 // candidates are down (V4).
-func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
+func (n *Node) Takeover(ctx context.Context) (AuthorityChange, error) {
 	a := n.driver
 	if !n.usesArbiter() {
 		return AuthorityChange{}, errNoArbiter()
@@ -177,6 +177,6 @@ func (n *Node) TakeOver(ctx context.Context) (AuthorityChange, error) {
 
 // Takeover implements adminv1.AdminServer.
 func (a *adminServer) Takeover(ctx context.Context, _ *adminv1.TakeoverRequest) (*adminv1.TakeoverResponse, error) {
-	c, err := a.node.TakeOver(ctx)
+	c, err := a.node.Takeover(ctx)
 	return &adminv1.TakeoverResponse{Epoch: c.Epoch}, err
 }

@@ -309,7 +309,7 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Want: "a file of keys: " + err.Error()}}
+			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error()}}
 		}
 		c.gossipKeys = keys
 	}

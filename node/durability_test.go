@@ -116,7 +116,7 @@ func (p *diskCluster) start() {
 		for _, n := range p.nodes {
 			s := n.Status()
 			leader = leader || s.Serving
-			if !s.StateSync.Synced || len(s.Members) != 3 || slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
+			if !s.JobState.Synced || len(s.Members) != 3 || slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
 				return false
 			}
 		}
@@ -279,7 +279,7 @@ func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
 					t.Fatal(err)
 				}
 				for _, i := range c.slow {
-					p.files[i].gate.Shut()
+					p.files[i].gate.Close()
 				}
 				err := p.put(0, token, "late", c.want, time.Second)
 				if early {

@@ -58,7 +58,7 @@ func TestEveryMemberServesHTTP(t *testing.T) {
 		if n.Status().Serving {
 			granted = "coordd_grants_total 1"
 		}
-		for _, want := range []string{granted, "coordd_voters 3", "coordd_apply_seconds_count", "coordd_leases 0"} {
+		for _, want := range []string{granted, "coordd_voters 3", "coordd_apply_duration_seconds_count", "coordd_leases 0"} {
 			if code != http.StatusOK || !strings.Contains(body, want) {
 				t.Errorf("%s: the metrics have no %q:\n%d %s", n.Status().Node, want, code, body)
 			}

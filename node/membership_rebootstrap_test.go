@@ -24,7 +24,7 @@ type crashRecorder struct {
 	nodehook.IdentityStore
 	t      *testing.T
 	data   string
-	copies []string // data directorys
+	copies []string // data directories
 }
 
 func (c *crashRecorder) Save(id identity.Identity) error {

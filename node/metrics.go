@@ -47,12 +47,12 @@ func newMetrics(c clock.Clock, status func() Status) *nodeMetrics {
 	m.quorumChecks = m.all.CounterVec("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
 	m.quorumCheckTime = m.all.Histogram("quorum_check_duration_seconds", "Duration of quorum checks.", metrics.LatencyBuckets)
 	m.batch = m.all.Histogram("batch_ops", "Ops per applied log entry.", prometheus.ExponentialBuckets(1, 4, 7))
-	m.commit = m.all.Histogram("commit_seconds", "Time from proposing a log entry to applying it on the leader.", metrics.LatencyBuckets)
-	m.apply = m.all.Histogram("apply_seconds", "Time to apply a log entry to the lease table.", metrics.LatencyBuckets)
+	m.commit = m.all.Histogram("commit_duration_seconds", "Time from proposing a log entry to applying it on the leader.", metrics.LatencyBuckets)
+	m.apply = m.all.Histogram("apply_duration_seconds", "Time to apply a log entry to the lease table.", metrics.LatencyBuckets)
 	m.snapshots = m.all.Counter("snapshots_total", "Snapshots of the lease table written.")
-	m.snapshot = m.all.Histogram("snapshot_seconds", "Time to write a snapshot.", prometheus.ExponentialBuckets(1e-3, 4, 9))
+	m.snapshot = m.all.Histogram("snapshot_duration_seconds", "Time to write a snapshot.", prometheus.ExponentialBuckets(1e-3, 4, 9))
 	m.arbiterErrors = m.all.CounterVec("arbiter_errors_total", "call", "Failed root register calls, by type.")
-	m.arbiterCall = m.all.Histogram("arbiter_seconds", "Duration of root register calls.", metrics.LatencyBuckets)
+	m.arbiterCall = m.all.Histogram("arbiter_duration_seconds", "Duration of root register calls.", metrics.LatencyBuckets)
 	m.changes = m.all.CounterVec("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
 	m.stalePuts = m.all.Counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
@@ -92,29 +92,29 @@ func newMetrics(c clock.Clock, status func() Status) *nodeMetrics {
 }
 
 var stateSyncMetrics = map[string]statusMetric{
-	"checkpoints":                {help: "Stored checkpoints, including tombstones.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Keys) }},
-	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Bytes) }},
-	"checkpoints_unconfirmed":    {help: "Checkpoint writes waiting for confirmation.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Unconfirmed) }},
-	"checkpoints_droppable":      {help: "Checkpoints waiting for compaction.", value: func(s Status) float64 { return float64(s.StateSync.Checkpoints.Droppable) }},
-	"compaction_pending_members": {help: "Members that have not acknowledged a pending compaction.", value: func(s Status) float64 { return float64(len(s.StateSync.Checkpoints.Waiting)) }},
-	"synced":                     {help: "1 if this member has caught up with its peers since it started.", value: func(s Status) float64 { return boolValue(s.StateSync.Synced) }},
-	"topics":                     {help: "Topics with retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.Topics) }},
-	"topic_messages":             {help: "Retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.Messages) }},
-	"topic_bytes":                {help: "Bytes of retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.StateSync.TopicBytes) }},
-	"streams_connected":          {help: "Members with an open peer stream.", value: func(s Status) float64 { return float64(s.StateSync.Connected) }},
-	"streams_opened_total":       {help: "Peer streams opened.", value: func(s Status) float64 { return float64(s.StateSync.Opened) }, counter: true},
-	"streams_rejected_total":     {help: "Incoming peer streams rejected.", value: func(s Status) float64 { return float64(s.StateSync.Rejected) }, counter: true},
-	"streams_failed_total":       {help: "Peer streams closed because of an invalid message.", value: func(s Status) float64 { return float64(s.StateSync.Failed) }, counter: true},
+	"checkpoints":                {help: "Stored checkpoints, including tombstones.", value: func(s Status) float64 { return float64(s.JobState.Checkpoints.Keys) }},
+	"checkpoint_bytes":           {help: "Bytes of all checkpoints.", value: func(s Status) float64 { return float64(s.JobState.Checkpoints.Bytes) }},
+	"checkpoints_unconfirmed":    {help: "Checkpoint writes waiting for confirmation.", value: func(s Status) float64 { return float64(s.JobState.Checkpoints.Unconfirmed) }},
+	"checkpoints_compactable":    {help: "Checkpoints waiting for compaction.", value: func(s Status) float64 { return float64(s.JobState.Checkpoints.Compactable) }},
+	"compaction_pending_members": {help: "Members that have not acknowledged a pending compaction.", value: func(s Status) float64 { return float64(len(s.JobState.Checkpoints.CompactionPendingMembers)) }},
+	"synced":                     {help: "1 if this member has caught up with its peers since it started.", value: func(s Status) float64 { return boolValue(s.JobState.Synced) }},
+	"topics":                     {help: "Topics with retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.JobState.Topics) }},
+	"topic_messages":             {help: "Retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.JobState.Messages) }},
+	"topic_bytes":                {help: "Bytes of retained messages, excluding the journal.", value: func(s Status) float64 { return float64(s.JobState.TopicBytes) }},
+	"streams_connected":          {help: "Members with an open peer stream.", value: func(s Status) float64 { return float64(s.JobState.Connected) }},
+	"streams_opened_total":       {help: "Peer streams opened.", value: func(s Status) float64 { return float64(s.JobState.Opened) }, counter: true},
+	"streams_rejected_total":     {help: "Incoming peer streams rejected.", value: func(s Status) float64 { return float64(s.JobState.Rejected) }, counter: true},
+	"streams_failed_total":       {help: "Peer streams closed because of an invalid message.", value: func(s Status) float64 { return float64(s.JobState.Failed) }, counter: true},
 }
 
 var gossipMetrics = map[string]statusMetric{
-	"gossip_members":           {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Members) }},
-	"gossip_hints_total":       {help: "Checkpoint syncs triggered by gossip.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Hints) }, counter: true},
-	"gossip_rejected_total":    {help: "Gossip messages rejected as malformed or for a wrong cluster or key.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejected) }, counter: true},
-	"gossip_dropped_total":     {help: "Gossip messages dropped because a queue was full.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Dropped) }, counter: true},
-	"gossip_rejoins_total":     {help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Rejoins) }, counter: true},
-	"gossip_udp_blocked_total": {help: "Probes that succeeded only over TCP, which suggests that UDP is blocked.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.UDPBlocked) }, counter: true},
-	"gossip_conflicts_total":   {help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 { return float64(s.StateSync.Gossip.Conflicts) }, counter: true},
+	"gossip_members":           {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Members) }},
+	"gossip_hints_total":       {help: "Checkpoint syncs triggered by gossip.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Hints) }, counter: true},
+	"gossip_rejected_total":    {help: "Gossip messages rejected as malformed or for a wrong cluster or key.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Rejected) }, counter: true},
+	"gossip_dropped_total":     {help: "Gossip messages dropped because a queue was full.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Dropped) }, counter: true},
+	"gossip_rejoins_total":     {help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Rejoins) }, counter: true},
+	"gossip_udp_blocked_total": {help: "Probes that succeeded only over TCP, which suggests that UDP is blocked.", value: func(s Status) float64 { return float64(s.JobState.Gossip.UDPBlocked) }, counter: true},
+	"gossip_conflicts_total":   {help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Conflicts) }, counter: true},
 }
 
 // statusMetric is a metric derived from Status at collection time.

@@ -133,7 +133,7 @@ func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1
 	}
 	self, g := n.identityAndGroup()
 	if g == nil {
-		return nil, &leases.UnavailableError{Reason: self.Name + " belongs to no cluster yet"}
+		return nil, &leases.UnavailableError{Reason: self.Name + " has not joined a cluster yet"}
 	}
 	if cluster != self.Cluster {
 		return nil, &leases.WrongClusterError{Want: cluster, Got: self.Cluster}

@@ -44,7 +44,7 @@ func TestStalledDiskStopsNode(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 
-	gate.Shut()
+	gate.Close()
 	result := make(chan error, 1)
 	brief, cancel := context.WithTimeout(ctx, 8*electionTimeout)
 	defer cancel()
@@ -60,7 +60,7 @@ func TestStalledDiskStopsNode(t *testing.T) {
 	if !errors.Is(n.Err(), node.ErrDiskStalled) {
 		t.Errorf("got %v, want %v", n.Err(), node.ErrDiskStalled)
 	}
-	if gate.Held() == 0 {
+	if gate.Blocked() == 0 {
 		t.Error("no write was blocked")
 	}
 	closing, cancel := context.WithTimeout(ctx, 5*time.Second)

@@ -36,7 +36,7 @@ type Status struct {
 	Members         []Member
 	Authority       *AuthorityStatus // nil without an arbiter
 	Drills          bool             // Config.Drills is set
-	StateSync       StateSyncStatus
+	JobState        JobStateStatus
 }
 
 // Member describes a cluster member as seen by this node.
@@ -49,8 +49,8 @@ type Member struct {
 	Unsynced                      bool          // as reported by the member
 }
 
-// StateSyncStatus describes the replication of checkpoints and topics on one node.
-type StateSyncStatus = statesync.Status
+// JobStateStatus describes the replication of checkpoints and topics on one node.
+type JobStateStatus = statesync.Status
 
 // GossipStatus describes gossip activity since the node started.
 type GossipStatus = statesync.GossipStatus
@@ -69,7 +69,7 @@ func (n *Node) Status() Status {
 	if le != nil {
 		stats = le.Stats()
 	}
-	s.StateSync, s.Waiters = n.syncer.Status(), stats.Waiters
+	s.JobState, s.Waiters = n.syncer.Status(), stats.Waiters
 	if g != nil {
 		s.Term = g.Raft.CurrentTerm()
 	}
@@ -134,7 +134,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	p := &coorddv1.ClusterStatus{
 		Node: s.Node, Version: version.Release, Leader: s.Leader, LeaderAddress: s.LeaderAddress, Serving: s.Serving,
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
-		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: stateSyncProto(s.StateSync),
+		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
@@ -148,15 +148,15 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	return p
 }
 
-// stateSyncProto returns nil until the node is a member.
-func stateSyncProto(s StateSyncStatus) *coorddv1.JobState {
+// jobStateProto returns nil until the node is a member.
+func jobStateProto(s JobStateStatus) *coorddv1.JobState {
 	c := s.Checkpoints
 	if !c.Member {
 		return nil
 	}
 	p := &coorddv1.JobState{
 		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Disconnected: c.Disconnected,
-		Compactable: uint64(c.Droppable), CompactionPendingMembers: c.Waiting, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
+		Compactable: uint64(c.Compactable), CompactionPendingMembers: c.CompactionPendingMembers, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
 	}
 	if s.Gossip.Enabled {
 		p.GossipMembers = new(uint32(s.Gossip.Members))

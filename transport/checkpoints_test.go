@@ -199,10 +199,10 @@ func TestUnknownOutcomeSurvivesFailedRetries(t *testing.T) {
 	lost := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, leases.ErrUnknownOutcome
 	}}
-	certain := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+	definite := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, &leases.UnavailableError{Reason: "starting"}
 	}}
-	for name, stores := range map[string][]*store{"before": {lost, certain}, "after": {certain, lost}} {
+	for name, stores := range map[string][]*store{"before": {lost, definite}, "after": {definite, lost}} {
 		if _, err := dialStores(t, stores...).Checkpoints().Put(ctx, somePut(), memberpeers.All); !errors.Is(err, leases.ErrUnknownOutcome) {
 			t.Errorf("%s: got %v, want an unknown outcome", name, err)
 		}

@@ -102,7 +102,7 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 	t.Parallel()
 	gone, hangs := ports.Address(t), hungAddr(t)
 	lost := serve(t, &backend{open: func(context.Context) error { return leases.ErrNoQuorum }}).addr
-	young := serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
+	starting := serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
 	closed := serve(t, &backend{open: func(context.Context) error { return leases.ErrClosed }}).addr
 	idle := serve(t, follower("")).addr
 	web := httptest.NewServer(http.NotFoundHandler())
@@ -118,9 +118,9 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 		{"dead", []string{gone}, leases.ErrUnavailable, []string{gone + " (connection refused)"}},
 		{"hanging", []string{hangs, gone}, leases.ErrUnavailable, []string{hangs + " (timed out after 1s)", gone}},
 		{"no quorum", []string{gone, lost, idle}, leases.ErrNoQuorum, []string{gone, lost + " (no quorum", idle}},
-		{"starting", []string{young}, leases.ErrUnavailable, []string{young + " (starting)"}},
+		{"starting", []string{starting}, leases.ErrUnavailable, []string{starting + " (starting)"}},
 		{"closing", []string{closed}, leases.ErrUnavailable, []string{"node is shutting down"}},
-		{"no leader", []string{idle, young}, leases.ErrNotLeader, []string{"n2 is not the leader and no leader is known"}},
+		{"no leader", []string{idle, starting}, leases.ErrNotLeader, []string{"n2 is not the leader and no leader is known"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -350,7 +350,7 @@ func TestStatusPrefersTheServingNode(t *testing.T) {
 	t.Parallel()
 	ctx := timeout(t, 20*time.Second)
 	leader := serve(t, &backend{}, statusOf(true, "leading", "n1", "")).addr
-	lonely := serve(t, &backend{}, statusOf(false, "lonely", "", "")).addr
+	leaderless := serve(t, &backend{}, statusOf(false, "lonely", "", "")).addr
 	behind := serve(t, &backend{}, statusOf(false, "behind", "n1", ports.Address(t))).addr
 	pointing := serve(t, &backend{}, statusOf(false, "pointing", "n1", leader)).addr
 	for _, c := range []struct {
@@ -363,9 +363,9 @@ func TestStatusPrefersTheServingNode(t *testing.T) {
 		{"leader, with lease", "a", []string{ports.Address(t), leader}, "leading", true},
 		{"redirect", "", []string{pointing}, "leading", false},
 		{"redirect, with lease", "a", []string{pointing}, "leading", true},
-		{"no leader", "", []string{lonely, behind}, "behind", false},
-		{"no leader, with lease", "a", []string{behind, lonely}, "behind", false},
-		{"hung node", "a", []string{hungAddr(t), lonely}, "lonely", false},
+		{"no leader", "", []string{leaderless, behind}, "behind", false},
+		{"no leader, with lease", "a", []string{behind, leaderless}, "behind", false},
+		{"hung node", "a", []string{hungAddr(t), leaderless}, "lonely", false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Status(ctx, c.of)

@@ -107,10 +107,10 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
 		calling, accepting := openPair(t, conn, a)
 		defer calling.Close(nil)
-		var talking sync.WaitGroup
+		var active sync.WaitGroup
 		for _, end := range []*server.PeerStream{calling, accepting} {
 			for _, c := range []server.Channel{server.Checkpoints, server.Topics} {
-				talking.Go(func() {
+				active.Go(func() {
 					for i := range messages {
 						if err := end.Send(c, message(c, i)); err != nil {
 							t.Errorf("channel %d, message %d: %v", c, i, err)
@@ -118,7 +118,7 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 					}
 				})
 			}
-			talking.Go(func() {
+			active.Go(func() {
 				next := map[server.Channel]int{}
 				for range 2 * messages {
 					c, got, err := end.Receive(func(uint32) {})
@@ -133,7 +133,7 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 				}
 			})
 		}
-		talking.Wait()
+		active.Wait()
 	})
 }
 

@@ -91,8 +91,8 @@ func TestProtocolViolationsEndTheStream(t *testing.T) {
 	}
 	long := renewal(1)
 	long.GetRenew().Leases[0].Name = strings.Repeat("n", 2<<20)
-	longish := renewal(1)
-	longish.GetRenew().Leases[0].Name = strings.Repeat("n", 1<<20)
+	oversized := renewal(1)
+	oversized.GetRenew().Leases[0].Name = strings.Repeat("n", 1<<20)
 	zeros := openRequest()
 	zeros.Open.Session = make([]byte, 16)
 	short := openRequest()
@@ -121,7 +121,7 @@ func TestProtocolViolationsEndTheStream(t *testing.T) {
 		{"an id twice", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
 		{"an id that goes back", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
 		{"too many calls", []*coorddv1.SessionRequest{openRequest(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
-		{"a message that is too long", []*coorddv1.SessionRequest{openRequest(), calls(longish)}, leases.ErrUnknownOutcome, "exceeds the limit of 1048576"},
+		{"a message that is too long", []*coorddv1.SessionRequest{openRequest(), calls(oversized)}, leases.ErrUnknownOutcome, "exceeds the limit of 1048576"},
 		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{openRequest(), calls(long)}, leases.ErrExhausted, "2097152"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

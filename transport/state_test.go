@@ -73,9 +73,9 @@ func badStateRequests() []badRequest {
 		add("GetCheckpoint", "seen", "intervals", &coorddv1.GetCheckpointRequest{Lease: "a", Key: "k", Seen: c})
 	}
 	for _, c := range []coorddv1.Confirmation{-1, 4, 1 << 30} {
-		add("PutCheckpoint", "confirm", "local, two sites or all", put(func(r *coorddv1.PutCheckpointRequest) { r.Confirm = c }))
-		add("Publish", "confirm", "local, two sites or all", publish(func(r *coorddv1.PublishRequest) { r.Confirm = c }))
-		add("ResolveCheckpoint", "confirm", "local, two sites or all", resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Confirm = c }))
+		add("PutCheckpoint", "confirm", "local, two-sites or all", put(func(r *coorddv1.PutCheckpointRequest) { r.Confirm = c }))
+		add("Publish", "confirm", "local, two-sites or all", publish(func(r *coorddv1.PublishRequest) { r.Confirm = c }))
+		add("ResolveCheckpoint", "confirm", "local, two-sites or all", resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Confirm = c }))
 	}
 	for _, drop := range [][]string{nil, {""}, {"1"}, {dot(0, 1).String(), "a:1"}, {strings.Repeat("0", 32) + ":0"}, {dot(0, 1).String() + " "}} {
 		limits := "actor:counter"

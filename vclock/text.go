@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// ParseActor reads the text form, 32 lower-case hexadecimal digits.
+// ParseActor reads the text form, 32 lowercase hexadecimal digits.
 func ParseActor(s string) (Actor, error) {
 	var a Actor
 	if len(s) == 2*len(a) && s == strings.ToLower(s) {
@@ -16,7 +16,7 @@ func ParseActor(s string) (Actor, error) {
 			return a, nil
 		}
 	}
-	return Actor{}, fmt.Errorf("%w actor %.40q: want %d lower-case hexadecimal digits", ErrMalformed, s, 2*len(a))
+	return Actor{}, fmt.Errorf("%w actor %.40q: want %d lowercase hexadecimal digits", ErrMalformed, s, 2*len(a))
 }
 
 // String returns the text form, which ParseActor reads.

@@ -31,7 +31,7 @@ func (s *Store) Check(ctx context.Context, by string) Report {
 	r.Findings = append(r.Findings, s.checkTTL(ctx), s.checkRecovery(ctx))
 	reads := s.checkReads(ctx, &r)
 	r.Findings = append(r.Findings, reads)
-	if reads.Grade != Bad {
+	if reads.Severity != Failed {
 		r.Findings = append(r.Findings, s.checkWrites(ctx, by))
 	}
 	return r

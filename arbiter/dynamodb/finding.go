@@ -8,26 +8,26 @@ import (
 	"github.com/aws/smithy-go"
 )
 
-// Grade is the severity of a finding.
-type Grade string
+// Severity is the severity of a finding.
+type Severity string
 
 const (
-	Good    Grade = "ok"
-	Warning Grade = "warning" // the table works, but the setting should be fixed
-	Bad     Grade = "failed"  // the table cannot serve as an arbiter
+	OK      Severity = "ok"
+	Warning Severity = "warning" // the table works, but the setting should be fixed
+	Failed  Severity = "failed"  // the table cannot serve as an arbiter
 )
 
 // Finding is the result of checking one operation or table setting.
 type Finding struct {
-	Check  string // such as "GetItem" or "deletion protection"
-	Grade  Grade
-	Detail string // what was found and how to fix it
+	Check    string // such as "GetItem" or "deletion protection"
+	Severity Severity
+	Detail   string // what was found and how to fix it
 }
 
-func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Check, f.Grade, f.Detail) }
+func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Check, f.Severity, f.Detail) }
 
 func good(name, format string, args ...any) Finding {
-	return Finding{name, Good, fmt.Sprintf(format, args...)}
+	return Finding{name, OK, fmt.Sprintf(format, args...)}
 }
 
 func warning(name, format string, args ...any) Finding {
@@ -35,7 +35,7 @@ func warning(name, format string, args ...any) Finding {
 }
 
 func bad(name, format string, args ...any) Finding {
-	return Finding{name, Bad, fmt.Sprintf(format, args...)}
+	return Finding{name, Failed, fmt.Sprintf(format, args...)}
 }
 
 // Report is the result of Store.Check.
@@ -47,12 +47,12 @@ type Report struct {
 	Min, Median, Max time.Duration
 }
 
-// Grade returns the worst grade among the findings.
-func (r Report) Grade() Grade {
-	worst := Good
+// Severity returns the worst grade among the findings.
+func (r Report) Severity() Severity {
+	worst := OK
 	for _, f := range r.Findings {
-		if f.Grade == Bad || f.Grade == Warning && worst == Good {
-			worst = f.Grade
+		if f.Severity == Failed || f.Severity == Warning && worst == OK {
+			worst = f.Severity
 		}
 	}
 	return worst

@@ -35,13 +35,13 @@ func TestCreateTableIsIdempotent(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if f := findingFor(t, done, findingTable); f.Detail != want || f.Grade != Good {
+		if f := findingFor(t, done, findingTable); f.Detail != want || f.Severity != OK {
 			t.Errorf("run %d: got %v, want %q", run, f, want)
 		}
-		if f := findingFor(t, done, findingProtection); f.Grade != Good {
+		if f := findingFor(t, done, findingProtection); f.Severity != OK {
 			t.Errorf("run %d: got %v", run, f)
 		}
-		if f := findingFor(t, done, findingRecovery); f.Grade != Warning || !strings.Contains(f.Detail, "emulator") {
+		if f := findingFor(t, done, findingRecovery); f.Severity != Warning || !strings.Contains(f.Detail, "emulator") {
 			t.Errorf("run %d: got %v, want the step skipped", run, f)
 		}
 		if err := s.CompareAndSwap(t.Context(), "k", arbiter.Version(run), write("x")); err != nil {
@@ -103,7 +103,7 @@ func TestCreateTableRejectsWrongKey(t *testing.T) {
 		if _, err := s.CreateTable(t.Context(), true); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("got %v, want it to contain %q", err, tt.want)
 		}
-		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingKey); f.Grade != Bad || !strings.Contains(f.Detail, tt.want) {
+		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingKey); f.Severity != Failed || !strings.Contains(f.Detail, tt.want) {
 			t.Errorf("got %v, want it to contain %q", f, tt.want)
 		}
 	}
@@ -155,7 +155,7 @@ func TestCreateTableEnablesRecovery(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if f := findingFor(t, done, findingRecovery); f.Detail != want || f.Grade != Good {
+		if f := findingFor(t, done, findingRecovery); f.Detail != want || f.Severity != OK {
 			t.Errorf("run %d: got %v, want %q", run, f, want)
 		}
 	}
@@ -163,7 +163,7 @@ func TestCreateTableEnablesRecovery(t *testing.T) {
 		t.Errorf("got %d tries to enable recovery, want 2", got)
 	}
 	r := s.Check(t.Context(), "a test")
-	if r.Grade() != Good {
+	if r.Severity() != OK {
 		t.Errorf("got %v, want no warnings", r.Findings)
 	}
 	if r.Reads != 10 || r.Min <= 0 || r.Min > r.Median || r.Median > r.Max {
@@ -171,14 +171,14 @@ func TestCreateTableEnablesRecovery(t *testing.T) {
 	}
 }
 
-func TestCheckGradesTableSettings(t *testing.T) {
+func TestCheckSeveritysTableSettings(t *testing.T) {
 	t.Run("no table", func(t *testing.T) {
 		s := openLocal(t, nil, "registers-"+rand.Text())
 		r := s.Check(t.Context(), "a test")
-		if f := findingFor(t, r.Findings, findingTable); f.Grade != Bad || r.Grade() != Bad {
+		if f := findingFor(t, r.Findings, findingTable); f.Severity != Failed || r.Severity() != Failed {
 			t.Errorf("got %v", f)
 		}
-		if f := findingFor(t, r.Findings, "GetItem"); f.Grade != Bad {
+		if f := findingFor(t, r.Findings, "GetItem"); f.Severity != Failed {
 			t.Errorf("got %v", f)
 		}
 	})
@@ -186,11 +186,11 @@ func TestCheckGradesTableSettings(t *testing.T) {
 		s := createLocal(t, nil)
 		for range 3 {
 			r := s.Check(t.Context(), "a test")
-			if r.Grade() != Warning || len(r.Findings) != 9 {
+			if r.Severity() != Warning || len(r.Findings) != 9 {
 				t.Errorf("got %v", r.Findings)
 			}
 			for _, f := range r.Findings {
-				if want := f.Check != findingRecovery; (f.Grade == Good) != want {
+				if want := f.Check != findingRecovery; (f.Severity == OK) != want {
 					t.Errorf("got %v", f)
 				}
 			}
@@ -211,13 +211,13 @@ func TestCheckGradesTableSettings(t *testing.T) {
 		}
 		r := s.Check(t.Context(), "a test")
 		for name, want := range map[string]Finding{
-			"billing":         {Grade: Warning, Detail: "5 reads and 6 writes"},
-			findingProtection: {Grade: Warning, Detail: "off"},
-			"time to live":    {Grade: Bad, Detail: "on attribute Expires"},
-			"PutItem":         {Grade: Good, Detail: "was rejected"},
+			"billing":         {Severity: Warning, Detail: "5 reads and 6 writes"},
+			findingProtection: {Severity: Warning, Detail: "off"},
+			"time to live":    {Severity: Failed, Detail: "on attribute Expires"},
+			"PutItem":         {Severity: OK, Detail: "was rejected"},
 		} {
-			if f := findingFor(t, r.Findings, name); f.Grade != want.Grade || !strings.Contains(f.Detail, want.Detail) {
-				t.Errorf("got %v, want %s with %q", f, want.Grade, want.Detail)
+			if f := findingFor(t, r.Findings, name); f.Severity != want.Severity || !strings.Contains(f.Detail, want.Detail) {
+				t.Errorf("got %v, want %s with %q", f, want.Severity, want.Detail)
 			}
 		}
 	})
@@ -225,7 +225,7 @@ func TestCheckGradesTableSettings(t *testing.T) {
 		n := &network{}
 		s := createLocal(t, n)
 		n.handle(backups(n, nil))
-		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingRecovery); f.Grade != Warning || !strings.Contains(f.Detail, "off") {
+		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingRecovery); f.Severity != Warning || !strings.Contains(f.Detail, "off") {
 			t.Errorf("got %v", f)
 		}
 	})
@@ -245,18 +245,18 @@ func TestCheckWithoutPermissions(t *testing.T) {
 	}
 	n.handle(denied("DescribeTable", "DescribeTimeToLive", "DescribeContinuousBackups"))
 	r := s.Check(t.Context(), "a test")
-	if r.Grade() != Warning {
+	if r.Severity() != Warning {
 		t.Errorf("got %v, want warnings only", r.Findings)
 	}
 	if f := findingFor(t, r.Findings, findingTable); !strings.Contains(f.Detail, "dynamodb:DescribeTable") {
 		t.Errorf("got %v, want the permission named", f)
 	}
 	n.handle(denied("PutItem"))
-	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "PutItem"); f.Grade != Bad || !strings.Contains(f.Detail, "AccessDenied") {
+	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "PutItem"); f.Severity != Failed || !strings.Contains(f.Detail, "AccessDenied") {
 		t.Errorf("got %v", f)
 	}
 	n.handle(denied("GetItem"))
-	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "GetItem"); f.Grade != Bad {
+	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "GetItem"); f.Severity != Failed {
 		t.Errorf("got %v", f)
 	}
 }
@@ -270,21 +270,21 @@ func TestCheckFindsIgnoredConditions(t *testing.T) {
 		}
 		return n.next.RoundTrip(l.Request)
 	})
-	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "PutItem"); f.Grade != Bad || !strings.Contains(f.Detail, "ignores write conditions") {
+	if f := findingFor(t, s.Check(t.Context(), "a test").Findings, "PutItem"); f.Severity != Failed || !strings.Contains(f.Detail, "ignores write conditions") {
 		t.Errorf("got %v", f)
 	}
 }
 
 func TestCheckDetectsWrongEndpoint(t *testing.T) {
 	inBubble(t, func(l call) (*http.Response, error) { return l.respond(200, `{}`) }, func(t *testing.T, s *Store, _ *network, _ clock.Clock) {
-		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingTable); f.Grade != Bad || !strings.Contains(f.Detail, "check that the endpoint is DynamoDB") {
+		if f := findingFor(t, s.Check(t.Context(), "a test").Findings, findingTable); f.Severity != Failed || !strings.Contains(f.Detail, "check that the endpoint is DynamoDB") {
 			t.Errorf("got %v", f)
 		}
 	})
 }
 
 func TestCheckComparesLatencyWithTimeout(t *testing.T) {
-	for timeout, want := range map[time.Duration]Grade{0: Good, 400 * time.Millisecond: Good, 200 * time.Millisecond: Warning} {
+	for timeout, want := range map[time.Duration]Severity{0: OK, 400 * time.Millisecond: OK, 200 * time.Millisecond: Warning} {
 		bubble.Test(t, func(t *testing.T) {
 			c, n := clock.NewRuntime(), &network{}
 			n.handle(func(l call) (*http.Response, error) {
@@ -294,7 +294,7 @@ func TestCheckComparesLatencyWithTimeout(t *testing.T) {
 				return l.respond(200, `{}`)
 			})
 			f := openFake(t, n, Config{Clock: c, Timeout: timeout}).checkReads(t.Context(), &Report{})
-			if f.Grade != want || f.Grade == Warning && !strings.Contains(f.Detail, "at most 50ms because calls time out after 200ms") {
+			if f.Severity != want || f.Severity == Warning && !strings.Contains(f.Detail, "at most 50ms because calls time out after 200ms") {
 				t.Errorf("timeout %v: got %v, want %s", timeout, f, want)
 			}
 		})
@@ -308,45 +308,45 @@ func TestConcurrentChecksSucceed(t *testing.T) {
 		go func() { reports <- s.Check(context.WithoutCancel(t.Context()), "a test") }()
 	}
 	for range cap(reports) {
-		if f := findingFor(t, (<-reports).Findings, "PutItem"); f.Grade != Good {
+		if f := findingFor(t, (<-reports).Findings, "PutItem"); f.Severity != OK {
 			t.Errorf("got %v", f)
 		}
 	}
 }
 
-func TestCheckGradesGlobalTables(t *testing.T) {
+func TestCheckSeveritysGlobalTables(t *testing.T) {
 	replicas := []types.ReplicaDescription{{RegionName: aws.String("eu-west-1")}}
 	for _, tt := range []struct {
 		table types.TableDescription
-		want  Grade
+		want  Severity
 	}{
-		{types.TableDescription{}, Good},
-		{types.TableDescription{Replicas: replicas}, Bad},
-		{types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyEventual}, Bad},
-		{types.TableDescription{GlobalTableVersion: aws.String("2017.11.29")}, Bad},
+		{types.TableDescription{}, OK},
+		{types.TableDescription{Replicas: replicas}, Failed},
+		{types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyEventual}, Failed},
+		{types.TableDescription{GlobalTableVersion: aws.String("2017.11.29")}, Failed},
 		{types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyStrong}, Warning},
 	} {
-		if f := tableRegions(&tt.table); f.Grade != tt.want {
+		if f := tableRegions(&tt.table); f.Severity != tt.want {
 			t.Errorf("%+v: got %v, want %s", tt.table, f, tt.want)
 		}
 	}
 }
 
-func TestReportGradeIsWorstFinding(t *testing.T) {
+func TestReportSeverityIsWorstFinding(t *testing.T) {
 	for _, tt := range []struct {
-		grades []Grade
-		want   Grade
+		severities []Severity
+		want       Severity
 	}{
-		{nil, Good},
-		{[]Grade{Good, Warning, Good}, Warning},
-		{[]Grade{Warning, Bad, Warning}, Bad},
+		{nil, OK},
+		{[]Severity{OK, Warning, OK}, Warning},
+		{[]Severity{Warning, Failed, Warning}, Failed},
 	} {
 		var r Report
-		for _, g := range tt.grades {
-			r.Findings = append(r.Findings, Finding{Grade: g})
+		for _, g := range tt.severities {
+			r.Findings = append(r.Findings, Finding{Severity: g})
 		}
-		if got := r.Grade(); got != tt.want {
-			t.Errorf("%v: got %s, want %s", tt.grades, got, tt.want)
+		if got := r.Severity(); got != tt.want {
+			t.Errorf("%v: got %s, want %s", tt.severities, got, tt.want)
 		}
 	}
 }

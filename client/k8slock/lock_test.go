@@ -192,7 +192,7 @@ func TestUpdateAcquiresLease(t *testing.T) {
 			t.Fatal(err)
 		}
 		if s.Owner.Label != "a" || s.TTL != leaseDuration || s.Token != a.Token() || s.Token == 0 {
-			t.Errorf("got %+v under token %v", s, a.Token())
+			t.Errorf("got %+v with token %v", s, a.Token())
 		}
 		for what, write := range map[string]func(context.Context, resourcelock.LeaderElectionRecord) error{"create": b.Create, "update": b.Update} {
 			var held *leases.HeldError

@@ -513,7 +513,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 		t.Errorf("got %v grants and %v ends, want the same, since all are released", grants, ended)
 	}
 	if after["coordd_serving"] != 1 || after["coordd_voters"] != devSize*devSize || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
-		after["coordd_commit_seconds_count"] == 0 || after["go_goroutines"] == 0 {
+		after["coordd_commit_duration_seconds_count"] == 0 || after["go_goroutines"] == 0 {
 		t.Errorf("got %v, want one serving node, three voters and non-zero measurements", after)
 	}
 }

@@ -92,23 +92,23 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	if m.leaderlessSince > now {
 		m.leaderlessSince = now
 	}
-	turn := 1
+	rank := 1
 	for _, name := range m.node.Alive {
 		if name < m.cfg.Name {
-			turn++
+			rank++
 		}
 	}
-	if turn > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
+	if rank > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
 		return false
 	}
-	return now.Sub(m.leaderlessSince) >= time.Duration(turn)*m.cfg.RebootstrapAfter
+	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
 }
 
 // rebootstrap forms a new group if this node sees a peer or is the only takeover candidate.
 func (m *Machine) rebootstrap() Action {
 	root := &m.r.root
-	enough := len(m.node.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
-	if !root.GraceDone || root.Pinned || !enough {
+	enoughMembers := len(m.node.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
+	if !root.GraceDone || root.Pinned || !enoughMembers {
 		return nil
 	}
 	return m.formGroup(m.cfg.Nonce())

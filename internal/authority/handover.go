@@ -29,7 +29,7 @@ const (
 
 // Handover starts a handover. The cluster then stays in fallback mode until Unpin. done is called
 // once, when the grace period has ended or the handover has failed. It must not call the Machine.
-func (m *Machine) HandOver(now clock.Instant, done func(error)) {
+func (m *Machine) Handover(now clock.Instant, done func(error)) {
 	switch {
 	case m.handover != nil:
 		done(&leases.UnavailableError{Reason: "a handover is already in progress"})

@@ -11,7 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// handoverNode is a leader on which HandOver has been called.
+// handoverNode is a leader on which Handover has been called.
 type handoverNode struct {
 	*node
 	called int
@@ -21,7 +21,7 @@ type handoverNode struct {
 func (w *harness) startHandover() *handoverNode {
 	h := &handoverNode{node: w.node("a").asLeader(2)}
 	h.run()
-	h.HandOver(w.now, func(err error) { h.called, h.err = h.called+1, err })
+	h.Handover(w.now, func(err error) { h.called, h.err = h.called+1, err })
 	return h
 }
 
@@ -210,7 +210,7 @@ func TestHandoverPreconditions(t *testing.T) {
 			tt.setup(w, a)
 			a.run()
 			var got error
-			a.HandOver(w.now, func(err error) { got = err })
+			a.Handover(w.now, func(err error) { got = err })
 			if !errors.Is(got, leases.ErrUnavailable) {
 				t.Errorf("got %v, want ErrUnavailable", got)
 			}
@@ -219,7 +219,7 @@ func TestHandoverPreconditions(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
 	a := w.startHandover()
-	a.HandOver(w.now, func(err error) { a.err = err })
+	a.Handover(w.now, func(err error) { a.err = err })
 	if !errors.Is(a.err, leases.ErrUnavailable) {
 		t.Errorf("second handover: got %v, want ErrUnavailable", a.err)
 	}

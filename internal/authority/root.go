@@ -197,7 +197,7 @@ func (r *Root) validate() error {
 	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
 		return invalid("shard bytes", p.Shards.Bytes, fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL || p.MinGrace() > leases.MaxTTL:
-		return invalid("ttl ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
+		return invalid("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
 	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:

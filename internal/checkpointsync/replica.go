@@ -391,8 +391,8 @@ func (r *Replica) Waiting() (names []string) {
 // Status returns a summary for operators.
 func (r *Replica) Status() checkpoints.Status {
 	s := checkpoints.Status{
-		Member: r.member, Synced: r.synced, Unsynced: r.Unsynced(), Waiting: r.Waiting(), Keys: r.store.Len(), Bytes: r.store.Bytes(),
-		Droppable: len(r.compactable), Unconfirmed: len(r.writes), Reads: len(r.reads),
+		Member: r.member, Synced: r.synced, Unsynced: r.Unsynced(), CompactionPendingMembers: r.Waiting(), Keys: r.store.Len(), Bytes: r.store.Bytes(),
+		Compactable: len(r.compactable), Unconfirmed: len(r.writes), Reads: len(r.reads),
 	}
 	for _, p := range r.sortedPeers {
 		if !p.connected {

@@ -137,7 +137,7 @@ func (r *runner) handOver(ctx context.Context, to authority.Mode) error {
 	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
 	for {
-		err := r.tryHandOver(ctx, to)
+		err := r.tryHandover(ctx, to)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
@@ -146,7 +146,7 @@ func (r *runner) handOver(ctx context.Context, to authority.Mode) error {
 	}
 }
 
-func (r *runner) tryHandOver(ctx context.Context, to authority.Mode) error {
+func (r *runner) tryHandover(ctx context.Context, to authority.Mode) error {
 	r.pinned = true
 	change, err := r.anyMember(ctx).handOver(ctx, string(to))
 	if err == nil {

@@ -96,7 +96,7 @@ func (l *localNode) handOver(ctx context.Context, to string) (node.AuthorityChan
 	if n == nil {
 		return node.AuthorityChange{}, &leases.UnavailableError{Reason: "node is not running"}
 	}
-	return n.HandOver(ctx, to)
+	return n.Handover(ctx, to)
 }
 
 func (l *localNode) close() {

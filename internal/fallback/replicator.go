@@ -105,8 +105,8 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	return sorted(found), nil
 }
 
-// Interest adds or removes one waiter for name. A shard with waiters is polled more often.
-func (r *Replicator) Interest(name string, waiting bool) {
+// TrackWaiter adds or removes one waiter for name. A shard with waiters is polled more often.
+func (r *Replicator) TrackWaiter(name string, waiting bool) {
 	d := r.driverFor(name)
 	d.update(func() {
 		if waiting {
@@ -114,7 +114,7 @@ func (r *Replicator) Interest(name string, waiting bool) {
 		} else {
 			d.waiters--
 		}
-		d.shard.Interest(d.waiters > 0)
+		d.shard.SetHasWaiters(d.waiters > 0)
 	})
 }
 

@@ -406,7 +406,7 @@ func TestCloseCompletesEachOpOnce(t *testing.T) {
 		mu.Unlock()
 		close(stop)
 		wg.Wait()
-		r.Interest(job, true)
+		r.TrackWaiter(job, true)
 		r.Serve(afterGrace(4, 1))
 		if err := r.Confirm(t.Context(), job); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("closed: got %v", err)
@@ -440,7 +440,7 @@ func TestCallbacksRunWithoutLocks(t *testing.T) {
 				t.Error(err)
 			}
 			r.Find(job)
-			r.Interest(job, true)
+			r.TrackWaiter(job, true)
 		})
 		mu.Unlock()
 		if err != nil {
@@ -466,13 +466,13 @@ func TestShardIsPolledWhileClientsWait(t *testing.T) {
 		if n := loads(time.Hour); n != 0 {
 			t.Errorf("no waiters: %d loads", n)
 		}
-		r.Interest("a", true)
-		r.Interest("a", true)
-		r.Interest("a", false)
+		r.TrackWaiter("a", true)
+		r.TrackWaiter("a", true)
+		r.TrackWaiter("a", false)
 		if n := loads(time.Minute); n < 29 || n > 31 {
 			t.Errorf("one waiter: %d loads per minute", n)
 		}
-		r.Interest("a", false)
+		r.TrackWaiter("a", false)
 		if n := loads(time.Hour); n != 0 {
 			t.Errorf("after the last waiter left: %d loads", n)
 		}

@@ -207,8 +207,8 @@ func (s *Shard) inflightOps() int {
 	return len(s.inflight.requests)
 }
 
-// Interest sets whether any client is waiting for a name in the shard, which speeds up polling.
-func (s *Shard) Interest(waiting bool) { s.hasWaiters = waiting }
+// SetHasWaiters sets whether any client is waiting for a name in the shard, which speeds up polling.
+func (s *Shard) SetHasWaiters(waiting bool) { s.hasWaiters = waiting }
 
 // Unreadable returns the error from decoding the register, or nil.
 func (s *Shard) Unreadable() error { return s.decodeErr }

@@ -35,7 +35,7 @@ func TestExpiryIsMeasuredBetweenReads(t *testing.T) {
 	w := newHarness(t, rules.Set{})
 	w.serve(afterGrace(2, 1)).do(acquire(alice, try1))
 	m := w.serve(afterGrace(2, 1))
-	m.Interest(true)
+	m.SetHasWaiters(true)
 	for !m.start() {
 		_, w.now = m.Next(w.now)
 	}
@@ -160,11 +160,11 @@ func TestPollRateDependsOnLeasesAndWaiters(t *testing.T) {
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("without leases and waiters: %d loads", n)
 	}
-	m.Interest(true)
+	m.SetHasWaiters(true)
 	if n := loads(w, time.Minute, m); n < 29 || n > 31 {
 		t.Errorf("with a waiter: %d loads a minute", n)
 	}
-	m.Interest(false)
+	m.SetHasWaiters(false)
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("when the waiter has gone: %d loads", n)
 	}

@@ -9,9 +9,9 @@ import (
 // delegate implements memberlist's callbacks. Some run under memberlist's lock, so none may block
 // or call memberlist. They must not retain buffers, which memberlist reuses.
 type delegate struct {
-	view   *view
-	counts *counters
-	veto   bool // reject members of other clusters; tests disable it
+	view         *view
+	counts       *counters
+	checkCluster bool // reject members of other clusters; tests disable it
 }
 
 var (
@@ -47,7 +47,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, err := decodeMeta(n.Meta)
 	switch {
 	case err != nil:
-	case m.Cluster != d.view.meta().Cluster && d.veto:
+	case m.Cluster != d.view.meta().Cluster && d.checkCluster:
 		err = fmt.Errorf("member belongs to cluster %v", m.Cluster)
 	case !validName(n.Name):
 		err = fmt.Errorf("invalid name %.40q", n.Name)

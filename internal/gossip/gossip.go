@@ -29,9 +29,9 @@ type tuning struct {
 	leave         time.Duration // how long Close waits to send the leave message
 	reclaim       time.Duration
 
-	withoutRejoin, withoutVeto bool
-	list                       func(*memberlist.Config)
-	allow                      func(address string, stream bool) bool // traffic filter; called concurrently
+	withoutRejoin, skipClusterCheck bool
+	list                            func(*memberlist.Config)
+	allow                           func(address string, stream bool) bool // traffic filter; called concurrently
 }
 
 // Gossip is one member of the gossip pool. It is safe for concurrent use.
@@ -150,7 +150,7 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	if g.cfg.Keyring != nil {
 		conf.Keyring = g.cfg.Keyring.ring
 	}
-	d := delegate{view: g.view, counts: &g.counts, veto: !g.tune.withoutVeto}
+	d := delegate{view: g.view, counts: &g.counts, checkCluster: !g.tune.skipClusterCheck}
 	conf.Delegate, conf.Events, conf.Alive, conf.Conflict = d, d, d, d
 	if g.tune.list != nil {
 		g.tune.list(conf)

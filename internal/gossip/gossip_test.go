@@ -145,16 +145,16 @@ func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
 		{"a key where none is used", nil, func(c *Config) { c.Keyring = ring(key('b')) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			withoutVeto := func(u *tuning) { u.withoutVeto = true } // test the label and key on their own
+			skipClusterCheck := func(u *tuning) { u.skipClusterCheck = true } // test the label and key on their own
 			cfg := config("n1")
 			cfg.Keyring = tt.keys
-			n1 := start(t, cfg, withoutVeto)
+			n1 := start(t, cfg, skipClusterCheck)
 			friend := config("n2", n1)
 			friend.Keyring = tt.keys
-			n2 := start(t, friend, withoutVeto)
+			n2 := start(t, friend, skipClusterCheck)
 			cfg = config("outsider", n1, n2)
 			tt.change(&cfg)
-			outsider := start(t, cfg, withoutVeto)
+			outsider := start(t, cfg, skipClusterCheck)
 			await(t, "n1 and n2 see each other and have rejected the outsider twice", func() bool {
 				return converged(n1, n2) && n1.Counts().Rejected > 1 && n2.Counts().Rejected > 1
 			})
@@ -178,10 +178,10 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 	foreign := example()
 	foreign.Cluster = leases.ID{9}
 	for _, tt := range []struct {
-		name, as    string
-		meta        []byte
-		withoutVeto bool
-		joins       bool
+		name, as         string
+		meta             []byte
+		skipClusterCheck bool
+		joins            bool
 	}{
 		{"another cluster", "x", foreign.encode(), false, false},
 		{"malformed", "x", []byte("nonsense"), false, false},
@@ -191,10 +191,10 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 		{"another cluster, without the rule", "x", foreign.encode(), true, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			n1 := start(t, config("n1"), func(u *tuning) { u.withoutVeto = tt.withoutVeto })
+			n1 := start(t, config("n1"), func(u *tuning) { u.skipClusterCheck = tt.skipClusterCheck })
 			cfg := config("x", n1)
 			start(t, cfg, func(u *tuning) {
-				u.withoutVeto = true
+				u.skipClusterCheck = true
 				u.list = func(c *memberlist.Config) {
 					fast(c)
 					c.Name = tt.as

@@ -117,22 +117,22 @@ func (s *sockets) Shutdown() error {
 	}
 	close(s.done)
 	s.running.Wait()
-	shut := make(chan struct{})
-	s.running.Go(func() { s.drain(shut) })
+	stopped := make(chan struct{})
+	s.running.Go(func() { s.drain(stopped) })
 	err := s.NetTransport.Shutdown()
-	close(shut)
+	close(stopped)
 	s.running.Wait()
 	return err
 }
 
-// drain discards incoming traffic until shut is closed. The listeners would block otherwise.
-func (s *sockets) drain(shut <-chan struct{}) {
+// drain discards incoming traffic until stopped is closed. The listeners would block otherwise.
+func (s *sockets) drain(stopped <-chan struct{}) {
 	for {
 		select {
 		case conn := <-s.NetTransport.StreamCh():
 			conn.Close()
 		case <-s.PacketCh():
-		case <-shut:
+		case <-stopped:
 			return
 		}
 	}

@@ -133,11 +133,11 @@ func (v *view) makeRoom(actor [16]byte) bool {
 	if _, known := v.sums[actor]; known || len(v.sums) < maxSums {
 		return true
 	}
-	living := map[[16]byte]bool{}
+	alive := map[[16]byte]bool{}
 	for _, h := range v.members {
-		living[h.Actor] = true
+		alive[h.Actor] = true
 	}
-	maps.DeleteFunc(v.sums, func(a [16]byte, _ sum) bool { return !living[a] })
+	maps.DeleteFunc(v.sums, func(a [16]byte, _ sum) bool { return !alive[a] })
 	if len(v.sums) < maxSums {
 		return true
 	}

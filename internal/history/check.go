@@ -121,7 +121,7 @@ func (h History) checkReclaims() error {
 			continue
 		}
 		if !granted[grant{e.Client, e.Name, e.Token}] {
-			errs = append(errs, violation("a lease was reclaimed that was not granted", e))
+			errs = append(errs, violation("a lease was reclaimed but never granted", e))
 		}
 		if e.Token.Epoch() >= e.Epoch {
 			errs = append(errs, violation(fmt.Sprintf("a lease of epoch %d was reclaimed in epoch %d", e.Token.Epoch(), e.Epoch), e))
@@ -155,7 +155,7 @@ func (h History) checkHolds() error {
 	granted, freed, byName := h.granted(), h.freed(), map[string][]*Hold{}
 	for _, b := range h.Holds {
 		if !granted[grant{b.Client, b.Name, b.Token}] {
-			errs = append(errs, violation("a lease was held that was not granted", b))
+			errs = append(errs, violation("a lease was held but never granted", b))
 		}
 		if at, ok := freed[b.Token]; ok && at.Before(b.Until) {
 			part := *b

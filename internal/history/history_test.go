@@ -392,13 +392,13 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			name:  "reclaim of a lease that was never granted",
 			ops:   append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 6, epoch: 2, outcome: Done}),
 			holds: []hold{aHolds},
-			want:  "a lease was reclaimed that was not granted",
+			want:  "a lease was reclaimed but never granted",
 		},
 		{
 			name:  "a forged reclaim",
 			ops:   append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
 			holds: []hold{aStops},
-			want:  "a lease was reclaimed that was not granted",
+			want:  "a lease was reclaimed but never granted",
 		},
 		{
 			name:  "a reclaim in the token's own epoch",
@@ -685,7 +685,7 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			name:  "hold without a grant",
 			ops:   aHas5,
 			holds: []hold{{from: 1, until: 10, deadline: 10, client: 'B', token: 5}},
-			want:  "a lease was held that was not granted",
+			want:  "a lease was held but never granted",
 		},
 	} {
 		t.Run(test.name, func(t *testing.T) {

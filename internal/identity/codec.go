@@ -58,7 +58,7 @@ func (id Identity) Validate() error {
 		return err
 	}
 	if b, err := hex.DecodeString(id.Incarnation); err != nil || len(b) != 8 || hex.EncodeToString(b) != id.Incarnation {
-		return fmt.Errorf("invalid incarnation %.40q: want 16 lower-case hexadecimal digits", id.Incarnation)
+		return fmt.Errorf("invalid incarnation %.40q: want 16 lowercase hexadecimal digits", id.Incarnation)
 	}
 	for _, m := range id.Members {
 		if m.ServerID == "" || m.Address == "" {

@@ -201,7 +201,7 @@ func TestWaitEndsAtDeadlineOrCancel(t *testing.T) {
 		{"in the past", -time.Second, time.Hour, 0, nil},
 		{"soon", time.Millisecond, time.Hour, time.Millisecond, nil},
 		{"after several polls", 1730 * time.Millisecond, time.Hour, 1730 * time.Millisecond, nil},
-		{"cancelled", time.Hour, 777 * time.Millisecond, 777 * time.Millisecond, cause},
+		{"canceled", time.Hour, 777 * time.Millisecond, 777 * time.Millisecond, cause},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {

@@ -132,7 +132,7 @@ func TestImportKeepsLeases(t *testing.T) {
 	}
 	inEpoch5 := func(op *Op) { op.Epoch = 5 }
 	if r := table.Apply(with(acquire("job", bob, try1), inEpoch5)); r.Outcome != Mismatch {
-		t.Errorf("a retry of the attempt: got %v, want it recognised", r.Outcome)
+		t.Errorf("a retry of the attempt: got %v, want it recognized", r.Outcome)
 	}
 	if r := table.Apply(with(acquire("new", bob, try2), inEpoch5)); r.Outcome != Granted || r.Lease.Token != tokens.New(5, 1) {
 		t.Errorf("the next grant: got %v of %+v", r.Outcome, r.Lease)

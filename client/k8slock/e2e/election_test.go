@@ -154,7 +154,7 @@ func (a *checker) terms() int {
 	return len(a.history)
 }
 
-// runner campaigns resently.
+// runner campaigns repeatedly.
 type runner struct {
 	lock    *k8slock.Lock
 	checker *checker

@@ -33,11 +33,11 @@ func connect(t *testing.T, n *Network, from, to string) (net.Conn, net.Conn) {
 			accepted <- c
 		}
 	}()
-	dialled, err := n.Host(from).Dial(t.Context(), l.Addr().String())
+	dialed, err := n.Host(from).Dial(t.Context(), l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	return dialled, <-accepted
+	return dialed, <-accepted
 }
 
 func network(t *testing.T) *Network {
@@ -196,16 +196,16 @@ func TestDialBlocksUntilHeal(t *testing.T) {
 	if c, err := n.Host("a").Dial(ctx, l.Addr().String()); err == nil || !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("got %v, %v, want context.DeadlineExceeded", c, err)
 	}
-	dialled := make(chan error, 1)
+	dialed := make(chan error, 1)
 	go func() {
 		c, err := n.Host("a").Dial(t.Context(), l.Addr().String())
 		if err == nil {
 			_ = c.Close()
 		}
-		dialled <- err
+		dialed <- err
 	}()
 	n.Heal()
-	if err := <-dialled; err != nil {
+	if err := <-dialed; err != nil {
 		t.Fatal(err)
 	}
 }

@@ -293,6 +293,6 @@ func (s *Service) Handover(ctx context.Context, req *drillv1.HandoverRequest) (*
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is restarting"}
 	}
 	s.log.Warn("DRILL: starting a handover", "to", req.GetTo())
-	c, err := n.HandOver(ctx, req.GetTo())
+	c, err := n.Handover(ctx, req.GetTo())
 	return &drillv1.HandoverResponse{Epoch: c.Epoch, PauseMs: uint32(c.Took.Milliseconds())}, err
 }

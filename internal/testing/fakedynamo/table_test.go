@@ -37,7 +37,7 @@ func TestConformance(t *testing.T) {
 func TestTablePassesCheck(t *testing.T) {
 	report := open(t, New("coordd"), "coordd").Check(t.Context(), "a test")
 	for _, f := range report.Findings {
-		if f.Grade != dynamodb.Good && !strings.Contains(f.Detail, "an emulator") {
+		if f.Severity != dynamodb.OK && !strings.Contains(f.Detail, "an emulator") {
 			t.Errorf("got %v", f)
 		}
 	}

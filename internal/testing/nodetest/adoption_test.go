@@ -17,7 +17,7 @@ import (
 
 // unadopted returns three nodes that are configured with an arbiter but have not adopted it.
 func unadopted() Config {
-	cfg := arbitrated()
+	cfg := arbiterConfig()
 	cfg.Nodes, cfg.Unadopted = 3, true
 	return cfg
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// arbitrated returns four nodes with an arbiter, a 2s authority lease and a 3s grace period.
-func arbitrated() Config {
+// arbiterConfig returns four nodes with an arbiter, a 2s authority lease and a 3s grace period.
+func arbiterConfig() Config {
 	return Config{
 		Nodes: 4, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: 3 * time.Second,
 		Arbiter: &node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: 3 * time.Second},
@@ -68,7 +68,7 @@ func (c *Cluster) checkHeld(h *Hold) {
 }
 
 func TestLeaseSurvivesEveryAuthorityChange(t *testing.T) {
-	explore(t, scenario{config: arbitrated(), cost: 4, run: func(c *Cluster) {
+	explore(t, scenario{config: arbiterConfig(), cost: 4, run: func(c *Cluster) {
 		h := c.mustAcquire("keeper", "kept", 6*time.Second)
 
 		c.Crash(c.Leader())
@@ -97,13 +97,13 @@ func TestLeaseSurvivesEveryAuthorityChange(t *testing.T) {
 
 		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 		defer cancel()
-		if _, err := c.Node(c.Leader()).HandOver(ctx, "fallback"); err != nil {
+		if _, err := c.Node(c.Leader()).Handover(ctx, "fallback"); err != nil {
 			c.Violationf("handover: %w", err)
 		}
 		c.WaitMode(authority.Fallback)
 		c.waitGrantable("after-handover")
 		c.checkHeld(h)
-		if _, err := c.Node(0).HandOver(ctx, "raft"); err != nil {
+		if _, err := c.Node(0).Handover(ctx, "raft"); err != nil {
 			c.Violationf("failback: %w", err)
 		}
 		c.WaitMode(authority.Raft)
@@ -116,7 +116,7 @@ func TestLeaseSurvivesEveryAuthorityChange(t *testing.T) {
 
 // All nodes lose their data. Only the holder and the arbiter survive.
 func TestLeaseSurvivesLossOfAllNodes(t *testing.T) {
-	explore(t, scenario{config: arbitrated(), cost: 4, run: func(c *Cluster) {
+	explore(t, scenario{config: arbiterConfig(), cost: 4, run: func(c *Cluster) {
 		h := c.mustAcquire("keeper", "kept", 8*time.Second)
 		for i := range c.Size() {
 			c.Crash(i)
@@ -132,7 +132,7 @@ func TestLeaseSurvivesLossOfAllNodes(t *testing.T) {
 }
 
 func TestSafeUnderArbiterPartitions(t *testing.T) {
-	cfg := arbitrated()
+	cfg := arbiterConfig()
 	explore(t, scenario{config: cfg, cost: 4, run: underLoad(2*time.Second, func(c *Cluster) {
 		for range 3 {
 			switch c.Rand.IntN(4) {
@@ -160,7 +160,7 @@ func TestSafeUnderArbiterPartitions(t *testing.T) {
 }
 
 func TestGrantsContinueWithoutArbiterOrOneFollower(t *testing.T) {
-	explore(t, scenario{config: arbitrated(), cost: 10, run: func(c *Cluster) {
+	explore(t, scenario{config: arbiterConfig(), cost: 10, run: func(c *Cluster) {
 		c.CutArbiter(0, 1, 2, 3)
 		c.checkAvailable("no arbiter", 10*time.Second)
 		c.HealArbiter()

@@ -37,7 +37,7 @@ func (b *timeoutRecorder) plan(faulty.Call) faulty.Fault {
 // A node configured with a different authority lease must use the cluster's for its timeouts.
 func TestArbiterTimeoutsFollowRootRegister(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		cfg := arbitrated()
+		cfg := arbiterConfig()
 		params := *cfg.Arbiter
 		params.Lease = 10 * time.Second
 		cfg.Nodes, cfg.Arbiter, cfg.Disks = 1, &params, true
@@ -70,7 +70,7 @@ func TestArbiterTimeoutsFollowRootRegister(t *testing.T) {
 // A leader that cannot drain its proposals must report a definite failure and keep serving.
 func TestHandoverAbortsWhenDrainTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		cfg := arbitrated()
+		cfg := arbiterConfig()
 		cfg.Nodes = 3
 		c := New(t, cfg)
 		leader := c.Leader()
@@ -86,7 +86,7 @@ func TestHandoverAbortsWhenDrainTimesOut(t *testing.T) {
 			}
 		}()
 		time.Sleep(100 * time.Millisecond)
-		_, err := c.Node(leader).HandOver(ctx, string(authority.Fallback))
+		_, err := c.Node(leader).Handover(ctx, string(authority.Fallback))
 		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v, want only ErrUnavailable", err)
 		}

@@ -33,9 +33,9 @@ func twoByTwo() Config {
 	return Config{Nodes: 4, Sites: []string{"aws", "aws", "azure", "azure"}, ElectionTimeout: 300 * time.Millisecond}
 }
 
-// withArbiter adds the arbiter settings of arbitrated to c.
+// withArbiter adds the arbiter settings of arbiterConfig to c.
 func withArbiter(c Config) Config {
-	c.Arbiter, c.RebootstrapAfter = arbitrated().Arbiter, 3*time.Second
+	c.Arbiter, c.RebootstrapAfter = arbiterConfig().Arbiter, 3*time.Second
 	return c
 }
 
@@ -365,8 +365,8 @@ func TestTombstonesWaitForMembersOfOldGroup(t *testing.T) {
 		time.Sleep(time.Minute)
 		if s := c.Node(2).CheckpointStatus(); s.Keys != 1 {
 			c.Violationf("tombstone was dropped while a member of the old group is down: %+v", s)
-		} else if len(s.Waiting) != 1 || s.Waiting[0] != "n1" {
-			c.Violationf("compaction waits for %q, want n1", s.Waiting)
+		} else if len(s.CompactionPendingMembers) != 1 || s.CompactionPendingMembers[0] != "n1" {
+			c.Violationf("compaction waits for %q, want n1", s.CompactionPendingMembers)
 		}
 		c.remove("n1")
 		c.eventually("the tombstone is dropped", func() bool {

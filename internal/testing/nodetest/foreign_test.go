@@ -26,7 +26,7 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				cfg := arbitrated()
+				cfg := arbiterConfig()
 				cfg.Nodes = 1
 				c := newCluster(t, cfg)
 				key := authority.RootKey("coordd")
@@ -55,7 +55,7 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 
 func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		cfg := arbitrated()
+		cfg := arbiterConfig()
 		cfg.Nodes, cfg.Unadopted = 3, true
 		c := New(t, cfg)
 		root := authority.Root{

@@ -51,7 +51,7 @@ func TestLeaseSurvivesFaultAtEachArbiterStep(t *testing.T) {
 				}
 				t.Parallel()
 				lost := false
-				cfg := arbitrated()
+				cfg := arbiterConfig()
 				cfg.Nodes = 3
 				cfg.BeforeStart = func(c *Cluster) { c.injectFault(step, kind, 1) }
 				s := scenario{config: cfg, run: func(c *Cluster) {
@@ -103,7 +103,7 @@ func throughAll(c *Cluster) {
 	h.Release(context.Background())
 }
 
-// handOver retries HandOver until the cluster is in the given mode.
+// handOver retries Handover until the cluster is in the given mode.
 func (c *Cluster) handOver(to string) {
 	c.t.Helper()
 	want := authority.Mode(to)
@@ -117,7 +117,7 @@ func (c *Cluster) handOver(to string) {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()
-		_, err := c.Node(i).HandOver(ctx, to)
+		_, err := c.Node(i).Handover(ctx, to)
 		c.Logf("%s hands over to %s: %v", c.Host(i), to, err)
 		return c.Root().Mode == want
 	})
@@ -126,7 +126,7 @@ func (c *Cluster) handOver(to string) {
 func TestManyLeasesSurviveEveryAuthorityChange(t *testing.T) {
 	t.Parallel()
 	count := tier.Size(1_000, 10_000)
-	cfg := arbitrated()
+	cfg := arbiterConfig()
 	cfg.Arbiter.Shards = leases.Shards{Count: 256, Bytes: leases.DefaultShardBytes}
 	s := scenario{config: cfg, run: func(c *Cluster) {
 		k := c.Client("many", ClientConfig{})

@@ -94,12 +94,12 @@ func TestRaisedEpochPersistsAndKeepsLeases(t *testing.T) {
 		explore(t, scenario{config: Config{Nodes: 3}, cost: 5, minCounts: minCounts, run: raises})
 	})
 	t.Run("with an arbiter", func(t *testing.T) {
-		explore(t, scenario{config: arbitrated(), cost: 10, minCounts: minCounts, run: raises})
+		explore(t, scenario{config: arbiterConfig(), cost: 10, minCounts: minCounts, run: raises})
 	})
 }
 
 func TestRaiseEpochIsRejectedInFallback(t *testing.T) {
-	s := scenario{config: arbitrated(), run: func(c *Cluster) {
+	s := scenario{config: arbiterConfig(), run: func(c *Cluster) {
 		h := c.mustAcquire("keeper", "kept", 6*time.Second)
 		c.raise(500)
 		c.handOver("fallback")

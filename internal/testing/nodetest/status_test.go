@@ -22,10 +22,10 @@ func TestUnsyncedMemberIsReported(t *testing.T) {
 		c.Restart(0)
 		c.eventually("n1 is reported as unsynced", func() bool { return c.unsyncedAt(0) == "n1" && c.unsyncedAt(1) == "n1" })
 		c.eventually("n1 is waiting only for n4", func() bool {
-			own := c.Node(0).Status().StateSync
+			own := c.Node(0).Status().JobState
 			return !own.Synced && strings.Join(own.Unsynced, " ") == "n4" && strings.Join(own.Checkpoints.Disconnected, " ") == "n4" && own.Connected == 2
 		})
-		if other := c.Node(1).Status().StateSync; !other.Synced || other.Checkpoints.Keys != 1 || other.Checkpoints.Bytes == 0 || other.Opened == 0 {
+		if other := c.Node(1).Status().JobState; !other.Synced || other.Checkpoints.Keys != 1 || other.Checkpoints.Bytes == 0 || other.Opened == 0 {
 			c.Violationf("unexpected status of n2: %+v", other)
 		}
 
@@ -36,7 +36,7 @@ func TestUnsyncedMemberIsReported(t *testing.T) {
 			}
 		}
 		c.HealAll()
-		c.eventually("n1 is synced", func() bool { return c.unsyncedAt(1) == "" && c.Node(0).Status().StateSync.Synced })
+		c.eventually("n1 is synced", func() bool { return c.unsyncedAt(1) == "" && c.Node(0).Status().JobState.Synced })
 	}})
 }
 

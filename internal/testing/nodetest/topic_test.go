@@ -161,7 +161,7 @@ func TestJournalReplicatesHandoverEvents(t *testing.T) {
 		c.waitSynced()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		if _, err := c.Node(c.Leader()).HandOver(ctx, "fallback"); err != nil {
+		if _, err := c.Node(c.Leader()).Handover(ctx, "fallback"); err != nil {
 			c.Violationf("handover: %w", err)
 		}
 		c.WaitMode(authority.Fallback)

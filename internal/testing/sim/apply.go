@@ -98,7 +98,7 @@ func (s *Sim) applyAction(t Step, a *node, c *client) {
 	case Handover:
 		for _, n := range s.nodes {
 			if v := n.server; n.up && n.pausedUntil[driver] <= s.now && v != nil && v.isLeader {
-				n.machine.HandOver(n.clock(), func(error) {})
+				n.machine.Handover(n.clock(), func(error) {})
 				n.scheduleDrive()
 			}
 		}

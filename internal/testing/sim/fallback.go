@@ -216,13 +216,13 @@ func (r *fallbackLessor) acquire(q *request) {
 			r.propose(q.name)
 		}
 	}
-	r.interest(q.name)
+	r.updateWaiters(q.name)
 }
 
-// interest speeds up polling of the name's shard while clients are waiting.
-func (r *fallbackLessor) interest(name int) {
+// updateWaiters speeds up polling of the name's shard while clients are waiting.
+func (r *fallbackLessor) updateWaiters(name int) {
 	k := r.shards[r.n.s.shardOf(leaseNames[name])]
-	k.machine.Interest(len(r.queues[name].waiting) > 0)
+	k.machine.SetHasWaiters(len(r.queues[name].waiting) > 0)
 	k.drive()
 }
 
@@ -263,7 +263,7 @@ func (r *fallbackLessor) propose(name int) {
 			r.n.reply(c.request, response{err: errHeld})
 		}
 		r.advance(name)
-		r.interest(name)
+		r.updateWaiters(name)
 	})
 }
 

@@ -300,7 +300,7 @@ func handoverWait(s *Sim) {
 
 func (s *Sim) handOver(i int) {
 	n := s.nodes[i]
-	n.machine.HandOver(n.clock(), func(error) {})
+	n.machine.Handover(n.clock(), func(error) {})
 	n.drive()
 }
 

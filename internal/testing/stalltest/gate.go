@@ -7,20 +7,20 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Gate blocks writes to the stores it wraps while it is shut. Reads always pass. The zero value is
+// Gate blocks writes to the stores it wraps while it is closed. Reads always pass. The zero value is
 // open. A Gate is safe for concurrent use.
 type Gate struct {
-	mu   sync.Mutex    // guards the fields below
-	shut chan struct{} // closed when the gate opens; nil while it is open
-	held int
+	mu      sync.Mutex    // guards the fields below
+	opened  chan struct{} // closed when the gate opens; nil while it is open
+	blocked int
 }
 
-// Shut blocks all later writes.
-func (g *Gate) Shut() {
+// Close blocks all later writes.
+func (g *Gate) Close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shut == nil {
-		g.shut = make(chan struct{})
+	if g.opened == nil {
+		g.opened = make(chan struct{})
 	}
 }
 
@@ -28,30 +28,30 @@ func (g *Gate) Shut() {
 func (g *Gate) Open() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shut != nil {
-		close(g.shut)
-		g.shut = nil
+	if g.opened != nil {
+		close(g.opened)
+		g.opened = nil
 	}
 }
 
-// Held returns the number of blocked writes.
-func (g *Gate) Held() int {
+// Blocked returns the number of blocked writes.
+func (g *Gate) Blocked() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.held
+	return g.blocked
 }
 
 // Wait blocks until the gate is open.
 func (g *Gate) Wait() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for g.shut != nil {
-		shut := g.shut
-		g.held++
+	for g.opened != nil {
+		opened := g.opened
+		g.blocked++
 		g.mu.Unlock()
-		<-shut
+		<-opened
 		g.mu.Lock()
-		g.held--
+		g.blocked--
 	}
 }
 

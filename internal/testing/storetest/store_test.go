@@ -109,7 +109,7 @@ func (c *cluster) handOver(ctx context.Context, to authority.Mode) {
 		}
 		for _, n := range c.nodes {
 			if s := n.Status(); s.Serving && (s.Leader == s.Node || to == authority.Raft) {
-				_, _ = n.HandOver(ctx, string(to))
+				_, _ = n.Handover(ctx, string(to))
 				break
 			}
 		}

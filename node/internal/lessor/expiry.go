@@ -80,11 +80,11 @@ func (r *raftReplicator) proposeExpiry(d expiryEntry, deadline clock.Instant) {
 
 // granted sets the first deadline of a new lease (N3).
 func (r *raftReplicator) granted(l *leases.Lease, waited bool) {
-	life := l.TTL
+	lifetime := l.TTL
 	if waited && r.lessor.cfg.Rules.On(rules.FirstDeadline) {
-		life = min(life, leases.FirstDeadline)
+		lifetime = min(lifetime, leases.FirstDeadline)
 	}
-	r.deadlines.track(l, r.lessor.cfg.Clock.Now().Add(leases.AddDrift(life)), waited)
+	r.deadlines.track(l, r.lessor.cfg.Clock.Now().Add(leases.AddDrift(lifetime)), waited)
 	r.maybeBumpEpoch()
 }
 

@@ -130,7 +130,7 @@ func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, lim
 	return p, nil
 }
 
-func (r *fallbackReplicator) setHasWaiters(name string, ok bool) { r.replicator.Interest(name, ok) }
+func (r *fallbackReplicator) setHasWaiters(name string, ok bool) { r.replicator.TrackWaiter(name, ok) }
 
 func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	ops := make([]table.Op, len(held))

@@ -103,7 +103,7 @@ func (r *raftReplicator) endRecord(h leases.Ref) (e leases.EndRecord) {
 	return e
 }
 
-// reclaim renews. Raft mode has nothing to reclaim, but a holder may have been told to reclaim just
+// reclaim renews. Raft mode has nothing to reclaim, but a holder may have started to reclaim just
 // before the failback.
 func (r *raftReplicator) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
 	refs := make([]leases.Ref, len(held))

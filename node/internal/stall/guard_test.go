@@ -126,7 +126,7 @@ func TestSlowWritesPass(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		b := newFixture(t)
 		for range 3 { // each write has its own limit
-			b.gate.Shut()
+			b.gate.Close()
 			time.AfterFunc(limit-time.Millisecond, b.gate.Open)
 			if err := b.logs.StoreLog(entries(10, 10)[0]); err != nil {
 				t.Fatalf("a write that took less than the limit: %v", err)
@@ -140,7 +140,7 @@ func TestStalledWriteIsFatal(t *testing.T) {
 		t.Run(op.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				b := newFixture(t)
-				b.gate.Shut()
+				b.gate.Close()
 				start := time.Now()
 				err, ok := returns(func() error { return op.do(b) })
 				if took := time.Since(start); took != limit {
@@ -151,7 +151,7 @@ func TestStalledWriteIsFatal(t *testing.T) {
 					t.Errorf("returned %v with %v, want it to end its goroutine: %v", ok, err, op.exits)
 				}
 				checkEnded(t, b, ErrStalled, op.message, limit.String())
-				if held := b.gate.Held(); held != 1 {
+				if held := b.gate.Blocked(); held != 1 {
 					t.Errorf("%d writes hang, want 1: none may start after a stall", held)
 				}
 				if err := b.guard.Close(); !errors.Is(err, ErrStalled) {
@@ -208,7 +208,7 @@ func checkEnded(t *testing.T, b *fixture, want error, messages ...string) {
 func TestGetLogAfterAStall(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		b := newFixture(t)
-		b.gate.Shut()
+		b.gate.Close()
 		fatal := b.logs.StoreLogs(entries(10, 12))
 		for _, late := range []bool{false, true} {
 			if late {
@@ -234,13 +234,13 @@ func TestGetLogAfterAStall(t *testing.T) {
 func TestStallFailsQueuedWrites(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		b := newFixture(t)
-		b.gate.Shut()
+		b.gate.Close()
 		errs := make(chan error, 2)
 		go func() { errs <- b.logs.DeleteRange(1, 4) }()
 		synctest.Wait()
 		go func() { errs <- b.logs.StoreLogs(entries(10, 12)) }()
 		synctest.Wait()
-		if held := b.gate.Held(); held != 1 {
+		if held := b.gate.Blocked(); held != 1 {
 			t.Fatalf("%d writes are in flight, want 1 at a time", held)
 		}
 		for range 2 {
@@ -344,7 +344,7 @@ func TestRun(t *testing.T) {
 		if !errors.Is(err, ErrUnreadable) || !strings.Contains(err.Error(), "failed to get log") {
 			t.Errorf("panic: got %v, want %v", err, ErrUnreadable)
 		}
-		b.gate.Shut()
+		b.gate.Close()
 		if err := b.guard.Run(func() error { return b.stable.SetUint64(term, 8) }); !errors.Is(err, ErrStalled) {
 			t.Errorf("stall: got %v, want %v", err, ErrStalled)
 		}

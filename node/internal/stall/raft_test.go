@@ -159,7 +159,7 @@ func TestStalledLeaderIsReplaced(t *testing.T) {
 		}
 		acked := old.raft.LastIndex()
 
-		old.gate.Shut()
+		old.gate.Close()
 		start := time.Now()
 		err := old.raft.Apply([]byte("stalled"), election).Error()
 		if err == nil || !strings.Contains(err.Error(), ErrStalled.Error()) { // Raft does not wrap it
@@ -180,7 +180,7 @@ func TestStalledLeaderIsReplaced(t *testing.T) {
 			commit(t, next)
 		}
 		// With the third member gone, nothing may be committed: that would take an
-		// acknowledgement of the stalled one.
+		// acknowledgment of the stalled one.
 		stop(t, others(rest, next)[0])
 		committed := next.raft.CommitIndex()
 		f := next.raft.Apply([]byte("alone"), election)
@@ -216,7 +216,7 @@ func TestStallWhileCompacting(t *testing.T) {
 		})
 		lead.trans.Disconnect(follower.trans.LocalAddr())
 		last := follower.raft.LastIndex()
-		follower.gate.Shut()
+		follower.gate.Close()
 		taken := follower.raft.Snapshot().Error()
 		if taken == nil || !strings.Contains(taken.Error(), ErrStalled.Error()) { // Raft does not wrap it
 			t.Errorf("Snapshot: got %v, want %v", taken, ErrStalled)
@@ -237,7 +237,7 @@ func TestStallWhileSavingTerm(t *testing.T) {
 		rest := others(members, lead)
 		stalled := rest[0]
 		before := stalled.raft.CurrentTerm()
-		stalled.gate.Shut()
+		stalled.gate.Close()
 		stop(t, lead) // the others now need each other's votes
 		within(t, 20*election, "the end of the stalled member", stalled.ended.Load)
 		stalled.gate.Open()
@@ -261,7 +261,7 @@ func TestLeaderStepsDownIfSavingTermStalls(t *testing.T) {
 		members := newGroup(t, 3, 2*election)
 		old := leader(t, members...)
 		commit(t, old)
-		old.gate.Shut()
+		old.gate.Close()
 		rest := others(members, old)
 		// Request a vote for a newer term, as a partitioned member might.
 		req := &raft.RequestVoteRequest{

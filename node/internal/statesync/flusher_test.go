@@ -34,8 +34,8 @@ func newSlowFile() *slowFile {
 	return s
 }
 
-// shut blocks writes.
-func (s *slowFile) shut() {
+// block blocks writes.
+func (s *slowFile) block() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.gate = make(chan struct{})
@@ -125,7 +125,7 @@ func TestGroupCommit(t *testing.T) {
 		if c := f.change(); c != nil {
 			t.Error("stored is not nil without changes")
 		}
-		f.file.shut()
+		f.file.block()
 		first := f.change("a")
 		synctest.Wait()
 		f.lock(func() { f.setOwner("n1.1") })
@@ -184,7 +184,7 @@ func TestFailedFlushIsFatal(t *testing.T) {
 		in    time.Duration
 	}{
 		{"fails", func(s *slowFile) { s.open(full) }, stall.ErrFailed, 0},
-		{"hangs", (*slowFile).shut, stall.ErrStalled, stallTimeout},
+		{"hangs", (*slowFile).block, stall.ErrStalled, stallTimeout},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {

@@ -232,7 +232,7 @@ func (l *linkSet) handshake(to string) server.PeerHandshake {
 func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 	mine := l.handshake("")
 	if mine.Cluster.IsZero() {
-		return &leases.UnavailableError{Reason: "this node belongs to no cluster yet"}
+		return &leases.UnavailableError{Reason: "this node has not joined a cluster yet"}
 	}
 	var p *remote
 	s, err := server.AcceptPeerStream(stream, mine, func(theirs server.PeerHandshake) (err error) {

@@ -141,7 +141,7 @@ func errOf[T any](_ T, err error) error { return err }
 // The guard honors a token written by another program, and a claim preserves other attributes.
 func TestLegacyItemsAreAccepted(t *testing.T) {
 	l := newLocal(t)
-	l.put(attributes{"id": text("none"), "data": text("old"), "colour": text("red")})
+	l.put(attributes{"id": text("none"), "data": text("old"), "color": text("red")})
 	l.put(attributes{"id": text("null"), "data": text("old"), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true}})
 	l.put(attributes{"id": text("three"), "data": text("old"), "last_fencing_token": number(3)})
 	l.put(attributes{"id": text("nine"), "data": text("old"), "last_fencing_token": number(9)})
@@ -155,7 +155,7 @@ func TestLegacyItemsAreAccepted(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if got, _ := l.get("none")["colour"].(*types.AttributeValueMemberS); got == nil || got.Value != "red" {
+	if got, _ := l.get("none")["color"].(*types.AttributeValueMemberS); got == nil || got.Value != "red" {
 		t.Errorf("the claim changed another attribute: %v", l.get("none"))
 	}
 	if err := g.Put(ctx, "nine", nil); !errors.Is(err, guard.ErrStale) {

@@ -34,7 +34,7 @@ func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 			return level, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two sites or all"}
+	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two-sites or all"}
 }
 
 // ToContext encodes the empty context as the empty string.

@@ -79,15 +79,15 @@ func (v CreatedView) WriteText(w io.Writer) {
 
 // findingView is the result of one step or check.
 type findingView struct {
-	Name   string         `json:"name"`
-	Result dynamodb.Grade `json:"result"`
-	Detail string         `json:"detail"`
+	Name   string            `json:"name"`
+	Result dynamodb.Severity `json:"result"`
+	Detail string            `json:"detail"`
 }
 
 func viewFindings(all []dynamodb.Finding) []findingView {
 	views := []findingView{}
 	for _, f := range all {
-		views = append(views, findingView{f.Check, f.Grade, f.Detail})
+		views = append(views, findingView{f.Check, f.Severity, f.Detail})
 	}
 	return views
 }
@@ -134,18 +134,18 @@ func newArbiterCheck() *cobra.Command {
 // printReport prints r and returns an error if the table is unusable.
 func printReport(w io.Writer, out cli.Output, r dynamodb.Report) error {
 	view := ReportView{
-		Table: r.Table, Result: r.Grade(), Checks: viewFindings(r.Findings), Reads: r.Reads,
+		Table: r.Table, Result: r.Severity(), Checks: viewFindings(r.Findings), Reads: r.Reads,
 		MinUS: r.Min.Microseconds(), MedianUS: r.Median.Microseconds(), MaxUS: r.Max.Microseconds(),
 	}
 	if err := out.Print(w, view); err != nil {
 		return err
 	}
-	if view.Result != dynamodb.Bad {
+	if view.Result != dynamodb.Failed {
 		return nil
 	}
 	var failed []string
 	for _, c := range view.Checks {
-		if c.Result == dynamodb.Bad {
+		if c.Result == dynamodb.Failed {
 			failed = append(failed, c.Name)
 		}
 	}
@@ -154,13 +154,13 @@ func printReport(w io.Writer, out cli.Output, r dynamodb.Report) error {
 
 // ReportView is the output of arbiter check.
 type ReportView struct {
-	Table    string         `json:"table"`
-	Result   dynamodb.Grade `json:"result"`
-	Checks   []findingView  `json:"checks"`
-	Reads    int            `json:"reads"`
-	MinUS    int64          `json:"min_us"`
-	MedianUS int64          `json:"median_us"`
-	MaxUS    int64          `json:"max_us"`
+	Table    string            `json:"table"`
+	Result   dynamodb.Severity `json:"result"`
+	Checks   []findingView     `json:"checks"`
+	Reads    int               `json:"reads"`
+	MinUS    int64             `json:"min_us"`
+	MedianUS int64             `json:"median_us"`
+	MaxUS    int64             `json:"max_us"`
 }
 
 func (v ReportView) WriteText(w io.Writer) {

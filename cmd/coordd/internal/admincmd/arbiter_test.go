@@ -158,13 +158,13 @@ func TestArbiterCheckOutput(t *testing.T) {
 	report := dynamodb.Report{
 		Table: "coordd", Reads: 10, Min: 900 * time.Microsecond, Median: 1200 * time.Microsecond, Max: 31 * time.Millisecond,
 		Findings: []dynamodb.Finding{
-			{Check: "table", Grade: dynamodb.Good, Detail: "arn:aws:dynamodb:eu-central-1:1:table/coordd"},
-			{Check: "deletion protection", Grade: dynamodb.Warning, Detail: "off"},
-			{Check: "GetItem", Grade: dynamodb.Good, Detail: "10 reads took 0.9ms to 31ms, 1.2ms at the median"},
+			{Check: "table", Severity: dynamodb.OK, Detail: "arn:aws:dynamodb:eu-central-1:1:table/coordd"},
+			{Check: "deletion protection", Severity: dynamodb.Warning, Detail: "off"},
+			{Check: "GetItem", Severity: dynamodb.OK, Detail: "10 reads took 0.9ms to 31ms, 1.2ms at the median"},
 		},
 	}
 	bad := report
-	bad.Findings = append(bad.Findings[:2:2], dynamodb.Finding{Check: "PutItem", Grade: dynamodb.Bad, Detail: "AccessDeniedException"})
+	bad.Findings = append(bad.Findings[:2:2], dynamodb.Finding{Check: "PutItem", Severity: dynamodb.Failed, Detail: "AccessDeniedException"})
 	for _, c := range []struct {
 		name   string
 		report dynamodb.Report

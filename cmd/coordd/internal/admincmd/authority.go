@@ -132,7 +132,7 @@ type authorityView struct {
 	LeaseMS           uint32           `json:"lease_ms"`
 	MaxClockDrift     float64          `json:"max_clock_drift"`
 	WindowRemainingMS uint32           `json:"window_remaining_ms"`
-	WindowBy          string           `json:"window_by,omitempty"`
+	WindowSource      string           `json:"window_source,omitempty"`
 	Arbiter           healthView       `json:"arbiter"`
 	Shards            shardsView       `json:"shards"`
 	History           []transitionView `json:"history"`
@@ -163,7 +163,7 @@ func viewAuthority(a *coorddv1.Authority) *authorityView {
 		Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), RaftEpoch: a.GetRaftEpoch(), Group: a.GetGroup(),
 		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Candidates: append([]string{}, a.GetTakeoverCandidates()...),
 		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceRemainingMS: a.GetGraceRemainingMs(), Pinned: a.GetPinned(),
-		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetMaxClockDrift(), WindowRemainingMS: a.GetWindowRemainingMs(), WindowBy: a.GetWindowSource(),
+		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetMaxClockDrift(), WindowRemainingMS: a.GetWindowRemainingMs(), WindowSource: a.GetWindowSource(),
 		Arbiter: viewHealth(a.GetArbiter()),
 		Shards: shardsView{
 			Count: a.GetShards().GetCount(), Bytes: a.GetShards().GetBytes(),
@@ -257,7 +257,7 @@ func (v *authorityView) window() string {
 	if v.WindowRemainingMS == 0 {
 		return "closed"
 	}
-	by := map[string]string{"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates"}[v.WindowBy]
+	by := map[string]string{"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates"}[v.WindowSource]
 	return fmt.Sprintf("open for %v, %s", cli.Milliseconds(v.WindowRemainingMS), by)
 }
 

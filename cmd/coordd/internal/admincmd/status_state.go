@@ -12,17 +12,17 @@ import (
 
 // jobStateView summarizes a node's checkpoints and topics.
 type jobStateView struct {
-	Checkpoints     uint64   `json:"checkpoints"`
-	CheckpointBytes uint64   `json:"checkpoint_bytes"`
-	Synced          bool     `json:"synced"`
-	Unsynced        []string `json:"unsynced"`
-	Disconnected    []string `json:"disconnected"`
-	Droppable       uint64   `json:"droppable"`
-	Waiting         []string `json:"waiting"`
-	Topics          uint64   `json:"topics"`
-	Messages        uint64   `json:"messages"`
-	TopicBytes      uint64   `json:"topic_bytes"`
-	GossipMembers   *uint32  `json:"gossip_members,omitempty"` // nil without gossip
+	Checkpoints              uint64   `json:"checkpoints"`
+	CheckpointBytes          uint64   `json:"checkpoint_bytes"`
+	Synced                   bool     `json:"synced"`
+	Unsynced                 []string `json:"unsynced"`
+	Disconnected             []string `json:"disconnected"`
+	Compactable              uint64   `json:"compactable"`
+	CompactionPendingMembers []string `json:"compaction_pending_members"`
+	Topics                   uint64   `json:"topics"`
+	Messages                 uint64   `json:"messages"`
+	TopicBytes               uint64   `json:"topic_bytes"`
+	GossipMembers            *uint32  `json:"gossip_members,omitempty"` // nil without gossip
 }
 
 func viewJobState(s *coorddv1.JobState) *jobStateView {
@@ -33,7 +33,7 @@ func viewJobState(s *coorddv1.JobState) *jobStateView {
 	return &jobStateView{
 		Checkpoints: s.GetCheckpoints(), CheckpointBytes: s.GetCheckpointBytes(),
 		Synced: s.GetSynced(), Unsynced: names(s.GetUnsynced()), Disconnected: names(s.GetDisconnected()),
-		Droppable: s.GetCompactable(), Waiting: names(s.GetCompactionPendingMembers()),
+		Compactable: s.GetCompactable(), CompactionPendingMembers: names(s.GetCompactionPendingMembers()),
 		Topics: s.GetTopics(), Messages: s.GetMessages(), TopicBytes: s.GetTopicBytes(),
 		GossipMembers: s.GossipMembers,
 	}
@@ -48,9 +48,9 @@ func (v *jobStateView) WriteText(w io.Writer) {
 		synced += ": waiting for " + strings.Join(v.Unsynced, ", ")
 	}
 	compaction := ""
-	if len(v.Waiting) > 0 {
-		compaction = fmt.Sprintf("%d checkpoints waiting for %s", v.Droppable, strings.Join(v.Waiting, ", "))
-		if slices.ContainsFunc(v.Waiting, func(name string) bool { return slices.Contains(v.Disconnected, name) }) {
+	if len(v.CompactionPendingMembers) > 0 {
+		compaction = fmt.Sprintf("%d checkpoints waiting for %s", v.Compactable, strings.Join(v.CompactionPendingMembers, ", "))
+		if slices.ContainsFunc(v.CompactionPendingMembers, func(name string) bool { return slices.Contains(v.Disconnected, name) }) {
 			compaction += "; run coordd remove if a member is permanently lost"
 		}
 	}
