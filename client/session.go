@@ -23,7 +23,7 @@ const (
 	backoffBase = 20 * time.Millisecond
 	backoffCap  = time.Second
 
-	// maxTransientErrors is the number of consecutive transient errors after which the client switches
+	// maxTransientErrors is the number of consecutive errors after which the client switches
 	// nodes.
 	maxTransientErrors = 2
 )

@@ -8,7 +8,7 @@ import (
 	"github.com/aws/smithy-go"
 )
 
-// Severity is the severity of a finding.
+// Severity is the result of a check.
 type Severity string
 
 const (
@@ -47,7 +47,7 @@ type Report struct {
 	Min, Median, Max time.Duration
 }
 
-// Severity returns the worst grade among the findings.
+// Severity returns the highest severity among the findings.
 func (r Report) Severity() Severity {
 	worst := OK
 	for _, f := range r.Findings {

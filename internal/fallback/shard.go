@@ -207,7 +207,7 @@ func (s *Shard) inflightOps() int {
 	return len(s.inflight.requests)
 }
 
-// SetHasWaiters sets whether any client is waiting for a name in the shard, which speeds up polling.
+// SetHasWaiters sets whether any client waits for a name in the shard, which speeds up polling.
 func (s *Shard) SetHasWaiters(waiting bool) { s.hasWaiters = waiting }
 
 // Unreadable returns the error from decoding the register, or nil.
