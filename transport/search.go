@@ -30,6 +30,7 @@ type search struct {
 	tried        map[string]bool
 	hints        int
 	failures     []failure
+	timeouts     []string // the causes of the failures that were timeouts
 }
 
 type failure struct {
@@ -119,6 +120,9 @@ func (s *search) err() error {
 		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
 			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), best)
 		}
+		if slices.Contains(s.timeouts, cause) { // report all hung nodes together
+			cause = s.timeouts[len(s.timeouts)-1]
+		}
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
 		}
@@ -195,10 +199,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		err = visit(try, l, s)
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
-		// A share of the caller's deadline means nothing to the user. Give hung nodes a common cause.
-		if _, shared := ctx.Deadline(); shared && errors.Is(err, leases.ErrUnavailable) &&
-			errors.Is(try.Err(), context.DeadlineExceeded) && causeOf(err) == context.Cause(try).Error() {
-			err = wire.WithMessage("timed out", err)
+		if cause := context.Cause(try); err != nil && cause != nil && causeOf(err) == cause.Error() {
+			s.timeouts = append(s.timeouts, cause.Error())
 		}
 		done()
 		if err == nil {

@@ -66,7 +66,7 @@ func TestInvalidInputIsRejected(t *testing.T) {
 			default:
 			}
 			if logs := m.out.String(); strings.Contains(logs, "panic") {
-				t.Fatalf("after %s: coordd %v says %s", part.name, m.args, logs)
+				t.Fatalf("after %s: coordd %v printed %s", part.name, m.args, logs)
 			}
 		}
 	}

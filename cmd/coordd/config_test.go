@@ -40,7 +40,7 @@ func TestConfigErrors(t *testing.T) {
 		{"not YAML", "name: n1\n\tsite: x\n", []string{"line 2"}},
 		{"two documents", "name: n1\n---\nname: n2\n", []string{"unexpected second YAML document"}},
 		{"too long", "# " + strings.Repeat("x", 1<<20), []string{"longer than 1048576 bytes"}},
-		{"out of bounds", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
+		{"out of range", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
 		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
 		{"incomplete TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca must be used together", "(--cert is from"}},
 		{"empty", "", []string{"--name (or COORDD_NAME) is required"}},

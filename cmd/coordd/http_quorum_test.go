@@ -292,8 +292,8 @@ func testHTTPClosing(t *testing.T, s *testCluster) {
 	if code := s.members[ending].wait(20 * time.Second); code != 0 {
 		t.Errorf("got code %d, want 0", code)
 	}
-	if counts := s.members[ending].out.String(); strings.Contains(counts, "cannot withdraw") {
-		t.Errorf("got %s, want no failed withdrawal", counts)
+	if logs := s.members[ending].out.String(); strings.Contains(logs, "cannot withdraw") {
+		t.Errorf("got %s, want no failed withdrawal", logs)
 	}
 	eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, s.url(leader), "closing")) == 0 })
 	post(t, s.url(leader)+"/v1/release", holderFields(g)).ok()

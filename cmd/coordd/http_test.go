@@ -149,7 +149,7 @@ func holderFields(g *coorddv1.AcquireResponse) fields {
 func getWithRetry(t *testing.T, into proto.Message, url string, args ...string) {
 	t.Helper()
 	var a response
-	eventually(t, 30*time.Second, url+" answers", func() bool {
+	eventually(t, 30*time.Second, url+" responds", func() bool {
 		a = get(t, url, args...)
 		return a.status != 503
 	})

@@ -226,8 +226,8 @@ func testWorkerWorks(t *testing.T, urls []string) {
 func testWorkerCutOff(t *testing.T, urls []string) {
 	url := urls[0]
 	journal := filepath.Join(t.TempDir(), "journal")
-	way, cut := cuttableProxy(t, strings.TrimPrefix(url, "http://"))
-	first := startWorker(t, journal, way, "cut", "--steps", "100000")
+	proxy, cut := cuttableProxy(t, strings.TrimPrefix(url, "http://"))
+	first := startWorker(t, journal, proxy, "cut", "--steps", "100000")
 	token := waitWorking(t, journal, 0)
 	second := startWorker(t, journal, url, "cut", "--steps", "3")
 	eventually(t, 20*time.Second, "another waits", func() bool { return len(queueAt(t, url, "cut")) == 1 })

@@ -115,7 +115,7 @@ func TestUsageErrors(t *testing.T) {
 		{name: "adopt with small shards", args: "arbiter adopt --data-dir d --shard-bytes 1", want: []string{"invalid --shard-bytes 1: want 1024 to"}},
 		{name: "adopt with a long lease", args: "arbiter adopt --data-dir d --authority-lease 1h", want: []string{"invalid --authority-lease 1h0m0s: want 1s to 1m0s"}},
 		{name: "check with a short lease", args: "arbiter check --authority-lease 10ms", want: []string{"invalid --authority-lease 10ms: want 1s to 1m0s"}},
-		{name: "renew with a TTL out of bounds", args: "lease renew a --session 0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f --token 1 --reclaim 1ms", want: []string{"1ms"}},
+		{name: "renew with a TTL out of range", args: "lease renew a --session 0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f --token 1 --reclaim 1ms", want: []string{"1ms"}},
 		{name: "dev with too high a port", args: "dev --listen 127.0.0.1:65530", want: []string{"--listen"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {

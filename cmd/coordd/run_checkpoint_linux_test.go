@@ -180,14 +180,14 @@ func testCheckpointNeverSaved(t *testing.T, addr string) {
 // Special files are rejected both before and after the acquire.
 func testCheckpointSpecialFiles(t *testing.T, addr string) {
 	dir := t.TempDir()
-	if err := os.Symlink("/etc/passwd", filepath.Join(dir, "way")); err != nil {
+	if err := os.Symlink("/etc/passwd", filepath.Join(dir, "link")); err != nil {
 		t.Fatal(err)
 	}
 	got := command(t, "run", "--addr", nowhere, "--checkpoint-dir", dir, "odd", "true")
-	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "way is a symbolic link") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "link is a symbolic link") {
 		t.Errorf("got %+v, want code %d and the link's name", got, cli.ExitUsage)
 	}
-	if err := os.Remove(filepath.Join(dir, "way")); err != nil {
+	if err := os.Remove(filepath.Join(dir, "link")); err != nil {
 		t.Fatal(err)
 	}
 	file, held := untilRemoved(t)
@@ -256,11 +256,11 @@ func testCheckpointMalformed(t *testing.T, addr string) {
 	if err := os.WriteFile(forged, []byte("\x01\x01\x04../x\x00\x01y"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	got := command(t, "run", "--addr", addr, "no-folder", "--", binary(t), "checkpoint", "put", "no-folder", forged, "--name", "dir", "--addr", addr)
+	got := command(t, "run", "--addr", addr, "malformed", "--", binary(t), "checkpoint", "put", "malformed", forged, "--name", "dir", "--addr", addr)
 	if got.code != 0 {
 		t.Fatalf("got %+v, want it put", got)
 	}
-	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "no-folder", "--", "true")
+	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "malformed", "--", "true")
 	if got.code != cli.ExitInternal || !strings.Contains(got.stderr, "../x") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and the invalid name", got, cli.ExitInternal)
 	}

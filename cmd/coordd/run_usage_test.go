@@ -15,7 +15,7 @@ func TestRunDirUsage(t *testing.T) {
 		t.Fatal(err)
 	}
 	linked := t.TempDir()
-	if err := os.Symlink(file, filepath.Join(linked, "way")); err != nil {
+	if err := os.Symlink(file, filepath.Join(linked, "link")); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
@@ -28,7 +28,7 @@ func TestRunDirUsage(t *testing.T) {
 		{[]string{"--checkpoint-dir", file, "--checkpoint-key", "a b"}, "key"},
 		{[]string{"--checkpoint-dir", file, "--confirm", "most"}, "two-sites"},
 		{[]string{"--checkpoint-dir", file}, "not a directory"},
-		{[]string{"--checkpoint-dir", linked}, "way is a symbolic link"},
+		{[]string{"--checkpoint-dir", linked}, "link is a symbolic link"},
 		{[]string{"--checkpoint-dir", filepath.Join(linked, "no", "such")}, "no such file"},
 	} {
 		args := append(append([]string{"run", "--addr", nowhere}, c.args...), "job", "true")

@@ -147,7 +147,7 @@ func explain(err error) string {
 	suffix := ""
 	if timeout, ok := errors.AsType[flagTimeout](err); ok {
 		if rest, ok := strings.CutSuffix(text, ": "+timeout.Error()); ok {
-			text, suffix = rest, ", "+timeout.Error()
+			text, suffix = strings.ReplaceAll(rest, timeout.Error(), "no response"), ", "+timeout.Error()
 		}
 	}
 	if i := strings.LastIndex(text, "; "); i >= 0 {

@@ -58,7 +58,7 @@ func WithRequestTimeout(ctx context.Context) (context.Context, context.CancelFun
 
 // WithTimeout is like context.WithTimeout, with a cause that can be shown to the user.
 func WithTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, d, Exit(ExitUnavailable, fmt.Errorf("no response within %v", d)))
+	return context.WithTimeoutCause(ctx, d, Exit(ExitUnavailable, errors.New("no response")))
 }
 
 // Retry repeats call until it succeeds, fails permanently or times out. The call must be

@@ -28,11 +28,11 @@ func TestRetryReportsCauseAndTimeout(t *testing.T) {
 		{"no response", func(ctx context.Context) error {
 			<-ctx.Done()
 			return fmt.Errorf("%w: node n1: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
-		}, "outcome unknown: node n1: no response within 400ms"},
+		}, "outcome unknown: node n1: no response"},
 		{"bare timeout", func(ctx context.Context) error {
 			<-ctx.Done()
 			return context.Cause(ctx)
-		}, "no response within 400ms"},
+		}, "no response"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()

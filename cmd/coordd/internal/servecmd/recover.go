@@ -104,7 +104,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"last log entry", fmt.Sprintf("term %d, index %d", v.LastTerm, v.LastIndex),
 		"leases", fmt.Sprint(v.Leases),
 		"old members", strings.Join(v.Members, ", "),
-		"new members", v.Member+" alone",
+		"new members", v.Member,
 		"epoch", fmt.Sprintf("%d, then %d", v.Epoch, v.NewEpoch),
 		"serves", wait)
 }
