@@ -110,12 +110,12 @@ func (c *Client) Checkpoints() (checkpoints.Backend, error) {
 // wraps ctx's cause and the last failure, such as checkpoints.ErrIncomplete with the missing
 // members. Read also returns leases.ErrClosed, or leases.ErrInvalid if the stored positions are
 // malformed.
-func (k *Checkpoint) Read(ctx context.Context) error {
-	k.mu.Lock()
-	defer k.mu.Unlock()
+func (c *Checkpoint) Read(ctx context.Context) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	var found checkpoints.ReadResult
-	_, err := withRetry(ctx, k.client, fmt.Sprintf("read checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (struct{}, error) {
-		f, err := k.backend.Get(try, k.key, checkpoints.ReadRequest{Complete: true, Seen: k.view.Context})
+	_, err := withRetry(ctx, c.client, fmt.Sprintf("read checkpoint %q of lease %q", c.key.Name, c.key.Lease), func(try context.Context) (struct{}, error) {
+		f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true, Seen: c.view.Context})
 		if err != nil {
 			return struct{}{}, err
 		}
@@ -125,51 +125,51 @@ func (k *Checkpoint) Read(ctx context.Context) error {
 		}
 		return struct{}{}, err
 	})
-	if k.options.allowIncomplete && !isPermanent(err) && found.View.Key == k.key {
+	if c.options.allowIncomplete && !isPermanent(err) && found.View.Key == c.key {
 		err = nil
 	}
 	if err != nil {
 		return err
 	}
-	n := k.view.N // sequence numbers are per token
-	if w := found.View.Winner; w != nil && w.Value.Token == k.token {
+	n := c.view.N // sequence numbers are per token
+	if w := found.View.Winner; w != nil && w.Value.Token == c.token {
 		n = max(n, found.View.N)
 	}
-	k.view, k.complete = found.View, found.Complete
-	k.view.N = n
-	return k.decodeWinner()
+	c.view, c.complete = found.View, found.Complete
+	c.view.N = n
+	return c.decodeWinner()
 }
 
 // Complete reports whether the last read reflected every confirmed write. It can be false only with
 // WithAnyRead.
-func (k *Checkpoint) Complete() bool {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.complete
+func (c *Checkpoint) Complete() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.complete
 }
 
 // decodeWinner updates data and positions from the winning version. The caller must hold mu.
-func (k *Checkpoint) decodeWinner() (err error) {
-	k.data, k.positions = nil, nil
-	if w := k.view.Winner; w != nil && !w.Value.Deleted {
-		k.data, k.positions, err = SplitValue(w.Value.Data)
+func (c *Checkpoint) decodeWinner() (err error) {
+	c.data, c.positions = nil, nil
+	if w := c.view.Winner; w != nil && !w.Value.Deleted {
+		c.data, c.positions, err = SplitValue(w.Value.Data)
 	}
 	return err
 }
 
 // View returns the versions known after the last read or write. Decode their values with
 // SplitValue.
-func (k *Checkpoint) View() checkpoints.View {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.view
+func (c *Checkpoint) View() checkpoints.View {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.view
 }
 
 // Data returns the value last read or written, or nil if there is none.
-func (k *Checkpoint) Data() []byte {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.data
+func (c *Checkpoint) Data() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.data
 }
 
 // Put replaces the value last read or written with data, which can be up to 1 MiB. It retries
@@ -179,50 +179,50 @@ func (k *Checkpoint) Data() []byte {
 // value was stored but not confirmed, leases.ErrInvalid or leases.ErrExhausted. If ctx ends, the
 // error wraps its cause and the last failure, and the outcome is unknown. A rejection applies only
 // to the last try: an earlier try whose response was lost may have been stored.
-func (k *Checkpoint) Put(ctx context.Context, data []byte) error { return k.PutWith(ctx, data, nil) }
+func (c *Checkpoint) Put(ctx context.Context, data []byte) error { return c.PutWith(ctx, data, nil) }
 
 // Delete removes the checkpoint. It returns the same errors as Put.
-func (k *Checkpoint) Delete(ctx context.Context) error {
-	return k.put(ctx, checkpoints.Value{Deleted: true})
+func (c *Checkpoint) Delete(ctx context.Context) error {
+	return c.put(ctx, checkpoints.Value{Deleted: true})
 }
 
 // Take resolves a conflict in favor of a sibling in View().Others. It writes that sibling's value,
 // replacing both the sibling and the current value. It returns the same errors as Put.
-func (k *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	i := slices.IndexFunc(k.view.Others, func(o checkpoints.Version) bool { return o.Dot == version })
+func (c *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	i := slices.IndexFunc(c.view.Others, func(o checkpoints.Version) bool { return o.Dot == version })
 	if i < 0 {
 		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one of the checkpoint's siblings"}
 	}
-	taken := k.view.Others[i].Value
-	saved, err := k.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, k.view.Context.Union(vclock.Dots(version)))
+	taken := c.view.Others[i].Value
+	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, c.view.Context.Union(vclock.Dots(version)))
 	if saved {
-		k.view.Others = slices.Delete(slices.Clone(k.view.Others), i, i+1)
+		c.view.Others = slices.Delete(slices.Clone(c.view.Others), i, i+1)
 	}
 	return err
 }
 
-func (k *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	_, err := k.save(ctx, value, k.view.Context)
+func (c *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	_, err := c.save(ctx, value, c.view.Context)
 	return err
 }
 
 // save replaces the versions in seen with value, and reports whether it is known to be stored. The
 // caller must hold mu.
-func (k *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vclock.Context) (saved bool, err error) {
-	k.view.N++
-	value.Token, value.Writer, value.N = k.token, k.writer, k.view.N
+func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vclock.Context) (saved bool, err error) {
+	c.view.N++
+	value.Token, value.Writer, value.N = c.token, c.writer, c.view.N
 	p := checkpoints.Put{
-		Key: k.key, Token: k.token, Writer: k.writer, N: value.N, Delete: value.Deleted, Data: value.Data, Context: seen,
+		Key: c.key, Token: c.token, Writer: c.writer, N: value.N, Delete: value.Deleted, Data: value.Data, Context: seen,
 	}
-	if k.view.Winner != nil {
-		p.Read = k.view.Winner.Value.Token
+	if c.view.Winner != nil {
+		p.Read = c.view.Winner.Value.Token
 	}
-	receipt, err := withRetry(ctx, k.client, fmt.Sprintf("put checkpoint %q of lease %q", k.key.Name, k.key.Lease), func(try context.Context) (peers.Receipt, error) {
-		return k.backend.Put(try, p, k.options.confirm)
+	receipt, err := withRetry(ctx, c.client, fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease), func(try context.Context) (peers.Receipt, error) {
+		return c.backend.Put(try, p, c.options.confirm)
 	})
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) {
@@ -231,7 +231,7 @@ func (k *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if receipt.Dot.IsZero() {
 		return false, err
 	}
-	k.view.Context = receipt.Context
-	k.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
-	return true, cmp.Or(err, k.decodeWinner())
+	c.view.Context = receipt.Context
+	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
+	return true, cmp.Or(err, c.decodeWinner())
 }

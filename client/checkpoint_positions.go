@@ -22,19 +22,19 @@ const (
 
 // PutWith is like Put, but atomically saves the given position of each topic with the data. The
 // positions count toward the 1 MiB limit. A later Put clears them.
-func (k *Checkpoint) PutWith(ctx context.Context, data []byte, positions map[string]Position) error {
+func (c *Checkpoint) PutWith(ctx context.Context, data []byte, positions map[string]Position) error {
 	value, err := joinValue(data, positions)
 	if err != nil {
 		return err
 	}
-	return k.put(ctx, checkpoints.Value{Data: value})
+	return c.put(ctx, checkpoints.Value{Data: value})
 }
 
 // Positions returns a copy of the positions saved with Data, keyed by topic.
-func (k *Checkpoint) Positions() map[string]Position {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return maps.Clone(k.positions)
+func (c *Checkpoint) Positions() map[string]Position {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return maps.Clone(c.positions)
 }
 
 // SplitValue splits a stored value, as found in View, into its data and positions. The positions

@@ -24,14 +24,14 @@ type retrier struct {
 var errStopped = errors.New("iteration stopped")
 
 // run calls try with a response timeout, backing off between calls, until it reports done.
-func (t *retrier) run(ctx context.Context, try func(limit time.Duration) (done bool, err error)) error {
-	c := t.client
+func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done bool, err error)) error {
+	c := r.client
 	for n := 0; ; n++ {
 		sleep(ctx, c.clock, backoff(n, maxRequestTimeout))
 		if ctx.Err() != nil {
-			return canceledError(ctx, t.op, t.lastErr)
+			return canceledError(ctx, r.op, r.lastErr)
 		}
-		t.received = false
+		r.received = false
 		start, late := c.clock.Now(), nearDeadline(ctx)
 		done, err := try(tryTimeout(n))
 		switch {
@@ -39,11 +39,11 @@ func (t *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 			return nil
 		case done:
 			return err
-		case ctx.Err() == nil && (n == 0 || t.lastErr == nil || !late):
-			t.lastErr = err
+		case ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
+			r.lastErr = err
 		}
-		c.log.Debug("retrying", "op", t.op, "try", n, "error", err)
-		if t.received && c.clock.Now().Sub(start) > maxRequestTimeout {
+		c.log.Debug("retrying", "op", r.op, "try", n, "error", err)
+		if r.received && c.clock.Now().Sub(start) > maxRequestTimeout {
 			n = 0
 		}
 	}

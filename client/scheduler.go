@@ -22,37 +22,37 @@ func newScheduler(c clock.Clock, onDue func(*Lease)) *scheduler {
 }
 
 // schedule adds t, or moves it.
-func (w *scheduler) schedule(t *timerEntry, at clock.Instant) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.queue.schedule(t, at)
+func (s *scheduler) schedule(t *timerEntry, at clock.Instant) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.queue.schedule(t, at)
 }
 
 // cancel removes t. A callback that is already due may still run.
-func (w *scheduler) cancel(t *timerEntry) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.queue.remove(t)
+func (s *scheduler) cancel(t *timerEntry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.queue.remove(t)
 }
 
-func (w *scheduler) onTimer() {
-	for _, l := range w.popDue(w.clock.Now()) {
-		w.onDue(l)
+func (s *scheduler) onTimer() {
+	for _, l := range s.popDue(s.clock.Now()) {
+		s.onDue(l)
 	}
 }
 
-func (w *scheduler) popDue(now clock.Instant) (due []*Lease) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for t := w.queue.popDue(now); t != nil; t = w.queue.popDue(now) {
+func (s *scheduler) popDue(now clock.Instant) (due []*Lease) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for t := s.queue.popDue(now); t != nil; t = s.queue.popDue(now) {
 		due = append(due, t.lease)
 	}
-	w.queue.rearm()
+	s.queue.rearm()
 	return due
 }
 
-func (w *scheduler) stop() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.queue.stop()
+func (s *scheduler) stop() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.queue.stop()
 }

@@ -91,134 +91,134 @@ func newSessionKeeper(c *Client, b leases.Backend) *sessionKeeper {
 
 // get returns a live session, opening one if necessary. It retries until ctx ends or the backend is
 // closed, and then returns the last failure.
-func (c *sessionKeeper) get(ctx context.Context) (leases.Session, error) {
+func (k *sessionKeeper) get(ctx context.Context) (leases.Session, error) {
 	for {
-		s, tried, err := c.current()
+		s, tried, err := k.current()
 		if s != nil || err != nil {
 			return s, err
 		}
 		select {
 		case <-tried:
-			if err, closed := c.lastFailure(); closed {
+			if err, closed := k.lastFailure(); closed {
 				return nil, err
 			}
 		case <-ctx.Done():
-			err, _ := c.lastFailure()
+			err, _ := k.lastFailure()
 			return nil, err
 		}
 	}
 }
 
 // lastFailure returns why there is no session, and whether the backend is closed.
-func (c *sessionKeeper) lastFailure() (reason error, closed bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.err, c.closed
+func (k *sessionKeeper) lastFailure() (reason error, closed bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.err, k.closed
 }
 
 // current returns the live session. If there is none, it starts opening one and returns a channel
 // that is closed when that try finishes.
-func (c *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
-	c.mu.Lock()
-	s := c.session
-	c.mu.Unlock()
+func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
+	k.mu.Lock()
+	s := k.session
+	k.mu.Unlock()
 	if s != nil {
 		select {
 		case <-s.Done():
-			c.discard(s, s.Err())
+			k.discard(s, s.Err())
 		default:
 			return s, nil, nil
 		}
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.session != nil {
-		return c.session, nil, nil
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.session != nil {
+		return k.session, nil, nil
 	}
-	if c.opening == nil {
-		tried, failed := make(chan struct{}), c.failed
-		if !c.client.spawn(func() { c.open(tried, failed) }) {
+	if k.opening == nil {
+		tried, failed := make(chan struct{}), k.failed
+		if !k.client.spawn(func() { k.open(tried, failed) }) {
 			return nil, nil, errClosed
 		}
-		c.opening = tried
+		k.opening = tried
 	}
-	return nil, c.opening, nil
+	return nil, k.opening, nil
 }
 
 // open tries once to open a session. All waiters share the try, so it uses none of their contexts.
-func (c *sessionKeeper) open(tried chan struct{}, failed int) {
+func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	defer close(tried)
-	timeout := c.client.shortestTimeout()
-	sleep(c.client.ctx, c.client.clock, backoff(failed, timeout))
+	timeout := k.client.shortestTimeout()
+	sleep(k.client.ctx, k.client.clock, backoff(failed, timeout))
 	// Raise the timeout after each failure, in case the network is just slow.
 	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, 4))
-	ctx, cancel := withTimeout(c.client.ctx, limit)
+	ctx, cancel := withTimeout(k.client.ctx, limit)
 	defer cancel()
-	s, err := c.backend.Open(ctx, c.client.session, c.client.handleEvent)
+	s, err := k.backend.Open(ctx, k.client.session, k.client.handleEvent)
 
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.opening = nil
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.opening = nil
 	if err != nil {
 		// A typed error from the backend already explains the failure.
 		if ctx.Err() != nil && !matches(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster) {
 			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}
-		c.failed++
-		c.err, c.closed = err, errors.Is(err, leases.ErrClosed)
+		k.failed++
+		k.err, k.closed = err, errors.Is(err, leases.ErrClosed)
 		level := slog.LevelDebug
-		if c.failed == 1 {
+		if k.failed == 1 {
 			level = slog.LevelInfo
 		}
-		c.client.log.Log(ctx, level, "failed to connect to a serving node", "try", c.failed, "error", err)
+		k.client.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "error", err)
 		return
 	}
-	c.session, c.failed, c.closed = s, 0, false
-	c.client.log.Info("connected", "node", s.Info().Node)
+	k.session, k.failed, k.closed = s, 0, false
+	k.client.log.Info("connected", "node", s.Info().Node)
 }
 
 // call makes one request. It waits up to 2*d for a session, and fails with leases.ErrUnknownOutcome
 // if no response arrives within d (see adjustTimeout). A timeout or repeated transient errors
 // discard the session.
-func (c *sessionKeeper) call(ctx context.Context, d time.Duration, r request) error {
-	s, err := c.getWithin(ctx, 2*d)
+func (k *sessionKeeper) call(ctx context.Context, d time.Duration, r request) error {
+	s, err := k.getWithin(ctx, 2*d)
 	if err != nil {
 		return err
 	}
-	limited, cancel := context.WithTimeoutCause(ctx, c.adjustTimeout(d), errTimeout)
+	limited, cancel := context.WithTimeoutCause(ctx, k.adjustTimeout(d), errTimeout)
 	defer cancel()
 	start := time.Now() // same clock as the timeout
 	err = r(limited, s)
 	took := time.Since(start)
 	switch {
 	case err == nil || ctx.Err() == nil && limited.Err() == nil:
-		c.onResponse(s, err, took <= d)
+		k.onResponse(s, err, took <= d)
 	case ctx.Err() == nil:
-		c.onTimeout(s, took)
+		k.onTimeout(s, took)
 	}
 	return err
 }
 
 // getWithin is get with a timeout.
-func (c *sessionKeeper) getWithin(ctx context.Context, d time.Duration) (leases.Session, error) {
-	if s, _, err := c.current(); s != nil || err != nil {
+func (k *sessionKeeper) getWithin(ctx context.Context, d time.Duration) (leases.Session, error) {
+	if s, _, err := k.current(); s != nil || err != nil {
 		return s, err
 	}
 	ctx, cancel := withTimeout(ctx, d)
 	defer cancel()
-	return c.get(ctx)
+	return k.get(ctx)
 }
 
 // callUntilFinal retries r until the response is final, ctx ends or the backend is closed. tries is
 // the number of tries already made.
-func (c *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r request, tries int) error {
+func (k *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r request, tries int) error {
 	for {
-		sleep(ctx, c.client.clock, backoff(tries, d))
-		err := c.call(ctx, d, r)
+		sleep(ctx, k.client.clock, backoff(tries, d))
+		err := k.call(ctx, d, r)
 		if isFinal(err) || ctx.Err() != nil {
 			return err
 		}
-		if _, closed := c.lastFailure(); closed {
+		if _, closed := k.lastFailure(); closed {
 			return err
 		}
 		tries++
@@ -227,66 +227,66 @@ func (c *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r r
 
 // adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a
 // hung node forever.
-func (c *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return min(maxRequestTimeout, d<<min(c.timeouts, 4))
+func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return min(maxRequestTimeout, d<<min(k.timeouts, 4))
 }
 
 // onResponse records a response from s, and discards s if another node should be tried.
-func (c *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
-	if c.recordFailure(s, err, inTime) {
-		c.discard(s, err)
+func (k *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
+	if k.recordFailure(s, err, inTime) {
+		k.discard(s, err)
 	}
 }
 
 // recordFailure updates the failure counters and reports whether to discard s.
-func (c *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
 	switch {
-	case c.session != s: // late response from an earlier session
+	case k.session != s: // late response from an earlier session
 		return false
 	case inTime:
-		c.timeouts = 0
+		k.timeouts = 0
 	}
 	if isDefinite(err) {
-		c.transientErrors = 0
+		k.transientErrors = 0
 		return false
 	}
-	c.transientErrors++
-	return c.transientErrors >= maxTransientErrors || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
+	k.transientErrors++
+	return k.transientErrors >= maxTransientErrors || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
 
 // onTimeout discards s because its node may be hung.
-func (c *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
-	c.end(s, fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after), 1)
+func (k *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
+	k.end(s, fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after), 1)
 }
 
 // discard closes s, so that the next request opens a new session.
-func (c *sessionKeeper) discard(s leases.Session, reason error) { c.end(s, reason, 0) }
+func (k *sessionKeeper) discard(s leases.Session, reason error) { k.end(s, reason, 0) }
 
 // end closes s if it is still the current session. Concurrent failures therefore count only once.
-func (c *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
-	c.mu.Lock()
-	isCurrent := c.session == s
+func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
+	k.mu.Lock()
+	isCurrent := k.session == s
 	if isCurrent {
-		c.session, c.transientErrors, c.err = nil, 0, reason
-		c.timeouts += timeouts
+		k.session, k.transientErrors, k.err = nil, 0, reason
+		k.timeouts += timeouts
 	}
-	c.mu.Unlock()
+	k.mu.Unlock()
 	if isCurrent {
-		c.client.log.Info("disconnected", "node", s.Info().Node, "error", reason)
+		k.client.log.Info("disconnected", "node", s.Info().Node, "error", reason)
 		s.Close()
 	}
 }
 
 // close closes the current session. No requests may follow.
-func (c *sessionKeeper) close() {
-	c.mu.Lock()
-	s := c.session
-	c.session = nil
-	c.mu.Unlock()
+func (k *sessionKeeper) close() {
+	k.mu.Lock()
+	s := k.session
+	k.session = nil
+	k.mu.Unlock()
 	if s != nil {
 		s.Close()
 	}

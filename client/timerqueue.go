@@ -26,51 +26,51 @@ type timerEntry struct {
 }
 
 // schedule adds t to the queue, or moves it.
-func (a *timerQueue) schedule(t *timerEntry, at clock.Instant) {
+func (q *timerQueue) schedule(t *timerEntry, at clock.Instant) {
 	t.at = at
 	if t.position == 0 {
-		heap.Push(&a.entries, t)
+		heap.Push(&q.entries, t)
 	} else {
-		heap.Fix(&a.entries, t.position-1)
+		heap.Fix(&q.entries, t.position-1)
 	}
-	a.arm()
+	q.arm()
 }
 
 // remove does nothing if t is not queued.
-func (a *timerQueue) remove(t *timerEntry) {
+func (q *timerQueue) remove(t *timerEntry) {
 	if t.position != 0 {
-		heap.Remove(&a.entries, t.position-1)
+		heap.Remove(&q.entries, t.position-1)
 	}
 }
 
 // popDue removes and returns the earliest entry if it is due by cutoff. Otherwise it returns nil.
-func (a *timerQueue) popDue(cutoff clock.Instant) *timerEntry {
-	if len(a.entries) == 0 || cutoff.Before(a.entries[0].at) {
+func (q *timerQueue) popDue(cutoff clock.Instant) *timerEntry {
+	if len(q.entries) == 0 || cutoff.Before(q.entries[0].at) {
 		return nil
 	}
-	return heap.Pop(&a.entries).(*timerEntry)
+	return heap.Pop(&q.entries).(*timerEntry)
 }
 
 // arm makes the timer fire no later than the earliest entry. It may fire early after a removal.
-func (a *timerQueue) arm() {
-	if len(a.entries) == 0 || a.armed && a.firesAt <= a.entries[0].at {
+func (q *timerQueue) arm() {
+	if len(q.entries) == 0 || q.armed && q.firesAt <= q.entries[0].at {
 		return
 	}
-	a.armed, a.firesAt = true, a.entries[0].at
-	if a.timer == nil || !a.timer.Reset(a.firesAt) {
-		a.timer = clock.AfterFunc(a.clock, a.firesAt, a.onTimer)
+	q.armed, q.firesAt = true, q.entries[0].at
+	if q.timer == nil || !q.timer.Reset(q.firesAt) {
+		q.timer = clock.AfterFunc(q.clock, q.firesAt, q.onTimer)
 	}
 }
 
 // rearm restarts the timer after it has fired.
-func (a *timerQueue) rearm() {
-	a.armed = false
-	a.arm()
+func (q *timerQueue) rearm() {
+	q.armed = false
+	q.arm()
 }
 
-func (a *timerQueue) stop() {
-	if a.timer != nil {
-		a.timer.Stop()
+func (q *timerQueue) stop() {
+	if q.timer != nil {
+		q.timer.Stop()
 	}
 }
 

@@ -86,21 +86,21 @@ type AcquireRequest struct {
 }
 
 // Validate returns an *InvalidError if a field is outside its limits.
-func (c AcquireRequest) Validate() error {
-	if err := ValidateName(c.Name); err != nil {
+func (r AcquireRequest) Validate() error {
+	if err := ValidateName(r.Name); err != nil {
 		return err
 	}
 	switch {
-	case c.Attempt.IsZero():
+	case r.Attempt.IsZero():
 		return &InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
-	case c.TTL < MinTTL || c.TTL > MaxTTL || c.TTL%time.Millisecond != 0:
-		return &InvalidError{Field: "ttl", Value: c.TTL.String(), Want: fmt.Sprintf("from %v to %v, in whole milliseconds", MinTTL, MaxTTL)}
-	case c.Wait < 0:
-		return &InvalidError{Field: "wait", Value: c.Wait.String(), Want: "0 or more"}
-	case len(c.Attributes) > MaxAttributes:
-		return &InvalidError{Field: "attributes", Value: fmt.Sprintf("%d bytes", len(c.Attributes)), Want: fmt.Sprintf("at most %d bytes", MaxAttributes)}
+	case r.TTL < MinTTL || r.TTL > MaxTTL || r.TTL%time.Millisecond != 0:
+		return &InvalidError{Field: "ttl", Value: r.TTL.String(), Want: fmt.Sprintf("from %v to %v, in whole milliseconds", MinTTL, MaxTTL)}
+	case r.Wait < 0:
+		return &InvalidError{Field: "wait", Value: r.Wait.String(), Want: "0 or more"}
+	case len(r.Attributes) > MaxAttributes:
+		return &InvalidError{Field: "attributes", Value: fmt.Sprintf("%d bytes", len(r.Attributes)), Want: fmt.Sprintf("at most %d bytes", MaxAttributes)}
 	}
-	for _, f := range []struct{ field, value string }{{"owner label", c.Owner.Label}, {"owner site", c.Owner.Site}, {"owner host", c.Owner.Host}} {
+	for _, f := range []struct{ field, value string }{{"owner label", r.Owner.Label}, {"owner site", r.Owner.Site}, {"owner host", r.Owner.Host}} {
 		if len(f.value) > MaxLabel || !printable(f.value) {
 			return &InvalidError{Field: f.field, Value: truncate(f.value, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel)}
 		}
@@ -182,9 +182,9 @@ type ReclaimRequest struct {
 }
 
 // Validate returns an *InvalidError if a field is outside its limits.
-func (c ReclaimRequest) Validate() error {
-	if err := c.Ref.Validate(); err != nil {
+func (r ReclaimRequest) Validate() error {
+	if err := r.Ref.Validate(); err != nil {
 		return err
 	}
-	return AcquireRequest{Name: c.Name, Attempt: ID{1}, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes}.Validate()
+	return AcquireRequest{Name: r.Name, Attempt: ID{1}, TTL: r.TTL, Owner: r.Owner, Attributes: r.Attributes}.Validate()
 }

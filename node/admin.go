@@ -298,19 +298,19 @@ type removedSet struct {
 	ids map[string]bool
 }
 
-func (d *removedSet) add(id string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.ids == nil {
-		d.ids = map[string]bool{}
+func (s *removedSet) add(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ids == nil {
+		s.ids = map[string]bool{}
 	}
-	d.ids[id] = true
+	s.ids[id] = true
 }
 
-func (d *removedSet) has(id string) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.ids[id]
+func (s *removedSet) has(id string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.ids[id]
 }
 
 // quorumWithout counts the reachable and total voters, excluding one server.

@@ -132,8 +132,8 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 }
 
 // apply proposes an internal op and fails unless it has the wanted outcome.
-func (r *leaderTerm) apply(op table.Op, want table.Outcome) error {
-	result, err := await.Propose(r.ctx, r.proposer, op)
+func (t *leaderTerm) apply(op table.Op, want table.Outcome) error {
+	result, err := await.Propose(t.ctx, t.proposer, op)
 	if err == nil && result.Outcome != want {
 		err = fmt.Errorf("%v in epoch %d: unexpected outcome %v", op.Kind, op.Epoch, result.Outcome)
 	}
@@ -161,8 +161,8 @@ func (a *authorityDriver) drain(r *leaderTerm) error {
 }
 
 // explain replaces err with errTermEnded if the term has ended.
-func (r *leaderTerm) explain(err error) error {
-	if err != nil && r.ctx.Err() != nil {
+func (t *leaderTerm) explain(err error) error {
+	if err != nil && t.ctx.Err() != nil {
 		return errTermEnded
 	}
 	return err

@@ -64,14 +64,14 @@ type rateLimiter struct {
 	since clock.Instant // time of the last refill
 }
 
-func (a *rateLimiter) allow(now clock.Instant, burst int) bool {
-	refilled := now.Sub(a.since) / refillInterval
-	a.since = a.since.Add(refilled * refillInterval)
-	a.spent = max(a.spent-int(refilled), 0)
-	if a.spent == burst {
+func (l *rateLimiter) allow(now clock.Instant, burst int) bool {
+	refilled := now.Sub(l.since) / refillInterval
+	l.since = l.since.Add(refilled * refillInterval)
+	l.spent = max(l.spent-int(refilled), 0)
+	if l.spent == burst {
 		return false
 	}
-	a.spent++
+	l.spent++
 	return true
 }
 

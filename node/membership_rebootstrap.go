@@ -40,7 +40,7 @@ func (n *Node) rebootstrap(cluster, group leases.ID, form bool) error {
 		return err
 	}
 	n.addresses.setSelf(n.identity().ServerID())
-	n.syncer.Refresh() // a removed member must drop its checkpoints even if it rejoins at once
+	n.syncer.Refresh() // a removed member must drop its checkpoints even if it rejoins immediately
 	if err := n.discardLog(); err != nil {
 		return err
 	}

@@ -130,8 +130,8 @@ func (m *nodeMetrics) addStatusMetric(name string, g statusMetric) {
 	m.fromStatus = append(m.fromStatus, g)
 }
 
-func (g statusMetric) kind() prometheus.ValueType {
-	if g.counter {
+func (m statusMetric) kind() prometheus.ValueType {
+	if m.counter {
 		return prometheus.CounterValue
 	}
 	return prometheus.GaugeValue

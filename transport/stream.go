@@ -78,8 +78,8 @@ type responseStream[R any] struct {
 }
 
 // begin opens a stream that lives as long as ctx. The first response must arrive within try.
-func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open streamOpener[R]) error {
-	t.end() // an earlier try may have reached the wrong cluster
+func (s *responseStream[R]) begin(ctx, try context.Context, l *link, open streamOpener[R]) error {
+	s.end() // an earlier try may have reached the wrong cluster
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(try, func() { cancel(context.Cause(try)) })
 	stream, err := open(ctx, l.cc)
@@ -94,24 +94,24 @@ func (t *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 		cancel(nil)
 		return wire.ReadError(l.openError(try, err))
 	}
-	t.conn.mu.Lock()
+	s.conn.mu.Lock()
 	l.refs++
-	t.conn.mu.Unlock()
-	t.link, t.stream, t.first, t.cancel = l, stream, first, cancel
+	s.conn.mu.Unlock()
+	s.link, s.stream, s.first, s.cancel = l, stream, first, cancel
 	return nil
 }
 
-func (t *responseStream[R]) end() {
-	if t.link != nil {
-		t.cancel(nil)
-		t.conn.releaseLink(t.link, t.link.needsRedial(false))
-		t.link = nil
+func (s *responseStream[R]) end() {
+	if s.link != nil {
+		s.cancel(nil)
+		s.conn.releaseLink(s.link, s.link.needsRedial(false))
+		s.link = nil
 	}
 }
 
-func (t *responseStream[R]) streamError(err error) error {
+func (s *responseStream[R]) streamError(err error) error {
 	if remoteErr := wire.FromGRPC(err); !errors.Is(remoteErr, leases.ErrUnknownOutcome) {
 		return wire.ReadError(remoteErr)
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", t.link.addr, status.Convert(err).Message())}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", s.link.addr, status.Convert(err).Message())}
 }

@@ -123,6 +123,6 @@ func setCondition(in *sdk.PutItemInput, from arbiter.Version) {
 // tracingClient records for each try whether its request may have been sent.
 type tracingClient struct{ client *http.Client }
 
-func (w tracingClient) Do(r *http.Request) (*http.Response, error) {
-	return w.client.Do(r.WithContext(traced(r.Context())))
+func (c tracingClient) Do(r *http.Request) (*http.Response, error) {
+	return c.client.Do(r.WithContext(traced(r.Context())))
 }

@@ -73,10 +73,10 @@ type generation struct {
 	actors map[vclock.Actor]bool
 }
 
-func (e generation) known() bool { return e.id != hash{} }
+func (g generation) known() bool { return g.id != hash{} }
 
 // retired reports whether a is known not to be the current actor of any member.
-func (e generation) retired(a vclock.Actor) bool { return e.known() && !e.actors[a] }
+func (g generation) retired(a vclock.Actor) bool { return g.known() && !g.actors[a] }
 
 // updateGeneration starts a new generation if the members or their actors have changed.
 func (r *Replica) updateGeneration() {

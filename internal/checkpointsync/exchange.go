@@ -80,24 +80,24 @@ type keyIterator struct {
 	keys      []checkpoints.Key // unvisited keys in the current bucket
 }
 
-func (w *keyIterator) peek(r *Replica) (checkpoints.Key, bool) {
-	for len(w.keys) == 0 {
-		if w.remaining == 0 {
+func (it *keyIterator) peek(r *Replica) (checkpoints.Key, bool) {
+	for len(it.keys) == 0 {
+		if it.remaining == 0 {
 			return checkpoints.Key{}, false
 		}
-		for w.bucket = 0; w.remaining>>w.bucket&1 == 0; w.bucket++ {
+		for it.bucket = 0; it.remaining>>it.bucket&1 == 0; it.bucket++ {
 		}
-		w.remaining &^= 1 << w.bucket
-		w.keys = w.keys[:0]
-		for k := range r.buckets[w.bucket] {
-			w.keys = append(w.keys, k)
+		it.remaining &^= 1 << it.bucket
+		it.keys = it.keys[:0]
+		for k := range r.buckets[it.bucket] {
+			it.keys = append(it.keys, k)
 		}
-		slices.SortFunc(w.keys, checkpoints.Key.Compare)
+		slices.SortFunc(it.keys, checkpoints.Key.Compare)
 	}
-	return w.keys[0], true
+	return it.keys[0], true
 }
 
-func (w *keyIterator) step() { w.keys = w.keys[1:] }
+func (it *keyIterator) step() { it.keys = it.keys[1:] }
 
 // compareListed orders keys as keyIterator does.
 func compareListed(a, b checkpoints.Key) int {

@@ -20,22 +20,22 @@ type keyIndex struct {
 const indexSlack = 64
 
 // add records a key that was just added to all.
-func (o *keyIndex) add(k checkpoints.Key, all map[checkpoints.Key]checkpoints.State) {
-	o.added = append(o.added, k)
-	if len(o.added) > 2*len(all)+indexSlack { // limit growth if update is never called
-		o.sorted, o.added = nil, slices.Collect(maps.Keys(all))
+func (ix *keyIndex) add(k checkpoints.Key, all map[checkpoints.Key]checkpoints.State) {
+	ix.added = append(ix.added, k)
+	if len(ix.added) > 2*len(all)+indexSlack { // limit growth if update is never called
+		ix.sorted, ix.added = nil, slices.Collect(maps.Keys(all))
 	}
 }
 
 // update returns all keys in order. The result may include removed keys.
-func (o *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
-	if len(o.added) == 0 && len(o.sorted) <= 2*len(all)+indexSlack {
-		return o.sorted
+func (ix *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
+	if len(ix.added) == 0 && len(ix.sorted) <= 2*len(all)+indexSlack {
+		return ix.sorted
 	}
-	slices.SortFunc(o.added, checkpoints.Key.Compare)
-	merged := make([]checkpoints.Key, 0, len(o.sorted)+len(o.added))
-	rest := o.sorted
-	for _, k := range slices.Compact(o.added) {
+	slices.SortFunc(ix.added, checkpoints.Key.Compare)
+	merged := make([]checkpoints.Key, 0, len(ix.sorted)+len(ix.added))
+	rest := ix.sorted
+	for _, k := range slices.Compact(ix.added) {
 		i, found := slices.BinarySearchFunc(rest, k, checkpoints.Key.Compare)
 		merged, rest = append(merged, rest[:i]...), rest[i:]
 		if !found {
@@ -46,7 +46,7 @@ func (o *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoin
 	if len(merged) > 2*len(all)+indexSlack {
 		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool { _, ok := all[k]; return !ok })
 	}
-	o.sorted, o.added = merged, nil
+	ix.sorted, ix.added = merged, nil
 	return merged
 }
 

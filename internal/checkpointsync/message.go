@@ -102,12 +102,12 @@ type response struct {
 	Result  keyState
 }
 
-func (c keyState) append(b []byte) []byte {
-	b = append(AppendKey(b, c.Key), byte(c.Extent))
-	if c.Extent == whole {
-		b = binenc.AppendBool(b, c.Stable)
+func (s keyState) append(b []byte) []byte {
+	b = append(AppendKey(b, s.Key), byte(s.Extent))
+	if s.Extent == whole {
+		b = binenc.AppendBool(b, s.Stable)
 	}
-	return AppendState(b, c.State)
+	return AppendState(b, s.State)
 }
 
 func appendMembers(b []byte, all []memberInfo) []byte {
@@ -140,7 +140,7 @@ func (m keyPage) encode() []byte {
 }
 
 // size returns an upper limit on the encoded size.
-func (l keySummary) size() int { return 4 + len(l.Key.Lease) + len(l.Key.Name) + 1 + len(l.Hash) }
+func (s keySummary) size() int { return 4 + len(s.Key.Lease) + len(s.Key.Name) + 1 + len(s.Hash) }
 
 // encodeWant encodes one bit for each key in a page.
 func encodeWant(wanted []bool) []byte {

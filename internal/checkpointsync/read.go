@@ -57,11 +57,11 @@ func (r *Replica) Read(k checkpoints.Key, seen vclock.Context, complete bool, do
 // state returns the local state merged with the responses.
 func (r *Replica) state(d *pendingRead) checkpoints.State { return r.store.State(d.key).Join(d.remote) }
 
-func (d *pendingRead) queryFor(p *peer) *peerQuery {
-	a := d.queries[p.ID]
+func (pr *pendingRead) queryFor(p *peer) *peerQuery {
+	a := pr.queries[p.ID]
 	if a == nil {
 		a = &peerQuery{}
-		d.queries[p.ID] = a
+		pr.queries[p.ID] = a
 	}
 	return a
 }
@@ -157,8 +157,8 @@ func (r *Replica) resetQueries(p *peer) {
 }
 
 // retry queries p again if its response did not count.
-func (d *pendingRead) retry(r *Replica, p *peer) {
-	if a := d.queryFor(p); d.complete && a.responded && !r.counts(a) && !r.now.Before(a.retryAt) {
+func (pr *pendingRead) retry(r *Replica, p *peer) {
+	if a := pr.queryFor(p); pr.complete && a.responded && !r.counts(a) && !r.now.Before(a.retryAt) {
 		*a = peerQuery{}
 	}
 }

@@ -57,84 +57,84 @@ func newSampler(r *runner, members []*member) *sampler {
 }
 
 // run polls until ctx ends.
-func (p *sampler) run(ctx context.Context) {
-	c, interval := p.runner.clock, localPollInterval
-	if p.runner.env.staging {
+func (s *sampler) run(ctx context.Context) {
+	c, interval := s.runner.clock, localPollInterval
+	if s.runner.env.staging {
 		interval = remotePollInterval
 	}
 	for next := c.Now(); clock.Wait(ctx, c, next) == nil; next = max(next.Add(interval), c.Now()) {
-		p.recordStall(c.Now().Sub(next))
-		if v := p.view(ctx); ctx.Err() == nil { // a canceled view is incomplete
-			p.record(v)
+		s.recordStall(c.Now().Sub(next))
+		if v := s.view(ctx); ctx.Err() == nil { // a canceled view is incomplete
+			s.record(v)
 		}
 	}
 }
 
-func (p *sampler) recordStall(d time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.maxStall = max(p.maxStall, d)
+func (s *sampler) recordStall(d time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.maxStall = max(s.maxStall, d)
 }
 
 // view samples all nodes concurrently.
-func (p *sampler) view(ctx context.Context) view {
-	v := make(view, len(p.members))
+func (s *sampler) view(ctx context.Context) view {
+	v := make(view, len(s.members))
 	var wg sync.WaitGroup
-	for i, m := range p.members {
-		wg.Go(func() { v[i] = p.sample(ctx, m) })
+	for i, m := range s.members {
+		wg.Go(func() { v[i] = s.sample(ctx, m) })
 	}
 	wg.Wait()
 	return v
 }
 
-func (p *sampler) sample(ctx context.Context, m *member) sample {
-	before := p.runner.clock.Now()
+func (s *sampler) sample(ctx context.Context, m *member) sample {
+	before := s.runner.clock.Now()
 	status, up := m.status(ctx)
 	if !up {
 		return sample{node: m.name, before: before, after: before}
 	}
-	return newSample(m.name, before, p.runner.clock.Now(), status)
+	return newSample(m.name, before, s.runner.clock.Now(), status)
 }
 
-func (p *sampler) record(v view) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (s *sampler) record(v view) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for i, l := range v {
 		if l.up {
-			p.count++
+			s.count++
 		}
-		p.checks.record(l)
-		p.lanes[i].add(l.before, l.kind(), l.text())
+		s.checks.record(l)
+		s.lanes[i].add(l.before, l.kind(), l.text())
 	}
-	p.logChanges(v)
-	p.newest = v
-	close(p.updated)
-	p.updated = make(chan struct{})
+	s.logChanges(v)
+	s.newest = v
+	close(s.updated)
+	s.updated = make(chan struct{})
 }
 
 // text returns the label for the node's span.
-func (l sample) text() string {
-	switch kind := l.kind(); kind {
+func (s sample) text() string {
+	switch kind := s.kind(); kind {
 	case SpanWindow, SpanLeader:
-		return fmt.Sprintf("term %d", l.Term)
+		return fmt.Sprintf("term %d", s.Term)
 	case SpanRegisters, SpanGrace:
-		return fmt.Sprintf("epoch %d", l.root.Epoch)
+		return fmt.Sprintf("epoch %d", s.root.Epoch)
 	default:
 		return ""
 	}
 }
 
 // logChanges logs changes of mode, epoch and leader. It requires mu.
-func (p *sampler) logChanges(v view) {
-	events := p.runner.events
+func (s *sampler) logChanges(v view) {
+	events := s.runner.events
 	if root := v.newest(); root.Epoch > 0 {
 		kind, text := describeRoot(root)
-		if p.authority.add(v[0].before, kind, fmt.Sprintf("epoch %d", root.Epoch)) {
+		if s.authority.add(v[0].before, kind, fmt.Sprintf("epoch %d", root.Epoch)) {
 			events.record(AuthorityEvent, "%s", text)
 		}
 	}
-	if leader := v.leader(); leader != p.leader && leader != "" {
-		p.leader = leader
+	if leader := v.leader(); leader != s.leader && leader != "" {
+		s.leader = leader
 		for _, l := range v {
 			if l.node == leader {
 				events.record(AuthorityEvent, "%s is the serving leader in term %d", leader, l.Term)
@@ -158,10 +158,10 @@ func describeRoot(root authority.Root) (SpanKind, string) {
 }
 
 // latest returns the newest view and a channel that is closed when the next one is ready.
-func (p *sampler) latest() (view, <-chan struct{}) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.newest, p.updated
+func (s *sampler) latest() (view, <-chan struct{}) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.newest, s.updated
 }
 
 // authorityCheck verifies that a Raft leader and a fallback epoch never serve at once (I1).

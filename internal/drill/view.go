@@ -42,19 +42,19 @@ func newSample(name string, before, after clock.Instant, s node.Status) sample {
 }
 
 // kind returns the node's state for the timeline.
-func (l sample) kind() SpanKind {
+func (s sample) kind() SpanKind {
 	switch {
-	case !l.up:
+	case !s.up:
 		return SpanDown
-	case l.window:
+	case s.window:
 		return SpanWindow
-	case l.inFallback && l.root.GraceDone:
+	case s.inFallback && s.root.GraceDone:
 		return SpanRegisters
-	case l.inFallback:
+	case s.inFallback:
 		return SpanGrace
-	case l.Leader == l.node:
+	case s.Leader == s.node:
 		return SpanLeader
-	case l.Leader == "":
+	case s.Leader == "":
 		return SpanNoLeader
 	default:
 		return SpanFollower

@@ -94,10 +94,10 @@ type longJob struct {
 }
 
 // watch logs an event if the lease is lost.
-func (k *longJob) watch(ctx context.Context) {
+func (j *longJob) watch(ctx context.Context) {
 	select {
-	case <-k.lease.Done():
-		k.runner.events.record(LeaseEvent, "long-job lost its lease: %v", context.Cause(k.lease.Context()))
+	case <-j.lease.Done():
+		j.runner.events.record(LeaseEvent, "long-job lost its lease: %v", context.Cause(j.lease.Context()))
 	case <-ctx.Done():
 	}
 }

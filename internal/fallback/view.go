@@ -60,7 +60,7 @@ func (s *Shard) updateNextExpiry() {
 }
 
 // expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
-func (s observation) expiry() clock.Instant { return s.first.Add(leases.AddDrift(s.lease.TTL)) }
+func (o observation) expiry() clock.Instant { return o.first.Add(leases.AddDrift(o.lease.TTL)) }
 
 // expire removes overdue leases from t. No final read is needed: the CAS starts after now and
 // succeeds only if the stamps are still unchanged. As in Raft mode, expiry precedes the other ops

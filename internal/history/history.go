@@ -95,8 +95,8 @@ type Hold struct {
 	From, Until, Deadline clock.Instant // on the recorder's clock; Until is exclusive
 }
 
-func (b *Hold) String() string {
-	return fmt.Sprintf("[%v–%v, deadline %v] %s held %q with token %v", at(b.From), at(b.Until), at(b.Deadline), b.Client, b.Name, b.Token)
+func (h *Hold) String() string {
+	return fmt.Sprintf("[%v–%v, deadline %v] %s held %q with token %v", at(h.From), at(h.Until), at(h.Deadline), h.Client, h.Name, h.Token)
 }
 
 // at converts an instant to the time since the clock's origin, for printing.

@@ -198,14 +198,14 @@ type contender struct {
 	until   int // order of the response
 }
 
-func (r *contenders) add(x contender) {
+func (c *contenders) add(x contender) {
 	switch {
-	case x.attempt == r.first.attempt:
-		r.first.until = max(r.first.until, x.until)
-	case x.until > r.first.until:
-		r.first, r.second = x, r.first
-	case x.until > r.second.until:
-		r.second = x
+	case x.attempt == c.first.attempt:
+		c.first.until = max(c.first.until, x.until)
+	case x.until > c.first.until:
+		c.first, c.second = x, c.first
+	case x.until > c.second.until:
+		c.second = x
 	}
 }
 

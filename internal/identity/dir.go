@@ -159,47 +159,47 @@ func writePID(lock *os.File) error {
 }
 
 // reconcile makes the identity consistent with the log.
-func (f *Dir) reconcile(name string) error {
-	id, found, err := f.Load()
+func (d *Dir) reconcile(name string) error {
+	id, found, err := d.Load()
 	if err != nil {
 		return err
 	}
-	hasLog, err := HasLog(f.dir)
+	hasLog, err := HasLog(d.dir)
 	if err != nil {
 		return err
 	}
-	hasSnapshots, err := nonEmpty(filepath.Join(f.dir, SnapshotsDir))
+	hasSnapshots, err := nonEmpty(filepath.Join(d.dir, SnapshotsDir))
 	if err != nil {
 		return err
 	}
 	switch {
 	case !found && hasLog:
-		return &UnusableError{Dir: f.dir, Cause: fmt.Errorf("it has a log (%s) but no %s", LogFile, identityFile)}
+		return &UnusableError{Dir: d.dir, Cause: fmt.Errorf("it has a log (%s) but no %s", LogFile, identityFile)}
 	case !found && hasSnapshots:
-		return &UnusableError{Dir: f.dir, Cause: fmt.Errorf("it has snapshots (%s) but no %s", SnapshotsDir, identityFile)}
+		return &UnusableError{Dir: d.dir, Cause: fmt.Errorf("it has snapshots (%s) but no %s", SnapshotsDir, identityFile)}
 	case !found:
 		return nil
 	}
 	if err := id.CheckName(name); err != nil {
-		return fmt.Errorf("data directory %s: %w", f.dir, err)
+		return fmt.Errorf("data directory %s: %w", d.dir, err)
 	}
 	if hasLog || id.Discard || id.Bootstrapping && !hasSnapshots {
 		return nil
 	}
-	return f.reincarnate(id)
+	return d.reincarnate(id)
 }
 
 // reincarnate replaces the identity of a node that lost its log. It deletes the snapshots last,
 // because they are the evidence that a log existed.
-func (f *Dir) reincarnate(old Identity) error {
+func (d *Dir) reincarnate(old Identity) error {
 	id := New(old.Name)
 	id.Members = old.Members
-	if err := f.Save(id); err != nil {
+	if err := d.Save(id); err != nil {
 		return err
 	}
-	err := os.RemoveAll(filepath.Join(f.dir, SnapshotsDir))
+	err := os.RemoveAll(filepath.Join(d.dir, SnapshotsDir))
 	if err == nil {
-		err = SyncDir(f.dir)
+		err = SyncDir(d.dir)
 	}
 	if err != nil {
 		return fmt.Errorf("data directory: cannot remove the snapshots of a lost log: %w", err)
@@ -208,12 +208,12 @@ func (f *Dir) reincarnate(old Identity) error {
 }
 
 // Path returns the directory's absolute path.
-func (f *Dir) Path() string { return f.dir }
+func (d *Dir) Path() string { return d.dir }
 
 // Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also
 // ErrVersion if a newer release wrote the file.
-func (f *Dir) Load() (Identity, bool, error) {
-	path := filepath.Join(f.dir, identityFile)
+func (d *Dir) Load() (Identity, bool, error) {
+	path := filepath.Join(d.dir, identityFile)
 	b, err := readLimited(path, maxFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return Identity{}, false, nil
@@ -223,13 +223,13 @@ func (f *Dir) Load() (Identity, bool, error) {
 		id, err = decode(b)
 	}
 	if err != nil {
-		return Identity{}, false, &UnusableError{Dir: f.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err)}
+		return Identity{}, false, &UnusableError{Dir: d.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err)}
 	}
 	return id, true, nil
 }
 
 // Save replaces the identity atomically and durably.
-func (f *Dir) Save(id Identity) error {
+func (d *Dir) Save(id Identity) error {
 	if err := id.Validate(); err != nil {
 		return err
 	}
@@ -237,25 +237,25 @@ func (f *Dir) Save(id Identity) error {
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.lock == nil {
-		return fmt.Errorf("data directory %s is closed", f.dir)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.lock == nil {
+		return fmt.Errorf("data directory %s is closed", d.dir)
 	}
-	if err := replace(f.dir, identityFile, b); err != nil {
+	if err := replace(d.dir, identityFile, b); err != nil {
 		return fmt.Errorf("data directory: cannot save the node's identity: %w", err)
 	}
 	return nil
 }
 
 // Close unlocks the directory. Close the log first. It is idempotent.
-func (f *Dir) Close() error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.lock == nil {
+func (d *Dir) Close() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.lock == nil {
 		return nil
 	}
-	lock := f.lock
-	f.lock = nil
+	lock := d.lock
+	d.lock = nil
 	return lock.Close()
 }

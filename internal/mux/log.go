@@ -17,19 +17,19 @@ type limitedLog struct {
 	suppressed int
 }
 
-func (s *limitedLog) print(msg string, args ...any) {
-	s.mu.Lock()
+func (l *limitedLog) print(msg string, args ...any) {
+	l.mu.Lock()
 	now := time.Now()
-	if now.Before(s.next) {
-		s.suppressed++
-		s.mu.Unlock()
+	if now.Before(l.next) {
+		l.suppressed++
+		l.mu.Unlock()
 		return
 	}
-	suppressed := s.suppressed
-	s.next, s.suppressed = now.Add(time.Second), 0
-	s.mu.Unlock()
+	suppressed := l.suppressed
+	l.next, l.suppressed = now.Add(time.Second), 0
+	l.mu.Unlock()
 	if suppressed > 0 {
 		args = append(args, "suppressed", suppressed)
 	}
-	s.log.Log(context.Background(), s.level, msg, args...)
+	l.log.Log(context.Background(), l.level, msg, args...)
 }

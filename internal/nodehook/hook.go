@@ -21,17 +21,17 @@ type Hooks struct {
 }
 
 // WrapLog applies the Log hook.
-func (t Hooks) WrapLog(l fsm.Log) fsm.Log {
-	if t.Log == nil {
+func (h Hooks) WrapLog(l fsm.Log) fsm.Log {
+	if h.Log == nil {
 		return l
 	}
-	return t.Log(l)
+	return h.Log(l)
 }
 
 // Configure applies the Raft hook.
-func (t Hooks) Configure(c *raft.Config) *raft.Config {
-	if t.Raft != nil {
-		t.Raft(c)
+func (h Hooks) Configure(c *raft.Config) *raft.Config {
+	if h.Raft != nil {
+		h.Raft(c)
 	}
 	return c
 }

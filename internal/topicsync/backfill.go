@@ -21,27 +21,27 @@ type backfill struct {
 	readerBlocked bool          // a reader is blocked until the next change
 }
 
-func (t *backfill) add(m *topics.Message) {
-	if t.ids == nil {
-		t.ids = map[topics.ID][]vclock.Dot{}
+func (b *backfill) add(m *topics.Message) {
+	if b.ids == nil {
+		b.ids = map[topics.ID][]vclock.Dot{}
 	}
-	t.messages = append(t.messages, m)
-	t.has = t.has.Union(vclock.Dots(m.Dot))
+	b.messages = append(b.messages, m)
+	b.has = b.has.Union(vclock.Dots(m.Dot))
 	if !m.ID.IsZero() {
-		t.ids[m.ID] = append(t.ids[m.ID], m.Dot)
+		b.ids[m.ID] = append(b.ids[m.ID], m.Dot)
 	}
 }
 
 // keep discards the messages that are not in kept.
-func (t *backfill) keep(kept vclock.Context) {
-	discarded := t.has.Minus(kept)
+func (b *backfill) keep(kept vclock.Context) {
+	discarded := b.has.Minus(kept)
 	if discarded.IsEmpty() {
 		return
 	}
-	t.has = t.has.Minus(discarded)
-	t.messages = slices.DeleteFunc(t.messages, func(m *topics.Message) bool {
+	b.has = b.has.Minus(discarded)
+	b.messages = slices.DeleteFunc(b.messages, func(m *topics.Message) bool {
 		if discarded.Has(m.Dot) {
-			removeID(t.ids, m)
+			removeID(b.ids, m)
 			return true
 		}
 		return false
@@ -49,9 +49,9 @@ func (t *backfill) keep(kept vclock.Context) {
 }
 
 // touch postpones expiry if any dot in c is held or needed.
-func (t *backfill) touch(c vclock.Context, now clock.Instant) {
-	if !intersect(c, t.has.Union(t.needed)).IsEmpty() {
-		t.deadline = now.Add(peerTimeout)
+func (b *backfill) touch(c vclock.Context, now clock.Instant) {
+	if !intersect(c, b.has.Union(b.needed)).IsEmpty() {
+		b.deadline = now.Add(peerTimeout)
 	}
 }
 

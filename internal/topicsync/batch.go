@@ -20,56 +20,56 @@ type batchBuilder struct {
 	byDot              map[vclock.Dot]*topics.Message // built lazily by find
 }
 
-func (t *batchBuilder) full() bool { return len(t.batch.Deliveries) >= t.limit || t.bytes >= maxBatch }
+func (b *batchBuilder) full() bool { return len(b.batch.Deliveries) >= b.limit || b.bytes >= maxBatch }
 
 // addDiscarded adds the backfilled and held messages. It reports whether the log can follow, which
 // is not the case if the batch is full or more was discarded since the reader's last check.
-func (t *batchBuilder) addDiscarded() bool {
-	l := t.log
-	left := l.floor.Minus(t.position)
-	if t.replica.broken.noFloors || left.IsEmpty() {
+func (b *batchBuilder) addDiscarded() bool {
+	l := b.log
+	left := l.floor.Minus(b.position)
+	if b.replica.broken.noFloors || left.IsEmpty() {
 		return true
 	}
 	var held []vclock.Dot
-	for _, m := range t.held {
+	for _, m := range b.held {
 		held = append(held, m.Dot)
 	}
-	t.available = l.has.Minus(l.floor).Union(l.backfill.has).Union(vclock.Dots(held...)).Minus(t.position)
-	t.unknown = left.Minus(t.available)
+	b.available = l.has.Minus(l.floor).Union(l.backfill.has).Union(vclock.Dots(held...)).Minus(b.position)
+	b.unknown = left.Minus(b.available)
 	for _, m := range l.backfill.messages {
-		if t.discarded.Has(m.Dot) && !t.addWithDependencies(m) {
+		if b.discarded.Has(m.Dot) && !b.addWithDependencies(m) {
 			return false
 		}
 	}
-	for _, m := range t.held {
-		if !t.addWithDependencies(m) {
+	for _, m := range b.held {
+		if !b.addWithDependencies(m) {
 			return false
 		}
 	}
-	t.discarded = vclock.Context{} // check again on the next Read
-	return l.floor.Minus(t.position).IsEmpty()
+	b.discarded = vclock.Context{} // check again on the next Read
+	return l.floor.Minus(b.position).IsEmpty()
 }
 
 // addWithDependencies adds m after its dependencies, in a depth-first search that visits each
 // message once. It skips messages that depend on unknown dots. It returns false if the batch is
 // full.
-func (t *batchBuilder) addWithDependencies(m *topics.Message) bool {
-	if !t.available.Has(m.Dot) {
+func (b *batchBuilder) addWithDependencies(m *topics.Message) bool {
+	if !b.available.Has(m.Dot) {
 		return true
 	}
 	for path := []*topics.Message{m}; len(path) > 0; {
-		if t.full() {
+		if b.full() {
 			return false
 		}
 		m := path[len(path)-1]
-		t.available = t.available.Minus(vclock.Dots(m.Dot))
-		if !intersect(m.After, t.unknown).IsEmpty() {
-			t.unknown = t.unknown.Union(vclock.Dots(m.Dot))
-		} else if before := t.find(intersect(m.After, t.available)); before != nil {
+		b.available = b.available.Minus(vclock.Dots(m.Dot))
+		if !intersect(m.After, b.unknown).IsEmpty() {
+			b.unknown = b.unknown.Union(vclock.Dots(m.Dot))
+		} else if before := b.find(intersect(m.After, b.available)); before != nil {
 			path = append(path, before)
 			continue
 		} else {
-			t.add(m)
+			b.add(m)
 		}
 		path = path[:len(path)-1]
 	}
@@ -77,15 +77,15 @@ func (t *batchBuilder) addWithDependencies(m *topics.Message) bool {
 }
 
 // find returns an available message from dots, or nil.
-func (t *batchBuilder) find(dots vclock.Context) *topics.Message {
-	if t.byDot == nil && !dots.IsEmpty() {
-		t.byDot = map[vclock.Dot]*topics.Message{}
-		for m := range t.messages() {
-			t.byDot[m.Dot] = m
+func (b *batchBuilder) find(dots vclock.Context) *topics.Message {
+	if b.byDot == nil && !dots.IsEmpty() {
+		b.byDot = map[vclock.Dot]*topics.Message{}
+		for m := range b.messages() {
+			b.byDot[m.Dot] = m
 		}
 	}
 	for i := range dots.All() {
-		if m := t.byDot[vclock.Dot{Actor: i.Actor, Counter: i.From}]; m != nil {
+		if m := b.byDot[vclock.Dot{Actor: i.Actor, Counter: i.From}]; m != nil {
 			return m
 		}
 	}
@@ -93,19 +93,19 @@ func (t *batchBuilder) find(dots vclock.Context) *topics.Message {
 }
 
 // messages iterates over all messages in memory, possibly with duplicates.
-func (t *batchBuilder) messages() iter.Seq[*topics.Message] {
+func (b *batchBuilder) messages() iter.Seq[*topics.Message] {
 	return func(yield func(*topics.Message) bool) {
-		for _, m := range t.log.backfill.messages {
+		for _, m := range b.log.backfill.messages {
 			if !yield(m) {
 				return
 			}
 		}
-		for _, m := range t.held {
+		for _, m := range b.held {
 			if !yield(m) {
 				return
 			}
 		}
-		for _, r := range t.log.records {
+		for _, r := range b.log.records {
 			if !yield(r.Message) {
 				return
 			}
@@ -114,27 +114,27 @@ func (t *batchBuilder) messages() iter.Seq[*topics.Message] {
 }
 
 // addRetained adds messages from the log and reports whether it reached the end.
-func (t *batchBuilder) addRetained() bool {
-	records, index := t.log.from(t.next)
+func (b *batchBuilder) addRetained() bool {
+	records, index := b.log.from(b.next)
 	for i, r := range records {
-		if t.full() {
+		if b.full() {
 			return false
 		}
-		t.next = index + uint64(i) + 1
-		t.add(r.Message)
+		b.next = index + uint64(i) + 1
+		b.add(r.Message)
 	}
 	return true
 }
 
-func (t *batchBuilder) add(m *topics.Message) {
-	if t.position.Has(m.Dot) {
+func (b *batchBuilder) add(m *topics.Message) {
+	if b.position.Has(m.Dot) {
 		return
 	}
-	broken := t.replica.broken
-	duplicate := !broken.noDedup && t.log.isDuplicate(m, t.position)
-	t.position = broken.vector(t.position.Union(vclock.Dots(m.Dot)))
+	broken := b.replica.broken
+	duplicate := !broken.noDedup && b.log.isDuplicate(m, b.position)
+	b.position = broken.vector(b.position.Union(vclock.Dots(m.Dot)))
 	if !duplicate {
-		t.batch.Deliveries = append(t.batch.Deliveries, Delivery{m, t.position})
-		t.bytes += len(m.Payload)
+		b.batch.Deliveries = append(b.batch.Deliveries, Delivery{m, b.position})
+		b.bytes += len(m.Payload)
 	}
 }

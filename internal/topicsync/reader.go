@@ -50,24 +50,24 @@ func (r *Replica) Reader(topic string, from vclock.Context) *Reader {
 }
 
 // Position returns the dots read so far.
-func (d *Reader) Position() vclock.Context { return d.position }
+func (rd *Reader) Position() vclock.Context { return rd.position }
 
 // Read returns up to limit messages and about 256 KiB. It fetches locally discarded messages from
 // peers, and reports them as missed only if no reachable peer retains them.
-func (d *Reader) Read(limit int) Batch {
-	l := d.replica.logs[d.topic]
+func (rd *Reader) Read(limit int) Batch {
+	l := rd.replica.logs[rd.topic]
 	if l == nil {
-		return Batch{Position: d.position}
+		return Batch{Position: rd.position}
 	}
-	if !d.prepare(l, limit) {
+	if !rd.prepare(l, limit) {
 		l.backfill.readerBlocked = true
-		return Batch{Position: d.position, Blocked: true}
+		return Batch{Position: rd.position, Blocked: true}
 	}
-	t := batchBuilder{Reader: d, log: l, limit: limit}
-	t.batch.Missed = d.discarded.Minus(l.backfill.has)
-	d.position = d.position.Union(t.batch.Missed)
+	t := batchBuilder{Reader: rd, log: l, limit: limit}
+	t.batch.Missed = rd.discarded.Minus(l.backfill.has)
+	rd.position = rd.position.Union(t.batch.Missed)
 	t.batch.More = !t.addDiscarded() || !t.addRetained()
-	t.batch.Position = d.position
+	t.batch.Position = rd.position
 	return t.batch
 }
 
@@ -84,74 +84,74 @@ func (r *Replica) seenByPeers(topic string, c vclock.Context) bool {
 
 // prepare reports whether each unread, discarded message is either backfilled or known to be lost.
 // A peer that does not respond within peerTimeout is treated as unreachable.
-func (d *Reader) prepare(l *log, limit int) bool {
-	r := d.replica
+func (rd *Reader) prepare(l *log, limit int) bool {
+	r := rd.replica
 	if r.broken.noFloors {
 		return true
 	}
-	discarded := l.floor.Minus(d.position)
-	if d.discarded = intersect(d.discarded, discarded); d.discarded.IsEmpty() {
-		d.held = nil
+	discarded := l.floor.Minus(rd.position)
+	if rd.discarded = intersect(rd.discarded, discarded); rd.discarded.IsEmpty() {
+		rd.held = nil
 	}
 	if discarded.IsEmpty() {
 		return true
 	}
 	if r.broken.noBackfill {
-		d.discarded = discarded
+		rd.discarded = discarded
 		return true
 	}
-	if d.discarded.IsEmpty() {
-		d.discarded, d.since, d.query = discarded, r.now, 0
-		d.hold(l, limit)
+	if rd.discarded.IsEmpty() {
+		rd.discarded, rd.since, rd.query = discarded, r.now, 0
+		rd.hold(l, limit)
 	}
 	l.backfill.touch(discarded, r.now)
-	if d.awaitPeers(l) {
+	if rd.awaitPeers(l) {
 		return false
 	}
-	r.requestBackfill(l, r.fetchable(l, d.discarded))
-	return r.fetchable(l, d.discarded).IsEmpty()
+	r.requestBackfill(l, r.fetchable(l, rd.discarded))
+	return r.fetchable(l, rd.discarded).IsEmpty()
 }
 
 // awaitPeers reports whether the reader must wait for digests from peers.
-func (d *Reader) awaitPeers(l *log) bool {
-	r := d.replica
-	if r.seenByPeers(l.topic, d.discarded) {
-		d.query = 0 // a peer that connects later gets a full timeout
+func (rd *Reader) awaitPeers(l *log) bool {
+	r := rd.replica
+	if r.seenByPeers(l.topic, rd.discarded) {
+		rd.query = 0 // a peer that connects later gets a full timeout
 		return false
 	}
-	if d.query == 0 {
-		d.since = r.now
+	if rd.query == 0 {
+		rd.since = r.now
 	}
-	if r.now.Sub(d.since) < peerTimeout {
-		d.pollPeers(l)
+	if r.now.Sub(rd.since) < peerTimeout {
+		rd.pollPeers(l)
 		return true
 	}
 	for _, p := range r.sortedPeers { // do not wait for unresponsive peers again
-		if p.connected && !p.hasResponded(l.topic, d.query) {
+		if p.connected && !p.hasResponded(l.topic, rd.query) {
 			p.unresponsive[l.topic] = true
 		}
 	}
 	return false
 }
 
-func (d *Reader) pollPeers(l *log) {
-	r := d.replica
-	if d.query == 0 || r.now.Sub(d.queriedAt) >= queryInterval {
-		d.query, d.queriedAt = cmp.Or(d.query, r.query(l)), r.now
+func (rd *Reader) pollPeers(l *log) {
+	r := rd.replica
+	if rd.query == 0 || r.now.Sub(rd.queriedAt) >= queryInterval {
+		rd.query, rd.queriedAt = cmp.Or(rd.query, r.query(l)), r.now
 	}
 }
 
 // hold pins the next messages while the reader waits for peers, so that it makes progress however
 // fast the floor advances.
-func (d *Reader) hold(l *log, limit int) {
-	records, _ := l.from(d.next)
+func (rd *Reader) hold(l *log, limit int) {
+	records, _ := l.from(rd.next)
 	bytes := 0
 	for _, r := range records {
-		if len(d.held) >= limit || bytes >= maxBatch {
+		if len(rd.held) >= limit || bytes >= maxBatch {
 			return
 		}
-		if !d.position.Has(r.Dot) {
-			d.held = append(d.held, r.Message)
+		if !rd.position.Has(r.Dot) {
+			rd.held = append(rd.held, r.Message)
 			bytes += len(r.Payload)
 		}
 	}

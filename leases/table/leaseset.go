@@ -31,58 +31,58 @@ func newLeaseSet() leaseSet {
 	}
 }
 
-func (h *leaseSet) get(name string) (*leases.Lease, bool) {
-	e, ok := h.leases.Get(entry{name: name})
+func (s *leaseSet) get(name string) (*leases.Lease, bool) {
+	e, ok := s.leases.Get(entry{name: name})
 	return e.lease, ok
 }
 
 // put adds l, replacing any lease with the same name.
-func (h *leaseSet) put(l *leases.Lease) {
-	before, ok := h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l})
-	h.ttls[l.TTL]++
-	if h.fill != nil {
-		h.fill[h.slot(l.Name)] += cost(l.Name, l.Owner, l.Attributes)
+func (s *leaseSet) put(l *leases.Lease) {
+	before, ok := s.leases.ReplaceOrInsert(entry{name: l.Name, lease: l})
+	s.ttls[l.TTL]++
+	if s.fill != nil {
+		s.fill[s.slot(l.Name)] += cost(l.Name, l.Owner, l.Attributes)
 	}
 	if ok {
-		h.uncount(before.lease)
+		s.uncount(before.lease)
 	}
 }
 
-func (h *leaseSet) remove(l *leases.Lease) {
-	h.leases.Delete(entry{name: l.Name})
-	h.uncount(l)
+func (s *leaseSet) remove(l *leases.Lease) {
+	s.leases.Delete(entry{name: l.Name})
+	s.uncount(l)
 }
 
-func (h *leaseSet) uncount(l *leases.Lease) {
-	if h.ttls[l.TTL]--; h.ttls[l.TTL] == 0 {
-		delete(h.ttls, l.TTL)
+func (s *leaseSet) uncount(l *leases.Lease) {
+	if s.ttls[l.TTL]--; s.ttls[l.TTL] == 0 {
+		delete(s.ttls, l.TTL)
 	}
-	if h.fill != nil {
-		h.fill[h.slot(l.Name)] -= cost(l.Name, l.Owner, l.Attributes)
+	if s.fill != nil {
+		s.fill[s.slot(l.Name)] -= cost(l.Name, l.Owner, l.Attributes)
 	}
 }
 
 // replace is like put, but skips the totals. l's TTL, owner and attributes must be unchanged.
-func (h *leaseSet) replace(l *leases.Lease) { h.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
+func (s *leaseSet) replace(l *leases.Lease) { s.leases.ReplaceOrInsert(entry{name: l.Name, lease: l}) }
 
 // slot returns the index in fill for name.
-func (h *leaseSet) slot(name string) uint32 {
-	if len(h.fill) == 1 {
+func (s *leaseSet) slot(name string) uint32 {
+	if len(s.fill) == 1 {
 		return 0
 	}
-	return h.shards.Of(name)
+	return s.shards.Of(name)
 }
 
 // setShards starts tracking shard sizes and reports whether all current leases fit.
-func (h *leaseSet) setShards(shards leases.Shards) bool {
-	h.shards = shards
+func (s *leaseSet) setShards(shards leases.Shards) bool {
+	s.shards = shards
 	if shards == (leases.Shards{}) {
 		return true
 	}
-	h.fill = make([]uint32, shards.Count)
+	s.fill = make([]uint32, shards.Count)
 	fits := true
-	h.leases.Ascend(func(e entry) bool {
-		n := &h.fill[h.slot(e.name)]
+	s.leases.Ascend(func(e entry) bool {
+		n := &s.fill[s.slot(e.name)]
 		*n += cost(e.name, e.lease.Owner, e.lease.Attributes)
 		fits = fits && *n <= shards.Bytes && isText(e.name, e.lease.Owner)
 		return true
@@ -92,15 +92,15 @@ func (h *leaseSet) setShards(shards leases.Shards) bool {
 
 // fits reports whether the lease requested by op fits in its shard (W9). replaced is the lease that
 // it replaces, or nil.
-func (h *leaseSet) fits(op *Op, replaced *leases.Lease) bool {
-	if h.fill == nil {
+func (s *leaseSet) fits(op *Op, replaced *leases.Lease) bool {
+	if s.fill == nil {
 		return true
 	}
-	sum := uint64(h.fill[h.slot(op.Name)]) + uint64(cost(op.Name, op.Owner, op.Attributes))
+	sum := uint64(s.fill[s.slot(op.Name)]) + uint64(cost(op.Name, op.Owner, op.Attributes))
 	if replaced != nil {
 		sum -= uint64(cost(replaced.Name, replaced.Owner, replaced.Attributes))
 	}
-	return sum <= uint64(h.shards.Bytes) && isText(op.Name, op.Owner)
+	return sum <= uint64(s.shards.Bytes) && isText(op.Name, op.Owner)
 }
 
 // isText reports whether the strings are valid UTF-8, as registers require. Validated requests
@@ -109,8 +109,8 @@ func isText(name string, o leases.Owner) bool {
 	return utf8.ValidString(name) && utf8.ValidString(o.Label) && utf8.ValidString(o.Site) && utf8.ValidString(o.Host)
 }
 
-func (h *leaseSet) maxTTL() (longest time.Duration) {
-	for d := range h.ttls { //arch:any-order the maximum does not depend on order
+func (s *leaseSet) maxTTL() (longest time.Duration) {
+	for d := range s.ttls { //arch:any-order the maximum does not depend on order
 		longest = max(longest, d)
 	}
 	return longest

@@ -10,7 +10,7 @@ import (
 )
 
 // dispatch starts the calls in msg. An error is a protocol violation and ends the stream.
-func (c *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
+func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 	if msg.Open != nil {
 		return &leases.InvalidError{Field: "message", Value: "a second Open", Want: "one, in the first message"}
 	}
@@ -18,82 +18,82 @@ func (c *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Want: fmt.Sprintf("at most %d calls", wire.MaxCalls)}
 	}
 	for _, call := range msg.Calls {
-		if call.Id <= c.lastID {
-			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the previous ID", c.lastID)}
+		if call.Id <= ss.lastID {
+			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the previous ID", ss.lastID)}
 		}
-		c.lastID = call.Id
-		c.start(call)
+		ss.lastID = call.Id
+		ss.start(call)
 	}
 	return nil
 }
 
 // start starts one call. It blocks to apply backpressure, but never for an acquire.
-func (c *serverStream) start(call *coorddv1.Call) {
+func (ss *serverStream) start(call *coorddv1.Call) {
 	switch x := call.Call.(type) {
 	case *coorddv1.Call_Acquire:
 		select {
-		case c.acquires <- struct{}{}:
-			if c.startAcquire(call.Id, x.Acquire) {
+		case ss.acquires <- struct{}{}:
+			if ss.startAcquire(call.Id, x.Acquire) {
 				return
 			}
-			c.serve("Acquire", call.Id, c.acquires, func(r *coorddv1.Reply) { c.acquire(x.Acquire, r) })
+			ss.serve("Acquire", call.Id, ss.acquires, func(r *coorddv1.Reply) { ss.acquire(x.Acquire, r) })
 		default:
-			c.reject(call.Id, &leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(c.maxAcquires)})
+			ss.reject(call.Id, &leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(ss.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
-		if c.acquireSlot(c.renews) {
-			c.serve("Renew", call.Id, c.renews, func(r *coorddv1.Reply) { c.renew(x.Renew, r) })
+		if ss.acquireSlot(ss.renews) {
+			ss.serve("Renew", call.Id, ss.renews, func(r *coorddv1.Reply) { ss.renew(x.Renew, r) })
 		}
 	case *coorddv1.Call_Reclaim:
-		if c.acquireSlot(c.renews) {
-			c.serve("Reclaim", call.Id, c.renews, func(r *coorddv1.Reply) { c.reclaim(x.Reclaim, r) })
+		if ss.acquireSlot(ss.renews) {
+			ss.serve("Reclaim", call.Id, ss.renews, func(r *coorddv1.Reply) { ss.reclaim(x.Reclaim, r) })
 		}
 	case *coorddv1.Call_Withdraw:
-		if c.acquireSlot(c.others) {
-			c.serve("Withdraw", call.Id, c.others, func(r *coorddv1.Reply) { c.withdraw(x.Withdraw, r) })
+		if ss.acquireSlot(ss.others) {
+			ss.serve("Withdraw", call.Id, ss.others, func(r *coorddv1.Reply) { ss.withdraw(x.Withdraw, r) })
 		}
 	case *coorddv1.Call_Release:
-		if c.acquireSlot(c.others) && !c.startRelease(call.Id, x.Release) {
-			c.serve("Release", call.Id, c.others, func(r *coorddv1.Reply) { c.release(x.Release, r) })
+		if ss.acquireSlot(ss.others) && !ss.startRelease(call.Id, x.Release) {
+			ss.serve("Release", call.Id, ss.others, func(r *coorddv1.Reply) { ss.release(x.Release, r) })
 		}
 	case *coorddv1.Call_Transfer:
-		if c.acquireSlot(c.others) {
-			c.serve("Transfer", call.Id, c.others, func(r *coorddv1.Reply) { c.transfer(x.Transfer, r) })
+		if ss.acquireSlot(ss.others) {
+			ss.serve("Transfer", call.Id, ss.others, func(r *coorddv1.Reply) { ss.transfer(x.Transfer, r) })
 		}
 	default:
-		c.reject(call.Id, &leases.InvalidError{Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
+		ss.reject(call.Id, &leases.InvalidError{Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
 	}
 }
 
 // acquireSlot waits for a slot. It returns false if the stream ends first.
-func (c *serverStream) acquireSlot(slot chan struct{}) bool {
+func (ss *serverStream) acquireSlot(slot chan struct{}) bool {
 	select {
 	case slot <- struct{}{}:
 		return true
-	case <-c.ctx.Done():
+	case <-ss.ctx.Done():
 		return false
 	}
 }
 
-func (c *serverStream) reject(id uint64, err error) {
-	if c.acquireSlot(c.others) {
-		c.out.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(err)}, c.others)
+func (ss *serverStream) reject(id uint64, err error) {
+	if ss.acquireSlot(ss.others) {
+		ss.out.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(err)}, ss.others)
 	}
 }
 
 // serve runs f in a new goroutine and sends the reply that f fills in.
-func (c *serverStream) serve(method string, id uint64, slot chan struct{}, f func(*coorddv1.Reply)) {
-	if !c.beginCall() {
+func (ss *serverStream) serve(method string, id uint64, slot chan struct{}, f func(*coorddv1.Reply)) {
+	if !ss.beginCall() {
 		return
 	}
-	c.running.Go(func() {
-		defer c.endCall()
+	ss.running.Go(func() {
+		defer ss.endCall()
 		r := &coorddv1.Reply{Id: id}
 		defer func() {
 			if p := recover(); p != nil {
-				r = &coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(c.log, method, p))}
+				r = &coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(ss.log, method, p))}
 			}
-			c.out.reply(r, slot)
+			ss.out.reply(r, slot)
 		}()
 		f(r)
 	})
@@ -110,16 +110,16 @@ type asyncSession interface {
 }
 
 // startAcquire tries the callback path. If it returns false, nothing was started.
-func (c *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
-	if c.async == nil {
+func (ss *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
+	if ss.async == nil {
 		return false
 	}
 	req, err := wire.FromAcquire(a)
 	if err != nil {
 		return false
 	}
-	return c.startAsync("Acquire", id, c.acquires, func(s *asyncCall) bool {
-		return c.async.StartAcquire(req, func(g leases.Grant, err error) {
+	return ss.startAsync("Acquire", id, ss.acquires, func(s *asyncCall) bool {
+		return ss.async.StartAcquire(req, func(g leases.Grant, err error) {
 			if err != nil {
 				s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
 				return
@@ -130,16 +130,16 @@ func (c *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 }
 
 // startRelease is like startAcquire.
-func (c *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
-	if c.async == nil {
+func (ss *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
+	if ss.async == nil {
 		return false
 	}
 	ref, err := wire.FromRef(x.Lease)
 	if err != nil {
 		return false
 	}
-	return c.startAsync("Release", id, c.others, func(s *asyncCall) bool {
-		return c.async.StartRelease(ref, func(err error) {
+	return ss.startAsync("Release", id, ss.others, func(s *asyncCall) bool {
+		return ss.async.StartRelease(ref, func(err error) {
 			s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
 		})
 	})
@@ -153,84 +153,84 @@ type asyncCall struct {
 }
 
 // startAsync runs start and reports whether the call will get a reply, which includes a panic.
-func (c *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (started bool) {
-	if !c.beginCall() {
+func (ss *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (started bool) {
+	if !ss.beginCall() {
 		return false
 	}
-	s := &asyncCall{serverStream: c, slot: slot}
+	s := &asyncCall{serverStream: ss, slot: slot}
 	defer func() {
 		if p := recover(); p != nil {
-			s.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(c.log, method, p))})
+			s.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(ss.log, method, p))})
 			started = true
 		}
 	}()
 	if started = start(s); !started {
-		c.endCall()
+		ss.endCall()
 	}
 	return started
 }
 
-func (s *asyncCall) reply(r *coorddv1.Reply) {
-	if !s.replied.Swap(true) {
-		s.out.reply(r, s.slot)
-		s.endCall()
+func (c *asyncCall) reply(r *coorddv1.Reply) {
+	if !c.replied.Swap(true) {
+		c.out.reply(r, c.slot)
+		c.endCall()
 	}
 }
 
 func callStatus(err error) *coorddv1.Status { return wire.ToStatus(writeError(err)) }
 
-func (c *serverStream) acquire(a *coorddv1.Acquire, r *coorddv1.Reply) {
+func (ss *serverStream) acquire(a *coorddv1.Acquire, r *coorddv1.Reply) {
 	req, err := wire.FromAcquire(a)
 	if err == nil {
 		var g leases.Grant
-		if g, err = c.session.Acquire(c.ctx, req); err == nil {
+		if g, err = ss.session.Acquire(ss.ctx, req); err == nil {
 			r.Granted = wire.ToGranted(g)
 		}
 	}
 	r.Status = callStatus(err)
 }
 
-func (c *serverStream) withdraw(w *coorddv1.Withdraw, r *coorddv1.Reply) {
+func (ss *serverStream) withdraw(w *coorddv1.Withdraw, r *coorddv1.Reply) {
 	name, id, err := wire.FromWithdraw(w)
 	if err == nil {
-		err = c.session.Withdraw(c.ctx, name, id)
+		err = ss.session.Withdraw(ss.ctx, name, id)
 	}
 	r.Status = callStatus(err)
 }
 
-func (c *serverStream) release(x *coorddv1.Release, r *coorddv1.Reply) {
+func (ss *serverStream) release(x *coorddv1.Release, r *coorddv1.Reply) {
 	ref, err := wire.FromRef(x.Lease)
 	if err == nil {
-		err = c.session.Release(c.ctx, ref)
+		err = ss.session.Release(ss.ctx, ref)
 	}
 	r.Status = callStatus(err)
 }
 
-func (c *serverStream) transfer(x *coorddv1.Transfer, r *coorddv1.Reply) {
+func (ss *serverStream) transfer(x *coorddv1.Transfer, r *coorddv1.Reply) {
 	ref, to, err := wire.FromTransfer(x)
 	if err == nil {
-		r.Transferred, err = c.session.Transfer(c.ctx, ref, to)
+		r.Transferred, err = ss.session.Transfer(ss.ctx, ref, to)
 	}
 	r.Status = callStatus(err)
 }
 
-func (c *serverStream) renew(x *coorddv1.Renew, r *coorddv1.Reply) {
+func (ss *serverStream) renew(x *coorddv1.Renew, r *coorddv1.Reply) {
 	ref, err := wire.FromRenew(x)
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	results, err := c.session.Renew(c.ctx, ref)
+	results, err := ss.session.Renew(ss.ctx, ref)
 	setResults(r, len(ref), results, err)
 }
 
-func (c *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
+func (ss *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
 	ref, err := wire.FromReclaim(x)
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	results, err := c.session.Reclaim(c.ctx, x.Epoch, ref)
+	results, err := ss.session.Reclaim(ss.ctx, x.Epoch, ref)
 	setResults(r, len(ref), results, err)
 }
 

@@ -23,20 +23,20 @@ type PeerHandshake struct {
 }
 
 // Validate returns a *leases.InvalidError for the first invalid field.
-func (o PeerHandshake) Validate() error {
+func (h PeerHandshake) Validate() error {
 	switch {
-	case o.Cluster.IsZero():
+	case h.Cluster.IsZero():
 		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "a cluster ID"}
-	case o.From == "" || len(o.From) > maxServerID:
-		return &leases.InvalidError{Field: "server id", Value: wire.Truncate(o.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
-	case o.To == "" || len(o.To) > maxServerID:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(o.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
-	case o.From == o.To:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(o.To, 40), Want: "a member other than the sender"}
-	case o.Actor.IsZero():
+	case h.From == "" || len(h.From) > maxServerID:
+		return &leases.InvalidError{Field: "server id", Value: wire.Truncate(h.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+	case h.To == "" || len(h.To) > maxServerID:
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(h.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+	case h.From == h.To:
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(h.To, 40), Want: "a member other than the sender"}
+	case h.Actor.IsZero():
 		return &leases.InvalidError{Field: "actor", Value: "zeros", Want: "16 random bytes"}
 	}
-	return validateEpoch(o.Epoch)
+	return validateEpoch(h.Epoch)
 }
 
 func validateEpoch(epoch uint32) error {
@@ -46,9 +46,9 @@ func validateEpoch(epoch uint32) error {
 	return nil
 }
 
-func (o PeerHandshake) frame() *peerv1.StreamFrame {
+func (h PeerHandshake) frame() *peerv1.StreamFrame {
 	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{
-		Cluster: o.Cluster[:], From: o.From, To: o.To, Actor: o.Actor[:], Epoch: o.Epoch,
+		Cluster: h.Cluster[:], From: h.From, To: h.To, Actor: h.Actor[:], Epoch: h.Epoch,
 	}}}
 }
 
@@ -70,23 +70,23 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 }
 
 // checkRequest verifies that an incoming handshake is addressed to this member.
-func (o PeerHandshake) checkRequest(remote PeerHandshake) error {
+func (h PeerHandshake) checkRequest(remote PeerHandshake) error {
 	switch {
-	case remote.Cluster != o.Cluster:
-		return &leases.WrongClusterError{Want: remote.Cluster, Got: o.Cluster}
-	case remote.To != o.From:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(remote.To, 40), Want: "this node's server ID, " + o.From}
+	case remote.Cluster != h.Cluster:
+		return &leases.WrongClusterError{Want: remote.Cluster, Got: h.Cluster}
+	case remote.To != h.From:
+		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(remote.To, 40), Want: "this node's server ID, " + h.From}
 	}
 	return nil
 }
 
 // checkResponse verifies that the response came from the member that was dialed.
-func (o PeerHandshake) checkResponse(remote PeerHandshake) error {
+func (h PeerHandshake) checkResponse(remote PeerHandshake) error {
 	switch {
-	case remote.Cluster != o.Cluster:
-		return &leases.WrongClusterError{Want: o.Cluster, Got: remote.Cluster}
-	case remote.From != o.To || remote.To != o.From:
-		return &leases.InvalidError{Field: "response", Value: wire.Truncate(remote.From+" to "+remote.To, 100), Want: o.To + " to " + o.From}
+	case remote.Cluster != h.Cluster:
+		return &leases.WrongClusterError{Want: h.Cluster, Got: remote.Cluster}
+	case remote.From != h.To || remote.To != h.From:
+		return &leases.InvalidError{Field: "response", Value: wire.Truncate(remote.From+" to "+remote.To, 100), Want: h.To + " to " + h.From}
 	}
 	return nil
 }

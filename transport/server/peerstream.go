@@ -274,7 +274,7 @@ func (s *PeerStream) fail(err error) error {
 type reassembler [lastChannel + 1][]byte
 
 // add appends a fragment and returns the message if it is now complete.
-func (a *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
+func (r *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	c := Channel(f.GetChannel())
 	if err := c.validate(); err != nil {
 		return 0, nil, err
@@ -283,19 +283,19 @@ func (a *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	if len(data) == 0 || len(data) > maxFragment {
 		return 0, nil, &leases.InvalidError{Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("1 to %d bytes", maxFragment)}
 	}
-	if len(a[c])+len(data) > MaxPeerMessage {
-		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("at least %d bytes", len(a[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
+	if len(r[c])+len(data) > MaxPeerMessage {
+		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("at least %d bytes", len(r[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
 	}
-	if a[c] == nil {
-		a[c] = data
+	if r[c] == nil {
+		r[c] = data
 	} else {
-		a[c] = append(a[c], data...)
+		r[c] = append(r[c], data...)
 	}
 	if f.GetMore() {
 		return c, nil, nil
 	}
-	message := a[c]
-	a[c] = nil
+	message := r[c]
+	r[c] = nil
 	return c, message, nil
 }
 

@@ -235,7 +235,7 @@ func (muxCredentials) Info() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
 
-func (a muxCredentials) Clone() credentials.TransportCredentials { return a }
+func (c muxCredentials) Clone() credentials.TransportCredentials { return c }
 
 func (muxCredentials) OverrideServerName(string) error { return nil }
 

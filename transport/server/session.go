@@ -73,17 +73,17 @@ type serverStream struct {
 }
 
 // open waits for the first message and opens the backend session.
-func (c *serverStream) open() error {
-	ctx, cancel := context.WithTimeout(c.ctx, openTimeout)
+func (ss *serverStream) open() error {
+	ctx, cancel := context.WithTimeout(ss.ctx, openTimeout)
 	defer cancel()
 	var msg *coorddv1.SessionRequest
 	select {
-	case msg = <-c.first:
-	case <-c.closing.Done():
+	case msg = <-ss.first:
+	case <-ss.closing.Done():
 		return ErrClosing
 	case <-ctx.Done():
-		if c.ctx.Err() != nil {
-			return context.Cause(c.ctx)
+		if ss.ctx.Err() != nil {
+			return context.Cause(ss.ctx)
 		}
 		return &leases.InvalidError{Field: "first message", Value: "none", Want: fmt.Sprintf("an Open within %v", openTimeout)}
 	}
@@ -103,7 +103,7 @@ func (c *serverStream) open() error {
 			return err
 		}
 	}
-	session, err := c.beginSession(ctx, id)
+	session, err := ss.beginSession(ctx, id)
 	if err != nil {
 		return err
 	}
@@ -111,22 +111,22 @@ func (c *serverStream) open() error {
 		session.Close()
 		return &leases.WrongClusterError{Want: pinned, Got: got}
 	}
-	c.session = session
-	c.async, _ = session.(asyncSession)
+	ss.session = session
+	ss.async, _ = session.(asyncSession)
 	return nil
 }
 
-func (c *serverStream) beginSession(ctx context.Context, id leases.ID) (s leases.Session, err error) {
+func (ss *serverStream) beginSession(ctx context.Context, id leases.ID) (s leases.Session, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			s, err = nil, panicError(c.log, "Open", p)
+			s, err = nil, panicError(ss.log, "Open", p)
 		}
 	}()
-	s, err = c.backend.Open(ctx, id, c.out.event)
+	s, err = ss.backend.Open(ctx, id, ss.out.event)
 	switch {
 	case errors.Is(err, leases.ErrClosed):
 		return nil, ErrClosing
-	case err != nil && ctx.Err() != nil && c.ctx.Err() == nil:
+	case err != nil && ctx.Err() != nil && ss.ctx.Err() == nil:
 		// No call has started, so the outcome is not unknown.
 		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("opening the session timed out after %v", openTimeout)}
 	}
@@ -134,130 +134,130 @@ func (c *serverStream) beginSession(ctx context.Context, id leases.ID) (s leases
 }
 
 // run serves the stream until it ends and returns the reason.
-func (c *serverStream) run() error {
+func (ss *serverStream) run() error {
 	written := make(chan struct{})
-	c.running.Go(func() {
+	ss.running.Go(func() {
 		defer close(written)
-		c.write(&coorddv1.SessionResponse{Opened: wire.ToOpened(c.session.Info())})
+		ss.write(&coorddv1.SessionResponse{Opened: wire.ToOpened(ss.session.Info())})
 	})
-	close(c.opened)
+	close(ss.opened)
 
 	var err error
 	select {
-	case <-c.session.Done():
-		if err = c.session.Err(); err == nil || errors.Is(err, leases.ErrClosed) {
+	case <-ss.session.Done():
+		if err = ss.session.Err(); err == nil || errors.Is(err, leases.ErrClosed) {
 			err = ErrClosing
 		}
 		// Let the backend finish its calls, because it knows their outcomes.
-		c.awaitCalls(drainTimeout)
-	case <-c.closing.Done():
+		ss.awaitCalls(drainTimeout)
+	case <-ss.closing.Done():
 		err = ErrClosing
-	case <-c.ctx.Done():
-		err = context.Cause(c.ctx)
+	case <-ss.ctx.Done():
+		err = context.Cause(ss.ctx)
 	}
-	c.session.Close()
-	c.end(err)
-	c.awaitCalls(shutdownTimeout)
+	ss.session.Close()
+	ss.end(err)
+	ss.awaitCalls(shutdownTimeout)
 	last := &coorddv1.SessionResponse{}
 	if err != errClientClosed {
 		last.Status = wire.ToStatus(err)
 	}
-	c.out.close(last)
+	ss.out.close(last)
 	select {
 	case <-written:
-	case <-c.stream.Context().Done():
+	case <-ss.stream.Context().Done():
 	case <-time.After(shutdownTimeout):
 	}
-	if dropped := c.out.droppedEvents(); dropped > 0 {
-		c.log.Warn("dropped events for a slow client", "dropped", dropped)
+	if dropped := ss.out.droppedEvents(); dropped > 0 {
+		ss.log.Warn("dropped events for a slow client", "dropped", dropped)
 	}
 	return err
 }
 
 // beginCall reports whether a call may start. If so, the caller must call endCall.
-func (c *serverStream) beginCall() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.draining {
-		c.calls++
+func (ss *serverStream) beginCall() bool {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if !ss.draining {
+		ss.calls++
 	}
-	return !c.draining
+	return !ss.draining
 }
 
-func (c *serverStream) endCall() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.calls--; c.draining && c.calls == 0 {
-		close(c.idle)
+func (ss *serverStream) endCall() {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if ss.calls--; ss.draining && ss.calls == 0 {
+		close(ss.idle)
 	}
 }
 
 // awaitCalls rejects new calls and waits up to d for those in progress.
-func (c *serverStream) awaitCalls(d time.Duration) {
-	c.mu.Lock()
-	if !c.draining && c.calls == 0 {
-		close(c.idle)
+func (ss *serverStream) awaitCalls(d time.Duration) {
+	ss.mu.Lock()
+	if !ss.draining && ss.calls == 0 {
+		close(ss.idle)
 	}
-	c.draining = true
-	c.mu.Unlock()
+	ss.draining = true
+	ss.mu.Unlock()
 	select {
-	case <-c.idle:
+	case <-ss.idle:
 	case <-time.After(d):
 	}
 }
 
-func (c *serverStream) read() {
+func (ss *serverStream) read() {
 	for {
-		msg, err := c.stream.Recv()
+		msg, err := ss.stream.Recv()
 		switch {
-		case errors.Is(err, io.EOF), err != nil && c.stream.Context().Err() != nil:
-			c.end(errClientClosed)
+		case errors.Is(err, io.EOF), err != nil && ss.stream.Context().Err() != nil:
+			ss.end(errClientClosed)
 			return
 		case err != nil: // gRPC has already sent the error, such as an oversized message
-			c.end(wire.FromGRPC(err))
+			ss.end(wire.FromGRPC(err))
 			return
 		}
 		select {
-		case <-c.opened:
-			err = c.dispatch(msg)
+		case <-ss.opened:
+			err = ss.dispatch(msg)
 		default:
-			err = c.dispatchFirst(msg)
+			err = ss.dispatchFirst(msg)
 		}
 		if err != nil {
-			c.end(err)
+			ss.end(err)
 			return
 		}
 	}
 }
 
 // dispatchFirst passes the first message to open and waits for the result.
-func (c *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
-	c.first <- msg
+func (ss *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
+	ss.first <- msg
 	select {
-	case <-c.opened:
+	case <-ss.opened:
 		return nil
-	case <-c.ctx.Done():
-		return context.Cause(c.ctx)
+	case <-ss.ctx.Done():
+		return context.Cause(ss.ctx)
 	}
 }
 
-func (c *serverStream) write(msg *coorddv1.SessionResponse) {
+func (ss *serverStream) write(msg *coorddv1.SessionResponse) {
 	for last := false; ; {
 		if msg != nil {
-			if err := c.stream.Send(msg); err != nil {
-				c.end(errClientClosed)
+			if err := ss.stream.Send(msg); err != nil {
+				ss.end(errClientClosed)
 				return
 			}
 		}
 		if last {
 			return
 		}
-		if msg, last = c.out.next(); msg != nil {
+		if msg, last = ss.out.next(); msg != nil {
 			continue
 		}
 		select {
-		case <-c.out.wake:
-		case <-c.stream.Context().Done():
+		case <-ss.out.wake:
+		case <-ss.stream.Context().Done():
 			return
 		}
 	}

@@ -29,7 +29,7 @@ func DefaultLimits() Limits {
 }
 
 // Validate returns a *leases.InvalidError if a limit is out of range.
-func (b Limits) Validate() error {
+func (l Limits) Validate() error {
 	check := func(flag string, value, lo, hi uint64) error {
 		if value < lo || value > hi {
 			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", lo, hi)}
@@ -37,10 +37,10 @@ func (b Limits) Validate() error {
 		return nil
 	}
 	for _, err := range []error{
-		check("--checkpoint-value-bytes", uint64(max(b.Value, 0)), 1, MaxValue),
-		check("--checkpoint-lease-bytes", b.Lease, uint64(max(b.Value, 0)), 1<<50),
-		check("--checkpoint-total-bytes", b.Total, b.Lease, 1<<50),
-		check("--checkpoint-siblings", uint64(max(b.Siblings, 0)), 1, MaxSiblings),
+		check("--checkpoint-value-bytes", uint64(max(l.Value, 0)), 1, MaxValue),
+		check("--checkpoint-lease-bytes", l.Lease, uint64(max(l.Value, 0)), 1<<50),
+		check("--checkpoint-total-bytes", l.Total, l.Lease, 1<<50),
+		check("--checkpoint-siblings", uint64(max(l.Siblings, 0)), 1, MaxSiblings),
 	} {
 		if err != nil {
 			return err

@@ -48,21 +48,21 @@ const (
 
 // Validate returns a *leases.InvalidError if a limit is out of range. Bytes must leave room for a
 // message of MaxPayload bytes.
-func (b Limits) Validate() error {
-	if b.Age < MinAge || b.Age > maxAge {
-		return &leases.InvalidError{Field: flagAge, Value: b.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge)}
+func (l Limits) Validate() error {
+	if l.Age < MinAge || l.Age > maxAge {
+		return &leases.InvalidError{Field: flagAge, Value: l.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge)}
 	}
 	return cmp.Or(
-		checkRange(flagMessages, uint64(max(b.Messages, 0)), 1, maxMessages),
-		checkRange(flagBytes, b.Bytes, 2*MaxPayload, maxBytes),
+		checkRange(flagMessages, uint64(max(l.Messages, 0)), 1, maxMessages),
+		checkRange(flagBytes, l.Bytes, 2*MaxPayload, maxBytes),
 	)
 }
 
-// ValidateTotals validates the limits on topic count and total size, given the per-topic limits b.
-func (b Limits) ValidateTotals(topics int, bytes uint64) error {
+// ValidateTotals validates the limits on topic count and total size, given the per-topic limits l.
+func (l Limits) ValidateTotals(topics int, bytes uint64) error {
 	return cmp.Or(
 		checkRange(flagCount, uint64(max(topics, 0)), 1, MaxTopicNames),
-		checkRange(flagTotal, bytes, b.Bytes, maxBytes),
+		checkRange(flagTotal, bytes, l.Bytes, maxBytes),
 	)
 }
 

@@ -27,11 +27,11 @@ type healthStore struct {
 var errCut = errors.New("connection cut by a drill")
 
 // Health returns the underlying store's health, marked unreachable while the connection is cut.
-func (t *healthStore) Health() arbiter.Health {
-	h := t.inner.Health()
-	t.subject.mu.Lock()
-	defer t.subject.mu.Unlock()
-	if t.subject.fault == Cut {
+func (s *healthStore) Health() arbiter.Health {
+	h := s.inner.Health()
+	s.subject.mu.Lock()
+	defer s.subject.mu.Unlock()
+	if s.subject.fault == Cut {
 		h.Reachable, h.Err = false, errCut
 	}
 	return h

@@ -20,7 +20,7 @@ type ArbiterFault int
 
 var faultNames = [...]string{"none", "cut", "throttled"}
 
-func (w ArbiterFault) String() string { return faultNames[w] }
+func (f ArbiterFault) String() string { return faultNames[f] }
 
 const (
 	// NoFault lets all calls through.

@@ -33,7 +33,7 @@ type apiError struct {
 	Item    Item   `json:",omitempty"` // set for ConditionalCheckFailedException
 }
 
-func (r *apiError) Error() string { return r.Type + ": " + r.Message }
+func (e *apiError) Error() string { return e.Type + ": " + e.Message }
 
 func newError(kind, format string, args ...any) *apiError {
 	return &apiError{Type: "com.amazonaws.dynamodb.v20120810#" + kind, Message: fmt.Sprintf(format, args...)}

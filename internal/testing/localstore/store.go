@@ -54,12 +54,12 @@ type runner struct {
 	stores []*Store
 }
 
-func (t runner) Run() int {
-	for _, s := range t.stores {
+func (r runner) Run() int {
+	for _, s := range r.stores {
 		s.manage(true)
 		defer s.manage(false)
 	}
-	return t.m.Run()
+	return r.m.Run()
 }
 
 func (s *Store) manage(on bool) {

@@ -52,10 +52,10 @@ func (c *Cluster) onDisks(kind table.Kind) bool {
 	return count > len(c.members)/2
 }
 
-func (j *logArchive) has(kind table.Kind) bool {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, l := range j.entries {
+func (a *logArchive) has(kind table.Kind) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, l := range a.entries {
 		e, err := fsm.DecodeEntry(l.Data) // fails for Raft's internal entries
 		for _, op := range e.Ops {
 			if err == nil && op.Kind == kind {

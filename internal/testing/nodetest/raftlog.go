@@ -18,19 +18,19 @@ type logArchive struct {
 	entries map[uint64]*raft.Log
 }
 
-func (j *logArchive) add(entries []*raft.Log) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
+func (a *logArchive) add(entries []*raft.Log) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	for _, e := range entries {
 		kept := *e
-		j.entries[e.Index] = &kept
+		a.entries[e.Index] = &kept
 	}
 }
 
-func (j *logArchive) at(index uint64) *raft.Log {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.entries[index]
+func (a *logArchive) at(index uint64) *raft.Log {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.entries[index]
 }
 
 // log reconstructs node i's full log. Entries that it received as a snapshot come from other nodes,

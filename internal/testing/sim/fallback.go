@@ -43,35 +43,35 @@ func (s *Sim) newShard(n *node, index int) *fallback.Shard {
 }
 
 // serve passes any change of epoch or grace period on to the shards.
-func (r *fallbackLessor) serve() {
-	n := r.n
+func (le *fallbackLessor) serve() {
+	n := le.n
 	cfg := fallback.EpochConfig{}
 	if epoch, ok := n.machine.FallbackEpoch(); ok {
 		root := &n.root
 		cfg = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling()}
 	}
-	if cfg == r.cfg {
+	if cfg == le.cfg {
 		return
 	}
 	if n.s.tracing {
 		n.s.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v", n.name, cfg.Epoch, cfg.RaftEpoch, cfg.GraceDone)
 	}
-	if cfg.Epoch != r.cfg.Epoch {
-		for i := range r.queues {
-			q := &r.queues[i]
+	if cfg.Epoch != le.cfg.Epoch {
+		for i := range le.queues {
+			q := &le.queues[i]
 			for _, c := range q.waiting {
 				n.reply(c.request, response{err: errNoWindow})
 			}
 			q.waiting = nil
 		}
 	}
-	r.cfg = cfg
-	for _, k := range r.shards {
+	le.cfg = cfg
+	for _, k := range le.shards {
 		k.machine.Serve(cfg)
 		k.drive()
 	}
-	for i := range r.queues {
-		r.advance(i)
+	for i := range le.queues {
+		le.advance(i)
 	}
 }
 
@@ -131,9 +131,9 @@ func (k *shard) handleEvents(events []fallback.Event) {
 }
 
 // submit proposes op to the shard for its name.
-func (r *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
-	n := r.n
-	k := r.shards[n.s.shardOf(op.Name)]
+func (le *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
+	n := le.n
+	k := le.shards[n.s.shardOf(op.Name)]
 	k.machine.Propose(op, func(res table.Result, err error) {
 		// Defer the callback so that it does not reenter the shard.
 		n.after(0, func() { done(res, err) })
@@ -141,35 +141,35 @@ func (r *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
 	k.drive()
 }
 
-func (r *fallbackLessor) handle(q *request) {
+func (le *fallbackLessor) handle(q *request) {
 	op := table.Op{Name: leaseNames[q.name], Session: q.session, Token: q.token}
 	switch q.kind {
 	case acquire:
-		r.acquire(q)
+		le.acquire(q)
 	case renew:
 		op.Kind = table.KindRenew
-		r.renew(q, op)
+		le.renew(q, op)
 	case reclaim:
 		op.Kind, op.Epoch, op.TTL = table.KindReclaim, q.epoch, q.ttl
-		r.renew(q, op)
+		le.renew(q, op)
 	case release:
 		op.Kind = table.KindRelease
-		r.finish(q, op)
+		le.finish(q, op)
 	case withdraw:
-		r.withdrawn = append(r.withdrawn, q.attempt)
-		r.queues[q.name].drop(r.n, q.attempt)
+		le.withdrawn = append(le.withdrawn, q.attempt)
+		le.queues[q.name].drop(le.n, q.attempt)
 		op.Kind, op.Attempt = table.KindWithdraw, q.attempt
-		r.finish(q, op)
+		le.finish(q, op)
 	case transfer:
-		r.transfer(q, op)
+		le.transfer(q, op)
 	}
 }
 
 // renew handles a renewal or reclaim.
-func (r *fallbackLessor) renew(q *request, op table.Op) {
-	r.submit(op, func(res table.Result, err error) {
+func (le *fallbackLessor) renew(q *request, op table.Op) {
+	le.submit(op, func(res table.Result, err error) {
 		if op.Kind == table.KindReclaim {
-			r.n.s.counts.reclaimed(res, err)
+			le.n.s.counts.reclaimed(res, err)
 		}
 		switch {
 		case err != nil:
@@ -179,17 +179,17 @@ func (r *fallbackLessor) renew(q *request, op table.Op) {
 		default:
 			err = errNoWindow
 		}
-		r.n.reply(q, response{err: err})
+		le.n.reply(q, response{err: err})
 	})
 }
 
 // finish handles a release or withdrawal, which succeeds even if the lease does not exist.
-func (r *fallbackLessor) finish(q *request, op table.Op) {
-	r.submit(op, func(res table.Result, err error) {
+func (le *fallbackLessor) finish(q *request, op table.Op) {
+	le.submit(op, func(res table.Result, err error) {
 		if isGrace(err) {
 			err = nil
 		}
-		r.n.reply(q, response{err: err})
+		le.n.reply(q, response{err: err})
 	})
 }
 
@@ -198,10 +198,10 @@ func isGrace(err error) bool {
 	return errors.As(err, &grace)
 }
 
-func (r *fallbackLessor) acquire(q *request) {
-	n, waiters := r.n, &r.queues[q.name]
+func (le *fallbackLessor) acquire(q *request) {
+	n, waiters := le.n, &le.queues[q.name]
 	switch {
-	case slices.Contains(r.withdrawn, q.attempt):
+	case slices.Contains(le.withdrawn, q.attempt):
 		n.reply(q, response{err: withdrawnError(q)})
 	case waiters.replace(n, q):
 	default:
@@ -213,66 +213,66 @@ func (r *fallbackLessor) acquire(q *request) {
 			return
 		}
 		if first {
-			r.propose(q.name)
+			le.propose(q.name)
 		}
 	}
-	r.updateWaiters(q.name)
+	le.updateWaiters(q.name)
 }
 
 // updateWaiters speeds up polling of the name's shard while clients are waiting.
-func (r *fallbackLessor) updateWaiters(name int) {
-	k := r.shards[r.n.s.shardOf(leaseNames[name])]
-	k.machine.SetHasWaiters(len(r.queues[name].waiting) > 0)
+func (le *fallbackLessor) updateWaiters(name int) {
+	k := le.shards[le.n.s.shardOf(leaseNames[name])]
+	k.machine.SetHasWaiters(len(le.queues[name].waiting) > 0)
 	k.drive()
 }
 
 // advance proposes the head of the queue if the cache shows the name as free.
-func (r *fallbackLessor) advance(name int) {
-	q := &r.queues[name]
-	if q.proposed != nil || len(q.waiting) == 0 || !r.cfg.GraceDone {
+func (le *fallbackLessor) advance(name int) {
+	q := &le.queues[name]
+	if q.proposed != nil || len(q.waiting) == 0 || !le.cfg.GraceDone {
 		return
 	}
-	if r.shards[r.n.s.shardOf(leaseNames[name])].machine.Find(leaseNames[name]) != nil {
+	if le.shards[le.n.s.shardOf(leaseNames[name])].machine.Find(leaseNames[name]) != nil {
 		return
 	}
-	r.propose(name)
+	le.propose(name)
 }
 
 // propose submits the acquire at the head of the queue.
-func (r *fallbackLessor) propose(name int) {
-	q := &r.queues[name]
+func (le *fallbackLessor) propose(name int) {
+	q := &le.queues[name]
 	c := q.waiting[0]
 	q.waiting = q.waiting[1:]
 	q.proposed = c
-	epoch := r.cfg.Epoch
+	epoch := le.cfg.Epoch
 	a := c.request
-	r.submit(table.Op{
+	le.submit(table.Op{
 		Kind: table.KindAcquire, Name: leaseNames[name], Session: a.session, Attempt: a.attempt, TTL: a.ttl,
 	}, func(res table.Result, err error) {
 		q.proposed = nil
-		stays := c.request.wait && r.cfg.Epoch == epoch && !slices.Contains(r.withdrawn, c.request.attempt)
+		stays := c.request.wait && le.cfg.Epoch == epoch && !slices.Contains(le.withdrawn, c.request.attempt)
 		switch {
 		case err == nil && (res.Outcome == table.Granted || res.Outcome == table.Repeated):
-			r.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
+			le.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
 		case stays && (err == nil && res.Outcome == table.Rejected || isGrace(err)):
 			c.waited = true
 			q.waiting = append([]*pendingAcquire{c}, q.waiting...)
 		case err != nil:
-			r.n.reply(c.request, response{err: err})
+			le.n.reply(c.request, response{err: err})
 		default:
-			r.n.reply(c.request, response{err: errHeld})
+			le.n.reply(c.request, response{err: errHeld})
 		}
-		r.advance(name)
-		r.updateWaiters(name)
+		le.advance(name)
+		le.updateWaiters(name)
 	})
 }
 
 // transfer passes the lease to this node's first waiter, or releases it if there is none.
-func (r *fallbackLessor) transfer(q *request, op table.Op) {
-	waiters := &r.queues[q.name]
+func (le *fallbackLessor) transfer(q *request, op table.Op) {
+	waiters := &le.queues[q.name]
 	if waiters.proposed != nil || len(waiters.waiting) == 0 {
 		op.Kind = table.KindRelease
-		r.finish(q, op)
+		le.finish(q, op)
 		return
 	}
 	successor := waiters.waiting[0]
@@ -280,20 +280,20 @@ func (r *fallbackLessor) transfer(q *request, op table.Op) {
 	waiters.proposed = successor
 	h := successor.request
 	op.Kind, op.Successor, op.Attempt, op.TTL = table.KindTransfer, h.session, h.attempt, h.ttl
-	r.submit(op, func(res table.Result, err error) {
+	le.submit(op, func(res table.Result, err error) {
 		waiters.proposed = nil
 		switch {
 		case err == nil && res.Outcome == table.Transferred:
-			r.n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
+			le.n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
 		case errors.Is(err, leases.ErrUnknownOutcome):
-			r.n.reply(successor.request, response{err: err})
+			le.n.reply(successor.request, response{err: err})
 		default:
 			waiters.waiting = append([]*pendingAcquire{successor}, waiters.waiting...)
 		}
 		if isGrace(err) {
 			err = nil
 		}
-		r.n.reply(q, response{err: err})
-		r.advance(q.name)
+		le.n.reply(q, response{err: err})
+		le.advance(q.name)
 	})
 }

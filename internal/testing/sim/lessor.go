@@ -63,24 +63,24 @@ func (n *node) serveWindow() {
 
 // keepServing reports whether the lessor should continue. It outlives its term or window only if
 // the corresponding rule is disabled.
-func (t *lessor) keepServing(open bool) bool {
-	v, on := t.n.server, t.n.s.rules.On
+func (le *lessor) keepServing(open bool) bool {
+	v, on := le.n.server, le.n.s.rules.On
 	switch {
-	case v != t.v || !v.isLeader:
+	case v != le.v || !v.isLeader:
 		return false
 	case !open:
 		return !on(rules.WindowPropose)
-	case t.term != v.term && on(rules.WindowTerm) || t.opened != t.n.machine.Opened(v.term):
+	case le.term != v.term && on(rules.WindowTerm) || le.opened != le.n.machine.Opened(v.term):
 		return false
 	}
-	t.term = v.term
+	le.term = v.term
 	return true
 }
 
 // unfinished reports whether proposals may still apply in this term. The next lessor must wait.
-func (t *lessor) unfinished() bool {
-	v := t.n.server
-	return t.inflight > 0 && t.v == v && v.isLeader && t.term == v.term
+func (le *lessor) unfinished() bool {
+	v := le.n.server
+	return le.inflight > 0 && le.v == v && v.isLeader && le.term == v.term
 }
 
 // newLessor assumes that every lease in the table has just been renewed (W4).
@@ -102,15 +102,15 @@ func newLessor(n *node, v *server) *lessor {
 }
 
 // stop rejects all queued requests, so that none is proposed without a window (S39).
-func (t *lessor) stop() {
-	t.stopped = true
-	if t.n.s.tracing {
-		t.n.s.trace("%s stops serving in term %d", t.n.name, t.term)
+func (le *lessor) stop() {
+	le.stopped = true
+	if le.n.s.tracing {
+		le.n.s.trace("%s stops serving in term %d", le.n.name, le.term)
 	}
-	for i := range t.queues {
-		q := &t.queues[i]
+	for i := range le.queues {
+		q := &le.queues[i]
 		for _, c := range q.waiting {
-			t.n.reply(c.request, response{err: errNoWindow})
+			le.n.reply(c.request, response{err: errNoWindow})
 		}
 		q.waiting = nil
 	}
@@ -119,41 +119,41 @@ func (t *lessor) stop() {
 var errNoWindow = &leases.UnavailableError{Reason: "no window"}
 
 // open reports whether the lessor may grant and renew now.
-func (t *lessor) open() bool {
-	left, _ := t.n.window()
-	return left > 0 && t.n.lessor == t && !t.stopped
+func (le *lessor) open() bool {
+	left, _ := le.n.window()
+	return left > 0 && le.n.lessor == le && !le.stopped
 }
 
 // track sets a lease's deadline and schedules its expiry.
-func (t *lessor) track(l *leases.Lease, deadline clock.Instant, waited bool) {
+func (le *lessor) track(l *leases.Lease, deadline clock.Instant, waited bool) {
 	name := nameIndex(l.Name)
-	t.deadlines[name] = leaseDeadline{token: l.Token, deadline: deadline, waited: waited}
-	t.expireAt(name, l.Token, deadline)
+	le.deadlines[name] = leaseDeadline{token: l.Token, deadline: deadline, waited: waited}
+	le.expireAt(name, l.Token, deadline)
 }
 
-func (t *lessor) expireAt(name int, token tokens.Token, at clock.Instant) {
-	n := t.n
-	n.s.at(n.skew.when(at), &n.process, driver, func() { t.expire(name, token) })
+func (le *lessor) expireAt(name int, token tokens.Token, at clock.Instant) {
+	n := le.n
+	n.s.at(n.skew.when(at), &n.process, driver, func() { le.expire(name, token) })
 }
 
 // expire proposes the expiry of a lease whose deadline has passed (W4).
-func (t *lessor) expire(name int, token tokens.Token) {
-	n, w := t.n, &t.deadlines[name]
+func (le *lessor) expire(name int, token tokens.Token) {
+	n, w := le.n, &le.deadlines[name]
 	switch {
-	case n.lessor != t || t.stopped || w.token != token || w.expiring:
+	case n.lessor != le || le.stopped || w.token != token || w.expiring:
 		return
 	case n.clock().Before(w.deadline):
-		t.expireAt(name, token, w.deadline)
+		le.expireAt(name, token, w.deadline)
 		return
 	}
 	w.expiring = true
 	if n.s.tracing {
 		n.s.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], show(token))
 	}
-	t.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}, func(res table.Result, err error) {
-		if w := &t.deadlines[name]; err != nil && w.token == token {
+	le.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}, func(res table.Result, err error) {
+		if w := &le.deadlines[name]; err != nil && w.token == token {
 			w.expiring = false
-			t.expireAt(name, token, n.clock().Add(retryDelay))
+			le.expireAt(name, token, n.clock().Add(retryDelay))
 		}
 	})
 }
@@ -161,48 +161,48 @@ func (t *lessor) expire(name int, token tokens.Token) {
 const retryDelay = 100 * time.Millisecond
 
 // propose submits op in the current epoch, and retries if an epoch bump overtakes it.
-func (t *lessor) propose(op *table.Op, done func(table.Result, error)) {
-	n := t.n
-	op.Epoch = t.v.table.Epoch()
-	t.inflight++
-	t.v.propose(op, t.term, batch, t.precondition(), func(res table.Result, err error) {
-		t.inflight--
+func (le *lessor) propose(op *table.Op, done func(table.Result, error)) {
+	n := le.n
+	op.Epoch = le.v.table.Epoch()
+	le.inflight++
+	le.v.propose(op, le.term, batch, le.precondition(), func(res table.Result, err error) {
+		le.inflight--
 		switch {
-		case err == nil && res.Outcome == table.StaleEpoch && n.lessor == t && !t.stopped:
+		case err == nil && res.Outcome == table.StaleEpoch && n.lessor == le && !le.stopped:
 			again := *op
-			t.propose(&again, done)
+			le.propose(&again, done)
 			return
 		case err == nil && res.Outcome == table.StaleEpoch:
 			err = errNoWindow
 		}
 		if err == nil && (res.Outcome == table.Freed || res.Outcome == table.Transferred) {
-			t.forget(res.End.Name, res.End.Token)
+			le.forget(res.End.Name, res.End.Token)
 		}
 		done(res, err)
-		if t.inflight == 0 && t.onDrained != nil {
-			t.onDrained()
+		if le.inflight == 0 && le.onDrained != nil {
+			le.onDrained()
 		}
-		if n.lessor == t && !t.stopped {
-			t.advanceAll()
+		if n.lessor == le && !le.stopped {
+			le.advanceAll()
 		}
 	})
 }
 
 // precondition returns a check that the window is still open when an op reaches the log (W2).
-func (t *lessor) precondition() func() error {
-	if !t.n.s.rules.On(rules.WindowPropose) {
+func (le *lessor) precondition() func() error {
+	if !le.n.s.rules.On(rules.WindowPropose) {
 		return nil
 	}
 	return func() error {
-		if left, _ := t.n.window(); left <= 0 {
+		if left, _ := le.n.window(); left <= 0 {
 			return errNoWindow
 		}
 		return nil
 	}
 }
 
-func (t *lessor) forget(name string, token tokens.Token) {
-	if w := &t.deadlines[nameIndex(name)]; w.token == token {
+func (le *lessor) forget(name string, token tokens.Token) {
+	if w := &le.deadlines[nameIndex(name)]; w.token == token {
 		*w = leaseDeadline{}
 	}
 }
@@ -222,51 +222,51 @@ func (n *node) appliedForeign(v *server, res table.Result) {
 	}
 }
 
-func (t *lessor) handle(r *request) {
+func (le *lessor) handle(r *request) {
 	switch r.kind {
 	case acquire:
-		t.acquire(r)
+		le.acquire(r)
 	case renew:
-		t.renew(r)
+		le.renew(r)
 	case reclaim:
-		t.n.reply(r, response{err: errNoGrace})
+		le.n.reply(r, response{err: errNoGrace})
 	case release:
-		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 	case withdraw:
-		t.withdraw(r)
+		le.withdraw(r)
 	case transfer:
-		t.transfer(r)
+		le.transfer(r)
 	}
 }
 
 var errNoGrace = &leases.UnavailableError{Reason: "no grace period"}
 
 // find returns the lease of a name, or nil.
-func (t *lessor) find(name int) *leases.Lease {
-	l, _ := t.v.table.Get(leaseNames[name])
+func (le *lessor) find(name int) *leases.Lease {
+	l, _ := le.v.table.Get(leaseNames[name])
 	return l
 }
 
 // renew extends a deadline in memory, without writing to the log (W3).
-func (t *lessor) renew(r *request) {
-	if t.tryRenew(r) {
-		t.n.reply(r, response{})
+func (le *lessor) renew(r *request) {
+	if le.tryRenew(r) {
+		le.n.reply(r, response{})
 		return
 	}
-	t.quorumCheck(func(ok bool) { // only the current leader may reject a renewal (V1)
+	le.quorumCheck(func(ok bool) { // only the current leader may reject a renewal (V1)
 		switch {
 		case !ok:
-			t.n.reply(r, response{err: errNoWindow})
-		case t.tryRenew(r):
-			t.n.reply(r, response{})
+			le.n.reply(r, response{err: errNoWindow})
+		case le.tryRenew(r):
+			le.n.reply(r, response{})
 		default:
-			t.n.reply(r, response{err: &leases.NotHeldError{Name: leaseNames[r.name], Token: r.token}})
+			le.n.reply(r, response{err: &leases.NotHeldError{Name: leaseNames[r.name], Token: r.token}})
 		}
 	})
 }
 
-func (t *lessor) tryRenew(r *request) bool {
-	l, w, now := t.find(r.name), &t.deadlines[r.name], t.n.clock()
+func (le *lessor) tryRenew(r *request) bool {
+	l, w, now := le.find(r.name), &le.deadlines[r.name], le.n.clock()
 	if l == nil || l.Token != r.token || l.Session != r.session || w.token != r.token || w.expiring || !now.Before(w.deadline) {
 		return false
 	}
@@ -276,48 +276,48 @@ func (t *lessor) tryRenew(r *request) bool {
 }
 
 // finish handles a release or withdrawal, which succeeds even if the lease does not exist.
-func (t *lessor) finish(r *request, op table.Op) {
+func (le *lessor) finish(r *request, op table.Op) {
 	op.Name, op.Session = leaseNames[r.name], r.session
-	t.propose(&op, func(_ table.Result, err error) { t.n.reply(r, response{err: err}) })
+	le.propose(&op, func(_ table.Result, err error) { le.n.reply(r, response{err: err}) })
 }
 
-func (t *lessor) withdraw(r *request) {
-	t.withdrawn = append(t.withdrawn, r.attempt)
-	t.queues[r.name].drop(t.n, r.attempt)
-	t.finish(r, table.Op{Kind: table.KindWithdraw, Attempt: r.attempt})
+func (le *lessor) withdraw(r *request) {
+	le.withdrawn = append(le.withdrawn, r.attempt)
+	le.queues[r.name].drop(le.n, r.attempt)
+	le.finish(r, table.Op{Kind: table.KindWithdraw, Attempt: r.attempt})
 }
 
 // transfer passes the lease to the first waiter, or releases it if there is none (W8).
-func (t *lessor) transfer(r *request) {
-	q, l := &t.queues[r.name], t.find(r.name)
+func (le *lessor) transfer(r *request) {
+	q, l := &le.queues[r.name], le.find(r.name)
 	if q.proposed != nil || l == nil || l.Token != r.token || l.Session != r.session || len(q.waiting) == 0 {
-		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
 	successor := q.waiting[0]
-	if !t.allows(successor.request.ttl) {
-		t.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+	if !le.allows(successor.request.ttl) {
+		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
 	q.waiting = q.waiting[1:]
 	q.proposed = successor
 	h := successor.request
-	t.proposedTTLMs[r.name] = int(h.ttl / time.Millisecond)
-	t.propose(&table.Op{
+	le.proposedTTLMs[r.name] = int(h.ttl / time.Millisecond)
+	le.propose(&table.Op{
 		Kind: table.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
 		Successor: h.session, Attempt: h.attempt, TTL: h.ttl,
 	}, func(res table.Result, err error) {
 		q.proposed = nil
-		t.proposedTTLMs[r.name] = 0
+		le.proposedTTLMs[r.name] = 0
 		switch {
 		case err == nil && res.Outcome == table.Transferred:
-			t.grant(successor, res.Lease)
-		case t.stopped || err != nil:
-			t.n.reply(successor.request, response{err: errNoWindow})
+			le.grant(successor, res.Lease)
+		case le.stopped || err != nil:
+			le.n.reply(successor.request, response{err: errNoWindow})
 		default:
 			q.waiting = append([]*pendingAcquire{successor}, q.waiting...)
 		}
-		t.n.reply(r, response{err: err})
+		le.n.reply(r, response{err: err})
 	})
 }
 

@@ -38,18 +38,18 @@ func (q *waitQueue) remove(attempt leases.ID) *pendingAcquire {
 	return nil
 }
 
-func (t *lessor) acquire(r *request) {
-	n, q, l := t.n, &t.queues[r.name], t.find(r.name)
+func (le *lessor) acquire(r *request) {
+	n, q, l := le.n, &le.queues[r.name], le.find(r.name)
 	c := &pendingAcquire{request: r}
 	switch {
-	case slices.Contains(t.withdrawn, r.attempt):
+	case slices.Contains(le.withdrawn, r.attempt):
 		n.reply(r, response{err: withdrawnError(r)})
 	case q.replace(n, r):
-	case l != nil && t.grantedTo(l, r):
-		t.repeat(r)
+	case l != nil && le.grantedTo(l, r):
+		le.repeat(r)
 	case l == nil && q.proposed == nil && len(q.waiting) == 0:
 		q.waiting = append(q.waiting, c)
-		t.advance(r.name)
+		le.advance(r.name)
 	case r.wait:
 		c.waited = true
 		q.waiting = append(q.waiting, c)
@@ -88,87 +88,87 @@ func (q *waitQueue) replace(n *node, r *request) bool {
 var errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent again"}
 
 // grantedTo reports whether l was granted to r's attempt (S21).
-func (t *lessor) grantedTo(l *leases.Lease, r *request) bool {
-	return l.Session == r.session && (l.Attempt == r.attempt || !t.n.s.rules.On(rules.AttemptMatches))
+func (le *lessor) grantedTo(l *leases.Lease, r *request) bool {
+	return l.Session == r.session && (l.Attempt == r.attempt || !le.n.s.rules.On(rules.AttemptMatches))
 }
 
 // repeat returns the same token to a retried attempt, without extending the lease (S40).
-func (t *lessor) repeat(r *request) {
-	t.quorumCheck(func(ok bool) {
-		l := t.find(r.name)
-		if !ok || l == nil || !t.grantedTo(l, r) {
-			t.n.reply(r, response{err: errNoWindow})
+func (le *lessor) repeat(r *request) {
+	le.quorumCheck(func(ok bool) {
+		l := le.find(r.name)
+		if !ok || l == nil || !le.grantedTo(l, r) {
+			le.n.reply(r, response{err: errNoWindow})
 			return
 		}
-		w := &t.deadlines[r.name]
-		t.n.reply(r, response{grant: leases.Grant{Token: l.Token, Waited: w.token == l.Token && w.waited}})
+		w := &le.deadlines[r.name]
+		le.n.reply(r, response{grant: leases.Grant{Token: l.Token, Waited: w.token == l.Token && w.waited}})
 	})
 }
 
 // quorumCheck confirms that this node is still the leader.
-func (t *lessor) quorumCheck(done func(ok bool)) {
-	n := t.n
+func (le *lessor) quorumCheck(done func(ok bool)) {
+	n := le.n
 	if !n.s.rules.On(rules.QuorumCheck) {
 		done(true)
 		return
 	}
-	n.after(2*n.latency(), func() { done(t.v.hasQuorum(t.term) && t.open()) })
+	n.after(2*n.latency(), func() { done(le.v.hasQuorum(le.term) && le.open()) })
 }
 
-func (t *lessor) advanceAll() {
-	for i := range t.queues {
-		if len(t.queues[i].waiting) > 0 {
-			t.advance(i)
+func (le *lessor) advanceAll() {
+	for i := range le.queues {
+		if len(le.queues[i].waiting) > 0 {
+			le.advance(i)
 		}
 	}
 }
 
 // advance proposes the head of the queue if the name is free.
-func (t *lessor) advance(name int) {
-	q := &t.queues[name]
-	for q.proposed == nil && len(q.waiting) > 0 && t.find(name) == nil {
+func (le *lessor) advance(name int) {
+	q := &le.queues[name]
+	for q.proposed == nil && len(q.waiting) > 0 && le.find(name) == nil {
 		c := q.waiting[0]
-		if !t.allows(c.request.ttl) {
+		if !le.allows(c.request.ttl) {
 			return
 		}
 		q.waiting = q.waiting[1:]
 		q.proposed = c
 		r := c.request
-		t.proposedTTLMs[name] = int(r.ttl / time.Millisecond)
-		t.propose(&table.Op{
+		le.proposedTTLMs[name] = int(r.ttl / time.Millisecond)
+		le.propose(&table.Op{
 			Kind: table.KindAcquire, Name: leaseNames[name], Session: r.session, Attempt: r.attempt, TTL: r.ttl,
-		}, func(res table.Result, err error) { t.granted(q, name, res, err) })
+		}, func(res table.Result, err error) { le.granted(q, name, res, err) })
 	}
 }
 
 // granted handles the result of a proposed acquire. Responding after the window has closed is safe,
 // because the client measures the TTL from when it sent the request (W2).
-func (t *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
+func (le *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
-	t.proposedTTLMs[name] = 0
+	le.proposedTTLMs[name] = 0
 	switch {
 	case err != nil:
-		t.n.reply(c.request, response{err: err})
+		le.n.reply(c.request, response{err: err})
 	case res.Outcome == table.Granted:
-		t.grant(c, res.Lease)
+		le.grant(c, res.Lease)
 	case res.Outcome == table.Repeated:
-		w := &t.deadlines[name]
-		t.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited || w.waited}})
-	case res.Outcome == table.Rejected && c.request.wait && !t.stopped && !slices.Contains(t.withdrawn, c.request.attempt):
+		w := &le.deadlines[name]
+		le.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited || w.waited}})
+	case res.Outcome == table.Rejected && c.request.wait && !le.stopped && !slices.Contains(le.withdrawn, c.request.attempt):
 		c.waited = true
 		q.waiting = append([]*pendingAcquire{c}, q.waiting...) // back to the front
 	default:
-		t.n.reply(c.request, response{err: errHeld})
+		le.n.reply(c.request, response{err: errHeld})
 	}
 }
 
 // grant sets a new lease's first deadline and responds (section 3, S45).
-func (t *lessor) grant(c *pendingAcquire, l *leases.Lease) {
+func (le *lessor) grant(c *pendingAcquire, l *leases.Lease) {
 	ttl := l.TTL
-	if c.waited && t.n.s.rules.On(rules.FirstDeadline) {
+	if c.waited && le.n.s.rules.On(rules.FirstDeadline) {
 		ttl = min(ttl, leases.FirstDeadline)
 	}
-	t.track(l, t.n.clock().Add(leases.AddDrift(ttl)), c.waited)
-	t.n.reply(c.request, response{grant: leases.Grant{Token: l.Token, Waited: c.waited}})
+	le.track(l, le.n.clock().Add(leases.AddDrift(ttl)), c.waited)
+	le.n.reply(c.request, response{grant: leases.Grant{Token: l.Token, Waited: c.waited}})
 }

@@ -339,7 +339,7 @@ func TestDrainFailsWaitersAndAwaitsInflightOps(t *testing.T) {
 				t.Errorf("in-flight acquire: %v", a.err)
 			}
 		}
-		time.Sleep(2 * leases.AddDrift(time.Minute)) // nothing is expired any more
+		time.Sleep(2 * leases.AddDrift(time.Minute)) // leases no longer expire
 		if len(q.log.entries) != 0 {
 			t.Error("something was proposed")
 		}

@@ -34,10 +34,10 @@ func (p *positionUpdates) moved(name string) {
 }
 
 // notifyPosition sends a waiter its 1-based position if it changed.
-func (c *pendingAcquire) notifyPosition(position int) {
-	if c.position != position {
-		c.position = position
-		c.session.notify(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: position})
+func (p *pendingAcquire) notifyPosition(position int) {
+	if p.position != position {
+		p.position = position
+		p.session.notify(leases.Queued{Name: p.Name, Attempt: p.Attempt, Position: position})
 	}
 }
 

@@ -304,14 +304,14 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 }
 
 // mismatch rejects a retry whose parameters differ from the original request.
-func (c *pendingAcquire) mismatch(retry *pendingAcquire) error {
+func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
 	switch {
-	case c.TTL != retry.TTL:
-		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + c.TTL.String()}
-	case string(c.Attributes) != string(retry.Attributes):
+	case p.TTL != retry.TTL:
+		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String()}
+	case string(p.Attributes) != string(retry.Attributes):
 		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's original value"}
-	case c.Owner != retry.Owner:
-		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + c.Owner.String()}
+	case p.Owner != retry.Owner:
+		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String()}
 	}
 	return nil
 }
@@ -374,10 +374,10 @@ func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 }
 
 // op returns the op that grants the request.
-func (c *pendingAcquire) op(kind table.Kind) table.Op {
+func (p *pendingAcquire) op(kind table.Kind) table.Op {
 	return table.Op{
-		Kind: kind, Name: c.Name, Session: c.session.id, Attempt: c.Attempt, TTL: c.TTL,
-		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(),
+		Kind: kind, Name: p.Name, Session: p.session.id, Attempt: p.Attempt, TTL: p.TTL,
+		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(),
 	}
 }
 

@@ -37,24 +37,24 @@ func newQuorumChecker(c clock.Clock, set rules.Set, timeout time.Duration, check
 
 // wait waits for a check that starts after the call, and returns its start time. Errors match
 // leases.ErrNoQuorum, leases.ErrUnavailable or, if ctx ends first, leases.ErrUnknownOutcome.
-func (r *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
-	if !r.rules.On(rules.QuorumCheck) {
-		return r.clock.Now(), nil
+func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
+	if !q.rules.On(rules.QuorumCheck) {
+		return q.clock.Now(), nil
 	}
-	r.mu.Lock()
-	joined := r.waiting
-	if !r.rules.On(rules.QuorumCheckFreshness) && r.running != nil {
-		joined = r.running
+	q.mu.Lock()
+	joined := q.waiting
+	if !q.rules.On(rules.QuorumCheckFreshness) && q.running != nil {
+		joined = q.running
 	}
 	if joined == nil {
 		joined = &quorumCheck{done: make(chan struct{})}
-		r.waiting = joined
+		q.waiting = joined
 		select {
-		case r.wake <- struct{}{}:
+		case q.wake <- struct{}{}:
 		default:
 		}
 	}
-	r.mu.Unlock()
+	q.mu.Unlock()
 	select {
 	case <-joined.done:
 		return joined.start, joined.err
@@ -64,39 +64,39 @@ func (r *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 }
 
 // run performs checks until ctx ends, then fails all waiters with stopped.
-func (r *quorumChecker) run(ctx context.Context, stopped error) {
+func (q *quorumChecker) run(ctx context.Context, stopped error) {
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
-		case <-r.wake:
-			r.runOne(ctx)
+		case <-q.wake:
+			q.runOne(ctx)
 		}
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.waiting != nil {
-		r.waiting.err = stopped
-		close(r.waiting.done)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.waiting != nil {
+		q.waiting.err = stopped
+		close(q.waiting.done)
 	}
 	// Later calls to wait fail immediately.
-	r.waiting = &quorumCheck{err: stopped, done: make(chan struct{})}
-	close(r.waiting.done)
+	q.waiting = &quorumCheck{err: stopped, done: make(chan struct{})}
+	close(q.waiting.done)
 }
 
-func (r *quorumChecker) runOne(ctx context.Context) {
-	r.mu.Lock()
-	current := r.waiting
-	r.waiting, r.running = nil, current
-	r.mu.Unlock()
+func (q *quorumChecker) runOne(ctx context.Context) {
+	q.mu.Lock()
+	current := q.waiting
+	q.waiting, q.running = nil, current
+	q.mu.Unlock()
 	if current == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.timeout)
+	ctx, cancel := context.WithTimeout(ctx, q.timeout)
 	defer cancel()
-	current.start = r.clock.Now()
-	current.err = r.check(ctx)
-	r.mu.Lock()
-	r.running = nil
-	r.mu.Unlock()
+	current.start = q.clock.Now()
+	current.err = q.check(ctx)
+	q.mu.Lock()
+	q.running = nil
+	q.mu.Unlock()
 	close(current.done)
 }

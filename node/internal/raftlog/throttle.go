@@ -20,7 +20,7 @@ type throttle struct {
 }
 
 // allow reports whether to log a message, and how many repeats were suppressed before it.
-func (s *throttle) allow(level slog.Level, msg string, args []any) (ok bool, suppressed int) {
+func (t *throttle) allow(level slog.Level, msg string, args []any) (ok bool, suppressed int) {
 	if level < slog.LevelWarn {
 		return true, 0
 	}
@@ -30,18 +30,18 @@ func (s *throttle) allow(level slog.Level, msg string, args []any) (ok bool, sup
 			key += fmt.Sprint(args[i+1])
 		}
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	now := time.Now()
-	if now.Sub(s.last[key]) < interval {
-		s.suppressed[key]++
+	if now.Sub(t.last[key]) < interval {
+		t.suppressed[key]++
 		return false, 0
 	}
-	if s.last == nil || len(s.last) >= maxTracked {
-		s.last, s.suppressed = map[string]time.Time{}, map[string]int{}
+	if t.last == nil || len(t.last) >= maxTracked {
+		t.last, t.suppressed = map[string]time.Time{}, map[string]int{}
 	}
-	suppressed = s.suppressed[key]
-	s.last[key] = now
-	delete(s.suppressed, key)
+	suppressed = t.suppressed[key]
+	t.last[key] = now
+	delete(t.suppressed, key)
 	return true, suppressed
 }

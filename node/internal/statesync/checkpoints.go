@@ -62,12 +62,12 @@ func (s *Syncer) confirm(ctx context.Context, k checkpoints.Key, change func(don
 }
 
 // waitStored waits until the write is on disk. It returns false if ctx ends first.
-func (a writeResult) waitStored(ctx context.Context) bool {
-	if a.stored == nil {
+func (r writeResult) waitStored(ctx context.Context) bool {
+	if r.stored == nil {
 		return true
 	}
 	select {
-	case <-a.stored:
+	case <-r.stored:
 		return true
 	case <-ctx.Done():
 		return false

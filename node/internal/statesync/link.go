@@ -231,7 +231,7 @@ type outbound struct {
 	stored   <-chan struct{} // if not nil, wait for it before sending
 }
 
-func (b outbound) isEmpty() bool { return b.epoch == 0 && len(b.messages) == 0 }
+func (o outbound) isEmpty() bool { return o.epoch == 0 && len(o.messages) == 0 }
 
 // maxBatchBytes is the soft limit for messages that wait for the same disk write. Without batching,
 // each message would wait for its own write.

@@ -27,10 +27,10 @@ func newNotifier[T comparable]() notifier[T] {
 	return notifier[T]{mu: &sync.Mutex{}, subscribers: map[*subscriber[T]]struct{}{}}
 }
 
-func (a notifier[T]) changed(t T) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for f := range a.subscribers {
+func (n notifier[T]) changed(t T) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for f := range n.subscribers {
 		if f.changed == nil || !f.match(t) {
 			continue
 		}
@@ -45,28 +45,28 @@ func (a notifier[T]) changed(t T) {
 }
 
 // subscribe collects the changes that match until the returned function is called.
-func (a notifier[T]) subscribe(match func(T) bool) (*subscriber[T], func()) {
+func (n notifier[T]) subscribe(match func(T) bool) (*subscriber[T], func()) {
 	f := &subscriber[T]{wake: make(chan struct{}, 1), match: match, changed: map[T]struct{}{}}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.subscribers[f] = struct{}{}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.subscribers[f] = struct{}{}
 	return f, func() {
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		delete(a.subscribers, f)
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		delete(n.subscribers, f)
 	}
 }
 
 // take waits for changes and returns all of them. After an overflow it returns
 // leases.ErrUnavailable, and the caller must subscribe again.
-func (a notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
+func (n notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
 	select {
 	case <-f.wake:
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	if f.changed == nil {
 		return nil, &leases.UnavailableError{Reason: fmt.Sprintf("fell behind by more than %d changes: restart the watch, and read faster or watch fewer keys", maxBacklog)}
 	}

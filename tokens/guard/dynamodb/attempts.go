@@ -118,21 +118,21 @@ func isTransient(err error) bool {
 }
 
 // wrap returns the call's error with the sentinel for its outcome.
-func (a result) wrap() error {
+func (r result) wrap() error {
 	switch {
-	case a.err == nil || a.outcome == lost:
-		return a.err
-	case a.outcome == unsent:
-		return a.mark(fmt.Errorf("%w: %w", guard.ErrNotSent, a.err))
-	case a.outcome == busy:
-		return a.mark(fmt.Errorf("%w: %w", guard.ErrBusy, a.err))
+	case r.err == nil || r.outcome == lost:
+		return r.err
+	case r.outcome == unsent:
+		return r.mark(fmt.Errorf("%w: %w", guard.ErrNotSent, r.err))
+	case r.outcome == busy:
+		return r.mark(fmt.Errorf("%w: %w", guard.ErrBusy, r.err))
 	}
-	return a.mark(fmt.Errorf("%w: %w", items.ErrRejected, a.err))
+	return r.mark(fmt.Errorf("%w: %w", items.ErrRejected, r.err))
 }
 
 // mark adds items.ErrRetried to err if an earlier attempt may have been applied.
-func (a result) mark(err error) error {
-	if !a.retried {
+func (r result) mark(err error) error {
+	if !r.retried {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", err, items.ErrRetried)

@@ -71,9 +71,9 @@ func (s *store) check(ctx context.Context) error {
 var authErrors = []string{"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException"}
 
 // denied reports whether the request was rejected permanently.
-func (a result) denied() bool {
-	apiErr, ok := errors.AsType[smithy.APIError](a.err)
-	return a.outcome == rejected && ok && !slices.Contains(authErrors, apiErr.ErrorCode())
+func (r result) denied() bool {
+	apiErr, ok := errors.AsType[smithy.APIError](r.err)
+	return r.outcome == rejected && ok && !slices.Contains(authErrors, apiErr.ErrorCode())
 }
 
 func (s *store) checkTable(t *types.TableDescription) error {

@@ -32,16 +32,16 @@ type ackTracker struct {
 	acked tokens.Token
 }
 
-func (r *ackTracker) highest() tokens.Token {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.acked
+func (a *ackTracker) highest() tokens.Token {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.acked
 }
 
-func (r *ackTracker) record(t tokens.Token) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.acked = max(r.acked, t)
+func (a *ackTracker) record(t tokens.Token) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.acked = max(a.acked, t)
 }
 
 // writers runs 64 holders concurrently. Each writes twice.

@@ -31,24 +31,24 @@ type memoryGuard struct {
 	scope  string
 }
 
-func (c *memoryGuard) Scope() string { return c.scope }
+func (g *memoryGuard) Scope() string { return g.scope }
 
-func (c *memoryGuard) Claim(ctx context.Context, _ ...string) error {
-	f, err := guard.From(ctx, c.scope)
+func (g *memoryGuard) Claim(ctx context.Context, _ ...string) error {
+	f, err := guard.From(ctx, g.scope)
 	if err != nil {
 		return err
 	}
-	c.memory.mu.Lock()
-	defer c.memory.mu.Unlock()
-	if seen := c.memory.highest[c.scope]; seen > f.Token {
-		return &guard.StaleError{Scope: c.scope, Offered: f.Token, Seen: seen}
+	g.memory.mu.Lock()
+	defer g.memory.mu.Unlock()
+	if seen := g.memory.highest[g.scope]; seen > f.Token {
+		return &guard.StaleError{Scope: g.scope, Offered: f.Token, Seen: seen}
 	}
-	c.memory.highest[c.scope] = f.Token
+	g.memory.highest[g.scope] = f.Token
 	return nil
 }
 
-func (c *memoryGuard) HighestToken(context.Context, ...string) (tokens.Token, error) {
-	c.memory.mu.Lock()
-	defer c.memory.mu.Unlock()
-	return c.memory.highest[c.scope], nil
+func (g *memoryGuard) HighestToken(context.Context, ...string) (tokens.Token, error) {
+	g.memory.mu.Lock()
+	defer g.memory.mu.Unlock()
+	return g.memory.highest[g.scope], nil
 }

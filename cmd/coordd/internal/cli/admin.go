@@ -28,40 +28,40 @@ type AdminFlags struct {
 // AdminTimeout is the default --timeout of most admin commands.
 const AdminTimeout = 15 * time.Second
 
-func (o *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
-	fs.StringVar(&o.DataDir, "data-dir", "", "data `directory` of any member on this machine")
-	fs.StringVar(&o.Socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
-	fs.DurationVar(&o.Timeout, "timeout", timeout, "time limit for the operation")
+func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
+	fs.StringVar(&f.DataDir, "data-dir", "", "data `directory` of any member on this machine")
+	fs.StringVar(&f.Socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	fs.DurationVar(&f.Timeout, "timeout", timeout, "time limit for the operation")
 }
 
 // Run calls the node, and retries until --timeout while the cluster has no leader.
-func (o *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1.AdminClient) error) error {
-	if o.Timeout <= 0 {
-		return Usagef("invalid --timeout %v: want more than 0s", o.Timeout)
+func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1.AdminClient) error) error {
+	if f.Timeout <= 0 {
+		return Usagef("invalid --timeout %v: want more than 0s", f.Timeout)
 	}
-	path := o.Socket
+	path := f.Socket
 	if path == "" {
-		if o.DataDir == "" {
+		if f.DataDir == "" {
 			return Usagef("--data-dir (or %s) is required: pass the data directory of a local node, or use --admin-socket", EnvName("data-dir"))
 		}
-		path = filepath.Join(o.DataDir, node.AdminSocketName)
+		path = filepath.Join(f.DataDir, node.AdminSocketName)
 	}
 	conn, err := transport.NewClientConn("coordd", nil, unixSocket(path))
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, o.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	for pause := MinRetryDelay; ; pause = min(2*pause, MaxRetryDelay) {
 		err := call(ctx, adminv1.NewAdminClient(conn))
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
-			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, o.Timeout))
-		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (o.RetryUnavailable || late):
+			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, f.Timeout))
+		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late):
 			if !Sleep(ctx, pause) {
-				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(o.Timeout, "--timeout")))
+				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(f.Timeout, "--timeout")))
 			}
 		default:
 			return err

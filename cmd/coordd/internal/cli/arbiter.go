@@ -37,25 +37,25 @@ const arbiterPrefix = "arbiter-"
 
 // Register adds the flags for a command that runs nodes. name is the default cluster name. kinds
 // lists the values of --arbiter, default first.
-func (s *ArbiterFlags) Register(fs *pflag.FlagSet, name string, kinds ...string) {
-	s.Kind = NewChoice(kinds...)
-	fs.Var(&s.Kind, "arbiter", "arbiter type")
-	s.registerName(fs, arbiterPrefix, name)
-	s.registerStore(fs, arbiterPrefix)
+func (a *ArbiterFlags) Register(fs *pflag.FlagSet, name string, kinds ...string) {
+	a.Kind = NewChoice(kinds...)
+	fs.Var(&a.Kind, "arbiter", "arbiter type")
+	a.registerName(fs, arbiterPrefix, name)
+	a.registerStore(fs, arbiterPrefix)
 }
 
 // RegisterBare adds the flags without their prefix. They keep the prefixed environment variables.
-func (s *ArbiterFlags) RegisterBare(fs *pflag.FlagSet) {
-	s.Kind = NewChoice(DynamoDBArbiter)
-	s.registerStore(fs, "")
+func (a *ArbiterFlags) RegisterBare(fs *pflag.FlagSet) {
+	a.Kind = NewChoice(DynamoDBArbiter)
+	a.registerStore(fs, "")
 	for _, name := range []string{"table", "region", "endpoint", "profile"} {
 		shareEnv(fs, name)
 	}
 }
 
 // RegisterBareName adds --name in the same way as RegisterBare.
-func (s *ArbiterFlags) RegisterBareName(fs *pflag.FlagSet) {
-	s.registerName(fs, "", DefaultCluster)
+func (a *ArbiterFlags) RegisterBareName(fs *pflag.FlagSet) {
+	a.registerName(fs, "", DefaultCluster)
 	shareEnv(fs, "name")
 }
 
@@ -64,24 +64,24 @@ func shareEnv(fs *pflag.FlagSet, name string) {
 	fs.Lookup(name).Annotations = map[string][]string{EnvAnnotation: {EnvName(arbiterPrefix + name)}}
 }
 
-func (s *ArbiterFlags) registerName(fs *pflag.FlagSet, prefix, defaultValue string) {
+func (a *ArbiterFlags) registerName(fs *pflag.FlagSet, prefix, defaultValue string) {
 	usage := "cluster `name` within the table"
 	if defaultValue == "" {
 		usage += " (default: random)"
 	}
-	fs.StringVar(&s.Name, prefix+"name", defaultValue, usage)
+	fs.StringVar(&a.Name, prefix+"name", defaultValue, usage)
 }
 
-func (s *ArbiterFlags) registerStore(fs *pflag.FlagSet, prefix string) {
-	fs.StringVar(&s.Table, prefix+"table", defaultTable, "DynamoDB `table`")
-	fs.StringVar(&s.Region, prefix+"region", "", "AWS `region` (default: from the AWS configuration)")
-	fs.StringVar(&s.Endpoint, prefix+"endpoint", "", "custom DynamoDB `URL`, such as an emulator's")
-	fs.StringVar(&s.profile, prefix+"profile", "", "AWS configuration `profile`")
+func (a *ArbiterFlags) registerStore(fs *pflag.FlagSet, prefix string) {
+	fs.StringVar(&a.Table, prefix+"table", defaultTable, "DynamoDB `table`")
+	fs.StringVar(&a.Region, prefix+"region", "", "AWS `region` (default: from the AWS configuration)")
+	fs.StringVar(&a.Endpoint, prefix+"endpoint", "", "custom DynamoDB `URL`, such as an emulator's")
+	fs.StringVar(&a.profile, prefix+"profile", "", "AWS configuration `profile`")
 }
 
 // Unused returns the arbiter flags that are set although --arbiter is not.
-func (s *ArbiterFlags) Unused(fs *pflag.FlagSet) (names []string) {
-	if s.Enabled() || fs.Changed("arbiter") {
+func (a *ArbiterFlags) Unused(fs *pflag.FlagSet) (names []string) {
+	if a.Enabled() || fs.Changed("arbiter") {
 		return nil
 	}
 	for _, name := range []string{"table", "name", "region", "endpoint", "profile"} {
@@ -93,17 +93,17 @@ func (s *ArbiterFlags) Unused(fs *pflag.FlagSet) (names []string) {
 }
 
 // Enabled reports whether an arbiter is selected.
-func (s *ArbiterFlags) Enabled() bool { return s.Kind.Value != NoArbiter }
+func (a *ArbiterFlags) Enabled() bool { return a.Kind.Value != NoArbiter }
 
 // Open returns the selected store, or nil for none. Close it with CloseStore.
-func (s *ArbiterFlags) Open(ctx context.Context, log *slog.Logger) (arbiter.Store, error) {
-	switch s.Kind.Value {
+func (a *ArbiterFlags) Open(ctx context.Context, log *slog.Logger) (arbiter.Store, error) {
+	switch a.Kind.Value {
 	case NoArbiter:
 		return nil, nil
 	case MemoryArbiter:
 		return arbiter.NewMemory(), nil
 	}
-	table, err := s.DynamoDB(ctx, log)
+	table, err := a.DynamoDB(ctx, log)
 	if err != nil {
 		return nil, err
 	}
@@ -111,9 +111,9 @@ func (s *ArbiterFlags) Open(ctx context.Context, log *slog.Logger) (arbiter.Stor
 }
 
 // DynamoDB returns the DynamoDB store without sending a request.
-func (s *ArbiterFlags) DynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.Store, error) {
+func (a *ArbiterFlags) DynamoDB(ctx context.Context, log *slog.Logger) (*dynamodb.Store, error) {
 	table, err := dynamodb.Open(ctx, dynamodb.Config{
-		Table: s.Table, Endpoint: s.Endpoint, Region: s.Region, Profile: s.profile, Timeout: s.Timeout, Log: log,
+		Table: a.Table, Endpoint: a.Endpoint, Region: a.Region, Profile: a.profile, Timeout: a.Timeout, Log: log,
 	})
 	if err != nil {
 		return nil, Usagef("invalid arbiter configuration: %w", err)
@@ -122,13 +122,13 @@ func (s *ArbiterFlags) DynamoDB(ctx context.Context, log *slog.Logger) (*dynamod
 }
 
 // ShowCommand returns the coordd arguments that show this arbiter, or "" unless it is DynamoDB.
-func (s *ArbiterFlags) ShowCommand() string {
-	if s.Kind.Value != DynamoDBArbiter {
+func (a *ArbiterFlags) ShowCommand() string {
+	if a.Kind.Value != DynamoDBArbiter {
 		return ""
 	}
-	line := "arbiter show --name " + s.Name
+	line := "arbiter show --name " + a.Name
 	for _, f := range []struct{ name, value, defaultValue string }{
-		{"table", s.Table, defaultTable}, {"region", s.Region, ""}, {"endpoint", s.Endpoint, ""}, {"profile", s.profile, ""},
+		{"table", a.Table, defaultTable}, {"region", a.Region, ""}, {"endpoint", a.Endpoint, ""}, {"profile", a.profile, ""},
 	} {
 		if f.value != f.defaultValue {
 			line += " --" + f.name + " " + f.value

@@ -96,15 +96,15 @@ type Outage struct {
 
 // ShouldWarn records the result of a try. It returns true once per outage, when the outage has
 // lasted longer than an election normally does.
-func (s *Outage) ShouldWarn(err error) bool {
+func (o *Outage) ShouldWarn(err error) bool {
 	now := clock.System().Now()
 	switch {
 	case !Retryable(err):
-		*s = Outage{}
-	case s.Since == 0:
-		s.Since = now
-	case !s.warned && now.Sub(s.Since) > 2*ProbeInterval:
-		s.warned = true
+		*o = Outage{}
+	case o.Since == 0:
+		o.Since = now
+	case !o.warned && now.Sub(o.Since) > 2*ProbeInterval:
+		o.warned = true
 		return true
 	}
 	return false

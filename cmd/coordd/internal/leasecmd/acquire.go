@@ -114,44 +114,44 @@ type acquirer struct {
 }
 
 // validate generates the missing IDs and validates the request.
-func (c *acquirer) validate() error {
-	if !c.attempt.IsZero() && c.session.IsZero() {
+func (a *acquirer) validate() error {
+	if !a.attempt.IsZero() && a.session.IsZero() {
 		return cli.Usagef("--session (or %s) is required with --attempt", cli.EnvName("session"))
 	}
-	if c.session.IsZero() {
-		c.session = leases.NewID()
+	if a.session.IsZero() {
+		a.session = leases.NewID()
 	}
-	c.newAttempt()
-	return c.request.Validate()
+	a.newAttempt()
+	return a.request.Validate()
 }
 
-func (c *acquirer) newAttempt() {
-	c.request.Attempt, c.sent, c.maybeGranted = c.attempt, 0, false
-	if c.attempt.IsZero() {
-		c.request.Attempt = leases.NewID()
+func (a *acquirer) newAttempt() {
+	a.request.Attempt, a.sent, a.maybeGranted = a.attempt, 0, false
+	if a.attempt.IsZero() {
+		a.request.Attempt = leases.NewID()
 	}
 }
 
 // run acquires the lease and prints it. If either step fails, it withdraws the attempt.
-func (c *acquirer) run(ctx context.Context, print func(AcquiredView) error) error {
+func (a *acquirer) run(ctx context.Context, print func(AcquiredView) error) error {
 	ctx, stop := cli.CancelOnSignal(ctx)
 	defer stop()
-	defer c.disconnect()
-	grant, err := c.acquire(ctx)
+	defer a.disconnect()
+	grant, err := a.acquire(ctx)
 	if ctx.Err() != nil { // possibly after the grant
 		err = context.Cause(ctx)
 	}
 	if err == nil {
-		err = print(c.view(grant))
+		err = print(a.view(grant))
 	}
 	if err == nil {
 		return nil
 	}
 	sig, signal := errors.AsType[*cli.SignalError](err)
 	if signal {
-		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), c.request.Name))
+		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), a.request.Name))
 	}
-	if left := c.withdraw(ctx); left != nil {
+	if left := a.withdraw(ctx); left != nil {
 		err = fmt.Errorf("%w; %w", err, left)
 	}
 	if signal && sig.Signal == unix.SIGINT {
@@ -161,34 +161,34 @@ func (c *acquirer) run(ctx context.Context, print func(AcquiredView) error) erro
 }
 
 // acquire finds a serving node and sends the request until its outcome is known.
-func (c *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) {
-	search, cancel := cli.WithTimeout(ctx, c.timeout)
+func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) {
+	search, cancel := cli.WithTimeout(ctx, a.timeout)
 	defer cancel()
-	err = cli.Retry(search, c.timeout, "--timeout", func(ctx context.Context) error {
-		_, err := c.connect(ctx)
+	err = cli.Retry(search, a.timeout, "--timeout", func(ctx context.Context) error {
+		_, err := a.connect(ctx)
 		return err
 	})
 	if err != nil {
 		return grant, err
 	}
-	if c.wait == 0 {
+	if a.wait == 0 {
 		ctx = search
 	}
-	limit, flag, end := c.timeout, "--timeout", clock.System().Now()
-	if c.wait > 0 {
-		limit, flag, end = c.wait, "--wait", end.Add(c.wait)
+	limit, flag, end := a.timeout, "--timeout", clock.System().Now()
+	if a.wait > 0 {
+		limit, flag, end = a.wait, "--wait", end.Add(a.wait)
 		limit = max(limit, limit+responseMargin) // Forever would overflow
 	}
 	err = cli.Retry(ctx, limit, flag, func(ctx context.Context) error {
-		s, err := c.connect(ctx)
+		s, err := a.connect(ctx)
 		if err == nil {
-			grant, err = c.send(ctx, s, end)
+			grant, err = a.send(ctx, s, end)
 		}
 		if cli.Retryable(err) {
-			c.disconnect() // the next try may pick another node
+			a.disconnect() // the next try may pick another node
 		}
-		if c.outage.ShouldWarn(err) {
-			c.infof("%v; retrying", err)
+		if a.outage.ShouldWarn(err) {
+			a.infof("%v; retrying", err)
 		}
 		return err
 	})
@@ -196,29 +196,29 @@ func (c *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 }
 
 // connect returns the open stream, or opens one.
-func (c *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
-	if c.stream == nil {
-		c.stream, err = c.backend.Open(ctx, c.session, c.onEvent)
+func (a *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
+	if a.stream == nil {
+		a.stream, err = a.backend.Open(ctx, a.session, a.onEvent)
 	}
-	return c.stream, err
+	return a.stream, err
 }
 
-func (c *acquirer) disconnect() {
-	if c.stream != nil {
-		c.stream.Close()
-		c.stream = nil
+func (a *acquirer) disconnect() {
+	if a.stream != nil {
+		a.stream.Close()
+		a.stream = nil
 	}
 }
 
 // send sends the request once. It may wait in the queue until end.
-func (c *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
+func (a *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
 	now := clock.System().Now()
-	if c.sent == 0 {
-		c.sent = now
+	if a.sent == 0 {
+		a.sent = now
 	}
-	req := c.request
+	req := a.request
 	switch left := end.Sub(now); {
-	case c.wait == leases.Forever:
+	case a.wait == leases.Forever:
 		req.Wait = leases.Forever
 	case left > 0:
 		req.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
@@ -228,91 +228,91 @@ func (c *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant
 		defer cancel()
 	}
 	grant, err := s.Acquire(ctx, req)
-	c.maybeGranted = c.maybeGranted || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
+	a.maybeGranted = a.maybeGranted || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
 	if err != nil {
 		return grant, err
 	}
-	return grant, c.confirm(ctx, s, grant)
+	return grant, a.confirm(ctx, s, grant)
 }
 
 // confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
 // The TTL counts from the attempt's first request, whose time is unknown with --attempt.
-func (c *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
-	valid, now := leases.SubDrift(c.request.TTL), clock.System().Now()
-	c.deadline = c.sent.Add(valid)
-	if !grant.Waited && c.attempt.IsZero() && c.deadline.Sub(now) >= valid/2 {
+func (a *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
+	valid, now := leases.SubDrift(a.request.TTL), clock.System().Now()
+	a.deadline = a.sent.Add(valid)
+	if !grant.Waited && a.attempt.IsZero() && a.deadline.Sub(now) >= valid/2 {
 		return nil
 	}
 	ctx, cancel := cli.WithRequestTimeout(ctx)
 	defer cancel()
-	err := renew(ctx, s, leases.Ref{Name: c.request.Name, Token: grant.Token})
-	c.deadline = now.Add(valid)
+	err := renew(ctx, s, leases.Ref{Name: a.request.Name, Token: grant.Token})
+	a.deadline = now.Add(valid)
 	switch {
-	case errors.Is(err, leases.ErrNotHeld) && c.attempt.IsZero():
-		_ = s.Withdraw(ctx, c.request.Name, c.request.Attempt) // an earlier request may still be in flight
-		c.newAttempt()
+	case errors.Is(err, leases.ErrNotHeld) && a.attempt.IsZero():
+		_ = s.Withdraw(ctx, a.request.Name, a.request.Attempt) // an earlier request may still be in flight
+		a.newAttempt()
 		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease ended before it was confirmed: %v", err)}
-	case err == nil && !clock.System().Now().Before(c.deadline):
+	case err == nil && !clock.System().Now().Before(a.deadline):
 		return fmt.Errorf("%w: the lease was confirmed too late", leases.ErrUnknownOutcome)
 	}
 	return err
 }
 
 // onEvent prints the queue position once.
-func (c *acquirer) onEvent(e leases.Event) {
+func (a *acquirer) onEvent(e leases.Event) {
 	q, ok := e.(leases.Queued)
 	if !ok {
 		return
 	}
-	c.mu.Lock()
-	printed := c.queued
-	c.queued = true
-	c.mu.Unlock()
+	a.mu.Lock()
+	printed := a.queued
+	a.queued = true
+	a.mu.Unlock()
 	if !printed {
-		c.infof("waiting for lease %q at position %d in the queue", q.Name, q.Position)
+		a.infof("waiting for lease %q at position %d in the queue", q.Name, q.Position)
 	}
 }
 
-func (c *acquirer) infof(format string, args ...any) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	fmt.Fprintf(c.stderr, "coordd: "+format+"\n", args...)
+func (a *acquirer) infof(format string, args ...any) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	fmt.Fprintf(a.stderr, "coordd: "+format+"\n", args...)
 }
 
 // withdraw cancels a generated attempt that may have been granted. It returns an error if the lease
 // may still be held.
-func (c *acquirer) withdraw(ctx context.Context) error {
+func (a *acquirer) withdraw(ctx context.Context) error {
 	switch {
-	case !c.maybeGranted:
+	case !a.maybeGranted:
 		return nil
-	case !c.attempt.IsZero():
+	case !a.attempt.IsZero():
 		return errors.New("the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire")
 	}
 	err := cli.Retry(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
-		s, err := c.connect(ctx)
+		s, err := a.connect(ctx)
 		if err != nil {
 			return err
 		}
 		one, cancel := cli.WithRequestTimeout(ctx)
 		defer cancel()
-		if err = s.Withdraw(one, c.request.Name, c.request.Attempt); cli.Retryable(err) {
-			c.disconnect()
+		if err = s.Withdraw(one, a.request.Name, a.request.Attempt); cli.Retryable(err) {
+			a.disconnect()
 		}
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(c.request.TTL))
+		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(a.request.TTL))
 	}
 	return nil
 }
 
-func (c *acquirer) view(g leases.Grant) AcquiredView {
+func (a *acquirer) view(g leases.Grant) AcquiredView {
 	return AcquiredView{
-		Ref:        leases.Ref{Name: c.request.Name, Token: g.Token},
-		Session:    c.session,
-		Attempt:    c.request.Attempt,
-		TTLMS:      uint32(c.request.TTL / time.Millisecond),
-		ValidMS:    max(c.deadline.Sub(clock.System().Now()), 0).Milliseconds(),
+		Ref:        leases.Ref{Name: a.request.Name, Token: g.Token},
+		Session:    a.session,
+		Attempt:    a.request.Attempt,
+		TTLMS:      uint32(a.request.TTL / time.Millisecond),
+		ValidMS:    max(a.deadline.Sub(clock.System().Now()), 0).Milliseconds(),
 		Waited:     g.Waited,
 		AcquiredAt: cli.OptionalTime(g.AcquiredAt),
 	}

@@ -70,21 +70,21 @@ type watcher struct {
 }
 
 // run never returns nil.
-func (f *watcher) run(ctx context.Context, c *client.Client, listed bool) error {
+func (w *watcher) run(ctx context.Context, c *client.Client, listed bool) error {
 	if listed {
-		if err := f.list(ctx, c); err != nil {
+		if err := w.list(ctx, c); err != nil {
 			return err
 		}
 	}
-	ctx, search, end := cli.WithIdleTimeout(ctx, f.timeout)
+	ctx, search, end := cli.WithIdleTimeout(ctx, w.timeout)
 	defer end()
-	for batch, err := range c.Watch(ctx, f.prefix, client.From(f.at)) {
+	for batch, err := range c.Watch(ctx, w.prefix, client.From(w.at)) {
 		if errors.Is(err, leases.ErrMissed) {
 			err = fmt.Errorf("%w (coordd lease watch --list)", err)
 		}
 		if err == nil {
 			search.Stop()
-			err = f.printBatch(batch)
+			err = w.printBatch(batch)
 		}
 		if err != nil {
 			return err
@@ -94,14 +94,14 @@ func (f *watcher) run(ctx context.Context, c *client.Client, listed bool) error 
 }
 
 // list prints the held leases and sets the watch's starting position.
-func (f *watcher) list(ctx context.Context, c *client.Client) error {
-	page, err := list(ctx, c, f.timeout, f.prefix, "", 0)
+func (w *watcher) list(ctx context.Context, c *client.Client) error {
+	page, err := list(ctx, c, w.timeout, w.prefix, "", 0)
 	if err != nil {
 		return err
 	}
-	f.at = page.At
+	w.at = page.At
 	for _, s := range page.Leases {
-		err := f.print(ChangeView{
+		err := w.print(ChangeView{
 			Kind: "held", Name: s.Name, Token: s.Token, Owner: &s.Owner,
 			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes, AcquiredAt: cli.OptionalTime(s.AcquiredAt),
 		})
@@ -112,24 +112,24 @@ func (f *watcher) list(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-func (f *watcher) printBatch(b leases.Batch) error {
-	if !f.started {
-		f.started = true
-		if err := f.print(ChangeView{At: b.At.String(), Kind: "watching"}); err != nil {
+func (w *watcher) printBatch(b leases.Batch) error {
+	if !w.started {
+		w.started = true
+		if err := w.print(ChangeView{At: b.At.String(), Kind: "watching"}); err != nil {
 			return err
 		}
-		f.at = b.At
+		w.at = b.At
 	}
 	for i, c := range b.Changes {
-		at := f.at // the epoch of positions within a batch is unknown
+		at := w.at // the epoch of positions within a batch is unknown
 		if i == len(b.Changes)-1 {
 			at = b.At
 		}
-		if err := f.print(ViewChange(c, at)); err != nil {
+		if err := w.print(ViewChange(c, at)); err != nil {
 			return err
 		}
 	}
-	f.at = b.At
+	w.at = b.At
 	return nil
 }
 

@@ -247,15 +247,15 @@ type checkpointEditor struct {
 	wait cli.WaitFlag
 }
 
-func (h *checkpointEditor) register(fs *pflag.FlagSet) {
-	fs.Var(&h.wait, "wait", "how long to wait if the lease is held")
-	h.conn.Register(fs)
+func (e *checkpointEditor) register(fs *pflag.FlagSet) {
+	fs.Var(&e.wait, "wait", "how long to wait if the lease is held")
+	e.conn.Register(fs)
 }
 
 // write calls the given function while it holds the lease.
-func (h *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
-	err = h.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		lease, err := h.acquire(ctx, c, key.Lease)
+func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
+	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		lease, err := e.acquire(ctx, c, key.Lease)
 		if err != nil {
 			return err
 		}
@@ -277,13 +277,13 @@ func (h *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confi
 	return v, err
 }
 
-func (h *checkpointEditor) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
-	if h.wait == 0 {
+func (e *checkpointEditor) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
+	if e.wait == 0 {
 		return c.TryAcquire(ctx, name)
 	}
-	if h.wait != cli.WaitFlag(leases.Forever) {
+	if e.wait != cli.WaitFlag(leases.Forever) {
 		var cancel context.CancelFunc
-		ctx, cancel = cli.WithFlagTimeout(ctx, time.Duration(h.wait), "--wait")
+		ctx, cancel = cli.WithFlagTimeout(ctx, time.Duration(e.wait), "--wait")
 		defer cancel()
 	}
 	return c.Acquire(ctx, name)
@@ -356,13 +356,13 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 }
 
 // drop discards versions. It does not need the lease.
-func (h *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
-	err = h.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+func (e *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
+	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
 			return err
 		}
-		return cli.Retry(ctx, h.conn.Timeout, "--timeout", func(ctx context.Context) error {
+		return cli.Retry(ctx, e.conn.Timeout, "--timeout", func(ctx context.Context) error {
 			r, err := b.Drop(ctx, k, dots, confirm)
 			if err != nil {
 				return err
@@ -376,8 +376,8 @@ func (h *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []v
 }
 
 // take replaces both the winner and version d with the value of d.
-func (h *checkpointEditor) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
-	return h.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
+func (e *checkpointEditor) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
+	return e.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
 		return c.Take(ctx, d)
 	})
 }

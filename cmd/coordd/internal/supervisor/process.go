@@ -92,31 +92,31 @@ func catchSignals() {
 var errLate = errors.New("too late")
 
 // start runs the command unless the first deadline is too close.
-func (w *process) start(requests *os.File, l Limits, path string, argv []string) error {
+func (p *process) start(requests *os.File, l Limits, path string, argv []string) error {
 	if err := becomeSubreaper(); err != nil {
 		return err
 	}
 	var err error
-	if w.alarm, err = newAlarm(); err != nil {
+	if p.alarm, err = newAlarm(); err != nil {
 		return err
 	}
 	first, err := readFrame(requests)
 	if err != nil {
 		return errLate
 	}
-	w.plan = newPlan(l, clock.Instant(first.value))
-	if step, _ := w.plan.next(clock.System().Now()); step != wait {
+	p.plan = newPlan(l, clock.Instant(first.value))
+	if step, _ := p.plan.next(clock.System().Now()); step != wait {
 		return errLate
 	}
 	attr := &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: commandAttr()}
-	if w.tree.command, err = syscall.ForkExec(path, argv, attr); err != nil {
+	if p.tree.command, err = syscall.ForkExec(path, argv, attr); err != nil {
 		return &exec.Error{Name: path, Err: err}
 	}
-	w.plan.end = l.end(clock.System().Now())
-	w.tree.stopped = func(by syscall.Signal) { w.report(reportStopped, int64(by)) }
-	w.report(reportStarted, int64(w.tree.command))
+	p.plan.end = l.end(clock.System().Now())
+	p.tree.stopped = func(by syscall.Signal) { p.report(reportStopped, int64(by)) }
+	p.report(reportStarted, int64(p.tree.command))
 	frames := make(chan frame)
-	w.requests = frames
+	p.requests = frames
 	go func() {
 		defer close(frames)
 		for {
@@ -131,89 +131,89 @@ func (w *process) start(requests *os.File, l Limits, path string, argv []string)
 }
 
 // reportFailure reports an error from start to the wrapper and returns the exit code.
-func (w *process) reportFailure(err error) int {
+func (p *process) reportFailure(err error) int {
 	var execErr *exec.Error
 	errno := unix.ENOTSUP
 	errors.As(err, &errno)
 	switch {
 	case errors.Is(err, errLate):
-		w.report(reportLate, 0)
+		p.report(reportLate, 0)
 	case errors.As(err, &execErr):
-		w.report(reportExecFailed, int64(errno))
+		p.report(reportExecFailed, int64(errno))
 	default:
-		w.report(reportSetupFailed, int64(errno))
+		p.report(reportSetupFailed, int64(errno))
 	}
 	return 1
 }
 
-func (w *process) report(k kind, value int64) { frame{k, value}.writeTo(w.reports) }
+func (p *process) report(k kind, value int64) { frame{k, value}.writeTo(p.reports) }
 
 // watch supervises the tree until no process remains.
-func (w *process) watch() {
-	for !w.tree.reap() {
+func (p *process) watch() {
+	for !p.tree.reap() {
 		now := clock.System().Now()
-		if w.tree.status != nil && !w.cleaningUp {
-			w.cleaningUp = true
-			w.plan.markTermSent(now.Add(linger))
-			w.tree.signal(unix.SIGTERM)
-			w.tree.signal(unix.SIGCONT)
+		if p.tree.status != nil && !p.cleaningUp {
+			p.cleaningUp = true
+			p.plan.markTermSent(now.Add(linger))
+			p.tree.signal(unix.SIGTERM)
+			p.tree.signal(unix.SIGCONT)
 		}
-		step, wakeAt := w.plan.next(now)
+		step, wakeAt := p.plan.next(now)
 		switch step {
 		case kill:
-			w.tree.kill()
-			w.finish()
+			p.tree.kill()
+			p.finish()
 			return
 		case term:
-			w.terminate(now)
+			p.terminate(now)
 		case wait:
-			w.alarm.set(wakeAt)
-			if !w.await() {
-				w.tree.kill()
+			p.alarm.set(wakeAt)
+			if !p.await() {
+				p.tree.kill()
 				return
 			}
 		}
 	}
-	w.finish()
+	p.finish()
 }
 
 // terminate sends SIGTERM because the lease is expiring or MaxRuntime was reached.
-func (w *process) terminate(now clock.Instant) {
-	w.expiring = !now.Before(w.plan.termAt())
-	w.timedOut = !w.expiring
-	w.plan.markTermSent(min(w.plan.killAt(), now.Add(w.plan.limits.Grace)))
-	w.tree.signalGroup(unix.SIGTERM)
-	w.tree.signalGroup(unix.SIGCONT) // a stopped process cannot handle SIGTERM
+func (p *process) terminate(now clock.Instant) {
+	p.expiring = !now.Before(p.plan.termAt())
+	p.timedOut = !p.expiring
+	p.plan.markTermSent(min(p.plan.killAt(), now.Add(p.plan.limits.Grace)))
+	p.tree.signalGroup(unix.SIGTERM)
+	p.tree.signalGroup(unix.SIGCONT) // a stopped process cannot handle SIGTERM
 }
 
 // await waits for one event and handles it if it is a request. It returns false if the wrapper
 // died.
-func (w *process) await() bool {
+func (p *process) await() bool {
 	select {
-	case <-w.child:
-	case <-w.alarm.c:
-	case f, ok := <-w.requests:
+	case <-p.child:
+	case <-p.alarm.c:
+	case f, ok := <-p.requests:
 		if !ok {
 			return false
 		}
 		switch f.kind {
 		case requestDeadline:
-			w.plan.deadline = clock.Instant(f.value)
+			p.plan.deadline = clock.Instant(f.value)
 		case requestSignal:
-			w.tree.signalGroup(syscall.Signal(f.value))
+			p.tree.signalGroup(syscall.Signal(f.value))
 		}
 	}
 	return true
 }
 
 // finish sends the final report after all processes have exited.
-func (w *process) finish() {
+func (p *process) finish() {
 	k := reportExited
 	switch {
-	case w.expiring || w.plan.tooLate(clock.System().Now()):
+	case p.expiring || p.plan.tooLate(clock.System().Now()):
 		k = reportLost
-	case w.timedOut:
+	case p.timedOut:
 		k = reportTimedOut
 	}
-	w.report(k, int64(*w.tree.status))
+	p.report(k, int64(*p.tree.status))
 }
