@@ -61,8 +61,8 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	}
 	for n := 0; ; n++ {
 		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
-		// Attempt IDs are random and never reused, so that a delayed request or response cannot match a
-		// later attempt (S47, S52).
+		// Attempt IDs are random and never reused, so that a delayed request or response cannot
+		// match a later attempt (S47, S52).
 		req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes}
 		if c.hooks != nil {
 			req.Attempt = c.hooks.AttemptID(name, c.session)
@@ -78,7 +78,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		case !errors.Is(err, errAttemptFailed):
 			return nil, err
 		}
-		c.log.Info("retrying acquire with a new attempt", "lease", name, "error", err)
+		c.log.Info("retrying acquire with a new attempt", "lease", name, "err", err)
 	}
 }
 

@@ -105,7 +105,7 @@ func (c *Client) shutdown() {
 	c.sessions.close()
 	if c.conn != nil {
 		if err := c.conn.Close(); err != nil {
-			c.log.Warn("failed to close connection", "error", err)
+			c.log.Warn("failed to close connection", "err", err)
 		}
 	}
 }

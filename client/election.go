@@ -56,7 +56,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 					shortTerms = 0
 				}
 			case errors.Is(err, leases.ErrExhausted) && e.ctx.Err() == nil:
-				c.log.Warn("failed to campaign, will retry", "lease", e.name, "error", err)
+				c.log.Warn("failed to campaign, will retry", "lease", e.name, "err", err)
 			default:
 				e.err = err
 				return

@@ -42,7 +42,7 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		case ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
 			r.lastErr = err
 		}
-		c.log.Debug("retrying", "op", r.op, "try", n, "error", err)
+		c.log.Debug("retrying", "op", r.op, "try", n, "err", err)
 		if r.received && c.clock.Now().Sub(start) > maxRequestTimeout {
 			n = 0
 		}

@@ -41,7 +41,7 @@ func (c *Client) releaseAfterWork(ctx context.Context, l *Lease, err error) erro
 	case released == nil:
 		return err
 	case !matches(released, leases.ErrLost, leases.ErrExpired):
-		c.log.Warn("failed to release lease", "lease", l.Name(), "token", l.Token(), "error", released)
+		c.log.Warn("failed to release lease", "lease", l.Name(), "token", l.Token(), "err", released)
 		return err
 	case errors.Is(err, leases.ErrLost):
 		return err

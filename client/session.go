@@ -276,7 +276,7 @@ func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	}
 	k.mu.Unlock()
 	if isCurrent {
-		k.client.log.Info("disconnected", "node", s.Info().Node, "error", reason)
+		k.client.log.Info("disconnected", "node", s.Info().Node, "err", reason)
 		s.Close()
 	}
 }

@@ -39,8 +39,8 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 	inUse := max(le.LongestTTL(), root.Params.MinGrace())
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// Only this function clears the limit. By the next call the machine has seen this result, and
-	// it accounts for any lower ceiling requested earlier.
+	// Only this function clears the limit. By the next call the authority state machine has seen
+	// this result, and it accounts for any lower ceiling requested earlier.
 	want := max(inUse, slices.Max(append(c.wanted, 0)))
 	switch {
 	case want >= root.Ceiling():

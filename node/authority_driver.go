@@ -30,10 +30,10 @@ type authorityDriver struct {
 	active      atomic.Bool   // see Node.usesArbiter
 
 	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
-	// mutex. Only the machine may be called while it is held.
+	// mutex. Only the authority state machine may be called while it is held.
 	mu        sync.Mutex
 	machine   *authority.Machine
-	changed   chan struct{} // closed and replaced when the machine may have changed
+	changed   chan struct{} // closed and replaced when the authority state machine may have changed
 	formatErr error         // set if the last read found something other than a register
 
 	logged  string               // last logged state; owned by run
@@ -96,7 +96,7 @@ func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 	}
 }
 
-// run steps the machine until the node stops.
+// run steps the authority state machine until the node stops.
 func (a *authorityDriver) run() {
 	n := a.node
 	for n.ctx.Err() == nil {
@@ -135,7 +135,8 @@ func (a *authorityDriver) notify() {
 	}
 }
 
-// broadcast wakes all goroutines that wait for the machine to change. The caller must hold mu.
+// broadcast wakes all goroutines that wait for the authority state machine to change. The caller
+// must hold mu.
 func (a *authorityDriver) broadcast() {
 	close(a.changed)
 	a.changed = make(chan struct{})
@@ -232,7 +233,7 @@ func (a *authorityDriver) countTransitions(root authority.Root) {
 	}
 }
 
-// execute performs an action and reports its result to the machine.
+// execute performs an action and reports its result to the authority state machine.
 func (a *authorityDriver) execute(action authority.Action) {
 	switch action := action.(type) {
 	case authority.Load:

@@ -14,7 +14,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// nodeState collects the machine's inputs.
+// nodeState collects the authority state machine's inputs.
 func (a *authorityDriver) nodeState() authority.NodeState {
 	n := a.node
 	self, g := n.identityAndGroup()

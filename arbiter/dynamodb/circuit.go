@@ -112,7 +112,7 @@ func (c *circuit) end(probe bool, v outcome, err error) {
 	switch {
 	case c.misses >= openThreshold && previous != stateOpen:
 		c.stats.State, c.next = stateOpen, c.clock.Now().Add(probeInterval)
-		c.log.Warn("arbiter is not responding; probing once per second", "calls", c.misses, "error", err)
+		c.log.Warn("arbiter is not responding; probing once per second", "calls", c.misses, "err", err)
 	case previous == stateOpen && c.stats.State != stateOpen:
 		c.log.Info("arbiter is responding again")
 	}

@@ -107,7 +107,7 @@ func (s *Store) tryOnce(ctx context.Context, limit time.Duration, request func(c
 	if ctxErr := arbiter.ContextErr(limited); ctxErr != nil {
 		err = ctxErr // more specific than the SDK's error
 	}
-	s.log.Debug("DynamoDB request failed", "error", err, "sent", t.sent.Load())
+	s.log.Debug("DynamoDB request failed", "err", err, "sent", t.sent.Load())
 	return v, err
 }
 

@@ -60,8 +60,8 @@ func TestDecodeMeta(t *testing.T) {
 		{"long site", with(func(m *meta) { m.Site = strings.Repeat("s", maxSite+1) }), false},
 		{"site with a line end", with(func(m *meta) { m.Site = "a\nb" }), false},
 		{"site with invalid UTF-8", with(func(m *meta) { m.Site = "\xff" }), false},
-		{"long server id", with(func(m *meta) { m.ServerID = strings.Repeat("s", maxServerID+1) }), false},
-		{"neither site nor server id", with(func(m *meta) { m.Site, m.ServerID = "", "" }), true},
+		{"long server ID", with(func(m *meta) { m.ServerID = strings.Repeat("s", maxServerID+1) }), false},
+		{"neither site nor server ID", with(func(m *meta) { m.Site, m.ServerID = "", "" }), true},
 	} {
 		if _, err := decodeMeta(tt.b); (err == nil) != tt.ok {
 			t.Errorf("%s: got %v, want ok %v", tt.name, err, tt.ok)
@@ -69,19 +69,19 @@ func TestDecodeMeta(t *testing.T) {
 	}
 }
 
-func TestSumsEncodingIsFixed(t *testing.T) {
-	s := sum{actor: [16]byte{7}, changes: 2, hash: 0x0102030405060708}
+func TestDigestsEncodingIsFixed(t *testing.T) {
+	s := digest{actor: [16]byte{7}, changes: 2, hash: 0x0102030405060708}
 	want := "\x01\x07" + strings.Repeat("\x00", 15) + "\x00\x00\x00\x00\x00\x00\x00\x02\x01\x02\x03\x04\x05\x06\x07\x08"
-	if got := string(encodeSums(s)); got != want {
+	if got := string(encodeDigests(s)); got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
-func TestDecodeSums(t *testing.T) {
-	one := encodeSums(sum{actor: [16]byte{7}, changes: 1})
-	many := encodeSums(make([]sum, maxSums+1)...)
-	for i := range maxSums + 1 {
-		many[1+i*sumBytes], many[1+i*sumBytes+23] = 1, 1
+func TestDecodeDigests(t *testing.T) {
+	one := encodeDigests(digest{actor: [16]byte{7}, changes: 1})
+	many := encodeDigests(make([]digest, maxDigests+1)...)
+	for i := range maxDigests + 1 {
+		many[1+i*digestBytes], many[1+i*digestBytes+23] = 1, 1
 	}
 	for _, tt := range []struct {
 		name string
@@ -90,17 +90,17 @@ func TestDecodeSums(t *testing.T) {
 	}{
 		{"none", []byte{1}, 0},
 		{"one", one, 1},
-		{"at the limit", many[:len(many)-sumBytes], maxSums},
+		{"at the limit", many[:len(many)-digestBytes], maxDigests},
 		{"one too many", many, -1},
 		{"empty", nil, -1},
 		{"another version", append([]byte{2}, one[1:]...), -1},
 		{"cut short", one[:len(one)-1], -1},
-		{"without a change", encodeSums(sum{actor: [16]byte{7}}), -1},
-		{"without an actor", encodeSums(sum{changes: 1}), -1},
+		{"without a change", encodeDigests(digest{actor: [16]byte{7}}), -1},
+		{"without an actor", encodeDigests(digest{changes: 1}), -1},
 	} {
-		got, err := decodeSums(tt.b)
+		got, err := decodeDigests(tt.b)
 		if (err == nil) != (tt.want >= 0) || err == nil && len(got) != tt.want {
-			t.Errorf("%s: got %d sums, %v, want %d", tt.name, len(got), err, tt.want)
+			t.Errorf("%s: got %d digests, %v, want %d", tt.name, len(got), err, tt.want)
 		}
 	}
 }
@@ -125,15 +125,15 @@ func FuzzDecodeMeta(f *testing.F) {
 	})
 }
 
-func FuzzDecodeSums(f *testing.F) {
-	one := encodeSums(sum{actor: [16]byte{7}, changes: 1, hash: 2})
+func FuzzDecodeDigests(f *testing.F) {
+	one := encodeDigests(digest{actor: [16]byte{7}, changes: 1, hash: 2})
 	for _, b := range [][]byte{nil, {1}, {2}, one, one[:10], append(slices.Clone(one), one[1:]...)} {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		sums, err := decodeSums(b)
-		if err == nil && !bytes.Equal(encodeSums(sums...), b) {
-			t.Errorf("got %x, want %x again", encodeSums(sums...), b)
+		digests, err := decodeDigests(b)
+		if err == nil && !bytes.Equal(encodeDigests(digests...), b) {
+			t.Errorf("got %x, want %x again", encodeDigests(digests...), b)
 		}
 	})
 }

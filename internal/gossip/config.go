@@ -74,7 +74,7 @@ func (c *Config) validate() error {
 		reject("address", c.Address, fmt.Sprintf("host:port of at most %d bytes", maxAddress))
 	}
 	if !printable(c.ServerID, maxServerID) {
-		reject("server id", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
+		reject("server ID", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
 	}
 	if c.Actor == [16]byte{} {
 		reject("actor", "", "16 random bytes")

@@ -25,17 +25,17 @@ func (d delegate) NodeMeta(int) []byte { return d.view.meta().encode() }
 
 func (d delegate) NotifyMsg(b []byte) { d.merge(b) }
 
-func (d delegate) LocalState(bool) []byte { return encodeSums(d.view.known()...) }
+func (d delegate) LocalState(bool) []byte { return encodeDigests(d.view.known()...) }
 
 func (d delegate) MergeRemoteState(b []byte, _ bool) { d.merge(b) }
 
 func (d delegate) merge(b []byte) {
-	sums, err := decodeSums(b)
+	digests, err := decodeDigests(b)
 	if err != nil {
 		d.counts.rejected.Add(1)
 		return
 	}
-	d.view.merge(sums)
+	d.view.merge(digests)
 }
 
 func (d delegate) GetBroadcasts(overhead, limit int) [][]byte {

@@ -6,25 +6,26 @@ import (
 	"fmt"
 )
 
-// sumVersion is the version of the encoding. Other versions are ignored, which only delays syncing.
-const sumVersion = 1
+// digestVersion is the version of the encoding. Other versions are ignored, which only delays
+// syncing.
+const digestVersion = 1
 
 const (
-	sumBytes = 16 + 8 + 8
-	// maxSums limits the sums stored and exchanged, for both live and recently stopped actors.
-	maxSums = 1024
+	digestBytes = 16 + 8 + 8
+	// maxDigests limits the digests stored and exchanged, for both live and recently stopped actors.
+	maxDigests = 1024
 )
 
-// sum is the hash of an actor's job state after a given number of changes.
-type sum struct {
+// digest is the hash of an actor's job state after a given number of changes.
+type digest struct {
 	actor         [16]byte
 	changes, hash uint64 // changes is at least 1
 }
 
-// encodeSums writes the version followed by 32 bytes per sum.
-func encodeSums(sums ...sum) []byte {
-	b := append(make([]byte, 0, 1+len(sums)*sumBytes), sumVersion)
-	for _, s := range sums {
+// encodeDigests writes the version followed by 32 bytes per digest.
+func encodeDigests(digests ...digest) []byte {
+	b := append(make([]byte, 0, 1+len(digests)*digestBytes), digestVersion)
+	for _, s := range digests {
 		b = append(b, s.actor[:]...)
 		b = binary.BigEndian.AppendUint64(b, s.changes)
 		b = binary.BigEndian.AppendUint64(b, s.hash)
@@ -32,23 +33,23 @@ func encodeSums(sums ...sum) []byte {
 	return b
 }
 
-// decodeSums does not retain b.
-func decodeSums(b []byte) ([]sum, error) {
-	if len(b) == 0 || b[0] != sumVersion {
-		return nil, errors.New("sums: unknown version")
+// decodeDigests does not retain b.
+func decodeDigests(b []byte) ([]digest, error) {
+	if len(b) == 0 || b[0] != digestVersion {
+		return nil, errors.New("gossip digest: unknown version")
 	}
 	b = b[1:]
-	if len(b)%sumBytes != 0 || len(b) > maxSums*sumBytes {
-		return nil, fmt.Errorf("sums: invalid length %d: want %d bytes each for at most %d entries", len(b), sumBytes, maxSums)
+	if len(b)%digestBytes != 0 || len(b) > maxDigests*digestBytes {
+		return nil, fmt.Errorf("gossip digest: invalid length %d: want %d bytes each for at most %d entries", len(b), digestBytes, maxDigests)
 	}
-	sums := make([]sum, 0, len(b)/sumBytes)
-	for ; len(b) > 0; b = b[sumBytes:] {
-		s := sum{changes: binary.BigEndian.Uint64(b[16:]), hash: binary.BigEndian.Uint64(b[24:])}
+	digests := make([]digest, 0, len(b)/digestBytes)
+	for ; len(b) > 0; b = b[digestBytes:] {
+		s := digest{changes: binary.BigEndian.Uint64(b[16:]), hash: binary.BigEndian.Uint64(b[24:])}
 		copy(s.actor[:], b)
 		if s.changes == 0 || s.actor == [16]byte{} {
-			return nil, errors.New("sums: missing actor or change count")
+			return nil, errors.New("gossip digest: missing actor or change count")
 		}
-		sums = append(sums, s)
+		digests = append(digests, s)
 	}
-	return sums, nil
+	return digests, nil
 }

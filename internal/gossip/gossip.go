@@ -217,7 +217,7 @@ func (g *Gossip) guarded(what string, f func() error) {
 		}
 	}()
 	if err := f(); err != nil {
-		g.cfg.Log.Debug("memberlist", "component", "gossip", "op", what, "error", err)
+		g.cfg.Log.Debug("memberlist", "component", "gossip", "op", what, "err", err)
 	}
 }
 
@@ -235,7 +235,7 @@ func (g *Gossip) SetHash(hash uint64) { g.view.set(hash) }
 // SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
-		return &leases.InvalidError{Field: "server id", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
+		return &leases.InvalidError{Field: "server ID", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
 	}
 	g.view.setServerID(id)
 	select {

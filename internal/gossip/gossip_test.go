@@ -33,7 +33,7 @@ func TestMembersFindEachOther(t *testing.T) {
 	if err := all[1].SetServerID("n2-2"); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "a server id spreads", func() bool { h, _ := find(all[0].Members(), "n2"); return h.ServerID == "n2-2" })
+	await(t, "a server ID spreads", func() bool { h, _ := find(all[0].Members(), "n2"); return h.ServerID == "n2-2" })
 
 	for len(all[0].Changed()) > 0 {
 		<-all[0].Changed()
@@ -362,7 +362,7 @@ func TestLargestMetadataFitsInWANPacket(t *testing.T) {
 		t.Fatal(err)
 	}
 	n2.SetHash(3)
-	await(t, "a server id and a hash spread", func() bool {
+	await(t, "a server ID and a hash spread", func() bool {
 		h, _ := find(n1.Members(), n2.cfg.Name)
 		return h.ServerID == id && h.Hash == 3
 	})
@@ -386,7 +386,7 @@ func TestNewValidatesConfig(t *testing.T) {
 		{"long name", func(c *Config) { c.Name = long }, "name"},
 		{"long site", func(c *Config) { c.Site = long }, "site"},
 		{"no address", func(c *Config) { c.Address = "" }, "address"},
-		{"long server id", func(c *Config) { c.ServerID = long }, "server id"},
+		{"long server ID", func(c *Config) { c.ServerID = long }, "server ID"},
 		{"no actor", func(c *Config) { c.Actor = [16]byte{} }, "actor"},
 		{"host name to bind", func(c *Config) { c.Bind = "localhost:0" }, "gossip address"},
 		{"zone", func(c *Config) { c.Bind = "[fe80::1%eth0]:0" }, "gossip address"},

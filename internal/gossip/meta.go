@@ -68,7 +68,7 @@ func (m meta) validate() error {
 	case !validAddress(m.Address):
 		return fmt.Errorf("meta: invalid address %.40q", m.Address)
 	case !printable(m.ServerID, maxServerID):
-		return fmt.Errorf("meta: invalid server id %.40q", m.ServerID)
+		return fmt.Errorf("meta: invalid server ID %.40q", m.ServerID)
 	}
 	return nil
 }

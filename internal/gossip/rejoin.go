@@ -65,7 +65,7 @@ func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 		tries.Go(func() {
 			g.counts.rejoins.Add(1)
 			if _, err := list.Join([]string{address}); err != nil {
-				g.cfg.Log.Debug("cannot reach member", "component", "gossip", "addr", address, "error", err)
+				g.cfg.Log.Debug("cannot reach member", "component", "gossip", "addr", address, "err", err)
 			}
 		})
 	}

@@ -43,11 +43,11 @@ type view struct {
 
 	mu      sync.Mutex // guards the fields below
 	self    meta
-	local   sum             // changes is 0 until the first SetHash
-	members map[string]Hint // by name; Hash and Changes are in sums
+	local   digest          // changes is 0 until the first SetHash
+	members map[string]Hint // by name; Hash and Changes are in digests
 	missing map[string]missingMember
-	sums    map[[16]byte]sum // other members' sums, by actor
-	// pending counts the transmissions of each sum that is still being broadcast. It replaces
+	digests map[[16]byte]digest // other members' digests, by actor
+	// pending counts the transmissions of each digest that is still being broadcast. It replaces
 	// memberlist's queue, which can lose one of two messages of equal length.
 	pending map[[16]byte]int
 }
@@ -57,10 +57,10 @@ func newView(self meta, counts *counters) *view {
 		changed: make(chan struct{}, 1),
 		counts:  counts,
 		self:    self,
-		local:   sum{actor: self.Actor},
+		local:   digest{actor: self.Actor},
 		members: map[string]Hint{},
 		missing: map[string]missingMember{},
-		sums:    map[[16]byte]sum{},
+		digests: map[[16]byte]digest{},
 		pending: map[[16]byte]int{},
 	}
 }
@@ -113,32 +113,32 @@ func (v *view) set(hash uint64) {
 	v.pending[v.local.actor] = 0
 }
 
-// merge records received sums and rebroadcasts the new ones. It is commutative and idempotent.
-func (v *view) merge(sums []sum) {
+// merge records received digests and rebroadcasts the new ones. It is commutative and idempotent.
+func (v *view) merge(digests []digest) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	for _, s := range sums {
-		if s.actor == v.self.Actor || s.changes <= v.sums[s.actor].changes || !v.makeRoom(s.actor) {
+	for _, s := range digests {
+		if s.actor == v.self.Actor || s.changes <= v.digests[s.actor].changes || !v.makeRoom(s.actor) {
 			continue
 		}
-		v.sums[s.actor] = s
+		v.digests[s.actor] = s
 		v.pending[s.actor] = 0
 		v.notify()
 	}
 }
 
-// makeRoom reports whether the actor's sum can be stored, evicting those of stopped actors if
+// makeRoom reports whether the actor's digest can be stored, evicting those of stopped actors if
 // necessary. The caller holds mu.
 func (v *view) makeRoom(actor [16]byte) bool {
-	if _, known := v.sums[actor]; known || len(v.sums) < maxSums {
+	if _, known := v.digests[actor]; known || len(v.digests) < maxDigests {
 		return true
 	}
 	alive := map[[16]byte]bool{}
 	for _, h := range v.members {
 		alive[h.Actor] = true
 	}
-	maps.DeleteFunc(v.sums, func(a [16]byte, _ sum) bool { return !alive[a] })
-	if len(v.sums) < maxSums {
+	maps.DeleteFunc(v.digests, func(a [16]byte, _ digest) bool { return !alive[a] })
+	if len(v.digests) < maxDigests {
 		return true
 	}
 	v.counts.dropped.Add(1)
@@ -157,9 +157,9 @@ func (v *view) broadcasts(overhead, limit int) [][]byte {
 	actors := slices.SortedFunc(maps.Keys(v.pending), fewest)
 	times := retransmit * int(math.Ceil(math.Log10(float64(len(v.members)+1))))
 	var messages [][]byte
-	for _, actor := range actors[:min(len(actors), max(limit, 0)/(overhead+1+sumBytes))] {
-		if s := v.sum(actor); s.changes > 0 {
-			messages = append(messages, encodeSums(s))
+	for _, actor := range actors[:min(len(actors), max(limit, 0)/(overhead+1+digestBytes))] {
+		if s := v.digest(actor); s.changes > 0 {
+			messages = append(messages, encodeDigests(s))
 		}
 		if v.pending[actor]++; v.pending[actor] >= times {
 			delete(v.pending, actor)
@@ -168,23 +168,23 @@ func (v *view) broadcasts(overhead, limit int) [][]byte {
 	return messages
 }
 
-// sum returns the actor's newest sum, or zero. The caller holds mu.
-func (v *view) sum(actor [16]byte) sum {
+// digest returns the actor's newest digest, or zero. The caller holds mu.
+func (v *view) digest(actor [16]byte) digest {
 	if actor == v.self.Actor {
 		return v.local
 	}
-	return v.sums[actor]
+	return v.digests[actor]
 }
 
-// known returns the sums for a full state exchange.
-func (v *view) known() []sum {
+// known returns the digests for a full state exchange.
+func (v *view) known() []digest {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	sums := slices.Collect(maps.Values(v.sums))
+	digests := slices.Collect(maps.Values(v.digests))
 	if v.local.changes > 0 {
-		sums = append(sums, v.local)
+		digests = append(digests, v.local)
 	}
-	return sums[:min(len(sums), maxSums)]
+	return digests[:min(len(digests), maxDigests)]
 }
 
 // hints returns the members sorted by name.
@@ -193,7 +193,7 @@ func (v *view) hints() []Hint {
 	defer v.mu.Unlock()
 	hints := make([]Hint, 0, len(v.members))
 	for _, h := range v.members {
-		s := v.sum(h.Actor)
+		s := v.digest(h.Actor)
 		h.Hash, h.Changes = s.hash, s.changes
 		hints = append(hints, h)
 	}

@@ -22,10 +22,10 @@ func actor(n int) (a [16]byte) {
 func TestMergesCommute(t *testing.T) {
 	const seed = 1
 	r := rand.New(rand.NewPCG(seed, 0))
-	var all []sum
+	var all []digest
 	for a := range 5 {
 		for n := range 20 {
-			all = append(all, sum{actor: actor(a), changes: uint64(n) + 1, hash: r.Uint64()})
+			all = append(all, digest{actor: actor(a), changes: uint64(n) + 1, hash: r.Uint64()})
 		}
 	}
 	for range 50 {
@@ -38,32 +38,32 @@ func TestMergesCommute(t *testing.T) {
 			shuffled = shuffled[n:]
 		}
 		for a := range 5 {
-			if got, want := v.sums[actor(a)], all[a*20+19]; got != want {
+			if got, want := v.digests[actor(a)], all[a*20+19]; got != want {
 				t.Fatalf("seed %d: actor %d: got %v, want %v", seed, a, got, want)
 			}
 		}
 	}
 }
 
-func TestNewerSumReplacesPendingBroadcast(t *testing.T) {
+func TestNewerDigestReplacesPendingBroadcast(t *testing.T) {
 	v, _ := newTestView()
 	for n := range 100 {
 		v.set(uint64(n))
 	}
 	v.set(99) // no change
-	v.merge([]sum{{actor: actor(1), changes: 1}, {actor: actor(2), changes: 1}})
-	v.merge([]sum{{actor: actor(1), changes: 3}})
-	v.merge([]sum{{actor: actor(1), changes: 2}}) // late
+	v.merge([]digest{{actor: actor(1), changes: 1}, {actor: actor(2), changes: 1}})
+	v.merge([]digest{{actor: actor(1), changes: 3}})
+	v.merge([]digest{{actor: actor(1), changes: 2}}) // late
 	if got := len(v.pending); got != 3 {
 		t.Errorf("%d broadcasts wait, want one for each of 3 actors", got)
 	}
 	newest := map[[16]byte]uint64{}
 	for _, b := range v.broadcasts(3, 1400) {
-		sums, err := decodeSums(b)
-		if err != nil || len(sums) != 1 || len(b) != 1+sumBytes {
-			t.Fatalf("a broadcast of %d bytes: %v, %v", len(b), sums, err)
+		digests, err := decodeDigests(b)
+		if err != nil || len(digests) != 1 || len(b) != 1+digestBytes {
+			t.Fatalf("a broadcast of %d bytes: %v, %v", len(b), digests, err)
 		}
-		newest[sums[0].actor] = sums[0].changes
+		newest[digests[0].actor] = digests[0].changes
 	}
 	if newest[v.self.Actor] != 100 || newest[actor(1)] != 3 || newest[actor(2)] != 1 {
 		t.Errorf("got %v, want changes 100, 3 and 1", newest)
@@ -75,7 +75,7 @@ func TestBroadcastsRespectSizeAndRetransmitLimits(t *testing.T) {
 	v.markAlive("n1", "127.0.0.1:1", v.self)
 	v.markAlive("n2", "127.0.0.1:2", example())
 	for n := range 100 {
-		v.merge([]sum{{actor: actor(n), changes: 1}})
+		v.merge([]digest{{actor: actor(n), changes: 1}})
 	}
 	const overhead, limit = 3, 1000
 	sent := map[string]int{}
@@ -98,46 +98,46 @@ func TestBroadcastsRespectSizeAndRetransmitLimits(t *testing.T) {
 		}
 	}
 	v.set(1)
-	for _, limit := range []int{-1, 0, sumBytes + overhead} {
+	for _, limit := range []int{-1, 0, digestBytes + overhead} {
 		if got := v.broadcasts(overhead, limit); len(got) != 0 {
 			t.Errorf("limit %d: got %d messages, want none", limit, len(got))
 		}
 	}
-	if got := v.broadcasts(overhead, 1+sumBytes+overhead); len(got) != 1 {
+	if got := v.broadcasts(overhead, 1+digestBytes+overhead); len(got) != 1 {
 		t.Errorf("got %d messages, want the one that just fits", len(got))
 	}
 }
 
-func TestRemoteSumCannotReplaceLocalHash(t *testing.T) {
+func TestRemoteDigestCannotReplaceLocalHash(t *testing.T) {
 	v, _ := newTestView()
 	v.markAlive("n1", "127.0.0.1:1", v.self)
 	v.set(5)
-	v.merge([]sum{{actor: v.self.Actor, changes: 1000, hash: 6}})
+	v.merge([]digest{{actor: v.self.Actor, changes: 1000, hash: 6}})
 	if h := v.hints()[0]; h.Hash != 5 || h.Changes != 1 {
 		t.Errorf("got %+v, want the local hash 5 after 1 change", h)
 	}
 }
 
-func TestSumsAreBounded(t *testing.T) {
+func TestDigestsAreBounded(t *testing.T) {
 	v, counts := newTestView()
 	m := example()
 	m.Actor = actor(0)
 	v.markAlive("n2", "127.0.0.1:2", m)
-	for n := range 3 * maxSums {
-		v.merge([]sum{{actor: actor(n), changes: 1}})
-		if len(v.sums) > maxSums {
-			t.Fatalf("%d sums, want at most %d", len(v.sums), maxSums)
+	for n := range 3 * maxDigests {
+		v.merge([]digest{{actor: actor(n), changes: 1}})
+		if len(v.digests) > maxDigests {
+			t.Fatalf("%d digests, want at most %d", len(v.digests), maxDigests)
 		}
 	}
-	if _, ok := v.sums[actor(0)]; !ok {
-		t.Error("the sum of a member that is alive was forgotten")
+	if _, ok := v.digests[actor(0)]; !ok {
+		t.Error("the digest of a member that is alive was forgotten")
 	}
 	if got := counts.dropped.Load(); got != 0 {
-		t.Errorf("dropped %d sums instead of evicting old ones", got)
+		t.Errorf("dropped %d digests instead of evicting old ones", got)
 	}
-	if b := encodeSums(v.known()...); len(b) > 1+maxSums*sumBytes {
+	if b := encodeDigests(v.known()...); len(b) > 1+maxDigests*digestBytes {
 		t.Errorf("an exchange carries %d bytes", len(b))
-	} else if _, err := decodeSums(b); err != nil {
+	} else if _, err := decodeDigests(b); err != nil {
 		t.Error(err)
 	}
 }
@@ -187,14 +187,14 @@ func TestRejoinTargetsExcludeLiveMembers(t *testing.T) {
 func TestNotifyMsgDoesNotRetainBuffer(t *testing.T) {
 	v, counts := newTestView()
 	d := delegate{view: v, counts: counts}
-	b := encodeSums(sum{actor: actor(1), changes: 1, hash: 7})
+	b := encodeDigests(digest{actor: actor(1), changes: 1, hash: 7})
 	want := slices.Clone(b)
 	d.NotifyMsg(b)
 	for i := range b {
 		b[i] = 0xff
 	}
-	if got := v.broadcasts(3, 1400); v.sums[actor(1)].hash != 7 || len(got) != 1 || !slices.Equal(got[0], want) {
-		t.Errorf("got %v and broadcasts %x, want hash 7 and %x", v.sums, got, want)
+	if got := v.broadcasts(3, 1400); v.digests[actor(1)].hash != 7 || len(got) != 1 || !slices.Equal(got[0], want) {
+		t.Errorf("got %v and broadcasts %x, want hash 7 and %x", v.digests, got, want)
 	}
 	d.NotifyMsg([]byte("nonsense"))
 	if got := counts.rejected.Load(); got != 1 {
@@ -206,7 +206,7 @@ func TestChangesCoalesce(t *testing.T) {
 	v, _ := newTestView()
 	for n := range 10 { // nobody reads: must not block
 		v.markAlive(fmt.Sprint("n", n), "127.0.0.1:1", example())
-		v.merge([]sum{{actor: actor(n), changes: 1}})
+		v.merge([]digest{{actor: actor(n), changes: 1}})
 	}
 	<-v.changed
 	select {

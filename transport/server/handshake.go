@@ -28,7 +28,7 @@ func (h PeerHandshake) Validate() error {
 	case h.Cluster.IsZero():
 		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "a cluster ID"}
 	case h.From == "" || len(h.From) > maxServerID:
-		return &leases.InvalidError{Field: "server id", Value: wire.Truncate(h.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{Field: "server ID", Value: wire.Truncate(h.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case h.To == "" || len(h.To) > maxServerID:
 		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(h.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
 	case h.From == h.To:

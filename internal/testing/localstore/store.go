@@ -15,7 +15,7 @@ type Store struct {
 	// Start is called once, on first use. It returns ErrMissing if the server is not installed.
 	Start func() (*Process, error)
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	managed bool       // Main is running
 	process *Process
 	err     error // from Start

@@ -20,7 +20,7 @@ func (n *node) scheduleDrive() {
 	n.after(n.latency()/16, n.drive)
 }
 
-// drive performs the machine's next actions and sets its timer.
+// drive performs the authority state machine's next actions and sets its timer.
 func (n *node) drive() {
 	n.driveScheduled = false
 	actions, wake := n.machine.Next(n.clock(), n.state())
@@ -83,7 +83,7 @@ func (n *node) seesLeader(g leases.ID) bool {
 	return v != nil && v.g.id == g && (v.isLeader || v.leader >= 0 && n.s.now-v.lastContact < 4*n.s.heartbeat)
 }
 
-// syncServing starts or stops serving to match the machine's state.
+// syncServing starts or stops serving to match the authority state machine's state.
 func (n *node) syncServing() {
 	if v := n.machine.Version(); v != n.version {
 		n.version = v
@@ -104,7 +104,7 @@ func (n *node) window() (time.Duration, authority.WindowSource) {
 	return n.machine.Window(n.clock(), v.term)
 }
 
-// perform executes an action and reports its result to the machine.
+// perform executes an action and reports its result to the authority state machine.
 func (n *node) perform(a authority.Action) {
 	s := n.s
 	switch a := a.(type) {

@@ -309,7 +309,7 @@ func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
 	case p.TTL != retry.TTL:
 		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String()}
 	case string(p.Attributes) != string(retry.Attributes):
-		return &leases.InvalidError{Field: "attributes", Value: "others", Want: "the attempt's original value"}
+		return &leases.InvalidError{Field: "attributes", Value: "changed", Want: "the attempt's original value"}
 	case p.Owner != retry.Owner:
 		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String()}
 	}
@@ -409,7 +409,7 @@ func (le *Lessor) acquireError(name string, r table.Result, err error) error {
 	case err != nil:
 		return err
 	case r.Outcome == table.Mismatch:
-		return &leases.InvalidError{Field: r.Field, Value: "another", Want: "the attempt's original value"}
+		return &leases.InvalidError{Field: r.Field, Value: "changed", Want: "the attempt's original value"}
 	case r.Outcome == table.TokensExhausted:
 		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
 	case r.Outcome == table.ShardFull:

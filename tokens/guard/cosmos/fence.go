@@ -27,7 +27,7 @@ type fence struct {
 	parallel bool
 	sem      chan struct{} // serializes this guard's batches, unless parallel is set
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	last      state      // last observed state
 	creations []creation // oldest first
 }

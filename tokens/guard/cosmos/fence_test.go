@@ -17,7 +17,7 @@ import (
 type lagging struct {
 	base http.RoundTripper
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	header http.Header
 	body   []byte // of the first response
 }

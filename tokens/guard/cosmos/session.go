@@ -12,7 +12,7 @@ import (
 // session tracks the latest session token of each physical partition. Reads send it so that a
 // lagging replica cannot return older data. The Go SDK does not do this itself.
 type session struct {
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	parts map[string]string
 }
 

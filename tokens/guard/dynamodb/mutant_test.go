@@ -18,7 +18,7 @@ type mutant struct {
 	fence string // key of the fence item
 	field string // token attribute
 
-	mu      sync.Mutex   // guards what follows
+	mu      sync.Mutex   // guards the fields below
 	claimed tokens.Token // the highest claim that NoClaim acknowledged
 }
 

@@ -110,7 +110,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 		request = fmt.Sprintf("%s-%x", request, expires.Unix())
 	}
 	c := s.names.replaces(w.Prev)
-	if s.fenced && w.Prev.Data != nil { // Transact changes data without a new write id
+	if s.fenced && w.Prev.Data != nil { // Transact changes data without a new write ID
 		s.names.requireData(&c, w.Prev.Data)
 	}
 	return "", s.write(ctx, w.Key, w.Next.Token, request, types.TransactWriteItem{Put: &types.Put{

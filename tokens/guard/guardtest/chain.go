@@ -11,7 +11,7 @@ import (
 // Each conditional write links the version it replaced to its own. The zero value is ready to use
 // and safe for concurrent use.
 type VersionChain struct {
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	keys map[string]*links
 }
 

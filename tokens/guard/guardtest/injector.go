@@ -34,7 +34,7 @@ const detachedTimeout = 30 * time.Second
 // Injector injects network faults into a guard's write requests. The zero value passes all
 // requests. It is safe for concurrent use.
 type Injector struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	plan        func(n int) Fault
 	n           int // requests since Plan
 	inFlight    int

@@ -28,7 +28,7 @@ const numWriters = 64
 
 // ackTracker tracks the highest token of an acknowledged write.
 type ackTracker struct {
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	acked tokens.Token
 }
 

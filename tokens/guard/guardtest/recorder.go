@@ -11,7 +11,7 @@ import (
 // recorder is a testing.TB that records failures and skips instead of reporting them.
 type recorder struct {
 	testing.TB
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	failed   bool
 	skipped  bool
 	failures []string

@@ -15,7 +15,7 @@ import (
 
 // drain tracks this process's active requests, including those whose token is still being checked.
 type drain struct {
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	scopes map[string]map[*entry]struct{}
 }
 

@@ -21,7 +21,7 @@ func InMemory() State {
 }
 
 type memory struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	highest map[string]tokens.Token
 }
 

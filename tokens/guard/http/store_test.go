@@ -22,7 +22,7 @@ var errDown = errors.New("the store is down")
 
 // store is a fence and items that all replicas share.
 type store struct {
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	fence tokens.Token
 	items map[string]items.Item
 	down  bool

@@ -40,7 +40,7 @@ type Documents struct {
 
 // cache holds the state that a guard has observed in the store.
 type cache struct {
-	mu    sync.Mutex      // guards what follows
+	mu    sync.Mutex      // guards the fields below
 	fence tokens.Token    // highest token seen in the shared fence
 	last  map[string]Item // last seen state by key, without data
 }

@@ -67,7 +67,7 @@ type model struct {
 	variant
 	late sync.WaitGroup // delayed requests
 
-	mu         sync.Mutex // guards what follows
+	mu         sync.Mutex // guards the fields below
 	rng        *rand.Rand
 	now        int // counts events
 	items      map[string]items.Item

@@ -14,7 +14,7 @@ import (
 
 // Store holds documents and fences in memory. It is safe for concurrent use by several guards.
 type Store struct {
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	documents map[string]document
 	fences    map[string]tokens.Token
 }

@@ -16,7 +16,7 @@ import (
 
 // fake is a PostgreSQL driver that models one fence and its commit markers.
 type fake struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	fence   tokens.Token
 	markers map[string]string // write IDs by slot
 	sent    []string          // one keyword per statement

@@ -41,11 +41,11 @@ func (f fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) 
 
 // checkAutocommit rejects a MySQL connection on which a claim would never be committed.
 func (f fence) checkAutocommit(ctx context.Context, conn *sql.Conn) error {
-	var q bool
-	if err := conn.QueryRowContext(ctx, `SELECT @@autocommit`).Scan(&q); err != nil {
+	var enabled bool
+	if err := conn.QueryRowContext(ctx, `SELECT @@autocommit`).Scan(&enabled); err != nil {
 		return f.dialect.wrap(err)
 	}
-	if !q {
+	if !enabled {
 		return &guard.InvalidError{Field: "autocommit", Value: "0", Want: "1 on every connection, so that claims are committed; check the DSN and init_connect"}
 	}
 	return nil
@@ -72,8 +72,8 @@ func (f fence) raise(ctx context.Context, q querier, t tokens.Token) (tokens.Tok
 		err = fmt.Errorf("%w: concurrent claim of %q", guard.ErrBusy, f.Scope())
 	}
 	if current == t {
-		// A former holder that looks for its marker sees the higher token instead. If the delete
-		// fails, the next claim cleans up.
+		// A former holder that looks for its commit marker sees the higher token instead. If the
+		// delete fails, the next claim cleans up.
 		_, _ = q.ExecContext(ctx, f.sql.deleteMarkers, scope, token)
 	}
 	return current, err

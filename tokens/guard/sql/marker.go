@@ -23,7 +23,7 @@ type marker struct {
 // slots is a pool of row keys for markers. Each running transaction has its own, so transactions do
 // not block each other, and reuse keeps the table small.
 type slots struct {
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	free []string
 }
 

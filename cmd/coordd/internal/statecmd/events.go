@@ -133,7 +133,7 @@ func (e *eventPrinter) conflicts(ctx context.Context) (all []EventView, err erro
 }
 
 // errWatchDone stops a watch that has delivered all that is needed.
-var errWatchDone = errors.New("enough")
+var errWatchDone = errors.New("watch is done")
 
 // changes returns the lease changes that a node retains. It does not wait for a leader, because
 // fallback mode keeps no history.

@@ -25,7 +25,7 @@ type connector struct {
 
 	lastDropped atomic.Bool // the last transaction was disconnected
 	isLate      atomic.Bool // a transaction was sent to late
-	mu          sync.Mutex  // guards what follows
+	mu          sync.Mutex  // guards the fields below
 	detached    []driver.Conn
 }
 
