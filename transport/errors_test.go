@@ -315,3 +315,12 @@ func TestMaxRemainingIsRoundedUp(t *testing.T) {
 		t.Errorf("got %v, want at least 1s and 1ns", held)
 	}
 }
+
+// A follower relays its failed search for the leader, whose text has no "unavailable" prefix.
+func TestRelayedSearchErrorKeepsItsType(t *testing.T) {
+	sent := wire.WithMessage("no serving node at n1:7420 (timed out)", &leases.UnavailableError{Reason: "timed out"})
+	got := wire.FromStatus(wire.ToStatus(sent))
+	if _, ok := errors.AsType[*leases.UnavailableError](got); !ok || got.Error() != sent.Error() {
+		t.Errorf("got %#v, want an UnavailableError with the text %q", got, sent)
+	}
+}

@@ -171,7 +171,7 @@ func TestCreateTableEnablesRecovery(t *testing.T) {
 	}
 }
 
-func TestCheckSeveritysTableSettings(t *testing.T) {
+func TestCheckRatesTableSettings(t *testing.T) {
 	t.Run("no table", func(t *testing.T) {
 		s := openLocal(t, nil, "registers-"+rand.Text())
 		r := s.Check(t.Context(), "a test")
@@ -314,7 +314,7 @@ func TestConcurrentChecksSucceed(t *testing.T) {
 	}
 }
 
-func TestCheckSeveritysGlobalTables(t *testing.T) {
+func TestCheckRatesGlobalTables(t *testing.T) {
 	replicas := []types.ReplicaDescription{{RegionName: aws.String("eu-west-1")}}
 	for _, tt := range []struct {
 		table types.TableDescription

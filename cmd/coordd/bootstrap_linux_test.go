@@ -10,7 +10,7 @@ import (
 
 func TestConcurrentNodesBootstrapOneCluster(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	for _, name := range []string{"a", "b", "c", "d", "e"}[:tier.Size(2, 5)] {
 		t.Run(name, func(t *testing.T) {
 			setenv(t, "COORDD_ARBITER_NAME", name)

@@ -85,10 +85,7 @@ func TestDrillsPass(t *testing.T) {
 
 func TestDrillsOnDynamoDB(t *testing.T) {
 	tier.Require(t, tier.Soak)
-	useDynamoDBLocal(t)
-	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
-		t.Fatalf("got %+v, want a table", got)
-	}
+	arbiterTable(t)
 	runLocalDrills(t, "all", len(drill.Scenarios()), "--arbiter", "dynamodb")
 }
 

@@ -7,10 +7,26 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // table locates a test's arbiter.
 type table struct{ endpoint string }
+
+// arbiterTable points the test's processes at an empty table: in DynamoDB Local in the soak tier,
+// and in the cheaper fake otherwise.
+func arbiterTable(t *testing.T) table {
+	t.Helper()
+	if !tier.Enabled(tier.Soak) {
+		at, _ := emptyTable(t)
+		return at
+	}
+	useDynamoDBLocal(t)
+	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
+		t.Fatalf("got %+v, want a table", got)
+	}
+	return table{dynamolocal.Endpoint(t)}
+}
 
 // emptyTable points the test's processes at a fake DynamoDB table that the test can inspect.
 func emptyTable(t *testing.T) (table, *fake.Table) {

@@ -28,7 +28,7 @@ func (q *twoSites) wantChanges(want ...authority.Reason) {
 // healing, the original Raft group resumes.
 func TestSiteSplitFailsOverAndBack(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.rebootstrapAfter = time.Minute // never, in this test
 	q.startAll()
@@ -78,7 +78,7 @@ func TestSiteSplitFailsOverAndBack(t *testing.T) {
 // joins the group after healing.
 func TestLongSiteSplitRebootstraps(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.raced = true
 	q.startAll()
@@ -115,7 +115,7 @@ func TestLongSiteSplitRebootstraps(t *testing.T) {
 // Three of four nodes lose their state. When they return, the cluster must rebootstrap.
 func TestLeasesSurviveLossOfMajority(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
@@ -140,7 +140,7 @@ func TestLeasesSurviveLossOfMajority(t *testing.T) {
 
 func TestLeasesSurviveLossOfAllNodes(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
@@ -159,7 +159,7 @@ func TestLeasesSurviveLossOfAllNodes(t *testing.T) {
 
 func TestLeaderServesDuringArbiterOutage(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.electionTimeout = time.Second // avoid elections: a new leader would need the arbiter
 	q.startAll()
@@ -202,7 +202,7 @@ func TestLeaderServesDuringArbiterOutage(t *testing.T) {
 // resumes.
 func TestLeaderLossNeedsNoTakeover(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")

@@ -427,8 +427,10 @@ func decodeBehind(s *coorddv1.Status) error {
 
 // decodeUnavailable recovers the typed error from the text alone.
 func decodeUnavailable(s *coorddv1.Status) error {
-	_, reason, ok := strings.Cut(Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()+": ")
-	if !ok {
+	reason, sentinel := Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()
+	if _, rest, ok := strings.Cut(reason, sentinel+": "); ok {
+		reason = rest
+	} else if reason == "" || strings.HasSuffix(reason, sentinel) {
 		return nil
 	}
 	return &leases.UnavailableError{Reason: reason}
