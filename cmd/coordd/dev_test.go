@@ -26,7 +26,7 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	binary(t) // keep the build out of the measurement
 	startTime := time.Now()
 	dev := launch(t, "dev", "--listen", addr)
-	dev.waitOutput("Run this in two other terminals", 10*time.Second)
+	dev.waitOutput("in two other terminals", 10*time.Second)
 	if took := time.Since(startTime); took > 5*time.Second {
 		t.Errorf("ready after %v, want under 2s on a machine that is not busy", took)
 	} else {

@@ -404,7 +404,7 @@ func TestRunCheckpointLosesCluster(t *testing.T) {
 	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.waitOutput("Type this", 30*time.Second)
+	dev.waitOutput("in two other terminals", 30*time.Second)
 	dir := filepath.Join(t.TempDir(), "state")
 	h := startCounter(t, addr, "lost", dir, 1000000, 0)
 	h.resumedFrom()

@@ -159,7 +159,7 @@ func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
 	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.waitOutput("Type this", 30*time.Second)
+	dev.waitOutput("in two other terminals", 30*time.Second)
 	h := startRun(t, addr, "kept", "--ttl", "3s", "--at-least", "5m", "--", "sh", "-c", "exit 3")
 	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
 	dev.signal(unix.SIGKILL)

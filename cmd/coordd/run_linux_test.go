@@ -116,7 +116,7 @@ func child(t *testing.T, pid int) int {
 func devCluster(t *testing.T) string {
 	t.Helper()
 	addr := ports.Loopback(freePorts(t, devSize))
-	launch(t, "dev", "--listen", addr).waitOutput("Type this", 30*time.Second)
+	launch(t, "dev", "--listen", addr).waitOutput("in two other terminals", 30*time.Second)
 	return addr
 }
 
@@ -329,7 +329,7 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	integration(t, light)
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
-	dev.waitOutput("Type this", 30*time.Second)
+	dev.waitOutput("in two other terminals", 30*time.Second)
 	h := startRun(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
 	if got := h.line(); got != "ready" {
 		t.Fatalf("command printed %q", got)

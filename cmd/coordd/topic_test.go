@@ -55,7 +55,7 @@ func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	integration(t, light)
 	port := freePorts(t, devSize)
 	dev := launch(t, "dev", "--listen", ports.Loopback(port), "--topic-messages", "3")
-	dev.waitOutput("Run this in two other terminals", 15*time.Second)
+	dev.waitOutput("in two other terminals", 15*time.Second)
 	at := func(i int) string { return ports.Loopback(port + i*portStep) }
 	setenv(t, "COORDD_ADDR", at(0))
 	publish := func(node int, text string, flags ...string) (view statecmd.PublishedView) {
