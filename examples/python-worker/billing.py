@@ -73,7 +73,7 @@ class SQLite:
         if seen > self.token:
             raise Stale(seen)
         raise FenceLost(f"the fence of {self.scope} is lost: found {seen or 'no token'}, expected {self.token}; it was deleted or "
-                        "restored from a backup (see docs/guides/guards.md)")
+                        "restored from a backup (see Repair in docs/reference/guards.md)")
 
     @contextlib.contextmanager
     def fenced(self):

@@ -76,10 +76,11 @@ func (c *cluster) start(i int) {
 	if c.nodes[i] != nil {
 		return
 	}
+	// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
 	n, err := node.New(node.Config{
-		Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 200 * time.Millisecond,
-		Arbiter: c.faults[i], ArbiterName: c.name, RebootstrapAfter: 2 * time.Second,
-		Authority: node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
+		Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 500 * time.Millisecond,
+		Arbiter: c.faults[i], ArbiterName: c.name, RebootstrapAfter: 4 * time.Second,
+		Authority: node.AuthorityConfig{Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
 	})
 	if err != nil {
 		c.t.Fatal(err)
@@ -120,7 +121,7 @@ func (c *cluster) eventually(what string, condition func() bool) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
-	for tick := time.NewTicker(50 * time.Millisecond); ; {
+	for tick := time.NewTicker(100 * time.Millisecond); ; {
 		if condition() {
 			tick.Stop()
 			return
