@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// packetSize is the size in bytes of a request or response in the baseline cells.
+// packetSize is the size in bytes of a request or response in the baseline scenarios.
 const packetSize = 64
 
 // listener serves TCP connections on loopback.

@@ -5,11 +5,11 @@ import (
 	"slices"
 )
 
-// goal is a target ratio between a cell and a baseline. Both are measured close together in time,
+// goal is a target ratio between a scenario and a baseline. Both are measured close together in time,
 // so that background load affects them equally.
 type goal struct {
 	description string
-	cell        string
+	scenario    string
 	baselines   []string // the highest value among them is used
 	value       func(Result) float64
 	target      float64
@@ -23,16 +23,16 @@ func p50(r Result) float64  { return r.P50 }
 var echoes512 = []string{"floor/stream/512", "floor/coalesced/512"}
 
 var goals = []goal{
-	{description: "pairs/s with 512 workers ÷ the faster stream echo", cell: "remote/memory/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true},
-	{description: "the same without package client", cell: "remote/memory/session/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true, infoOnly: true},
-	{description: "p50 with 1 worker ÷ client + replication", cell: "remote/memory/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4},
-	{description: "the same without package client", cell: "remote/memory/session/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4, infoOnly: true},
+	{description: "pairs/s with 512 workers ÷ the faster stream echo", scenario: "remote/memory/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true},
+	{description: "the same without package client", scenario: "remote/memory/session/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true, infoOnly: true},
+	{description: "p50 with 1 worker ÷ client + replication", scenario: "remote/memory/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4},
+	{description: "the same without package client", scenario: "remote/memory/session/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4, infoOnly: true},
 }
 
 // Verdict is the result for one goal.
 type Verdict struct {
 	Description string    `json:"description"`
-	Cell        string    `json:"cell"`
+	Scenario    string    `json:"scenario"`
 	Baselines   []string  `json:"baselines"`
 	Target      float64   `json:"target"`
 	AtLeast     bool      `json:"at_least"` // otherwise Target is a maximum
@@ -42,11 +42,11 @@ type Verdict struct {
 	Met         bool      `json:"met"`
 }
 
-// evaluate computes the ratio for each round. It returns false if no round has all the cells.
-func (g goal) evaluate(cells map[string]*Cell, rounds int) (Verdict, bool) {
-	v := Verdict{Description: g.description, Cell: g.cell, Baselines: g.baselines, Target: g.target, AtLeast: g.atLeast, Goal: !g.infoOnly}
+// evaluate computes the ratio for each round. It returns false if no round has all the scenarios.
+func (g goal) evaluate(scenarios map[string]*Scenario, rounds int) (Verdict, bool) {
+	v := Verdict{Description: g.description, Scenario: g.scenario, Baselines: g.baselines, Target: g.target, AtLeast: g.atLeast, Goal: !g.infoOnly}
 	for n := range rounds {
-		if ratio, ok := g.ratio(cells, n); ok {
+		if ratio, ok := g.ratio(scenarios, n); ok {
 			v.Rounds = append(v.Rounds, ratio)
 		}
 	}
@@ -58,16 +58,16 @@ func (g goal) evaluate(cells map[string]*Cell, rounds int) (Verdict, bool) {
 	return v, len(v.Rounds) > 0
 }
 
-func (g goal) ratio(cells map[string]*Cell, round int) (float64, bool) {
+func (g goal) ratio(scenarios map[string]*Scenario, round int) (float64, bool) {
 	value := func(name string) (float64, bool) {
-		c := cells[name]
+		c := scenarios[name]
 		if c == nil {
 			return 0, false
 		}
 		r, ok := c.byRound[round]
 		return g.value(r), ok
 	}
-	measured, ok := value(g.cell)
+	measured, ok := value(g.scenario)
 	if !ok {
 		return 0, false
 	}
@@ -94,5 +94,5 @@ func (v Verdict) String() string {
 		status = "MISSED"
 	}
 	return fmt.Sprintf("%s: %s: %.2f (from %.2f to %.2f; goal %s %.2f): %s",
-		v.Cell, v.Description, v.Median, slices.Min(v.Rounds), slices.Max(v.Rounds), sign, v.Target, status)
+		v.Scenario, v.Description, v.Median, slices.Min(v.Rounds), slices.Max(v.Rounds), sign, v.Target, status)
 }

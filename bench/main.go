@@ -52,15 +52,15 @@ func parse(args []string, stderr io.Writer) (settings, error) {
 	var s settings
 	f := flag.NewFlagSet("bench", flag.ContinueOnError)
 	f.SetOutput(stderr)
-	f.DurationVar(&s.time, "time", 3*time.Second, "how long to measure each cell in each round")
-	f.IntVar(&s.rounds, "rounds", 3, "number of times to measure each cell")
-	f.IntVar(&s.conns, "conns", 4, "maximum number of connections that the workers of a remote cell share")
+	f.DurationVar(&s.time, "time", 3*time.Second, "how long to measure each scenario in each round")
+	f.IntVar(&s.rounds, "rounds", 3, "number of times to measure each scenario")
+	f.IntVar(&s.conns, "conns", 4, "maximum number of connections that the workers of a remote scenario share")
 	f.IntVar(&s.leases, "leases", 100_000, "largest number of leases for the memory and snapshot measurements")
 	f.BoolVar(&s.quick, "quick", false, "smoke test: one round of 0.3s with 1 and 512 workers")
-	only := f.String("only", "", "measure only the cells whose name matches this regular expression")
-	f.BoolVar(&s.list, "list", false, "list the cells and exit")
+	only := f.String("only", "", "measure only the scenarios whose name matches this regular expression")
+	f.BoolVar(&s.list, "list", false, "list the scenarios and exit")
 	f.StringVar(&s.json, "json", "", "write all measurements to this file")
-	f.StringVar(&s.pprof, "pprof", "", "write CPU and allocation profiles for each process and cell to this directory")
+	f.StringVar(&s.pprof, "pprof", "", "write CPU and allocation profiles for each process and scenario to this directory")
 	f.StringVar(&s.dir, "dir", "", "parent of the temporary data directory (default: the system's temporary directory)")
 	if err := f.Parse(args); err != nil {
 		return s, err
@@ -93,9 +93,10 @@ func parse(args []string, stderr io.Writer) (settings, error) {
 	return s, err
 }
 
-// cells returns the selected cells, grouped by worker count so that each is close to its baselines.
-func (s settings) cells() (chosen []cell) {
-	take := func(c cell) {
+// scenarios returns the selected scenarios, grouped by worker count so that each is close to its
+// baselines.
+func (s settings) scenarios() (chosen []scenario) {
+	take := func(c scenario) {
 		if s.only.MatchString(c.String()) {
 			chosen = append(chosen, c)
 		}
@@ -106,10 +107,10 @@ func (s settings) cells() (chosen []cell) {
 	}
 	for _, n := range workers {
 		for _, r := range rows {
-			take(cell{row: r, workers: n})
+			take(scenario{row: r, workers: n})
 		}
 	}
-	for _, c := range fixedCells {
+	for _, c := range fixedScenarios {
 		if c.held() < 10_000 || !s.quick {
 			take(c)
 		}
@@ -130,8 +131,8 @@ func (s settings) sizes() (chosen []int) {
 func sizeName(n int) string { return fmt.Sprintf("leases/%d", n) }
 
 // timeout returns a generous limit for the whole run.
-func (s settings) timeout(cells, sizes int) time.Duration {
-	return time.Duration(cells*s.rounds)*(s.time+s.warm+5*time.Second) + time.Duration(sizes)*5*time.Minute + 2*time.Minute
+func (s settings) timeout(scenarios, sizes int) time.Duration {
+	return time.Duration(scenarios*s.rounds)*(s.time+s.warm+5*time.Second) + time.Duration(sizes)*5*time.Minute + 2*time.Minute
 }
 
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err error) {
@@ -139,9 +140,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	if err != nil {
 		return err
 	}
-	cells, sizes := s.cells(), s.sizes()
+	scenarios, sizes := s.scenarios(), s.sizes()
 	if s.list {
-		for _, c := range cells {
+		for _, c := range scenarios {
 			fmt.Fprintf(stdout, "%s: %s\n", c, c.description)
 		}
 		for _, n := range sizes {
@@ -149,10 +150,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 		}
 		return nil
 	}
-	if len(cells)+len(sizes) == 0 {
-		return fmt.Errorf("-only %q matches no cell; run with -list to see the names", s.only)
+	if len(scenarios)+len(sizes) == 0 {
+		return fmt.Errorf("-only %q matches no scenario; run with -list to see the names", s.only)
 	}
-	timeout := s.timeout(len(cells), len(sizes))
+	timeout := s.timeout(len(scenarios), len(sizes))
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("benchmark timed out after %v", timeout))
 	defer cancel()
 	dir, err := os.MkdirTemp(s.dir, "coordd-bench-")
@@ -163,7 +164,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	fleet := newFleet(dir, stderr)
 	defer func() { err = errors.Join(err, fleet.stop()) }() // also runs on panic
 	r := &Report{Machine: thisMachine(), At: time.Now(), Time: s.time, Warm: s.warm, Rounds: s.rounds, Conns: s.conns, Disk: filepath.Dir(dir)}
-	if err := r.measureAll(ctx, fleet, s, cells, sizes, stderr); err != nil {
+	if err := r.measureAll(ctx, fleet, s, scenarios, sizes, stderr); err != nil {
 		return err
 	}
 	r.evaluate()
@@ -179,24 +180,24 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	return nil
 }
 
-func (r *Report) measureAll(ctx context.Context, f *fleet, s settings, cells []cell, sizes []int, progress io.Writer) error {
-	for _, c := range cells {
-		r.Cells = append(r.Cells, &Cell{Name: c.String(), Description: c.description, Workers: c.workers, cell: c})
+func (r *Report) measureAll(ctx context.Context, f *fleet, s settings, scenarios []scenario, sizes []int, progress io.Writer) error {
+	for _, c := range scenarios {
+		r.Scenarios = append(r.Scenarios, &Scenario{Name: c.String(), Description: c.description, Workers: c.workers, scenario: c})
 	}
 	for round := range s.rounds {
-		for i, c := range cells {
+		for i, c := range scenarios {
 			result, err := f.measure(ctx, c, s.warm, s.time, s.conns, s.pprof)
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
-			prefix := fmt.Sprintf("round %d of %d, %3d of %d: %-26s", round+1, s.rounds, i+1, len(cells), c)
+			prefix := fmt.Sprintf("round %d of %d, %3d of %d: %-26s", round+1, s.rounds, i+1, len(scenarios), c)
 			if err != nil {
-				r.Cells[i].Failed = append(r.Cells[i].Failed, fmt.Sprintf("round %d: %v", round+1, err))
+				r.Scenarios[i].Failed = append(r.Scenarios[i].Failed, fmt.Sprintf("round %d: %v", round+1, err))
 				fmt.Fprintf(progress, "%s FAILED: %v\n", prefix, err)
 				continue
 			}
-			r.Cells[i].add(round, result)
-			fmt.Fprintf(progress, "%s %7.0f/s, p50 %6.0f µs, background CPU %2.0f%%\n", prefix, result.Rate, result.P50, result.Others)
+			r.Scenarios[i].add(round, result)
+			fmt.Fprintf(progress, "%s %7.0f/s, p50 %6.0f µs, background CPU %2.0f%%\n", prefix, result.Rate, result.P50, result.BackgroundCPU)
 		}
 	}
 	if err := f.stop(); err != nil { // the size measurements need an idle machine

@@ -5,8 +5,8 @@ import "slices"
 // quietLimit is the highest background CPU use, in percent, at which a round counts as quiet.
 const quietLimit = 10
 
-// Cell holds all measurements of one cell.
-type Cell struct {
+// Scenario holds all measurements of one scenario.
+type Scenario struct {
 	Name        string   `json:"name"`
 	Description string   `json:"description"`
 	Workers     int      `json:"workers"`
@@ -15,11 +15,11 @@ type Cell struct {
 	Rounds      []Result `json:"rounds"`
 	Failed      []string `json:"failed,omitempty"` // errors of failed rounds
 
-	cell    cell
-	byRound map[int]Result
+	scenario scenario
+	byRound  map[int]Result
 }
 
-func (c *Cell) add(round int, r Result) {
+func (c *Scenario) add(round int, r Result) {
 	if c.byRound == nil {
 		c.byRound = map[int]Result{}
 	}
@@ -30,7 +30,7 @@ func (c *Cell) add(round int, r Result) {
 
 // summary returns the median of each field. It uses only the quiet rounds if there are any.
 func summary(rounds []Result) (m Result, quiet bool) {
-	quietRounds := slices.DeleteFunc(slices.Clone(rounds), func(r Result) bool { return r.Others > quietLimit })
+	quietRounds := slices.DeleteFunc(slices.Clone(rounds), func(r Result) bool { return r.BackgroundCPU > quietLimit })
 	if quiet = len(quietRounds) > 0; quiet {
 		rounds = quietRounds
 	}
@@ -42,15 +42,15 @@ func summary(rounds []Result) (m Result, quiet bool) {
 		return median(values)
 	}
 	return Result{
-		P50:          of(func(r Result) float64 { return r.P50 }),
-		P99:          of(func(r Result) float64 { return r.P99 }),
-		P999:         of(func(r Result) float64 { return r.P999 }),
-		Rate:         of(func(r Result) float64 { return r.Rate }),
-		ServerCPU:    of(func(r Result) float64 { return r.ServerCPU }),
-		ClientCPU:    of(func(r Result) float64 { return r.ClientCPU }),
-		ServerAllocs: of(func(r Result) float64 { return r.ServerAllocs }),
-		ClientAllocs: of(func(r Result) float64 { return r.ClientAllocs }),
-		Others:       of(func(r Result) float64 { return r.Others }),
+		P50:           of(func(r Result) float64 { return r.P50 }),
+		P99:           of(func(r Result) float64 { return r.P99 }),
+		P999:          of(func(r Result) float64 { return r.P999 }),
+		Rate:          of(func(r Result) float64 { return r.Rate }),
+		ServerCPU:     of(func(r Result) float64 { return r.ServerCPU }),
+		ClientCPU:     of(func(r Result) float64 { return r.ClientCPU }),
+		ServerAllocs:  of(func(r Result) float64 { return r.ServerAllocs }),
+		ClientAllocs:  of(func(r Result) float64 { return r.ClientAllocs }),
+		BackgroundCPU: of(func(r Result) float64 { return r.BackgroundCPU }),
 	}, quiet
 }
 

@@ -87,15 +87,15 @@ func (p *process) stop() error {
 
 // fleet manages the child processes and starts them on demand. It is not safe for concurrent use.
 type fleet struct {
-	dir    string // for the members' data
-	stderr io.Writer
-	all    []*process
-	rigs   map[string]*rig
-	driver *process
+	dir      string // for the members' data
+	stderr   io.Writer
+	all      []*process
+	testbeds map[string]*testbed
+	driver   *process
 }
 
 func newFleet(dir string, stderr io.Writer) *fleet {
-	return &fleet{dir: dir, stderr: stderr, rigs: map[string]*rig{}}
+	return &fleet{dir: dir, stderr: stderr, testbeds: map[string]*testbed{}}
 }
 
 // start launches a process in a role and calls the role's Start.
@@ -126,6 +126,6 @@ func (f *fleet) stop() error {
 		wg.Go(func() { errs[i] = p.stop() })
 	}
 	wg.Wait()
-	f.all, f.driver, f.rigs = nil, nil, map[string]*rig{}
+	f.all, f.driver, f.testbeds = nil, nil, map[string]*testbed{}
 	return errors.Join(errs...)
 }

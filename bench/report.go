@@ -12,27 +12,27 @@ import (
 
 // Report holds the results of a run.
 type Report struct {
-	Machine  Machine       `json:"machine"`
-	At       time.Time     `json:"at"`
-	Time     time.Duration `json:"time_ns"` // measured per cell and round
-	Warm     time.Duration `json:"warm_ns"`
-	Rounds   int           `json:"rounds"`
-	Conns    int           `json:"conns"`
-	Disk     string        `json:"disk"` // parent of the members' data directories
-	Cells    []*Cell       `json:"cells"`
-	Sizes    []Size        `json:"sizes"`
-	Verdicts []Verdict     `json:"verdicts"`
+	Machine   Machine       `json:"machine"`
+	At        time.Time     `json:"at"`
+	Time      time.Duration `json:"time_ns"` // measured per scenario and round
+	Warm      time.Duration `json:"warm_ns"`
+	Rounds    int           `json:"rounds"`
+	Conns     int           `json:"conns"`
+	Disk      string        `json:"disk"` // parent of the members' data directories
+	Scenarios []*Scenario   `json:"scenarios"`
+	Sizes     []Size        `json:"sizes"`
+	Verdicts  []Verdict     `json:"verdicts"`
 }
 
-// evaluate computes a verdict for each goal whose cells were measured.
+// evaluate computes a verdict for each goal whose scenarios were measured.
 func (r *Report) evaluate() {
-	cells := map[string]*Cell{}
-	for _, c := range r.Cells {
-		cells[c.Name] = c
+	scenarios := map[string]*Scenario{}
+	for _, c := range r.Scenarios {
+		scenarios[c.Name] = c
 	}
 	r.Verdicts = nil
 	for _, g := range goals {
-		if v, ok := g.evaluate(cells, r.Rounds); ok {
+		if v, ok := g.evaluate(scenarios, r.Rounds); ok {
 			r.Verdicts = append(r.Verdicts, v)
 		}
 	}
@@ -40,7 +40,7 @@ func (r *Report) evaluate() {
 
 // failed returns the number of failed measurements.
 func (r *Report) failed() (n int) {
-	for _, c := range r.Cells {
+	for _, c := range r.Scenarios {
 		n += len(c.Failed)
 	}
 	return n
@@ -49,15 +49,15 @@ func (r *Report) failed() (n int) {
 // write prints the report as Markdown.
 func (r *Report) write(w io.Writer) {
 	fmt.Fprintf(w, "%v\n\n", r.Machine)
-	fmt.Fprintf(w, "%s; medians of %d × %v per cell, each after a %v warm-up; data in %s. ~ marks cells with more than %d%% background CPU in every round.\n",
+	fmt.Fprintf(w, "%s; medians of %d × %v per scenario, each after a %v warm-up; data in %s. ~ marks scenarios with more than %d%% background CPU in every round.\n",
 		r.At.UTC().Format("2 Jan 2006 15:04 MST"), r.Rounds, r.Time, r.Warm, r.Disk, quietLimit)
-	var pairs, baselines, renewed []*Cell
-	for _, c := range r.Cells {
+	var pairs, baselines, renewed []*Scenario
+	for _, c := range r.Scenarios {
 		switch {
 		case len(c.Rounds) == 0:
-		case c.cell.isBaseline():
+		case c.scenario.isBaseline():
 			baselines = append(baselines, c)
-		case c.cell.renews():
+		case c.scenario.renews():
 			renewed = append(renewed, c)
 		default:
 			pairs = append(pairs, c)
@@ -65,12 +65,12 @@ func (r *Report) write(w io.Writer) {
 	}
 	if all := append(baselines, pairs...); len(all) > 0 {
 		fmt.Fprintf(w, "\nAcquire/release pairs (two round trips or log entries for a baseline). Latency is that of the first request.\n\n")
-		writeCells(w, "pairs/s", "pairs", all)
+		writeScenarios(w, "pairs/s", "pairs", all)
 		legend(w, all)
 	}
 	if len(renewed) > 0 {
 		fmt.Fprintf(w, "\nRenewals. Latency is per request.\n\n")
-		writeCells(w, "leases/s", "renewals", renewed)
+		writeScenarios(w, "leases/s", "renewals", renewed)
 		legend(w, renewed)
 	}
 	if len(r.Sizes) > 0 {
@@ -83,45 +83,45 @@ func (r *Report) write(w io.Writer) {
 			fmt.Fprintf(w, "- %v\n", v)
 		}
 	}
-	for _, c := range r.Cells {
+	for _, c := range r.Scenarios {
 		for _, reason := range c.Failed {
 			fmt.Fprintf(w, "\nFAILED: %s: %s\n", c.Name, reason)
 		}
 	}
 }
 
-func writeCells(w io.Writer, per, units string, cells []*Cell) {
+func writeScenarios(w io.Writer, per, units string, scenarios []*Scenario) {
 	t := table{{
-		"cell", "p50 µs", "p99 µs", "p99.9 µs", per, "server CPU s / 10k " + units, "client CPU s / 10k", "server allocs each", "client allocs each", "other CPU %",
+		"scenario", "p50 µs", "p99 µs", "p99.9 µs", per, "server CPU s / 10k " + units, "client CPU s / 10k", "server allocs each", "client allocs each", "other CPU %",
 	}}
-	for _, c := range cells {
+	for _, c := range scenarios {
 		m, name := c.Median, c.Name
 		if !c.Quiet {
 			name = "~" + name
 		}
 		client := []string{number(m.ClientCPU), number(m.ClientAllocs)}
-		if c.cell.embedded {
+		if c.scenario.embedded {
 			client = []string{"", ""} // included in the server columns
 		}
 		latency := []string{number(m.P50), number(m.P99), number(m.P999)}
-		if c.cell.kind == "keep" {
+		if c.scenario.kind == "keep" {
 			latency = []string{"", "", ""} // renewals run in the background
 		}
 		t = append(t, []string{
-			name, latency[0], latency[1], latency[2], number(m.Rate), number(m.ServerCPU), client[0], number(m.ServerAllocs), client[1], fmt.Sprintf("%.0f", m.Others),
+			name, latency[0], latency[1], latency[2], number(m.Rate), number(m.ServerCPU), client[0], number(m.ServerAllocs), client[1], fmt.Sprintf("%.0f", m.BackgroundCPU),
 		})
 	}
 	t.write(w)
 }
 
 // legend prints the description of each row once.
-func legend(w io.Writer, cells []*Cell) {
+func legend(w io.Writer, scenarios []*Scenario) {
 	fmt.Fprintln(w)
 	printed := map[string]bool{}
-	for _, c := range cells {
-		if !printed[c.cell.name] {
-			printed[c.cell.name] = true
-			fmt.Fprintf(w, "- %s: %s.\n", c.cell.name, c.Description)
+	for _, c := range scenarios {
+		if !printed[c.scenario.name] {
+			printed[c.scenario.name] = true
+			fmt.Fprintf(w, "- %s: %s.\n", c.scenario.name, c.Description)
 		}
 	}
 }

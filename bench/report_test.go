@@ -45,12 +45,12 @@ func TestRatesUseEachProcessDuration(t *testing.T) {
 		one:    {Took: time.Second, CPU: 500 * time.Millisecond, Mallocs: 20_000},
 		two:    {Took: 4 * time.Second, CPU: time.Second, Mallocs: 80_000},
 	}
-	got := cell{}.result(samples, []*process{one, two}, driver, 3)
-	want := Result{P50: 1.5, Rate: 20_000, ServerCPU: .375, ClientCPU: .25, ServerAllocs: 2, ClientAllocs: 5, Others: 3}
+	got := scenario{}.result(samples, []*process{one, two}, driver, 3)
+	want := Result{P50: 1.5, Rate: 20_000, ServerCPU: .375, ClientCPU: .25, ServerAllocs: 2, ClientAllocs: 5, BackgroundCPU: 3}
 	if got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
-	embedded := cell{row: row{embedded: true, kind: "renew"}, leases: 10}
+	embedded := scenario{row: row{embedded: true, kind: "renew"}, leases: 10}
 	got = embedded.result(samples, []*process{one, driver}, driver, 0)
 	want = Result{P50: 1.5, Rate: 200_000, ServerCPU: .05, ServerAllocs: .6}
 	if got != want {
@@ -69,6 +69,6 @@ func TestFlagsAreChecked(t *testing.T) {
 		t.Errorf("quick: got %+v, %v", s, err)
 	}
 	if err := run(t.Context(), []string{"-only", "nothing"}, t.Output(), t.Output()); err == nil || !strings.Contains(err.Error(), "-list") {
-		t.Errorf("no cell: got %v, want an error that names -list", err)
+		t.Errorf("no scenario: got %v, want an error that names -list", err)
 	}
 }

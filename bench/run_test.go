@@ -45,10 +45,10 @@ func TestQuickRunWritesAllOutputs(t *testing.T) {
 	if err := json.Unmarshal(b, &r); err != nil {
 		t.Fatal(err)
 	}
-	if len(r.Cells) != 3 || len(r.Sizes) != 1 || len(r.Verdicts) != 1 {
-		t.Fatalf("got %d cells, %d sizes, %d verdicts; want 3, 1, 1", len(r.Cells), len(r.Sizes), len(r.Verdicts))
+	if len(r.Scenarios) != 3 || len(r.Sizes) != 1 || len(r.Verdicts) != 1 {
+		t.Fatalf("got %d scenarios, %d sizes, %d verdicts; want 3, 1, 1", len(r.Scenarios), len(r.Sizes), len(r.Verdicts))
 	}
-	for _, c := range r.Cells {
+	for _, c := range r.Scenarios {
 		m := c.Median
 		if m.P50 <= 0 || m.P99 < m.P50 || m.P999 < m.P99 || m.Rate <= 0 || m.ServerCPU <= 0 || m.ClientCPU <= 0 || m.ServerAllocs <= 0 {
 			t.Errorf("%s: got %+v", c.Name, m)

@@ -13,14 +13,14 @@ import (
 type row struct {
 	name        string
 	description string
-	rig         string
+	testbed     string
 	kind        string // Load.Kind
 	embedded    bool   // the load runs in the leader's process
 	conns       int    // overrides -conns if not 0
 }
 
-// cell is a row with a given number of workers.
-type cell struct {
+// scenario is a row with a given number of workers.
+type scenario struct {
 	row
 	workers int
 	leases  int // leases that each worker renews, or that the client holds in the background
@@ -28,48 +28,48 @@ type cell struct {
 
 // rows are in measurement order, which keeps rows that are compared close together in time.
 var rows = []row{
-	{name: "floor/tcp", description: "64-byte TCP echo between two processes", rig: "echo", kind: "ping"},
-	{name: "floor/raft", description: "plain raft.Apply in the leader's process, in memory, one op per entry", rig: "raft", kind: "apply", embedded: true},
-	{name: "embedded/memory", description: "client.New on the leader", rig: "memory", kind: "client", embedded: true},
-	{name: "embedded/memory/session", description: "the same without package client", rig: "memory", kind: "session", embedded: true},
-	{name: "embedded/disk", description: "client.New on the leader, logs on disk", rig: "disk", kind: "client", embedded: true},
-	{name: "remote/disk", description: "client.Dial, logs on disk", rig: "disk", kind: "client"},
-	{name: "floor/replication", description: "64 bytes over TCP to a leader, which forwards them to 2 followers and responds after one ack", rig: "replication", kind: "ping"},
-	{name: "remote/memory", description: "client.Dial", rig: "memory", kind: "client"},
-	{name: "floor/stream", description: "echo over gRPC streams, one message per request", rig: "stream", kind: "stream"},
-	{name: "floor/coalesced", description: "the same, with pending requests batched into one message", rig: "stream", kind: "coalesced"},
-	{name: "remote/memory/session", description: "a transport.Dial session, without package client", rig: "memory", kind: "session"},
+	{name: "floor/tcp", description: "64-byte TCP echo between two processes", testbed: "echo", kind: "ping"},
+	{name: "floor/raft", description: "plain raft.Apply in the leader's process, in memory, one op per entry", testbed: "raft", kind: "apply", embedded: true},
+	{name: "embedded/memory", description: "client.New on the leader", testbed: "memory", kind: "client", embedded: true},
+	{name: "embedded/memory/session", description: "the same without package client", testbed: "memory", kind: "session", embedded: true},
+	{name: "embedded/disk", description: "client.New on the leader, logs on disk", testbed: "disk", kind: "client", embedded: true},
+	{name: "remote/disk", description: "client.Dial, logs on disk", testbed: "disk", kind: "client"},
+	{name: "floor/replication", description: "64 bytes over TCP to a leader, which forwards them to 2 followers and responds after one ack", testbed: "replication", kind: "ping"},
+	{name: "remote/memory", description: "client.Dial", testbed: "memory", kind: "client"},
+	{name: "floor/stream", description: "echo over gRPC streams, one message per request", testbed: "stream", kind: "stream"},
+	{name: "floor/coalesced", description: "the same, with pending requests batched into one message", testbed: "stream", kind: "coalesced"},
+	{name: "remote/memory/session", description: "a transport.Dial session, without package client", testbed: "memory", kind: "session"},
 }
 
 // workerCounts are applied to every row. A quick run uses only the first and the last.
 var workerCounts = []int{1, 16, 128, 512}
 
-// fixedCells have a fixed number of workers.
-var fixedCells = []cell{
-	{row: row{name: "remote/memory/holding", description: "client.Dial, while the client holds 10,000 other leases", rig: "memory", kind: "holding", conns: 1}, workers: 1, leases: 10000},
-	{row: row{name: "renew/1x1000", description: "one session renews 1,000 leases at a time", rig: "memory", kind: "renew", conns: 1}, workers: 1, leases: 1000},
-	{row: row{name: "renew/1x10000", description: "one session renews 10,000 leases at a time", rig: "memory", kind: "renew", conns: 1}, workers: 1, leases: 10000},
-	{row: row{name: "renew/64x100", description: "64 connections renew 100 leases at a time each", rig: "memory", kind: "renew", conns: 64}, workers: 64, leases: 100},
-	{row: row{name: "renew/512x1", description: "512 connections renew one lease at a time each", rig: "memory", kind: "renew", conns: 512}, workers: 512, leases: 1},
-	{row: row{name: "keep/1000", description: fmt.Sprintf("a client.Client holds and renews 1,000 leases with a TTL of %v", keepTTL), rig: "memory", kind: "keep", conns: 1}, workers: 1000},
-	{row: row{name: "keep/10000", description: fmt.Sprintf("a client.Client holds and renews 10,000 leases with a TTL of %v", keepTTL), rig: "memory", kind: "keep", conns: 1}, workers: 10000},
+// fixedScenarios have a fixed number of workers.
+var fixedScenarios = []scenario{
+	{row: row{name: "remote/memory/holding", description: "client.Dial, while the client holds 10,000 other leases", testbed: "memory", kind: "holding", conns: 1}, workers: 1, leases: 10000},
+	{row: row{name: "renew/1x1000", description: "one session renews 1,000 leases at a time", testbed: "memory", kind: "renew", conns: 1}, workers: 1, leases: 1000},
+	{row: row{name: "renew/1x10000", description: "one session renews 10,000 leases at a time", testbed: "memory", kind: "renew", conns: 1}, workers: 1, leases: 10000},
+	{row: row{name: "renew/64x100", description: "64 connections renew 100 leases at a time each", testbed: "memory", kind: "renew", conns: 64}, workers: 64, leases: 100},
+	{row: row{name: "renew/512x1", description: "512 connections renew one lease at a time each", testbed: "memory", kind: "renew", conns: 512}, workers: 512, leases: 1},
+	{row: row{name: "keep/1000", description: fmt.Sprintf("a client.Client holds and renews 1,000 leases with a TTL of %v", keepTTL), testbed: "memory", kind: "keep", conns: 1}, workers: 1000},
+	{row: row{name: "keep/10000", description: fmt.Sprintf("a client.Client holds and renews 10,000 leases with a TTL of %v", keepTTL), testbed: "memory", kind: "keep", conns: 1}, workers: 10000},
 }
 
-func (c cell) renews() bool { return c.kind == "renew" || c.kind == "keep" }
+func (c scenario) renews() bool { return c.kind == "renew" || c.kind == "keep" }
 
-// isBaseline reports whether the cell measures the machine and the libraries without coordd.
-func (c cell) isBaseline() bool { return strings.HasPrefix(c.name, "floor/") }
+// isBaseline reports whether the scenario measures the machine and the libraries without coordd.
+func (c scenario) isBaseline() bool { return strings.HasPrefix(c.name, "floor/") }
 
 // String returns the name that -only matches.
-func (c cell) String() string {
+func (c scenario) String() string {
 	if c.renews() {
 		return c.name
 	}
 	return fmt.Sprintf("%s/%d", c.name, c.workers)
 }
 
-// duration extends d for keep cells, whose leases are renewed only about once per second.
-func (c cell) duration(d time.Duration) time.Duration {
+// duration extends d for keep scenarios, whose leases are renewed only about once per second.
+func (c scenario) duration(d time.Duration) time.Duration {
 	if c.kind == "keep" {
 		return max(d, keepTTL/2)
 	}
@@ -77,44 +77,44 @@ func (c cell) duration(d time.Duration) time.Duration {
 }
 
 // held returns the number of leases that exist at once.
-func (c cell) held() int { return c.workers * max(c.leases, 1) }
+func (c scenario) held() int { return c.workers * max(c.leases, 1) }
 
 // units returns the number of acquire/release pairs or renewals per step.
-func (c cell) units() float64 {
+func (c scenario) units() float64 {
 	if c.kind == "renew" {
 		return float64(c.leases)
 	}
 	return 1
 }
 
-// Result is one measurement of a cell. For embedded rows, the server figures include the client.
+// Result is one measurement of a scenario. For embedded rows, the server figures include the client.
 type Result struct {
-	P50          float64 `json:"p50_us"`
-	P99          float64 `json:"p99_us"`
-	P999         float64 `json:"p999_us"`
-	Rate         float64 `json:"per_second"`       // pairs or renewals per second
-	ServerCPU    float64 `json:"server_cpu_s_10k"` // CPU seconds per 10,000, summed over all servers
-	ClientCPU    float64 `json:"client_cpu_s_10k"`
-	ServerAllocs float64 `json:"server_allocs_each"` // heap objects, summed over all servers
-	ClientAllocs float64 `json:"client_allocs_each"`
-	Others       float64 `json:"others_cpu_percent"` // share of the machine used by unrelated processes
+	P50           float64 `json:"p50_us"`
+	P99           float64 `json:"p99_us"`
+	P999          float64 `json:"p999_us"`
+	Rate          float64 `json:"per_second"`       // pairs or renewals per second
+	ServerCPU     float64 `json:"server_cpu_s_10k"` // CPU seconds per 10,000, summed over all servers
+	ClientCPU     float64 `json:"client_cpu_s_10k"`
+	ServerAllocs  float64 `json:"server_allocs_each"` // heap objects, summed over all servers
+	ClientAllocs  float64 `json:"client_allocs_each"`
+	BackgroundCPU float64 `json:"background_cpu_percent"` // share of the machine used by unrelated processes
 }
 
 // measure runs c's load, warms up for warm and measures for d. If profiles is not empty, each
 // process writes its profiles to that directory.
-func (f *fleet) measure(ctx context.Context, c cell, warm, d time.Duration, conns int, profiles string) (r Result, err error) {
-	rig, err := f.rig(ctx, c.rig)
+func (f *fleet) measure(ctx context.Context, c scenario, warm, d time.Duration, conns int, profiles string) (r Result, err error) {
+	testbed, err := f.testbed(ctx, c.testbed)
 	if err != nil {
 		return r, err
 	}
-	driver, err := f.driverFor(ctx, rig, c.embedded)
+	driver, err := f.driverFor(ctx, testbed, c.embedded)
 	if err != nil {
 		return r, err
 	}
 	if c.conns > 0 {
 		conns = c.conns
 	}
-	if err := driver.call(ctx, "Load", Load{Kind: c.kind, Addrs: rig.addrs, Workers: c.workers, Conns: conns, Leases: c.leases}, nil); err != nil {
+	if err := driver.call(ctx, "Load", Load{Kind: c.kind, Addrs: testbed.addrs, Workers: c.workers, Conns: conns, Leases: c.leases}, nil); err != nil {
 		return r, err
 	}
 	defer func() {
@@ -140,7 +140,7 @@ func (f *fleet) measure(ctx context.Context, c cell, warm, d time.Duration, conn
 	if samples[driver].Steps == 0 {
 		return r, fmt.Errorf("no worker completed a step within %v", startTimeout)
 	}
-	return c.result(samples, rig.servers, driver, others), nil
+	return c.result(samples, testbed.servers, driver, others), nil
 }
 
 // sample measures all processes for d. It also returns the CPU percentage used by other processes.
@@ -170,10 +170,10 @@ func (f *fleet) sample(ctx context.Context, d time.Duration, path func(*process)
 
 // result converts samples to rates. It uses each process's own sample duration, because the samples
 // do not start and end at the same instant.
-func (c cell) result(samples map[*process]*Sample, servers []*process, driver *process, others float64) Result {
+func (c scenario) result(samples map[*process]*Sample, servers []*process, driver *process, others float64) Result {
 	micros := func(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
 	s := samples[driver]
-	r := Result{P50: micros(s.P50), P99: micros(s.P99), P999: micros(s.P999), Others: others}
+	r := Result{P50: micros(s.P50), P99: micros(s.P99), P999: micros(s.P999), BackgroundCPU: others}
 	r.Rate = float64(s.Steps) * c.units() / s.Took.Seconds()
 	each := func(p *process) (cpu, allocs float64) {
 		s := samples[p]

@@ -8,49 +8,49 @@ import (
 	"time"
 )
 
-// rig is a set of servers that several rows share.
-type rig struct {
+// testbed is a set of servers that several rows share.
+type testbed struct {
 	servers []*process
 	addrs   []string // addresses for the driver
 	members bool     // the servers elect a leader and implement IsLeader
 }
 
-var rigs = map[string]func(context.Context, *fleet) (*rig, error){
-	"echo":        echoRig,
-	"replication": replicationRig,
-	"stream":      streamRig,
-	"raft":        raftRig,
-	"memory":      func(ctx context.Context, f *fleet) (*rig, error) { return clusterRig(ctx, f, false) },
-	"disk":        func(ctx context.Context, f *fleet) (*rig, error) { return clusterRig(ctx, f, true) },
+var testbeds = map[string]func(context.Context, *fleet) (*testbed, error){
+	"echo":        echoTestbed,
+	"replication": replicationTestbed,
+	"stream":      streamTestbed,
+	"raft":        raftTestbed,
+	"memory":      func(ctx context.Context, f *fleet) (*testbed, error) { return clusterTestbed(ctx, f, false) },
+	"disk":        func(ctx context.Context, f *fleet) (*testbed, error) { return clusterTestbed(ctx, f, true) },
 }
 
 const members = 3
 
-// rig returns the named rig, starting it on first use.
-func (f *fleet) rig(ctx context.Context, name string) (*rig, error) {
-	if r := f.rigs[name]; r != nil {
+// testbed returns the named testbed, starting it on first use.
+func (f *fleet) testbed(ctx context.Context, name string) (*testbed, error) {
+	if r := f.testbeds[name]; r != nil {
 		return r, nil
 	}
-	r, err := rigs[name](ctx, f)
+	r, err := testbeds[name](ctx, f)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
-	f.rigs[name] = r
+	f.testbeds[name] = r
 	return r, nil
 }
 
-func echoRig(ctx context.Context, f *fleet) (*rig, error) {
+func echoTestbed(ctx context.Context, f *fleet) (*testbed, error) {
 	p, addr, err := f.start(ctx, "echo", None{})
-	return &rig{servers: []*process{p}, addrs: []string{addr}}, err
+	return &testbed{servers: []*process{p}, addrs: []string{addr}}, err
 }
 
-func streamRig(ctx context.Context, f *fleet) (*rig, error) {
+func streamTestbed(ctx context.Context, f *fleet) (*testbed, error) {
 	p, addr, err := f.start(ctx, "stream", None{})
-	return &rig{servers: []*process{p}, addrs: []string{addr}}, err
+	return &testbed{servers: []*process{p}, addrs: []string{addr}}, err
 }
 
-func replicationRig(ctx context.Context, f *fleet) (*rig, error) {
-	r := &rig{}
+func replicationTestbed(ctx context.Context, f *fleet) (*testbed, error) {
+	r := &testbed{}
 	var followers []string
 	for range members - 1 {
 		p, addr, err := f.start(ctx, "echo", None{})
@@ -64,8 +64,8 @@ func replicationRig(ctx context.Context, f *fleet) (*rig, error) {
 	return r, err
 }
 
-func raftRig(ctx context.Context, f *fleet) (*rig, error) {
-	r := &rig{members: true}
+func raftTestbed(ctx context.Context, f *fleet) (*testbed, error) {
+	r := &testbed{members: true}
 	for range members {
 		p, addr, err := f.start(ctx, "raft", None{})
 		if err != nil {
@@ -76,8 +76,8 @@ func raftRig(ctx context.Context, f *fleet) (*rig, error) {
 	return r, r.servers[0].call(ctx, "Bootstrap", r.addrs, nil)
 }
 
-func clusterRig(ctx context.Context, f *fleet, disk bool) (*rig, error) {
-	r := &rig{members: true}
+func clusterTestbed(ctx context.Context, f *fleet, disk bool) (*testbed, error) {
+	r := &testbed{members: true}
 	for i := range members {
 		c := MemberConfig{Name: fmt.Sprintf("n%d", i+1)}
 		if i > 0 {
@@ -98,8 +98,8 @@ func clusterRig(ctx context.Context, f *fleet, disk bool) (*rig, error) {
 	return r, nil
 }
 
-// leader waits until the rig has a leader and all members are voters.
-func (r *rig) leader(ctx context.Context) (*process, error) {
+// leader waits until the testbed has a leader and all members are voters.
+func (r *testbed) leader(ctx context.Context) (*process, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("no leader with %d followers after %v", members-1, startTimeout))
 	defer cancel()
 	for {
@@ -119,7 +119,7 @@ func (r *rig) leader(ctx context.Context) (*process, error) {
 }
 
 // driverFor returns the process that generates the load. For embedded rows, that is the leader.
-func (f *fleet) driverFor(ctx context.Context, r *rig, embedded bool) (*process, error) {
+func (f *fleet) driverFor(ctx context.Context, r *testbed, embedded bool) (*process, error) {
 	if r.members {
 		leader, err := r.leader(ctx)
 		if err != nil || embedded {

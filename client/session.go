@@ -170,7 +170,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		if k.failed == 1 {
 			level = slog.LevelInfo
 		}
-		k.client.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "error", err)
+		k.client.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "err", err)
 		return
 	}
 	k.session, k.failed, k.closed = s, 0, false

@@ -329,7 +329,7 @@ func (n *Node) fail(err error) {
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if g := n.raftGroup(); g != nil && n.Err() == nil {
-			n.syncer.Depart(ctx)
+			n.syncer.Drain(ctx)
 			g.StepDown(ctx)
 		}
 		err = n.release(ctx)

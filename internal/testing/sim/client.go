@@ -18,7 +18,7 @@ type client struct {
 	id       int
 	name     string
 	rng      *rand.Rand
-	skew     skew
+	skew     skewedClock
 	session  leases.ID
 	node     int  // preferred node
 	pinned   bool // never switches to another node

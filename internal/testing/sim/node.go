@@ -17,7 +17,7 @@ type node struct {
 	id   int
 	name string
 	rng  *rand.Rand
-	skew skew
+	skew skewedClock
 
 	params authority.Params // configured at startup
 

@@ -145,14 +145,14 @@ func newSim(cfg Config) *Sim {
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, 1+s.params.Shards.Count)}
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
 	for i := range pick(rng, p.Nodes) {
-		n := &node{s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))), skew: newSkew(rng), params: s.params}
+		n := &node{s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))), skew: newSkewedClock(rng), params: s.params}
 		s.nodes = append(s.nodes, n)
 		if at := time.Duration(rng.Int64N(int64(within))); i < len(nodeNames)-1 || !p.Spare {
 			s.after(at, nil, driver, n.start)
 		}
 	}
 	for i := range maxClients {
-		c := &client{s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))), skew: newSkew(rng)}
+		c := &client{s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))), skew: newSkewedClock(rng)}
 		c.session = nonce(c.rng)
 		s.clients = append(s.clients, c)
 	}

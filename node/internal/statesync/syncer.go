@@ -38,7 +38,7 @@ type Syncer struct {
 	self         string         // server ID, as last given to the replicas
 	refreshMu    sync.Mutex     // serializes Refresh
 	everSynced   atomic.Bool
-	leaving      atomic.Bool // Depart has been called
+	leaving      atomic.Bool // Drain has been called
 	keyChanges   notifier[checkpoints.Key]
 	topicChanges notifier[string]
 	gossip       *gossiper // nil if disabled
@@ -46,10 +46,10 @@ type Syncer struct {
 
 const (
 	tickInterval = 500 * time.Millisecond
-	// departTimeout limits how long Depart waits for peers.
-	departTimeout = 5 * time.Second
-	// isolatedDepartTimeout applies instead if no peer is connected.
-	isolatedDepartTimeout = 500 * time.Millisecond
+	// drainTimeout limits how long Drain waits for peers.
+	drainTimeout = 5 * time.Second
+	// isolatedDrainTimeout applies instead if no peer is connected.
+	isolatedDrainTimeout = 500 * time.Millisecond
 )
 
 // New returns a Syncer that stops when ctx ends. Call Restore, if there is a file, and then Run.
@@ -187,8 +187,8 @@ func connectable(members []peers.Member) (all []string) {
 // UnknownSite is the prefix of the placeholder site for a member whose site is not known yet.
 const UnknownSite = "?"
 
-// Depart replicates data that only this node may have. Call it before shutdown.
-func (s *Syncer) Depart(ctx context.Context) {
+// Drain replicates data that only this node may have. Call it before shutdown.
+func (s *Syncer) Drain(ctx context.Context) {
 	done := make(chan struct{}, 2)
 	s.leaving.Store(true)
 	now := s.cfg.Clock.Now()
@@ -200,8 +200,8 @@ func (s *Syncer) Depart(ctx context.Context) {
 	})
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer clock.AfterFunc(s.cfg.Clock, now.Add(departTimeout), cancel).Stop()
-	defer clock.AfterFunc(s.cfg.Clock, now.Add(isolatedDepartTimeout), func() {
+	defer clock.AfterFunc(s.cfg.Clock, now.Add(drainTimeout), cancel).Stop()
+	defer clock.AfterFunc(s.cfg.Clock, now.Add(isolatedDrainTimeout), func() {
 		if len(s.links.connected()) == 0 {
 			cancel()
 		}
