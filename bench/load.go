@@ -25,7 +25,7 @@ type target interface {
 	close() error
 }
 
-// worker runs one step and returns the latency of its first request, such as the acquire of a pair.
+// worker runs one step and returns the latency of its first request, such as an acquire.
 type worker func(context.Context) (time.Duration, error)
 
 // Timeouts for finishing and starting a load.
