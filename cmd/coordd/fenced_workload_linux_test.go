@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -17,6 +18,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
 )
 
 const (
@@ -75,7 +77,7 @@ func startFencedWorkload(q *twoSites) *fencedWorkload {
 		},
 		resource: fencedStore{fences: map[string]tokens.Token{}, users: map[tokens.Token]string{}},
 	}
-	b.connect(fencedClients, q.addrs, nil)
+	b.connect(fencedClients, transport.DialConfig{Addrs: q.addrs, Network: directNetwork{transport.TCP(), q}})
 	b.keeper = newKeeper(&workload{t: t, conns: b.conns, history: h, ttl: keptTTL}, "kept")
 
 	ctx, stop := context.WithCancel(t.Context())
@@ -86,6 +88,17 @@ func startFencedWorkload(q *twoSites) *fencedWorkload {
 	}
 	t.Cleanup(b.end)
 	return b
+}
+
+// directNetwork lets clients bypass the proxies, which never partition them. A proxy scans /proc for
+// each connection, so many reconnecting clients would starve the traffic between nodes.
+type directNetwork struct {
+	transport.Network
+	cluster *twoSites
+}
+
+func (d directNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	return d.Network.Dial(ctx, d.cluster.listen[slices.Index(d.cluster.addrs, addr)])
 }
 
 // work runs a client, and replaces it whenever it crashes.

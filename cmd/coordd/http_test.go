@@ -260,7 +260,7 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		g := mustAcquire(t, url, req)
 
 		for _, wait := range []int{0, 50} {
-			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409, "HELD", `is held by errors on host7 (pid 7)`, "for at most ")
+			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409, "HELD", `is held by errors on host7 (pid 7)`, "expires within ")
 			if ms, ok := f.Details["max_remaining_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
 				t.Errorf("got %v, want the holder and the remaining time", f.Details)
 			}
@@ -415,7 +415,7 @@ func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 	}
 	all := strings.TrimSpace(stream.String())
 	last := all[strings.LastIndexByte(all, '\n')+1:]
-	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"the changes since `) || !strings.HasPrefix(all, `{"result":`) {
+	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"changes since `) || !strings.HasPrefix(all, `{"result":`) {
 		t.Errorf("got %d bytes ending in %.300s, want results followed by MISSED", len(all), last)
 	}
 }

@@ -57,7 +57,7 @@ func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 			table.Put(c.item)
 			m, addr := startWithArbiter(t, at)
 			m.waitOutput("cannot use the arbiter", 20*time.Second)
-			wantNotServing(t, addr, append(c.wantText, "arbiter table"))
+			wantNotServing(t, addr, append(c.wantText, "use a different"))
 			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
 				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
 			}

@@ -216,14 +216,14 @@ func testCheckpointTooLarge(t *testing.T, addr string) {
 	h := startRun(t, addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c",
 		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`, "sh", dir)
 	h.line()
-	eventually(t, 20*time.Second, "the size is reported", func() bool { return strings.Contains(h.stderr.String(), "more than 1048576 bytes") })
+	eventually(t, 20*time.Second, "the size is reported", func() bool { return strings.Contains(h.stderr.String(), "larger than 1048576 bytes") })
 	if err := os.WriteFile(filepath.Join(dir, ".go"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	h.line()
 	eventually(t, 20*time.Second, "it is saved", func() bool { return strings.Contains(h.stderr.String(), "is saved again") })
 	h.signal(unix.SIGTERM)
-	if got := h.code(); got != 128+15 || strings.Count(h.stderr.String(), "more than 1048576 bytes") != 1 {
+	if got := h.code(); got != 128+15 || strings.Count(h.stderr.String(), "larger than 1048576 bytes") != 1 {
 		t.Errorf("got code %d, want %d and one warning", got, 128+15)
 	}
 	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", dir)

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -367,7 +368,8 @@ func TestRestoreNeedsCompleteRead(t *testing.T) {
 type putLoop struct {
 	q         *twoSites
 	token     string
-	end       func() // stops the loop and waits for it
+	end       func()       // stops the loop and waits for it
+	count     atomic.Int32 // len(confirmed), readable while the loop runs
 	confirmed []string
 	others    []string // unconfirmed keys with their errors
 }
@@ -391,6 +393,7 @@ func (p *putLoop) put(key string) {
 	switch got := p.q.put(strings.Join(p.q.addrs, ","), p.token, key, key); got.code {
 	case 0:
 		p.confirmed = append(p.confirmed, key)
+		p.count.Add(1)
 	case cli.ExitUnavailable:
 		p.others = append(p.others, key+": "+got.stderr)
 	default:
@@ -424,6 +427,7 @@ func (q *twoSites) rollingRestart(isBack func(i int)) {
 	holder := startRun(t, strings.Join(q.addrs, ","), append([]string{nightly, "--ttl", "10s"}, held...)...)
 	p := q.startPuts(holder.line())
 	for i, m := range q.members {
+		eventually(t, changeTimeout, "more values are confirmed", func() bool { return int(p.count.Load()) >= 4*(i+1) })
 		m.signal(unix.SIGTERM)
 		if got := m.wait(changeTimeout); got != 0 {
 			t.Errorf("%s exited with code %d", q.nodes[i], got)

@@ -46,7 +46,7 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 		t: t, history: history.NewRecorder(clock.System()), names: names, ttl: 5 * time.Second,
 		seed: seed, longHolds: rateLimit{every: 3 * time.Second}, crashes: rateLimit{every: 2 * time.Second},
 	}
-	c.connect(clients, s.addrs, own)
+	c.connect(clients, transport.DialConfig{Addrs: s.addrs, TLS: own})
 	k := newKeeper(&workload{t: t, conns: c.conns, history: c.history, ttl: 16 * tlsElection}, c.name(0))
 	progress := func() {
 		target := c.grants.Load() + minGrants/5

@@ -39,10 +39,10 @@ type workload struct {
 // detector that one per client would delay heartbeats after every leader change.
 const perConn = 4
 
-func (c *workload) connect(clients int, addrs []string, tls *transport.TLS) {
+func (c *workload) connect(clients int, config transport.DialConfig) {
 	c.t.Helper()
 	for range (clients + perConn - 1) / perConn {
-		conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: tls})
+		conn, err := transport.Dial(config)
 		if err != nil {
 			c.t.Fatal(err)
 		}

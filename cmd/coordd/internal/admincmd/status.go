@@ -143,6 +143,9 @@ func (v ClusterView) reason() string {
 	case v.ReportedBy == "":
 		return "no node responded"
 	case arbiter != "":
+		if cause := v.Authority.Arbiter.Error; cause != "" && strings.Contains(v.State, cause) {
+			return arbiter // the node's state would repeat it
+		}
 		reason = arbiter
 	case v.Leader == "":
 		reason, next = "no leader"+v.quorum(), "; check that a majority of the voters is running"
