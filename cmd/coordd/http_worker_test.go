@@ -354,19 +354,19 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 	journal := filepath.Join(t.TempDir(), "journal")
 	stop := make(chan struct{})
 	var (
-		crew  sync.WaitGroup
+		pool  sync.WaitGroup
 		mu    sync.Mutex // guards codes
 		codes = map[int]int{}
 	)
 	for i := range 3 {
-		crew.Go(func() {
+		pool.Go(func() {
 			for {
 				select {
 				case <-stop:
 					return
 				default:
 				}
-				w := startWorker(t, journal, strings.Join(append(urls[i:len(urls):len(urls)], urls[:i]...), ","), "crew", "--ttl", "5", "--steps", "5")
+				w := startWorker(t, journal, strings.Join(append(urls[i:len(urls):len(urls)], urls[:i]...), ","), "pool", "--ttl", "5", "--steps", "5")
 				<-w.ended
 				mu.Lock()
 				codes[w.ProcessState.ExitCode()]++
@@ -385,13 +385,13 @@ func TestHTTPWorkersSurviveTheLeader(t *testing.T) {
 		s.ready(30 * time.Second)
 	}
 	// A killed worker's successor starts when the lease expires.
-	killed := startWorker(t, journal, urls[0], "crew", "--ttl", "5", "--steps", "100000")
+	killed := startWorker(t, journal, urls[0], "pool", "--ttl", "5", "--steps", "100000")
 	eventually(t, 60*time.Second, "it works", func() bool { all := spans(t, journal); return all[len(all)-1].steps > 10 })
 	token = waitWorking(t, journal, 0)
 	killed.signal(syscall.SIGKILL)
 	waitWorking(t, journal, token)
 	close(stop)
-	crew.Wait()
+	pool.Wait()
 	all := spans(t, journal)
 	if err := exclusive(all); err != nil {
 		t.Error(err)

@@ -68,7 +68,7 @@ func TestRunCheckpoint(t *testing.T) {
 		"malformed":      testCheckpointMalformed,
 		"in use":         testCheckpointInUse,
 		"restore killed": testCheckpointRestoreKilled,
-		"signalled":      testCheckpointSignalled,
+		"signaled":       testCheckpointSignaled,
 		"another code":   testCheckpointOtherCode,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -375,14 +375,14 @@ func countVersions(t *testing.T, dir string) (n int, marked bool) {
 }
 
 // A signal interrupts a restore and releases the lease.
-func testCheckpointSignalled(t *testing.T, addr string) {
+func testCheckpointSignaled(t *testing.T, addr string) {
 	dir := t.TempDir()
-	first := startCounter(t, addr, "signalled", dir, 1000000, 0)
+	first := startCounter(t, addr, "signaled", dir, 1000000, 0)
 	first.resumedFrom()
-	h := startRun(t, addr, "--checkpoint-dir", dir, "--restore-wait", "1h", "signalled-2", "true")
-	eventually(t, 20*time.Second, "it has the lease", func() bool { return leaseStatus(t, addr, "signalled-2").Held })
+	h := startRun(t, addr, "--checkpoint-dir", dir, "--restore-wait", "1h", "signaled-2", "true")
+	eventually(t, 20*time.Second, "it has the lease", func() bool { return leaseStatus(t, addr, "signaled-2").Held })
 	h.signal(unix.SIGTERM)
-	if got := h.code(); got != 128+15 || leaseStatus(t, addr, "signalled-2").Held {
+	if got := h.code(); got != 128+15 || leaseStatus(t, addr, "signaled-2").Held {
 		t.Errorf("got code %d, want %d and the lease free", got, 128+15)
 	}
 	first.signal(unix.SIGTERM)

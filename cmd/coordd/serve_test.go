@@ -92,7 +92,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	}
 
 	s.start(leader)
-	eventually(t, 10*time.Second, "the member is back under its server id", func() bool {
+	eventually(t, 10*time.Second, "the member is back under its server ID", func() bool {
 		view, ok := clusterStatus(t, s.all())
 		return ok && slices.Equal(serverIDs(view), serverIDs(before)) &&
 			!slices.ContainsFunc(view.Members, func(m admincmd.MemberView) bool { return !m.Reachable })

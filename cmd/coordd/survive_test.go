@@ -341,8 +341,8 @@ func (s *tlsCluster) checkAlive() {
 func testUntrustedClients(t *testing.T, ca *certAuthority, own *transport.TLS, addrs []string) {
 	t.Helper()
 	other := newCertAuthority(t)
-	foreign := other.issue("stranger").load(t)
-	trusting := other.issue("trusting stranger").load(t)
+	foreign := other.issue("outsider").load(t)
+	trusting := other.issue("trusting outsider").load(t)
 	trusting.Client.RootCAs = own.Client.RootCAs
 	var all sync.WaitGroup
 	for _, c := range []struct {

@@ -166,9 +166,9 @@ func TestLeaderServesDuringArbiterOutage(t *testing.T) {
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
 	_, before := q.waitLeader("the cluster serves")
-	calm := clock.System().Now()
+	baselineStart := clock.System().Now()
 	b.runFor(2 * time.Second)
-	usual := b.pause(calm)
+	usual := b.pause(baselineStart)
 
 	cut := clock.System().Now()
 	q.network.partition(q.nodes, theArbiter)

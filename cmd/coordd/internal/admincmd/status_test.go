@@ -42,11 +42,11 @@ func TestStatusOutput(t *testing.T) {
 		}}},
 		{name: "raft-window", resp: arbiterStatus(nil)},
 		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
-		{name: "shared", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "job-state", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.JobState = &coorddv1.JobState{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
 			c.Members[0].Unsynced = true
 		})},
-		{name: "shared-unsynced", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "job-state-unsynced", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.JobState = &coorddv1.JobState{
 				Checkpoints: 12, CheckpointBytes: 34567, Unsynced: []string{"n1", "n3"}, Disconnected: []string{"n3"},
 				Compactable: 7, CompactionPendingMembers: []string{"n3"},

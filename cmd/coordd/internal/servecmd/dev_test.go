@@ -24,14 +24,14 @@ Inspect the cluster and the lease:
   bin/coordd status nightly
   curl '127.0.0.1:7421/v1/lease?name=nightly'
 `
-	const arbitrated = plain + `
+	const withArbiter = plain + `
 Fail over to the arbiter and back; holders keep their leases:
 
   bin/coordd failover --to fallback --admin-socket /tmp/d/n1.sock
   bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
   bin/coordd authority history
 `
-	table := strings.Replace(arbitrated, "All data is in memory and is lost on exit",
+	table := strings.Replace(withArbiter, "All data is in memory and is lost on exit",
 		"Only the arbiter's data is kept on exit", 1) +
 		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
 	local := cli.ArbiterFlags{Kind: cli.Choice{Value: cli.DynamoDBArbiter}, Table: "coordd", Name: "dev-x", Region: "local", Endpoint: "http://127.0.0.1:8000"}
@@ -42,7 +42,7 @@ Fail over to the arbiter and back; holders keep their leases:
 		want  string
 	}{
 		{"none", nil, (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.NoArbiter}}).ShowCommand(), plain},
-		{"memory", arbiter.NewMemory(), (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.MemoryArbiter}}).ShowCommand(), arbitrated},
+		{"memory", arbiter.NewMemory(), (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.MemoryArbiter}}).ShowCommand(), withArbiter},
 		{"dynamodb", arbiter.NewMemory(), local.ShowCommand(), table},
 	} {
 		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
