@@ -50,7 +50,7 @@ func TestMain(m *testing.M) {
 type pool chan struct{}
 
 var (
-	light = make(pool, 3) // tests that mostly wait
+	light = make(pool, 4) // tests that mostly wait
 	heavy = make(pool, 2) // tests that generate load or run nodes under the race detector
 )
 
