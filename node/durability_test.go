@@ -82,7 +82,7 @@ func newDiskCluster(t *testing.T, early bool) *diskCluster {
 		addresses = append(addresses, ports.Address(t))
 		p.configs = append(p.configs, Config{
 			Name: fmt.Sprintf("n%d", i+1), Site: site, DataDir: filepath.Join(t.TempDir(), "data"), Listen: addresses[i],
-			Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
+			Bootstrap: true,
 		})
 	}
 	for i := range p.configs {

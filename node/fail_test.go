@@ -34,7 +34,7 @@ func TestFailedNodeClosesStorageAfterRaft(t *testing.T) {
 	store := raft.NewInmemStore()
 	snapshots := &blockingSnapshots{raft.NewInmemSnapshotStore(), make(chan struct{}), make(chan struct{})}
 	n, err := New(Config{
-		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true, ElectionTimeout: 300 * time.Millisecond,
+		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true,
 		hooks: nodehook.Hooks{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
 	})
 	if err != nil {

@@ -26,7 +26,7 @@ const fixture = "testdata/0.1.0"
 // startSingle starts a single-node cluster and waits until it serves.
 func startSingle(t *testing.T, data string) *Node {
 	t.Helper()
-	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, FirstEpoch: 3, ElectionTimeout: 500 * time.Millisecond})
+	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, FirstEpoch: 3})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -33,7 +33,7 @@ func threeConfigs(t *testing.T) []node.Config {
 		addresses = append(addresses, ports.Address(t))
 		configs = append(configs, node.Config{
 			Name: fmt.Sprintf("n%d", i+1), DataDir: filepath.Join(t.TempDir(), "data"), Bootstrap: true,
-			ElectionTimeout: 300 * time.Millisecond,
+			ElectionTimeout: node.DefaultElectionTimeout,
 		})
 	}
 	for i := range configs {

@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -72,7 +71,7 @@ func populatedDir(t *testing.T) (data string, self identity.Identity) {
 
 func newNode(t *testing.T, data string) *Node {
 	t.Helper()
-	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: 500 * time.Millisecond})
+	n, err := New(Config{Name: "n1", DataDir: data, Listen: "127.0.0.1:0", Bootstrap: true})
 	if err != nil {
 		t.Fatal(err)
 	}

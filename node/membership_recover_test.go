@@ -150,10 +150,11 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 	store := arbiter.NewMemory()
 	for i := range configs {
 		configs[i].Bootstrap, configs[i].Join = false, nil
+		configs[i].ElectionTimeout = 300 * time.Millisecond // well below the authority lease
 		configs[i].Arbiter, configs[i].Authority = store, node.AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL}
 	}
 	n := start(t, configs[0])
-	serving(t, []*node.Node{n})
+	eventually(t, "the node serves from its log", func() bool { s := n.Status(); return s.Serving && s.Revision > 0 })
 	before := acquire(t, dial(t, configs[0].Listen), "job")
 	stop(t, n)
 	r, err := node.OpenRecovery(configs[0].DataDir, nil)

@@ -24,7 +24,7 @@ func acquire(t *testing.T, c *client.Client, name string) tokens.Token {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	lease, err := c.Acquire(ctx, name, client.WithTTL(leases.MinTTL))
+	lease, err := c.Acquire(ctx, name, client.WithTTL(10*time.Second))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -97,7 +97,7 @@ func never(t *testing.T, within time.Duration, what string, condition func() boo
 	t.Helper()
 	end := time.NewTimer(within)
 	defer end.Stop()
-	tick := time.NewTicker(5 * time.Millisecond)
+	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		select {

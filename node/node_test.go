@@ -19,9 +19,11 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	tier.SetParallelism(6)
+	// The tests mostly wait. They use the default election timeout, because shorter ones make
+	// leaders step down on a busy machine.
+	tier.SetParallelism(12)
 	if race.Enabled {
-		tier.SetParallelism(4) // leaves enough CPU for 300 ms election timeouts
+		tier.SetParallelism(6)
 	}
 	goleak.VerifyTestMain(settlingMain{m})
 }
@@ -46,9 +48,6 @@ func testLog(t *testing.T) *slog.Logger {
 
 func start(t *testing.T, cfg node.Config) *node.Node {
 	t.Helper()
-	if cfg.ElectionTimeout == 0 {
-		cfg.ElectionTimeout = 300 * time.Millisecond
-	}
 	if cfg.Log == nil {
 		cfg.Log = testLog(t)
 	}
@@ -94,7 +93,7 @@ func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
 	deadline := time.NewTimer(30 * time.Second)
 	defer deadline.Stop()
-	tick := time.NewTicker(5 * time.Millisecond)
+	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for !condition() {
 		select {
@@ -157,7 +156,7 @@ func TestLeaseSurvivesItsLeader(t *testing.T) {
 	c := dial(t, addressesOf(nodes)...)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	lease, err := c.Acquire(ctx, "nightly", client.WithTTL(5*time.Second))
+	lease, err := c.Acquire(ctx, "nightly", client.WithTTL(10*time.Second))
 	if err != nil {
 		t.Fatal(err)
 	}

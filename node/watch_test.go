@@ -5,12 +5,14 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
 
 // An isolated member ends its watches. They can resume once it has a leader again.
 func TestIsolatedMemberEndsWatches(t *testing.T) {
+	tier.Require(t, tier.Integration)
 	t.Parallel()
 	configs := threeConfigs(t)
 	nodes := make([]*node.Node, 3)
