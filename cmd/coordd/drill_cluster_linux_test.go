@@ -29,7 +29,7 @@ func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*p
 				line = append(line, "--enable-drills")
 			}
 		}
-		members = append(members, startProcess(t, selfCommand(t, line...)))
+		members = append(members, startProcess(t, soakRaceCommand(t, line...)))
 	}
 	waitAllServing(t, addrs)
 	return addrs, members
@@ -116,7 +116,7 @@ func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 			t.Errorf("got %+v, want code %d and the reason", got, cli.ExitUsage)
 		}
 	}
-	drill := startProcess(t, selfCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))
+	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))
 	for _, m := range members {
 		m.waitOutput("DRILL: faults", 30*time.Second)
 	}

@@ -63,7 +63,7 @@ func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
 
 func TestDrillInterrupted(t *testing.T) {
 	integration(t, light)
-	m := startProcess(t, selfCommand(t, "drill", "run", "arbiter-out", "-v"))
+	m := startProcess(t, soakRaceCommand(t, "drill", "run", "arbiter-out", "-v"))
 	m.waitOutput("serving", 20*time.Second)
 	m.signal(syscall.SIGINT)
 	m.wait(20 * time.Second)
@@ -94,7 +94,7 @@ func runLocalDrills(t *testing.T, name string, count int, more ...string) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
-	cmd := selfCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"}, more...)...)
+	cmd := soakRaceCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"}, more...)...)
 	var stdout, stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Start(); err != nil {

@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -230,7 +231,7 @@ func TestHTTPManual(t *testing.T) {
 }
 
 func TestHTTPWorksOnEveryMember(t *testing.T) {
-	integration(t, heavy)
+	tier.Require(t, tier.Integration) // not parallel: its load would starve the proxies in this process
 	s := startStable(t)
 	urls := urlsLeaderFirst(t, s.addrs)
 	t.Run("errors", func(t *testing.T) { testHTTPErrors(t, urls) })

@@ -50,8 +50,8 @@ func TestMain(m *testing.M) {
 type pool chan struct{}
 
 var (
-	light = make(pool, 4) // tests that mostly wait
-	heavy = make(pool, 2) // tests that generate load or run nodes under the race detector
+	light = make(pool, tier.Size(4, 1)) // tests that mostly wait
+	heavy = make(pool, tier.Size(2, 1)) // tests that generate load
 )
 
 // integration marks t as an integration test and runs it in parallel, within the limit of p.
@@ -132,4 +132,16 @@ func inProcess(t *testing.T, args ...string) result {
 	var stdout, stderr bytes.Buffer
 	code := cli.Execute(t.Context(), newRoot(), args, strings.NewReader(""), &stdout, &stderr)
 	return result{code, stdout.String(), stderr.String()}
+}
+
+// soakRaceCommand is selfCommand in the soak tier, and runs the built binary otherwise. Several
+// clusters under the race detector overload two cores and lose their leases.
+func soakRaceCommand(t testing.TB, args ...string) *exec.Cmd {
+	t.Helper()
+	if tier.Enabled(tier.Soak) {
+		return selfCommand(t, args...)
+	}
+	cmd := exec.Command(binary(t), args...)
+	cmd.Env = environ(t)
+	return cmd
 }

@@ -110,18 +110,16 @@ func (m *process) waitOutput(text string, timeout time.Duration) {
 	})
 }
 
-// eventually polls a condition and fails the test on timeout.
+// eventually polls a condition and fails the test on timeout. It backs off, because many conditions
+// start a process.
 func eventually(t *testing.T, timeout time.Duration, what string, isTrue func() bool) {
 	t.Helper()
-	deadline := time.After(timeout)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for !isTrue() {
-		select {
-		case <-tick.C:
-		case <-deadline:
+	deadline := time.Now().Add(timeout)
+	for delay := 20 * time.Millisecond; !isTrue(); delay = min(delay*3/2, 200*time.Millisecond) {
+		if time.Now().After(deadline) {
 			t.Fatalf("timed out after %v waiting until %s", timeout, what)
 		}
+		time.Sleep(delay)
 	}
 }
 

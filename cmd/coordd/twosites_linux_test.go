@@ -34,7 +34,7 @@ type twoSites struct {
 	at               table
 	rebootstrapAfter time.Duration
 	electionTimeout  time.Duration
-	raced            bool // run the nodes from the test binary, so that -race covers them
+	raced            bool // start the nodes with soakRaceCommand
 	network          *network
 	nodes            []string // names
 	listen           []string // listen addresses
@@ -77,7 +77,7 @@ func (q *twoSites) start(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
 		if q.raced {
-			q.members[i] = startProcess(q.t, selfCommand(q.t, q.args(i)...))
+			q.members[i] = startProcess(q.t, soakRaceCommand(q.t, q.args(i)...))
 		} else {
 			q.members[i] = launch(q.t, q.args(i)...)
 		}
