@@ -8,8 +8,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-func TestConcurrentNodesBootstrapOneCluster(t *testing.T) {
-	integration(t, heavy)
+func testConcurrentNodesBootstrapOneCluster(t *testing.T) {
 	at := arbiterTable(t)
 	for _, name := range []string{"a", "b", "c", "d", "e"}[:tier.Size(2, 5)] {
 		t.Run(name, func(t *testing.T) {

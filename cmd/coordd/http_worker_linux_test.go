@@ -10,8 +10,7 @@ import (
 
 // All nodes lose their state. The example worker reclaims its lease and keeps its token through the
 // grace period and the rebootstrap.
-func TestHTTPWorkerSurvivesTakeover(t *testing.T) {
-	integration(t, light)
+func testHTTPWorkerSurvivesTakeover(t *testing.T) {
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at).startAll()
 	var urls []string

@@ -232,8 +232,9 @@ func ownsSocket(pid int, inode uint32) bool {
 	}
 	defer dir.Close()
 	files, _ := dir.Readdirnames(-1)
+	socket := fmt.Sprintf("socket:[%d]", inode)
 	for _, file := range files {
-		if to, err := os.Readlink(dir.Name() + "/" + file); err == nil && to == fmt.Sprintf("socket:[%d]", inode) {
+		if to, err := os.Readlink(dir.Name() + "/" + file); err == nil && to == socket {
 			return true
 		}
 	}

@@ -178,8 +178,7 @@ func savedCounts(t *testing.T, v statecmd.CheckpointView) (a, b string) {
 // The job's site, and with it the quorum, is lost at 37. A holder at the other site resumes from
 // the last confirmed state, and the old token is rejected. When the lost site returns empty, both
 // sites get the final state.
-func TestJobResumesAfterSiteLoss(t *testing.T) {
-	integration(t, heavy)
+func testJobResumesAfterSiteLoss(t *testing.T) {
 	q := startThreeNodes(t)
 	gates := t.TempDir()
 	for _, number := range []string{"37", "38", "100"} {
@@ -277,8 +276,7 @@ func (q *twoSites) waitAgreement(never string, by []int, want ...string) {
 
 // A partitioned node accepts a former holder's write but cannot confirm it. After healing, all
 // nodes list it as a conflict until it is dropped.
-func TestFormerHolderWriteBecomesConflict(t *testing.T) {
-	integration(t, heavy)
+func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q := startThreeNodes(t)
 	old := q.acquire(2, "--ttl", "3s")
 	if got := q.put(q.addrs[2], old, "value", "one", "--confirm", "all"); got.code != 0 {
@@ -323,8 +321,7 @@ func TestFormerHolderWriteBecomesConflict(t *testing.T) {
 
 // With nodes down at both sites, the last confirmed write may be unreadable. The job starts only
 // with --restore any.
-func TestRestoreNeedsCompleteRead(t *testing.T) {
-	integration(t, light)
+func testRestoreNeedsCompleteRead(t *testing.T) {
 	q := startThreeNodes(t)
 	run := func(script string, flags ...string) (got result, dir string) {
 		t.Helper()
@@ -403,8 +400,7 @@ func (p *putLoop) put(key string) {
 
 // Waiting for /readyz between restarts preserves all confirmed values, but may cause a takeover.
 // Waiting until each node votes avoids that too.
-func TestCheckpointsSurviveRollingRestart(t *testing.T) {
-	integration(t, heavy)
+func testCheckpointsSurviveRollingRestart(t *testing.T) {
 	t.Run("each is ready", func(t *testing.T) {
 		q := startThreeNodes(t)
 		q.rollingRestart(func(i int) { q.ready(i) })

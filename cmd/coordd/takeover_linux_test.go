@@ -26,8 +26,7 @@ func (q *twoSites) wantChanges(want ...authority.Reason) {
 
 // Neither site has a quorum. Nothing is granted until one reaches the arbiter and takes over. After
 // healing, the original Raft group resumes.
-func TestSiteSplitFailsOverAndBack(t *testing.T) {
-	integration(t, heavy)
+func testSiteSplitFailsOverAndBack(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.rebootstrapAfter = time.Minute // never, in this test
@@ -76,8 +75,7 @@ func TestSiteSplitFailsOverAndBack(t *testing.T) {
 
 // One site forms a new Raft group. The other stops serving although it reaches the arbiter, and
 // joins the group after healing.
-func TestLongSiteSplitRebootstraps(t *testing.T) {
-	integration(t, heavy)
+func testLongSiteSplitRebootstraps(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.raced = true
@@ -113,8 +111,7 @@ func TestLongSiteSplitRebootstraps(t *testing.T) {
 }
 
 // Three of four nodes lose their state. When they return, the cluster must rebootstrap.
-func TestLeasesSurviveLossOfMajority(t *testing.T) {
-	integration(t, heavy)
+func testLeasesSurviveLossOfMajority(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
@@ -138,8 +135,7 @@ func TestLeasesSurviveLossOfMajority(t *testing.T) {
 	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
-func TestLeasesSurviveLossOfAllNodes(t *testing.T) {
-	integration(t, heavy)
+func testLeasesSurviveLossOfAllNodes(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
@@ -157,8 +153,7 @@ func TestLeasesSurviveLossOfAllNodes(t *testing.T) {
 	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
-func TestLeaderServesDuringArbiterOutage(t *testing.T) {
-	integration(t, heavy)
+func testLeaderServesDuringArbiterOutage(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.electionTimeout = time.Second // avoid elections: a new leader would need the arbiter
@@ -200,8 +195,7 @@ func TestLeaderServesDuringArbiterOutage(t *testing.T) {
 
 // One leader is killed. The next is suspended beyond its window and must not act as leader when it
 // resumes.
-func TestLeaderLossNeedsNoTakeover(t *testing.T) {
-	integration(t, heavy)
+func testLeaderLossNeedsNoTakeover(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)

@@ -27,6 +27,30 @@ const (
 	changeTimeout = 40 * time.Second
 )
 
+// These clusters send their Raft and arbiter traffic through this process, so other tests in it can
+// delay their heartbeats. They run in parallel only with each other.
+func TestTwoSites(t *testing.T) {
+	for name, test := range map[string]func(*testing.T){
+		"SiteSplitFailsOverAndBack":          testSiteSplitFailsOverAndBack,
+		"LongSiteSplitRebootstraps":          testLongSiteSplitRebootstraps,
+		"LeasesSurviveLossOfMajority":        testLeasesSurviveLossOfMajority,
+		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
+		"LeaderServesDuringArbiterOutage":    testLeaderServesDuringArbiterOutage,
+		"LeaderLossNeedsNoTakeover":          testLeaderLossNeedsNoTakeover,
+		"JobResumesAfterSiteLoss":            testJobResumesAfterSiteLoss,
+		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
+		"RestoreNeedsCompleteRead":           testRestoreNeedsCompleteRead,
+		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
+		"HTTPWorkerSurvivesTakeover":         testHTTPWorkerSurvivesTakeover,
+		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
+	} {
+		t.Run(name, func(t *testing.T) {
+			integration(t, heavy)
+			test(t)
+		})
+	}
+}
+
 // twoSites is an in-memory cluster with two nodes at each of two sites. The nodes reach each other
 // and the arbiter through a network that can be partitioned.
 type twoSites struct {
