@@ -153,6 +153,7 @@ func (r *Recovery) SetEpoch(epoch uint32) error {
 func (r *Recovery) Apply(holdersStopped bool) error {
 	next := identity.New(r.Name)
 	next.Cluster, next.Group = r.Cluster, r.self.Group
+	next.HasArbiter = r.self.HasArbiter // the log may end before the op that records the arbiter
 	next.Recovered = &identity.Recovered{Epoch: r.NewEpoch, HoldersStopped: holdersStopped}
 	if err := r.dir.Save(next); err != nil {
 		return err

@@ -164,6 +164,9 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 	if err := errors.Join(r.Apply(true), r.Close()); err != nil {
 		t.Fatal(err)
 	}
+	if self, _, err := identity.Peek(configs[0].DataDir); err != nil || !self.HasArbiter {
+		t.Errorf("recovered identity: got %+v, %v, want it to keep the arbiter", self, err)
+	}
 	n = start(t, configs[0])
 	eventually(t, "the node serves in the recovery epoch", func() bool {
 		s := n.Status()
