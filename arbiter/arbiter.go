@@ -72,7 +72,7 @@ var (
 	// ErrConflict means that the register had a different version. See ConflictError.
 	ErrConflict = errors.New("register version conflict")
 	// ErrUnknown means that a write may or may not take effect. See UnknownError.
-	ErrUnknown = errors.New("outcome unknown")
+	ErrUnknown = errors.New("unknown outcome")
 	// ErrUnreachable means that the store did not respond, rejected the request or returned invalid
 	// data. Nothing was changed.
 	ErrUnreachable = errors.New("arbiter unavailable")

@@ -160,8 +160,12 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	defer k.mu.Unlock()
 	k.opening = nil
 	if err != nil {
-		// A typed error from the backend already explains the failure.
-		if ctx.Err() != nil && !matches(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster) {
+		switch {
+		case ctx.Err() == nil || errors.Is(err, leases.ErrUnavailable):
+		case matches(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster):
+			// The backend's error already explains the timeout, so add the sentinel without text.
+			err = fmt.Errorf("%w%.0w", err, leases.ErrUnavailable)
+		default:
 			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}
 		k.failed++

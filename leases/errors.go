@@ -27,7 +27,7 @@ var (
 	// ErrUnavailable means that the request had no effect and can be retried.
 	ErrUnavailable = errors.New("unavailable")
 	// ErrUnknownOutcome means that the request may have taken effect, or still may.
-	ErrUnknownOutcome = errors.New("outcome unknown")
+	ErrUnknownOutcome = errors.New("unknown outcome")
 	// ErrWrongCluster means that the node belongs to another cluster. See WrongClusterError.
 	ErrWrongCluster = errors.New("wrong cluster")
 	// ErrInvalid means that an argument is invalid. See InvalidError.

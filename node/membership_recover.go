@@ -59,7 +59,7 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
 	if !known || !hasLog || self.Cluster.IsZero() || self.Discard {
-		return nil, &leases.InvalidError{Field: "data", Value: dir, Want: "a member's data directory that contains its identity and log"}
+		return nil, &leases.InvalidError{Field: "data directory", Value: dir, Want: "a member's data directory that contains its identity and log"}
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.dir, err = identity.Open(dir, self.Name); err != nil {

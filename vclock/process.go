@@ -20,9 +20,6 @@ type Process struct {
 // NewProcess returns a Process with an empty clock. The actor must be new; see Actor.
 func NewProcess(a Actor) *Process { return &Process{actor: a} }
 
-// Actor returns the process's actor.
-func (p *Process) Actor() Actor { return p.actor }
-
 // Clock returns the clock of the latest event.
 func (p *Process) Clock() Clock {
 	p.mu.Lock()

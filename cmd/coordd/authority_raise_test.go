@@ -50,7 +50,7 @@ func TestRaiseEpochRaisesTokens(t *testing.T) {
 
 	var view admincmd.RaisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (admincmd.RaisedView{700, 1, tokens.New(700, 1)}) {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (admincmd.RaisedView{Epoch: 700, Before: 1, Next: tokens.New(700, 1)}) {
 		t.Errorf("got %+v (%v), want epoch 700 after 1", got, err)
 	}
 	if got := command(t, append(raise, "--to", "700")...); got.code != 0 || got.stdout != "nothing to do: the epoch is already 700; the next token is at least 3006477107201\n" {

@@ -28,7 +28,7 @@ func TestRetryReportsCauseAndTimeout(t *testing.T) {
 		{"no response", func(ctx context.Context) error {
 			<-ctx.Done()
 			return fmt.Errorf("%w: node n1: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
-		}, "outcome unknown: node n1: no response"},
+		}, "unknown outcome: node n1: no response"},
 		{"bare timeout", func(ctx context.Context) error {
 			<-ctx.Done()
 			return context.Cause(ctx)
