@@ -126,6 +126,9 @@ func trimConnectError(message string) string {
 	message = strings.TrimSuffix(strings.TrimPrefix(message, `connection error: desc = "`), `"`)
 	message = strings.TrimPrefix(message, "transport: Error while dialing: ")
 	if reason, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
+		if strings.Contains(reason, "HTTP/1.1 header") {
+			return "not a coordd node's gRPC port: it responded with HTTP/1.1"
+		}
 		return "not a coordd node (" + reason + ")"
 	}
 	return message

@@ -144,6 +144,10 @@ func nextStep(err error) string {
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
 		return "; check that a majority of the voters is running"
 	case errors.Is(err, leases.ErrUnavailable):
+		// Connection errors arrive as text. A handshake timeout is a network problem.
+		if text := err.Error(); strings.Contains(text, "certificate") || strings.Contains(text, "requires TLS") {
+			return "; check the certificate, key and CA on both sides"
+		}
 		return "; check the nodes, their addresses and the network"
 	}
 	return ""

@@ -121,6 +121,9 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 			conn := dial(t, transport.DialConfig{Addrs: []string{c.addr}, TLS: c.tls})
 			_, err := conn.Open(ctx, leases.NewID(), nil)
 			check("Open", err)
+			if advice := "; check the certificate, key and CA"; err != nil && !strings.Contains(err.Error(), advice) {
+				t.Errorf("Open: got %v, want the advice %q", err, advice)
+			}
 			if !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("Open: got %v, want unavailable", err)
 			}

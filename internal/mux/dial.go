@@ -66,7 +66,7 @@ func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h 
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	err = sendHello(conn, t == nil, h)
 	if !stop() {
-		err = fmt.Errorf("no response to the hello: %w", context.Cause(ctx))
+		err = fmt.Errorf("no response to the handshake: %w", context.Cause(ctx))
 	}
 	if err != nil {
 		conn.Close()
@@ -89,7 +89,7 @@ func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	}
 	err = readResponse(conn)
 	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("the server closed the connection after the hello: %w", err)
+		return fmt.Errorf("the server closed the connection after the handshake: %w", err)
 	}
 	return err
 }
@@ -128,7 +128,7 @@ func explain(err error) error {
 	case errors.As(err, &notTLS):
 		return ErrPlaintext
 	case errors.As(err, &untrusted):
-		return fmt.Errorf("the server's certificate was not issued by the configured CA: %w", err)
+		return errors.New("the server's certificate was not issued by the configured CA")
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return errors.New("TLS handshake timed out")
 	case errors.Is(err, io.EOF):

@@ -116,7 +116,7 @@ func readResponse(r io.Reader) error {
 	case len(b) > 0 && b[0] == responseRejected:
 		return &RejectedError{Reason: sanitize(string(b[1:]))}
 	}
-	return errors.New("malformed response to the hello")
+	return errors.New("malformed response to the handshake")
 }
 
 // sanitize returns s as one printable line of at most maxReason bytes.

@@ -166,7 +166,7 @@ func TestDialRaftHonorsItsContext(t *testing.T) {
 	cause := errors.New("enough")
 	canceled, cancel := context.WithCancelCause(t.Context())
 	time.AfterFunc(20*time.Millisecond, func() { cancel(cause) })
-	if _, err := mux.DialRaft(canceled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) || !strings.Contains(err.Error(), "no response to the hello") {
+	if _, err := mux.DialRaft(canceled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) || !strings.Contains(err.Error(), "no response to the handshake") {
 		t.Errorf("got %v, want a missing response and the cause", err)
 	}
 	if _, err := mux.DialRaft(timeout(t, 20*time.Millisecond), dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), addr) {
