@@ -80,6 +80,7 @@ soak: deps cross generate-check test-full bench-smoke fuzz ## run full seed coun
 .PHONY: test-full
 test-full: export COORDD_TIER := soak
 test-full:
+	$(STEP) 'real processes with the race detector' $(GOTEST) -race -count=1 -timeout 24h ./cmd/coordd
 	$(foreach m,$(MODULES),$(STEP) 'full sizes $(m)' sh -c 'cd $(m) && $(GOTEST) -count=1 -p 1 -timeout 24h ./...'$(newline))
 
 .PHONY: sim

@@ -119,7 +119,7 @@ func eventually(t *testing.T, timeout time.Duration, what string, isTrue func() 
 		if time.Now().After(deadline) {
 			t.Fatalf("timed out after %v waiting until %s", timeout, what)
 		}
-		time.Sleep(delay)
+		<-time.After(delay)
 	}
 }
 

@@ -426,7 +426,7 @@ func TestLinksRejectNonMembers(t *testing.T) {
 					}
 				})
 				defer b.stop()
-				if _, err := dialAs(t, f, handshake(tt.from, b), b); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no cluster") {
+				if _, err := dialAs(t, f, handshake(tt.from, b), b); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "not joined a cluster") {
 					t.Errorf("before it belongs to a cluster: got %v", err)
 				}
 				b.setMembers(testCluster, "b.1", []string{"a.1", "b.1", "c.1"})
