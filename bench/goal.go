@@ -20,13 +20,13 @@ type goal struct {
 func rate(r Result) float64 { return r.Rate }
 func p50(r Result) float64  { return r.P50 }
 
-var echoes512 = []string{"floor/stream/512", "floor/coalesced/512"}
+var echoes512 = []string{"baseline/stream/512", "baseline/coalesced/512"}
 
 var goals = []goal{
 	{description: "pairs/s with 512 workers ÷ the faster stream echo", scenario: "remote/memory/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true},
 	{description: "the same without package client", scenario: "remote/memory/session/512", baselines: echoes512, value: rate, target: 0.35, atLeast: true, infoOnly: true},
-	{description: "p50 with 1 worker ÷ client + replication", scenario: "remote/memory/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4},
-	{description: "the same without package client", scenario: "remote/memory/session/1", baselines: []string{"floor/replication/1"}, value: p50, target: 4, infoOnly: true},
+	{description: "p50 with 1 worker ÷ client + replication", scenario: "remote/memory/1", baselines: []string{"baseline/replication/1"}, value: p50, target: 4},
+	{description: "the same without package client", scenario: "remote/memory/session/1", baselines: []string{"baseline/replication/1"}, value: p50, target: 4, infoOnly: true},
 }
 
 // Verdict is the result for one goal.

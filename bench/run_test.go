@@ -28,7 +28,7 @@ func TestQuickRunWritesAllOutputs(t *testing.T) {
 	dir := t.TempDir()
 	file, profiles := filepath.Join(dir, "report.json"), filepath.Join(dir, "profiles")
 	var out bytes.Buffer
-	args := []string{"-quick", "-only", "^(floor/replication/1|remote/memory/1|renew/1x1000|leases/1000)$", "-json", file, "-pprof", profiles, "-dir", dir}
+	args := []string{"-quick", "-only", "^(baseline/replication/1|remote/memory/1|renew/1x1000|leases/1000)$", "-json", file, "-pprof", profiles, "-dir", dir}
 	if err := run(ctx, args, &out, t.Output()); err != nil {
 		t.Fatalf("%v\n%s", err, &out)
 	}
@@ -73,10 +73,10 @@ func TestEmbeddedOnDisk(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	var out bytes.Buffer
-	if err := run(ctx, []string{"-quick", "-only", "^(embedded/disk|floor/raft)/1$", "-dir", t.TempDir()}, &out, t.Output()); err != nil {
+	if err := run(ctx, []string{"-quick", "-only", "^(embedded/disk|baseline/raft)/1$", "-dir", t.TempDir()}, &out, t.Output()); err != nil {
 		t.Fatalf("%v\n%s", err, &out)
 	}
-	for _, want := range []string{"embedded/disk/1", "floor/raft/1"} {
+	for _, want := range []string{"embedded/disk/1", "baseline/raft/1"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("missing %q in:\n%s", want, &out)
 		}
@@ -91,7 +91,7 @@ func TestChildrenExitWithParent(t *testing.T) {
 	}
 	for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGINT} {
 		t.Run(signal.String(), func(t *testing.T) {
-			bench := exec.Command(self, "-time", "100ms", "-rounds", "1000", "-only", "^floor/replication/1$", "-dir", t.TempDir())
+			bench := exec.Command(self, "-time", "100ms", "-rounds", "1000", "-only", "^baseline/replication/1$", "-dir", t.TempDir())
 			bench.Env = append(os.Environ(), benchVariable+"=1")
 			read, write, err := os.Pipe()
 			if err != nil {
@@ -127,4 +127,4 @@ func TestChildrenExitWithParent(t *testing.T) {
 	}
 }
 
-var measured = regexp.MustCompile(`(?m)^round 1 of 1000, +1 of 1: floor/replication/1 .*/s`)
+var measured = regexp.MustCompile(`(?m)^round 1 of 1000, +1 of 1: baseline/replication/1 .*/s`)

@@ -28,16 +28,16 @@ type scenario struct {
 
 // rows are in measurement order, which keeps rows that are compared close together in time.
 var rows = []row{
-	{name: "floor/tcp", description: "64-byte TCP echo between two processes", testbed: "echo", kind: "ping"},
-	{name: "floor/raft", description: "plain raft.Apply in the leader's process, in memory, one op per entry", testbed: "raft", kind: "apply", embedded: true},
+	{name: "baseline/tcp", description: "64-byte TCP echo between two processes", testbed: "echo", kind: "ping"},
+	{name: "baseline/raft", description: "plain raft.Apply in the leader's process, in memory, one op per entry", testbed: "raft", kind: "apply", embedded: true},
 	{name: "embedded/memory", description: "client.New on the leader", testbed: "memory", kind: "client", embedded: true},
 	{name: "embedded/memory/session", description: "the same without package client", testbed: "memory", kind: "session", embedded: true},
 	{name: "embedded/disk", description: "client.New on the leader, logs on disk", testbed: "disk", kind: "client", embedded: true},
 	{name: "remote/disk", description: "client.Dial, logs on disk", testbed: "disk", kind: "client"},
-	{name: "floor/replication", description: "64 bytes over TCP to a leader, which forwards them to 2 followers and responds after one ack", testbed: "replication", kind: "ping"},
+	{name: "baseline/replication", description: "64 bytes over TCP to a leader, which forwards them to 2 followers and responds after one ack", testbed: "replication", kind: "ping"},
 	{name: "remote/memory", description: "client.Dial", testbed: "memory", kind: "client"},
-	{name: "floor/stream", description: "echo over gRPC streams, one message per request", testbed: "stream", kind: "stream"},
-	{name: "floor/coalesced", description: "the same, with pending requests batched into one message", testbed: "stream", kind: "coalesced"},
+	{name: "baseline/stream", description: "echo over gRPC streams, one message per request", testbed: "stream", kind: "stream"},
+	{name: "baseline/coalesced", description: "the same, with pending requests batched into one message", testbed: "stream", kind: "coalesced"},
 	{name: "remote/memory/session", description: "a transport.Dial session, without package client", testbed: "memory", kind: "session"},
 }
 
@@ -58,7 +58,7 @@ var fixedScenarios = []scenario{
 func (c scenario) renews() bool { return c.kind == "renew" || c.kind == "keep" }
 
 // isBaseline reports whether the scenario measures the machine and the libraries without coordd.
-func (c scenario) isBaseline() bool { return strings.HasPrefix(c.name, "floor/") }
+func (c scenario) isBaseline() bool { return strings.HasPrefix(c.name, "baseline/") }
 
 // String returns the name that -only matches.
 func (c scenario) String() string {
