@@ -59,9 +59,9 @@ func (g *fencedStore) write(by, name string, token tokens.Token) bool {
 // lease throughout.
 type fencedWorkload struct {
 	*workload
-	resource fencedStore
-	writes   atomic.Int32
-	keeper   *keeper
+	resource        fencedStore
+	writes          atomic.Int32
+	longLivedHolder *longLivedHolder
 }
 
 func startFencedWorkload(q *twoSites) *fencedWorkload {
@@ -78,7 +78,7 @@ func startFencedWorkload(q *twoSites) *fencedWorkload {
 		resource: fencedStore{fences: map[string]tokens.Token{}, users: map[tokens.Token]string{}},
 	}
 	b.connect(fencedClients, transport.DialConfig{Addrs: q.addrs, Network: directNetwork{transport.TCP(), q}})
-	b.keeper = newKeeper(&workload{t: t, conns: b.conns, history: h, ttl: keptTTL}, "kept")
+	b.longLivedHolder = newLongLivedHolder(&workload{t: t, conns: b.conns, history: h, ttl: keptTTL}, "kept")
 
 	ctx, stop := context.WithCancel(t.Context())
 	b.stop = stop
@@ -227,7 +227,7 @@ func (b *fencedWorkload) finish(q *twoSites) {
 	t := b.t
 	t.Helper()
 	b.end()
-	b.checkKeeper()
+	b.checkLongLivedHolder()
 	_, c := q.leader()
 	b.history.Epoch(c.GetEpoch())
 	h := b.history.History()
@@ -276,13 +276,13 @@ func staleEpochGrants(h history.History) (errs []error) {
 	return errs
 }
 
-// checkKeeper checks that the long-lived lease still has its token, and releases it.
-func (b *fencedWorkload) checkKeeper() {
-	k := b.keeper
+// checkLongLivedHolder checks that the long-lived lease still has its token, and releases it.
+func (b *fencedWorkload) checkLongLivedHolder() {
+	k := b.longLivedHolder
 	b.t.Helper()
 	if err := k.lease.Err(); err != nil {
 		b.t.Errorf("a continuously renewed lease ended: %v", err)
-		b.logKeeper()
+		b.logLongLivedHolder()
 	}
 	ctx, cancel := context.WithTimeout(b.t.Context(), 10*time.Second)
 	defer cancel()
@@ -299,20 +299,20 @@ func (b *fencedWorkload) checkKeeper() {
 	k.shutdown()
 }
 
-func (b *fencedWorkload) requireKeeper(what string) {
+func (b *fencedWorkload) requireLongLivedHolder(what string) {
 	b.t.Helper()
-	if err := b.keeper.lease.Err(); err != nil {
-		b.logKeeper()
-		b.t.Fatalf("%s: the keeper has lost its lease: %v", what, err)
+	if err := b.longLivedHolder.lease.Err(); err != nil {
+		b.logLongLivedHolder()
+		b.t.Fatalf("%s: the long-lived holder has lost its lease: %v", what, err)
 	}
 }
 
-// logKeeper logs the keeper's most recent requests.
-func (b *fencedWorkload) logKeeper() {
+// logLongLivedHolder logs the long-lived holder's most recent requests.
+func (b *fencedWorkload) logLongLivedHolder() {
 	const last = 20
 	var events []*history.Event
 	for _, e := range b.history.History().Events {
-		if e.Client == b.keeper.name {
+		if e.Client == b.longLivedHolder.name {
 			events = append(events, e)
 		}
 	}

@@ -34,7 +34,7 @@ func startThreeNodes(t *testing.T) *twoSites {
 	t.Helper()
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at)
-	q.raced = true
+	q.raceDetector = true
 	q.nodes, q.members = q.nodes[:3], q.members[:3]
 	q.start(0, 1, 2)
 	q.waitHealthy("bootstrap")

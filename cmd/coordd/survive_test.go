@@ -47,7 +47,7 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 		seed: seed, longHolds: rateLimit{every: 3 * time.Second}, crashes: rateLimit{every: 2 * time.Second},
 	}
 	c.connect(clients, transport.DialConfig{Addrs: s.addrs, TLS: own})
-	k := newKeeper(&workload{t: t, conns: c.conns, history: c.history, ttl: 16 * tlsElection}, c.name(0))
+	k := newLongLivedHolder(&workload{t: t, conns: c.conns, history: c.history, ttl: 16 * tlsElection}, c.name(0))
 	progress := func() {
 		target := c.grants.Load() + minGrants/5
 		eventually(t, time.Minute, "the workload makes progress", func() bool { return c.grants.Load() >= target })
@@ -157,28 +157,28 @@ func lostResponses(h history.History) (n int) {
 	return n
 }
 
-// keeper is a client that holds one lease from the start to the end.
-type keeper struct {
+// longLivedHolder is a client that holds one lease from the start to the end.
+type longLivedHolder struct {
 	*recordedClient
 	lease *client.Lease
 	held  *history.ActiveHold
 	token tokens.Token
 }
 
-func newKeeper(c *workload, name string) *keeper {
+func newLongLivedHolder(c *workload, name string) *longLivedHolder {
 	c.t.Helper()
-	g := c.newClient(0, "keeper")
+	g := c.newClient(0, "long-lived")
 	ctx, cancel := context.WithTimeout(c.t.Context(), 10*time.Second)
 	defer cancel()
 	l, held, err := g.hold(ctx, name, true)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	return &keeper{g, l, held, l.Token()}
+	return &longLivedHolder{g, l, held, l.Token()}
 }
 
 // end checks that the lease still has its token, and releases it.
-func (k *keeper) end(s *tlsCluster) {
+func (k *longLivedHolder) end(s *tlsCluster) {
 	t := k.workload.t
 	t.Helper()
 	if err := k.lease.Err(); err != nil {
@@ -199,7 +199,7 @@ func (k *keeper) end(s *tlsCluster) {
 	k.shutdown()
 }
 
-// acquireAll checks that every name except the keeper's becomes free.
+// acquireAll checks that every name except the long-lived holder's becomes free.
 func acquireAll(c *workload) {
 	c.t.Helper()
 	g := c.newClient(0, "successor")

@@ -45,7 +45,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.network.heal()
 	q.waitHealthy("after healing")
 	b.waitGrants("leases are granted as before")
-	b.requireKeeper("after a short total partition")
+	b.requireLongLivedHolder("after a short total partition")
 
 	q.network.partition(eastNodes, westNodes...)
 	q.network.partition(westNodes, theArbiter)
@@ -60,7 +60,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.network.join(westNodes, theArbiter)
 	q.waitGraceEnd(q.nodes...)
 	b.waitGrants("both sites grant leases")
-	b.requireKeeper("in fallback")
+	b.requireLongLivedHolder("in fallback")
 
 	q.network.heal()
 	if _, after := q.waitHealthy("after healing"); after.GetAuthority().GetGroup() != before.GetAuthority().GetGroup() {
@@ -78,14 +78,14 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 func testLongSiteSplitRebootstraps(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
-	q.raced = true
+	q.raceDetector = true
 	q.startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
 
 	q.network.partition(eastNodes, westNodes...)
 	q.waitFallback(q.nodes...)
-	b.requireKeeper("after the takeover")
+	b.requireLongLivedHolder("after the takeover")
 	leader, _ := q.waitLeader("a site has formed a group")
 	b.waitGrants("its leader grants leases")
 	site, other := eastNodes, westNodes
@@ -122,7 +122,7 @@ func testLeasesSurviveLossOfMajority(t *testing.T) {
 	lost := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return i == left })
 	q.kill(lost...)
 	q.waitFallback(q.nodes[left])
-	b.requireKeeper("after the takeover")
+	b.requireLongLivedHolder("after the takeover")
 	q.waitGraceEnd(q.nodes[left])
 	b.waitGrants("the survivor grants leases")
 
@@ -144,7 +144,7 @@ func testLeasesSurviveLossOfAllNodes(t *testing.T) {
 	q.kill(0, 1, 2, 3)
 	q.start(0, 1, 2, 3)
 	q.waitFallback(q.nodes...)
-	b.requireKeeper("after the takeover")
+	b.requireLongLivedHolder("after the takeover")
 	q.waitHealthy("after the rebootstrap")
 	b.waitGrants("the leader grants leases")
 	b.runFor(time.Second)

@@ -58,7 +58,7 @@ type twoSites struct {
 	at               table
 	rebootstrapAfter time.Duration
 	electionTimeout  time.Duration
-	raced            bool // start the nodes with soakRaceCommand
+	raceDetector     bool // start the nodes with soakRaceCommand
 	network          *network
 	nodes            []string // names
 	listen           []string // listen addresses
@@ -100,7 +100,7 @@ func (q *twoSites) startAll() *twoSites {
 func (q *twoSites) start(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
-		if q.raced {
+		if q.raceDetector {
 			q.members[i] = startProcess(q.t, soakRaceCommand(q.t, q.args(i)...))
 		} else {
 			q.members[i] = launch(q.t, q.args(i)...)

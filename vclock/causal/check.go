@@ -29,7 +29,7 @@ func (e *Endpoint) checkDigest(d digest) error {
 	case d.sender.IsZero():
 		return fmt.Errorf("%w: digest has no sender", ErrInconsistent)
 	case !covers(d.seen, d.floor) || !covers(d.floor, d.missed):
-		return fmt.Errorf("%w: digest from %v: seen must cover floor, and floor must cover missed", ErrInconsistent, d.sender)
+		return fmt.Errorf("%w: digest from %v: its floor must be between its last missed and last seen messages", ErrInconsistent, d.sender)
 	case e.peers[d.sender] == nil && len(e.peers) >= MaxActors:
 		return fmt.Errorf("%w: group already has %d active peers", ErrFull, len(e.peers))
 	}
