@@ -15,7 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 )
 
-// Storage holds Raft's stores. Wrap Logs and Stable in the stall guard before adding a
+// Storage holds Raft's stores. Wrap Logs and Stable in the stall watchdog before adding a
 // raft.LogCache, which hides the optional interfaces below it.
 type Storage struct {
 	Logs      raft.LogStore

@@ -40,7 +40,7 @@ type Group struct {
 	cfg       Config
 	shutdown  func() raft.Future // memoized, because only Raft's first shutdown future waits
 	transport *raft.NetworkTransport
-	guard     *stall.Guard
+	watchdog  *stall.Watchdog
 	streams   *streamLayer
 	loops     sync.WaitGroup
 	barriers  sync.WaitGroup // in flight
@@ -65,8 +65,8 @@ const (
 // Start starts Raft. The caller must call Close and then CloseConns.
 func Start(ctx context.Context, cfg Config) (*Group, error) {
 	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg)}
-	g.guard = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
-	logs, err := raft.NewLogCache(cachedEntries, g.guard.Logs())
+	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
+	logs, err := raft.NewLogCache(cachedEntries, g.watchdog.Logs())
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
 	}
@@ -80,13 +80,13 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		MaxRPCsInFlight: 1,
 		Timeout:         max(4*cfg.ElectionTimeout, 2*time.Second), Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
 	})
-	err = g.guard.Run(func() (err error) {
+	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
 			if err := g.bootstrapLog(logs); err != nil {
 				return err
 			}
 		}
-		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, logs, g.guard.Stable(), cfg.Storage.Snapshots, g.transport)
+		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, logs, g.watchdog.Stable(), cfg.Storage.Snapshots, g.transport)
 		return err
 	})
 	if err != nil {
@@ -120,13 +120,13 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 
 // bootstrapLog initializes an empty log with this node as the only voter.
 func (g *Group) bootstrapLog(logs raft.LogStore) error {
-	exists, err := raft.HasExistingState(logs, g.guard.Stable(), g.cfg.Storage.Snapshots)
+	exists, err := raft.HasExistingState(logs, g.watchdog.Stable(), g.cfg.Storage.Snapshots)
 	if err != nil || exists {
 		return err
 	}
 	id := g.cfg.ServerID
 	initial := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
-	return raft.BootstrapCluster(g.raftConfig(nil), logs, g.guard.Stable(), g.cfg.Storage.Snapshots, g.transport, initial)
+	return raft.BootstrapCluster(g.raftConfig(nil), logs, g.watchdog.Stable(), g.cfg.Storage.Snapshots, g.transport, initial)
 }
 
 // watchLeadership consumes Raft's notifications so that Raft never blocks on them.
@@ -218,7 +218,7 @@ func (g *Group) Close(ctx context.Context) error {
 
 // closeStorage closes the storage after Raft has stopped, unless a hung write would block it.
 func (g *Group) closeStorage() error {
-	if g.guard.Close() != nil {
+	if g.watchdog.Close() != nil {
 		return nil
 	}
 	return g.cfg.Storage.Close()

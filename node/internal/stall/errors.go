@@ -13,7 +13,7 @@ var (
 	ErrFailed = errors.New("disk write failed")
 	// ErrUnreadable means that Raft cannot start from the stored data.
 	ErrUnreadable = errors.New("log cannot be read")
-	// ErrClosed means that the guard was closed.
+	// ErrClosed means that the watchdog was closed.
 	ErrClosed = errors.New("log store is closed")
 )
 

@@ -34,18 +34,18 @@ func (empty) Persist(sink raft.SnapshotSink) error { return sink.Close() }
 func (empty) Release()                             {}
 
 type member struct {
-	id    raft.ServerID
-	gate  stalltest.Gate
-	inner *raft.InmemStore
-	guard *Guard
-	fsm   machine
-	trans *raft.InmemTransport
-	raft  *raft.Raft
-	ended atomic.Bool
+	id       raft.ServerID
+	gate     stalltest.Gate
+	inner    *raft.InmemStore
+	watchdog *Watchdog
+	fsm      machine
+	trans    *raft.InmemTransport
+	raft     *raft.Raft
+	ended    atomic.Bool
 }
 
-// newGroup starts n Raft members with gated and guarded stores. It does not shut a member down
-// after a fatal write, because the guard alone must be enough.
+// newGroup starts n Raft members with gated and monitored stores. It does not shut a member down
+// after a fatal write, because the watchdog alone must be enough.
 func newGroup(t *testing.T, n int, limit time.Duration) []*member {
 	t.Helper()
 	var members []*member
@@ -53,7 +53,7 @@ func newGroup(t *testing.T, n int, limit time.Duration) []*member {
 	for i := range n {
 		m := &member{id: raft.ServerID(fmt.Sprint("n", i)), inner: raft.NewInmemStore()}
 		_, m.trans = raft.NewInmemTransport(raft.ServerAddress(m.id))
-		m.guard = New(m.gate.Logs(m.inner), m.gate.Stable(m.inner), limit, func(error) { m.ended.Store(true) })
+		m.watchdog = New(m.gate.Logs(m.inner), m.gate.Stable(m.inner), limit, func(error) { m.ended.Store(true) })
 		for _, o := range members {
 			m.trans.Connect(o.trans.LocalAddr(), o.trans)
 			o.trans.Connect(m.trans.LocalAddr(), m.trans)
@@ -73,16 +73,16 @@ func (m *member) start(t *testing.T, conf raft.Configuration) {
 	c.LocalID, c.Logger = m.id, hclog.NewNullLogger()
 	c.HeartbeatTimeout, c.ElectionTimeout, c.LeaderLeaseTimeout = election, election, election/2
 	c.TrailingLogs = 1
-	logs, err := raft.NewLogCache(1, m.guard.Logs()) // small, so that Raft has to read
+	logs, err := raft.NewLogCache(1, m.watchdog.Logs()) // small, so that Raft has to read
 	if err != nil {
 		t.Fatal(err)
 	}
 	snapshots := raft.NewInmemSnapshotStore()
-	err = m.guard.Run(func() (err error) {
-		if err := raft.BootstrapCluster(c, logs, m.guard.Stable(), snapshots, m.trans, conf); err != nil {
+	err = m.watchdog.Run(func() (err error) {
+		if err := raft.BootstrapCluster(c, logs, m.watchdog.Stable(), snapshots, m.trans, conf); err != nil {
 			return err
 		}
-		m.raft, err = raft.NewRaft(c, &m.fsm, logs, m.guard.Stable(), snapshots, m.trans)
+		m.raft, err = raft.NewRaft(c, &m.fsm, logs, m.watchdog.Stable(), snapshots, m.trans)
 		return err
 	})
 	if err != nil {
@@ -99,7 +99,7 @@ func stop(t *testing.T, members ...*member) {
 		}
 		m.gate.Open()
 		synctest.Wait()
-		if err := m.guard.Close(); err != nil {
+		if err := m.watchdog.Close(); err != nil {
 			t.Errorf("%s: Close: %v", m.id, err)
 		}
 	}

@@ -8,7 +8,7 @@ import (
 // Run calls f, which creates or bootstraps Raft, in a new goroutine and returns its error. If a
 // fatal write ends f, Run returns that write's error. If Raft panics while reading its log, Run
 // returns ErrUnreadable.
-func (g *Guard) Run(f func() error) error {
+func (g *Watchdog) Run(f func() error) error {
 	err := fmt.Errorf("%w: Raft exited during startup", ErrUnreadable)
 	done := make(chan struct{})
 	go func() {

@@ -67,15 +67,15 @@ func TestWriter(t *testing.T) {
 		t.Skip("runs in a process of its own")
 	}
 	store := slow{raft.NewInmemStore()}
-	guard := New(store, store, stoppedLimit, func(error) {})
-	defer guard.Close()
+	watchdog := New(store, store, stoppedLimit, func(error) {})
+	defer watchdog.Close()
 	input := make(chan struct{})
 	go func() {
 		defer close(input)
 		io.Copy(io.Discard, os.Stdin)
 	}()
 	for i := uint64(1); ; i++ {
-		if err := guard.Logs().StoreLog(&raft.Log{Index: i}); err != nil {
+		if err := watchdog.Logs().StoreLog(&raft.Log{Index: i}); err != nil {
 			fmt.Println(strings.ReplaceAll(err.Error(), "\n", " "))
 			return
 		}

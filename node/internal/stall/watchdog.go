@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Guard puts a time limit on writes to a Raft node's log and stable stores. The first write that
+// Watchdog puts a time limit on writes to a Raft node's log and stable stores. The first write that
 // times out or fails is fatal. No further write starts, although the hung one may still complete.
 // All later calls return the same *WriteError, with two exceptions:
 //
@@ -21,11 +21,11 @@ import (
 //     deferred calls of Raft's main loop still run, so Raft steps down, stops its heartbeats and
 //     can shut down.
 //
-// Code that creates or bootstraps Raft on guarded stores must therefore use Run.
+// Code that creates or bootstraps Raft on monitored stores must therefore use Run.
 //
 // Time during which the process is stopped or suspended does not count. Reads have no limit. A
-// Guard is safe for concurrent use and serializes writes.
-type Guard struct {
+// Watchdog is safe for concurrent use and serializes writes.
+type Watchdog struct {
 	logs    raft.LogStore
 	stable  raft.StableStore
 	limit   time.Duration
@@ -42,24 +42,24 @@ type Guard struct {
 	err   error
 }
 
-// New returns a guard for two stores, which may be the same. After a fatal write it calls onFatal
-// once in a new goroutine. The caller must close the guard.
-func New(logs raft.LogStore, stable raft.StableStore, limit time.Duration, onFatal func(error)) *Guard {
-	return &Guard{
+// New returns a watchdog for two stores, which may be the same. After a fatal write it calls onFatal
+// once in a new goroutine. The caller must close the watchdog.
+func New(logs raft.LogStore, stable raft.StableStore, limit time.Duration, onFatal func(error)) *Watchdog {
+	return &Watchdog{
 		logs: logs, stable: stable, limit: limit, onFatal: onFatal,
 		sem: make(chan struct{}, 1), writes: make(chan func() error), done: make(chan error, 1),
 		ended: make(chan struct{}),
 	}
 }
 
-// Logs is the guarded log store.
-func (g *Guard) Logs() raft.LogStore { return &logStore{g, g.logs} }
+// Logs is the monitored log store.
+func (g *Watchdog) Logs() raft.LogStore { return &logStore{g, g.logs} }
 
-// Stable is the guarded stable store.
-func (g *Guard) Stable() raft.StableStore { return &stableStore{g, g.stable} }
+// Stable is the monitored stable store.
+func (g *Watchdog) Stable() raft.StableStore { return &stableStore{g, g.stable} }
 
-// Err is nil until a write was fatal or the guard was closed.
-func (g *Guard) Err() error {
+// Err is nil until a write was fatal or the watchdog was closed.
+func (g *Watchdog) Err() error {
 	select {
 	case <-g.ended:
 		return g.err
@@ -68,9 +68,9 @@ func (g *Guard) Err() error {
 	}
 }
 
-// Close stops the guard after Raft has shut down. It does not close the stores. It returns an error
+// Close stops the watchdog after Raft has shut down. It does not close the stores. It returns an error
 // if a write is still hung, in which case closing the stores would hang too.
-func (g *Guard) Close() error {
+func (g *Watchdog) Close() error {
 	select {
 	case <-g.ended:
 	case g.sem <- struct{}{}:
@@ -82,7 +82,7 @@ func (g *Guard) Close() error {
 	return nil
 }
 
-func (g *Guard) do(w write, store func() error) error {
+func (g *Watchdog) do(w write, store func() error) error {
 	select {
 	case <-g.ended:
 		return g.err
@@ -100,7 +100,7 @@ func (g *Guard) do(w write, store func() error) error {
 }
 
 // work performs the writes.
-func (g *Guard) work() {
+func (g *Watchdog) work() {
 	for store := range g.writes {
 		g.done <- store()
 	}
@@ -131,14 +131,14 @@ func Await(done <-chan error, limit time.Duration) (completed bool, err error) {
 }
 
 // end runs only once, because its caller holds sem and never releases it.
-func (g *Guard) end(w write, err error) {
+func (g *Watchdog) end(w write, err error) {
 	g.fatal, g.err = w, err
 	close(g.ended)
 	close(g.writes)
 }
 
 type logStore struct {
-	*Guard
+	*Watchdog
 	store raft.LogStore
 }
 
@@ -185,7 +185,7 @@ func (s *logStore) IsMonotonic() bool {
 }
 
 type stableStore struct {
-	*Guard
+	*Watchdog
 	store raft.StableStore
 }
 

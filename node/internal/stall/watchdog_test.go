@@ -22,27 +22,27 @@ const limit = 2 * time.Second
 
 var term = []byte("CurrentTerm")
 
-// fixture is a guard around a gated in-memory store.
+// fixture is a watchdog around a gated in-memory store.
 type fixture struct {
-	gate   stalltest.Gate
-	inner  *raft.InmemStore
-	guard  *Guard
-	logs   raft.LogStore
-	stable raft.StableStore
-	ends   atomic.Int32 // how often onFatal was called
-	end    atomic.Pointer[error]
+	gate     stalltest.Gate
+	inner    *raft.InmemStore
+	watchdog *Watchdog
+	logs     raft.LogStore
+	stable   raft.StableStore
+	ends     atomic.Int32 // how often onFatal was called
+	end      atomic.Pointer[error]
 }
 
 func newFixture(t *testing.T) *fixture {
 	b := &fixture{inner: raft.NewInmemStore()}
-	b.guard = New(b.gate.Logs(b.inner), b.gate.Stable(b.inner), limit, func(err error) {
+	b.watchdog = New(b.gate.Logs(b.inner), b.gate.Stable(b.inner), limit, func(err error) {
 		b.ends.Add(1)
 		b.end.Store(&err)
 	})
-	b.logs, b.stable = b.guard.Logs(), b.guard.Stable()
+	b.logs, b.stable = b.watchdog.Logs(), b.watchdog.Stable()
 	t.Cleanup(func() {
 		b.gate.Open()
-		b.guard.Close()
+		b.watchdog.Close()
 	})
 	if err := b.logs.StoreLogs(entries(1, 9)); err != nil {
 		t.Fatal(err)
@@ -117,8 +117,8 @@ func TestWritesPass(t *testing.T) {
 	if _, err := b.stable.Get([]byte("nothing")); err == nil || err.Error() != "not found" {
 		t.Errorf("missing key: got %v, want not found", err)
 	}
-	if b.guard.Err() != nil || b.ends.Load() != 0 {
-		t.Errorf("ended by %v without a fault", b.guard.Err())
+	if b.watchdog.Err() != nil || b.ends.Load() != 0 {
+		t.Errorf("ended by %v without a fault", b.watchdog.Err())
 	}
 }
 
@@ -147,14 +147,14 @@ func TestStalledWriteIsFatal(t *testing.T) {
 					t.Errorf("returned after %v, want %v", took, limit)
 				}
 				synctest.Wait()
-				if op.exits == ok || !op.exits && err != b.guard.Err() {
+				if op.exits == ok || !op.exits && err != b.watchdog.Err() {
 					t.Errorf("returned %v with %v, want it to end its goroutine: %v", ok, err, op.exits)
 				}
 				checkEnded(t, b, ErrStalled, op.message, limit.String())
 				if held := b.gate.Blocked(); held != 1 {
 					t.Errorf("%d writes hang, want 1: none may start after a stall", held)
 				}
-				if err := b.guard.Close(); !errors.Is(err, ErrStalled) {
+				if err := b.watchdog.Close(); !errors.Is(err, ErrStalled) {
 					t.Errorf("Close while the write hangs: got %v, want %v", err, ErrStalled)
 				}
 				b.gate.Open()
@@ -163,7 +163,7 @@ func TestStalledWriteIsFatal(t *testing.T) {
 				if ends := b.ends.Load(); ends != 1 {
 					t.Errorf("onFatal was called %d times, want once", ends)
 				}
-				if err := b.guard.Close(); err != nil {
+				if err := b.watchdog.Close(); err != nil {
 					t.Errorf("Close after the write has completed: %v", err)
 				}
 			})
@@ -171,10 +171,10 @@ func TestStalledWriteIsFatal(t *testing.T) {
 	}
 }
 
-// checkEnded checks the guard's fatal error and that all calls now fail with it.
+// checkEnded checks the watchdog's fatal error and that all calls now fail with it.
 func checkEnded(t *testing.T, b *fixture, want error, messages ...string) {
 	t.Helper()
-	fatal := b.guard.Err()
+	fatal := b.watchdog.Err()
 	if end := b.end.Load(); end == nil || *end != fatal {
 		t.Fatalf("onFatal received %v, want %v", end, fatal)
 	}
@@ -272,19 +272,19 @@ func TestFailedWriteIsFatal(t *testing.T) {
 		t.Run(op.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				b := newFixture(t)
-				defer b.guard.Close()
+				defer b.watchdog.Close()
 				full := broken{b.inner}
-				b.guard = New(full, full, limit, b.guard.onFatal)
-				b.logs, b.stable = b.guard.Logs(), b.guard.Stable()
+				b.watchdog = New(full, full, limit, b.watchdog.onFatal)
+				b.logs, b.stable = b.watchdog.Logs(), b.watchdog.Stable()
 				if err, ok := returns(func() error { return op.do(b) }); op.exits == ok || !op.exits && !errors.Is(err, errFull) {
 					t.Errorf("returned %v with %v, want %v", ok, err, errFull)
 				}
 				synctest.Wait()
 				checkEnded(t, b, ErrFailed, op.message, errFull.Error())
-				if err := b.guard.Err(); !errors.Is(err, errFull) || errors.Is(err, ErrStalled) {
+				if err := b.watchdog.Err(); !errors.Is(err, errFull) || errors.Is(err, ErrStalled) {
 					t.Errorf("got %v, want %v and not %v", err, errFull, ErrStalled)
 				}
-				if err := b.guard.Close(); err != nil {
+				if err := b.watchdog.Close(); err != nil {
 					t.Errorf("Close where nothing hangs: %v", err)
 				}
 			})
@@ -295,7 +295,7 @@ func TestFailedWriteIsFatal(t *testing.T) {
 func TestClose(t *testing.T) {
 	b := newFixture(t)
 	for range 2 {
-		if err := b.guard.Close(); err != nil {
+		if err := b.watchdog.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -306,7 +306,7 @@ func TestClose(t *testing.T) {
 		t.Error("Close called onFatal")
 	}
 	if err := New(b.inner, b.inner, limit, nil).Close(); err != nil {
-		t.Errorf("Close of an unused guard: %v", err)
+		t.Errorf("Close of an unused watchdog: %v", err)
 	}
 }
 
@@ -325,7 +325,7 @@ func TestIsMonotonicIsForwarded(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := cache.IsMonotonic(); got != tt.want {
-			t.Errorf("%T through guard and cache: monotonic %v, want %v", tt.store, got, tt.want)
+			t.Errorf("%T through watchdog and cache: monotonic %v, want %v", tt.store, got, tt.want)
 		}
 	}
 }
@@ -334,18 +334,18 @@ func TestRun(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		b := newFixture(t)
 		plain := errors.New("plain")
-		if err := b.guard.Run(func() error { return plain }); err != plain {
+		if err := b.watchdog.Run(func() error { return plain }); err != plain {
 			t.Errorf("got %v, want %v", err, plain)
 		}
-		if err := b.guard.Run(func() error { return nil }); err != nil {
+		if err := b.watchdog.Run(func() error { return nil }); err != nil {
 			t.Errorf("got %v, want nil", err)
 		}
-		err := b.guard.Run(func() error { panic(fmt.Errorf("failed to get log")) })
+		err := b.watchdog.Run(func() error { panic(fmt.Errorf("failed to get log")) })
 		if !errors.Is(err, ErrUnreadable) || !strings.Contains(err.Error(), "failed to get log") {
 			t.Errorf("panic: got %v, want %v", err, ErrUnreadable)
 		}
 		b.gate.Close()
-		if err := b.guard.Run(func() error { return b.stable.SetUint64(term, 8) }); !errors.Is(err, ErrStalled) {
+		if err := b.watchdog.Run(func() error { return b.stable.SetUint64(term, 8) }); !errors.Is(err, ErrStalled) {
 			t.Errorf("stall: got %v, want %v", err, ErrStalled)
 		}
 	})
@@ -353,9 +353,9 @@ func TestRun(t *testing.T) {
 
 func BenchmarkStoreLog(b *testing.B) {
 	store := raft.NewInmemStore()
-	guard := New(store, store, limit, nil)
-	defer guard.Close()
-	for name, logs := range map[string]raft.LogStore{"bare": store, "guarded": guard.Logs()} {
+	watchdog := New(store, store, limit, nil)
+	defer watchdog.Close()
+	for name, logs := range map[string]raft.LogStore{"bare": store, "monitored": watchdog.Logs()} {
 		b.Run(name, func(b *testing.B) {
 			log := entries(1, 1)[0]
 			b.ReportAllocs()
