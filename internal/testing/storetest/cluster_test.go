@@ -24,7 +24,9 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	tier.SetParallelism(6)
+	// With the race detector, each cluster needs about a tenth of a core to keep up with its
+	// heartbeats and polls. Too many at once starve the lease renewals on a busy machine.
+	tier.SetParallelism(2)
 	goleak.VerifyTestMain(dynamolocal.Main(m))
 }
 
