@@ -48,7 +48,9 @@ demo: ## show a job that survives the loss of a site
 test: ## run the fast tests (needs only Go)
 	$(STEP) 'fast tests' $(GOTEST) ./...
 
+# Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
+ci: export RAPID_SEED ?= 1
 ci: deps lint test test-integration ## run everything that a change must pass
 
 .PHONY: deps

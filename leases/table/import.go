@@ -70,11 +70,14 @@ func (t *Table) importAll(op *Op) Result {
 	})
 	t.held = next
 	t.advance(op.Epoch)
-	t.ended.drop(func(e leases.EndRecord) bool {
-		l, ok := t.held.get(e.Name)
-		return ok && e.Token >= l.Token // the record contradicts the imported lease
-	})
+	t.ended.drop(t.contradicts)
 	return Result{Outcome: Imported}
+}
+
+// contradicts reports whether e records the end of a held lease, or of a later one with its name.
+func (t *Table) contradicts(e leases.EndRecord) bool {
+	l, ok := t.held.get(e.Name)
+	return ok && e.Token >= l.Token
 }
 
 // adopt sets the shard configuration of a cluster that had no arbiter (N9).

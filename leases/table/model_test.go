@@ -309,6 +309,7 @@ func (m *model) reclaim(op Op) Result {
 		m.held[at].Stamp = m.shard.stamp
 		l = m.held[at]
 	}
+	m.ended = slices.DeleteFunc(m.ended, func(e leases.EndRecord) bool { return e.Name == l.Name && e.Token >= l.Token })
 	m.revision++
 	return Result{Outcome: Reclaimed, Lease: &l}
 }

@@ -42,6 +42,9 @@ func (t *Table) reclaim(op *Op) Result {
 	l = leaseOf(op, op.Session)
 	l.Attempt, l.Token, l.Stamp = leases.ID{}, op.Token, t.stamp(nil)
 	t.held.put(l)
+	if e, ok := t.ended.last(l.Name); ok && t.contradicts(e) { // the reclaim arrived after a release
+		t.ended.drop(t.contradicts)
+	}
 	return Result{Outcome: Reclaimed, Lease: l}
 }
 

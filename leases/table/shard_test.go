@@ -429,3 +429,13 @@ func TestDisabledRulesCauseViolations(t *testing.T) {
 		}
 	}
 }
+
+func TestLateReclaimDropsEndRecord(t *testing.T) {
+	table := OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, leases.Shards{Count: 1, Bytes: 1024}, 1)
+	for _, kind := range []Kind{KindReclaim, KindRelease, KindReclaim} {
+		table.Apply(Op{Kind: kind, Epoch: 1, Name: "a", Session: leases.ID{1}, Token: 1, TTL: time.Second})
+		if _, ended := table.Ended("a", 1); ended != (kind == KindRelease) {
+			t.Errorf("after %v: got ended = %v", kind, ended)
+		}
+	}
+}
