@@ -95,7 +95,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 
 .PHONY: model
 model: ## check the protocol models (needs spin, takes hours)
-	cd docs/design/model && ./check-model.sh && ./check-delegation.sh && ./check-client.sh
+	for script in docs/design/model/check-*.sh; do $$script; done
 
 .PHONY: bench
 bench: ## benchmark a cluster (10 minutes, or ARGS=-quick)
