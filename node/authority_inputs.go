@@ -56,14 +56,11 @@ func (n *Node) asMember() authority.Member {
 // about to become voters. During a membership change it also keeps the listed names (W6).
 func (n *Node) takeoverCandidates(g *group, root authority.Root) []string {
 	names := []string{n.cfg.Name}
-	future := g.Raft.GetConfiguration()
-	if future.Error() != nil {
-		return nil
-	}
-	if future.Index() > g.Raft.CommitIndex() && root.Group == n.identity().Group {
+	config := g.Configuration()
+	if !config.Committed && root.Group == n.identity().Group {
 		names = append(names, root.Candidates...)
 	}
-	for _, s := range future.Configuration().Servers {
+	for _, s := range config.Servers {
 		_, alive := n.addresses.alive(string(s.ID), 2*n.cfg.ElectionTimeout)
 		if s.Suffrage == raft.Voter || alive {
 			names = append(names, identity.NameOf(string(s.ID)))

@@ -98,13 +98,15 @@ func (n *Node) hello(address string) (*peerv1.HelloResponse, error) {
 	return resp, nil
 }
 
-// inConfiguration reports whether the latest known Raft configuration includes this node.
+// inConfiguration reports whether this node has joined and is in the latest configuration. A join
+// counts once it is committed, because the next leader may discard it until then.
 func (n *Node) inConfiguration(g *group) bool {
-	_, in := g.Server(n.identity().ServerID())
-	if in {
+	id := n.identity().ServerID()
+	if _, in := raftgroup.Find(g.Committed(), id); in {
 		g.joined.Store(true)
 	}
-	return in
+	_, in := g.Server(id)
+	return in && g.joined.Load()
 }
 
 // joined reports whether the node is a member, or has ever been one.

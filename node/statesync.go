@@ -54,7 +54,11 @@ func (n membership) GossipSeeds() []string       { return n.addresses.gossipAddr
 func (n membership) Members() []peers.Member {
 	by := map[string]peers.Member{}
 	if g := n.raftGroup(); g != nil {
-		for _, s := range g.Committed() {
+		servers := g.Committed()
+		if g.Raft.CommitIndex() == 0 { // no leader since the restart: the last change may be committed
+			servers = slices.Concat(servers, g.Servers())
+		}
+		for _, s := range servers {
 			m := n.asPeer(string(s.ID), "")
 			by[m.Name] = m
 		}

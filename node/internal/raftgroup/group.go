@@ -42,6 +42,7 @@ type Group struct {
 	transport *raft.NetworkTransport
 	watchdog  *stall.Watchdog
 	streams   *streamLayer
+	configs   configurations
 	loops     sync.WaitGroup
 	barriers  sync.WaitGroup // in flight
 	closeOnce sync.Once      // closes the transport and the storage
@@ -49,10 +50,9 @@ type Group struct {
 	ctx       context.Context
 	stop      context.CancelFunc
 
-	mu        sync.Mutex // guards the fields below
-	changed   chan struct{}
-	closing   bool // no more barriers may start
-	committed []raft.Server
+	mu      sync.Mutex // guards the fields below
+	changed chan struct{}
+	closing bool // no more barriers may start
 }
 
 const (
@@ -86,7 +86,11 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 				return err
 			}
 		}
-		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, logs, g.watchdog.Stable(), cfg.Storage.Snapshots, g.transport)
+		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
+			return err
+		}
+		snapshots := trackedSnapshots{cfg.Storage.Snapshots, &g.configs}
+		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, trackedLog{logs, &g.configs}, g.watchdog.Stable(), snapshots, g.transport)
 		return err
 	})
 	if err != nil {

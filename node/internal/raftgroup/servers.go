@@ -19,17 +19,6 @@ func (g *Group) Servers() []raft.Server {
 	return f.Configuration().Servers
 }
 
-// Committed returns the latest configuration that this node has seen committed, or nil.
-func (g *Group) Committed() []raft.Server {
-	f := g.Raft.GetConfiguration()
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if f.Error() == nil && f.Index() <= g.Raft.CommitIndex() {
-		g.committed = f.Configuration().Servers
-	}
-	return g.committed
-}
-
 // Server looks up a server in the latest known configuration.
 func (g *Group) Server(id string) (raft.Server, bool) { return Find(g.Servers(), id) }
 
@@ -73,10 +62,7 @@ func (g *Group) Excludes(id string) bool {
 	if g.Raft.State() != raft.Leader {
 		return false
 	}
-	f := g.Raft.GetConfiguration()
-	if f.Error() != nil || f.Index() > g.Raft.CommitIndex() {
-		return false
-	}
-	_, in := Find(f.Configuration().Servers, id)
-	return !in
+	c := g.Configuration()
+	_, in := Find(c.Servers, id)
+	return c.Committed && !in
 }

@@ -1,0 +1,167 @@
+package raftgroup
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/hashicorp/raft"
+)
+
+// Configuration is a Raft configuration and its position in the log.
+type Configuration struct {
+	Servers []raft.Server // shared; do not modify
+	// Index is the log index of the configuration. It identifies a committed configuration, even
+	// if a later one has the same servers.
+	Index uint64
+	// Committed reports whether this node knows that the configuration is committed. After a
+	// restart it can be false until there is a leader.
+	Committed bool
+}
+
+// Configuration returns the latest configuration in this node's log. A change appears here before
+// Raft acts on it. The call does no I/O and does not wait for Raft.
+func (g *Group) Configuration() Configuration {
+	latest, _ := g.configs.get(g.Raft.CommitIndex)
+	return latest
+}
+
+// Committed returns the latest configuration that this node knows to be committed, or nil.
+func (g *Group) Committed() []raft.Server {
+	_, committed := g.configs.get(g.Raft.CommitIndex)
+	return committed.Servers
+}
+
+// configurations tracks the configurations that Raft stores. Raft does not report their indexes:
+// GetConfiguration().Index() is always 0 in hashicorp/raft 1.7.3.
+type configurations struct {
+	mu       sync.Mutex      // guards the fields below; never held during I/O
+	snapshot Configuration   // from the latest snapshot
+	logged   []Configuration // log entries after that snapshot, oldest first
+}
+
+// get reads the commit index under the lock, so that it is never applied to a truncated entry.
+func (c *configurations) get(commitIndex func() uint64) (latest, committed Configuration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n := len(c.logged)
+	if n == 0 {
+		return c.snapshot, c.snapshot
+	}
+	latest = c.logged[n-1]
+	latest.Committed = latest.Index <= commitIndex()
+	switch {
+	case latest.Committed:
+		return latest, latest
+	case n > 1: // a leader appends a change only after the previous one is committed
+		return latest, c.logged[n-2]
+	}
+	return latest, c.snapshot
+}
+
+// load reads the stored configurations. Call it before Raft starts.
+func (c *configurations) load(logs raft.LogStore, snapshots raft.SnapshotStore) error {
+	metas, err := snapshots.List()
+	if err != nil {
+		return err
+	}
+	var covered uint64
+	if len(metas) > 0 {
+		covered = metas[0].Index
+		c.compact(covered, metas[0].Configuration, metas[0].ConfigurationIndex)
+	}
+	last, err := logs.LastIndex()
+	for i := covered + 1; err == nil && i <= last; i++ {
+		var entry raft.Log
+		if err := logs.GetLog(i, &entry); err != nil {
+			return fmt.Errorf("read log entry %d: %w", i, err)
+		}
+		c.add(&entry)
+	}
+	return err
+}
+
+func (c *configurations) add(entry *raft.Log) {
+	if entry.Type != raft.LogConfiguration {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if entry.Index > c.snapshot.Index {
+		c.logged = append(c.logged, Configuration{Servers: raft.DecodeConfiguration(entry.Data).Servers, Index: entry.Index})
+	}
+}
+
+// compact records a snapshot that covers the log through index covered.
+func (c *configurations) compact(covered uint64, config raft.Configuration, index uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if index >= c.snapshot.Index { // a local snapshot can finish after a newer one was installed
+		c.snapshot = Configuration{Servers: config.Servers, Index: index, Committed: true}
+	}
+	c.deleteLocked(0, covered)
+}
+
+func (c *configurations) deleteLocked(first, last uint64) {
+	c.logged = slices.DeleteFunc(c.logged, func(e Configuration) bool { return first <= e.Index && e.Index <= last })
+}
+
+// trackedLog reports log changes to configs.
+type trackedLog struct {
+	raft.LogStore
+	configs *configurations
+}
+
+func (l trackedLog) IsMonotonic() bool {
+	m, ok := l.LogStore.(raft.MonotonicLogStore)
+	return ok && m.IsMonotonic()
+}
+
+func (l trackedLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
+
+func (l trackedLog) StoreLogs(entries []*raft.Log) error {
+	if err := l.LogStore.StoreLogs(entries); err != nil {
+		return err
+	}
+	for _, e := range entries {
+		l.configs.add(e)
+	}
+	return nil
+}
+
+func (l trackedLog) DeleteRange(first, last uint64) error {
+	if err := l.LogStore.DeleteRange(first, last); err != nil {
+		return err
+	}
+	l.configs.mu.Lock()
+	defer l.configs.mu.Unlock()
+	l.configs.deleteLocked(first, last)
+	return nil
+}
+
+// trackedSnapshots reports completed snapshots to configs.
+type trackedSnapshots struct {
+	raft.SnapshotStore
+	configs *configurations
+}
+
+func (s trackedSnapshots) Create(v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
+	sink, err := s.SnapshotStore.Create(v, index, term, config, configIndex, t)
+	if err != nil {
+		return nil, err
+	}
+	return trackedSink{sink, func() { s.configs.compact(index, config, configIndex) }}, nil
+}
+
+type trackedSink struct {
+	raft.SnapshotSink
+	stored func()
+}
+
+func (s trackedSink) Close() error {
+	err := s.SnapshotSink.Close()
+	if err == nil {
+		s.stored()
+	}
+	return err
+}
