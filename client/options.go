@@ -14,7 +14,7 @@ import (
 )
 
 // DefaultTTL is the TTL of a lease acquired without WithTTL.
-const DefaultTTL = 15 * time.Second
+const DefaultTTL = leases.DefaultTTL
 
 // Option configures a Client.
 type Option func(*clientopt.Options)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -41,7 +42,9 @@ func newRenewer(c *Client) *renewer {
 }
 
 // renewInterval returns the delay between sending a successful request and the next renewal.
-func renewInterval(ttl time.Duration) time.Duration { return ttl/3 - rand.N(ttl/30) }
+func renewInterval(ttl time.Duration) time.Duration {
+	return timing.RenewInterval(ttl) - rand.N(ttl/30)
+}
 
 // add starts renewing l at the given time. The caller must hold l.mu.
 func (r *renewer) add(l *Lease, at clock.Instant) {

@@ -14,7 +14,7 @@ import (
 // Request limits. Values outside them are rejected with an *InvalidError, never adjusted.
 const (
 	MinTTL        = time.Second
-	DefaultTTL    = 15 * time.Second
+	DefaultTTL    = 20 * time.Second
 	MinCommandTTL = 3 * time.Second // minimum for coordd run
 	MaxTTL        = 5 * time.Minute
 	MaxName       = 512 // bytes

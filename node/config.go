@@ -146,7 +146,7 @@ type Config struct {
 // AuthorityConfig holds the settings that are fixed when a cluster first uses an arbiter.
 type AuthorityConfig struct {
 	// Lease is the authority lease: how long an isolated leader keeps serving. It accounts for most
-	// of the takeover time. The range is 1 s to 1 min (default 10 s).
+	// of the takeover time. The range is 1 s to 1 min (default 5 s).
 	Lease time.Duration
 	// Shards is the layout of the lease table in the arbiter (default: leases.DefaultShards shards
 	// of leases.DefaultShardBytes).

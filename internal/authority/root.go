@@ -54,9 +54,9 @@ type Params struct {
 	MinGraceMs    int64         `json:"min_grace_period_ms"`
 }
 
-// Defaults and limits for Params.
+// Defaults and limits for Params. Package timing relates DefaultLease to the default TTL.
 const (
-	DefaultLease   = 10 * time.Second
+	DefaultLease   = 5 * time.Second
 	MinLease       = time.Second
 	MaxLease       = time.Minute
 	DefaultCeiling = 30 * time.Second

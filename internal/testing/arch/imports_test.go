@@ -26,7 +26,7 @@ func (p patterns) match(path string) bool {
 
 const (
 	utilities = "internal/binenc internal/retry internal/rules internal/version"
-	apiTypes  = " tokens leases leases/clock arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
+	apiTypes  = " tokens leases leases/clock internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/authority internal/fallback internal/checkpointsync internal/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
 	drills    = " internal/drill/... internal/history internal/faulty "
@@ -37,7 +37,7 @@ const (
 var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock transport/api/...", ""},
 	{"tokens/guard/...", "tokens/..."},
-	{"leases/...", "tokens leases"},
+	{"leases/... internal/timing", "tokens leases"},
 	{"arbiter/... vclock/... internal/holder internal/gossip internal/identity internal/locktable", apiTypes},
 	{"fsm" + engines, apiTypes + "leases/table"},
 	{dialing, apiTypes + dialing},

@@ -1,12 +1,23 @@
 package nodetest
 
 import (
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 )
 
 // ArbiterLink returns the fault injector between node i and the arbiter.
 func (c *Cluster) ArbiterLink(i int) *faulty.Store { return c.members[i].arbiterLink }
+
+// withLatency applies Config.ArbiterRoundTrip to a store.
+func (c *Cluster) withLatency(store arbiter.Store) arbiter.Store {
+	if c.cfg.ArbiterRoundTrip == 0 {
+		return store
+	}
+	slow, delay := faulty.New(store), faulty.Delay(c.True, c.cfg.ArbiterRoundTrip/2)
+	slow.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: delay, After: delay} })
+	return slow
+}
 
 // CutArbiter makes the arbiter unreachable from the given nodes until HealArbiter.
 func (c *Cluster) CutArbiter(nodes ...int) {

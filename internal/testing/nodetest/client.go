@@ -17,6 +17,7 @@ import (
 // ClientConfig configures a Client. The zero value is valid.
 type ClientConfig struct {
 	Nodes   []int     // nodes to dial; nil means all
+	Site    string    // empty means outside every site
 	Session leases.ID // zero means random
 	Owner   string    // owner label; defaults to the client's name
 	Rate    float64   // clock rate; 0 means 1
@@ -37,6 +38,7 @@ type Client struct {
 // Client creates a client on a new host. It is closed with the cluster. This method is safe for
 // concurrent use.
 func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
+	c.place(name, cfg.Site)
 	addrs := c.Addrs()
 	if cfg.Nodes != nil {
 		addrs = nil

@@ -48,6 +48,8 @@ type Config struct {
 	Disks            bool
 	Unadopted        bool // bootstrap without the arbiter; implies Disks
 	RebootstrapAfter time.Duration
+	SiteRoundTrip    time.Duration  // between hosts at different sites; 0 uses Delay
+	ArbiterRoundTrip time.Duration  // added to every arbiter call, whatever its fault
 	BeforeStart      func(*Cluster) // called before any node starts, to set up faults
 }
 
@@ -71,6 +73,7 @@ type Cluster struct {
 	schedule   []string
 	violations []error // recorded by Violationf
 	acquires   map[string]int
+	sites      map[string]string // by host
 }
 
 type member struct {
@@ -128,17 +131,20 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	}
 	c := &Cluster{
 		Net: memnet.New(cfg.Seed), Rand: rand.New(rand.NewPCG(cfg.Seed, 1)), True: clock.NewRuntime(),
-		t: t, cfg: cfg, acquires: map[string]int{},
+		t: t, cfg: cfg, acquires: map[string]int{}, sites: map[string]string{},
 	}
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
 	for i := range cfg.Nodes + cfg.Spare {
 		c.members = append(c.members, &member{host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: newClock(c.True), electionTimeout: cfg.ElectionTimeout})
 	}
+	for i, site := range cfg.Sites {
+		c.place(c.Host(i), site)
+	}
 	if cfg.Arbiter != nil {
 		c.arbiter = arbiter.NewMemory()
 		for _, m := range c.members {
-			m.arbiterLink = faulty.New(c.arbiter)
+			m.arbiterLink = faulty.New(c.withLatency(c.arbiter))
 		}
 	}
 	t.Cleanup(c.close)

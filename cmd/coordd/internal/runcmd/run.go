@@ -75,7 +75,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
-	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 5s)")
+	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 3s)")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, a signal or the command's exit code")
 	cli.EndFlagSection(fs, "Flags")
@@ -133,7 +133,7 @@ func (o *runOptions) setLimits(killAfterSet bool) error {
 	}
 	o.limits = supervisor.LimitsFor(o.ttl)
 	if killAfterSet {
-		// A renewal starts after a third of the TTL. Leave it another third to complete.
+		// Leave a renewal at least a third of the TTL to complete.
 		if limit := o.ttl / 3; o.killAfter < 0 || o.killAfter > limit {
 			return cli.Usagef("invalid --kill-after %v: want from 0s to a third of --ttl, %v", o.killAfter, limit)
 		}

@@ -4,6 +4,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -17,13 +18,9 @@ type Limits struct {
 	MaxRuntime time.Duration // send SIGTERM after this long; 0 means no limit
 }
 
-// LimitsFor returns the default limits for a TTL. The margin lets SIGKILL take effect before the
-// lease can be granted again. Most of the TTL remains available for renewals.
+// LimitsFor returns the default limits for a TTL.
 func LimitsFor(ttl time.Duration) Limits {
-	return Limits{
-		Margin: max(250*time.Millisecond, ttl/20),
-		Grace:  min(5*time.Second, ttl/4),
-	}
+	return Limits{Margin: timing.KillMargin(ttl), Grace: timing.KillAfter(ttl)}
 }
 
 // kill returns the time to send SIGKILL for a lease deadline.

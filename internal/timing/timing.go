@@ -1,0 +1,51 @@
+// Package timing relates a lease's TTL to the time that a takeover needs.
+//
+// The rules here, leases.DefaultTTL and authority.DefaultLease are chosen together: a job whose
+// renewal is due just as a site fails is renewed at least Headroom before it would get SIGTERM.
+package timing
+
+import (
+	"time"
+
+	"github.com/coordd/coordd/leases"
+)
+
+// Headroom is the time that the default settings leave between a takeover and SIGTERM.
+const Headroom = 2 * time.Second
+
+// RenewInterval returns the longest time from sending a successful request to the next renewal.
+func RenewInterval(ttl time.Duration) time.Duration { return ttl / 4 }
+
+// KillAfter returns the default time from SIGTERM to SIGKILL in coordd run.
+func KillAfter(ttl time.Duration) time.Duration { return min(3*time.Second, ttl/4) }
+
+// KillMargin returns the time from SIGKILL to the lease's deadline, in which the signal must take
+// effect.
+func KillMargin(ttl time.Duration) time.Duration { return max(250*time.Millisecond, ttl/20) }
+
+// MaxOutage returns how long renewals may fail, starting just as one is due, before coordd run
+// sends SIGTERM.
+func MaxOutage(ttl, killAfter time.Duration) time.Duration {
+	return leases.SubDrift(ttl) - RenewInterval(ttl) - KillMargin(ttl) - killAfter
+}
+
+// Takeover returns the longest time from the loss of quorum until a holder is renewed in fallback
+// mode. It assumes the default election timeout and round trips of up to 100 ms.
+func Takeover(authorityLease time.Duration) time.Duration {
+	const (
+		stepDown = time.Second     // the leader writes the root register until it notices the loss
+		requests = 2 * time.Second // arbiter calls, the client's next try and its reclaim
+	)
+	poll := authorityLease / 10
+	return stepDown + poll + leases.AddDrift(authorityLease) + requests
+}
+
+// SurvivingTTL returns the shortest TTL, in whole seconds, with which a job survives a takeover at
+// the default KillAfter.
+func SurvivingTTL(authorityLease time.Duration) time.Duration {
+	ttl := leases.MinTTL
+	for ttl < leases.MaxTTL && MaxOutage(ttl, KillAfter(ttl)) < Takeover(authorityLease) {
+		ttl += time.Second
+	}
+	return ttl
+}

@@ -1,0 +1,32 @@
+package timing
+
+import (
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases"
+)
+
+func TestDefaultsSurviveTakeover(t *testing.T) {
+	outage, takeover := MaxOutage(leases.DefaultTTL, KillAfter(leases.DefaultTTL)), Takeover(authority.DefaultLease)
+	if outage < takeover+Headroom {
+		t.Errorf("a job survives %v, want %v more than the takeover's %v", outage, Headroom, takeover)
+	}
+	if leases.DefaultTTL > authority.DefaultCeiling {
+		t.Errorf("the default TTL is above the ceiling, %v, so fallback mode cannot grant it", authority.DefaultCeiling)
+	}
+}
+
+func TestSurvivingTTL(t *testing.T) {
+	for lease, want := range map[time.Duration]time.Duration{
+		time.Second:      10 * time.Second,
+		5 * time.Second:  17 * time.Second,
+		10 * time.Second: 25 * time.Second,
+		time.Minute:      106 * time.Second,
+	} {
+		if got := SurvivingTTL(lease); got != want {
+			t.Errorf("SurvivingTTL(%v) = %v, want %v", lease, got, want)
+		}
+	}
+}
