@@ -38,22 +38,17 @@ func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress 
 	return sorted(found), nil
 }
 
-// InstallAll copies the held leases to their shards for a handover (see NewInstall). It leaves
-// other shards untouched. Retries and errors are as for SealAll.
+// InstallAll copies the held leases to their shards and closes every shard (see NewInstall).
+// Retries and errors are as for SealAll.
 func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held []*leases.Lease) error {
 	cfg = cfg.withDefaults()
-	byShard := map[uint32][]*leases.Lease{}
-	var shards []uint32
+	byShard := make([][]*leases.Lease, cfg.Shards.Count)
 	for _, l := range held {
 		k := cfg.Shards.Of(l.Name)
-		if byShard[k] == nil {
-			shards = append(shards, k)
-		}
 		byShard[k] = append(byShard[k], l)
 	}
-	return forEach(ctx, len(shards), func(ctx context.Context, i int) error {
-		k := shards[i]
-		_, err := cfg.rewrite(ctx, NewInstall(k, cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
+	return forEach(ctx, len(byShard), func(ctx context.Context, k int) error {
+		_, err := cfg.rewrite(ctx, NewInstall(uint32(k), cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
 		return err
 	})
 }

@@ -9,15 +9,18 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// NewInstall returns a Rewrite that moves one shard to epoch and adds the held leases to it for a
-// handover (section 8). It leaves a closed shard unchanged, because other nodes may have ended the
-// grace period and granted new leases while this one was paused (S10).
+// installedStamp marks an installed lease that has not been renewed since. No register reaches this
+// version, and JSON represents it exactly.
+const installedStamp = 1<<53 - 1
+
+// NewInstall returns a Rewrite that moves one shard to epoch, adds the held leases and closes the
+// shard in one write (A9). held must contain every valid lease of the shard, as found by a handover
+// or a survey. A closed shard stays unchanged, so the first install wins (S10).
 //
-// The leases are applied as reclaims, with two differences. A broken lease stays broken (S51). Each
-// lease also keeps its attempt ID, so a client that missed its grant can retry instead of waiting
-// for a TTL. This is safe because a retry extends no deadline, the client measures the TTL from its
-// first request, and the shard keeps the lease for a full TTL from now. Clients never retry an
-// attempt that they withdrew or released (S47).
+// The leases are applied as reclaims (A8), with two differences. A broken lease stays broken (S51).
+// Each lease also keeps its attempt ID, so a client that missed its grant can retry instead of
+// waiting for a TTL (A7). This is safe because the client measures the TTL from its first request,
+// which preceded the epoch. Clients never retry an attempt that they withdrew or released (S47).
 func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32, held []*leases.Lease) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,
@@ -31,7 +34,19 @@ func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() 
 			}
 			t := table.OpenShard(set, moved, index, shards, stamp)
 			reclaimed := reclaimAll(t, held)
-			return withAttempts(t.Shard(), reclaimed), t.Revision() != 0, nil
+			after := t.Shard()
+			after.Closed = set.On(rules.InstallCloses)
+			for i, l := range after.Leases {
+				if from := reclaimed[l.Name]; from != nil {
+					installed := *l
+					installed.Stamp = installedStamp
+					if set.On(rules.InstallAttempts) {
+						installed.Attempt = from.Attempt
+					}
+					after.Leases[i] = &installed
+				}
+			}
+			return after, true, nil
 		},
 	}
 }
@@ -56,17 +71,6 @@ func reclaimAll(t *table.Table, held []*leases.Lease) map[string]*leases.Lease {
 		}
 	}
 	return reclaimed
-}
-
-func withAttempts(s table.Shard, reclaimed map[string]*leases.Lease) table.Shard {
-	for i, l := range s.Leases {
-		if from := reclaimed[l.Name]; from != nil {
-			kept := *l
-			kept.Attempt = from.Attempt
-			s.Leases[i] = &kept
-		}
-	}
-	return s
 }
 
 // overwritten replaces the shard's leases. It is used only if HandoverReclaims is disabled.

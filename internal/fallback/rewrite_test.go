@@ -40,14 +40,14 @@ func TestInstallPreservesLeaseFields(t *testing.T) {
 	w.install(2, broken, full)
 
 	s := w.shard()
-	if s.Epoch != 2 || s.Closed || s.Counter != 0 || len(s.Leases) != 2 || w.reg.Version != 2 {
+	if s.Epoch != 2 || !s.Closed || s.Counter != 0 || len(s.Leases) != 2 || w.reg.Version != 2 {
 		t.Fatalf("got %+v in version %d", s, w.reg.Version)
 	}
 	b, l := s.Leases[0], s.Leases[1]
-	if b.Name != "broken" || !b.Broken || b.Attempt != try2 || b.Stamp != 2 {
+	if b.Name != "broken" || !b.Broken || b.Attempt != try2 || b.Stamp != installedStamp {
 		t.Errorf("the broken lease: got %+v", b)
 	}
-	if l.Token != full.Token || l.Session != alice || l.Attempt != try1 || l.Stamp != 2 || l.Owner != full.Owner ||
+	if l.Token != full.Token || l.Session != alice || l.Attempt != try1 || l.Stamp != installedStamp || l.Owner != full.Owner ||
 		string(l.Attributes) != "x" || !l.AcquiredAt.Equal(full.AcquiredAt) {
 		t.Errorf("got %+v", l)
 	}
@@ -71,28 +71,43 @@ func TestInstallPreservesLeaseFields(t *testing.T) {
 }
 
 func TestInstallKeepsReclaimedLeases(t *testing.T) {
-	w := newHarness(t, rules.Set{})
-	m := w.serve(w.duringGrace(2, 1))
-	m.do(reclaim(2, alice, raftToken(5))).want(t, table.Reclaimed)
-	higher := reclaim(2, bob, raftToken(9))
-	higher.Name = "other"
-	m.do(higher).want(t, table.Reclaimed)
-	before := w.reg.Version
-	w.install(2, raftLease(alice, try1, 5), named("other", raftLease(carol, try2, 8)))
-	if w.reg.Version != before {
-		t.Errorf("install overwrote reclaimed leases: %+v", w.shard())
-	}
-	marked := raftLease(alice, try1, 5)
-	marked.Broken = true
-	w.install(2, marked)
-	for _, l := range w.shard().Leases {
-		if l.Broken != (l.Name == job) || !l.Attempt.IsZero() || l.Name == job && l.Stamp != 1 {
-			t.Errorf("got %+v", l)
+	broken := raftLease(alice, try1, 5)
+	broken.Broken = true
+	for name, c := range map[string]struct {
+		install *leases.Lease
+		token   uint32
+		stamp   uint64
+	}{
+		"same token":   {raftLease(alice, try1, 5), 5, 1},
+		"broken":       {broken, 5, 1},
+		"lower token":  {raftLease(bob, try2, 4), 5, 1},
+		"higher token": {raftLease(bob, try2, 6), 6, installedStamp},
+	} {
+		w := newHarness(t, rules.Set{})
+		w.serve(w.duringGrace(2, 1)).do(reclaim(2, alice, raftToken(5))).want(t, table.Reclaimed)
+		w.install(2, c.install)
+		if l := w.lease(); l.Token != raftToken(c.token) || l.Stamp != c.stamp || l.Broken != c.install.Broken {
+			t.Errorf("%s: got %+v, want token %d and stamp %d", name, l, c.token, c.stamp)
 		}
 	}
-	w.install(2, named("other", raftLease(alice, try1, 10))) // the higher token wins
-	if l := w.shard().Leases[1]; l.Session != alice || l.Token != raftToken(10) {
-		t.Errorf("got %+v", l)
+}
+
+// The node finds the shard empty before the install, and gets no request afterwards.
+func TestInstalledLeaseExpiresOneTTLAfterEpochStarts(t *testing.T) {
+	w := newHarness(t, rules.Set{})
+	due := w.now.Add(leases.AddDrift(ttl))
+	m := w.serve(w.duringGrace(2, 1))
+	m.do(acquire(bob, try2))
+	w.advance(time.Second, m)
+	w.install(2, raftLease(alice, try1, 5))
+	m.Serve(afterGrace(2, 1))
+	w.advance(due.Sub(w.now)-1, m)
+	if w.lease() == nil {
+		t.Fatal("lease expired early")
+	}
+	w.advance(1, m)
+	if w.lease() != nil {
+		t.Fatal("lease did not expire")
 	}
 }
 

@@ -66,7 +66,8 @@ type Shard struct {
 
 	batching   bool
 	batchUntil clock.Instant // when the current batch stops waiting for more ops
-	started    bool          // lastRead is set
+	started    bool          // servedFrom and lastRead are set
+	servedFrom clock.Instant // when this node started to serve the epoch
 	lastRead   clock.Instant // when version was last confirmed
 	retryAt    clock.Instant // no action starts before this time
 	conflicts  int           // consecutive

@@ -18,6 +18,7 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 	}
 	s.batching = s.batching && len(s.queue) > 0
 	if !s.started { // stagger the first poll across shards and nodes
+		s.servedFrom = now
 		s.started, s.lastRead = true, now.Add(-jitter(s.nonce(), pollWithLeases))
 	}
 	if now.Before(s.retryAt) {
@@ -67,6 +68,8 @@ func (s *Shard) nextPoll() clock.Instant {
 	case s.hasWaiters:
 		return s.lastRead.Add(pollWithWaiters)
 	case len(s.view.Leases) > 0 || !s.usable:
+		return s.lastRead.Add(pollWithLeases)
+	case s.confirmed <= s.lastGraceAction && !s.view.Closed: // an install may have added leases
 		return s.lastRead.Add(pollWithLeases)
 	}
 	return never

@@ -21,6 +21,8 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 		seen := observation{l, now}
 		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
 			seen.first = was.first
+		} else if l.Stamp == installedStamp && s.started {
+			seen.first = s.servedFrom // its last renewal preceded the epoch
 		}
 		known[l.Name] = seen
 	}

@@ -155,6 +155,10 @@ const (
 	ExportCurrent
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandoverReclaims
+	// InstallAttempts: an installed lease keeps its attempt ID (A7).
+	InstallAttempts
+	// InstallCloses: an install closes its shard in the same write (A9, S73).
+	InstallCloses
 
 	count // number of rules
 )

@@ -19,7 +19,7 @@ I2 | window open after a forced takeover (A3)              | -DTERMS=1 -DOPS=1 -
 I2 | only applied entries (A6)                             | -DTERMS=1 -DOPS=1 -DSURVEYS=1 -DM_NOTAIL
 I2 | the longest log wins (A6)                             | -DTERMS=2 -DOPS=2 -DSURVEYS=1 -DHELD -DM_LONGESTLOG
 I2 | the highest token wins (A6)                           | -DTERMS=2 -DOPS=2 -DSURVEYS=1 -DHELD -DM_HIGHESTTOKEN
-I3 | unapplied grants keep their attempts (A7)             | -DTERMS=2 -DOPS=2 -DSURVEYS=1 -DM_OPENWINDOW -DM_TAILATTEMPTS
+I3 | first window of a term without a CAS (A7)             | -DTERMS=2 -DOPS=2 -DSURVEYS=1 -DM_OPENWINDOW -DM_LATEWINDOW
 I2 | install overwrites the shard (A8)                     | -DTERMS=1 -DOPS=1 -DSURVEYS=1 -DHELD -DM_OVERWRITE
 I2 | install leaves the shard open (A9)                    | -DTERMS=1 -DOPS=2 -DSURVEYS=2 -DHELD -DM_STAYOPEN
 I2 | grace period ends before this shard closes (A10)      | -DTERMS=1 -DOPS=1 -DSURVEYS=1 -DM_EARLYDONE

@@ -8,6 +8,7 @@
  *
  * There are no clocks. The model assumes these results of authority.pml:
  *   - No window is open after the takeover, unless M_OPENWINDOW is set (T1 to T3).
+ *   - A term's first window needs a CAS before the takeover, whatever the clocks do (S4).
  *   - A leader expires a lease only after all earlier windows and renewals have ended (W4).
  *   - A shard expires a lease only after its holder's deadline.
  *   - The full grace period outlasts every lease that Raft granted or renewed.
@@ -63,8 +64,8 @@
 #ifndef M_EARLYDONE
 #define M_EARLYDONE 0
 #endif
-#ifndef M_TAILATTEMPTS
-#define M_TAILATTEMPTS 0
+#ifndef M_LATEWINDOW
+#define M_LATEWINDOW 0
 #endif
 #define check(n, holds) assert(ONLY != 0 && ONLY != n || (holds))
 
@@ -97,7 +98,7 @@ int voter[4];
 #define setAck(i, t, n) voter[i] = (voter[i] & ~(7 << (5 + 3 * (t)))) | ((n) << (5 + 3 * (t)))
 #define distinct(i) (i == 0 || voter[i] != voter[(i + 3) % 4])
 
-/* A survey's result is 2 * holder + (1 if the attempt is kept). */
+/* A survey's result is 2 * holder + (1 if there is one, for its attempt ID). */
 byte surveys = SURVEYS, responses, bestRank, best, lease;
 short results; /* a set */
 bool takenOver, attempt, closed, installed, done;
@@ -159,7 +160,7 @@ inline survey(i, n) {
 	voter[i] = voter[i] | 128;
 	y = holderAt(vLast(i), (M_NOTAIL -> n : vLen(i)));
 	x = (M_LONGESTLOG -> vLen(i) : (M_HIGHESTTOKEN -> token[y] : vRank(i)));
-	y = 2 * y + (y && (grantIndex[y] <= n || M_TAILATTEMPTS));
+	y = 2 * y + (y != 0);
 	report(x, y)
 }
 
@@ -197,7 +198,7 @@ inline normalize() {
 	step("replicate", t <= terms && distinct(i) && vTerm(i) <= t && vRank(i) != t * 8 + last[t], replicate(t, i)) \
 	RESPOND((window[t] || served[t] && M_LATEACK) && grantIndex[i + 1] <= commit[t] && holderAt(t, grantIndex[i + 1]) == i + 1, i + 1, t)
 #define LEADER(t) PAIR(t, 0) PAIR(t, 1) PAIR(t, 2) PAIR(t, 3) \
-	step("window", t <= terms && (commit[t] || M_NOBARRIER) && (!takenOver || M_OPENWINDOW) && !served[t] && !served[3], window[t] = 1; served[t] = 1) \
+	step("window", t <= terms && (commit[t] || M_NOBARRIER) && (!takenOver || M_LATEWINDOW) && !served[t] && !served[3], window[t] = 1; served[t] = 1) \
 	step("Acquire or Transfer", ops && (window[t] || served[t] && M_LATEPROPOSAL), ops--; grant(t)) \
 	step("Expire", ops && served[t] && holder(t), ops--; each(j, 1, t - 1, window[j] = 0); expire(holder(t), t); append(t, 0)) \
 	step("Release or Withdraw", ops && served[t] && holder(t), ops--; status[holder(t)] = ENDED; append(t, 0)) \
