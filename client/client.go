@@ -41,12 +41,13 @@ import (
 
 // Client acquires and renews leases. It is safe for concurrent use.
 type Client struct {
-	clock   clock.Clock
-	log     *slog.Logger
-	owner   leases.Owner
-	session leases.ID
-	rules   rules.Set
-	hooks   clientopt.Hooks // nil in production
+	clock    clock.Clock
+	log      *slog.Logger
+	flushLog func(context.Context)
+	owner    leases.Owner
+	session  leases.ID
+	rules    rules.Set
+	hooks    clientopt.Hooks // nil in production
 
 	reader    leases.Reader
 	sessions  *sessionKeeper
@@ -93,7 +94,7 @@ func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOpti
 func newClient(b leases.Backend, o clientopt.Options) *Client {
 	c := &Client{
 		clock: o.Clock, log: o.Logger, owner: o.Owner, session: o.Session, rules: o.Rules, hooks: o.Hooks,
-		reader: b,
+		reader: b, flushLog: o.FlushLog,
 		active: map[leases.ID]*Lease{},
 		closed: make(chan struct{}),
 	}

@@ -16,8 +16,8 @@ import (
 // Close waits until every lease is released and every pending attempt is withdrawn. If ctx ends
 // first, the remaining leases are left to expire, and the error lists them and wraps ctx's cause.
 //
-// All of the client's goroutines have exited when Close returns. Later calls wait for the first and
-// return its result.
+// All of the client's goroutines have exited when Close returns, except one that is still in the
+// log handler. Later calls wait for the first and return its result.
 func (c *Client) Close(ctx context.Context) error {
 	c.mu.Lock()
 	first := !c.closing
@@ -40,6 +40,7 @@ func (c *Client) Close(ctx context.Context) error {
 	}
 	c.closeErr = drain(ctx, all)
 	c.shutdown()
+	c.flushLog(ctx)
 	return c.closeErr
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/clientopt"
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -28,7 +29,8 @@ func WithNetwork(n transport.Network) Option { return func(o *clientopt.Options)
 // WithClock sets the clock for lease deadlines. The default is clock.System.
 func WithClock(c clock.Clock) Option { return func(o *clientopt.Options) { o.Clock = c } }
 
-// WithLogger sets the logger. The default, nil, disables logging.
+// WithLogger sets the logger. The default, nil, disables logging. Records pass through a bounded
+// queue, so a handler that blocks loses records instead of delaying renewals.
 func WithLogger(l *slog.Logger) Option { return func(o *clientopt.Options) { o.Logger = l } }
 
 // WithOwner sets the owner shown for this client's leases. The default is the program name,
@@ -47,6 +49,7 @@ func newOptions(opts []Option) clientopt.Options {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}
+	o.Logger, o.FlushLog = logqueue.Wrap(o.Logger)
 	return o
 }
 

@@ -80,7 +80,7 @@ type sessionKeeper struct {
 	opening         chan struct{}  // closed when the pending open finishes; nil if there is none
 	failed          int            // consecutive failed opens
 	err             error          // why the last session ended or failed to open
-	closed          bool           // the last open found the backend closed
+	closed          bool           // the last open found the backend closed or misconfigured
 	transientErrors int            // consecutive transient errors
 	timeouts        int            // consecutive sessions that timed out
 }
@@ -90,7 +90,7 @@ func newSessionKeeper(c *Client, b leases.Backend) *sessionKeeper {
 }
 
 // get returns a live session, opening one if necessary. It retries until ctx ends or the backend is
-// closed, and then returns the last failure.
+// closed or misconfigured, and then returns the last failure.
 func (k *sessionKeeper) get(ctx context.Context) (leases.Session, error) {
 	for {
 		s, tried, err := k.current()
@@ -169,7 +169,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}
 		k.failed++
-		k.err, k.closed = err, errors.Is(err, leases.ErrClosed)
+		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid)
 		level := slog.LevelDebug
 		if k.failed == 1 {
 			level = slog.LevelInfo

@@ -77,6 +77,7 @@ func TestLeaseSurvivesTakeoverAndFailback(t *testing.T) {
 					t.Errorf("after failback: got %v, held under %v, want it kept", l.Err(), c.holder("x"))
 				}
 				checkReclaims(t, c, 2, 1)
+				a.flushLog(t.Context())
 				const line = `level=INFO msg="reclaiming leases after a takeover" epoch=2 leases=1`
 				if got := log.String(); strings.Count(got, line) != 1 {
 					t.Errorf("log: got\n%swant once: %s", got, line)
@@ -495,6 +496,7 @@ func TestReclaimsAreBatched(t *testing.T) {
 		if reclaimed != n || len(calls) > 6 {
 			t.Errorf("%d leases were reclaimed in %d requests, want %d in 6 at most", reclaimed, len(calls), n)
 		}
+		a.flushLog(t.Context())
 		if got := strings.Count(log.String(), "reclaiming leases after a takeover"); got != 1 {
 			t.Errorf("the takeover was logged %d times, want once", got)
 		}

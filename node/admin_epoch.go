@@ -138,7 +138,7 @@ func (a *adminServer) RaiseEpoch(ctx context.Context, req *adminv1.RaiseEpochReq
 
 // RaiseEpoch handles a forwarded admin request.
 func (p *peerServer) RaiseEpoch(ctx context.Context, req *peerv1.RaiseEpochRequest) (*peerv1.RaiseEpochResponse, error) {
-	if _, err := p.verifyForwarded(ctx, req.GetForwardedBy()); err != nil {
+	if _, err := p.verifyForwarded(req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	r, err := p.node.RaiseEpoch(ctx, req.GetTo())

@@ -121,7 +121,7 @@ func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest
 
 // Handover handles a forwarded admin request.
 func (p *peerServer) Handover(ctx context.Context, req *peerv1.HandoverRequest) (*peerv1.HandoverResponse, error) {
-	if _, err := p.verifyForwarded(ctx, req.GetForwardedBy()); err != nil {
+	if _, err := p.verifyForwarded(req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	c, err := p.node.Handover(ctx, req.GetTo())

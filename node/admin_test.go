@@ -491,6 +491,7 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 		message string
 	}{
 		{"a client posing as a member", issue("client"), self, "invalid certificate"},
+		{"a member posing as another", issue("n4", net.IPv4(10, 0, 0, 4)), self, "invalid certificate"},
 		{"an unknown member", configs[follower].TLS, "n9.0123456789abcdef", "invalid member"},
 	} {
 		conn, err := transport.NewClientConn(configs[leader].Listen, c.tls, transport.TCP())

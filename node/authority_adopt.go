@@ -256,7 +256,7 @@ func (n *Node) adoptionShards(count, bytes, lease uint32) (leases.Shards, error)
 
 // Adopt handles a forwarded admin request.
 func (p *peerServer) Adopt(ctx context.Context, req *peerv1.AdoptRequest) (*peerv1.AdoptResponse, error) {
-	if _, err := p.verifyForwarded(ctx, req.GetForwardedBy()); err != nil {
+	if _, err := p.verifyForwarded(req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
 	shards, err := p.node.adoptionShards(req.GetShards(), req.GetShardBytes(), req.GetLeaseMs())

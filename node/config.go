@@ -10,6 +10,7 @@ import (
 	"net"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -17,6 +18,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/gossip"
+	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -136,7 +138,9 @@ type Config struct {
 
 	Network transport.Network // default: TCP
 	Clock   clock.Clock       // default: the system clock
-	Log     *slog.Logger      // default: discard
+	// Log receives records through a bounded queue (default: discard). If its handler blocks or
+	// fails, records are dropped and counted. Only the handler's Enabled method must not block.
+	Log *slog.Logger
 
 	hooks nodehook.Hooks
 
@@ -197,8 +201,8 @@ func (c *Config) Validate() error {
 			reject("address", a, "host:port")
 		}
 	}
-	if host, _, err := net.SplitHostPort(c.Listen); err == nil && c.Advertise == "" && unspecified(host) {
-		reject("advertised address", "none", "the host:port at which other members can reach this node, because it listens on all interfaces")
+	if err := c.validateAdvertise(); err != nil {
+		problems = append(problems, err)
 	}
 	for _, b := range []struct {
 		field string
@@ -278,10 +282,21 @@ func loopback(addr string) bool {
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// unspecified reports whether host is a wildcard address.
-func unspecified(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "" || ip != nil && ip.IsUnspecified()
+// validateAdvertise checks that other members can dial the advertised address and will accept the
+// certificate for it.
+func (c *Config) validateAdvertise() error {
+	const want = "the host:port at which other members can reach this node"
+	host, port, err := net.SplitHostPort(cmp.Or(c.Advertise, c.Listen))
+	number, portErr := strconv.ParseUint(port, 10, 16)
+	switch {
+	case c.Advertise != "" && (portErr != nil || number == 0 || hostaddr.Wildcard(host)):
+		return &leases.InvalidError{Field: "advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
+	case err == nil && hostaddr.Wildcard(host):
+		return &leases.InvalidError{Field: "advertised address", Value: "none", Want: want + ", because it listens on all interfaces"}
+	case c.Advertise == "" && net.ParseIP(host) == nil:
+		host = "" // unknown until Start resolves Listen
+	}
+	return c.TLS.CheckMember(host)
 }
 
 func newNonce() uint64 {

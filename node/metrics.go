@@ -2,6 +2,7 @@ package node
 
 import (
 	"errors"
+	"log/slog"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/lessor"
@@ -41,7 +43,7 @@ type nodeMetrics struct {
 	status     func() Status
 }
 
-func newMetrics(c clock.Clock, status func() Status) *nodeMetrics {
+func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetrics {
 	m := &nodeMetrics{clock: c}
 	m.lessor = lessor.NewMetrics(&m.all)
 	m.quorumChecks = m.all.CounterVec("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
@@ -58,6 +60,9 @@ func newMetrics(c clock.Clock, status func() Status) *nodeMetrics {
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
 	m.dropped = m.all.Counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")
 	m.all = append(m.all, m.watchers)
+	m.all = append(m.all, prometheus.NewCounterFunc(
+		prometheus.CounterOpts{Namespace: "coordd", Name: "log_lines_dropped_total", Help: "Log lines lost because the output was blocked or failing."},
+		func() float64 { return float64(logqueue.Dropped(log)) }))
 	m.status = status
 	for name, g := range map[string]statusMetric{
 		"leases":         {help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) }},

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"log/slog"
 	"os"
 	"regexp"
 	"slices"
@@ -12,7 +13,7 @@ import (
 )
 
 func TestMetricsAreDocumented(t *testing.T) {
-	m := newMetrics(clock.System(), func() Status { return Status{} })
+	m := newMetrics(clock.System(), slog.Default(), func() Status { return Status{} })
 	descs := make(chan *prometheus.Desc, 100)
 	m.Describe(descs)
 	close(descs)

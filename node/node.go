@@ -21,6 +21,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -49,7 +50,8 @@ var (
 // Node is a cluster member. It is safe for concurrent use.
 type Node struct {
 	cfg         Config
-	log         *slog.Logger
+	log         *slog.Logger // never blocks
+	flushLog    func(context.Context)
 	clock       clock.Clock
 	addresses   *addressBook
 	fsm         *fsm.FSM
@@ -98,14 +100,16 @@ func New(cfg Config) (*Node, error) {
 		cfg.Network = transport.TCP()
 	}
 	n := &Node{
-		cfg: cfg, log: cfg.Log.With("node", cfg.Name), clock: cfg.Clock, fatal: make(chan struct{}), raftEnded: make(chan struct{}), membershipSem: make(chan struct{}, 1),
+		cfg: cfg, clock: cfg.Clock, fatal: make(chan struct{}), raftEnded: make(chan struct{}), membershipSem: make(chan struct{}, 1),
 		state: "not started", forward: map[string]*transport.Conn{},
 	}
+	n.log, n.flushLog = logqueue.Wrap(cfg.Log)
+	n.log = n.log.With("node", cfg.Name)
 	n.journal = journal{node: n, lastStale: map[string]clock.Instant{}}
 	n.ctx, n.cancel = context.WithCancelCause(context.Background())
 	n.fsm = fsm.New(cfg.hooks.Rules, n.fail)
 	n.syncer = n.newSyncer()
-	n.metrics = newMetrics(n.clock, n.Status)
+	n.metrics = newMetrics(n.clock, n.log, n.Status)
 	if cfg.Metrics != nil {
 		if err := cfg.Metrics.Register(n.metrics); err != nil {
 			return nil, fmt.Errorf("metrics: %w", err)
@@ -232,10 +236,14 @@ func (n *Node) listen(ctx context.Context) error {
 	}
 	if n.cfg.Advertise == "" {
 		n.cfg.Advertise = listener.Addr().String()
+		if err := n.cfg.validateAdvertise(); err != nil { // Listen may have been a name
+			return errors.Join(err, listener.Close())
+		}
 	}
 	n.server = server.New(server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
 		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.handleStatus, Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
+		AddressOf: n.addressOf,
 	})
 	n.server.Start()
 	return nil
@@ -307,8 +315,7 @@ func (n *Node) Err() error {
 	return n.err
 }
 
-// fail stops the node permanently. Any goroutine may call it, including Raft's. It neither blocks
-// nor logs, because the log output may be on a stalled disk.
+// fail stops the node permanently. Any goroutine may call it, including Raft's. It never blocks.
 func (n *Node) fail(err error) {
 	n.mu.Lock()
 	first := n.err == nil
@@ -347,6 +354,7 @@ func (n *Node) abortStart(reason error) {
 }
 
 func (n *Node) release(ctx context.Context) error {
+	defer n.flushLog(ctx)
 	var errs []error
 	if n.service != nil { // first, because it needs a running node to withdraw abandoned acquires
 		errs = append(errs, n.service.Close(ctx))

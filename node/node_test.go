@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
+	"sync"
 	"testing"
 	"time"
 
@@ -43,7 +45,12 @@ func (m settlingMain) Run() int {
 
 // testLog writes a node's log into the test's output.
 func testLog(t *testing.T) *slog.Logger {
-	return slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelInfo}))
+	// A node whose Close timed out can log after the test has ended, which t.Output forbids.
+	r, w := io.Pipe()
+	var copying sync.WaitGroup
+	copying.Go(func() { io.Copy(t.Output(), r) })
+	t.Cleanup(func() { w.Close(); copying.Wait() })
+	return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: slog.LevelInfo}))
 }
 
 func start(t *testing.T, cfg node.Config) *node.Node {

@@ -4,11 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 
 	"github.com/hashicorp/raft"
-	"google.golang.org/grpc/credentials"
-	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
@@ -20,7 +17,7 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// peerServer serves requests from other members.
+// peerServer serves requests from other members. Package server authenticates the callers.
 type peerServer struct {
 	peerv1.UnimplementedPeerServer
 	node *Node
@@ -40,7 +37,7 @@ func (n *Node) nodeInfo() *peerv1.Node {
 }
 
 // Hello exchanges node information. Only members are recorded, which limits memory use.
-func (p *peerServer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peerv1.HelloResponse, error) {
+func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1.HelloResponse, error) {
 	n := p.node
 	self, g := n.identityAndGroup()
 	if err := validateNode(req.GetSelf()); err != nil {
@@ -50,7 +47,7 @@ func (p *peerServer) Hello(ctx context.Context, req *peerv1.HelloRequest) (*peer
 	if err != nil {
 		return nil, err
 	}
-	if g != nil && cluster == self.Cluster && verifyPeerCert(ctx, req.GetSelf().GetServerId(), req.GetSelf().GetAddress()) == nil {
+	if g != nil && cluster == self.Cluster {
 		if _, in := g.Server(req.GetSelf().GetServerId()); in {
 			n.addresses.recordContact(req.GetSelf(), func(e *peerInfo) { e.maxOpVersion = req.GetMaxOpVersion() })
 		}
@@ -122,9 +119,6 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1.JoinResponse, error) {
 	n := p.node
 	if err := validateNode(req.GetSelf()); err != nil {
-		return nil, err
-	}
-	if err := verifyPeerCert(ctx, req.GetSelf().GetServerId(), req.GetSelf().GetAddress()); err != nil {
 		return nil, err
 	}
 	cluster, err := parseID(req.GetCluster())
@@ -200,21 +194,6 @@ func (n *Node) awaitConfigChange(ctx context.Context, f raft.IndexFuture) error 
 	default:
 		return &leases.UnavailableError{Reason: "cannot change the membership: " + err.Error()}
 	}
-}
-
-// verifyPeerCert checks that a TLS caller's certificate is valid for the member's address. Client
-// certificates are not. Plaintext connections always pass.
-func verifyPeerCert(ctx context.Context, id, address string) error {
-	caller, _ := grpcpeer.FromContext(ctx)
-	info, secured := caller.AuthInfo.(credentials.TLSInfo)
-	if !secured {
-		return nil
-	}
-	host, _, err := net.SplitHostPort(address)
-	if certs := info.State.PeerCertificates; err != nil || len(certs) == 0 || certs[0].VerifyHostname(host) != nil {
-		return &leases.InvalidError{Field: "certificate", Value: "peer", Want: "one that is valid for the address of " + id + ", " + address}
-	}
-	return nil
 }
 
 func validateNode(p *peerv1.Node) error {

@@ -32,7 +32,7 @@ func (n *Node) newSyncer() *statesync.Syncer {
 		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
 		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes,
 		Membership: membership{n}, Tokens: &tokenVerifier{Node: n}, Journal: &n.journal,
-		VerifyPeer: verifyPeerCert, Fail: n.fail, Clock: n.clock, Log: n.log,
+		Fail: n.fail, Clock: n.clock, Log: n.log,
 	}
 	if c.Gossip != "" {
 		cfg.Gossip = c.gossip

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
@@ -25,16 +26,20 @@ type DialConfig struct {
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
+	// FailOnTLSError reports a TLS failure at every address as leases.ErrInvalid, which clients do
+	// not retry. It applies only until the cluster has been reached once.
+	FailOnTLSError bool
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
 // It pins the ID of the first cluster that it reaches and rejects responses from any other.
 type Conn struct {
-	cfg     DialConfig
-	rules   rules.Set
-	ctx     context.Context // canceled by Close
-	cancel  context.CancelCauseFunc
-	running sync.WaitGroup // searches and session goroutines; Close waits for them
+	cfg      DialConfig
+	flushLog func(context.Context)
+	rules    rules.Set
+	ctx      context.Context // canceled by Close
+	cancel   context.CancelCauseFunc
+	running  sync.WaitGroup // searches and session goroutines; Close waits for them
 
 	mu           sync.Mutex       // guards the fields below
 	pinned       leases.ID        // zero: no cluster yet
@@ -70,12 +75,15 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	return &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: make(map[string]*link)}, nil
+	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: make(map[string]*link)}
+	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
+	return c, nil
 }
 
 // Close ends all sessions, calls and watches and waits for their goroutines, so it must not be
 // called from an event or watch callback. It is idempotent.
 func (c *Conn) Close() error {
+	defer c.flushLog(context.Background())
 	c.mu.Lock()
 	c.cancel(errConnClosed)
 	c.mu.Unlock()

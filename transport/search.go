@@ -144,13 +144,29 @@ func nextStep(err error) string {
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
 		return "; check that a majority of the voters is running"
 	case errors.Is(err, leases.ErrUnavailable):
-		// Connection errors arrive as text. A handshake timeout is a network problem.
-		if text := err.Error(); strings.Contains(text, "certificate") || strings.Contains(text, "requires TLS") {
+		if isTLSError(err) {
 			return "; check the certificate, key and CA on both sides"
 		}
 		return "; check the nodes, their addresses and the network"
 	}
 	return ""
+}
+
+// isTLSError matches text, because connection errors arrive as text. A handshake timeout is a
+// network problem.
+func isTLSError(err error) bool {
+	return strings.Contains(err.Error(), "certificate") || strings.Contains(err.Error(), "requires TLS")
+}
+
+// searchError returns the error of a failed search; see DialConfig.FailOnTLSError.
+func (c *Conn) searchError(s *search) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !isTLSError(f.err) })
+	if c.cfg.FailOnTLSError && c.pinned.IsZero() && len(s.queue) == 0 && onlyTLS {
+		return wire.WithMessage(s.err().Error(), leases.ErrInvalid)
+	}
+	return s.err()
 }
 
 func relevance(err error) int {
@@ -215,7 +231,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
 	}
-	return "", s.err()
+	return "", c.searchError(s)
 }
 
 // newSearch starts at the last known serving node. That hint is used only once.

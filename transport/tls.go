@@ -5,10 +5,15 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"time"
+
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/leases"
 )
 
 // TLS configures mutual TLS for a node or a client. A nil *TLS means plaintext.
@@ -16,6 +21,31 @@ type TLS struct {
 	Server *tls.Config // for listening; clients may leave it nil
 	// Client is for dialing. Leave ServerName empty to verify each server against the dialed host.
 	Client *tls.Config
+
+	pair *keyPair // set by LoadTLS
+}
+
+// CheckMember returns an error if other members would reject the certificate from LoadTLS for a
+// member at host. An empty host is not checked. It returns nil if t was not made by LoadTLS.
+func (t *TLS) CheckMember(host string) error {
+	if t == nil || t.pair == nil {
+		return nil
+	}
+	cert, err := t.pair.current()
+	if err != nil {
+		return err
+	}
+	err = mux.VerifyMember([][]*x509.Certificate{{cert.Leaf}})
+	if err == nil && !slices.Contains(cert.Leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth) {
+		err = errors.New("it lacks the extended key usage clientAuth")
+	}
+	if err == nil && host != "" {
+		err = cert.Leaf.VerifyHostname(host)
+	}
+	if err != nil {
+		return &leases.InvalidError{Field: "cert", Value: t.pair.certFile, Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err)}
+	}
+	return nil
 }
 
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.
@@ -44,6 +74,7 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 		return nil, err
 	}
 	return &TLS{
+		pair: pair,
 		Server: &tls.Config{
 			MinVersion:     tls.VersionTLS13,
 			ClientAuth:     tls.RequireAndVerifyClientCert,
@@ -166,7 +197,7 @@ func readKeyPair(certFile, keyFile string) (*tls.Certificate, error) {
 	}
 	cert, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
-		return nil, fmt.Errorf("certificate file %s with key file %s: %w", certFile, keyFile, err)
+		return nil, fmt.Errorf("certificate file %s with key file %s: %w; use a PEM certificate and the key that it was issued for", certFile, keyFile, err)
 	}
 	return &cert, nil
 }

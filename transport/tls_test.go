@@ -195,7 +195,7 @@ func TestLoadTLSErrorsNameTheFile(t *testing.T) {
 		{"no key there", cert, "/nowhere/k", ca.caFile, []string{"key", "/nowhere/k", "no such file"}},
 		{"no CA there", cert, key, "/nowhere/ca", []string{"CA", "/nowhere/ca", "no such file"}},
 		{"a key for a certificate", key, key, ca.caFile, []string{key}},
-		{"a key that does not fit", cert, otherKey, ca.caFile, []string{cert, otherKey, "does not match"}},
+		{"a key that does not fit", cert, otherKey, ca.caFile, []string{cert, otherKey, "does not match", "; use a PEM"}},
 		{"a certificate that has expired", expired, expiredKey, ca.caFile, []string{expired, "expired on", "n3"}},
 		{"a certificate that is not yet valid", early, earlyKey, ca.caFile, []string{early, "not valid before"}},
 		{"a key for a CA", cert, key, key, []string{key, "no certificate in PEM form"}},
@@ -268,23 +268,5 @@ func TestCertificatesAreReloaded(t *testing.T) {
 	}
 	if got := subject(); got != "a longer name" {
 		t.Errorf("with no file: got %q, want the last good one", got)
-	}
-}
-
-func TestClientCertificateCannotUseRaft(t *testing.T) {
-	ctx := timeout(t, 20*time.Second)
-	ca := newTestCA(t)
-	n := serve(t, &backend{}, withTLS(ca.load("n1")))
-	for name, usages := range map[string][]x509.ExtKeyUsage{"client": {x509.ExtKeyUsageClientAuth}, "no key usage": nil} {
-		theirs := ca.load("client", func(c *x509.Certificate) { c.ExtKeyUsage = usages })
-		c := dial(t, transport.DialConfig{Addrs: []string{n.addr}, TLS: theirs})
-		if _, err := c.Open(ctx, leases.NewID(), nil); err != nil {
-			t.Errorf("%s: Open: %v", name, err)
-		}
-		_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, theirs.Client, mux.Hello{To: "n1", From: "n2"})
-		var rejected *mux.RejectedError
-		if !errors.As(err, &rejected) || !strings.Contains(rejected.Reason, "serverAuth") {
-			t.Errorf("%s: DialRaft: got %v, want a rejection that names what the certificate lacks", name, err)
-		}
 	}
 }

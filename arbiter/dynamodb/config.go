@@ -15,6 +15,7 @@ import (
 	sdk "github.com/aws/aws-sdk-go-v2/service/dynamodb"
 	"github.com/aws/smithy-go/logging"
 
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -48,6 +49,8 @@ func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*con
 	if err := c.complete(); err != nil {
 		return nil, err
 	}
+	var flushLog func(context.Context)
+	c.Log, flushLog = logqueue.Wrap(c.Log)
 	sdkConfig, err := config.LoadDefaultConfig(ctx, append(more, c.options)...)
 	if err != nil {
 		return nil, fmt.Errorf("cannot load the AWS configuration: %w", err)
@@ -55,7 +58,7 @@ func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*con
 	if sdkConfig.Region == "" {
 		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
-	s := &Store{table: c.Table, region: sdkConfig.Region, timeout: c.Timeout, clock: c.Clock, log: c.Log, closeIdle: func() {}}
+	s := &Store{table: c.Table, region: sdkConfig.Region, timeout: c.Timeout, clock: c.Clock, log: c.Log, flushLog: flushLog, closeIdle: func() {}}
 	s.circuit = newCircuit(c.Clock, c.Log.With("table", c.Table))
 	if rt == nil {
 		network := c.transport(sdkConfig.HTTPClient)

@@ -205,6 +205,7 @@ func TestLogsAndErrorsOmitCredentials(t *testing.T) {
 			_, err := s.Load(t.Context(), "k")
 			errs = append(errs, fmt.Sprint(err))
 		}
+		s.Close() // flushes the log
 		if !strings.Contains(logged.String(), "DynamoDB request failed") || !strings.Contains(logged.String(), "probing once per second") {
 			t.Errorf("log lacks the expected lines: %s", logged.String())
 		}

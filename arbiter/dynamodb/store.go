@@ -34,13 +34,17 @@ type Store struct {
 	timeout   time.Duration
 	clock     clock.Clock
 	log       *slog.Logger
+	flushLog  func(context.Context)
 	circuit   *circuit
 }
 
 var _ arbiter.Store = (*Store)(nil)
 
 // Close closes idle connections. It does not interrupt calls in flight.
-func (s *Store) Close() { s.closeIdle() }
+func (s *Store) Close() {
+	s.closeIdle()
+	s.flushLog(context.Background())
+}
 
 // Health summarizes the store's recent calls.
 func (s *Store) Health() arbiter.Health {

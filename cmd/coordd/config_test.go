@@ -77,7 +77,7 @@ func TestServeCheckOnlyValidates(t *testing.T) {
 func TestSampleConfigIsValid(t *testing.T) {
 	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
-	if got := inProcess(t, "serve", "--config", sample, "--check", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
+	if got := inProcess(t, "serve", "--config", sample, "--check", "--advertise", "127.0.0.1:7420", "--cert", tls.cert, "--key", tls.key, "--ca", tls.ca); got != (result{}) {
 		t.Errorf("got %+v, want success", got)
 	}
 }

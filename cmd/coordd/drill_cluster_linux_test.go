@@ -64,7 +64,7 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 	}
 	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), cli.ExitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
-	if got := inProcess(t, append(line, "10.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
+	if got := inProcess(t, append(line, "10.0.0.1:1", "--advertise", "127.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
 		t.Errorf("with TLS: got %+v, want success", got)
 	}
 }
@@ -72,7 +72,7 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 func TestStagingClusterRecoversFromDrills(t *testing.T) {
 	integration(t, heavy)
 	addrs, members := startStaging(t, "n1", "n2", "n3")
-	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: any client can") {
+	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: coordd drill can") {
 		t.Errorf("got %+v, want a warning that drills are enabled", text)
 	}
 	view, got := runDrills(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")

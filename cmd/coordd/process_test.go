@@ -62,7 +62,9 @@ func launch(t *testing.T, args ...string) *process {
 func startProcess(t *testing.T, cmd *exec.Cmd) *process {
 	t.Helper()
 	m := &process{t: t, args: cmd.Args[1:], cmd: cmd, ended: make(chan struct{})}
-	m.cmd.Stdout, m.cmd.Stderr = &m.out, &m.out
+	if cmd.Stderr == nil {
+		cmd.Stdout, cmd.Stderr = &m.out, &m.out
+	}
 	if err := m.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}

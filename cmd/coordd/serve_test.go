@@ -203,3 +203,20 @@ func TestStatusWithoutCluster(t *testing.T) {
 		t.Errorf("took %v, want about the --timeout", took)
 	}
 }
+
+func TestRejectedCertificateIsNotRetried(t *testing.T) {
+	integration(t, light)
+	addr, own := ports.Loopback(freePorts(t, 1)), newCertAuthority(t).issue("node")
+	launch(t, append([]string{"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d")}, own.flags()...)...)
+	foreign := newCertAuthority(t).issue("outsider")
+	for name, value := range map[string]string{"ADDR": addr, "TIMEOUT": "1m", "CERT": foreign.cert, "KEY": foreign.key, "CA": own.ca} {
+		setenv(t, "COORDD_"+name, value)
+	}
+	for _, args := range []string{"status", "run x true", "lease get x", "lease acquire x", "checkpoint list"} {
+		got := command(t, strings.Fields(args)...)
+		wantFailure(t, got, cli.ExitUsage, "another CA issued it")
+		if strings.Contains(got.stderr, "--timeout") {
+			t.Errorf("%s: got %q, want no retries", args, got.stderr)
+		}
+	}
+}

@@ -3,6 +3,7 @@
 package clientopt
 
 import (
+	"context"
 	"log/slog"
 
 	"github.com/coordd/coordd/internal/rules"
@@ -13,11 +14,12 @@ import (
 
 // Options configures a client.
 type Options struct {
-	TLS     *transport.TLS
-	Network transport.Network
-	Clock   clock.Clock
-	Logger  *slog.Logger
-	Owner   leases.Owner
+	TLS      *transport.TLS
+	Network  transport.Network
+	Clock    clock.Clock
+	Logger   *slog.Logger
+	FlushLog func(context.Context) // waits for the queue of Logger
+	Owner    leases.Owner
 
 	// Only tests override the fields below.
 	Session leases.ID

@@ -10,6 +10,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -90,13 +91,13 @@ func (c *Config) validateNetwork(reject func(field, value, want string)) {
 		return
 	}
 	local := bind.Addr().Unmap().IsLoopback()
-	if c.Advertise == "" && bind.Addr().IsUnspecified() {
+	if c.Advertise == "" && hostaddr.Wildcard(bind.Addr().String()) {
 		reject("advertised gossip address", "", "a host:port that other members can reach, because this member listens on every address")
 	}
 	if c.Advertise != "" {
 		host, port, err := net.SplitHostPort(c.Advertise)
-		if _, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || host == "" {
-			reject("advertised gossip address", c.Advertise, "host:port")
+		if _, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || hostaddr.Wildcard(host) {
+			reject("advertised gossip address", c.Advertise, "a host:port that other members can reach, not a wildcard")
 		}
 		ip, err := netip.ParseAddr(host)
 		local = local && err == nil && ip.IsLoopback()

@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -122,6 +123,9 @@ func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 		return netip.AddrPort{}, fmt.Errorf("look up the advertised gossip address %s: %w", g.cfg.Advertise, err)
 	}
 	ip, _ := netip.AddrFromSlice(ips[0])
+	if hostaddr.Wildcard(ip.String()) {
+		return netip.AddrPort{}, fmt.Errorf("the advertised gossip address %s resolves to %v: use one that other members can reach", g.cfg.Advertise, ip)
+	}
 	return netip.AddrPortFrom(ip.Unmap(), n), nil
 }
 

@@ -393,6 +393,8 @@ func TestNewValidatesConfig(t *testing.T) {
 		{"nothing to bind", func(c *Config) { c.Bind = "" }, "gossip address"},
 		{"wildcard without advertise", func(c *Config) { c.Bind, c.Keyring = "0.0.0.0:0", ring }, "advertised gossip address"},
 		{"everywhere", func(c *Config) { c.Bind, c.Keyring, c.Advertise = "0.0.0.0:0", ring, "10.0.0.1:7946" }, ""},
+		{"mapped wildcard without advertise", func(c *Config) { c.Bind, c.Keyring = "[::ffff:0.0.0.0]:0", ring }, "advertised gossip address"},
+		{"advertised wildcard", func(c *Config) { c.Keyring, c.Advertise = ring, "[::]:7946" }, "not a wildcard"},
 		{"advertised without a port", func(c *Config) { c.Advertise = "127.0.0.1" }, "advertised gossip address"},
 		{"no key beyond loopback", func(c *Config) { c.Bind = "10.0.0.1:0" }, "keyring"},
 		{"no key, advertised beyond loopback", func(c *Config) { c.Advertise = "10.0.0.1:1" }, "keyring"},

@@ -47,6 +47,11 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 		raw.Close()
 		return nil, explain(err)
 	}
+	// A config with InsecureSkipVerify does its own verification.
+	if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil && !t.InsecureSkipVerify {
+		raw.Close()
+		return nil, fmt.Errorf("the server's certificate is %w", err)
+	}
 	if got := tc.ConnectionState().NegotiatedProtocol; got != proto {
 		raw.Close()
 		return nil, fmt.Errorf("the server does not support protocol %q", proto)

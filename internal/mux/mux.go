@@ -6,13 +6,11 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"io"
 	"log/slog"
 	"net"
 	"runtime/debug"
-	"slices"
 	"sync"
 	"time"
 )
@@ -237,9 +235,9 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 	case ProtoGRPC:
 		m.toGRPC(ctx, conn, tlsConn{tc, conn})
 	case ProtoRaft:
-		if !isMember(tc.ConnectionState()) {
-			m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "err", errNotMember)
-			writeResponse(tc, errNotMember)
+		if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil {
+			m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "err", err)
+			writeResponse(tc, err)
 			m.reject(conn)
 			return
 		}
@@ -248,14 +246,6 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.debugLog.print("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
 		m.reject(conn)
 	}
-}
-
-var errNotMember = errors.New("not a member certificate: it lacks the extended key usage serverAuth")
-
-// isMember reports whether the verified peer certificate allows serverAuth. Client certificates do
-// not, which keeps clients out of Raft.
-func isMember(s tls.ConnectionState) bool {
-	return len(s.PeerCertificates) > 0 && slices.Contains(s.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 }
 
 func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {

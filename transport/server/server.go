@@ -60,6 +60,9 @@ type Config struct {
 	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
 	// called concurrently and must not block.
 	AcceptRaft func(mux.Hello) error
+	// AddressOf returns a member's address, or "" if it is unknown. If it is set, a TLS caller that
+	// uses a member's server ID needs a certificate for that address.
+	AddressOf  func(serverID string) string
 	Limits     Limits
 	Reflection bool // enables gRPC server reflection
 }
@@ -84,12 +87,15 @@ func New(cfg Config) *Server {
 	if cfg.TLS != nil {
 		creds, tlsConfig = muxCredentials{}, cmp.Or(cfg.TLS.Server, new(tls.Config)) // never plaintext
 	}
+	auth := authenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{
 		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
 		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Limits: cfg.Limits, Log: cfg.Log}),
 		log:     cfg.Log,
 		grpc: NewGRPC(cfg.Log,
 			grpc.Creds(creds),
+			grpc.ChainUnaryInterceptor(auth.unary),
+			grpc.ChainStreamInterceptor(auth.stream),
 			grpc.ConnectionTimeout(wire.ConnectTimeout),
 			grpc.MaxConcurrentStreams(maxStreams),
 			grpc.MaxRecvMsgSize(wire.MaxPutRequest),

@@ -25,7 +25,7 @@ func (p patterns) match(path string) bool {
 }
 
 const (
-	utilities = "internal/binenc internal/retry internal/rules internal/version"
+	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/rules internal/version"
 	apiTypes  = " tokens leases leases/clock internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/authority internal/fallback internal/checkpointsync internal/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
@@ -65,7 +65,7 @@ var libraries = map[patterns]patterns{
 	"github.com/spf13/... go.yaml.in/...": "cmd/...",
 	"go.etcd.io/bbolt/...":                "node/internal/boltstore node/internal/savefile",
 	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
-	"google.golang.org/...":               "transport/... node/... internal/drill/... bench",
+	"google.golang.org/...":               "transport/... node/... internal/drill/... bench cmd/coordd/internal/cli",
 }
 
 func mayImport(pkg, path string) bool {

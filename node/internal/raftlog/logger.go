@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
 )
 
 // LevelTrace is the slog level of Raft's trace messages.
@@ -30,6 +31,9 @@ type logger struct {
 }
 
 func (l *logger) Log(level hclog.Level, msg string, args ...any) {
+	if level == hclog.Warn && routine(msg, args) {
+		level = hclog.Info
+	}
 	at, ok := slogLevel(level)
 	ctx := context.Background()
 	if !ok || !l.to.Enabled(ctx, at) {
@@ -46,6 +50,19 @@ func (l *logger) Log(level hclog.Level, msg string, args ...any) {
 		attrs = append(attrs, slog.Int("suppressed", suppressed))
 	}
 	l.to.LogAttrs(ctx, at, msg, attrs...)
+}
+
+// routine reports whether a warning is a normal part of starting, joining or catching up.
+func routine(msg string, args []any) bool {
+	switch msg {
+	case "no known peers, aborting election", "appendEntries rejected, sending older logs":
+		return true
+	case "failed to get previous log":
+		return slices.Contains(args, any(raft.ErrLogNotFound))
+	case "heartbeat timeout reached, starting election":
+		return slices.Contains(args, any(raft.ServerID(""))) // there was no leader to lose
+	}
+	return false
 }
 
 func (l *logger) Trace(msg string, args ...any) { l.Log(hclog.Trace, msg, args...) }

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 )
 
@@ -127,5 +128,24 @@ func TestThrottleMemoryIsLimited(t *testing.T) {
 	wg.Wait()
 	if n := len(l.(*logger).last); n > maxTracked {
 		t.Errorf("%d messages are tracked, want at most %d", n, maxTracked)
+	}
+}
+
+func TestRoutineWarningsBecomeInfo(t *testing.T) {
+	for _, c := range []struct {
+		msg  string
+		arg  any
+		want string
+	}{
+		{"heartbeat timeout reached, starting election", raft.ServerID(""), "INFO"},
+		{"heartbeat timeout reached, starting election", raft.ServerID("n1"), "WARN"},
+		{"failed to get previous log", raft.ErrLogNotFound, "INFO"},
+		{"failed to get previous log", errors.New("bad disk"), "WARN"},
+	} {
+		l, written := recorder(slog.LevelInfo)
+		l.Warn(c.msg, "key", c.arg)
+		if got := written(); !strings.HasPrefix(got, "level="+c.want) {
+			t.Errorf("got %q, want level %s", got, c.want)
+		}
 	}
 }

@@ -34,8 +34,6 @@ type Config struct {
 	Membership Membership
 	Tokens     TokenVerifier
 	Journal    Journal
-	// VerifyPeer returns an error unless the gRPC caller in ctx is the given member.
-	VerifyPeer func(ctx context.Context, id, address string) error
 	// Gossip returns the gossip settings once the cluster ID is known.
 	Gossip func(cluster leases.ID, actor vclock.Actor) gossip.Config
 	Fail   func(error) // called after a fatal disk write; must not block

@@ -42,8 +42,6 @@ type linkConfig struct {
 	address func(id string) string
 	// dial creates a connection without doing I/O. The linkSet closes it.
 	dial func(address string) (*grpc.ClientConn, error)
-	// verifyPeer returns an error unless the caller in ctx is the given member.
-	verifyPeer func(ctx context.Context, id, address string) error
 	// onEpoch is called when a member reports a higher epoch. It must not block.
 	onEpoch func(epoch uint32)
 	// stored has a function for each persistent replica; see flusher.stored. Outgoing messages wait
@@ -236,7 +234,7 @@ func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 	}
 	var p *remote
 	s, err := server.AcceptPeerStream(stream, mine, func(theirs server.PeerHandshake) (err error) {
-		p, err = l.admit(stream.Context(), theirs)
+		p, err = l.admit(theirs)
 		return err
 	})
 	if err != nil {
@@ -249,8 +247,8 @@ func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 	return l.run(p, s)
 }
 
-// admit authenticates the member that opens a stream.
-func (l *linkSet) admit(ctx context.Context, theirs server.PeerHandshake) (*remote, error) {
+// admit checks that the node that opens a stream is a member.
+func (l *linkSet) admit(theirs server.PeerHandshake) (*remote, error) {
 	l.mu.Lock()
 	p, self := l.remotes[theirs.From], l.self
 	if p == nil && l.cfg.allowNonMembers && l.ctx.Err() == nil {
@@ -264,11 +262,10 @@ func (l *linkSet) admit(ctx context.Context, theirs server.PeerHandshake) (*remo
 	case theirs.From > self:
 		return nil, &leases.InvalidError{Field: "caller", Value: fmt.Sprintf("%.40s", theirs.From), Want: "the member with the smaller server ID: " + self + " dials"}
 	}
-	address := l.cfg.address(p.id)
-	if address == "" {
+	if l.cfg.address(p.id) == "" { // the server could not match the certificate against it
 		return nil, unknownAddress(p.id)
 	}
-	return p, l.cfg.verifyPeer(ctx, p.id, address)
+	return p, nil
 }
 
 func unknownAddress(id string) error {

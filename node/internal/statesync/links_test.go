@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
@@ -117,13 +116,12 @@ func startPeer(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linkC
 	h := f.Host(hostOf(id))
 	k := &testPeer{id: id, actor: vclock.NewActor(), channels: [2]*seqReplica{newSeqReplica(), newSeqReplica()}, epochs: make(chan uint32, 100), t: t}
 	cfg := linkConfig{
-		actor:      k.actor,
-		replicas:   map[server.Channel]replica{server.Checkpoints: k.channels[0], server.Topics: k.channels[1]},
-		address:    func(id string) string { return hostOf(id) + ":7420" },
-		dial:       func(address string) (*grpc.ClientConn, error) { return transport.NewClientConn(address, nil, h) },
-		verifyPeer: acceptAnyPeer,
-		onEpoch:    func(epoch uint32) { k.epochs <- epoch },
-		clock:      clock.NewRuntime(), log: slog.New(slog.DiscardHandler),
+		actor:    k.actor,
+		replicas: map[server.Channel]replica{server.Checkpoints: k.channels[0], server.Topics: k.channels[1]},
+		address:  func(id string) string { return hostOf(id) + ":7420" },
+		dial:     func(address string) (*grpc.ClientConn, error) { return transport.NewClientConn(address, nil, h) },
+		onEpoch:  func(epoch uint32) { k.epochs <- epoch },
+		clock:    clock.NewRuntime(), log: slog.New(slog.DiscardHandler),
 	}
 	for _, change := range changes {
 		change(&cfg)
@@ -406,14 +404,6 @@ func TestLinksRejectNonMembers(t *testing.T) {
 		{"an earlier incarnation", nil, "a.0", leases.ErrUnavailable, "not a known member"},
 		{"wrong dial direction", nil, "c.1", leases.ErrInvalid, "caller"},
 		{"unknown address", func(cfg *linkConfig) { cfg.address = func(string) string { return "" } }, "a.1", leases.ErrUnavailable, "address"},
-		{"wrong certificate", func(cfg *linkConfig) {
-			cfg.verifyPeer = func(ctx context.Context, id, address string) error {
-				if caller, ok := grpcpeer.FromContext(ctx); !ok || !strings.HasPrefix(caller.Addr.String(), "a:") || id != "a.1" || address != "a:7420" {
-					return fmt.Errorf("unexpected arguments: %v, %s at %s", caller, id, address)
-				}
-				return &leases.InvalidError{Field: "certificate"}
-			}
-		}, "a.1", leases.ErrInvalid, "certificate"},
 		{"non-member with the rule disabled", func(cfg *linkConfig) { cfg.allowNonMembers = true }, "a.7", nil, ""},
 		{"a member", nil, "a.1", nil, ""},
 	} {

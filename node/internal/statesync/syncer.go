@@ -77,9 +77,8 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		dial: func(address string) (*grpc.ClientConn, error) {
 			return transport.NewClientConn(address, cfg.TLS, cfg.Network)
 		},
-		verifyPeer: cfg.VerifyPeer,
-		onEpoch:    cfg.Tokens.ObserveEpoch,
-		stored:     map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored},
+		onEpoch: cfg.Tokens.ObserveEpoch,
+		stored:  map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored},
 	})
 	s.flusher.lock, s.flusher.state = s.links.locked, s.checkpoints.Store().State
 	return s

@@ -49,13 +49,11 @@ func (*fakeNode) ObserveEpoch(uint32)                                {}
 func (*fakeNode) RecordRejected(checkpoints.Put, error)              {}
 func (*fakeNode) Flush()                                             {}
 
-func acceptAnyPeer(context.Context, string, string) error { return nil }
-
 func newSyncer(t *testing.T, n *fakeNode) *Syncer {
 	return New(t.Context(), Config{
 		Name: n.name, ElectionTimeout: time.Second, Network: transport.TCP(),
 		CheckpointLimits: checkpoints.DefaultLimits(), TopicLimits: topics.DefaultLimits(), JournalLimits: topics.DefaultLimits(),
-		Membership: n, Tokens: n, Journal: n, VerifyPeer: acceptAnyPeer,
+		Membership: n, Tokens: n, Journal: n,
 		Fail: func(err error) { t.Error(err) }, Clock: clock.System(), Log: slog.New(slog.DiscardHandler),
 		Gossip: func(cluster leases.ID, actor vclock.Actor) gossip.Config {
 			return gossip.Config{Cluster: cluster, Actor: actor, Name: n.name, Address: n.addresses[n.name+".1"], Bind: "127.0.0.1:0"}

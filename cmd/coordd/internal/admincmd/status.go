@@ -201,7 +201,7 @@ func (v ClusterView) WriteText(w io.Writer) {
 		"election timeout", cli.Milliseconds(v.ElectionTimeoutMS).String(),
 		"reported by", reporter)
 	if v.Drills {
-		pairs = append(pairs, "DRILLS", "enabled on "+v.ReportedBy+" (--enable-drills): any client can partition or restart it")
+		pairs = append(pairs, "DRILLS", "enabled on "+v.ReportedBy+" (--enable-drills): coordd drill can partition or restart it")
 	}
 	cli.WriteFields(w, pairs...)
 	v.writeMembers(w)

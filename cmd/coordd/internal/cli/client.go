@@ -38,7 +38,7 @@ func (c *ClientFlags) Dial() (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls})
+	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls, FailOnTLSError: true})
 }
 
 // WithClient calls fn with a new client and a context limited by --timeout.

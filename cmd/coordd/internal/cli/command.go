@@ -10,6 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/logqueue"
 )
 
 // Execute runs a command line, prints any error and returns the exit code.
@@ -26,18 +28,18 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 	root.SetErr(stderr)
 	addCompletion(root)
 	cmd, err := root.ExecuteContextC(ctx)
-	if err == nil {
-		return 0
-	}
-	if !running { // any error before the command runs is a usage error
+	if err != nil && !running { // any error before the command runs is a usage error
 		err = Usagef("%w (see '%s --help')", err, cmd.CommandPath())
 	}
 	code := ExitCode(err)
-	if e, ok := errors.AsType[*ExitError](err); !ok || e.Err != nil {
+	if e, ok := errors.AsType[*ExitError](err); err != nil && (!ok || e.Err != nil) {
 		if code == ExitUsage {
 			err = withSource(cmd.Flags(), err)
 		}
-		fmt.Fprintf(stderr, "coordd: %s\n", explain(err))
+		fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %s\n", explain(err))
+	}
+	if queue, ok := cmd.ErrOrStderr().(*logqueue.Writer); ok {
+		queue.Flush(context.WithoutCancel(ctx))
 	}
 	if _, ok := errors.AsType[*InterruptedError](err); ok {
 		interruptSelf()

@@ -49,6 +49,15 @@ func CancelOnSignal(ctx context.Context) (context.Context, func()) {
 	}
 }
 
+// NotifyShutdown cancels ctx on SIGINT, SIGTERM or, except under nohup, SIGHUP.
+func NotifyShutdown(ctx context.Context) (context.Context, context.CancelFunc) {
+	signals := []os.Signal{unix.SIGINT, unix.SIGTERM}
+	if !signal.Ignored(unix.SIGHUP) {
+		signals = append(signals, unix.SIGHUP)
+	}
+	return signal.NotifyContext(ctx, signals...)
+}
+
 // IsTermination reports whether sig interrupts a wait.
 func IsTermination(sig os.Signal) bool {
 	return sig == unix.SIGINT || sig == unix.SIGTERM || sig == unix.SIGHUP || sig == unix.SIGQUIT

@@ -247,10 +247,8 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 			if sig == unix.SIGCONT {
 				tty.offer(tree.Group())
 			}
-			if sig != unix.SIGPIPE {
-				forwarded[sig] = true
-				tree.Signal(sig)
-			}
+			forwarded[sig] = true
+			tree.Signal(sig)
 		case sig := <-tree.Stopped():
 			tty.onStop(tree, sig)
 		case <-tree.Done():

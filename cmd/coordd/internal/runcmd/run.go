@@ -45,7 +45,7 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 			if err := o.validate(name, cmd.Flags().Changed); err != nil {
 				return err
 			}
-			j := &job{runOptions: o, name: name, argv: argv, stderr: cmd.ErrOrStderr()}
+			j := &job{runOptions: o, name: name, argv: argv, stderr: cli.QueueStderr(cmd)}
 			return j.run(cmd.Context())
 		},
 	}

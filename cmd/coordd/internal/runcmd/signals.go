@@ -9,12 +9,11 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 )
 
-// catchSignals receives the signals to forward to the command. It also catches SIGPIPE, so that a
-// closed stderr does not kill this process and the command with it.
+// catchSignals receives the signals to forward to the command.
 func catchSignals() chan os.Signal {
 	c := make(chan os.Signal, 16)
 	cli.Notify(c, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
-		unix.SIGWINCH, unix.SIGCONT, unix.SIGTSTP, unix.SIGPIPE)
+		unix.SIGWINCH, unix.SIGCONT, unix.SIGTSTP)
 	return c
 }
 

@@ -143,6 +143,9 @@ func TestConfigErrorsNameFlags(t *testing.T) {
 		{"timeout", func(c *node.Config) { c.ElectionTimeout = time.Hour }, `invalid --election-timeout "1h0m0s"`},
 		{"negative limit", func(c *node.Config) { c.MaxInflightAcquires = -1 }, `invalid --max-inflight-acquires "-1"`},
 		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "set --cert, --key and --ca, or pass --insecure"},
+		{"advertised wildcard", func(c *node.Config) { c.Advertise = "0.0.0.0:7420" }, `invalid --advertise "0.0.0.0:7420"`},
+		{"advertised port 0", func(c *node.Config) { c.Advertise = "10.0.0.1:0" }, "invalid --advertise"},
+		{"advertised without a port", func(c *node.Config) { c.Advertise = "10.0.0.1" }, "invalid --advertise"},
 		{"insecure", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420"; c.Insecure = true }, ""},
 		{"two at once", func(c *node.Config) { c.Name, c.DataDir = "", "" }, "; --data-dir"},
 	} {

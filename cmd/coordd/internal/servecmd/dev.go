@@ -5,10 +5,10 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -73,15 +74,21 @@ func NewDev() *cobra.Command {
 				return cli.Usagef("invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster", store.Name, devPrefix)
 			}
 			level := new(slog.LevelVar) // defaults to Info
-			var handler slog.Handler = slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: level})
 			onStop := func() {}
 			if !verbose {
 				level.Set(slog.LevelWarn)
-				handler = withoutRaft{handler}
 				// During shutdown the last members would warn that they cannot transfer leadership.
 				onStop = func() { level.Set(slog.LevelError) }
 			}
-			log := slog.New(handler)
+			log := cli.QueueStderr(cmd).Logger(func(w io.Writer) slog.Handler {
+				handler := slog.NewTextHandler(w, &slog.HandlerOptions{Level: level})
+				if verbose {
+					return handler
+				}
+				return withoutRaft{handler}
+			})
+			stdout := logqueue.NewWriter(cmd.OutOrStdout())
+			defer stdout.Flush(context.WithoutCancel(cmd.Context()))
 			registers, err := store.Open(cmd.Context(), log)
 			if err != nil {
 				return err
@@ -99,7 +106,7 @@ func NewDev() *cobra.Command {
 				setJournalLimits(m)
 			}
 			onReady := func(state string, took time.Duration) {
-				fmt.Fprint(cmd.OutOrStdout(), devBanner(os.Args[0], members, store.ShowCommand(), state, took))
+				fmt.Fprint(stdout, devBanner(os.Args[0], members, store.ShowCommand(), state, took))
 			}
 			return runDev(cmd.Context(), members, onReady, onStop)
 		},
@@ -137,7 +144,7 @@ func devAddresses(first string) ([]string, error) {
 
 // runDev runs the members until a signal arrives or one of them fails.
 func runDev(ctx context.Context, members []node.Config, onReady func(state string, took time.Duration), onStop func()) (err error) {
-	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	ctx, stop := cli.NotifyShutdown(ctx)
 	defer stop()
 	startTime := time.Now() // for display only
 	var nodes []*node.Node

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -45,7 +46,9 @@ Flags override environment variables, which override the --config file.`,
     --cert node.pem --key node.key --ca ca.pem`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := o.config(cmd.Context(), cmd.Flags(), cmd.ErrOrStderr())
+			// Log rotation and reload scripts send SIGHUP. Certificates are reloaded without it.
+			cli.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
+			config, err := o.config(cmd.Context(), cmd.Flags(), cli.QueueStderr(cmd))
 			defer cli.CloseStore(config.Arbiter)
 			if err != nil || o.check {
 				return err
@@ -122,7 +125,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 }
 
 // config builds and validates the node's configuration. The caller must close its Arbiter.
-func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.Writer) (c node.Config, err error) {
+func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *logqueue.Writer) (c node.Config, err error) {
 	if o.file != "" {
 		if err := applyConfig(fs, o.file); err != nil {
 			return c, err
@@ -140,7 +143,7 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr io.
 	o.gossip.apply(&c)
 	c.HTTP = o.http.address(c.Listen)
 	enableMetrics(&c)
-	c.Log = o.log.logger(stderr)
+	c.Log = stderr.Logger(o.log.handler)
 	if err := o.openArbiter(ctx, fs, &c); err != nil {
 		return c, err
 	}
@@ -189,7 +192,7 @@ func newService(config node.Config, drills bool) (service, error) {
 	if !drills {
 		return node.New(config)
 	}
-	config.Log.Warn("DRILLS: any client can partition or restart this member and trigger a failover; never use --enable-drills in production",
+	config.Log.Warn("DRILLS: coordd drill can partition or restart this member and trigger a failover; never use --enable-drills in production",
 		"listen", config.Listen)
 	return subject.NewService(config)
 }
@@ -329,13 +332,13 @@ func (l *logFlags) register(fs *pflag.FlagSet) {
 	fs.Var(&l.level, "log-level", "minimum log level")
 }
 
-func (l *logFlags) logger(w io.Writer) *slog.Logger {
+func (l *logFlags) handler(w io.Writer) slog.Handler {
 	var level slog.Level
 	// The flag accepts only valid levels.
 	_ = level.UnmarshalText([]byte(l.level.Value))
 	options := &slog.HandlerOptions{Level: level}
 	if l.format.Value == "json" {
-		return slog.New(slog.NewJSONHandler(w, options))
+		return slog.NewJSONHandler(w, options)
 	}
-	return slog.New(slog.NewTextHandler(w, options))
+	return slog.NewTextHandler(w, options)
 }

@@ -41,8 +41,11 @@ const subcommand = "__supervisor"
 // ErrTooLate means that the command was not started because it would be terminated immediately.
 var ErrTooLate = errors.New("lease expires too soon to start the command")
 
-// Hook must be the first call in main. In a supervisor process it never returns.
+// Hook must be the first call in main. In a supervisor process, or as PID 1, it does not return.
 func Hook() {
+	if os.Getpid() == 1 {
+		runAsInit()
+	}
 	if len(os.Args) > 1 && os.Args[1] == subcommand {
 		os.Exit(serve(os.Args[2:]))
 	}

@@ -4148,7 +4148,7 @@ type ClusterStatus struct {
 	ElectionTimeoutMs uint32                 `protobuf:"varint,13,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	Members           []*Member              `protobuf:"bytes,14,rep,name=members,proto3" json:"members,omitempty"`
 	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`               // absent if the cluster has no arbiter
-	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                    // drills are enabled: any client may restart or isolate this node
+	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                    // drills are enabled: coordd drill may restart or isolate this node
 	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"` // absent until this node is a member
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -1,0 +1,107 @@
+package server
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/leases"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// clientServices accept any certificate from the CA. All others require a member certificate.
+var clientServices = map[string]bool{
+	"coordd.v1.Coordd":                         true,
+	"coordd.v1.Checkpoints":                    true,
+	"coordd.v1.Topics":                         true,
+	"grpc.health.v1.Health":                    true,
+	"grpc.reflection.v1.ServerReflection":      true,
+	"grpc.reflection.v1alpha.ServerReflection": true,
+}
+
+// authenticator checks the caller of every RPC, so handlers never inspect certificates.
+type authenticator struct {
+	plaintext bool
+	addressOf func(serverID string) string // may be nil
+}
+
+func (a authenticator) exempt(method string) bool {
+	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
+	return a.plaintext || clientServices[service]
+}
+
+func (a authenticator) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	if !a.exempt(info.FullMethod) {
+		if err := a.verify(ctx, req); err != nil {
+			return nil, err
+		}
+	}
+	return handle(ctx, req)
+}
+
+func (a authenticator) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+	if !a.exempt(info.FullMethod) {
+		if err := a.verify(stream.Context(), nil); err != nil {
+			return err
+		}
+		stream = verifiedStream{stream, a}
+	}
+	return handle(srv, stream)
+}
+
+// verify requires a member certificate. If msg names its sender, the certificate must also be valid
+// for the sender's address.
+func (a authenticator) verify(ctx context.Context, msg any) error {
+	var chains [][]*x509.Certificate
+	if caller, ok := peer.FromContext(ctx); ok {
+		info, _ := caller.AuthInfo.(credentials.TLSInfo)
+		chains = info.State.VerifiedChains
+	}
+	err := mux.VerifyMember(chains)
+	if address := a.senderAddress(msg); err == nil && address != "" {
+		host, _, _ := net.SplitHostPort(address) // a malformed address matches no certificate
+		err = chains[0][0].VerifyHostname(host)
+	}
+	if err != nil {
+		return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", err), leases.ErrInvalid)
+	}
+	return nil
+}
+
+// senderAddress returns "" if msg names no sender, or an unknown one, which the handlers reject.
+func (a authenticator) senderAddress(msg any) string {
+	var id string
+	switch m := msg.(type) {
+	case interface{ GetSelf() *peerv1.Node }:
+		return m.GetSelf().GetAddress()
+	case interface{ GetForwardedBy() string }:
+		id = m.GetForwardedBy()
+	case *peerv1.StreamFrame:
+		id = m.GetHandshake().GetFrom()
+	}
+	if id == "" || a.addressOf == nil {
+		return ""
+	}
+	return a.addressOf(id)
+}
+
+// verifiedStream verifies the sender of each message.
+type verifiedStream struct {
+	grpc.ServerStream
+	auth authenticator
+}
+
+func (s verifiedStream) RecvMsg(msg any) error {
+	if err := s.ServerStream.RecvMsg(msg); err != nil {
+		return err
+	}
+	return s.auth.verify(s.Context(), msg)
+}
