@@ -295,7 +295,7 @@ func (a *attempt) setPosition(position int) {
 func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 	l := a.lease
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
-		l.unresolved, l.acquiredAt = a.unresolved > 0, g.AcquiredAt
+		l.unresolved, l.acquiredAt, l.proof = a.unresolved > 0, g.AcquiredAt, g.Proof
 		v := h.Granted(g, now)
 		switch v {
 		case holder.Extend:

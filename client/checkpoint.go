@@ -25,6 +25,7 @@ type Checkpoint struct {
 	backend checkpoints.Backend
 	key     checkpoints.Key
 	token   tokens.Token
+	proof   leases.Proof
 	writer  checkpoints.Writer
 	options checkpointOptions
 
@@ -64,15 +65,17 @@ func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allo
 // Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
 // every confirmed write. See Checkpoint.Read for errors.
 func (c *Client) Checkpoint(ctx context.Context, l *Lease, opts ...CheckpointOption) (*Checkpoint, error) {
-	return c.CheckpointOf(ctx, l.Name(), l.Token(), opts...)
+	return c.CheckpointOf(ctx, l.Name(), l.Token(), l.Proof(), opts...)
 }
 
 // CheckpointOf is like Checkpoint for a lease held by another process, such as this one's parent.
-func (c *Client) CheckpointOf(ctx context.Context, lease string, token tokens.Token, opts ...CheckpointOption) (*Checkpoint, error) {
+// Writes need that process's Lease.Proof, which coordd run passes in COORDD_PROOF.
+func (c *Client) CheckpointOf(ctx context.Context, lease string, token tokens.Token, proof leases.Proof, opts ...CheckpointOption) (*Checkpoint, error) {
 	k, err := c.checkpoint(checkpoints.Key{Lease: lease}, token, opts)
 	if err != nil {
 		return nil, err
 	}
+	k.proof = proof
 	return k, k.Read(ctx)
 }
 
@@ -216,7 +219,7 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	c.view.N++
 	value.Token, value.Writer, value.N = c.token, c.writer, c.view.N
 	p := checkpoints.Put{
-		Key: c.key, Token: c.token, Writer: c.writer, N: value.N, Delete: value.Deleted, Data: value.Data, Context: seen,
+		Key: c.key, Token: c.token, Proof: c.proof, Writer: c.writer, N: value.N, Delete: value.Deleted, Data: value.Data, Context: seen,
 	}
 	if c.view.Winner != nil {
 		p.Read = c.view.Winner.Value.Token

@@ -57,7 +57,7 @@ func TestNextHolderResumesFromCheckpoint(t *testing.T) {
 		put(t, n, "again")
 		other := checkpoint(t, a, next, WithKey("other"), WithConfirmation(peers.All))
 		put(t, other, "apart")
-		of, err := a.CheckpointOf(t.Context(), "x", next.Token()) // as a child process would
+		of, err := a.CheckpointOf(t.Context(), "x", next.Token(), next.Proof()) // as a child process would
 		if err != nil || string(of.Data()) != "again" {
 			t.Errorf("CheckpointOf: got %q, %v", of.Data(), err)
 		}
@@ -288,9 +288,9 @@ func TestSplitValueRejectsMalformedHeader(t *testing.T) {
 
 func TestCheckpointFailsIfInvalidClosedOrUnsupported(t *testing.T) {
 	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
-		_, err := a.CheckpointOf(t.Context(), "@x", 1)
+		_, err := a.CheckpointOf(t.Context(), "@x", 1, leases.Proof{})
 		mustBe(t, "invalid lease name", err, leases.ErrInvalid)
-		_, err = a.CheckpointOf(t.Context(), "x", 1, WithKey("a b"))
+		_, err = a.CheckpointOf(t.Context(), "x", 1, leases.Proof{}, WithKey("a b"))
 		mustBe(t, "invalid key", err, leases.ErrInvalid)
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
@@ -303,7 +303,7 @@ func TestCheckpointFailsIfInvalidClosedOrUnsupported(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closeClient(t, a)
-		_, err := a.CheckpointOf(t.Context(), "x", 1)
+		_, err := a.CheckpointOf(t.Context(), "x", 1, leases.Proof{})
 		mustBe(t, "a backend without checkpoints", err, leases.ErrUnavailable)
 		_, err = a.Publish(t.Context(), "stock", nil)
 		mustBe(t, "a backend without topics", err, leases.ErrUnavailable)

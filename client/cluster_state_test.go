@@ -93,8 +93,8 @@ func (s fakeCheckpoints) Get(ctx context.Context, k checkpoints.Key, r checkpoin
 	})
 }
 
-func (s fakeCheckpoints) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, _ peers.Confirmation) (peers.Receipt, error) {
-	return peers.Receipt{}, s.store.Drop(k, dots...)
+func (s fakeCheckpoints) Drop(_ context.Context, d checkpoints.Drop, _ peers.Confirmation) (peers.Receipt, error) {
+	return peers.Receipt{}, s.store.Drop(d.Key, d.Dots...)
 }
 
 func (s fakeCheckpoints) List(context.Context, checkpoints.ListRequest) (checkpoints.Page, error) {

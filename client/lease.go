@@ -29,6 +29,7 @@ type Lease struct {
 	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
 	mu         sync.Mutex
 	holder     holder.Holder
+	proof      leases.Proof
 	acquiredAt time.Time // informational
 	inbox      inbox
 	unresolved bool // an acquire request was still unresolved at the time of the grant
@@ -74,6 +75,14 @@ func (l *Lease) Token() tokens.Token {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.holder.Token()
+}
+
+// Proof returns the secret that another process needs for CheckpointOf. Unlike the token, it must
+// not be logged or sent to data stores.
+func (l *Lease) Proof() leases.Proof {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.proof
 }
 
 // Deadline returns when the lease expires unless it is renewed, on the client's clock.
@@ -220,5 +229,5 @@ func (l *Lease) stage() (holder.Stage, error) {
 func (l *Lease) reclaimRequest() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return leases.ReclaimRequest{Ref: l.holder.Ref(), TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes, AcquiredAt: l.acquiredAt}
+	return leases.ReclaimRequest{Ref: l.holder.Ref(), Proof: l.proof, TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes, AcquiredAt: l.acquiredAt}
 }

@@ -62,7 +62,7 @@ type Session interface {
 	// The second result is a transient error that affects all leases.
 	Renew(ctx context.Context, batch []Ref) ([]error, error)
 	// Reclaim restores leases that are still valid after Renew returned a *GraceError for epoch.
-	// Its results have the same meaning as those of Renew.
+	// Its results have the same meaning as those of Renew, plus ErrInvalid for a wrong proof.
 	Reclaim(ctx context.Context, epoch uint32, batch []ReclaimRequest) ([]error, error)
 	// Release ends a lease. It returns ErrNotHeld if the lease had already ended.
 	Release(ctx context.Context, ref Ref) error

@@ -148,6 +148,7 @@ func printable(s string) bool {
 // sent the attempt.
 type Grant struct {
 	Token      tokens.Token
+	Proof      Proof     // secret; needed to reclaim the lease and to write its checkpoints
 	AcquiredAt time.Time // by the granting node's clock; informational
 	// Waited means that the initial deadline may be shorter than the TTL (see FirstDeadline). The
 	// holder must renew the lease once before relying on it.
@@ -175,6 +176,7 @@ func (r Ref) Validate() error {
 // serving node may have no record of it.
 type ReclaimRequest struct {
 	Ref
+	Proof      Proof // from the Grant
 	TTL        time.Duration
 	Owner      Owner
 	Attributes []byte

@@ -27,6 +27,7 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		}
 		root := authority.Root{
 			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 1, RaftEpoch: 1, Mode: authority.Raft, CeilingMs: 30_000, Params: own.params(own.Shards),
+			ProofKey: [32]byte{1},
 		}
 		root.Params.LeaseMs = 10_000
 		a.update(func(m *authority.Machine, now clock.Instant) {

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/lessor"
@@ -87,6 +88,7 @@ func (n *Node) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
 		Name: n.cfg.Name, Cluster: n.identity().Cluster, RebootstrapAfter: n.cfg.RebootstrapAfter, Rules: n.cfg.hooks.Rules,
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: n.cfg.Authority.params(n.cfg.Authority.Shards),
+		ProofKey: cmp.Or(n.identity().ProofKey, proof.NewKey()),
 	})
 }
 
@@ -202,8 +204,8 @@ func (a *authorityDriver) report() {
 	case known:
 		line = fmt.Sprintf("authority: %s, epoch %d, by %s", root.Mode, root.Epoch, root.Owner.Node)
 	}
-	if known && !a.node.identity().HasArbiter {
-		if err := a.node.updateIdentity(func(self *identity.Identity) { self.HasArbiter = true }); err != nil {
+	if self := a.node.identity(); known && (!self.HasArbiter || self.ProofKey != root.ProofKey) {
+		if err := a.node.updateIdentity(func(self *identity.Identity) { self.HasArbiter, self.ProofKey = true, root.ProofKey }); err != nil {
 			a.node.log.Error("failed to record the arbiter in the node identity", "err", err)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -43,6 +44,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	s := &AuthorityStatus{ShardUsage: shardUsage, Err: a.err()}
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
+		root.ProofKey = proof.Key{} // status is public
 		s.Root, s.Sequence = root, uint64(version)
 		s.WindowRemaining, s.WindowSource = m.Window(now, term)
 		s.GraceRemaining = m.GraceRemaining(now)

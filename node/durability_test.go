@@ -21,7 +21,6 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/node/internal/statesync"
-	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -162,7 +161,7 @@ func (p *diskCluster) powerOff() {
 }
 
 // acquire takes the job's lease.
-func (p *diskCluster) acquire() tokens.Token {
+func (p *diskCluster) acquire() *client.Lease {
 	p.t.Helper()
 	ctx, cancel := context.WithTimeout(p.t.Context(), 30*time.Second)
 	defer cancel()
@@ -170,15 +169,15 @@ func (p *diskCluster) acquire() tokens.Token {
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	return l.Token()
+	return l
 }
 
 // put saves a checkpoint of the job at a node.
-func (p *diskCluster) put(at int, token tokens.Token, name string, want peers.Confirmation, within time.Duration) error {
+func (p *diskCluster) put(at int, held *client.Lease, name string, want peers.Confirmation, within time.Duration) error {
 	ctx, cancel := context.WithTimeout(p.t.Context(), within)
 	defer cancel()
 	_, err := p.nodes[at].Checkpoints().Put(ctx, checkpoints.Put{
-		Key: jobKey(name), Token: token, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("value of " + name),
+		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: 1, Data: []byte("value of " + name),
 	}, want)
 	return err
 }
@@ -206,19 +205,19 @@ func (p *diskCluster) hasValue(at int, name string) bool {
 func TestCheckpointsSurvivePowerFailure(t *testing.T) {
 	t.Parallel()
 	p := newDiskCluster(t, false)
-	token := p.acquire()
+	held := p.acquire()
 	var names []string
 	for i, want := range []peers.Confirmation{peers.TwoSites, peers.All, peers.Local} {
 		for at := range p.nodes {
 			name := fmt.Sprintf("k%d-%d", i, at)
-			if err := p.put(at, token, name, want, 10*time.Second); err != nil {
+			if err := p.put(at, held, name, want, 10*time.Second); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 			names = append(names, name)
 		}
 	}
 	gone := names[0]
-	if err := p.delete(token, gone); err != nil {
+	if err := p.delete(held, gone); err != nil {
 		t.Fatal(err)
 	}
 	p.powerOff()
@@ -241,7 +240,7 @@ func TestCheckpointsSurvivePowerFailure(t *testing.T) {
 }
 
 // delete reads and then deletes a checkpoint.
-func (p *diskCluster) delete(token tokens.Token, name string) error {
+func (p *diskCluster) delete(held *client.Lease, name string) error {
 	ctx, cancel := context.WithTimeout(p.t.Context(), 10*time.Second)
 	defer cancel()
 	b := p.nodes[0].Checkpoints()
@@ -250,7 +249,7 @@ func (p *diskCluster) delete(token tokens.Token, name string) error {
 		return err
 	}
 	_, err = b.Put(ctx, checkpoints.Put{
-		Key: jobKey(name), Token: token, Writer: checkpoints.Writer{1}, N: f.View.N + 1, Delete: true, Context: f.View.Context, Read: token,
+		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: f.View.N + 1, Delete: true, Context: f.View.Context, Read: held.Token(),
 	}, peers.TwoSites)
 	return err
 }
@@ -274,14 +273,14 @@ func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, early %v", c.name, early), func(t *testing.T) {
 				t.Parallel()
 				p := newDiskCluster(t, early)
-				token := p.acquire()
-				if err := p.put(0, token, "before", peers.All, 10*time.Second); err != nil {
+				held := p.acquire()
+				if err := p.put(0, held, "before", peers.All, 10*time.Second); err != nil {
 					t.Fatal(err)
 				}
 				for _, i := range c.slow {
 					p.files[i].gate.Close()
 				}
-				err := p.put(0, token, "late", c.want, time.Second)
+				err := p.put(0, held, "late", c.want, time.Second)
 				if early {
 					if err != nil {
 						t.Errorf("got %v, want a premature confirmation", err)
@@ -308,10 +307,10 @@ func TestNothingIsConfirmedBeforeItIsWritten(t *testing.T) {
 func TestFullDiskStopsNode(t *testing.T) {
 	t.Parallel()
 	p := newDiskCluster(t, false)
-	token := p.acquire()
+	held := p.acquire()
 	full := errors.New("no space left on device")
 	p.files[0].failWrites(full)
-	if err := p.put(0, token, "k", peers.TwoSites, 5*time.Second); !errors.Is(err, leases.ErrUnknownOutcome) {
+	if err := p.put(0, held, "k", peers.TwoSites, 5*time.Second); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("got %v, want %v", err, leases.ErrUnknownOutcome)
 	}
 	<-p.nodes[0].Done()

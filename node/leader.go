@@ -125,7 +125,7 @@ func (n *Node) newRaftLessor(g *group, term uint64, window lessor.Authority) *le
 
 func (n *Node) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 	return lessor.Config{
-		Node: n.cfg.Name, Term: term, Clock: n.clock, Rules: n.cfg.hooks.Rules, Metrics: n.metrics.lessor, Log: log,
+		Node: n.cfg.Name, Term: term, Clock: n.clock, Rules: n.cfg.hooks.Rules, Metrics: n.metrics.lessor, Log: log, ProofKey: n.proofKey(),
 		Limits: lessor.Limits{Inflight: n.cfg.MaxInflightAcquires, Waiters: n.cfg.MaxWaiters, WaitersPerName: n.cfg.MaxWaitersPerName},
 	}
 }

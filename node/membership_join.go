@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -135,7 +136,7 @@ func (n *Node) bootstrap(members int) error {
 	cluster := leases.NewID()
 	n.setState("bootstrapping a cluster")
 	err := n.updateIdentity(func(self *identity.Identity) {
-		self.Cluster, self.Group = cluster, cluster
+		self.Cluster, self.Group, self.ProofKey = cluster, cluster, proof.NewKey()
 		self.Bootstrapping, self.InitialVoters, self.FirstEpoch = true, uint32(members), n.cfg.FirstEpoch
 	})
 	if err != nil {
@@ -151,7 +152,11 @@ func (n *Node) enterCluster(cluster leases.ID, by *peerv1.HelloResponse) error {
 	if err != nil || group.IsZero() {
 		group = cluster
 	}
-	err = n.updateIdentity(func(self *identity.Identity) { self.Cluster, self.Group = cluster, group })
+	var key proof.Key
+	if copy(key[:], by.GetProofKey()) != len(key) || key.IsZero() {
+		return fmt.Errorf("%s sent no proof key: run the same release on all members", by.GetSelf().GetName())
+	}
+	err = n.updateIdentity(func(self *identity.Identity) { self.Cluster, self.Group, self.ProofKey = cluster, group, key })
 	if err != nil {
 		return err
 	}

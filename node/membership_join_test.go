@@ -102,7 +102,7 @@ func TestBootstrapResumesAfterCrash(t *testing.T) {
 			t.Parallel()
 			configs := threeConfigs(t)
 			self := identity.New("n1")
-			self.Cluster = leases.NewID()
+			self.Cluster, self.ProofKey = leases.NewID(), [32]byte{1}
 			self.Group, self.Bootstrapping, self.InitialVoters, self.FirstEpoch = self.Cluster, true, 3, 5
 			writePartialBootstrap(t, configs[0].DataDir, self, step)
 			var nodes []*node.Node

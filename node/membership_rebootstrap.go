@@ -27,10 +27,11 @@ func (n *Node) rebootstrap(cluster, group leases.ID, form bool) error {
 		n.setState("joining the Raft group recorded in the arbiter")
 	}
 	root, _ := n.driver.root()
+	key := n.proofKey()
 	err := n.updateIdentity(func(self *identity.Identity) {
 		next := identity.New(self.Name)
 		next.Cluster, next.Group, next.StartCount, next.Members = cluster, group, 1, self.Members
-		next.HasArbiter, next.Discard = true, true
+		next.HasArbiter, next.Discard, next.ProofKey = true, true, key
 		if form {
 			next.Bootstrapping, next.InitialVoters, next.FirstEpoch = true, 1, max(root.Epoch, 1)
 		}

@@ -152,7 +152,7 @@ func (r *Recovery) SetEpoch(epoch uint32) error {
 // It then raises the epoch and serves. If Apply is interrupted, call it again.
 func (r *Recovery) Apply(holdersStopped bool) error {
 	next := identity.New(r.Name)
-	next.Cluster, next.Group = r.Cluster, r.self.Group
+	next.Cluster, next.Group, next.ProofKey = r.Cluster, r.self.Group, r.self.ProofKey
 	next.HasArbiter = r.self.HasArbiter // the log may end before the op that records the arbiter
 	next.Recovered = &identity.Recovered{Epoch: r.NewEpoch, HoldersStopped: holdersStopped}
 	if err := r.dir.Save(next); err != nil {

@@ -67,6 +67,12 @@ func TestRecoverFromOneLog(t *testing.T) {
 		members := nodes[0].Status().Members
 		return len(members) == 2 && members[0].Voter && members[1].Voter
 	})
+	kept, _, _ := identity.Peek(configs[1].DataDir)
+	for _, i := range []int{0, 2} {
+		if self, _, err := identity.Peek(configs[i].DataDir); err != nil || self.ProofKey != kept.ProofKey {
+			t.Errorf("%s does not have the original proof key (%v)", configs[i].Name, err)
+		}
+	}
 	old, err := node.New(configs[1])
 	if err != nil {
 		t.Fatal(err)

@@ -198,6 +198,9 @@ func (n *Node) loadIdentity() error {
 	if err := self.CheckName(n.cfg.Name); err != nil {
 		return err
 	}
+	if !self.Cluster.IsZero() && self.ProofKey.IsZero() {
+		return &identity.UnusableError{Dir: n.cfg.DataDir, Cause: errors.New("its identity has no proof key")}
+	}
 	self.StartCount++
 	if known {
 		if err := n.identities.Save(self); err != nil {

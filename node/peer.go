@@ -56,6 +56,9 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		Self: n.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: n.mayBootstrap(self),
 		MaxOpVersion: table.OpVersion, Version: version.Release, Unsynced: !n.syncer.Synced(),
 	}
+	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
+		resp.ProofKey = self.ProofKey[:]
+	}
 	resp.ReachesArbiter = n.driver != nil && n.driver.arbiterReachable()
 	if g != nil {
 		resp.Group = idBytes(self.Group)

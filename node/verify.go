@@ -6,11 +6,21 @@ import (
 	"sync/atomic"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
+
+// proofKey returns the cluster's proof key, or zero if the node has not found its cluster. The root
+// register comes first, because a new node may serve in fallback mode before it saves an identity.
+func (n *Node) proofKey() proof.Key {
+	if root, known := n.authorityRoot(); known {
+		return root.ProofKey
+	}
+	return n.identity().ProofKey
+}
 
 // tokenVerifier implements statesync.TokenVerifier.
 type tokenVerifier struct {
@@ -18,10 +28,17 @@ type tokenVerifier struct {
 	peerEpoch atomic.Uint32 // the highest reported by a peer
 }
 
-// Verify returns nil only if local state or the serving node proves that token is the newest grant
-// of the lease. An unverified token could lock a checkpoint forever, or be accepted by one member
-// and rejected by another.
-func (v *tokenVerifier) Verify(ctx context.Context, lease string, token tokens.Token) error {
+// Verify returns nil only if p is the token's proof (S83), and local state or the serving node
+// shows that the token is the lease's newest. An unverified token could lock a checkpoint forever,
+// or be accepted by one member and rejected by another.
+func (v *tokenVerifier) Verify(ctx context.Context, lease string, token tokens.Token, p leases.Proof) error {
+	ref := leases.Ref{Name: lease, Token: token}
+	if err := ref.Validate(); err != nil {
+		return err
+	}
+	if err := v.proofKey().Verify(ref, p); err != nil {
+		return err
+	}
 	if check := v.checkLocal(lease, token); check.decided {
 		return check.err
 	}

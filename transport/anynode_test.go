@@ -327,7 +327,7 @@ func TestNoCallsReachAnotherCluster(t *testing.T) {
 		c.List(ctx, checkpoints.ListRequest{Limit: 1}) // lets the client notice the reconnect
 		theirs.takeCalls()
 		_, put := c.Put(ctx, somePut(), memberpeers.Local)
-		_, drop := c.Drop(ctx, someKey, []vclock.Dot{dot(0, 1)}, memberpeers.Local)
+		_, drop := c.Drop(ctx, checkpoints.Drop{Key: someKey, Dots: []vclock.Dot{dot(0, 1)}}, memberpeers.Local)
 		_, get := c.Get(ctx, someKey, checkpoints.ReadRequest{})
 		_, list := c.List(ctx, checkpoints.ListRequest{Limit: 1})
 		watch := c.Watch(ctx, "", func(*checkpoints.View) error { return errEnough })

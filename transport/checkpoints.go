@@ -56,11 +56,8 @@ func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 }
 
 // Drop implements checkpoints.Backend.
-func (c checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
-	request := &coorddv1.ResolveCheckpointRequest{Lease: k.Lease, Key: k.Name, Confirm: wire.ToConfirmation(want)}
-	for _, d := range dots {
-		request.Drop = append(request.Drop, d.String())
-	}
+func (c checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
+	request := wire.ToResolveRequest(d, want)
 	return c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
 		resp, err := coorddv1.NewCheckpointsClient(l.cc).ResolveCheckpoint(ctx, request)
 		if err != nil {

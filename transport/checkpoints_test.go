@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -45,7 +44,7 @@ func TestCheckpointCallsRoundTrip(t *testing.T) {
 
 	deletion := somePut()
 	deletion.Delete, deletion.Data = true, nil
-	first := checkpoints.Put{Key: someKey, Token: 1, Writer: checkpoints.Writer{1}, N: 1} // nothing was read
+	first := checkpoints.Put{Key: someKey, Token: 1, Proof: leases.Proof{8}, Writer: checkpoints.Writer{1}, N: 1} // nothing was read
 	for _, p := range []checkpoints.Put{somePut(), deletion, first} {
 		for _, want := range []memberpeers.Confirmation{memberpeers.TwoSites, memberpeers.Local, memberpeers.All} {
 			receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: p.Next(dot(1, 5)), Confirmed: want, Missing: []string{"n2", "n3"}}
@@ -61,15 +60,15 @@ func TestCheckpointCallsRoundTrip(t *testing.T) {
 		}
 	}
 
-	dots := []vclock.Dot{dot(1, 9), dot(2, 9)}
+	drop := checkpoints.Drop{Key: someKey, Token: 7, Proof: leases.Proof{8}, Dots: []vclock.Dot{dot(1, 9), dot(2, 9)}}
 	dropped := memberpeers.Receipt{Context: gappedContext, Confirmed: memberpeers.All} // a drop creates no version
-	s.drop = func(_ context.Context, k checkpoints.Key, got []vclock.Dot, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
-		if k != someKey || !slices.Equal(got, dots) || want != memberpeers.All {
-			t.Errorf("the backend got a request to drop %v of %v, by %v", got, k, want)
+	s.drop = func(_ context.Context, got checkpoints.Drop, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+		if !reflect.DeepEqual(got, drop) || want != memberpeers.All {
+			t.Errorf("the backend got a request to drop %v, by %v", got, want)
 		}
 		return dropped, nil
 	}
-	if got, err := c.Drop(ctx, someKey, dots, memberpeers.All); err != nil || !reflect.DeepEqual(got, dropped) {
+	if got, err := c.Drop(ctx, drop, memberpeers.All); err != nil || !reflect.DeepEqual(got, dropped) {
 		t.Errorf("Drop: got %+v, %v, want %+v", got, err, dropped)
 	}
 
@@ -145,12 +144,12 @@ func TestOnlyTransientCheckpointErrorsAreRetried(t *testing.T) {
 		s.put = func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return memberpeers.Receipt{}, want
 		}
-		s.drop = func(context.Context, checkpoints.Key, []vclock.Dot, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+		s.drop = func(context.Context, checkpoints.Drop, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return memberpeers.Receipt{}, want
 		}
 		c := dialStores(t, s, other).Checkpoints()
 		_, put := c.Put(ctx, somePut(), memberpeers.All)
-		_, drop := c.Drop(ctx, someKey, []vclock.Dot{dot(0, 1)}, memberpeers.All)
+		_, drop := c.Drop(ctx, checkpoints.Drop{Key: someKey, Dots: []vclock.Dot{dot(0, 1)}}, memberpeers.All)
 		for what, err := range map[string]error{"Put": put, "Drop": drop} {
 			if !reflect.DeepEqual(err, want) {
 				t.Errorf("%s: got %#v, want %#v", what, err, want)
@@ -327,7 +326,7 @@ func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 		put: func(ctx context.Context, _ checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return alone(ctx, "put")
 		},
-		drop: func(ctx context.Context, _ checkpoints.Key, _ []vclock.Dot, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
+		drop: func(ctx context.Context, _ checkpoints.Drop, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return alone(ctx, "drop")
 		},
 	}), withTopics(&topicStore{publish: func(ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
@@ -338,7 +337,7 @@ func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 	calls := map[string]func() error{
 		"Put": func() error { _, err := c.Checkpoints().Put(ctx, somePut(), memberpeers.TwoSites); return err },
 		"Drop": func() error {
-			_, err := c.Checkpoints().Drop(ctx, someKey, []vclock.Dot{dot(1, 1)}, memberpeers.TwoSites)
+			_, err := c.Checkpoints().Drop(ctx, checkpoints.Drop{Key: someKey, Dots: []vclock.Dot{dot(1, 1)}}, memberpeers.TwoSites)
 			return err
 		},
 		"PutCheckpoint": func() error { return invoke(ctx, cc, "PutCheckpoint", goodStateRequests()["PutCheckpoint"]) },

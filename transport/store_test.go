@@ -34,7 +34,7 @@ func wide(n int) vclock.Context {
 // store is a fake checkpoints.Backend. Calls whose function is nil succeed.
 type store struct {
 	put   func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error)
-	drop  func(context.Context, checkpoints.Key, []vclock.Dot, memberpeers.Confirmation) (memberpeers.Receipt, error)
+	drop  func(context.Context, checkpoints.Drop, memberpeers.Confirmation) (memberpeers.Receipt, error)
 	get   func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error)
 	list  func(context.Context, checkpoints.ListRequest) (checkpoints.Page, error)
 	watch func(ctx context.Context, prefix string, on func(*checkpoints.View) error) error
@@ -71,12 +71,12 @@ func (s *store) Put(ctx context.Context, p checkpoints.Put, want memberpeers.Con
 	return s.put(ctx, p, want)
 }
 
-func (s *store) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+func (s *store) Drop(ctx context.Context, d checkpoints.Drop, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
 	s.count()
 	if s.drop == nil {
 		return memberpeers.Receipt{Confirmed: want}, nil
 	}
-	return s.drop(ctx, k, dots, want)
+	return s.drop(ctx, d, want)
 }
 
 func (s *store) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {

@@ -43,7 +43,7 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 			t.Errorf("the backend got the request %+v, want %+v", c, want)
 		}
 		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3}) // ignored without a stream
-		return leases.Grant{Token: held.Token, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
+		return leases.Grant{Token: held.Token, Proof: leases.Proof{8}, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
 	}
 	b.withdraw = func(_ context.Context, name string, a leases.ID) error {
 		if name != held.Name || a != attempt {
@@ -64,7 +64,8 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 		return []error{given("renew")(ctx, h[0])}, nil
 	}
 	reclaims := leases.ReclaimRequest{
-		Ref: held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
+		Proof: leases.Proof{8},
+		Ref:   held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
 		AcquiredAt: time.UnixMilli(1_700_000_000_123),
 	}
 	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
@@ -84,7 +85,7 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 	})
 	want := &coorddv1.AcquireResponse{
 		Name: held.Name, Session: session.String(), Attempt: attempt.String(), Token: uint64(held.Token), TtlMs: 15_000,
-		AcquiredAtUnixMs: 1_700_000_000_123, Waited: true,
+		AcquiredAtUnixMs: 1_700_000_000_123, Waited: true, Proof: leases.Proof{8}.String(),
 	}
 	if err != nil || !proto.Equal(got, want) {
 		t.Errorf("Acquire: got %v, %v, want %v", got, err, want)
@@ -96,7 +97,8 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 		t.Errorf("Renew: %v", err)
 	}
 	if _, err := c.Reclaim(ctx, &coorddv1.ReclaimRequest{
-		Name: held.Name, Session: session.String(), Token: uint64(held.Token), Epoch: 2, TtlMs: 15_000,
+		Proof: reclaims.Proof.String(),
+		Name:  held.Name, Session: session.String(), Token: uint64(held.Token), Epoch: 2, TtlMs: 15_000,
 		Owner: &coorddv1.Owner{Label: "billing", Site: "aws", Host: "h1", Pid: 7}, Attributes: []byte{0, 255}, AcquiredAtUnixMs: 1_700_000_000_123,
 	}); err != nil {
 		t.Errorf("Reclaim: %v", err)

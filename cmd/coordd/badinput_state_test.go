@@ -44,6 +44,7 @@ var (
 		"key":        {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
 		"read_token": {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "read token"},
 		"writer":     {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
+		"proof":      {wrongProofs, ""},
 		"n":          {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
 		"context":    {wrongContexts, ""},
 		"seen":       {wrongContexts, ""},
@@ -69,9 +70,7 @@ func (b *badInput) stateValues(t *testing.T) {
 	held := mustAcquire(t, b.url, fields{"name": "a"}) // for a valid token
 	defer func() { post(t, b.url+"/v1/release", holderFields(held)).ok() }()
 	for _, c := range stateCalls {
-		if _, put := c.request.(*coorddv1.PutCheckpointRequest); put {
-			c.request = withField(c.request, "token", held.Token)
-		}
+		c.request = withField(withField(c.request, "token", held.Token), "proof", held.Proof)
 		all := c.request.ProtoReflect().Descriptor().Fields()
 		for i := range all.Len() {
 			fd := all.Get(i)

@@ -28,6 +28,8 @@ func TestLeaseUsage(t *testing.T) {
 		{"lease list --limit -1", "invalid --limit -1"},
 		{"lease watch --from 12", `invalid --from "12": want EPOCH/REVISION`},
 		{"lease watch --from 1/2 --list", "--list and --from are mutually exclusive"},
+		{"lease renew job --token 1 --reclaim 1m --session " + session, "--proof (or COORDD_PROOF) is required with --reclaim"},
+		{"checkpoint put job --token 1", "--proof (or COORDD_PROOF) is required"},
 		{"lease break job", "--token (or COORDD_FENCING_TOKEN) is required: coordd lease get job shows it"},
 		{"lease break job --token " + token, "--data-dir (or COORDD_DATA_DIR) is required"},
 		{"lease break job --token " + token + " --now --data-dir x", "pass --yes"},

@@ -71,24 +71,30 @@ func (q *twoSites) checkpoint(i int, key string, flags ...string) (v statecmd.Ch
 	return v
 }
 
-func (q *twoSites) put(addr, token, key, value string, flags ...string) result {
+// grant is a token and its proof.
+type grant struct {
+	token tokens.Token
+	proof string
+}
+
+func (q *twoSites) put(addr string, g grant, key, value string, flags ...string) result {
 	q.t.Helper()
 	file := filepath.Join(q.t.TempDir(), "value")
 	if err := os.WriteFile(file, []byte(value), 0o600); err != nil {
 		q.t.Fatal(err)
 	}
-	return command(q.t, append([]string{"checkpoint", "put", nightly, file, "--name", key, "--token", token, "--addr", addr}, flags...)...)
+	return command(q.t, append([]string{"checkpoint", "put", nightly, file, "--name", key, "--token", g.token.String(), "--proof", g.proof, "--addr", addr}, flags...)...)
 }
 
 // acquire acquires the lease through node i, without renewing it.
-func (q *twoSites) acquire(i int, flags ...string) (token string) {
+func (q *twoSites) acquire(i int, flags ...string) grant {
 	q.t.Helper()
 	var view leasecmd.AcquiredView
 	got := command(q.t, append([]string{"lease", "acquire", nightly, "--addr", q.addrs[i], "-o", "json"}, flags...)...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
 		q.t.Fatalf("lease acquire: got %+v (%v)", got, err)
 	}
-	return view.Token.String()
+	return grant{view.Token, view.Proof}
 }
 
 // countTo100 resumes counting from directory $1. It writes each number to files a and b and prints
@@ -96,7 +102,7 @@ func (q *twoSites) acquire(i int, flags ...string) (token string) {
 const countTo100 = `cd "$1" || exit 9
 n=$(cat a 2>/dev/null || echo 0)
 m=$(cat b 2>/dev/null || echo 0)
-echo "from $n $m under $COORDD_FENCING_TOKEN"
+echo "from $n $m under $COORDD_FENCING_TOKEN $COORDD_PROOF"
 while [ "$n" -lt 100 ]; do
 	n=$((n + 1))
 	while [ -e "$2/$n" ]; do sleep 0.05; done
@@ -114,19 +120,19 @@ func (q *twoSites) startCounting(i int, gates string) *wrapper {
 	return startRun(q.t, q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir, nightly, "--", "sh", "-c", countTo100, "sh", dir, gates)
 }
 
-// startState returns the starting value and the token. In a consistent snapshot, b is at most one
+// startState returns the starting value and the grant. In a consistent snapshot, b is at most one
 // behind a.
-func (h *wrapper) startState() (n int, token tokens.Token) {
+func (h *wrapper) startState() (n int, g grant) {
 	h.t.Helper()
 	var m int
 	line := h.line()
-	if _, err := fmt.Sscanf(line, "from %d %d under %d", &n, &m, &token); err != nil {
+	if _, err := fmt.Sscanf(line, "from %d %d under %d %s", &n, &m, &g.token, &g.proof); err != nil {
 		h.t.Fatalf("command printed %q: %v", line, err)
 	}
 	if n != m && n != m+1 {
 		h.t.Errorf("restored inconsistent state a=%d, b=%d", n, m)
 	}
-	return n, token
+	return n, g
 }
 
 // waitCount waits until the command prints n.
@@ -212,15 +218,15 @@ func testJobResumesAfterSiteLoss(t *testing.T) {
 	os.Remove(filepath.Join(gates, "38"))
 
 	second := q.startCounting(2, gates)
-	begin, token := second.startState()
+	begin, next := second.startState()
 	if begin != 36 && begin != 37 {
 		t.Errorf("second job resumed from %d, want 36 (confirmed) or 37", begin)
 	}
-	if token <= old {
-		t.Errorf("got token %v after %v", token, old)
+	if next.token <= old.token {
+		t.Errorf("got token %v after %v", next.token, old.token)
 	}
-	if got := q.put(q.addrs[2], old.String(), "dir", "late"); got.code != cli.ExitLost || !strings.Contains(got.stderr, token.String()) {
-		t.Errorf("late: got %+v, want code %d and token %v", got, cli.ExitLost, token)
+	if got := q.put(q.addrs[2], old, "dir", "late"); got.code != cli.ExitLost || !strings.Contains(got.stderr, next.token.String()) {
+		t.Errorf("late: got %+v, want code %d and token %v", got, cli.ExitLost, next.token)
 	}
 
 	q.start(0, 1)
@@ -287,8 +293,8 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 
 	q.network.partition([]string{"n3"}, "n1", "n2", theArbiter)
 	q.waitLeader("n3 is cut off", 2)
-	token := q.acquire(0, "--ttl", "1m", "--wait", "1m")
-	if got := q.put(q.addrs[0], token, "value", "two", "--confirm", "local"); got.code != 0 {
+	next := q.acquire(0, "--ttl", "1m", "--wait", "1m")
+	if got := q.put(q.addrs[0], next, "value", "two", "--confirm", "local"); got.code != 0 {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
 	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored but not confirmed") {
@@ -303,8 +309,8 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q.waitAgreement("zombie", []int{0, 1, 2}, "two", "zombie")
 	for i, name := range q.nodes {
 		got := command(t, "checkpoint", "get", nightly, "--name", "value", "--complete", "--addr", q.addrs[i])
-		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old) {
-			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old)
+		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old.token.String()) {
+			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old.token)
 		}
 		if got := q.put(q.addrs[i], old, "value", "late"); got.code != cli.ExitLost {
 			t.Errorf("late, at %s: got %+v, want code %d", name, got, cli.ExitLost)
@@ -312,7 +318,11 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	}
 
 	version := q.checkpoint(1, "value").Others[0].Version
-	if got := command(t, "checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.addrs[2]); got.code != 0 {
+	drop := []string{"checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.addrs[2], "--token", next.token.String()}
+	if got := command(t, drop...); got.code != cli.ExitHeld {
+		t.Errorf("resolve without the holder's proof: got %+v, want code %d", got, cli.ExitHeld)
+	}
+	if got := command(t, append(drop, "--proof", next.proof)...); got.code != 0 {
 		t.Errorf("resolve: got %+v", got)
 	}
 	q.waitAgreement("zombie", []int{0, 1, 2}, "two")
@@ -364,7 +374,7 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 // putLoop saves values continuously, each with its own key.
 type putLoop struct {
 	q         *twoSites
-	token     string
+	grant     grant
 	end       func()       // stops the loop and waits for it
 	count     atomic.Int32 // len(confirmed), readable while the loop runs
 	confirmed []string
@@ -372,9 +382,9 @@ type putLoop struct {
 }
 
 // startPuts starts a putLoop. Read its results only after calling end.
-func (q *twoSites) startPuts(token string) *putLoop {
+func (q *twoSites) startPuts(g grant) *putLoop {
 	ctx, stop := context.WithCancel(context.Background())
-	p := &putLoop{q: q, token: token}
+	p := &putLoop{q: q, grant: g}
 	var running sync.WaitGroup
 	p.end = func() { stop(); running.Wait() }
 	q.t.Cleanup(p.end)
@@ -387,7 +397,7 @@ func (q *twoSites) startPuts(token string) *putLoop {
 }
 
 func (p *putLoop) put(key string) {
-	switch got := p.q.put(strings.Join(p.q.addrs, ","), p.token, key, key); got.code {
+	switch got := p.q.put(strings.Join(p.q.addrs, ","), p.grant, key, key); got.code {
 	case 0:
 		p.confirmed = append(p.confirmed, key)
 		p.count.Add(1)
@@ -420,8 +430,13 @@ func (q *twoSites) rollingRestart(isBack func(i int)) {
 	t := q.t
 	t.Helper()
 	file, held := untilRemoved(t)
+	held[2] = strings.Replace(held[2], "$COORDD_FENCING_TOKEN", "$COORDD_FENCING_TOKEN $COORDD_PROOF", 1)
 	holder := startRun(t, strings.Join(q.addrs, ","), append([]string{nightly, "--ttl", "10s"}, held...)...)
-	p := q.startPuts(holder.line())
+	var g grant
+	if _, err := fmt.Sscanf(holder.line(), "%d %s", &g.token, &g.proof); err != nil {
+		t.Fatal(err)
+	}
+	p := q.startPuts(g)
 	for i, m := range q.members {
 		eventually(t, changeTimeout, "more values are confirmed", func() bool { return int(p.count.Load()) >= 4*(i+1) })
 		m.signal(unix.SIGTERM)

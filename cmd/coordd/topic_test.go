@@ -118,8 +118,12 @@ func testDevEvents(t *testing.T, socket string) {
 		granted, released := strings.Index(all, "granted      nightly"), strings.Index(all, "released     nightly")
 		return granted >= 0 && granted < released
 	})
+	token, proof, _ := strings.Cut(command(t, "run", "nightly", "--", "sh", "-c", `printf %s "$COORDD_FENCING_TOKEN $COORDD_PROOF"`).stdout, " ")
+	if got := command(t, "run", "nightly", "--", binary(t), "checkpoint", "put", "nightly", tempFile(t, "36"), "--confirm", "all"); got.code != 0 {
+		t.Fatalf("the next holder: got %+v, want it saved", got)
+	}
 	follower := launch(t, "events", "--follow")
-	if got := command(t, "checkpoint", "put", "nightly", tempFile(t, "37"), "--token", "7"); got.code != cli.ExitLost {
+	if got := command(t, "checkpoint", "put", "nightly", tempFile(t, "37"), "--token", token, "--proof", proof); got.code != cli.ExitLost {
 		t.Errorf("got %+v, want it rejected", got)
 	}
 	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
@@ -128,7 +132,7 @@ func testDevEvents(t *testing.T, socket string) {
 	if got := command(t, "run", "weekly", "--", "true"); got.code != 0 {
 		t.Errorf("got %+v, want a grant in fallback mode", got)
 	}
-	want := []string{"rejected stale checkpoint 'checkpoint' of 'nightly': token 7, newest ", "granted 'weekly' in fallback mode: token "}
+	want := []string{"rejected stale checkpoint 'checkpoint' of 'nightly': token " + token + ", newest ", "granted 'weekly' in fallback mode: token "}
 	for _, name := range []string{"n1", "n2", "n3"} {
 		want = append(want, name+" (dev)          mode fallback in epoch 2: handover by ")
 	}

@@ -90,7 +90,7 @@ class Lease:
 
     def __init__(self, nodes, name, session, grant, ttl, deadline):
         self.nodes, self.name, self.session, self.token, self.ttl = nodes, name, session, grant["token"], ttl
-        self.granted = {"ttl_ms": grant["ttl_ms"], "acquired_at_unix_ms": grant["acquired_at_unix_ms"]}
+        self.granted = {k: grant[k] for k in ("proof", "ttl_ms", "acquired_at_unix_ms")}  # for reclaims
         self.lock = threading.Lock()  # guards deadline and end_reason
         self.deadline = deadline
         self.end_reason = None  # set once the lease is no longer valid

@@ -261,6 +261,7 @@ func TestNodeKeepsGroupWhileFailbackIsPending(t *testing.T) {
 func TestForeignRootIsNeverOverwritten(t *testing.T) {
 	r := Root{
 		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, Candidates: []string{"a"},
+		ProofKey:  [32]byte{1},
 		CeilingMs: ceiling.Milliseconds(), GraceDone: true,
 	}
 	for _, tt := range []struct {

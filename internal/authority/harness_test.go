@@ -53,7 +53,7 @@ type node struct {
 
 func (w *harness) node(name string, off ...rules.Rule) *node {
 	return &node{harness: w, state: NodeState{Alive: []string{name}}, Machine: New(Config{
-		Name: name, Params: params, RebootstrapAfter: rebootstrapAfter, Rules: rules.Without(off...),
+		Name: name, Params: params, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter, Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}
 }
@@ -160,7 +160,8 @@ var (
 func (w *harness) raftRoot() {
 	r := Root{
 		Cluster: someCluster, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, GraceDone: true,
-		Owner: Owner{"gone", 1}, Candidates: []string{"a", "b", "c"}, CeilingMs: ceiling.Milliseconds(),
+		ProofKey: [32]byte{1},
+		Owner:    Owner{"gone", 1}, Candidates: []string{"a", "b", "c"}, CeilingMs: ceiling.Milliseconds(),
 	}
 	w.reg = arbiter.Register{Version: 7, Nonce: arbiter.Nonce{0xff}, Data: r.Encode()}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -19,6 +20,7 @@ type Config struct {
 	Name             string          // node name
 	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
 	Params           Params          // used if this node bootstraps the cluster
+	ProofKey         proof.Key       // stored if this node creates the root register
 	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
 	Rules            rules.Set       // enabled protocol rules
 	Nonce            func() [16]byte // returns a random ID for a write, group or cluster

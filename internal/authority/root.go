@@ -8,10 +8,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -43,6 +45,15 @@ type Root struct {
 	Pinned     bool         `json:"pinned,omitempty"` // failback is disabled
 	Members    []Member     `json:"members"`          // for peer discovery
 	History    []Transition `json:"history"`          // recent transitions, oldest first
+
+	// ProofKey is secret, so only Encode writes it.
+	ProofKey proof.Key `json:"-"`
+}
+
+// storedRoot is the encoding of a Root in the register.
+type storedRoot struct {
+	*Root
+	ProofKey *proof.Key `json:"proof_key"`
 }
 
 // Params are cluster-wide settings that are fixed at bootstrap.
@@ -144,7 +155,7 @@ const foreignRootHint = "use a different cluster name or arbiter table"
 // Encode returns the JSON to store in the root register.
 func (r Root) Encode() []byte {
 	r.Format = rootFormat
-	b, err := json.Marshal(r)
+	b, err := json.Marshal(storedRoot{&r, &r.ProofKey})
 	if err != nil { // every field is encodable
 		panic("authority: " + err.Error())
 	}
@@ -157,7 +168,7 @@ func DecodeRoot(b []byte) (Root, error) {
 	var r Root
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
-	err := d.Decode(&r)
+	err := d.Decode(&storedRoot{&r, &r.ProofKey})
 	if err == nil {
 		err = r.validate()
 	}
@@ -169,12 +180,17 @@ func DecodeRoot(b []byte) (Root, error) {
 	}
 	switch {
 	case json.Unmarshal(b, &head) != nil:
-		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, b, foreignRootHint)
+		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, maskSecrets(b), foreignRootHint)
 	case head.Format > rootFormat:
 		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, foreignRootHint)
 	}
-	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, b, err, foreignRootHint)
+	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, maskSecrets(b), err, foreignRootHint)
 }
+
+var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)
+
+// maskSecrets hides anything that may be part of the proof key, wherever damage has moved it.
+func maskSecrets(b []byte) []byte { return longHex.ReplaceAll(b, []byte("...")) }
 
 func (r *Root) validate() error {
 	invalid := func(field string, value any, want string) error {
@@ -186,6 +202,8 @@ func (r *Root) validate() error {
 		return invalid("format", r.Format, fmt.Sprint(rootFormat))
 	case r.Cluster.IsZero() || r.Group.IsZero():
 		return invalid("cluster or group", "none", "a nonzero 16-byte ID")
+	case r.ProofKey.IsZero():
+		return invalid("proof_key", "none", "64 hexadecimal digits")
 	case p.Lease() < MinLease || p.Lease() > MaxLease:
 		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
 	case p.MaxClockDrift != leases.MaxClockDrift:

@@ -1,11 +1,14 @@
 package authority
 
 import (
+	"encoding/json"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -41,5 +44,33 @@ func TestCallTimesOutBeforeNextWrite(t *testing.T) {
 		if got := CallTimeout(lease); got <= lease/10 || got >= lease/4 {
 			t.Errorf("CallTimeout(%v) = %v, want between a tenth and a quarter of the lease", lease, got)
 		}
+	}
+}
+
+func TestProofKeyAppearsOnlyInTheRegister(t *testing.T) {
+	root := Root{
+		Cluster: someCluster, Group: someGroup, Params: params, Epoch: 1, Mode: Raft, CeilingMs: ceiling.Milliseconds(), ProofKey: proof.NewKey(),
+	}
+	data := root.Encode()
+	if got, err := DecodeRoot(data); err != nil || got.ProofKey != root.ProofKey {
+		t.Fatalf("the key was not stored: %v", err)
+	}
+	shown, _ := json.Marshal(root)
+	outputs := []string{string(shown)}
+	for i := range data {
+		for _, damaged := range []string{string(data[i:]), "{" + string(data[i:]), string(data[:i]) + "?" + string(data[i+1:])} {
+			_, err := DecodeRoot([]byte(damaged))
+			outputs = append(outputs, fmt.Sprint(err))
+		}
+	}
+	key, _ := root.ProofKey.MarshalText()
+	for _, s := range outputs {
+		if strings.Contains(s, string(key[:16])) || strings.Contains(s, string(key[48:])) {
+			t.Fatalf("the key appears in %s", s)
+		}
+	}
+	root.ProofKey = proof.Key{}
+	if _, err := DecodeRoot(root.Encode()); err == nil {
+		t.Error("a root without a key was accepted")
 	}
 }

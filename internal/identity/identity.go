@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -16,6 +17,7 @@ type Identity struct {
 	Name          string     `json:"name"`
 	Incarnation   string     `json:"incarnation"`           // 16 hexadecimal digits
 	Cluster       leases.ID  `json:"cluster,omitzero"`      // zero until the node has a cluster
+	ProofKey      proof.Key  `json:"proof_key,omitzero"`    // the cluster's secret; set with Cluster
 	Group         leases.ID  `json:"group,omitzero"`        // the Raft group within the cluster
 	HasArbiter    bool       `json:"arbitrated,omitempty"`  // the cluster has a root register
 	Discard       bool       `json:"discard,omitempty"`     // the log is an earlier incarnation's and must be discarded

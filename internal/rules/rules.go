@@ -131,6 +131,8 @@ const (
 	BumpGreater
 	// ReclaimEpoch: a reclaim applies only in the epoch that it specifies (section 5, S13).
 	ReclaimEpoch
+	// ReclaimProof: a reclaim needs the proof of its grant (section 5, S80).
+	ReclaimProof
 	// ReclaimEarlier: only leases from an earlier epoch can be reclaimed (section 5, S14).
 	ReclaimEarlier
 	// ReclaimCeiling: a reclaimed lease's TTL must not exceed the TTL ceiling (section 5, S14).

@@ -84,7 +84,7 @@ func (t *memBackend) next(name string) {
 	if i := slices.IndexFunc(t.waiting, func(w *waiter) bool { return w.request.Name == name }); i >= 0 {
 		w := t.leave(i)
 		r := t.apply(acquisition(w.session, w.request))
-		w.granted <- leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
+		w.granted <- leases.Grant{Token: r.Lease.Token, Proof: someProof, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
 	}
 }
 
@@ -210,7 +210,7 @@ func (s *memSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 	switch r.Outcome {
 	case table.Granted, table.Repeated:
 		s.mu.Unlock()
-		return leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt}, nil
+		return leases.Grant{Token: r.Lease.Token, Proof: someProof, AcquiredAt: r.Lease.AcquiredAt}, nil
 	case table.Rejected:
 	default:
 		s.mu.Unlock()
@@ -309,7 +309,7 @@ func (s *memSession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bo
 	if r.Outcome != table.Transferred {
 		return false, r.End.Err()
 	}
-	w.granted <- leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
+	w.granted <- leases.Grant{Token: r.Lease.Token, Proof: someProof, AcquiredAt: r.Lease.AcquiredAt, Waited: true}
 	return true, nil
 }
 
@@ -317,3 +317,6 @@ func (s *memSession) Info() leases.Info     { return leases.Info{} }
 func (s *memSession) Done() <-chan struct{} { return s.done }
 func (s *memSession) Err() error            { return nil }
 func (s *memSession) Close() error          { return nil }
+
+// someProof accompanies every grant.
+var someProof = leases.Proof{8}

@@ -102,19 +102,19 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			response: &coorddv1.AcquireResponse{
 				Name: `a/b:c dü"`, Session: session, Attempt: attempt, Token: token, TtlMs: 15000, AcquiredAtUnixMs: 1767225600000, Waited: true,
 			},
-			responseJSON: `{"name":"a/b:c dü\"","session":"` + session + `","attempt":"` + attempt + `","token":` + tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true}`,
+			responseJSON: `{"name":"a/b:c dü\"","session":"` + session + `","attempt":"` + attempt + `","token":` + tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true,"proof":""}`,
 		},
 		{
 			name: "acquire, minimal", method: "POST", path: "/v1/acquire", body: `{"name":"a","ttl_ms":1000}`,
 			want:         &coorddv1.AcquireRequest{Name: "a", TtlMs: 1000},
 			response:     &coorddv1.AcquireResponse{Name: "a", Token: 1},
-			responseJSON: `{"name":"a","session":"","attempt":"","token":"1","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false}`,
+			responseJSON: `{"name":"a","session":"","attempt":"","token":"1","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
 		},
 		{
 			name: "acquire, camelCase names", method: "POST", path: "/v1/acquire", body: `{"name":"a","ttlMs":1000,"waitMs":"7"}`,
 			want:         &coorddv1.AcquireRequest{Name: "a", TtlMs: 1000, WaitMs: 7},
 			response:     &coorddv1.AcquireResponse{},
-			responseJSON: `{"name":"","session":"","attempt":"","token":"0","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false}`,
+			responseJSON: `{"name":"","session":"","attempt":"","token":"0","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
 		},
 		{
 			name: "withdraw", method: "POST", path: "/v1/withdraw", body: `{"name":"a","session":"` + session + `","attempt":"` + attempt + `"}`,

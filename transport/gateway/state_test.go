@@ -33,10 +33,10 @@ func (t *memCheckpoints) Put(_ context.Context, p checkpoints.Put, want peers.Co
 	return peers.Receipt{Dot: v.Dot, Context: p.Next(v.Dot), Confirmed: want}, nil
 }
 
-func (t *memCheckpoints) Drop(_ context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
+func (t *memCheckpoints) Drop(_ context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return peers.Receipt{Context: checkpoints.NewView(k, t.store.State(k)).Context, Confirmed: want}, t.store.Drop(k, dots...)
+	return peers.Receipt{Context: checkpoints.NewView(d.Key, t.store.State(d.Key)).Context, Confirmed: want}, t.store.Drop(d.Key, d.Dots...)
 }
 
 func (t *memCheckpoints) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {

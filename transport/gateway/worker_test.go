@@ -212,7 +212,7 @@ func TestWorkerKeepsTokenAcrossTakeovers(t *testing.T) {
 	held, _ := b.table.Get("nightly")
 	got := b.reclaimed[0]
 	b.mu.Unlock()
-	if got.Name != held.Name || got.Token != held.Token || got.TTL != held.TTL || got.AcquiredAt.UnixMilli() != held.AcquiredAt.UnixMilli() {
+	if got.Name != held.Name || got.Token != held.Token || got.Proof != someProof || got.TTL != held.TTL || got.AcquiredAt.UnixMilli() != held.AcquiredAt.UnixMilli() {
 		t.Errorf("got %+v reclaimed, want what was granted: %+v", got, held)
 	}
 	w.expectExit(t, 0, "")

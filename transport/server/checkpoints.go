@@ -11,7 +11,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
-	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -75,26 +74,10 @@ func (s *checkpointService) PutCheckpoint(ctx context.Context, r *coorddv1.PutCh
 
 func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.ResolveCheckpointRequest) (*coorddv1.ResolveCheckpointResponse, error) {
 	resp := &coorddv1.ResolveCheckpointResponse{}
-	k := checkpoints.Key{Lease: r.Lease, Name: r.Key}
-	err := checkpoints.ValidateKey(k)
-	var dots []vclock.Dot
-	for _, text := range r.Drop {
-		d, parseErr := wire.FromDot("drop", text)
-		if parseErr != nil && err == nil {
-			err = parseErr
-		}
-		dots = append(dots, d)
-	}
-	want, parseErr := wire.FromConfirmation(r.Confirm)
-	if err == nil {
-		err = parseErr
-	}
-	if err == nil && len(dots) == 0 {
-		err = &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of the winner's siblings"}
-	}
+	d, want, err := wire.FromResolveRequest(r)
 	if err == nil {
 		err = s.write(ctx, func(ctx context.Context) error {
-			r, err := s.backend.Drop(ctx, k, dots, want)
+			r, err := s.backend.Drop(ctx, d, want)
 			resp.Receipt = wire.ToReceipt(r)
 			return s.redirectIfClosing(err)
 		})

@@ -66,7 +66,7 @@ func ttlErrorInMillis(err error, ttl uint32, more string) error {
 func toAcquireResponse(a unaryAcquire, g leases.Grant) *coorddv1.AcquireResponse {
 	return &coorddv1.AcquireResponse{
 		Name: a.request.Name, Session: a.session.String(), Attempt: a.request.Attempt.String(), Token: uint64(g.Token), TtlMs: wire.MillisUp(a.request.TTL),
-		AcquiredAtUnixMs: wire.ToUnixMillis(g.AcquiredAt), Waited: g.Waited,
+		AcquiredAtUnixMs: wire.ToUnixMillis(g.AcquiredAt), Waited: g.Waited, Proof: g.Proof.String(),
 	}
 }
 
@@ -108,6 +108,9 @@ func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRe
 	lease, err := wire.FromReclaimLease(&coorddv1.ReclaimLease{
 		Lease: &coorddv1.LeaseRef{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
 	})
+	if err == nil {
+		lease.Proof, err = wire.ParseProof(r.Proof)
+	}
 	return session, lease, ttlErrorInMillis(err, r.TtlMs, "as returned by the acquire")
 }
 

@@ -28,8 +28,9 @@ type Backend interface {
 	// and then for each change. Rapid changes to a key may be coalesced. It runs until ctx is done
 	// or on returns an error, and never returns nil.
 	Watch(ctx context.Context, prefix string, on func(*View) error) error
-	// Drop removes versions that conflict with the winner.
-	Drop(ctx context.Context, k Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error)
+	// Drop removes versions that conflict with the winner. Like Put, it needs the lease's newest
+	// token and its proof.
+	Drop(ctx context.Context, d Drop, want peers.Confirmation) (peers.Receipt, error)
 }
 
 // ReadRequest holds the options for Get.

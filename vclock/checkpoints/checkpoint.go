@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 )
@@ -87,6 +88,7 @@ func NewView(k Key, s State) View {
 type Put struct {
 	Key     Key
 	Token   tokens.Token
+	Proof   leases.Proof // from the grant of Token; never stored
 	Writer  Writer
 	N       uint64
 	Delete  bool
@@ -97,6 +99,14 @@ type Put struct {
 
 // Next returns the context for the writer's next Put, given the dot assigned to p.
 func (p Put) Next(dot vclock.Dot) vclock.Context { return p.Context.Union(vclock.Dots(dot)) }
+
+// Drop is a request to remove versions that conflict with the winner.
+type Drop struct {
+	Key   Key
+	Token tokens.Token
+	Proof leases.Proof // from the grant of Token
+	Dots  []vclock.Dot
+}
 
 // ReadResult is the response to a read.
 type ReadResult struct {

@@ -4,7 +4,7 @@
  * By default the model follows the specification. Each mutation (-DM_x) disables or weakens one
  * rule, and the comment next to it describes the faulty behavior. WITHDRAW, TRANSFER and BREAK
  * enable those requests. COOL enables release with a cooldown, which is not part of the protocol
- * (S50).
+ * (S50). FORGE adds a client that reclaims with tokens it was never granted (S80).
  *
  * Time works as in authority.pml. The authority is the atomic table of delegation.pml, with one
  * name. A leader change loses the deadlines, waiters and other leader state. The deposed leader may
@@ -118,6 +118,13 @@ hidden byte x, y, z; hidden int u;
 #else
 #define MATCH(c,a) (th == c && ta == a)
 #endif
+#ifdef M_NOPROOF                   /* a reclaim needs no proof of the grant (S80) */
+#define PROVES(t) 1
+#elif defined(M_PROOFNAME)         /* a proof covers the name but not the token (S81) */
+#define PROVES(t) (fp != 0)
+#else
+#define PROVES(t) (fp == t)
+#endif
 #ifdef M_W4
 #define W4 TTL
 #else
@@ -151,7 +158,7 @@ hidden byte x, y, z; hidden int u;
 #define FALL 1
 bit  mode; byte ep = 1, ctr = 1, gb = GRANTS;
 bit  gd = 1, closed; byte gr;      /* fallback */
-byte th, tt, ta;                   /* holder (0 none, 3 cooldown), token, attempt */
+byte th, tt, ta;                   /* holder (0 none, 3 cooldown, 4 forger), token, attempt */
 bit  co, br;                       /* in cooldown, broken */
 byte ddl; bit unc;                 /* leader: deadline; the grant waited and is unconfirmed */
 byte wc[2], wa[2];                 /* leader: wait queue (client, attempt) */
@@ -446,6 +453,31 @@ end: do
   od
 }
 
+#ifdef FORGE
+/* The forger sees every token, but no other client's session or proof. It may once acquire and
+ * release the name, and keeps that proof. Replaying it revives the forger's own lease, so I5 is not
+ * asserted for it. It must never displace the holder or keep it from reclaiming.
+ */
+byte fp;                           /* the token for which the forger has a proof */
+#define MAYFORGE(t) (mode == FALL && !closed && t > 0 && t < ep*8 && PROVES(t) && (th == 0 || tt < t))
+inline forge(T_) {
+  nolease(); th = 4; tt = T_; ddl = TTL; og = ddl;
+  I4(!(valid[1] && tk[1] <= tt) && !(valid[2] && tk[2] <= tt))
+}
+proctype forger() {
+end: do
+  :: d_step { fp == 0 && MAYGRANT && th == 0 && wc[0] == 0 && gb -> grant(4, 0, TTL, 0); fp = tt; nolease() }
+  :: d_step { MAYFORGE(fp) -> forge(fp) }
+  :: d_step { MAYFORGE(lasttok) -> forge(lasttok) }
+  :: d_step { MAYFORGE(lasttok+1) -> forge(lasttok+1) }
+  :: d_step { th == 4 -> nolease() }
+  od
+}
+#define FORGER run forger()
+#else
+#define FORGER skip
+#endif
+
 inline age(C_) {
   DEC(fa[C_]);
   if :: valid[C_] == 1 -> idle(C_) :: valid[C_] > 1 -> valid[C_]-- :: else fi;
@@ -470,4 +502,4 @@ end: do
        age(1); age(2); old(1); old(0); old(3); old(2); norm(1); norm(2) }
   od
 }
-init { atomic { run table(); run wire(0,1); run wire(1,1); run wire(2,2); run wire(3,2); run client(1); run client(2); run clock() } }
+init { atomic { run table(); run wire(0,1); run wire(1,1); run wire(2,2); run wire(3,2); run client(1); run client(2); run clock(); FORGER } }

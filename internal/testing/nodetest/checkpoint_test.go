@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
@@ -39,9 +40,11 @@ func withArbiter(c Config) Config {
 	return c
 }
 
-// writer tracks the causal context of its writes, as a client does.
+// writer tracks the causal context of its writes, as a client does. It has the cluster's proof key,
+// so that it can test made-up tokens.
 type writer struct {
 	c       *Cluster
+	signer  *proof.Signer
 	id      checkpoints.Writer
 	n       uint64
 	context vclock.Context
@@ -49,7 +52,7 @@ type writer struct {
 }
 
 func (c *Cluster) writer(id byte) *writer {
-	return &writer{c: c, id: checkpoints.Writer{15: id}}
+	return &writer{c: c, signer: c.proofKey().Signer(), id: checkpoints.Writer{15: id}}
 }
 
 // put saves data through node at, with a timeout of wait.
@@ -66,6 +69,7 @@ func (w *writer) delete(at int, token tokens.Token, want peers.Confirmation) err
 func (w *writer) save(at int, p checkpoints.Put, want peers.Confirmation, wait time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), wait)
 	defer cancel()
+	p.Proof = w.signer.Sign(leases.Ref{Name: p.Key.Lease, Token: p.Token})
 	r, err := w.c.Node(at).Checkpoints().Put(ctx, p, want)
 	w.c.Logf("put at %s: %q with token %v, n %d: %v", w.c.Host(at), p.Data, p.Token, p.N, err)
 	var stored *peers.UnconfirmedError
@@ -204,7 +208,7 @@ func TestPartitionedCheckpointBecomesSibling(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
-		if _, err := c.Node(1).Checkpoints().Drop(ctx, job, []vclock.Dot{f.View.Others[0].Dot}, peers.All); err != nil {
+		if _, err := c.Node(1).Checkpoints().Drop(ctx, checkpoints.Drop{Key: job, Token: next.Token(), Proof: next.Proof(), Dots: []vclock.Dot{f.View.Others[0].Dot}}, peers.All); err != nil {
 			c.Violationf("resolve: %v", err)
 		}
 		c.expect("write without reading the resolution", w2.put(0, next.Token(), "four", peers.All, 5*time.Second), nil)

@@ -60,7 +60,8 @@ func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 		c := New(t, cfg)
 		root := authority.Root{
 			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 4, RaftEpoch: 4, Mode: authority.Raft, CeilingMs: 30_000,
-			Params: authority.Params{LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000},
+			ProofKey: [32]byte{1},
+			Params:   authority.Params{LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000},
 		}
 		key, data := authority.RootKey("coordd"), root.Encode()
 		if err := c.arbiter.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {

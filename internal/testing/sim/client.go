@@ -33,6 +33,7 @@ type attempt struct {
 	ttl     time.Duration
 	wait    bool
 	holder  holder.Holder
+	proof   leases.Proof
 	ended   bool // released, transferred or withdrawn, or the client has died
 	issued  bool // listed in Sim.issued
 	timerID int  // identifies the current renewal timer
@@ -61,6 +62,7 @@ type request struct {
 	session leases.ID
 	attempt leases.ID
 	token   tokens.Token
+	proof   leases.Proof
 	ttl     time.Duration
 	wait    bool
 	epoch   uint32
@@ -84,7 +86,7 @@ func (a *attempt) send(k kind, epoch uint32) {
 	c := a.c
 	r := &request{
 		kind: k, a: a, name: a.name, session: c.session, attempt: a.id, token: a.holder.Token(), ttl: a.ttl, wait: a.wait,
-		epoch: epoch, sent: c.clock(),
+		proof: a.proof, epoch: epoch, sent: c.clock(),
 	}
 	to := c.node
 	if c.chance(c.s.p.Misroute) {
@@ -143,6 +145,9 @@ func (n *node) handle(r *request) {
 func (n *node) reply(r *request, a response) {
 	s, c := n.s, r.a.c
 	s.checkRejection(n, r, a)
+	if a.grant.Token != 0 {
+		a.grant.Proof = n.root.ProofKey.Signer().Sign(leases.Ref{Name: leaseNames[r.name], Token: a.grant.Token})
+	}
 	if c.chance(s.p.Lose) || s.responsesCut[n.id][c.id] > s.now {
 		return
 	}
@@ -212,6 +217,9 @@ func (a *attempt) acquired(resp response, now clock.Instant) {
 	switch {
 	case resp.err == nil:
 		a.perform(a.holder.Granted(resp.grant, now), 0)
+		if a.holder.Token() == resp.grant.Token {
+			a.proof = resp.grant.Proof
+		}
 		if a.holder.Stage() == holder.Held {
 			a.renewAt(a.holder.SentAt().Add(a.ttl / 3))
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -150,6 +151,11 @@ func (le *fallbackLessor) handle(q *request) {
 		op.Kind = table.KindRenew
 		le.renew(q, op)
 	case reclaim:
+		if le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil && le.n.s.rules.On(rules.ReclaimProof) {
+			// A rejection, so that I4 fails if a real holder's proof is ever refused.
+			le.n.reply(q, response{err: &leases.NotHeldError{Name: op.Name, Token: op.Token}})
+			return
+		}
 		op.Kind, op.Epoch, op.TTL = table.KindReclaim, q.epoch, q.ttl
 		le.renew(q, op)
 	case release:

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -78,7 +79,8 @@ func (n *node) start() {
 	n.pausedUntil, n.parked = [classes]Time{}, [classes][]parked{}
 	n.machine = authority.New(authority.Config{
 		Name: n.name, Cluster: n.cluster, Params: n.params, RebootstrapAfter: s.rebootstrapAfter, Rules: s.rules,
-		Nonce: func() [16]byte { return nonce(n.rng) },
+		Nonce:    func() [16]byte { return nonce(n.rng) },
+		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)}, // distinct, so only the root's key works everywhere
 	})
 	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil, [classes]Time{}
 	n.fallback = newFallbackLessor(n)

@@ -32,6 +32,19 @@ func (s *Sim) servesFallback(i int) stage {
 	return when(nodeNames[i]+" serves in fallback mode", func() bool { return s.nodes[i].fallback.cfg.Epoch == s.root.Epoch })
 }
 
+// Client b reclaims a's lease with a higher token that it made up (S80).
+func reclaimProof(s *Sim) {
+	ttl := 5 * s.lease
+	s.script(stages(
+		s.settled(0),
+		s.gets(a, x, 0, ttl),
+		s.takeover(),
+		s.reclaims(a, x, 1),
+		s.forgesReclaim(b, x, 1, tokens.New(1, 1000), ttl),
+		s.wait(s.lease/10),
+	)...)
+}
+
 // Client a reclaims with a token of the current epoch that has not been issued yet (S14).
 func reclaimEarlier(s *Sim) {
 	s.script(stages(

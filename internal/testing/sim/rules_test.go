@@ -76,8 +76,10 @@ var ruleCases = []ruleCase{
 	{"Sealing", "F2", rules.Sealing, "I2", random("imports", 6), nil},
 	{"ExportCurrent", "S12", rules.ExportCurrent, "I5", random("mixed", 13), nil},
 	{"ReclaimEpoch", "S13", rules.ReclaimEpoch, "I5", scripted(reclaimEpoch), nil},
-	{"ReclaimEarlier", "S14", rules.ReclaimEarlier, "I3", scripted(reclaimEarlier), nil},
-	{"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2", schedule{script: reclaimCeiling, seed: 1}, nil},
+	{"ReclaimProof", "S80", rules.ReclaimProof, "I2", scripted(reclaimProof), nil},
+	// ReclaimProof would mask the next two rules, whose scripts forge a token.
+	{"ReclaimEarlier", "S14", rules.ReclaimEarlier, "I3", scripted(reclaimEarlier), []rules.Rule{rules.ReclaimProof}},
+	{"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2", schedule{script: reclaimCeiling, seed: 1}, []rules.Rule{rules.ReclaimProof}},
 	{"ReclaimHigher", "S14", rules.ReclaimHigher, "I5", scripted(reclaimHigher), nil},
 	{"ReclaimAgain", "S57", rules.ReclaimAgain, "I4", scripted(reclaimAgain), nil},
 	{"ImportGreater", "S16", rules.ImportGreater, "I2", scripted(importGreater), nil},

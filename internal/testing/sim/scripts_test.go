@@ -376,6 +376,7 @@ func (s *Sim) delayedReclaim(client, name int, epoch uint32) *request {
 	at := s.clients[client].attempts[name]
 	return &request{
 		kind: reclaim, a: at, name: name, session: at.c.session, attempt: at.id, token: at.holder.Token(), ttl: at.ttl, epoch: epoch, sent: at.c.clock(),
+		proof: at.proof,
 	}
 }
 

@@ -274,7 +274,7 @@ func TestReclaimRenewsInRaftMode(t *testing.T) {
 				{Ref: q.held(), TTL: time.Minute},
 				{Ref: leases.Ref{Name: "x", Token: q.grant.Token + 1}, TTL: time.Minute},
 			}
-			errs, err := q.holder.Reclaim(t.Context(), 7, requested)
+			errs, err := q.holder.Reclaim(t.Context(), 7, withProofs(requested))
 			if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrNotHeld) {
 				t.Errorf("got %v, %v, want the first renewed, the second rejected", errs, err)
 			}

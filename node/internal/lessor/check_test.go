@@ -130,7 +130,7 @@ func TestCheckDuringGracePeriod(t *testing.T) {
 		checkInGrace(1)
 		checkToken(t, le, "x", tokens.New(fallbackEpoch, 4), leases.TokenNeverIssued, 0)
 		checkToken(t, le, "x", tokens.Max, leases.TokenNeverIssued, 0)
-		if errs, err := s.Reclaim(t.Context(), fallbackEpoch, []leases.ReclaimRequest{{Ref: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
+		if errs, err := s.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
 		checkToken(t, le, "x", old.Token, leases.TokenHeld, old.Token)
@@ -187,7 +187,7 @@ func TestCheckRejectsReadFromGracePeriod(t *testing.T) {
 			got <- result{c, err}
 		}()
 		synctest.Wait()
-		if errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch, []leases.ReclaimRequest{{Ref: old, TTL: time.Minute}}); err != nil || errs[0] != nil {
+		if errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
 		replicator.Serve(epochConfig(true))

@@ -202,6 +202,23 @@ func TestFallbackLeaseExpires(t *testing.T) {
 	}
 }
 
+func TestForgedReclaimsDoNotAffectTheirBatch(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 1, false)
+		held := leases.Ref{Name: "x", Token: tokens.New(fallbackEpoch-1, 7)}
+		valid := withProofs([]leases.ReclaimRequest{{Ref: held, TTL: time.Minute}})[0]
+		forged := valid
+		forged.Token += 1000
+		errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch, []leases.ReclaimRequest{forged, valid, forged})
+		if err != nil || !errors.Is(errs[0], leases.ErrInvalid) || errs[1] != nil || !errors.Is(errs[2], leases.ErrInvalid) {
+			t.Errorf("got %v, %v, want only the second reclaimed", errs, err)
+		}
+		if st, err := f.nodes[0].Get(t.Context(), "x"); err != nil || st.Token != held.Token {
+			t.Errorf("got %+v, %v, want token %v", st, err, held.Token)
+		}
+	})
+}
+
 // During a grace period waiters stay queued and other acquires fail. Reclaims and releases succeed.
 func TestGracePeriodBlocksNewGrants(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
@@ -259,7 +276,7 @@ func TestGracePeriodBlocksNewGrants(t *testing.T) {
 			{Ref: leases.Ref{Name: "too long", Token: old.Token}, TTL: 2 * time.Minute},
 			{Ref: leases.Ref{Name: "too new", Token: tokens.New(fallbackEpoch, 1)}, TTL: time.Minute},
 		}
-		errs, err = s.Reclaim(t.Context(), fallbackEpoch, requested)
+		errs, err = s.Reclaim(t.Context(), fallbackEpoch, withProofs(requested))
 		if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrInvalid) || !errors.Is(errs[2], leases.ErrNotHeld) {
 			t.Fatalf("reclaim: got %v, %v, want the first reclaimed, the others rejected", errs, err)
 		}
@@ -353,7 +370,7 @@ func TestTransferInFallback(t *testing.T) {
 				var held leases.Ref
 				if c.grace {
 					held = leases.Ref{Name: "x", Token: tokens.New(fallbackEpoch-1, 7)}
-					if errs, err := holder.Reclaim(t.Context(), fallbackEpoch, []leases.ReclaimRequest{{Ref: held, TTL: time.Minute}}); err != nil || errs[0] != nil {
+					if errs, err := holder.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: held, TTL: time.Minute}})); err != nil || errs[0] != nil {
 						t.Fatal(errs, err)
 					}
 				} else {

@@ -15,6 +15,7 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -41,6 +42,7 @@ type Lessor struct {
 	withdrawn withdrawals
 	grace     gracePeriod
 	draining  drainState
+	signer    *proof.Signer
 }
 
 // Config holds the settings common to both modes.
@@ -52,6 +54,8 @@ type Config struct {
 	Rules   rules.Set
 	Metrics *Metrics
 	Log     *slog.Logger
+
+	ProofKey proof.Key // signs grants and verifies reclaims
 }
 
 // Limits caps the number of in-flight and queued acquires.
@@ -66,6 +70,7 @@ func (le *Lessor) Init(ctx context.Context) {
 	le.ctx = ctx
 	le.queues = map[string]*waitQueue{}
 	le.ttls = ttlCounts{}
+	le.signer = le.cfg.ProofKey.Signer()
 	le.sessions = map[leases.ID]map[*session]struct{}{}
 	le.withdrawn = newWithdrawals()
 	le.positions = newPositionUpdates()
@@ -166,13 +171,32 @@ func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Re
 	return le.replicator.renew(ctx, session, held)
 }
 
+// reclaim passes on only the requests with a valid proof, because the replicator may have no record
+// to check them against (S80).
 func (le *Lessor) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	for _, c := range held {
+	results := make([]error, len(held))
+	var proven []leases.ReclaimRequest
+	for i, c := range held {
 		if err := c.Validate(); err != nil {
 			return nil, err
 		}
+		if le.cfg.Rules.On(rules.ReclaimProof) {
+			results[i] = le.cfg.ProofKey.Verify(c.Ref, c.Proof)
+		}
+		if results[i] == nil {
+			proven = append(proven, c)
+		}
 	}
-	return le.replicator.reclaim(ctx, session, epoch, held)
+	reclaimed, err := le.replicator.reclaim(ctx, session, epoch, proven)
+	if err != nil {
+		return nil, err
+	}
+	for i := range results {
+		if results[i] == nil {
+			results[i], reclaimed = reclaimed[0], reclaimed[1:]
+		}
+	}
+	return results, nil
 }
 
 func (le *Lessor) release(ctx context.Context, session leases.ID, h leases.Ref) error {

@@ -19,6 +19,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
@@ -159,7 +160,8 @@ func startLessorWith(t *testing.T, change func(*Config, *RaftConfig)) (*Lessor, 
 
 func testConfig(c clock.Clock) Config {
 	return Config{
-		Node: "n1", Clock: c, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(&metrics.Set{}),
+		ProofKey: testKey,
+		Node:     "n1", Clock: c, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(&metrics.Set{}),
 		Limits: Limits{Inflight: 100, Waiters: 100, WaitersPerName: 100},
 	}
 }
@@ -518,4 +520,14 @@ func TestRenewalBeforeDeadlineIsTracked(t *testing.T) {
 			t.Errorf("retry: got %v, %v", errs, err)
 		}
 	})
+}
+
+var testKey = proof.Key{1}
+
+// withProofs gives each request the proof that its grant would have had.
+func withProofs(requests []leases.ReclaimRequest) []leases.ReclaimRequest {
+	for i, r := range requests {
+		requests[i].Proof = testKey.Signer().Sign(r.Ref)
+	}
+	return requests
 }

@@ -475,5 +475,5 @@ func (le *Lessor) grant(c *pendingAcquire, r table.Result) leases.Grant {
 		le.cfg.Metrics.grants.Inc()
 	}
 	waited := c.waited || le.replicator.unconfirmed(r.Lease)
-	return leases.Grant{Token: r.Lease.Token, AcquiredAt: r.Lease.AcquiredAt, Waited: waited}
+	return leases.Grant{Token: r.Lease.Token, Proof: le.signer.Sign(r.Lease.Ref()), AcquiredAt: r.Lease.AcquiredAt, Waited: waited}
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -79,10 +78,7 @@ func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 	if err := checkpoints.ValidateKey(p.Key); err != nil {
 		return peers.Receipt{}, err
 	}
-	if p.Token == 0 || p.Token > tokens.Max {
-		return peers.Receipt{}, &leases.InvalidError{Field: "token", Value: fmt.Sprint(uint64(p.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max))}
-	}
-	if err := s.cfg.Tokens.Verify(ctx, p.Key.Lease, p.Token); err != nil {
+	if err := s.cfg.Tokens.Verify(ctx, p.Key.Lease, p.Token, p.Proof); err != nil {
 		s.cfg.Journal.RecordRejected(p, err)
 		return peers.Receipt{}, err
 	}
@@ -94,11 +90,14 @@ func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 }
 
 // Drop implements checkpoints.Backend.
-func (s checkpointBackend) Drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation) (peers.Receipt, error) {
-	if err := checkpoints.ValidateKey(k); err != nil {
+func (s checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
+	if err := checkpoints.ValidateKey(d.Key); err != nil {
 		return peers.Receipt{}, err
 	}
-	return s.confirm(ctx, k, func(done func(peers.Receipt, error)) func() { return s.checkpoints.Drop(k, dots, want, done) })
+	if err := s.cfg.Tokens.Verify(ctx, d.Key.Lease, d.Token, d.Proof); err != nil {
+		return peers.Receipt{}, err
+	}
+	return s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() { return s.checkpoints.Drop(d.Key, d.Dots, want, done) })
 }
 
 // Get implements checkpoints.Backend.

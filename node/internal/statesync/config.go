@@ -53,8 +53,9 @@ type Membership interface {
 // TokenVerifier checks the fencing tokens of checkpoint writes.
 type TokenVerifier interface {
 	// Verify returns nil if token is the lease's newest grant, a *checkpoints.StaleError if it is
-	// not, and leases.ErrUnavailable if that cannot be determined now.
-	Verify(ctx context.Context, lease string, token tokens.Token) error
+	// not, and leases.ErrUnavailable if that cannot be determined now. It returns leases.ErrInvalid
+	// if the token is out of range or the proof is wrong.
+	Verify(ctx context.Context, lease string, token tokens.Token, proof leases.Proof) error
 	// Issued reports whether the local lease table has reached token. It must not call the Syncer.
 	Issued(token tokens.Token) bool
 	// NewestEpoch returns the highest epoch that the node has seen.

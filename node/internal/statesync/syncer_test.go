@@ -39,15 +39,17 @@ func (*fakeNode) Members() []peers.Member {
 	return []peers.Member{{ID: "n1.1", Name: "n1"}, {ID: "n2.1", Name: "n2"}}
 }
 
-func (n *fakeNode) AddressOf(id string) string                       { return n.addresses[id] }
-func (n *fakeNode) Hint(m identity.Member)                           { n.hints = append(n.hints, m) }
-func (n *fakeNode) GossipSeeds() []string                            { return n.seeds }
-func (*fakeNode) Verify(context.Context, string, tokens.Token) error { return nil }
-func (*fakeNode) Issued(tokens.Token) bool                           { return false }
-func (*fakeNode) NewestEpoch() uint32                                { return 1 }
-func (*fakeNode) ObserveEpoch(uint32)                                {}
-func (*fakeNode) RecordRejected(checkpoints.Put, error)              {}
-func (*fakeNode) Flush()                                             {}
+func (n *fakeNode) AddressOf(id string) string { return n.addresses[id] }
+
+func (n *fakeNode) Hint(m identity.Member) { n.hints = append(n.hints, m) }
+
+func (n *fakeNode) GossipSeeds() []string                                          { return n.seeds }
+func (*fakeNode) Verify(context.Context, string, tokens.Token, leases.Proof) error { return nil }
+func (*fakeNode) Issued(tokens.Token) bool                                         { return false }
+func (*fakeNode) NewestEpoch() uint32                                              { return 1 }
+func (*fakeNode) ObserveEpoch(uint32)                                              {}
+func (*fakeNode) RecordRejected(checkpoints.Put, error)                            {}
+func (*fakeNode) Flush()                                                           {}
 
 func newSyncer(t *testing.T, n *fakeNode) *Syncer {
 	return New(t.Context(), Config{

@@ -160,7 +160,7 @@ func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
 func ToPutRequest(p checkpoints.Put, want peers.Confirmation) *coorddv1.PutCheckpointRequest {
 	return &coorddv1.PutCheckpointRequest{
 		Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Writer: leases.ID(p.Writer).String(), N: p.N, Delete: p.Delete, Data: p.Data,
-		Context: ToContext(p.Context), Confirm: ToConfirmation(want), ReadToken: uint64(p.Read),
+		Context: ToContext(p.Context), Confirm: ToConfirmation(want), ReadToken: uint64(p.Read), Proof: p.Proof.String(),
 	}
 }
 
@@ -174,11 +174,44 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 		return p, want, err
 	}
 	p.Writer = checkpoints.Writer(writer)
+	if p.Proof, err = ParseProof(r.Proof); err != nil {
+		return p, want, err
+	}
 	if p.Context, err = FromContext("context", r.Context); err != nil {
 		return p, want, err
 	}
 	want, err = FromConfirmation(r.Confirm)
 	return p, want, err
+}
+
+func ToResolveRequest(d checkpoints.Drop, want peers.Confirmation) *coorddv1.ResolveCheckpointRequest {
+	r := &coorddv1.ResolveCheckpointRequest{Lease: d.Key.Lease, Key: d.Key.Name, Token: uint64(d.Token), Proof: d.Proof.String(), Confirm: ToConfirmation(want)}
+	for _, dot := range d.Dots {
+		r.Drop = append(r.Drop, dot.String())
+	}
+	return r
+}
+
+func FromResolveRequest(r *coorddv1.ResolveCheckpointRequest) (d checkpoints.Drop, want peers.Confirmation, err error) {
+	d = checkpoints.Drop{Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token)}
+	if err = checkpoints.ValidateKey(d.Key); err != nil {
+		return d, want, err
+	}
+	if len(r.Drop) == 0 {
+		return d, want, &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of the winner's siblings"}
+	}
+	for _, text := range r.Drop {
+		dot, err := FromDot("drop", text)
+		if err != nil {
+			return d, want, err
+		}
+		d.Dots = append(d.Dots, dot)
+	}
+	if d.Proof, err = ParseProof(r.Proof); err != nil {
+		return d, want, err
+	}
+	want, err = FromConfirmation(r.Confirm)
+	return d, want, err
 }
 
 // ToListEntry omits the data.

@@ -122,14 +122,35 @@ func ValidateSuccessor(to leases.ID) error {
 }
 
 func ToGranted(g leases.Grant) *coorddv1.Granted {
-	return &coorddv1.Granted{Token: uint64(g.Token), AcquiredAtUnixMs: ToUnixMillis(g.AcquiredAt), Waited: g.Waited}
+	m := &struct { // one allocation for both
+		granted coorddv1.Granted
+		proof   leases.Proof
+	}{proof: g.Proof}
+	m.granted = coorddv1.Granted{Token: uint64(g.Token), Proof: m.proof[:], AcquiredAtUnixMs: ToUnixMillis(g.AcquiredAt), Waited: g.Waited}
+	return &m.granted
 }
 
 func FromGranted(g *coorddv1.Granted) (leases.Grant, error) {
 	if g.GetToken() == 0 || g.GetToken() > uint64(tokens.Max) {
 		return leases.Grant{}, fmt.Errorf("%w: acquire response has no valid token", leases.ErrUnknownOutcome)
 	}
-	return leases.Grant{Token: tokens.Token(g.Token), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs), Waited: g.Waited}, nil
+	return leases.Grant{Token: tokens.Token(g.Token), Proof: fromProof(g.Proof), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs), Waited: g.Waited}, nil
+}
+
+// fromProof treats a proof of the wrong length as unset, which no node accepts.
+func fromProof(b []byte) (p leases.Proof) {
+	if len(b) == len(p) {
+		p = leases.Proof(b)
+	}
+	return p
+}
+
+// ParseProof treats an empty string as an unset proof, which no node accepts.
+func ParseProof(s string) (leases.Proof, error) {
+	if s == "" {
+		return leases.Proof{}, nil
+	}
+	return leases.ParseProof(s)
 }
 
 func ToOpened(i leases.Info) *coorddv1.Opened {

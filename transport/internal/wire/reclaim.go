@@ -36,6 +36,7 @@ func ValidateReclaimEpoch(epoch uint32) error {
 func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.ReclaimLease {
 	return &coorddv1.ReclaimLease{
 		Lease: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
+		Proof: c.Proof[:],
 	}
 }
 
@@ -43,6 +44,7 @@ func FromReclaimLease(c *coorddv1.ReclaimLease) (leases.ReclaimRequest, error) {
 	lease := leases.ReclaimRequest{
 		Ref: leases.Ref{Name: c.GetLease().GetName(), Token: tokens.Token(c.GetLease().GetToken())},
 		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
+		Proof: fromProof(c.GetProof()),
 	}
 	return lease, ValidateReclaim(lease)
 }

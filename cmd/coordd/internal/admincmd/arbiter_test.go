@@ -47,8 +47,9 @@ func (r *registers) root(change func(*authority.Root)) {
 	at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	root := authority.Root{
 		Cluster: r.cluster, Epoch: 8, RaftEpoch: 7, Mode: authority.Fallback, Group: leases.ID{0: 3, 15: 4},
-		Params: authority.Params{LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 4, Bytes: 1024}, MinGraceMs: 30000},
-		Owner:  authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,
+		ProofKey: [32]byte{1},
+		Params:   authority.Params{LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 4, Bytes: 1024}, MinGraceMs: 30000},
+		Owner:    authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,
 		Members: []authority.Member{
 			{Name: "n1", ServerID: "n1.0a0b", Address: "10.0.0.1:7420"},
 			{Name: "n2", ServerID: "n2.0c0d", Address: "10.0.0.2:7420"},

@@ -188,7 +188,7 @@ func (c *Choice) Set(s string) error {
 	return nil
 }
 
-// IDFlag is a session or attempt ID. Zero means unset.
+// IDFlag is a session ID, attempt ID or proof. Zero means unset.
 type IDFlag leases.ID
 
 func (i *IDFlag) Type() string { return "id" }

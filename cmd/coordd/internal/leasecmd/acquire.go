@@ -310,6 +310,7 @@ func (a *acquirer) view(g leases.Grant) AcquiredView {
 	return AcquiredView{
 		Ref:        leases.Ref{Name: a.request.Name, Token: g.Token},
 		Session:    a.session,
+		Proof:      g.Proof.String(),
 		Attempt:    a.request.Attempt,
 		TTLMS:      uint32(a.request.TTL / time.Millisecond),
 		ValidMS:    max(a.deadline.Sub(clock.System().Now()), 0).Milliseconds(),
@@ -322,6 +323,7 @@ func (a *acquirer) view(g leases.Grant) AcquiredView {
 type AcquiredView struct {
 	leases.Ref
 	Session    leases.ID  `json:"session"`
+	Proof      string     `json:"proof"`
 	Attempt    leases.ID  `json:"attempt"`
 	TTLMS      uint32     `json:"ttl_ms"`
 	ValidMS    int64      `json:"valid_ms"`
@@ -334,6 +336,7 @@ func (v AcquiredView) WriteText(w io.Writer) {
 		"lease", v.Name,
 		"session", v.Session.String(),
 		"token", v.Token.String(),
+		"proof", v.Proof,
 		"attempt", v.Attempt.String(),
 		"valid for", fmt.Sprintf("%v unless renewed (TTL %v)", time.Duration(v.ValidMS)*time.Millisecond, cli.Milliseconds(v.TTLMS)))
 }
@@ -343,4 +346,5 @@ func (v AcquiredView) WriteShell(w io.Writer) {
 	fmt.Fprintf(w, "export COORDD_LEASE=%s\n", cli.ShellQuote(v.Name))
 	fmt.Fprintf(w, "export %s=%v\n", cli.EnvName("session"), v.Session)
 	fmt.Fprintf(w, "export %s=%v\n", cli.EnvName("token"), v.Token)
+	fmt.Fprintf(w, "export %s=%v\n", cli.EnvName("proof"), v.Proof)
 }

@@ -24,7 +24,7 @@ func NewLease() *cobra.Command {
 		Long: `Manages leases step by step, for scripts. You must renew a lease yourself, using
 its session and token. To run one command under a lease, use coordd run instead.`,
 		Example: `  vars=$(coordd lease acquire nightly --ttl 1m -o shell) || exit
-  eval "$vars"                                # COORDD_SESSION, COORDD_FENCING_TOKEN
+  eval "$vars"                                # sets the session, token and proof
   ./first-step && coordd lease renew nightly && ./second-step
   coordd lease release nightly`,
 		DisableFlagsInUseLine: true,
@@ -64,6 +64,7 @@ func newLeaseRenew() *cobra.Command {
 		h          holderFlags
 		out        cli.Output
 		reclaim    time.Duration
+		proof      cli.IDFlag
 		label      string
 		attributes string
 	)
@@ -85,9 +86,12 @@ elapsed since your last successful renewal began.`,
 			}
 			r := renewal{held: held}
 			if reclaim != 0 {
-				r.reclaim = &leases.ReclaimRequest{Ref: held, TTL: reclaim, Owner: parentOwner(label), Attributes: []byte(attributes)}
+				r.reclaim = &leases.ReclaimRequest{Ref: held, Proof: leases.Proof(proof), TTL: reclaim, Owner: parentOwner(label), Attributes: []byte(attributes)}
 				if err := r.reclaim.Validate(); err != nil {
 					return err
+				}
+				if r.reclaim.Proof.IsZero() {
+					return cli.Usagef("--proof (or %s) is required with --reclaim: pass the value that coordd lease acquire printed", cli.EnvName("proof"))
 				}
 			}
 			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), r.call)
@@ -105,6 +109,7 @@ elapsed since your last successful renewal began.`,
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().DurationVar(&reclaim, "reclaim", 0, "after a takeover, reclaim the lease with this original TTL")
+	cmd.Flags().Var(&proof, "proof", "`proof` from lease acquire, for --reclaim")
 	cmd.Flags().StringVar(&label, "label", defaultLabel, "original label `text`, for --reclaim")
 	cmd.Flags().StringVar(&attributes, "attributes", "", "original attributes `text`, for --reclaim")
 	h.register(cmd.Flags())

@@ -343,10 +343,11 @@ func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 
 func TestShellOutputIsQuoted(t *testing.T) {
 	var b bytes.Buffer
-	AcquiredView{Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Attempt: leases.ID{2}}.WriteShell(&b)
+	AcquiredView{Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Proof: "03", Attempt: leases.ID{2}}.WriteShell(&b)
 	const want = `export COORDD_LEASE='it'\''s $HOME'
 export COORDD_SESSION=01000000000000000000000000000000
 export COORDD_FENCING_TOKEN=4294967297
+export COORDD_PROOF=03
 `
 	if b.String() != want {
 		t.Errorf("got %s, want %s", b.String(), want)
@@ -524,7 +525,8 @@ func TestLeaseOutput(t *testing.T) {
 		{"queue", viewQueue("nightly", []leases.Waiter{{Position: 1, Attempt: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}})},
 		{"queue-empty", viewQueue("nightly", nil)},
 		{"acquired", AcquiredView{
-			Ref: leases.Ref{Name: "nightly", Token: 4294967298}, Session: leases.ID{1}, Attempt: leases.ID{2},
+			Proof: leases.Proof{3}.String(),
+			Ref:   leases.Ref{Name: "nightly", Token: 4294967298}, Session: leases.ID{1}, Attempt: leases.ID{2},
 			TTLMS: 15000, ValidMS: 14850, AcquiredAt: new(held.AcquiredAt.UTC()),
 		}},
 		{"broken", BrokenView{Ref: leases.Ref{Name: "nightly", Token: 4294967298}, MaxRemainingMS: 12345}},

@@ -13,7 +13,6 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -82,7 +81,7 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 		return nil, nil
 	}
 	sig, err := j.interruptible(lease.Context(), func(ctx context.Context) (err error) {
-		s, err = j.openSaver(ctx, c, lease.Token())
+		s, err = j.openSaver(ctx, c, lease)
 		return err
 	})
 	switch {
@@ -96,14 +95,14 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 	return s, nil
 }
 
-func (j *job) openSaver(ctx context.Context, c *client.Client, token tokens.Token) (*saver, error) {
+func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lease) (*saver, error) {
 	dir, err := savedir.Open(j.dir.path)
 	if err != nil {
 		return nil, cli.Exit(cli.ExitUsage, err)
 	}
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {
-		err = s.restore(ctx, c, token)
+		err = s.restore(ctx, c, lease.Token(), lease.Proof())
 	}
 	if err != nil {
 		s.close()

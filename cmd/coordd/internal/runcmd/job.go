@@ -221,6 +221,7 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 		Env: append(os.Environ(),
 			"COORDD_LEASE="+j.name,
 			"COORDD_FENCING_TOKEN="+lease.Token().String(),
+			"COORDD_PROOF="+lease.Proof().String(),
 			"COORDD_ADDR="+j.conn.Addrs.String()),
 		Limits: j.limits, Deadline: lease.Deadline(),
 	})

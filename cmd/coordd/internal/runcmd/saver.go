@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -70,8 +71,8 @@ func (s *saver) lock(ctx context.Context) error {
 
 // restore replaces the directory's contents with the checkpoint. It validates the whole checkpoint
 // before it changes anything.
-func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token) error {
-	saved, err := s.open(ctx, c, token)
+func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof) error {
+	saved, err := s.open(ctx, c, token, proof)
 	if err != nil {
 		return err
 	}
@@ -102,12 +103,12 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 }
 
 // open reads the checkpoint. With --restore any, it falls back to an incomplete read.
-func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) (*client.Checkpoint, error) {
+func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof) (*client.Checkpoint, error) {
 	f := s.job.dir
 	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.Confirmation())}
 	completeCtx, cancel := cli.WithFlagTimeout(ctx, f.wait, "--restore-wait")
 	defer cancel()
-	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, opts...)
+	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, proof, opts...)
 	switch {
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err):
 		return saved, err
@@ -116,7 +117,7 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token) 
 	}
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
-	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, append(opts, client.WithAnyRead())...)
+	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, proof, append(opts, client.WithAnyRead())...)
 	if incomplete != nil { // no node responded
 		return nil, err
 	}

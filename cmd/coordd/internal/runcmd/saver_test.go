@@ -116,7 +116,7 @@ func TestSaverRestore(t *testing.T) {
 			}
 			cl := client.New(fakeCluster{of: c.stored})
 			defer cl.Close(t.Context())
-			err := s.restore(t.Context(), cl, 7)
+			err := s.restore(t.Context(), cl, 7, leases.Proof{1})
 			if got := cli.ExitCode(err); got != c.code {
 				t.Errorf("got code %d (%v), want %d", got, err, c.code)
 			}
@@ -153,7 +153,7 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		s.job.dir.restore = cli.NewChoice(restoreAny)
 		cl := client.New(fakeCluster{of: fakeCheckpoints{values: c.values, missing: c.missing}})
 		defer cl.Close(t.Context())
-		if err := s.restore(t.Context(), cl, 7); err != nil {
+		if err := s.restore(t.Context(), cl, 7, leases.Proof{1}); err != nil {
 			t.Fatal(err)
 		}
 		left, kept := dirContents(t, s.job.dir.path), dirContents(t, filepath.Join(s.job.dir.path, ".before-7"))

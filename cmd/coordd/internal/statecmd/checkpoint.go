@@ -35,10 +35,37 @@ To save a whole directory, use coordd run --checkpoint-dir.`,
 	}, newCheckpointPut(), newCheckpointGet(), newCheckpointList(), newCheckpointWatch(), newCheckpointDelete(), newCheckpointResolve())
 }
 
+// grantFlags holds the flags with which a command acts for a lease's holder.
+type grantFlags struct {
+	token cli.TokenFlag
+	proof cli.IDFlag
+}
+
+func (g *grantFlags) register(fs *pflag.FlagSet, when string) {
+	fs.Var(&g.token, "token", "the lease's fencing token "+when)
+	fs.Var(&g.proof, "proof", "the holder's `proof` of the grant "+when)
+}
+
+func (g *grantFlags) require() error {
+	switch {
+	case g.token == 0:
+		return cli.Usagef("--token (or %s) is required: pass the holder's fencing token", cli.EnvName("token"))
+	case g.proof.String() == "":
+		return cli.Usagef("--proof (or %s) is required: run this command under coordd run, or pass the value that coordd lease acquire printed", cli.EnvName("proof"))
+	}
+	return nil
+}
+
+// inheritedFromOtherLease reports whether --proof comes from a job that holds a different lease.
+func inheritedFromOtherLease(fs *pflag.FlagSet, lease string) bool {
+	held := os.Getenv("COORDD_LEASE")
+	return fs.Lookup("proof").Annotations[cli.SourceAnnotation] != nil && held != "" && held != lease
+}
+
 // putCheckpoint reads the checkpoint and replaces the version that it read.
-func putCheckpoint(ctx context.Context, c *cli.ClientFlags, key checkpoints.Key, token tokens.Token, confirm peers.Confirmation, data []byte) (view CheckpointView, err error) {
+func putCheckpoint(ctx context.Context, c *cli.ClientFlags, key checkpoints.Key, grant grantFlags, confirm peers.Confirmation, data []byte) (view CheckpointView, err error) {
 	err = c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
-		k, err := readFirst(ctx, cl, min(cli.AnyReadTimeout, c.Timeout/3), key, token, client.WithConfirmation(confirm))
+		k, err := readFirst(ctx, cl, min(cli.AnyReadTimeout, c.Timeout/3), key, grant, client.WithConfirmation(confirm))
 		if err != nil {
 			return err
 		}
@@ -63,11 +90,11 @@ func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
 
 // readFirst reads the version that a put will replace. After wait it settles for an incomplete
 // read. While no node responds, it retries until ctx is done.
-func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, token tokens.Token, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
+func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, grant grantFlags, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
 	opts = append(opts, client.WithKey(key.Name), client.WithAnyRead())
 	for {
 		readCtx, cancel := cli.WithTimeout(ctx, wait)
-		k, err := c.CheckpointOf(readCtx, key.Lease, token, opts...)
+		k, err := c.CheckpointOf(readCtx, key.Lease, tokens.Token(grant.token), leases.Proof(grant.proof), opts...)
 		cancel()
 		if err == nil || ctx.Err() != nil || !cli.Retryable(err) {
 			return k, err
@@ -80,14 +107,14 @@ func newCheckpointPut() *cobra.Command {
 		conn    cli.ClientFlags
 		out     cli.Output
 		key     cli.KeyFlag
-		token   cli.TokenFlag
+		grant   grantFlags
 		confirm cli.ConfirmFlag
 	)
 	cmd := &cobra.Command{
 		Use:   "put LEASE [FILE]",
 		Short: "Save a checkpoint",
 		Long: `Saves FILE, or standard input, as a checkpoint of LEASE. It needs the holder's
-fencing token, which coordd run provides in the environment.`,
+fencing token and proof, which coordd run provides in the environment.`,
 		Example: `  coordd run nightly -- sh -c 'echo 37 | coordd checkpoint put nightly'
   coordd checkpoint put nightly state.json --name progress --confirm all`,
 		Args: cobra.RangeArgs(1, 2),
@@ -96,14 +123,14 @@ fencing token, which coordd run provides in the environment.`,
 			if err != nil {
 				return err
 			}
-			if token == 0 {
-				return cli.Usagef("--token (or %s) is required: pass the holder's fencing token", cli.EnvName("token"))
+			if err := grant.require(); err != nil {
+				return err
 			}
 			data, err := readInput(cmd.InOrStdin(), args[1:], checkpoints.MaxValue)
 			if err != nil {
 				return err
 			}
-			v, err := putCheckpoint(cmd.Context(), &conn, k, tokens.Token(token), confirm.Confirmation(), data)
+			v, err := putCheckpoint(cmd.Context(), &conn, k, grant, confirm.Confirmation(), data)
 			if err != nil {
 				return err
 			}
@@ -115,7 +142,7 @@ fencing token, which coordd run provides in the environment.`,
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	key.Register(cmd.Flags())
-	cmd.Flags().Var(&token, "token", "the lease's fencing token (required)")
+	grant.register(cmd.Flags(), "(required)")
 	confirm.Register(cmd.Flags())
 	conn.Register(cmd.Flags())
 	out.Register(cmd)
@@ -259,11 +286,7 @@ func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confi
 		if err != nil {
 			return err
 		}
-		defer func() {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.ReleaseTimeout)
-			defer cancel()
-			_ = lease.Release(ctx) // on failure the lease expires
-		}()
+		defer release(ctx, lease)
 		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
 		if err != nil {
 			return err
@@ -275,6 +298,12 @@ func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confi
 		return nil
 	})
 	return v, err
+}
+
+func release(ctx context.Context, lease *client.Lease) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.ReleaseTimeout)
+	defer cancel()
+	_ = lease.Release(ctx) // on failure the lease expires
 }
 
 func (e *checkpointEditor) acquire(ctx context.Context, c *client.Client, name string) (*client.Lease, error) {
@@ -295,15 +324,16 @@ func newCheckpointResolve() *cobra.Command {
 		out     cli.Output
 		key     cli.KeyFlag
 		confirm cli.ConfirmFlag
+		grant   grantFlags
 		drop    []string
 		take    string
 	)
 	cmd := &cobra.Command{
 		Use:   "resolve LEASE (--drop VERSION... | --take VERSION)",
 		Short: "Resolve conflicting versions",
-		Long: `--drop discards a conflicting version without disturbing the holder. --take
-acquires LEASE and makes that version the current value. To list the versions,
-run coordd checkpoint get -o json.`,
+		Long: `--drop discards a conflicting version, and --take makes it the current value.
+Both acquire LEASE, except that --drop uses the holder's token and proof if it has
+them, as under coordd run. To list the versions, run coordd checkpoint get -o json.`,
 		Example: `  coordd checkpoint resolve nightly --drop 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12
   coordd checkpoint resolve nightly --take 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12`,
 		Args: cobra.ExactArgs(1),
@@ -323,7 +353,11 @@ run coordd checkpoint get -o json.`,
 			if take != "" {
 				v, err = h.take(cmd.Context(), k, dots[0], confirm.Confirmation())
 			} else {
-				v, err = h.drop(cmd.Context(), k, dots, confirm.Confirmation())
+				d := checkpoints.Drop{Key: k, Dots: dots}
+				if !inheritedFromOtherLease(cmd.Flags(), k.Lease) {
+					d.Token, d.Proof = tokens.Token(grant.token), leases.Proof(grant.proof)
+				}
+				v, err = h.drop(cmd.Context(), d, confirm.Confirmation())
 			}
 			if err != nil {
 				return err
@@ -334,6 +368,7 @@ run coordd checkpoint get -o json.`,
 	}
 	cmd.Flags().StringArrayVar(&drop, "drop", nil, "discard this `version` (repeatable)")
 	cmd.Flags().StringVar(&take, "take", "", "make this `version` the current value")
+	grant.register(cmd.Flags(), "(for --drop)")
 	key.Register(cmd.Flags())
 	confirm.Register(cmd.Flags())
 	h.register(cmd.Flags())
@@ -355,19 +390,27 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 	return dots, nil
 }
 
-// drop discards versions. It does not need the lease.
-func (e *checkpointEditor) drop(ctx context.Context, k checkpoints.Key, dots []vclock.Dot, confirm peers.Confirmation) (v checkpoints.View, err error) {
+// drop discards versions. It acquires the lease unless d has a proof.
+func (e *checkpointEditor) drop(ctx context.Context, d checkpoints.Drop, confirm peers.Confirmation) (v checkpoints.View, err error) {
 	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
 			return err
 		}
-		return cli.Retry(ctx, e.conn.Timeout, "--timeout", func(ctx context.Context) error {
-			r, err := b.Drop(ctx, k, dots, confirm)
+		if d.Proof.IsZero() {
+			lease, err := e.acquire(ctx, c, d.Key.Lease)
 			if err != nil {
 				return err
 			}
-			f, err := b.Get(ctx, k, checkpoints.ReadRequest{Seen: r.Context})
+			defer release(ctx, lease)
+			d.Token, d.Proof = lease.Token(), lease.Proof()
+		}
+		return cli.Retry(ctx, e.conn.Timeout, "--timeout", func(ctx context.Context) error {
+			r, err := b.Drop(ctx, d, confirm)
+			if err != nil {
+				return err
+			}
+			f, err := b.Get(ctx, d.Key, checkpoints.ReadRequest{Seen: r.Context})
 			v = f.View
 			return err
 		})

@@ -24,7 +24,7 @@ func TestPutAcceptsIncompleteRead(t *testing.T) {
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		c := client.New(fakeCluster{of: of})
-		k, err := readFirst(ctx, c, wait, key, 5)
+		k, err := readFirst(ctx, c, wait, key, grantFlags{token: 5})
 		switch {
 		case err != nil:
 			t.Errorf("%s: %v", name, err)
@@ -38,7 +38,7 @@ func TestPutAcceptsIncompleteRead(t *testing.T) {
 	defer cancel()
 	c := client.New(fakeCluster{of: fakeCheckpoints{down: true}})
 	defer c.Close(t.Context())
-	if _, err := readFirst(ctx, c, wait, key, 5); !errors.Is(err, leases.ErrUnavailable) || cli.ExitCode(err) != cli.ExitUnavailable || ctx.Err() == nil {
+	if _, err := readFirst(ctx, c, wait, key, grantFlags{token: 5}); !errors.Is(err, leases.ErrUnavailable) || cli.ExitCode(err) != cli.ExitUnavailable || ctx.Err() == nil {
 		t.Errorf("got %v, want ErrUnavailable after the full timeout", err)
 	}
 }
@@ -53,7 +53,7 @@ func (acceptingBackend) Put(context.Context, checkpoints.Put, peers.Confirmation
 func TestPutAcceptsOutputOfGet(t *testing.T) {
 	c := client.New(fakeCluster{of: fakeCheckpoints{Backend: acceptingBackend{}}})
 	defer c.Close(t.Context())
-	k, err := c.CheckpointOf(t.Context(), "job", 5)
+	k, err := c.CheckpointOf(t.Context(), "job", 5, leases.Proof{1})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -288,6 +288,7 @@ type PutCheckpointRequest struct {
 	Context       string                 `protobuf:"bytes,8,opt,name=context,proto3" json:"context,omitempty"` // from the last read or receipt; empty if there was none
 	Confirm       Confirmation           `protobuf:"varint,9,opt,name=confirm,proto3,enum=coordd.v1.Confirmation" json:"confirm,omitempty"`
 	ReadToken     uint64                 `protobuf:"varint,10,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"` // token of the winner that the writer read; 0 if there was none
+	Proof         string                 `protobuf:"bytes,11,opt,name=proof,proto3" json:"proof,omitempty"`                           // from the acquire response
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -390,6 +391,13 @@ func (x *PutCheckpointRequest) GetReadToken() uint64 {
 		return x.ReadToken
 	}
 	return 0
+}
+
+func (x *PutCheckpointRequest) GetProof() string {
+	if x != nil {
+		return x.Proof
+	}
+	return ""
 }
 
 // PutCheckpointResponse describes the stored write. If the requested confirmation is not reached,
@@ -864,6 +872,8 @@ type ResolveCheckpointRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Drop          []string               `protobuf:"bytes,3,rep,name=drop,proto3" json:"drop,omitempty"` // dots of the siblings to drop
 	Confirm       Confirmation           `protobuf:"varint,4,opt,name=confirm,proto3,enum=coordd.v1.Confirmation" json:"confirm,omitempty"`
+	Token         uint64                 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"` // the lease's newest token
+	Proof         string                 `protobuf:"bytes,6,opt,name=proof,proto3" json:"proof,omitempty"`  // from the acquire response
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -924,6 +934,20 @@ func (x *ResolveCheckpointRequest) GetConfirm() Confirmation {
 		return x.Confirm
 	}
 	return Confirmation_CONFIRMATION_UNSPECIFIED
+}
+
+func (x *ResolveCheckpointRequest) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *ResolveCheckpointRequest) GetProof() string {
+	if x != nil {
+		return x.Proof
+	}
+	return ""
 }
 
 type ResolveCheckpointResponse struct {
@@ -995,7 +1019,7 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x06winner\x18\x03 \x01(\v2\x1c.coordd.v1.CheckpointVersionR\x06winner\x124\n" +
 	"\x06others\x18\x04 \x03(\v2\x1c.coordd.v1.CheckpointVersionR\x06others\x12\x18\n" +
 	"\acontext\x18\x05 \x01(\tR\acontext\x12\f\n" +
-	"\x01n\x18\x06 \x01(\x04R\x01n\"\x92\x02\n" +
+	"\x01n\x18\x06 \x01(\x04R\x01n\"\xa8\x02\n" +
 	"\x14PutCheckpointRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1008,7 +1032,8 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\aconfirm\x18\t \x01(\x0e2\x17.coordd.v1.ConfirmationR\aconfirm\x12\x1d\n" +
 	"\n" +
 	"read_token\x18\n" +
-	" \x01(\x04R\treadToken\"E\n" +
+	" \x01(\x04R\treadToken\x12\x14\n" +
+	"\x05proof\x18\v \x01(\tR\x05proof\"E\n" +
 	"\x15PutCheckpointResponse\x12,\n" +
 	"\areceipt\x18\x01 \x01(\v2\x12.coordd.v1.ReceiptR\areceipt\"\x86\x01\n" +
 	"\aReceipt\x12\x10\n" +
@@ -1044,12 +1069,14 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x18WatchCheckpointsResponse\x125\n" +
 	"\n" +
 	"checkpoint\x18\x01 \x01(\v2\x15.coordd.v1.CheckpointR\n" +
-	"checkpoint\"\x89\x01\n" +
+	"checkpoint\"\xb5\x01\n" +
 	"\x18ResolveCheckpointRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04drop\x18\x03 \x03(\tR\x04drop\x121\n" +
-	"\aconfirm\x18\x04 \x01(\x0e2\x17.coordd.v1.ConfirmationR\aconfirm\"I\n" +
+	"\aconfirm\x18\x04 \x01(\x0e2\x17.coordd.v1.ConfirmationR\aconfirm\x12\x14\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\x12\x14\n" +
+	"\x05proof\x18\x06 \x01(\tR\x05proof\"I\n" +
 	"\x19ResolveCheckpointResponse\x12,\n" +
 	"\areceipt\x18\x01 \x01(\v2\x12.coordd.v1.ReceiptR\areceipt*v\n" +
 	"\fConfirmation\x12\x1c\n" +

@@ -401,6 +401,7 @@ type AcquireResponse struct {
 	TtlMs            uint32                 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	AcquiredAtUnixMs int64                  `protobuf:"varint,6,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"` // informational
 	Waited           bool                   `protobuf:"varint,7,opt,name=waited,proto3" json:"waited,omitempty"`                                                 // if set, renew the lease before using it
+	Proof            string                 `protobuf:"bytes,8,opt,name=proof,proto3" json:"proof,omitempty"`                                                    // secret, like the session; needed to reclaim and to write checkpoints
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -482,6 +483,13 @@ func (x *AcquireResponse) GetWaited() bool {
 		return x.Waited
 	}
 	return false
+}
+
+func (x *AcquireResponse) GetProof() string {
+	if x != nil {
+		return x.Proof
+	}
+	return ""
 }
 
 type WithdrawRequest struct {
@@ -686,6 +694,7 @@ type ReclaimRequest struct {
 	Owner            *Owner                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`
 	Attributes       []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`
 	AcquiredAtUnixMs int64                  `protobuf:"varint,8,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"`
+	Proof            string                 `protobuf:"bytes,9,opt,name=proof,proto3" json:"proof,omitempty"` // from the acquire response
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -774,6 +783,13 @@ func (x *ReclaimRequest) GetAcquiredAtUnixMs() int64 {
 		return x.AcquiredAtUnixMs
 	}
 	return 0
+}
+
+func (x *ReclaimRequest) GetProof() string {
+	if x != nil {
+		return x.Proof
+	}
+	return ""
 }
 
 type ReclaimResponse struct {
@@ -2587,6 +2603,7 @@ type ReclaimLease struct {
 	Owner            *Owner                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	Attributes       []byte                 `protobuf:"bytes,4,opt,name=attributes,proto3" json:"attributes,omitempty"`
 	AcquiredAtUnixMs int64                  `protobuf:"varint,5,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"`
+	Proof            []byte                 `protobuf:"bytes,6,opt,name=proof,proto3" json:"proof,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2654,6 +2671,13 @@ func (x *ReclaimLease) GetAcquiredAtUnixMs() int64 {
 		return x.AcquiredAtUnixMs
 	}
 	return 0
+}
+
+func (x *ReclaimLease) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
 }
 
 type Release struct {
@@ -2757,6 +2781,7 @@ type Granted struct {
 	Token            uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
 	AcquiredAtUnixMs int64                  `protobuf:"varint,2,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"` // informational
 	Waited           bool                   `protobuf:"varint,3,opt,name=waited,proto3" json:"waited,omitempty"`                                                 // if set, renew the lease before using it
+	Proof            []byte                 `protobuf:"bytes,4,opt,name=proof,proto3" json:"proof,omitempty"`                                                    // 16 secret bytes; needed to reclaim and to write checkpoints
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2810,6 +2835,13 @@ func (x *Granted) GetWaited() bool {
 		return x.Waited
 	}
 	return false
+}
+
+func (x *Granted) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
 }
 
 type Event struct {
@@ -5092,7 +5124,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05owner\x18\x06 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
-	"attributes\"\xcd\x01\n" +
+	"attributes\"\xe3\x01\n" +
 	"\x0fAcquireResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x18\n" +
@@ -5100,7 +5132,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05token\x18\x04 \x01(\x04R\x05token\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\rR\x05ttlMs\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\x06 \x01(\x03R\x10acquiredAtUnixMs\x12\x16\n" +
-	"\x06waited\x18\a \x01(\bR\x06waited\"Y\n" +
+	"\x06waited\x18\a \x01(\bR\x06waited\x12\x14\n" +
+	"\x05proof\x18\b \x01(\tR\x05proof\"Y\n" +
 	"\x0fWithdrawRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x18\n" +
@@ -5110,7 +5143,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\"\x0f\n" +
-	"\rRenewResponse\"\xf8\x01\n" +
+	"\rRenewResponse\"\x8e\x02\n" +
 	"\x0eReclaimRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
@@ -5121,7 +5154,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12-\n" +
-	"\x13acquired_at_unix_ms\x18\b \x01(\x03R\x10acquiredAtUnixMs\"\x11\n" +
+	"\x13acquired_at_unix_ms\x18\b \x01(\x03R\x10acquiredAtUnixMs\x12\x14\n" +
+	"\x05proof\x18\t \x01(\tR\x05proof\"\x11\n" +
 	"\x0fReclaimResponse\"T\n" +
 	"\x0eReleaseRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
@@ -5248,7 +5282,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06leases\x18\x01 \x03(\v2\x13.coordd.v1.LeaseRefR\x06leases\"P\n" +
 	"\aReclaim\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12/\n" +
-	"\x06leases\x18\x02 \x03(\v2\x17.coordd.v1.ReclaimLeaseR\x06leases\"\xc7\x01\n" +
+	"\x06leases\x18\x02 \x03(\v2\x17.coordd.v1.ReclaimLeaseR\x06leases\"\xdd\x01\n" +
 	"\fReclaimLease\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\rR\x05ttlMs\x12&\n" +
@@ -5256,16 +5290,18 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\x04 \x01(\fR\n" +
 	"attributes\x12-\n" +
-	"\x13acquired_at_unix_ms\x18\x05 \x01(\x03R\x10acquiredAtUnixMs\"4\n" +
+	"\x13acquired_at_unix_ms\x18\x05 \x01(\x03R\x10acquiredAtUnixMs\x12\x14\n" +
+	"\x05proof\x18\x06 \x01(\fR\x05proof\"4\n" +
 	"\aRelease\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\"E\n" +
 	"\bTransfer\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\fR\x02to\"f\n" +
+	"\x02to\x18\x02 \x01(\fR\x02to\"|\n" +
 	"\aGranted\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\x02 \x01(\x03R\x10acquiredAtUnixMs\x12\x16\n" +
-	"\x06waited\x18\x03 \x01(\bR\x06waited\"\x9a\x01\n" +
+	"\x06waited\x18\x03 \x01(\bR\x06waited\x12\x14\n" +
+	"\x05proof\x18\x04 \x01(\fR\x05proof\"\x9a\x01\n" +
 	"\x05Event\x12+\n" +
 	"\x06queued\x18\x01 \x01(\v2\x11.coordd.v1.QueuedH\x00R\x06queued\x12(\n" +
 	"\x05ended\x18\x02 \x01(\v2\x10.coordd.v1.EndedH\x00R\x05ended\x121\n" +

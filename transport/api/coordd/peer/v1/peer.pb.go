@@ -1234,6 +1234,7 @@ type HelloResponse struct {
 	ReachesArbiter bool                   `protobuf:"varint,12,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
 	Group          []byte                 `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`                                          // Raft group ID, 16 bytes; empty: none
 	Unsynced       bool                   `protobuf:"varint,14,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                   // the node has not caught up on job state since it started
+	ProofKey       []byte                 `protobuf:"bytes,15,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                    // the cluster's secret, 32 bytes; only for a caller without a cluster
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1364,6 +1365,13 @@ func (x *HelloResponse) GetUnsynced() bool {
 		return x.Unsynced
 	}
 	return false
+}
+
+func (x *HelloResponse) GetProofKey() []byte {
+	if x != nil {
+		return x.ProofKey
+	}
+	return nil
 }
 
 type JoinRequest struct {
@@ -1701,7 +1709,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
 	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
-	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xc9\x03\n" +
+	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xe6\x03\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -1718,7 +1726,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"not_member\x18\v \x01(\bR\tnotMember\x12'\n" +
 	"\x0freaches_arbiter\x18\f \x01(\bR\x0ereachesArbiter\x12\x14\n" +
 	"\x05group\x18\r \x01(\fR\x05group\x12\x1a\n" +
-	"\bunsynced\x18\x0e \x01(\bR\bunsynced\"\x8d\x01\n" +
+	"\bunsynced\x18\x0e \x01(\bR\bunsynced\x12\x1b\n" +
+	"\tproof_key\x18\x0f \x01(\fR\bproofKey\"\x8d\x01\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12$\n" +
