@@ -19,6 +19,7 @@ var exempt = []struct{ labels, reason string }{
 	{"S48 S54", "variants of S47 that need real connections; tested with whole nodes"},
 	{"S50", "considered and left out of the protocol"},
 	{"S53", "streams are not simulated; the lessor tests cover replaced acquire requests"},
+	{"S81 S82 S83", "nothing to disable; see package proof and TestPublicTokenIsNotACredential in nodetest"},
 	{"S26 S27 S28 S29 S30 S31 S32 S33 S34 S35 S36 S37 S38", "delegation (section 9) is not implemented"},
 	{"V6", "an optimization that skips a grace period"},
 	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
