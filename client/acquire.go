@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// resendInterval is how long a queued request waits, plus up to 100% jitter, before it is
+	// resendInterval is how long a queued request waits, plus up to 25% jitter, before it is
 	// resent. Resending keeps the queue position and checks that the node still responds.
 	resendInterval = 4 * time.Second
 	// responseMargin makes the server's wait end just before the caller's deadline, so that Acquire
@@ -21,8 +21,6 @@ const (
 	responseMargin = 100 * time.Millisecond
 	// Waits longer than maxFiniteWait are sent as leases.Forever.
 	maxFiniteWait = 1000 * time.Hour
-	// maxGraceBackoff limits the retry delay during a grace period.
-	maxGraceBackoff = time.Second
 )
 
 var (
@@ -227,7 +225,7 @@ func (a *attempt) await(ctx context.Context, s leases.Session) error {
 		case in.position != 0:
 			sessions.onResponse(s, nil, inTime())
 			queued = true
-			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval))
+			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval/4))
 			c.timeouts.schedule(&l.timeout, until)
 			a.setPosition(in.position)
 		case !in.timedOut || c.clock.Now().Before(until):
@@ -272,7 +270,7 @@ func (a *attempt) noteGrace(err error) time.Duration {
 		remaining = grace.Remaining
 	}
 	a.graceEnd = a.lease.client.clock.Now().Add(remaining)
-	return min(max(remaining, backoffBase), maxGraceBackoff)
+	return min(max(remaining, backoffBase), maxFailoverBackoff)
 }
 
 // inGrace reports whether the last failure was a grace period that is still running.

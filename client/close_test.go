@@ -118,9 +118,9 @@ func TestCloseReportsUnsettledLeases(t *testing.T) {
 		}
 		mustBe(t, "Close", err, context.DeadlineExceeded)
 		for _, want := range []string{
-			`lease "endless" (token 4294967297) expires within 15.15s: the application has not released it`,
-			`lease "releasing" (token 4294967298) expires within 15.15s: no response to its release`,
-			`lease "waiting" (token 0) expires within 15.15s: no response to its withdrawal`,
+			`lease "endless" (token 4294967297) expires within 20.2s: the application has not released it`,
+			`lease "releasing" (token 4294967298) expires within 20.2s: no response to its release`,
+			`lease "waiting" (token 0) expires within 20.2s: no response to its withdrawal`,
 		} {
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("Close: got %v, want it to say %q", err, want)

@@ -43,7 +43,8 @@ func newRenewer(c *Client) *renewer {
 
 // renewInterval returns the delay between sending a successful request and the next renewal.
 func renewInterval(ttl time.Duration) time.Duration {
-	return timing.RenewInterval(ttl) - rand.N(ttl/30)
+	d := timing.RenewInterval(ttl)
+	return d - rand.N(d/10)
 }
 
 // add starts renewing l at the given time. The caller must hold l.mu.
@@ -75,14 +76,14 @@ func (r *renewer) onTimer() {
 }
 
 // popDue returns the leases to renew now. To form larger batches, it includes those due within a
-// twelfth of the first lease's TTL.
+// quarter of the first lease's renewal interval.
 func (r *renewer) popDue(now clock.Instant) (batch []*Lease) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	cutoff := now
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
 		if len(batch) == 0 {
-			cutoff = now.Add(t.lease.req.TTL / 12)
+			cutoff = now.Add(timing.RenewInterval(t.lease.req.TTL) / 4)
 		}
 		batch = append(batch, t.lease)
 	}
@@ -115,7 +116,7 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := withTimeout(c.ctx, maxTTL)
 	defer cancel()
-	var sent clock.Instant
+	sent := c.clock.Now()
 	var included []*Lease
 	var results []error
 	err := c.sessions.call(ctx, requestTimeout(minTTL), func(ctx context.Context, s leases.Session) error {
@@ -132,7 +133,7 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	})
 	if len(results) == 0 && err != nil {
 		for _, l := range b.leases {
-			r.renewFailed(l, err)
+			r.renewFailed(l, sent, err)
 		}
 		return nil
 	}
@@ -149,7 +150,7 @@ func (r *renewer) ready(b renewBatch) (included []*Lease) {
 		if l.step(event) == want {
 			included = append(included, l)
 		} else {
-			r.scheduleRetry(l)
+			r.scheduleRetry(l, r.client.clock.Now())
 		}
 	}
 	return included
@@ -204,7 +205,7 @@ func (r *renewer) applyResults(epoch uint32, sent clock.Instant, included []*Lea
 			if later := l.reclaimEpoch(err, epoch); later != 0 {
 				byEpoch[later] = append(byEpoch[later], l)
 			} else {
-				r.renewFailed(l, err)
+				r.renewFailed(l, sent, err)
 			}
 		}
 	}
@@ -241,16 +242,16 @@ func (r *renewer) logTakeover(b renewBatch) {
 func (r *renewer) renewed(l *Lease, sent clock.Instant) {
 	v := l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Renewed(sent, now) })
 	if v == holder.Send {
-		r.scheduleRetry(l) // the response was too late to confirm the grant
+		r.scheduleRetry(l, sent) // the response was too late to confirm the grant
 		return
 	}
 	r.scheduleNext(l, sent)
 }
 
 // renewFailed records a transient error and schedules a retry.
-func (r *renewer) renewFailed(l *Lease, err error) {
+func (r *renewer) renewFailed(l *Lease, sent clock.Instant, err error) {
 	l.renewFailed(err)
-	r.scheduleRetry(l)
+	r.scheduleRetry(l, sent)
 }
 
 func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {
@@ -260,11 +261,12 @@ func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {
 	r.schedule(l, sent.Add(renewInterval(l.req.TTL)))
 }
 
-func (r *renewer) scheduleRetry(l *Lease) {
+// scheduleRetry backs off from the start of the failed try, so that a timeout adds no more delay.
+func (r *renewer) scheduleRetry(l *Lease, tried clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	l.renewal.tries++
-	r.schedule(l, r.client.clock.Now().Add(backoff(l.renewal.tries, requestTimeout(l.req.TTL))))
+	r.schedule(l, tried.Add(backoff(l.renewal.tries, requestTimeout(l.req.TTL))))
 }
 
 // schedule requires mu to be held.

@@ -18,7 +18,7 @@ func TestRenewalsAreSpaced(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closeClient(t, a)
-		l := acquire(t, a, "x", WithTTL(30*time.Second))
+		l := acquire(t, a, "x", WithTTL(40*time.Second))
 		last := time.Now()
 		time.Sleep(10 * time.Minute)
 		calls := c.callsOf("renew")
@@ -52,7 +52,7 @@ func TestRenewalsAreBatched(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		calls := c.callsOf("renew")
 		if len(calls) > 12 {
-			t.Errorf("%d requests in 20 s for %d leases of 15 s, want 12 at most", len(calls), n)
+			t.Errorf("%d requests in 20 s for %d leases, want 12 at most", len(calls), n)
 		}
 		renewed := 0
 		for _, k := range calls {
@@ -77,9 +77,9 @@ func TestMixedTTLsAreRenewedInTime(t *testing.T) {
 		defer closeClient(t, a)
 		var all []*Lease
 		for i := range 100 {
-			ttl := 3 * time.Second
+			ttl := 4 * time.Second
 			if i%2 == 0 {
-				ttl = time.Minute
+				ttl = 80 * time.Second
 			}
 			all = append(all, acquire(t, a, fmt.Sprint(i), WithTTL(ttl)))
 			time.Sleep(50 * time.Millisecond)
@@ -121,7 +121,7 @@ func TestLeaseSurvivesTransientErrors(t *testing.T) {
 				defer closeClient(t, a)
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				token := l.Token()
-				// The first renewal is due by 6.7 s, the lease ends at 19.8 s.
+				// The first renewal is due by 5 s, the lease ends at 19.8 s.
 				c.setFault(func(k call) fault {
 					if k.op == "renew" && time.Since(bubbleStart) < 17*time.Second {
 						return f

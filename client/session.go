@@ -22,6 +22,8 @@ const (
 
 	backoffBase = 20 * time.Millisecond
 	backoffCap  = time.Second
+	// maxFailoverBackoff limits how long a client may sleep after service has resumed.
+	maxFailoverBackoff = 500 * time.Millisecond
 
 	// maxTransientErrors is the number of consecutive errors after which the client switches
 	// nodes.
@@ -149,7 +151,7 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	defer close(tried)
 	timeout := k.client.shortestTimeout()
-	sleep(k.client.ctx, k.client.clock, backoff(failed, timeout))
+	sleep(k.client.ctx, k.client.clock, backoff(failed, min(timeout, maxFailoverBackoff)))
 	// Raise the timeout after each failure, in case the network is just slow.
 	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, 4))
 	ctx, cancel := withTimeout(k.client.ctx, limit)

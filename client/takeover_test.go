@@ -16,8 +16,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// grace is the grace period for a TTL ceiling of 15s.
-var grace = leases.AddDrift(15 * time.Second)
+// grace is the grace period for a TTL ceiling of DefaultTTL.
+var grace = leases.AddDrift(DefaultTTL)
 
 // checkReclaims checks that want leases were reclaimed in total, all in epoch.
 func checkReclaims(t *testing.T, c *cluster, epoch uint32, want int) {
@@ -448,7 +448,7 @@ func TestLeaseSurvivesTransientReclaimErrors(t *testing.T) {
 				defer closeClient(t, a)
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				c.takeOver(leases.AddDrift(20 * time.Second))
-				c.setFault(func(k call) fault { // the first renewal is due by 6.7 s, the lease ends at 19.8 s
+				c.setFault(func(k call) fault { // the first renewal is due by 5 s, the lease ends at 19.8 s
 					if k.op == "reclaim" && time.Since(bubbleStart) < 17*time.Second {
 						return f
 					}

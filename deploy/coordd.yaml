@@ -77,7 +77,7 @@ ca: /etc/coordd/ca.pem
 
 # How long an isolated leader keeps authority, from 1s to 1m. A takeover waits this long. This key
 # and the next three are fixed when the cluster is created.
-#authority-lease: 10s
+#authority-lease: 5s
 
 # Number and maximum size of the shards that store leases in fallback mode.
 #shards: 256

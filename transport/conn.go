@@ -109,7 +109,7 @@ func (c *Conn) enter() bool {
 }
 
 // Open opens a session at the serving node. It tries each address at most once, for about a second,
-// and follows redirects to the leader.
+// and follows redirects to the leader. An address that is slow to connect loses its turn.
 func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}

@@ -230,27 +230,6 @@ func TestNextOpenPrefersAnotherNode(t *testing.T) {
 	next("n2", "n1") // the failed node is still tried, but last
 }
 
-// Repeated searches reuse their connections, except to a node that hung.
-func TestSearchesShareConnections(t *testing.T) {
-	t.Parallel()
-	ctx := timeout(t, 20*time.Second)
-	n := newNetwork()
-	n.point("n1:1", serve(t, follower("")).addr)
-	n.point("n2:1", serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr)
-	n.point("n3:1", hungAddr(t))
-	c := dial(t, transport.DialConfig{Addrs: []string{"n1:1", "n2:1", "n3:1"}, Network: n})
-	for range 2 {
-		if _, err := c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrNotLeader) {
-			t.Fatalf("got %v, want not leader", err)
-		}
-	}
-	dials := strings.Fields(n.dialed())
-	slices.Sort(dials)
-	if want := []string{"n1:1", "n2:1", "n3:1", "n3:1"}; !slices.Equal(dials, want) {
-		t.Errorf("dialed %q, want %q", dials, want)
-	}
-}
-
 func TestSessionsShareAConnection(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	n := newNetwork()

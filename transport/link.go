@@ -48,15 +48,19 @@ type link struct {
 	lastErr      atomic.Pointer[error]
 	dials        atomic.Uint64
 	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
+	created      time.Time
+	// unansweredSince is the start of the first dial since the node last sent data, or nil.
+	unansweredSince atomic.Pointer[time.Time]
 
 	refs int // guarded by Conn.mu
 }
 
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
 func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) {
-	l := &link{addr: addr}
+	l := &link{addr: addr, created: time.Now()}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		l.dials.Add(1)
+		l.unansweredSince.CompareAndSwap(nil, new(time.Now()))
 		conn, err := mux.Dial(ctx, n.Dial, addr, t.client(), mux.ProtoGRPC)
 		if err != nil {
 			l.lastErr.Store(&err)
@@ -170,6 +174,7 @@ func (c *firstReadConn) Read(p []byte) (int, error) {
 			c.link.lastErr.Store(&err)
 		} else {
 			c.link.lastErr.Store(nil)
+			c.link.unansweredSince.Store(nil)
 		}
 	}
 	return n, err
@@ -177,13 +182,22 @@ func (c *firstReadConn) Read(p []byte) (int, error) {
 
 // acquireLink returns the link to addr. The caller must call releaseLink.
 func (c *Conn) acquireLink(addr string) (*link, error) {
+	var stale *link
+	defer func() { // after unlocking
+		if stale != nil {
+			stale.cc.Close()
+		}
+	}()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.links[addr]
-	if l == nil {
+	if old := l; old == nil || old.refs == 0 && old.stale() {
 		var err error
 		if l, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
 			return nil, &leases.UnavailableError{Reason: err.Error()}
+		}
+		if stale = old; stale != nil {
+			l.unansweredSince.Store(stale.unansweredSince.Load())
 		}
 		c.links[addr] = l
 	}
@@ -210,8 +224,8 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 }
 
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and
-// skips gRPC's backoff.
+// skips gRPC's backoff. A dial in progress continues, in case the network is just slow.
 func (l *link) needsRedial(timedOut bool) bool {
 	state := l.cc.GetState()
-	return timedOut || state != connectivity.Ready && state != connectivity.Idle
+	return state != connectivity.Connecting && (timedOut || state != connectivity.Ready && state != connectivity.Idle)
 }

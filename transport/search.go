@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc/connectivity"
+
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -29,6 +31,8 @@ type search struct {
 	avoid        string        // a recently failed address, tried last
 	tried        map[string]bool
 	hints        int
+	leader       string // the latest hint
+	responded    bool   // a node has responded that it is not serving
 	failures     []failure
 	timeouts     []string // the causes of the failures that were timeouts
 }
@@ -82,6 +86,13 @@ func (s *search) next() (addr string, limit time.Duration, ok bool) {
 	return addr, tryTimeout, true
 }
 
+// postpone undoes next for addr and puts a faster address ahead of it.
+func (s *search) postpone(addr, faster string) {
+	delete(s.tried, addr)
+	rest := slices.DeleteFunc(s.queue, func(a string) bool { return a == faster })
+	s.queue = append([]string{faster, addr}, rest...)
+}
+
 func (s *search) recordFailure(addr string, err error) {
 	s.failures = append(s.failures, failure{addr, err})
 	s.follow(err)
@@ -100,6 +111,7 @@ func (s *search) hint(leader string) {
 		return
 	}
 	s.hints++
+	s.leader = leader
 	s.add(leader, true)
 }
 
@@ -184,7 +196,11 @@ func relevance(err error) int {
 // search finds the serving node by calling visit on each address until it returns nil.
 func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *search) error) error {
 	s := c.newSearch()
-	addr, err := c.walk(ctx, s, visit)
+	addr, err := c.walk(ctx, s, func(try context.Context, l *link, s *search) error {
+		err := visit(try, l, s)
+		s.responded = s.responded || !contextDone(try) && l.cc.GetState() == connectivity.Ready
+		return err
+	})
 	switch {
 	case err == nil:
 		c.preferAddr(addr)
@@ -217,7 +233,18 @@ func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, 
 			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
-		err = visit(try, l, s)
+		switch faster, skip := c.awaitConnection(try, s, l); {
+		case faster != "":
+			s.postpone(addr, faster)
+			c.releaseLink(l, false)
+			done()
+			continue
+		case skip:
+			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", tryTimeout)}
+			s.timeouts = append(s.timeouts, causeOf(err))
+		default:
+			err = visit(try, l, s)
+		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
 		if cause := context.Cause(try); err != nil && cause != nil && causeOf(err) == cause.Error() {
 			s.timeouts = append(s.timeouts, cause.Error())

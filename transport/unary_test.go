@@ -303,7 +303,7 @@ func badRequests() []badRequest {
 		add("Transfer", "token", "1 to 9007199254740991", &coorddv1.TransferRequest{Name: "a", Session: id, Token: token, To: id})
 	}
 	for _, ttl := range []uint32{1, 999, 300_001, 1<<32 - 1} {
-		add("Acquire", "ttl_ms", "from 1000 to 300000, or 0 for 15000", acquire(func(r *coorddv1.AcquireRequest) { r.TtlMs = ttl }))
+		add("Acquire", "ttl_ms", "from 1000 to 300000, or 0 for 20000", acquire(func(r *coorddv1.AcquireRequest) { r.TtlMs = ttl }))
 	}
 	for _, ttl := range []uint32{0, 999, 300_001, 1<<32 - 1} {
 		add("Reclaim", "ttl_ms", "from 1000 to 300000, as returned by the acquire", reclaim(func(r *coorddv1.ReclaimRequest) { r.TtlMs = ttl }))

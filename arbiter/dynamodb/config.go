@@ -19,8 +19,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// DefaultTimeout limits a call. It is well below the 2.5 s renewal interval of the default 10 s
-// authority lease. With a shorter lease, the caller's context sets a tighter limit.
+// DefaultTimeout limits a call, unless the caller's context sets a tighter limit.
 const DefaultTimeout = 1500 * time.Millisecond
 
 // maxIdleConns is high because a node in fallback mode has one write in flight per shard.

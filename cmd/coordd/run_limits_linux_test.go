@@ -119,7 +119,7 @@ func testAtLeastSignals(t *testing.T, addr string) {
 		if got := leaseStatus(t, addr, name); !got.Held || got.Token.String() != token {
 			t.Errorf("%v: got %+v, want the lease left to expire", sig, got)
 		}
-		if got := h.stderr.String(); !strings.Contains(got, "before --at-least 5m0s; it expires within 15s") || strings.Count(got, "\n") != 3 {
+		if got := h.stderr.String(); !strings.Contains(got, "before --at-least 5m0s; it expires within 20s") || strings.Count(got, "\n") != 3 {
 			t.Errorf("%v: got %q, want a message that the lease was not released", sig, got)
 		}
 	}

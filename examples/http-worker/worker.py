@@ -139,9 +139,9 @@ class Lease:
         return True
 
     def renew_loop(self):
-        pause = self.ttl / 3
+        pause = self.ttl / 4
         while not self.done.wait(pause) and self.remaining() > 0:
-            pause = self.ttl / 3 if self.renew_or_reclaim() else min(0.5, self.ttl / 20)
+            pause = self.ttl / 4 if self.renew_or_reclaim() else min(0.5, self.ttl / 20)
 
     def release(self):
         """Invalidate the lease locally, then release it. Safe to repeat, even if it was lost."""
@@ -220,7 +220,7 @@ def work(lease, steps, seconds):
 def main():
     parser = argparse.ArgumentParser(description="Work in steps while holding a lease.")
     parser.add_argument("name")
-    parser.add_argument("--ttl", type=float, default=15, help="seconds until the lease expires unless renewed")
+    parser.add_argument("--ttl", type=float, default=20, help="seconds until the lease expires unless renewed")
     parser.add_argument("--wait", type=float, default=60, help="seconds to wait in the queue")
     parser.add_argument("--steps", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=1, help="duration of one step")

@@ -191,7 +191,7 @@ def validate(args):
 def main():
     parser = argparse.ArgumentParser(description="Bill customers while holding a lease.")
     parser.add_argument("--lease", default="nightly-billing")
-    parser.add_argument("--ttl", type=float, default=15, help="lease TTL in seconds")
+    parser.add_argument("--ttl", type=float, default=20, help="lease TTL in seconds")
     parser.add_argument("--wait", type=float, default=60, help="seconds to wait for the lease")
     parser.add_argument("--store", choices=["sqlite", "http"], default="sqlite")
     parser.add_argument("--at", default="billing.db", help="path of the database, or URL of the service")

@@ -19,10 +19,7 @@ import (
 	"github.com/coordd/coordd/tokens/guard/memory"
 )
 
-const (
-	job = "billing"
-	ttl = 30 * time.Second // long enough to outlast a takeover
-)
+const job = "billing"
 
 func main() {
 	if err := run(os.Stdout); err != nil {
@@ -56,7 +53,7 @@ func run(out io.Writer) error {
 		return memory.New(store, job).Put(fenced, "invoice", []byte("paid"))
 	}
 
-	first, err := aws.Acquire(ctx, job, client.WithTTL(ttl))
+	first, err := aws.Acquire(ctx, job)
 	if err != nil {
 		return err
 	}
@@ -69,7 +66,7 @@ func run(out io.Writer) error {
 		return err
 	}
 	report("aws worker", "released the lease, but one of its writes is delayed")
-	second, err := azure.Acquire(ctx, job, client.WithTTL(ttl))
+	second, err := azure.Acquire(ctx, job)
 	if err != nil {
 		return err
 	}

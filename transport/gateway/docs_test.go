@@ -41,7 +41,7 @@ func TestGracePeriodExamplesMatchTheGateway(t *testing.T) {
 		t.Errorf("the reclaim: got %d %s, want 200", status, reply)
 	}
 	want := &coorddv1.ReclaimRequest{
-		Name: "nightly", Session: id, Token: token, Proof: "5a1e8c3f7b2d4690c4e7f1a09d3b6e28", Epoch: 2, TtlMs: 15000, Owner: &coorddv1.Owner{Label: "docs", Host: "host7"}, AcquiredAtUnixMs: 1767225600000,
+		Name: "nightly", Session: id, Token: token, Proof: "5a1e8c3f7b2d4690c4e7f1a09d3b6e28", Epoch: 2, TtlMs: 20000, Owner: &coorddv1.Owner{Label: "docs", Host: "host7"}, AcquiredAtUnixMs: 1767225600000,
 	}
 	if !proto.Equal(got, want) {
 		t.Errorf("the cluster got\n%v, want\n%v", got, want)

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -129,7 +130,7 @@ var staleQuorumCheck = scenario{
 		c.Partition([]string{"b"}, c.nodes(0))
 		c.Partition([]string{"a"}, c.nodes(1, 2))
 		waitRenewal(held)
-		time.Sleep(ttl/3 - ttl/30 - 50*time.Millisecond) // just before the next renewal
+		time.Sleep(timing.RenewInterval(ttl)*9/10 - 50*time.Millisecond) // just before the next renewal
 		// The leader receives nothing from now on, but its request still reaches one voter.
 		c.cutAll(c.nodes(1, 2), c.nodes(0))
 		c.Cut(c.Host(0), c.Host(2))

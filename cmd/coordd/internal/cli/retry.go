@@ -13,7 +13,7 @@ import (
 const (
 	// The delay between retries doubles from MinRetryDelay to MaxRetryDelay.
 	MinRetryDelay = 50 * time.Millisecond
-	MaxRetryDelay = time.Second
+	MaxRetryDelay = 500 * time.Millisecond
 	// ReleaseTimeout limits a release. If the release fails, the lease expires.
 	ReleaseTimeout = 5 * time.Second
 	// ProbeInterval is how often a waiting command checks that the cluster is available. It warns

@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -108,9 +109,10 @@ type acquirer struct {
 	deadline     clock.Instant  // until when the holder may consider the lease valid
 	outage       cli.Outage
 
-	mu     sync.Mutex // guards stderr and queued
+	positions atomic.Uint64 // queue positions received
+
+	mu     sync.Mutex // guards stderr
 	stderr io.Writer
-	queued bool // the queue position has been printed
 }
 
 // validate generates the missing IDs and validates the request.
@@ -210,29 +212,33 @@ func (a *acquirer) disconnect() {
 	}
 }
 
-// send sends the request once. It may wait in the queue until end.
+// send sends the request, which may wait in the queue until end. It resends a queued request
+// periodically, which keeps its position and detects a node that no longer responds.
 func (a *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
-	now := clock.System().Now()
 	if a.sent == 0 {
-		a.sent = now
+		a.sent = clock.System().Now()
 	}
-	req := a.request
-	switch left := end.Sub(now); {
-	case a.wait == leases.Forever:
-		req.Wait = leases.Forever
-	case left > 0:
-		req.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
-	default:
-		var cancel func()
-		ctx, cancel = cli.WithRequestTimeout(ctx)
-		defer cancel()
+	for resent := false; ; resent = true {
+		req, positions := a.request, a.positions.Load()
+		if left := end.Sub(clock.System().Now()); a.wait == leases.Forever {
+			req.Wait = leases.Forever
+		} else if left > 0 {
+			req.Wait = max(left.Truncate(time.Millisecond), time.Millisecond)
+		}
+		one, cancel := cli.WithRequestTimeout(ctx)
+		grant, err := s.Acquire(one, req)
+		timedOut := errors.Is(err, leases.ErrUnknownOutcome) && one.Err() != nil && ctx.Err() == nil
+		cancel()
+		if timedOut && a.positions.Load() > positions {
+			continue
+		}
+		unknown := errors.Is(err, leases.ErrUnknownOutcome) || resent && !errors.Is(err, leases.ErrHeld)
+		a.maybeGranted = a.maybeGranted || err == nil || unknown
+		if err != nil {
+			return grant, err
+		}
+		return grant, a.confirm(ctx, s, grant)
 	}
-	grant, err := s.Acquire(ctx, req)
-	a.maybeGranted = a.maybeGranted || err == nil || errors.Is(err, leases.ErrUnknownOutcome)
-	if err != nil {
-		return grant, err
-	}
-	return grant, a.confirm(ctx, s, grant)
 }
 
 // confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
@@ -260,15 +266,7 @@ func (a *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.G
 
 // onEvent prints the queue position once.
 func (a *acquirer) onEvent(e leases.Event) {
-	q, ok := e.(leases.Queued)
-	if !ok {
-		return
-	}
-	a.mu.Lock()
-	printed := a.queued
-	a.queued = true
-	a.mu.Unlock()
-	if !printed {
+	if q, ok := e.(leases.Queued); ok && a.positions.Add(1) == 1 {
 		a.infof("waiting for lease %q at position %d in the queue", q.Name, q.Position)
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -230,6 +231,30 @@ func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWaitingAcquireLeavesSilentNode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cluster := &scripted{}
+		a := &acquirer{
+			backend: cluster, timeout: time.Minute, wait: time.Hour, stderr: new(bytes.Buffer),
+			request: leases.AcquireRequest{Name: "job", TTL: time.Minute},
+		}
+		silent := func(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error) {
+			<-ctx.Done()
+			return leases.Grant{}, leases.ErrUnknownOutcome
+		}
+		queued := func(ctx context.Context, r leases.AcquireRequest) (leases.Grant, error) {
+			a.onEvent(leases.Queued{Name: r.Name, Position: 1})
+			return silent(ctx, r)
+		}
+		cluster.acquires = append(cluster.acquires, queued, queued, silent)
+		start := time.Now()
+		_, err := a.send(t.Context(), cluster, clock.System().Now().Add(a.wait))
+		if took := time.Since(start); !cli.Retryable(err) || len(cluster.calls) != 3 || took != 6*time.Second {
+			t.Errorf("got %v after %v and calls %q, want the third request to time out after 6s", err, took, cluster.kinds())
+		}
+	})
 }
 
 func TestRenewReclaimsOnlyWhenAllowed(t *testing.T) {

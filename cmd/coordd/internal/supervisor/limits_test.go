@@ -15,8 +15,8 @@ func TestLimitsScaleWithTTL(t *testing.T) {
 	}{
 		{3 * time.Second, Limits{Margin: 250 * time.Millisecond, Grace: 750 * time.Millisecond}},
 		{5 * time.Second, Limits{Margin: 250 * time.Millisecond, Grace: 1250 * time.Millisecond}},
-		{15 * time.Second, Limits{Margin: 750 * time.Millisecond, Grace: 3750 * time.Millisecond}},
-		{5 * time.Minute, Limits{Margin: 15 * time.Second, Grace: 5 * time.Second}},
+		{20 * time.Second, Limits{Margin: time.Second, Grace: 3 * time.Second}},
+		{5 * time.Minute, Limits{Margin: 15 * time.Second, Grace: 3 * time.Second}},
 	} {
 		if got := LimitsFor(c.ttl); got != c.want {
 			t.Errorf("LimitsFor(%v): got %+v, want %+v", c.ttl, got, c.want)

@@ -1,0 +1,72 @@
+package transport
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/connectivity"
+)
+
+// A lost site drops packets instead of refusing connections. A search therefore dials further
+// addresses while one is slow to connect, as in RFC 8305. It still sends one request at a time.
+const (
+	connectPoll = 25 * time.Millisecond
+	// headStart is the number of polls before the next address is dialed. Counting polls keeps a
+	// pause of this process from using it up.
+	headStart = 10
+	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
+	redialAfter = 3 * time.Second
+)
+
+// awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
+// queued address that connects first, or with skip if the search should go on without l.
+func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster string, skip bool) {
+	var others []*link
+	defer func() {
+		for _, o := range others {
+			c.releaseLink(o, false)
+		}
+	}()
+	l.cc.Connect()
+	for polls := 0; ; polls++ {
+		state := l.cc.GetState()
+		pending := state == connectivity.Idle || state == connectivity.Connecting
+		silent := l.silence() >= tryTimeout
+		switch {
+		case !pending || ctx.Err() != nil || l.addr == s.leader:
+			return "", false
+		case silent && s.responded && polls > 0:
+			// A node that responds will soon serve or name the leader, so ask it again instead.
+			return "", true
+		case (silent || polls >= headStart) && len(others) < len(s.queue):
+			o, err := c.acquireLink(s.queue[len(others)])
+			if err != nil {
+				return "", false
+			}
+			o.cc.Connect()
+			others = append(others, o)
+		}
+		for _, o := range others {
+			if o.cc.GetState() == connectivity.Ready {
+				return o.addr, false
+			}
+		}
+		poll, cancel := context.WithTimeout(ctx, connectPoll)
+		l.cc.WaitForStateChange(poll, state)
+		cancel()
+	}
+}
+
+// silence returns how long l's address has left dials unanswered, or 0.
+func (l *link) silence() time.Duration {
+	if since := l.unansweredSince.Load(); since != nil {
+		return time.Since(*since)
+	}
+	return 0
+}
+
+// stale reports whether a dial that continued in the background should be started again.
+func (l *link) stale() bool {
+	state := l.cc.GetState()
+	return state == connectivity.TransientFailure || state == connectivity.Connecting && time.Since(l.created) > redialAfter
+}

@@ -1,0 +1,68 @@
+package transport_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+)
+
+// dialPastLostSite dials hosts in the given order. Packets to lost1 and lost2 are dropped.
+func dialPastLostSite(t *testing.T, f *memnet.Fabric, hosts string) (*transport.Conn, *network) {
+	var addrs []string
+	for host := range strings.FieldsSeq(hosts) {
+		f.Host(host)
+		addrs = append(addrs, host+":7420")
+	}
+	n := &network{Network: f.Host("client")}
+	f.Partition([]string{"client"}, []string{"lost1", "lost2"})
+	return dial(t, transport.DialConfig{Addrs: addrs, Network: n}), n
+}
+
+func TestOpenPassesSilentAddresses(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), &backend{})()
+		c, _ := dialPastLostSite(t, f, "lost1 lost2 n1")
+		defer c.Close()
+		start := time.Now()
+		_, err := c.Open(t.Context(), leases.NewID(), nil)
+		if took := time.Since(start); err != nil || took > 400*time.Millisecond {
+			t.Errorf("got %v after %v, want a session within 400ms", err, took)
+		}
+	})
+}
+
+func TestRepeatedSearchesSkipSilentAddresses(t *testing.T) {
+	for _, hosts := range []string{"lost1 lost2 n1", "lost1 n1 lost2", "n1 lost1 lost2"} {
+		bubble.Test(t, func(t *testing.T) {
+			f := memnet.New(1)
+			defer serveOn(t, f.Host("n1"), follower(""))()
+			defer serveOn(t, f.Host("lost2"), &backend{})()
+			c, n := dialPastLostSite(t, f, hosts)
+			defer c.Close()
+			limit := 1500 * time.Millisecond
+			for i := range 20 {
+				start := time.Now()
+				_, err := c.Open(t.Context(), leases.NewID(), nil)
+				if took := time.Since(start); !errors.Is(err, leases.ErrNotLeader) || took > limit {
+					t.Fatalf("%s, search %d: got %v after %v, want not leader within %v", hosts, i, err, took, limit)
+				}
+				limit = 150 * time.Millisecond
+				time.Sleep(500 * time.Millisecond)
+			}
+			if dials := n.dialed(); strings.Count(dials, "n1") != 1 || strings.Count(dials, "lost1") < 3 {
+				t.Errorf("%s: dialed %s, want n1 once and the silent addresses repeatedly", hosts, dials)
+			}
+			f.HealAll()
+			if _, err := c.Open(t.Context(), leases.NewID(), nil); err != nil {
+				t.Errorf("%s, after the site returned: %v", hosts, err)
+			}
+		})
+	}
+}
