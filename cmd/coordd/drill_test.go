@@ -44,6 +44,7 @@ func TestDrillUsage(t *testing.T) {
 		{[]string{"planned", "--rounds", "0"}, "want 1 to 1000"},
 		{[]string{"planned", "--report", filepath.Join(t.TempDir(), "no", "such.html")}, "cannot write --report"},
 		{[]string{"planned", "--arbiter", "none"}, "want memory or dynamodb"},
+		{[]string{"planned", "--cluster", "127.0.0.1:1", "--default-timings"}, "has its own timings"},
 		{[]string{"planned", "--seed", "-1"}, "--seed"},
 		{[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"}, "--cluster and --arbiter are mutually exclusive"},
 	} {
@@ -80,6 +81,13 @@ func TestDrillsPass(t *testing.T) {
 			integration(t, light)
 			runLocalDrills(t, s.Name, 1)
 		})
+	}
+}
+
+func TestDrillsPassWithDefaultTimings(t *testing.T) {
+	tier.Require(t, tier.Soak)
+	for _, s := range drill.Scenarios() {
+		t.Run(s.Name, func(t *testing.T) { runLocalDrills(t, s.Name, 1, "--default-timings") })
 	}
 }
 
@@ -132,11 +140,15 @@ func checkDrill(t *testing.T, s drill.Summary) {
 	for _, p := range s.Phases {
 		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
-	takeover := slices.ContainsFunc(s.Phases, func(p drill.PhaseSummary) bool {
-		return p.Limit != nil && strings.HasPrefix(p.Limit.Reason, "takeover")
-	})
-	if minimum := int64(drill.MinGracePeriod / time.Millisecond); takeover && s.WithoutGrants.MaxMS < minimum {
-		t.Errorf("%s: grants paused for %d ms, want at least the grace period of %d ms", s.Name, s.WithoutGrants.MaxMS, minimum)
+	minimum := map[string]int64{
+		"quorum-lost":               s.Timings.AuthorityLeaseMS / 2,
+		"partition-arbiter-neither": 2 * s.Timings.AuthorityLeaseMS,
+		// Too few logs survive to end the grace period early.
+		"partition-arbiter-minority": s.Timings.TTLCeilingMS / 2,
+		"memory-lost":                s.Timings.TTLCeilingMS,
+	}[s.Name]
+	if s.WithoutGrants.MaxMS < minimum {
+		t.Errorf("%s: grants paused for %d ms, want at least %d ms", s.Name, s.WithoutGrants.MaxMS, minimum)
 	}
 	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {
 		t.Errorf("%s: no stale write was rejected", s.Name)

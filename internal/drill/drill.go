@@ -13,7 +13,6 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"strings"
-	"time"
 
 	crand "crypto/rand"
 
@@ -22,21 +21,10 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Timings of a local cluster. They are shorter than the defaults to keep drills short.
 const (
-	electionTimeout  = 300 * time.Millisecond
-	authorityLease   = 2 * time.Second
-	MinGracePeriod   = 3 * time.Second
-	rebootstrapAfter = 3 * time.Second
-	workerTTL        = 3 * time.Second
-	// longTTL is the TTL of the lease that must survive the whole drill. The takeover and the
-	// client's search for a responsive node must fit into two thirds of it. It is also the TTL
-	// ceiling.
-	longTTL  = 9 * time.Second
-	probeTTL = leases.MinTTL
+	workerCount = 6
+	probeTTL    = leases.MinTTL
 )
-
-const workerCount = 6
 
 // Config configures a drill. The zero value runs a local cluster with an in-memory arbiter.
 type Config struct {
@@ -50,6 +38,8 @@ type Config struct {
 	Cluster string
 	// Seed determines the choice of nodes, lease names and job durations, but not the timing.
 	Seed uint64
+	// Production gives a local cluster the default timings and shards instead of shortened ones.
+	Production bool
 
 	Clock clock.Clock  // default: the system clock
 	Log   *slog.Logger // for nodes and clients; default: discard
@@ -82,7 +72,7 @@ func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (Re
 		return Result{}, &leases.InvalidError{Field: "drill", Value: name, Want: strings.Join(names(), ", ")}
 	}
 	cfg.setDefaults()
-	r := newRunner(cfg, sc.longJobTTL(), progress)
+	r := newRunner(cfg, sc.localTimings(cfg.Production), progress)
 	defer r.close()
 	if err := r.start(ctx, sc); err != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, err)

@@ -51,7 +51,7 @@ func localEnvironment() Environment { return Environment{inMemory: true, canLose
 func Inspect(ctx context.Context, cluster Staging) (Environment, error) {
 	cfg := Config{Staging: &cluster}
 	cfg.setDefaults()
-	r := newRunner(cfg, 0, nil)
+	r := newRunner(cfg, timings{}, nil)
 	defer r.close()
 	err := r.connect(ctx)
 	return r.env, err
@@ -82,7 +82,8 @@ func (r *runner) connect(ctx context.Context) error {
 		return err
 	}
 	a := c.GetAuthority()
-	r.times = stagingTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
+	r.times = newTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
+	r.times.unevenSites = 2*max(len(r.namesAt(r.sites[0])), len(r.namesAt(r.sites[1]))) > len(r.members)
 	r.env.canLoseSite = len(r.losableSites()) > 0
 	return nil
 }

@@ -32,10 +32,13 @@ func (r *runner) localMembers() (all []*member) {
 		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], newMachineClock(r.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
-			ElectionTimeout: electionTimeout, RebootstrapAfter: rebootstrapAfter,
+			ElectionTimeout: r.times.election, RebootstrapAfter: r.times.rebootstrap,
 			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster,
-			Authority: node.AuthorityConfig{Lease: authorityLease, MinGracePeriod: MinGracePeriod, Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}},
+			Authority: node.AuthorityConfig{Lease: r.times.lease, MinGracePeriod: r.times.ceiling},
 			Clock:     clock, Log: r.cfg.Log,
+		}
+		if !r.cfg.Production {
+			config.Authority.Shards = leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}
 		}
 		l := &localNode{Subject: subject.New(config, r.links, r.cfg.newRand(uint64(100+i))), clock: clock}
 		all = append(all, &member{name: name, site: site, machine: l})

@@ -34,7 +34,7 @@ func (r *Result) Failed() bool {
 
 // Stalled reports whether the machine stalled long enough that it may have caused an election.
 func (r *Result) Stalled() bool {
-	return r.StallMS >= max(r.times.election, electionTimeout).Milliseconds()/3
+	return r.StallMS >= max(r.times.election, shortTimings.election).Milliseconds()/3
 }
 
 // Phase is one part of a drill. A new phase starts when a fault is injected or healed.

@@ -44,13 +44,13 @@ type runner struct {
 	stop       context.CancelFunc // stops the goroutines in running
 }
 
-func newRunner(cfg Config, ttl time.Duration, progress func(Event)) *runner {
+func newRunner(cfg Config, local timings, progress func(Event)) *runner {
 	r := &runner{
 		cfg: cfg, clock: cfg.Clock, links: links.New(), history: history.NewRecorder(cfg.Clock),
 		store: newFencedStore(cfg.Clock), events: newEventLog(cfg.Clock, progress),
 	}
 	if cfg.Staging == nil {
-		r.env, r.times, r.sites = localEnvironment(), localTimings(ttl), localSites
+		r.env, r.times, r.sites = localEnvironment(), local, localSites
 		r.members = r.localMembers()
 	}
 	return r
@@ -92,7 +92,7 @@ func (r *runner) startClients(ctx, running context.Context) error {
 	}
 	acquireCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	h, err := holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.longJob))
+	h, err := holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.ttl))
 	if err != nil {
 		return err
 	}

@@ -22,13 +22,21 @@ type Scenario struct {
 // scenario is a runnable Scenario.
 type scenario struct {
 	Scenario
-	ttl   time.Duration            // overrides longTTL in a local cluster
+	ttl   time.Duration            // overrides the TTL and its ceiling in shortTimings
 	skip  func(Environment) string // optional; returns why the drill cannot run, or ""
 	limit func(timings) *Limit     // optional; its duration is prepended to Scenario.Limit
 	run   func(context.Context, *runner) error
 }
 
-func (s scenario) longJobTTL() time.Duration { return cmp.Or(s.ttl, longTTL) }
+// localTimings returns the timings of a local cluster.
+func (s scenario) localTimings(production bool) timings {
+	if production {
+		return productionTimings
+	}
+	t := shortTimings
+	t.ttl, t.ceiling = cmp.Or(s.ttl, t.ttl), cmp.Or(s.ttl, t.ceiling)
+	return t
+}
 
 // describe returns the Scenario with its limit computed for the given timings.
 func (s scenario) describe(t timings) Scenario {
@@ -41,7 +49,7 @@ func (s scenario) describe(t timings) Scenario {
 // Scenarios returns all drills in presentation order, with the limits of a local cluster.
 func Scenarios() (all []Scenario) {
 	for _, s := range scenarios {
-		all = append(all, s.describe(localTimings(s.longJobTTL())))
+		all = append(all, s.describe(s.localTimings(false)))
 	}
 	return all
 }

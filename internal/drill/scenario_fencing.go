@@ -70,7 +70,7 @@ func (c *drillClient) acquireLedger(ctx context.Context) (*hold, error) {
 	r := c.runner
 	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
-	h, err := c.acquire(ctx, r.leaseName(ledger), client.WithTTL(r.times.worker))
+	h, err := c.acquire(ctx, r.leaseName(ledger), client.WithTTL(r.times.ttl))
 	if err == nil {
 		r.events.record(LeaseEvent, "%s acquired %s with token %v", c.name, ledger, h.Token())
 	}
@@ -97,7 +97,7 @@ var clockDrift = scenario{
 			Continuity: "clock drift exceeds the allowed 1%",
 		},
 	},
-	ttl: MinGracePeriod, // a short grace period makes the overlap visible
+	ttl: 3 * time.Second, // a short grace period makes the overlap visible
 	skip: func(env Environment) string {
 		if env.staging {
 			return "it needs a simulated clock and would violate the guarantees for all clients"

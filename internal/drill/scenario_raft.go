@@ -80,9 +80,9 @@ var quorumLost = scenario{
 	Scenario: Scenario{
 		Name:        "quorum-lost",
 		Description: "One of two sites is cut off, so Raft loses its quorum. The site returns later.",
-		Expected:    "The remaining nodes take over and grant leases after the grace period. They then form a new Raft group, which the returning nodes join.",
+		Expected:    "The remaining nodes take over, recover the leases from their logs and grant again. They then form a new Raft group, which the returning nodes join.",
 	},
-	limit: timings.takeover,
+	limit: timings.siteLoss,
 	skip: func(env Environment) string {
 		if !env.canLoseSite {
 			return "it needs at least four members, placed so that losing a site leaves two or more without a quorum"
@@ -93,7 +93,7 @@ var quorumLost = scenario{
 		sites := r.losableSites()
 		site := sites[r.cfg.newRand(0).IntN(len(sites))]
 		lost := r.namesAt(site)
-		r.events.phase(r.times.takeover(), "site lost")
+		r.events.phase(r.times.siteLoss(), "site lost")
 		healed := r.events.fault("site %s cut off: %s", site, joinNames(lost))
 		err := steps(func() error { return r.isolate(ctx, lost...) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
 		if err != nil {

@@ -24,29 +24,27 @@ func TestScenariosAreCompleteAndUnique(t *testing.T) {
 	}
 }
 
-// See docs/design/protocol.md for the formula.
 func TestTakeoverLimitFollowsTimings(t *testing.T) {
-	// (2 s + 9 s)·1.01 + 0.2 s + 2 s
-	if got, want := localTimings(longTTL).takeoverTime(), 13310*time.Millisecond; got != want {
-		t.Errorf("got %v, want %v", got, want)
-	}
-	for want, times := range map[string]timings{
-		"13.3s": localTimings(longTTL),
-		"73.7s": stagingTimings(time.Second, 10*time.Second, 30*time.Second, time.Minute),
-	} {
+	uneven := newTimings(time.Second, 10*time.Second, 30*time.Second, time.Minute)
+	uneven.unevenSites = true
+	for want, times := range map[string]timings{"5.2s": shortTimings, "8.6s": productionTimings, "74.7s": uneven} {
 		if got := Summarize([]Result{{Scenario: "quorum-lost", times: times}}).Limit; got != want {
 			t.Errorf("got limit %q in the summary, want %q", got, want)
+		}
+		if got := times.recoveryTimeout(); got <= times.takeoverTime()+times.rebootstrap {
+			t.Errorf("%+v: recovery timeout %v is too short for a rebootstrap", times, got)
 		}
 	}
 }
 
-// With the default timings, the TTLs must be long enough to survive a takeover.
-func TestStagingTTLsScaleWithTimeouts(t *testing.T) {
-	if got, want := stagingTimings(electionTimeout, authorityLease, rebootstrapAfter, MinGracePeriod), localTimings(longTTL); got != want {
-		t.Errorf("got %+v, want %+v", got, want)
-	}
-	got := stagingTimings(time.Second, 10*time.Second, 30*time.Second, time.Minute)
-	if got.worker != 8*time.Second || got.longJob != 33*time.Second || got.ceiling != time.Minute || got.recoveryTimeout() <= got.takeoverTime()+got.rebootstrap {
-		t.Errorf("got %+v with recovery timeout %v", got, got.recoveryTimeout())
+func TestTTLScalesWithTimeouts(t *testing.T) {
+	for want, times := range map[string]timings{
+		"(production defaults): election timeout 1s, authority lease 5s, TTL 20s, TTL ceiling 30s, rebootstrap after 30s": quorumLost.localTimings(true),
+		"(not the defaults): election timeout 300ms, authority lease 2s, TTL 8s, TTL ceiling 8s, rebootstrap after 3s":    quorumLost.localTimings(false),
+		"(not the defaults): election timeout 5s, authority lease 5s, TTL 40s, TTL ceiling 1m0s, rebootstrap after 9s":    newTimings(5*time.Second, 5*time.Second, 9*time.Second, time.Minute),
+	} {
+		if got := times.export().String(); got != "Timings "+want {
+			t.Errorf("got %q, want %q", got, want)
+		}
 	}
 }

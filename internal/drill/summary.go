@@ -8,6 +8,7 @@ import (
 // Summary aggregates all rounds of one drill.
 type Summary struct {
 	Scenario
+	Timings Timings `json:"timings"`
 	// WithoutGrants aggregates each round's longest time without new grants.
 	WithoutGrants Spread         `json:"without_grants"`
 	Phases        []PhaseSummary `json:"phases"`
@@ -42,7 +43,7 @@ func (s *Summary) WithinLimit() bool {
 // Summarize aggregates the rounds of one drill. rounds must not be empty.
 func Summarize(rounds []Result) Summary {
 	sc, _ := find(rounds[0].Scenario)
-	s := Summary{Scenario: sc.describe(rounds[0].times), Rounds: rounds}
+	s := Summary{Scenario: sc.describe(rounds[0].times), Timings: rounds[0].times.export(), Rounds: rounds}
 	var longest []int64
 	for _, r := range rounds {
 		longest = append(longest, r.WithoutGrantsMS)

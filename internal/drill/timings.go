@@ -4,30 +4,58 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
 )
 
-// timings holds the timeouts of the cluster under test and the TTLs of the drill's clients.
+// timings holds the timeouts of the cluster under test and the TTL of the drill's clients.
 type timings struct {
 	election    time.Duration
 	lease       time.Duration // authority lease
 	rebootstrap time.Duration
-	worker      time.Duration // TTL of the workers' leases
-	longJob     time.Duration // TTL of the long job's lease
+	ttl         time.Duration // of the workers and the long job
 	ceiling     time.Duration // TTL ceiling
+	unevenSites bool          // losing a site can leave less than half of the voters
 }
 
-func localTimings(ttl time.Duration) timings {
-	return timings{election: electionTimeout, lease: authorityLease, rebootstrap: rebootstrapAfter, worker: workerTTL, longJob: ttl, ceiling: ttl}
+// The timings of a local cluster.
+var (
+	shortTimings      = newTimings(300*time.Millisecond, 2*time.Second, 3*time.Second, 0)
+	productionTimings = newTimings(node.DefaultElectionTimeout, authority.DefaultLease, node.DefaultRebootstrapAfter, authority.DefaultCeiling)
+)
+
+// newTimings chooses a TTL with the default ratio to the authority lease, unless an election needs
+// a longer one. ceiling is the cluster's TTL ceiling before the drill.
+func newTimings(election, lease, rebootstrap, ceiling time.Duration) timings {
+	const ratio = float64(leases.DefaultTTL) / float64(authority.DefaultLease)
+	ttl := max(time.Duration(ratio*float64(lease)), 8*election).Round(time.Millisecond)
+	return timings{election: election, lease: lease, rebootstrap: rebootstrap, ttl: ttl, ceiling: max(ceiling, ttl)}
 }
 
-// stagingTimings chooses TTLs that suit a cluster's timeouts. ceiling is its current TTL ceiling.
-func stagingTimings(election, lease, rebootstrap, ceiling time.Duration) timings {
-	t := timings{election: election, lease: lease, rebootstrap: rebootstrap}
-	t.worker = max(workerTTL, 8*election)
-	t.longJob = max(3*lease+MinGracePeriod, t.worker)
-	t.ceiling = max(ceiling, t.longJob)
-	return t
+// Timings are the settings with which a drill ran.
+type Timings struct {
+	ElectionTimeoutMS  int64 `json:"election_timeout_ms"`
+	AuthorityLeaseMS   int64 `json:"authority_lease_ms"`
+	TTLMS              int64 `json:"ttl_ms"` // of the workers and the long job
+	TTLCeilingMS       int64 `json:"ttl_ceiling_ms"`
+	RebootstrapAfterMS int64 `json:"rebootstrap_after_ms"`
+}
+
+func (t timings) export() Timings {
+	return Timings{t.election.Milliseconds(), t.lease.Milliseconds(), t.ttl.Milliseconds(), t.ceiling.Milliseconds(), t.rebootstrap.Milliseconds()}
+}
+
+// String lists the timings and says whether they are the defaults.
+func (t Timings) String() string {
+	label := "Timings (not the defaults)"
+	if t == productionTimings.export() {
+		label = "Timings (production defaults)"
+	}
+	d := func(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
+	return fmt.Sprintf("%s: election timeout %v, authority lease %v, TTL %v, TTL ceiling %v, rebootstrap after %v",
+		label, d(t.ElectionTimeoutMS), d(t.AuthorityLeaseMS), d(t.TTLMS), d(t.TTLCeilingMS), d(t.RebootstrapAfterMS))
 }
 
 // recoveryTimeout exceeds every limit, to distinguish a slow recovery from a failed one.
@@ -55,12 +83,19 @@ func (t timings) takeover() *Limit {
 	return newLimit(t.takeoverTime(), fmt.Sprintf("takeover with a %v authority lease and a %v grace period", t.lease, t.ceiling))
 }
 
+// siteLoss allows for no grace period if half of the voters survive, whose logs hold every grant.
+func (t timings) siteLoss() *Limit {
+	if t.unevenSites {
+		return t.takeover()
+	}
+	return newLimit(timing.Takeover(t.lease), fmt.Sprintf("takeover with a %v authority lease", t.lease))
+}
+
 func newLimit(limit time.Duration, reason string) *Limit {
 	return &Limit{MaxMS: limit.Milliseconds(), Reason: reason}
 }
 
-// takeoverTime allows for the authority lease to expire, one poll of the root register, a grace
-// period of the TTL ceiling, and 2 s for everything else.
+// takeoverTime allows for a takeover and a full grace period.
 func (t timings) takeoverTime() time.Duration {
-	return leases.AddDrift(t.lease+t.ceiling) + t.lease/10 + 2*time.Second
+	return timing.Takeover(t.lease) + leases.AddDrift(t.ceiling)
 }

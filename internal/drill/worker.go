@@ -33,7 +33,7 @@ func (c *drillClient) job(ctx context.Context, name string, d time.Duration) {
 	acquireCtx, cancel := context.WithTimeout(ctx, acquireTimeout)
 	defer cancel()
 	r := c.runner
-	h, err := c.acquire(acquireCtx, r.leaseName(name), client.WithTTL(r.times.worker))
+	h, err := c.acquire(acquireCtx, r.leaseName(name), client.WithTTL(r.times.ttl))
 	if err != nil {
 		return // the history has recorded the failure
 	}
@@ -46,7 +46,7 @@ func (c *drillClient) job(ctx context.Context, name string, d time.Duration) {
 
 // finish releases the lease, waiting at most one TTL for the response.
 func (h *hold) finish() {
-	ctx, cancel := context.WithTimeout(context.Background(), h.owner.runner.times.worker)
+	ctx, cancel := context.WithTimeout(context.Background(), h.owner.runner.times.ttl)
 	defer cancel()
 	_ = h.release(ctx) // on failure the lease expires
 }

@@ -77,6 +77,7 @@ pause in grants and a verdict on each guarantee, and exits with 1 if one fails.
 With --cluster it disrupts a staging cluster instead of a temporary one. All its
 members must run with coordd serve --enable-drills.`,
 		Example: `  coordd drill run leader-killed planned
+  coordd drill run quorum-lost --default-timings
   coordd drill run all --report drills.html
   coordd drill run arbiter-out --cluster 10.0.0.1:7420,10.0.0.2:7420`,
 		Args: cobra.MinimumNArgs(1),
@@ -91,14 +92,15 @@ members must run with coordd serve --enable-drills.`,
 
 // drillOptions holds the flags of drill run.
 type drillOptions struct {
-	store   cli.ArbiterFlags
-	cluster cli.Addresses
-	tls     cli.TLSFlags
-	report  string
-	seed    uint64
-	rounds  int
-	verbose bool
-	out     cli.Output
+	store    cli.ArbiterFlags
+	cluster  cli.Addresses
+	tls      cli.TLSFlags
+	report   string
+	seed     uint64
+	rounds   int
+	verbose  bool
+	defaults bool
+	out      cli.Output
 }
 
 func (o *drillOptions) register(cmd *cobra.Command) {
@@ -106,6 +108,7 @@ func (o *drillOptions) register(cmd *cobra.Command) {
 	fs.StringVar(&o.report, "report", "", "write an HTML report to this `file`")
 	fs.Uint64Var(&o.seed, "seed", 0, "seed for the choice of nodes and names (default: random)")
 	fs.IntVar(&o.rounds, "rounds", o.rounds, "number of times to run each drill")
+	fs.BoolVar(&o.defaults, "default-timings", false, "use the production defaults instead of shortened timings")
 	fs.Var(&o.cluster, "cluster", "addresses of one or more members of a staging cluster")
 	o.tls.Register(fs)
 	o.store.Register(fs, "", cli.MemoryArbiter, cli.DynamoDBArbiter)
@@ -180,13 +183,16 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 
 // config builds the drill configuration. The caller must close its Store.
 func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.Logger) (c drill.Config, err error) {
-	c = drill.Config{Cluster: o.store.Name, Log: log}
+	c = drill.Config{Cluster: o.store.Name, Production: o.defaults, Log: log}
 	if len(o.cluster) == 0 {
 		c.Store, err = o.store.Open(ctx, log)
 		return c, err
 	}
 	if fs.Changed("arbiter") {
 		return c, cli.Usagef("--cluster and --arbiter are mutually exclusive: a staging cluster has its own arbiter")
+	}
+	if o.defaults {
+		return c, cli.Usagef("--cluster and --default-timings are mutually exclusive: a staging cluster has its own timings")
 	}
 	tls, err := o.tls.Load()
 	c.Staging = &drill.Staging{Addrs: o.cluster, TLS: tls}

@@ -61,7 +61,7 @@ func TestDrillText(t *testing.T) {
 		"first phase  2.50s        1.00s  exceeded: a reason\n",
 		"passed          one authority at a time: sampled\n",
 		"violated        one holder at a time: a detail\n      a\n      \tb\n",
-		"for up to 400 ms",
+		"for up to 400 ms", "\nTimings (not the defaults): election timeout ",
 	} {
 		if !strings.Contains(b.String(), want) {
 			t.Errorf("output lacks %q:\n%s", want, b.String())

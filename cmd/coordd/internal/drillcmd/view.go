@@ -68,7 +68,7 @@ func (v DrillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	if len(s.Rounds) > 1 {
 		fmt.Fprintf(w, ", the worst of %d rounds", len(s.Rounds))
 	}
-	fmt.Fprintf(w, "\n%s\n\n", s.Description)
+	fmt.Fprintf(w, "\n%s\n%v\n\n", s.Description, s.Timings)
 	if !v.eventsPrinted {
 		for _, e := range shown.Events {
 			fmt.Fprintf(w, "%6.1f s  %s\n", float64(e.AtMS)/1000, e.Text)
