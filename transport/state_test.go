@@ -84,6 +84,8 @@ func badStateRequests() []badRequest {
 		}
 		add("ResolveCheckpoint", "drop", limits, resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Drop = drop }))
 	}
+	add("PutCheckpoint", "proof", "32 hexadecimal digits", put(func(r *coorddv1.PutCheckpointRequest) { r.Proof = "abc" }))
+	add("ResolveCheckpoint", "proof", "32 hexadecimal digits", resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Proof = "abc" }))
 	add("ListCheckpoints", "prefix", "at most 512 bytes", &coorddv1.ListCheckpointsRequest{Prefix: longer})
 	add("ListCheckpoints", "after", "at most 512 bytes", &coorddv1.ListCheckpointsRequest{AfterLease: longer})
 	add("ListCheckpoints", "limit", "from 1 to 1000", &coorddv1.ListCheckpointsRequest{Limit: 1001}, &coorddv1.ListCheckpointsRequest{Limit: 1<<32 - 1})
@@ -102,7 +104,7 @@ func badStateRequests() []badRequest {
 // uncheckedFields are validated by the backend or accept any value.
 var uncheckedFields = []string{
 	"PutCheckpointRequest.token", "PutCheckpointRequest.n", "PutCheckpointRequest.data", "PutCheckpointRequest.read_token", "PublishRequest.payload", "PublishRequest.count",
-	"PutCheckpointRequest.delete", "GetCheckpointRequest.complete", "ListCheckpointsRequest.deleted", "SubscribeRequest.follow",
+	"ResolveCheckpointRequest.token", "PutCheckpointRequest.delete", "GetCheckpointRequest.complete", "ListCheckpointsRequest.deleted", "SubscribeRequest.follow",
 	// Errors report these under another field name.
 	"PutCheckpointRequest.lease", "GetCheckpointRequest.lease", "ResolveCheckpointRequest.lease", "ListCheckpointsRequest.after_lease", "ListCheckpointsRequest.after_key",
 }

@@ -321,6 +321,7 @@ func badRequests() []badRequest {
 		add("Acquire", "owner.host", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Owner = &coorddv1.Owner{Host: label} }))
 	}
 	add("Acquire", "attributes", "at most 512 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Attributes = make([]byte, 513) }))
+	add("Reclaim", "proof", "32 hexadecimal digits", reclaim(func(r *coorddv1.ReclaimRequest) { r.Proof = "abc" }))
 	add("Reclaim", "attributes", "at most 512 bytes", reclaim(func(r *coorddv1.ReclaimRequest) { r.Attributes = make([]byte, 513) }))
 	add("List", "prefix", "at most 512 bytes", &coorddv1.ListRequest{Prefix: longer, After: long})
 	add("List", "after", "at most 512 bytes", &coorddv1.ListRequest{Prefix: long, After: longer})

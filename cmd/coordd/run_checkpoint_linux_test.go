@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -66,6 +68,7 @@ func TestRunCheckpoint(t *testing.T) {
 		"too large":      testCheckpointTooLarge,
 		"replaced":       testCheckpointReplaced,
 		"malformed":      testCheckpointMalformed,
+		"drop":           testCheckpointDropFindsAProof,
 		"in use":         testCheckpointInUse,
 		"restore killed": testCheckpointRestoreKilled,
 		"signaled":       testCheckpointSignaled,
@@ -247,6 +250,23 @@ func testCheckpointReplaced(t *testing.T, addr string) {
 		t.Errorf("resumed from %d, want 2", got)
 	}
 	h.code()
+}
+
+// --drop uses the proof of a job that holds the lease, and otherwise acquires the lease.
+func testCheckpointDropFindsAProof(t *testing.T, addr string) {
+	inJob := func(lease string) []string { return []string{"run", "--addr", addr, lease, "--", binary(t)} }
+	var puts [2]statecmd.CheckpointView
+	for i := range puts {
+		got := command(t, append(inJob("drop"), "checkpoint", "put", "drop", tempFile(t, "37"), "--confirm", "all", "-o", "json")...)
+		if err := json.Unmarshal([]byte(got.stdout), &puts[i]); err != nil {
+			t.Fatalf("got %+v, want it put", got)
+		}
+	}
+	for _, prefix := range [][]string{inJob("drop"), inJob("another lease"), nil} {
+		if got := command(t, append(prefix, "checkpoint", "resolve", "drop", "--drop", puts[0].Winner.Version, "--addr", addr)...); got.code != 0 {
+			t.Errorf("under %q: got %+v, want success", prefix, got)
+		}
+	}
 }
 
 // A malformed checkpoint is not unpacked.
