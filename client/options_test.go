@@ -32,7 +32,11 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 	if a, b := newOptions(nil).Session, newOptions(nil).Session; a == b || a.IsZero() {
 		t.Errorf("got sessions %v and %v, want two drawn at random", a, b)
 	}
-	if l := slog.Default(); newOptions([]Option{WithLogger(l)}).Logger != l {
+	var logged strings.Builder
+	o = newOptions([]Option{WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))})
+	o.Logger.Info("hello")
+	o.FlushLog(t.Context())
+	if !strings.Contains(logged.String(), "hello") {
 		t.Error("the log is not the one that was set")
 	}
 }

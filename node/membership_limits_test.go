@@ -76,20 +76,19 @@ func TestClientCannotImpersonateMember(t *testing.T) {
 	defer cancel()
 	cluster, client := nodes[leader].Status().Cluster, peerClient(t, configs[leader].Listen, issue("client"))
 	before := member(nodes[leader], configs[other].Name)
-	if _, err := client.Hello(ctx, &peerv1.HelloRequest{
+	_, err := client.Hello(ctx, &peerv1.HelloRequest{
 		Self:    &peerv1.Node{Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", StartCount: math.MaxUint64},
 		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
-	}); err != nil {
-		t.Fatal(err)
-	}
+	})
+	checkInvalid(t, "hello as a client", err, "not a member certificate")
 	if got := member(nodes[leader], before.Name).Address; got != before.Address {
 		t.Errorf("the address of %s: got %s, want %s", before.Name, got, before.Address)
 	}
-	_, err := client.Join(ctx, &peerv1.JoinRequest{
+	_, err = client.Join(ctx, &peerv1.JoinRequest{
 		Self:    &peerv1.Node{Name: "n9", ServerId: "n9.0123456789abcdef", Address: "127.0.0.2:1", StartCount: 1},
 		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 	})
-	checkInvalid(t, "join as a client", err, "invalid certificate", "127.0.0.2:1")
+	checkInvalid(t, "join as a client", err, "invalid certificate", "not a member certificate")
 	if got := names(nodes[leader].Status().Members); len(got) != 3 {
 		t.Errorf("got members %v, want only the original three", got)
 	}

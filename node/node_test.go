@@ -45,12 +45,25 @@ func (m settlingMain) Run() int {
 
 // testLog writes a node's log into the test's output.
 func testLog(t *testing.T) *slog.Logger {
-	// A node whose Close timed out can log after the test has ended, which t.Output forbids.
-	r, w := io.Pipe()
-	var copying sync.WaitGroup
-	copying.Go(func() { io.Copy(t.Output(), r) })
-	t.Cleanup(func() { w.Close(); copying.Wait() })
+	w := &testWriter{out: t.Output()}
+	t.Cleanup(func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.out = io.Discard
+	})
 	return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: slog.LevelInfo}))
+}
+
+// testWriter discards writes after the test has ended. A node whose Close timed out can still log.
+type testWriter struct {
+	mu  sync.Mutex // guards out
+	out io.Writer
+}
+
+func (w *testWriter) Write(p []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.out.Write(p)
 }
 
 func start(t *testing.T, cfg node.Config) *node.Node {
