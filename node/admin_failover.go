@@ -59,6 +59,8 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 			return AuthorityChange{}, err
 		}
 	case string(authority.Raft):
+		var blocked error
+		giveUp := n.clock.Now().Add(3 * a.lease()) // allows for a member that has just died or reconnected
 		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			root, _, _ := m.Root()
 			if root.Mode == authority.Fallback {
@@ -67,8 +69,14 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 					a.notify()
 				}
 			}
-			return root.Mode == authority.Raft
+			if names := m.BlockingRebootstrap(); len(names) > 0 && giveUp.Before(now) {
+				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network, or use --force to continue without them"}
+			}
+			return root.Mode == authority.Raft || blocked != nil
 		})
+		if blocked != nil {
+			return AuthorityChange{}, blocked
+		}
 		if err != nil {
 			return AuthorityChange{}, await.Unknown(ctx)
 		}
@@ -107,6 +115,13 @@ func errNoArbiter() error {
 // Handover implements adminv1.AdminServer.
 func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest) (*adminv1.HandoverResponse, error) {
 	n := a.node
+	if req.GetForce() {
+		if req.GetTo() != string(authority.Raft) {
+			return nil, invalidf("force applies only to a failover to raft")
+		}
+		c, err := n.ForceFailback(ctx)
+		return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
+	}
 	if g := n.raftGroup(); g != nil && g.Raft.State() == raft.Leader || n.activeLessor() != nil {
 		c, err := n.Handover(ctx, req.GetTo())
 		return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err

@@ -242,6 +242,10 @@ func (a *authorityDriver) execute(action authority.Action) {
 		a.load()
 	case *authority.Swap:
 		a.swap(action)
+	case authority.WriteHeartbeat:
+		a.writeHeartbeat(action)
+	case authority.LoadHeartbeat:
+		a.loadHeartbeat(action)
 	case authority.RequestPromises:
 		a.requestPromises(action)
 	case authority.TransferLeadership:

@@ -10,7 +10,6 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -37,8 +36,13 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	r := a.currentTerm()
 	f.Ready = r != nil && r.group == g && r.term == f.Term
 	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
-	f.SoleVoter = raftgroup.Voters(g.Servers()) == 1
-	f.Candidates, f.Members = n.takeoverCandidates(g, root), n.rootMembers(g, root)
+	for _, s := range g.Servers() {
+		if s.Suffrage == raft.Voter {
+			f.VoterNames = append(f.VoterNames, identity.NameOf(string(s.ID)))
+		}
+	}
+	f.Members = n.rootMembers(g, root)
+	f.Candidates = takeoverCandidates(g, f.Members)
 	if known {
 		f.Ceiling = a.ceilingFor(root, r)
 	} else if f.Adoption = n.adoptionParams(); f.Adoption != nil {
@@ -52,19 +56,14 @@ func (n *Node) asMember() authority.Member {
 	return authority.Member{Name: self.Name, ServerID: self.ServerID(), Address: n.cfg.Advertise, Site: n.cfg.Site}
 }
 
-// takeoverCandidates returns the names that the root register should list: all voters and members
-// about to become voters. During a membership change it also keeps the listed names (W6).
-func (n *Node) takeoverCandidates(g *group, root authority.Root) []string {
-	names := []string{n.cfg.Name}
-	config := g.Configuration()
-	if !config.Committed && root.Group == n.identity().Group {
-		names = append(names, root.Candidates...)
+// takeoverCandidates returns the members that are takeover candidates while they are alive. A
+// removal counts once it is committed (W6).
+func takeoverCandidates(g *group, members []authority.Member) (names []string) {
+	for _, m := range members {
+		names = append(names, m.Name)
 	}
-	for _, s := range config.Servers {
-		_, alive := n.addresses.alive(string(s.ID), 2*n.cfg.ElectionTimeout)
-		if s.Suffrage == raft.Voter || alive {
-			names = append(names, identity.NameOf(string(s.ID)))
-		}
+	for _, s := range slices.Concat(g.Committed(), g.Servers()) {
+		names = append(names, identity.NameOf(string(s.ID)))
 	}
 	slices.Sort(names)
 	return slices.Compact(names)

@@ -20,6 +20,8 @@ type AuthorityStatus struct {
 	WindowRemaining time.Duration // 0 unless this node is a leader with an open window
 	WindowSource    authority.WindowSource
 	GraceRemaining  time.Duration // by this node's clock; 0 outside a grace period
+	Partitioned     []string      // unreachable members whose heartbeats at the arbiter advance
+	RebootstrapWait string        // why no new Raft group forms; set in fallback mode without a leader
 	Arbiter         arbiter.Health
 	ShardUsage      []uint32 // bytes of leases in each shard
 	Err             error    // set if the root register is unusable
@@ -47,6 +49,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		root.ProofKey = proof.Key{} // status is public
 		s.Root, s.Sequence = root, uint64(version)
 		s.WindowRemaining, s.WindowSource = m.Window(now, term)
+		s.Partitioned, s.RebootstrapWait = m.Partitioned(), m.RebootstrapWait()
 		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
 	})
@@ -65,6 +68,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
 		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
 		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift, WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.WindowSource),
+		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait,
 		Arbiter: &coorddv1.ArbiterHealth{Store: s.Arbiter.Store, Reachable: s.Arbiter.Reachable, RoundTripUs: uint32(s.Arbiter.RoundTrip.Microseconds()), Errors: s.Arbiter.Errors},
 		Shards:  &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}

@@ -21,7 +21,7 @@ import (
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
-// requestPromises requests a promise from every takeover candidate, including this node.
+// requestPromises requests a promise from every candidate and voter, including this node.
 func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 	n := a.node
 	ctx, cancel := context.WithTimeout(n.ctx, a.timeout())

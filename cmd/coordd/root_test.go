@@ -109,6 +109,7 @@ func TestUsageErrors(t *testing.T) {
 		{name: "serve with a short rebootstrap delay", args: "serve --name n1 --data-dir d --rebootstrap-after 1ms", want: []string{`invalid --rebootstrap-after "1ms": want 1s to 1h`}},
 		{name: "dev in a real cluster", args: "dev --arbiter dynamodb --arbiter-name billing", want: []string{`invalid --arbiter-name "billing": it must start with dev-`}},
 		{name: "failover without a target", args: "failover --data-dir d", want: []string{"--to (or COORDD_TO) is required: pass fallback", "or raft"}},
+		{name: "forced failover to fallback", args: "failover --to fallback --force --data-dir d", want: []string{"--force requires --to raft"}},
 		{name: "failover to an unknown target", args: "failover --to etcd --data-dir d", want: []string{`invalid --to "etcd": want fallback or raft`}},
 		{name: "takeover without force", args: "takeover --data-dir d", want: []string{"--force is required", "coordd arbiter show"}},
 		{name: "adopt with too many shards", args: "arbiter adopt --data-dir d --shards 5000", want: []string{"invalid --shards 5000: want 1 to 4096"}},

@@ -49,7 +49,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		next.Pinned = true
 		return m.writeAction(now, forPin, next)
 	}
-	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup)
+	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup && m.mayReplaceGroup())
 	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (m *Machine) startImport(now clock.Instant) Action {
 	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	// Include all live nodes, because they may have to take over if this one fails (W6).
-	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.node.Candidates, m.node.Alive, []string{m.cfg.Name}))))
+	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.nextCandidates(), m.node.Alive, []string{m.cfg.Name}))))
 	next.recordTransition(m.cfg.Name, Failback, m.node.Now)
 	return m.writeAction(now, forFailback, next)
 }
@@ -99,9 +99,7 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch = Raft, next.Epoch
 	next.Owner = Owner{Node: m.cfg.Name, Term: m.leader.term}
-	if t := m.node.Candidates; len(t) > 0 {
-		next.Candidates = t
-	}
+	next.Candidates = m.nextCandidates()
 	if c := m.node.Ceiling; c > next.Ceiling() {
 		next.CeilingMs = c.Milliseconds()
 	}

@@ -1,10 +1,8 @@
 package authority
 
 import (
-	"math"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
@@ -82,43 +80,14 @@ func (m *Machine) formGroup(group leases.ID) Action {
 	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
-// groupAbandoned reports whether the group has been leaderless long enough for this node to replace
-// it. Live nodes take turns in name order, because the first may not reach the arbiter.
-func (m *Machine) groupAbandoned(now clock.Instant) bool {
-	if m.node.HasLeader || m.r.root.Mode != Fallback {
-		m.leaderlessSince = math.MaxInt64
-		return false
-	}
-	if m.leaderlessSince > now {
-		m.leaderlessSince = now
-	}
-	rank := 1
-	for _, name := range m.node.Alive {
-		if name < m.cfg.Name {
-			rank++
-		}
-	}
-	if rank > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
-		return false
-	}
-	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
-}
-
-// rebootstrap forms a new group if this node sees a peer or is the only takeover candidate.
-func (m *Machine) rebootstrap() Action {
-	root := &m.r.root
-	enoughMembers := len(m.node.Alive) >= 2 || len(root.Candidates) == 1 && root.Candidates[0] == m.cfg.Name
-	if !root.GraceDone || root.Pinned || !enoughMembers {
-		return nil
-	}
-	return m.formGroup(m.cfg.Nonce())
-}
-
 // GroupChanged reports the result of a FormGroup or JoinGroup action.
 func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
 	m.changingGroup = false
 	if _, ok := a.(FormGroup); ok && err == nil {
-		m.leaderlessSince = now
+		m.leaderlessSince, m.formedAt = now, now
+		for _, p := range m.absent {
+			p.next = now // see mayReplaceGroup
+		}
 	}
 }
 

@@ -217,9 +217,7 @@ func TestNodeLeavesItsReplacedGroup(t *testing.T) {
 			a.state.Group = otherGroup
 			a.GroupChanged(w.now, join, nil)
 		}
-		a.run()
-		w.advance(rebootstrapAfter)
-		find[FormGroup](t, a.run())
+		find[FormGroup](t, a.runFor(rebootstrapAfter))
 	}
 }
 
@@ -231,9 +229,7 @@ func TestNodeKeepsGroupWhileFailbackIsPending(t *testing.T) {
 		w.fallbackRoot()
 		b := w.node("b", off...).asFollower()
 		b.state.Alive = []string{"b", "c"}
-		b.run()
-		w.advance(rebootstrapAfter)
-		form := find[FormGroup](t, b.run())
+		form := find[FormGroup](t, b.runFor(rebootstrapAfter))
 		b.state.Group, b.state.Leading, b.state.Term, b.state.Ready, b.state.Epoch = form.Group, true, 1, true, 4
 		b.state.Candidates, b.swap = []string{"b"}, hang
 		b.GroupChanged(w.now, form, nil)

@@ -34,6 +34,8 @@ type harness struct {
 	now    clock.Instant
 	reg    arbiter.Register
 	nonces byte
+
+	heartbeats arbiter.Version // of every heartbeat register
 }
 
 func newHarness(t *testing.T) *harness { return &harness{t: t, now: start} }
@@ -85,6 +87,14 @@ func (n *node) run() (others []Action) {
 			case *Swap:
 				n.swaps = append(n.swaps, a)
 				n.send(a)
+			case WriteHeartbeat:
+				n.HeartbeatWritten(n.now, a, nil)
+			case LoadHeartbeat:
+				if n.disconnected {
+					n.HeartbeatLoaded(n.now, a, 0, errDisconnected)
+				} else {
+					n.HeartbeatLoaded(n.now, a, n.heartbeats, nil)
+				}
 			default:
 				others = append(others, a)
 			}
@@ -170,6 +180,7 @@ func (w *harness) raftRoot() {
 func (n *node) asLeader(term uint64) *node {
 	n.state.Group, n.state.Leading, n.state.Term, n.state.Ready, n.state.HasLeader = someGroup, true, term, true, true
 	n.state.Epoch, n.state.Candidates = 3, []string{"a", "b", "c"}
+	n.state.VoterNames, n.state.Alive = n.state.Candidates, n.state.Candidates
 	return n
 }
 

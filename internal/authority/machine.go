@@ -59,6 +59,11 @@ type Machine struct {
 	leaderlessSince clock.Instant
 	pendingGroup    leases.ID // formed by this node but not yet in the root register
 	changingGroup   bool      // a FormGroup or JoinGroup is in progress
+
+	heartbeat          heartbeat // this node's register
+	absent             []*absentPeer
+	formedAt           clock.Instant // when this node last formed a group
+	forcedRebootstraps int           // operator requests in progress
 }
 
 // NodeState is the node's current state, which the driver passes to each call of Next.
@@ -71,8 +76,8 @@ type NodeState struct {
 	Epoch      uint32    // epoch of the node's lease table
 	HasLeader  bool      // this node or a live peer sees a leader of the root register's group
 	Alive      []string  // names of the connected nodes, including this one
-	SoleVoter  bool      // leader only: there is no other voter
-	Candidates []string  // leader only: voters, including those being added or removed; sorted
+	VoterNames []string  // leader only: voters of the latest configuration, committed or not
+	Candidates []string  // leader only: members that are takeover candidates while alive; sorted
 	Members    []Member  // leader only: all known members, sorted by name
 	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
 	// no lease with a longer TTL is held, in flight or still being accepted (W5).
@@ -89,7 +94,7 @@ func New(cfg Config) *Machine {
 }
 
 // Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Import,
-// RaiseEpoch, Drain, Install, FormGroup or JoinGroup.
+// RaiseEpoch, Drain, Install, FormGroup, JoinGroup, WriteHeartbeat or LoadHeartbeat.
 type Action interface{ action() }
 
 // Load reads the root register. Report the result to Loaded.
@@ -151,6 +156,7 @@ func (m *Machine) Next(now clock.Instant, f NodeState) (actions []Action, wake c
 	m.node = f
 	m.force = m.force.unlessExpired(now)
 	m.trackLeadership(now)
+	m.trackAbsent()
 	for a := m.step(now); a != nil; a = m.step(now) {
 		actions = append(actions, a)
 	}
@@ -168,7 +174,7 @@ func (m *Machine) step(now clock.Instant) Action {
 	if m.r.version == 0 {
 		return m.bootstrap(now)
 	}
-	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.endGrace, m.takeOver, m.advertise} {
+	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.endGrace, m.takeOver, m.advertise, m.exchangeHeartbeats} {
 		if a := step(now); a != nil {
 			return a
 		}

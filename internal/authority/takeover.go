@@ -31,7 +31,7 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 // cannot transfer leadership, and its peers do not take over because they see a leader (V11).
 func (m *Machine) stranded(now clock.Instant) bool {
 	l := m.leader
-	return l != nil && m.node.SoleVoter && l.closedSince != 0 && now.Sub(l.closedSince) >= 2*m.lease()
+	return l != nil && len(m.node.VoterNames) == 1 && l.closedSince != 0 && now.Sub(l.closedSince) >= 2*m.lease()
 }
 
 // takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).

@@ -47,7 +47,7 @@ func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
 	}{
 		{"recovered log with a lower term", func(*harness, *node) {}, true},
 		{"the table is not ready", func(_ *harness, a *node) { a.state.Ready = false }, true},
-		{"other voters exist", func(_ *harness, a *node) { a.state.SoleVoter = false }, false},
+		{"other voters exist", func(_ *harness, a *node) { a.state.VoterNames = []string{"a", "b"} }, false},
 		{"not a candidate", func(w *harness, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
 		{"window opens", func(w *harness, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
 	} {
@@ -56,7 +56,7 @@ func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
 			w.raftRoot()
 			w.put(func(r *Root) { r.Owner.Term = 9 })
 			a := w.node("a").asLeader(5)
-			a.state.SoleVoter = true
+			a.state.VoterNames = []string{"a"}
 			tt.setup(w, a)
 			for end := w.now.Add(3 * lease); w.now < end && w.root().Mode == Raft; w.now = min(a.wake, end) {
 				a.run()

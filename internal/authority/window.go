@@ -22,6 +22,7 @@ const (
 type promisePoll struct {
 	nonce    uint64
 	sent     clock.Instant // no later than the first request
+	voters   []string      // when the poll started
 	promised map[string]bool
 }
 
@@ -109,8 +110,8 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	next := root.clone()
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	urgent := l.lastWrite == 0
-	if m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, m.node.Candidates) && len(m.node.Candidates) > 0 {
-		next.Candidates, urgent = m.node.Candidates, true
+	if names := m.nextCandidates(); m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
+		next.Candidates, urgent = names, true
 	}
 	if len(m.node.Members) > 0 {
 		next.Members = m.node.Members
@@ -129,16 +130,20 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	if s == nil {
 		return nil
 	}
-	l.nextWrite = now.Add(m.lease() / 4)
+	l.nextWrite, l.unconfirmed = now.Add(m.lease()/4), true
 	m.requirePromises(next.Candidates)
 	return s
 }
 
-// requirePromises adds names to the candidates needed for unanimity (S5).
+// requirePromises adds names to the candidates needed for unanimity (S5). Only a confirmed write
+// removes any (S75).
 func (m *Machine) requirePromises(names []string) {
 	l := m.leader
 	if l.candidates == nil || !m.cfg.Rules.On(rules.CandidatesSent) {
 		return // unanimity does not count before the first successful write
+	}
+	if !m.cfg.Rules.On(rules.CandidatesConfirmed) {
+		clear(l.candidates)
 	}
 	for _, n := range names {
 		l.candidates[n] = struct{}{}
@@ -151,7 +156,7 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	if l == nil || l.term != s.term || l.group != s.root.Group || m.r.root.Mode != Raft || m.r.root.Group != l.group {
 		return
 	}
-	l.lastWrite = s.From + 1
+	l.lastWrite, l.unconfirmed = s.From+1, false
 	l.candidates = map[string]struct{}{}
 	for _, n := range s.root.Candidates {
 		l.candidates[n] = struct{}{}
@@ -181,7 +186,7 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	}
 	l.nextPoll = now.Add(m.lease() / 4)
 	l.polls++
-	l.poll = &promisePoll{nonce: l.polls, sent: now, promised: map[string]bool{}}
+	l.poll = &promisePoll{nonce: l.polls, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
 	seq := l.lastWrite
 	if seq == 0 {
 		seq = m.r.version // reached only if CandidatesWritten is disabled
@@ -192,7 +197,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	for n := range l.candidates {
 		a.Names = append(a.Names, n)
 	}
+	a.Names = append(a.Names, l.poll.voters...)
 	slices.Sort(a.Names)
+	a.Names = slices.Compact(a.Names)
 	return a
 }
 
@@ -214,6 +221,9 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 		if !l.poll.promised[n] {
 			return
 		}
+	}
+	if !l.poll.hasMajority() && m.cfg.Rules.On(rules.PromiseMajority) {
+		return
 	}
 	m.extend(l.poll.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
 }

@@ -262,6 +262,7 @@ func TestUnanimityIncludesPendingCandidates(t *testing.T) {
 		a := w.node("a", off...).asLeader(2)
 		a.run()
 		a.state.Candidates = []string{"a", "b", "c", "d"}
+		a.state.Alive = a.state.Candidates
 		a.swap = func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) }
 		w.advance(lease / 4)
 		req := find[RequestPromises](t, a.run())
@@ -291,6 +292,7 @@ func TestRemovedCandidateIsNoLongerPolled(t *testing.T) {
 	a := w.node("a").asLeader(2)
 	a.run()
 	a.state.Candidates = []string{"a", "b"}
+	a.state.VoterNames = a.state.Candidates
 	w.advance(lease / 4)
 	actions := a.run()
 	if r := w.root(); !slices.Equal(r.Candidates, []string{"a", "b"}) {

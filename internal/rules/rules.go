@@ -59,6 +59,20 @@ const (
 	CandidatesSent
 	// CandidatesVoters: a node becomes a takeover candidate before it becomes a voter (W6).
 	CandidatesVoters
+	// CandidatesConfirmed: a candidate counts until the write that drops it is confirmed (S75).
+	CandidatesConfirmed
+	// PromiseMajority: unanimity also needs promises from a majority of the voters (W1, S76).
+	PromiseMajority
+	// CandidatesLive: an unreachable member is a candidate while its heartbeat advances (W6, V14).
+	CandidatesLive
+	// CandidatesDropped: a dead member stops being a candidate (W6, V15).
+	CandidatesDropped
+	// CandidatesDeferred: a leader adds no candidate while its writes fail (W6, V16).
+	CandidatesDeferred
+	// RebootstrapWaits: no group is formed until all unreachable members are dead (H2, V13).
+	RebootstrapWaits
+	// RebootstrapRecheck: a new group checks the heartbeats again before F1 (H2, V13).
+	RebootstrapRecheck
 	// OwnerTerm: a leader stops writing R once a leader of a later term has written it (W1).
 	OwnerTerm
 	// ParamsOfRoot: L comes from R, not from the node's configuration (section 2, S20).

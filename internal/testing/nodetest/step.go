@@ -22,6 +22,8 @@ func Step(ctx context.Context, store arbiter.Store, call faulty.Call) string {
 	switch shard := strings.Contains(call.Key, "/shard/"); {
 	case err != nil:
 		return "unknown"
+	case strings.Contains(call.Key, "/heartbeat/"):
+		return "heartbeat"
 	case shard && !call.Swap:
 		return "read shard"
 	case !call.Swap:

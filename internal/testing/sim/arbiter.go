@@ -9,7 +9,8 @@ import (
 )
 
 // store simulates the arbiter: linearizable registers behind a network that drops messages and
-// delays writes past their timeouts. Register 0 is the root register and the rest are shards.
+// delays writes past their timeouts. Register 0 is the root register. The shards and the
+// heartbeats follow.
 type store struct {
 	s    *Sim
 	regs []arbiter.Register
@@ -23,6 +24,8 @@ type store struct {
 }
 
 const rootKey = 0
+
+func (s *Sim) heartbeatKey(node int) int { return 1 + int(s.params.Shards.Count) + node }
 
 var errUnreachable = fmt.Errorf("%w: simulated", arbiter.ErrUnreachable)
 

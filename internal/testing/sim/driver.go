@@ -62,8 +62,8 @@ func (n *node) state() authority.NodeState {
 	if !v.isLeader {
 		return f
 	}
-	f.Leading, f.Ready, f.SoleVoter = true, v.caughtUp(), len(v.last().config.voters) == 1
-	f.Candidates = s.names(v.candidates())
+	f.Leading, f.Ready, f.VoterNames = true, v.caughtUp(), s.names(v.last().config.voters.nodes())
+	f.Candidates = s.names(v.candidates() | s.listed)
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
 		f.Raise = f.Epoch + s.p.Raise
@@ -117,6 +117,13 @@ func (n *node) perform(a authority.Action) {
 	case *authority.Swap:
 		s.arbiter.swap(n, rootKey, a.From, a.Write, func(err error) {
 			n.machine.Swapped(a, n.clock(), err)
+			n.drive()
+		})
+	case authority.WriteHeartbeat:
+		s.arbiter.swap(n, s.heartbeatKey(n.id), a.From, a.Write, func(err error) { n.machine.HeartbeatWritten(n.clock(), a, err) })
+	case authority.LoadHeartbeat:
+		s.arbiter.load(n, s.heartbeatKey(slices.Index(nodeNames[:], a.Member)), func(reg arbiter.Register, err error) {
+			n.machine.HeartbeatLoaded(n.clock(), a, reg.Version, err)
 			n.drive()
 		})
 	case authority.RequestPromises:

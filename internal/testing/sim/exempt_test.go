@@ -17,6 +17,7 @@ var exempt = []struct{ labels, reason string }{
 	{"S24", "an assumption: no two processes run under one name"},
 	{"S44", "shards never fill up here; the lease table and lessor tests use small shards"},
 	{"S48 S54", "variants of S47 that need real connections; tested with whole nodes"},
+	{"S77", "nothing to disable: only leaders write the candidates; see candidates.pml"},
 	{"S50", "considered and left out of the protocol"},
 	{"S53", "streams are not simulated; the lessor tests cover replaced acquire requests"},
 	{"S81 S82 S83", "nothing to disable; see package proof and TestPublicTokenIsNotACredential in nodetest"},

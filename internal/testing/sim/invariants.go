@@ -112,6 +112,9 @@ func (s *Sim) checkRejection(n *node, r *request, resp response) {
 
 // written checks a register after a write.
 func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
+	if key >= s.heartbeatKey(0) {
+		return
+	}
 	if key == rootKey {
 		if string(old) != string(reg.Data) {
 			s.rootWritten(reg)
@@ -165,6 +168,9 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 	}
 	before := s.root
 	s.root = root
+	for _, name := range root.Candidates {
+		s.listed |= 1 << slices.Index(nodeNames[:], name)
+	}
 	c := &s.counts
 	if n := len(root.History); n > 0 && (root.Epoch != before.Epoch || root.Mode != before.Mode) {
 		switch h := root.History[n-1]; h.Reason {

@@ -106,8 +106,8 @@ func (v *server) configure(voters, members incarnations) {
 	v.n.scheduleDrive()
 }
 
-// candidates returns the bit set of nodes that must be takeover candidates: all members of the
-// latest and the committed configuration (W6).
+// candidates returns the bit set of nodes that are takeover candidates while alive: all members of
+// the latest and the committed configuration (W6).
 func (v *server) candidates() uint32 {
 	nodes := v.last().config.members.nodes()
 	if v.changing() {

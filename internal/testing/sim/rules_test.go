@@ -41,7 +41,10 @@ var ruleCases = []ruleCase{
 	{"PromiseNonce", "S25", rules.PromiseNonce, "I1", scripted(promiseNonce), nil},
 	{"CandidatesWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: candidatesWritten, spare: true}, nil},
 	{"CandidatesSent", "S5", rules.CandidatesSent, "I1", random("bootstraps", 41), nil},
-	{"CandidatesVoters", "W6", rules.CandidatesVoters, "I2", scripted(candidatesVoters), nil},
+	// PromiseMajority would mask this rule, because the isolated leader has no majority.
+	{"CandidatesVoters", "W6", rules.CandidatesVoters, "I2", scripted(candidatesVoters), []rules.Rule{rules.PromiseMajority}},
+	{"CandidatesConfirmed", "S75", rules.CandidatesConfirmed, "I1", scripted(candidatesConfirmed), nil},
+	{"PromiseMajority", "S76", rules.PromiseMajority, "I2", scripted(promiseMajority), nil},
 	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", scripted(ownerTerm), nil},
 	{"ParamsOfRoot", "S20", rules.ParamsOfRoot, "I1", scripted(paramsOfRoot), nil},
 	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", scripted(windowBarrier), nil},
@@ -104,6 +107,11 @@ var ruleCases = []ruleCase{
 	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
 	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), nil},
 	{"PendingGroupCleared", "S60", rules.PendingGroupCleared, "live", scripted(pendingGroupCleared), nil},
+	{"RebootstrapWaits", "V13", rules.RebootstrapWaits, "live", scripted(rebootstrapWaits), nil},
+	{"RebootstrapRecheck", "V13", rules.RebootstrapRecheck, "live", scripted(rebootstrapRecheck), nil},
+	{"CandidatesLive", "V14", rules.CandidatesLive, "live", scripted(candidatesLive), nil},
+	{"CandidatesDropped", "V15", rules.CandidatesDropped, "live", scripted(deadFollowerThenOutage), nil},
+	{"CandidatesDeferred", "V16", rules.CandidatesDeferred, "live", scripted(deadFollowerThenOutage), nil},
 	{"RebootstrapOrder", "S62", rules.RebootstrapOrder, "live", scripted(rebootstrapOrder), nil},
 	{"PendingGroupKept", "S61", rules.PendingGroupKept, "live", scripted(pendingGroupKept), nil},
 }

@@ -60,6 +60,7 @@ type Sim struct {
 	groups  []*group
 	arbiter store
 	root    authority.Root // current value of the root register
+	listed  uint32         // bit set of the nodes that have been candidates; stands in for root.Members
 
 	cut          [len(nodeNames)][len(nodeNames)]Time // when each directed link recovers
 	clientCut    [maxClients][len(nodeNames)]Time
@@ -142,7 +143,7 @@ func newSim(cfg Config) *Sim {
 		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
 		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
 	}
-	s.arbiter = store{s: s, regs: make([]arbiter.Register, 1+s.params.Shards.Count)}
+	s.arbiter = store{s: s, regs: make([]arbiter.Register, s.heartbeatKey(len(nodeNames)))}
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
 	for i := range pick(rng, p.Nodes) {
 		n := &node{s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))), skew: newSkewedClock(rng), params: s.params}

@@ -25,22 +25,30 @@ const (
 // NewFailover returns the failover command.
 func NewFailover() *cobra.Command {
 	var (
-		op  cli.AdminFlags
-		out cli.Output
-		to  = cli.Choice{Options: []string{ToFallback, ToRaft}}
+		op    cli.AdminFlags
+		out   cli.Output
+		force bool
+		to    = cli.Choice{Options: []string{ToFallback, ToRaft}}
 	)
 	cmd := &cobra.Command{
 		Use:   "failover --to fallback|raft",
 		Short: "Switch to fallback mode, or back to Raft",
 		Long: `--to fallback moves the leases to the arbiter, so that you can stop a majority of
 the members. The cluster stays pinned there until you run --to raft. Grants pause
-briefly, and holders keep their leases and tokens.`,
+briefly, and holders keep their leases and tokens.
+
+A partition that leaves no quorum keeps the cluster in fallback mode, so that both
+sides serve. --to raft --force forms a new Raft group on the local member's side.
+Clients that reach only the other side then lose their leases.`,
 		Example: `  coordd failover --to fallback --data-dir /var/lib/coordd
   coordd failover --to raft --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if to.Value == "" {
 				return cli.Usagef("--to (or %s) is required: pass %s or %s", cli.EnvName("to"), ToFallback, ToRaft)
+			}
+			if force && to.Value != ToRaft {
+				return cli.Usagef("--force requires --to %s", ToRaft)
 			}
 			view := FailoverView{To: to.Value}
 			what := "switching to fallback mode"
@@ -49,7 +57,7 @@ briefly, and holders keep their leases and tokens.`,
 			}
 			defer showProgress(cmd.ErrOrStderr(), what, op.Timeout)()
 			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
-				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.Value})
+				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.Value, Force: force})
 				view.Epoch, view.TookMS = resp.GetEpoch(), resp.GetPauseMs()
 				return err
 			})
@@ -60,6 +68,7 @@ briefly, and holders keep their leases and tokens.`,
 		},
 	}
 	cmd.Flags().Var(&to, "to", "target mode (required)")
+	cmd.Flags().BoolVar(&force, "force", false, "with --to raft, do not wait for unreachable members")
 	op.Register(cmd.Flags(), failoverTimeout)
 	out.Register(cmd)
 	return cmd

@@ -4481,7 +4481,9 @@ type Authority struct {
 	WindowSource       string                 `protobuf:"bytes,16,opt,name=window_source,json=windowSource,proto3" json:"window_source,omitempty"`                   // arbiter or unanimity
 	Arbiter            *ArbiterHealth         `protobuf:"bytes,17,opt,name=arbiter,proto3" json:"arbiter,omitempty"`                                                 // as seen by this node
 	Shards             *Shards                `protobuf:"bytes,18,opt,name=shards,proto3" json:"shards,omitempty"`
-	History            []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"` // oldest first
+	History            []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"`                                        // oldest first
+	Partitioned        []string               `protobuf:"bytes,40,rep,name=partitioned,proto3" json:"partitioned,omitempty"`                                // unreachable members whose heartbeats at the arbiter advance
+	RebootstrapWait    string                 `protobuf:"bytes,41,opt,name=rebootstrap_wait,json=rebootstrapWait,proto3" json:"rebootstrap_wait,omitempty"` // why no new Raft group forms; set in fallback mode without a leader
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -4647,6 +4649,20 @@ func (x *Authority) GetHistory() []*AuthorityChange {
 		return x.History
 	}
 	return nil
+}
+
+func (x *Authority) GetPartitioned() []string {
+	if x != nil {
+		return x.Partitioned
+	}
+	return nil
+}
+
+func (x *Authority) GetRebootstrapWait() string {
+	if x != nil {
+		return x.RebootstrapWait
+	}
+	return ""
 }
 
 type ArbiterHealth struct {
@@ -5422,7 +5438,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xa4\x05\n" +
+	"\x0f_gossip_members\"\xf1\x05\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -5446,7 +5462,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rwindow_source\x18\x10 \x01(\tR\fwindowSource\x122\n" +
 	"\aarbiter\x18\x11 \x01(\v2\x18.coordd.v1.ArbiterHealthR\aarbiter\x12)\n" +
 	"\x06shards\x18\x12 \x01(\v2\x11.coordd.v1.ShardsR\x06shards\x124\n" +
-	"\ahistory\x18\x13 \x03(\v2\x1a.coordd.v1.AuthorityChangeR\ahistory\"\x95\x01\n" +
+	"\ahistory\x18\x13 \x03(\v2\x1a.coordd.v1.AuthorityChangeR\ahistory\x12 \n" +
+	"\vpartitioned\x18( \x03(\tR\vpartitioned\x12)\n" +
+	"\x10rebootstrap_wait\x18) \x01(\tR\x0frebootstrapWait\"\x95\x01\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +

@@ -169,7 +169,8 @@ func (x *GossipKeysResponse) GetKeys() []string {
 
 type HandoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	To            string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"` // fallback or raft
+	To            string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"`        // fallback or raft
+	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // only to raft: form a new group even if that excludes running members
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -209,6 +210,13 @@ func (x *HandoverRequest) GetTo() string {
 		return x.To
 	}
 	return ""
+}
+
+func (x *HandoverRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type HandoverResponse struct {
@@ -858,9 +866,10 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\tH\x00R\x06removeB\b\n" +
 	"\x06change\"(\n" +
 	"\x12GossipKeysResponse\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\"!\n" +
+	"\x04keys\x18\x01 \x03(\tR\x04keys\"7\n" +
 	"\x0fHandoverRequest\x12\x0e\n" +
-	"\x02to\x18\x01 \x01(\tR\x02to\"C\n" +
+	"\x02to\x18\x01 \x01(\tR\x02to\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"C\n" +
 	"\x10HandoverResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x19\n" +
 	"\bpause_ms\x18\x02 \x01(\rR\apauseMs\"\x11\n" +

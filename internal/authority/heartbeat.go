@@ -1,0 +1,159 @@
+package authority
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// Heartbeats distinguish a partitioned member from a dead one (H1). A wrong verdict costs only
+// availability. A fully connected cluster with a leader neither writes nor reads them.
+
+// HeartbeatKey returns the key of a member's heartbeat register. Only its version matters.
+func HeartbeatKey(name string, cluster leases.ID, member string) string {
+	return fmt.Sprintf("%s/%v/heartbeat/%s", name, cluster, member)
+}
+
+// WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten.
+type WriteHeartbeat struct {
+	From  arbiter.Version
+	Write arbiter.Write
+}
+
+// LoadHeartbeat reads a member's heartbeat register. Report the result to HeartbeatLoaded.
+type LoadHeartbeat struct {
+	Member string
+	peer   *absentPeer
+	sent   clock.Instant
+}
+
+func (WriteHeartbeat) action() {}
+func (LoadHeartbeat) action()  {}
+
+// deadAfter is the number of unchanged reads after which a member is dead. Counting reads instead
+// of time keeps an arbiter outage or a pause of the reader from making members look dead.
+const deadAfter = 4
+
+// heartbeat is the state of the periodic requests to one heartbeat register.
+type heartbeat struct {
+	version arbiter.Version
+	busy    bool
+	next    clock.Instant
+}
+
+// start reports whether a request is due, and marks it as in flight if so.
+func (h *heartbeat) start(now clock.Instant) bool {
+	if h.busy || now.Before(h.next) {
+		return false
+	}
+	h.busy = true
+	return true
+}
+
+// absentPeer is a member that this node cannot reach. At first it is neither alive nor dead.
+type absentPeer struct {
+	heartbeat
+	name      string
+	readAt    clock.Instant // start of the last successful read; 0 if none
+	advanced  bool          // the version has changed since the first read
+	unchanged int           // reads since the version last changed
+}
+
+func (p *absentPeer) dead() bool  { return p.unchanged >= deadAfter }
+func (p *absentPeer) alive() bool { return p.advanced && !p.dead() }
+
+func (m *Machine) reaches(name string) bool {
+	return name == m.cfg.Name || slices.Contains(m.node.Alive, name)
+}
+
+// findAbsent returns nil if name is reachable or not a member.
+func (m *Machine) findAbsent(name string) *absentPeer {
+	for _, p := range m.absent {
+		if p.name == name {
+			return p
+		}
+	}
+	return nil
+}
+
+// trackAbsent updates m.absent from the node's state and the root register.
+func (m *Machine) trackAbsent() {
+	names := make([]string, 0, 16) // stays on the stack
+	names = append(append(names, m.r.root.Candidates...), m.node.Candidates...)
+	for _, member := range m.r.root.Members {
+		names = append(names, member.Name)
+	}
+	names = slices.DeleteFunc(names, m.reaches)
+	m.absent = slices.DeleteFunc(m.absent, func(p *absentPeer) bool { return !slices.Contains(names, p.name) })
+	for _, name := range names {
+		if m.findAbsent(name) == nil {
+			m.absent = append(m.absent, &absentPeer{name: name})
+		}
+	}
+}
+
+// exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while
+// a node that could exclude it may be out of reach: the owner or, in fallback mode, any member.
+func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
+	root := &m.r.root
+	cutOff := !m.reaches(root.Owner.Node)
+	if root.Mode == Fallback {
+		cutOff = len(m.absent) > 0 || !m.node.HasLeader
+	}
+	if cutOff && m.heartbeat.start(now) {
+		return WriteHeartbeat{m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name}}
+	}
+	for _, p := range m.absent {
+		if p.start(now) {
+			return LoadHeartbeat{p.name, p, now}
+		}
+	}
+	return nil
+}
+
+// HeartbeatWritten reports the result of a WriteHeartbeat.
+func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err error) {
+	h := &m.heartbeat
+	h.busy, h.next = false, now.Add(m.lease()/10)
+	var conflict *arbiter.ConflictError
+	switch {
+	case err == nil:
+		h.version, h.next = a.From+1, now.Add(m.lease()/2)
+	case errors.As(err, &conflict): // after a restart or a lost response
+		h.version = conflict.Found.Version
+	}
+}
+
+// HeartbeatLoaded reports the result of a LoadHeartbeat.
+func (m *Machine) HeartbeatLoaded(now clock.Instant, a LoadHeartbeat, version arbiter.Version, err error) {
+	p := a.peer
+	p.busy, p.next = false, now.Add(m.lease()/2)
+	switch {
+	case err != nil:
+		return
+	case p.readAt == 0:
+	case version == p.version:
+		p.unchanged++
+	default:
+		p.advanced, p.unchanged = true, 0
+	}
+	p.version, p.readAt = version, a.sent
+}
+
+// Partitioned returns the sorted names of the members that this node cannot reach although their
+// heartbeats advance. During an arbiter outage it returns the last known state.
+func (m *Machine) Partitioned() []string { return m.absentNames((*absentPeer).alive) }
+
+func (m *Machine) absentNames(match func(*absentPeer) bool) (names []string) {
+	for _, p := range m.absent {
+		if match(p) {
+			names = append(names, p.name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
