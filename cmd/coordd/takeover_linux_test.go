@@ -73,9 +73,9 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
 }
 
-// One site forms a new Raft group. The other stops serving although it reaches the arbiter, and
-// joins the group after healing.
-func testLongSiteSplitRebootstraps(t *testing.T) {
+// Both sites serve until an operator makes one form a new Raft group. The other then stops serving
+// although it reaches the arbiter, and joins the group after healing.
+func testLongSiteSplitNeedsForce(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.raceDetector = true
@@ -86,6 +86,12 @@ func testLongSiteSplitRebootstraps(t *testing.T) {
 	q.network.partition(eastNodes, westNodes...)
 	q.waitFallback(q.nodes...)
 	b.requireLongLivedHolder("after the takeover")
+	b.runFor(2 * testRebootstrap)
+	q.waitGraceEnd(q.nodes...)
+	b.waitGrants("the sites still grant leases")
+	if got := command(t, "failover", "--to", "raft", "--force", "--admin-socket", q.socket(0)); got.code != 0 {
+		t.Fatalf("forced failback: %+v", got)
+	}
 	leader, _ := q.waitLeader("a site has formed a group")
 	b.waitGrants("its leader grants leases")
 	site, other := eastNodes, westNodes

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -32,7 +33,7 @@ const (
 func TestTwoSites(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
 		"SiteSplitFailsOverAndBack":          testSiteSplitFailsOverAndBack,
-		"LongSiteSplitRebootstraps":          testLongSiteSplitRebootstraps,
+		"LongSiteSplitNeedsForce":            testLongSiteSplitNeedsForce,
 		"LeasesSurviveLossOfMajority":        testLeasesSurviveLossOfMajority,
 		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
 		"LeaderServesDuringArbiterOutage":    testLeaderServesDuringArbiterOutage,
@@ -56,6 +57,7 @@ func TestTwoSites(t *testing.T) {
 type twoSites struct {
 	t                *testing.T
 	at               table
+	socketDir        string
 	rebootstrapAfter time.Duration
 	electionTimeout  time.Duration
 	raceDetector     bool // start the nodes with soakRaceCommand
@@ -77,7 +79,7 @@ var (
 func newTwoSites(t *testing.T, at table) *twoSites {
 	t.Helper()
 	q := &twoSites{
-		t: t, at: at, rebootstrapAfter: testRebootstrap, electionTimeout: testElection, network: newNetwork(t), nodes: slices.Concat(eastNodes, westNodes), members: make([]*process, 4),
+		t: t, at: at, socketDir: memoryDir(t), rebootstrapAfter: testRebootstrap, electionTimeout: testElection, network: newNetwork(t), nodes: slices.Concat(eastNodes, westNodes), members: make([]*process, 4),
 		http: http.Client{Timeout: time.Second, Transport: &http.Transport{DisableKeepAlives: true}},
 	}
 	port := freePorts(t, len(q.nodes))
@@ -119,8 +121,11 @@ func (q *twoSites) args(i int) []string {
 		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--shards", "8",
 		"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
 		"--rebootstrap-after", q.rebootstrapAfter.String(), "--election-timeout", q.electionTimeout.String(),
+		"--admin-socket", q.socket(i),
 	}
 }
+
+func (q *twoSites) socket(i int) string { return filepath.Join(q.socketDir, q.nodes[i]) }
 
 func (q *twoSites) kill(nodes ...int) {
 	q.t.Helper()

@@ -22,7 +22,8 @@ func (m *Machine) nextCandidates() []string {
 		case p != nil && p.alive() && !on(rules.CandidatesLive):
 			return true
 		case p == nil || p.alive():
-			return !listed && !mayAdd
+			_, sent := l.candidates[name]
+			return !listed && !sent && !mayAdd
 		default:
 			return !listed || p.dead() && on(rules.CandidatesDropped)
 		}

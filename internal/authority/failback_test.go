@@ -31,6 +31,7 @@ func TestFailbackImportsThenOpensWindow(t *testing.T) {
 	}
 	var heartbeats []clock.Instant
 	for version := w.reg.Version; w.now < start.Add(2*lease); w.now = a.wake {
+		w.heartbeats++ // b and c are partitioned, not dead
 		none[Import](t, a.run())
 		if w.reg.Version != version {
 			version, heartbeats = w.reg.Version, append(heartbeats, w.now)
