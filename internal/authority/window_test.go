@@ -279,7 +279,7 @@ func TestUnanimityIncludesPendingCandidates(t *testing.T) {
 		}
 		a.swap = nil
 		w.advance(lease / 10)
-		a.run()
+		a.runFor(lease / 4)
 		if !a.IsCandidate("d") || a.IsCandidate("e") {
 			t.Error("want d but not e to be a candidate")
 		}

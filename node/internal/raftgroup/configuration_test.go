@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/node/internal/boltstore"
 )
 
@@ -50,7 +51,7 @@ func startServer(t *testing.T, id string, storage boltstore.Storage, peer *Group
 }
 
 func TestUncommittedRemovalDoesNotExclude(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		storage := boltstore.Memory()
 		b, stopB := startServer(t, "b", boltstore.Memory(), nil)
 		a, stopA := startServer(t, "a", storage, b)
@@ -76,7 +77,7 @@ func TestUncommittedRemovalDoesNotExclude(t *testing.T) {
 }
 
 func TestConfigurationSurvivesCompaction(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		storage := boltstore.Memory()
 		a, stop := startServer(t, "a", storage, nil)
 		time.Sleep(3 * time.Second)
