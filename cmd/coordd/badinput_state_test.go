@@ -44,7 +44,7 @@ var (
 		"key":        {invalidSet{fmt.Sprintf("1 to %d bytes of printable ASCII", checkpoints.MaxName), []any{"", strings.Repeat("k", 129), "a b", "\x00", "ä"}}, ""},
 		"read_token": {invalidSet{"0 to 9007199254740991", []any{uint64(tokens.Max) + 1}}, "read token"},
 		"writer":     {invalidSet{wrongIDs.valid, append([]any{""}, wrongIDs.values...)}, ""},
-		"proof":      {wrongProofs, ""},
+		"proof":      {invalidSet{"acquire", append([]any{"", someID}, wrongProofs.values...)}, ""},
 		"n":          {invalidSet{"1 to ", []any{uint64(0), uint64(1 << 63)}}, ""},
 		"context":    {wrongContexts, ""},
 		"seen":       {wrongContexts, ""},

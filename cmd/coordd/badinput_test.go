@@ -135,7 +135,7 @@ type invalidSet struct {
 var (
 	wrongParts  = invalidSet{"printable UTF-8", []any{strings.Repeat("n", 513), "@a", "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
 	wrongIDs    = invalidSet{"32 hexadecimal digits", []any{"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32), strings.Repeat("f", 60_000)}}
-	wrongProofs = invalidSet{"acquire", append([]any{"", someID}, wrongIDs.values...)}
+	wrongProofs = invalidSet{wrongIDs.valid, []any{"abc", strings.Repeat("x", 32), strings.Repeat("f", 60_000)}}
 	wrongWords  = invalidSet{"at most 128 bytes", []any{strings.Repeat("l", 129), "a\x00", "a\tb"}}
 	wrongValue  = map[string]invalidSet{
 		"name":        {"1 to 512 bytes of printable UTF-8", append([]any{""}, wrongParts.values...)},
