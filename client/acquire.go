@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -80,6 +81,13 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	}
 }
 
+// warnShortTTL logs the client's first request for a lease that may not survive a takeover.
+func (c *Client) warnShortTTL(req leases.AcquireRequest, authorityLease time.Duration) {
+	if timing.TooShort(req.TTL, 0, authorityLease) && !c.warnedTTL.Swap(true) {
+		c.log.Warn("TTL is short and may not survive a takeover", "lease", req.Name, "ttl", req.TTL, "recommended", timing.SurvivingTTL(authorityLease))
+	}
+}
+
 // pause sleeps for d, or until ctx ends or Close is called.
 func (c *Client) pause(ctx context.Context, d time.Duration) {
 	if d > 0 {
@@ -124,6 +132,7 @@ func (a *attempt) run(ctx context.Context) error {
 		maxDelay := requestTimeout(a.lease.req.TTL)
 		s, err := c.sessions.get(ctx)
 		if err == nil {
+			c.warnShortTTL(a.lease.req, s.Info().AuthorityLease)
 			a.send(ctx, s)
 			err = a.await(ctx, s)
 		} else if ctx.Err() == nil { // the backend is closed

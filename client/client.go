@@ -29,6 +29,7 @@ import (
 	"io"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/clientopt"
@@ -48,6 +49,8 @@ type Client struct {
 	session  leases.ID
 	rules    rules.Set
 	hooks    clientopt.Hooks // nil in production
+
+	warnedTTL atomic.Bool // a short TTL has been logged
 
 	reader    leases.Reader
 	sessions  *sessionKeeper

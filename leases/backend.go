@@ -84,6 +84,7 @@ type Info struct {
 	MaxClockDrift   float64
 	MaxTTL          time.Duration
 	ElectionTimeout time.Duration
+	AuthorityLease  time.Duration // 0 without an arbiter
 }
 
 // Event is a notification from the serving node: Queued, Ended or Breaking.

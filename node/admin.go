@@ -15,9 +15,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/tokens"
@@ -203,6 +205,9 @@ func (p *peerServer) verifyForwarded(by string) (*group, error) {
 }
 
 func (n *Node) leaderClient() (peerv1.PeerClient, error) {
+	if root, _ := n.authorityRoot(); root.Mode == authority.Fallback && n.activeLessor() != nil {
+		return nil, &leases.UnavailableError{Reason: "the cluster is in fallback mode; retry after the failback (see coordd status)"}
+	}
 	err := n.notServing()
 	var notLeader *leases.NotLeaderError
 	if !errors.As(err, &notLeader) || notLeader.Leader == "" {
@@ -221,9 +226,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 		if e, alive := n.isReachable(former); alive && !force {
 			return "", invalidf("cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force", name, e.address)
 		}
-		n.log.Info("removing member of a previous Raft group", "member", former)
-		n.removed.add(former)
-		return former, nil
+		return former, n.removeFormer(ctx, former)
 	}
 	if err != nil {
 		return "", err
@@ -244,6 +247,26 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 	}
 	n.removed.add(id)
 	return id, nil
+}
+
+// removeFormer removes a member of a previous Raft group. It waits for the leader's next write of
+// the root register, which is the only lasting record of the removal.
+func (n *Node) removeFormer(ctx context.Context, id string) error {
+	if root, _ := n.driver.root(); root.Mode != authority.Raft || !n.driver.arbiterReachable() {
+		return &leases.UnavailableError{Reason: "removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status"}
+	}
+	n.log.Info("removing member of a previous Raft group", "member", id)
+	n.removed.add(id)
+	ctx, cancel := context.WithTimeoutCause(ctx, 2*n.driver.lease(), errors.New("the arbiter has not recorded the removal; run the command again"))
+	defer cancel()
+	err := n.driver.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
+		root, _, _ := m.Root()
+		return !slices.ContainsFunc(root.Members, func(o authority.Member) bool { return o.ServerID == id })
+	})
+	if err != nil {
+		return await.Unknown(ctx)
+	}
+	return nil
 }
 
 // invalidError is a free-form error that matches leases.ErrInvalid.

@@ -21,7 +21,7 @@ import (
 // AuthorityChange is the result of Handover, Takeover or Adopt.
 type AuthorityChange struct {
 	Epoch uint32        // the new epoch
-	Took  time.Duration // how long grants were paused, as seen by this node
+	Took  time.Duration // for Handover, how long at least one member could not grant leases
 }
 
 // Handover moves authority to the given mode, "fallback" or "raft". After a handover to fallback
@@ -38,7 +38,27 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 	if !fresh && known && string(before.Mode) == to { // no write would reveal that the cache is stale
 		return AuthorityChange{}, a.unreachableError()
 	}
-	began := n.clock.Now()
+	if string(before.Mode) == to { // nothing will pause
+		return n.handover(ctx, before, to)
+	}
+	measuring, cancel := context.WithCancel(ctx)
+	defer cancel()
+	pause := make(chan time.Duration, 1)
+	go func() { pause <- n.measurePause(measuring, before) }()
+	change, err := n.handover(ctx, before, to)
+	if err != nil {
+		cancel()
+		<-pause
+		return change, err
+	}
+	defer time.AfterFunc(a.lease(), cancel).Stop() // a member may never follow
+	change.Took = <-pause
+	return change, nil
+}
+
+// handover changes the mode. before is the current root register.
+func (n *Node) handover(ctx context.Context, before authority.Root, to string) (AuthorityChange, error) {
+	a := n.driver
 	switch to {
 	case string(authority.Fallback):
 		if before.Mode == authority.Fallback {
@@ -46,12 +66,7 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 		}
 		result := make(chan error, 1)
 		a.update(func(m *authority.Machine, now clock.Instant) { m.Handover(now, func(err error) { result <- err }) })
-		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
-			if !m.HandingOver() {
-				began = now // grants are not paused yet
-			}
-			return len(result) > 0
-		})
+		err := a.waitUntil(ctx, func(*authority.Machine, clock.Instant) bool { return len(result) > 0 })
 		if err != nil {
 			return AuthorityChange{}, await.Unknown(ctx)
 		}
@@ -63,11 +78,8 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 		giveUp := n.clock.Now().Add(3 * a.lease()) // allows for a member that has just died or reconnected
 		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			root, _, _ := m.Root()
-			if root.Mode == authority.Fallback {
-				began = now // fallback mode is still serving
-				if m.Unpin() {
-					a.notify()
-				}
+			if root.Mode == authority.Fallback && m.Unpin() {
+				a.notify()
 			}
 			if names := m.BlockingRebootstrap(); len(names) > 0 && giveUp.Before(now) {
 				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network, or use --force to continue without them"}
@@ -84,7 +96,7 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 		return AuthorityChange{}, &leases.InvalidError{Field: "to", Value: truncate(to), Want: "fallback or raft"}
 	}
 	root, _ := a.root()
-	return AuthorityChange{Epoch: root.Epoch, Took: n.clock.Now().Sub(began)}, nil
+	return AuthorityChange{Epoch: root.Epoch}, nil
 }
 
 // pin prevents the automatic failback of a cluster that is in fallback mode.

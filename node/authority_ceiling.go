@@ -15,6 +15,10 @@ import (
 // lowerAfter is how long the TTL ceiling must be higher than needed before it is lowered.
 const lowerAfter = time.Minute
 
+// raiseTimeout limits an acquire's wait for a higher ceiling. It is below the clients' request
+// timeout, so that they learn the cause.
+const raiseTimeout = 1500 * time.Millisecond
+
 // ceiling holds the leader's target for the TTL ceiling (W5). The target follows the longest TTL in
 // use. It rises immediately and falls after a delay.
 type ceiling struct {
@@ -56,7 +60,8 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 	return root.Ceiling()
 }
 
-// waitForTTL waits until the ceiling has been raised to cover ttl (W5).
+// waitForTTL waits until the ceiling has been raised to cover ttl (W5). It rejects the TTL during
+// an arbiter outage, and returns a retryable error if the arbiter is only slow.
 func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl time.Duration) error {
 	if a.ttlAllowed(ttl) {
 		return nil
@@ -64,17 +69,22 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	a.ceiling.addWaiter(ttl)
 	defer a.ceiling.removeWaiter(ttl)
 	a.notify()
-	limit := a.lease()
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	ctx, cancel := context.WithTimeout(ctx, raiseTimeout)
 	defer cancel()
-	err := a.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
-		return r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
+	var current time.Duration
+	var outage bool
+	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
+		current = m.Ceiling()
+		outage = ttl > current && a.unreachable.Load() && !m.ArbiterReachable(now)
+		return outage || r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
 	})
 	switch {
 	case r.ctx.Err() != nil:
 		return &leases.UnavailableError{Reason: errTermEnded.Error()}
+	case outage:
+		return &leases.InvalidError{Field: "ttl", Value: ttl.String(), Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised while the arbiter is unreachable)", current)}
 	case err != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot raise the TTL ceiling to %v: the arbiter did not respond within %v", ttl, limit)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; retry, or use a TTL of at most %v", ttl, raiseTimeout, current)}
 	}
 	return nil
 }

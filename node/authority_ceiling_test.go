@@ -35,8 +35,8 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		})
 		from := n.clock.Now()
 		err := a.waitForTTL(t.Context(), &leaderTerm{ctx: t.Context()}, time.Minute)
-		if took := n.clock.Now().Sub(from); took != 10*time.Second || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "within 10s") {
-			t.Errorf("got %v after %v, want ErrUnavailable after 10s", err, took)
+		if took := n.clock.Now().Sub(from); took != raiseTimeout || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "cannot raise the TTL ceiling") {
+			t.Errorf("got %v after %v, want ErrUnavailable after %v", err, took, raiseTimeout)
 		}
 		ctx, cancel := a.callContext()
 		defer cancel()

@@ -31,9 +31,10 @@ func (l localBackend) Open(_ context.Context, session leases.ID, on func(leases.
 }
 
 func (n *Node) info() leases.Info {
+	root, _ := n.authorityRoot()
 	return leases.Info{
-		Cluster: n.identity().Cluster, Node: n.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
-		ElectionTimeout: n.cfg.ElectionTimeout,
+		Cluster: n.identity().Cluster, Node: n.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: n.cfg.MaxTTL,
+		ElectionTimeout: n.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
 	}
 }
 

@@ -89,6 +89,9 @@ type Config struct {
 	// MaxInflightAcquires limits the acquires being replicated at once. MaxWaiters and
 	// MaxWaitersPerName limit the queued ones. Zero selects the default.
 	MaxInflightAcquires, MaxWaiters, MaxWaitersPerName int
+	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
+	// default). Existing leases are not affected. Use the same value on all members.
+	MaxTTL time.Duration
 
 	// Checkpoints limits the checkpoint store, Topics each topic, and Journal the journal.
 	// MaxTopics and MaxTopicBytes limit all topics together. Zero values select the defaults.
@@ -193,6 +196,9 @@ func (c *Config) Validate() error {
 	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
 		reject("election timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
 	}
+	if c.MaxTTL < leases.MinTTL || c.MaxTTL > leases.MaxTTL || c.MaxTTL%time.Millisecond != 0 {
+		reject("max ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+	}
 	if len(c.Join) > maxJoin {
 		reject("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
@@ -263,6 +269,7 @@ func (c *Config) setDefaults() {
 	c.MaxTopics, c.MaxTopicBytes = cmp.Or(c.MaxTopics, topics.DefaultTopics), cmp.Or(c.MaxTopicBytes, topics.DefaultTotal)
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
 	c.MaxInflightAcquires = cmp.Or(c.MaxInflightAcquires, DefaultMaxInflightAcquires)
+	c.MaxTTL = cmp.Or(c.MaxTTL, leases.MaxTTL)
 	c.MaxWaiters = cmp.Or(c.MaxWaiters, DefaultMaxWaiters)
 	c.MaxWaitersPerName = cmp.Or(c.MaxWaitersPerName, DefaultMaxWaitersPerName)
 	if c.Clock == nil {

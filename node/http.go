@@ -31,7 +31,7 @@ func (n *Node) listenHTTP(ctx context.Context) error {
 	n.httpAddress = listener.Addr().String()
 	n.service = server.NewService(server.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
 	config := gateway.Config{
-		Listener: listener, Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()), Ready: n.ready, Log: n.log,
+		Listener: listener, Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()), Ready: n.ready, Health: n.healthChecks(), Log: n.log,
 	}
 	if g, ok := n.cfg.Metrics.(prometheus.Gatherer); ok {
 		config.Metrics = promhttp.HandlerFor(g, promhttp.HandlerOpts{})
@@ -67,7 +67,7 @@ func (n *Node) HTTPAddress() string {
 	return n.httpAddress
 }
 
-// ready returns nil if the node is synced and can serve or forward requests.
+// ready returns nil if the node is synced and leases can be renewed through it.
 func (n *Node) ready(context.Context) error {
 	switch names := n.syncer.InitialUnsynced(); {
 	case len(names) == 1 && names[0] == n.cfg.Name:
@@ -75,17 +75,10 @@ func (n *Node) ready(context.Context) error {
 	case len(names) > 0:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", n.cfg.Name, peers.Names(names))}
 	}
-	if n.activeLessor() != nil {
-		return nil
-	}
 	if err := n.checkPromoted(); err != nil {
 		return err
 	}
-	err := n.notServing()
-	if notLeader, ok := err.(*leases.NotLeaderError); ok && notLeader.Leader != "" {
-		return nil // requests are forwarded
-	}
-	return err
+	return ignoreGrace(n.checkGrants(true))
 }
 
 // checkPromoted fails while this node waits to become a voter, because the group tolerates fewer

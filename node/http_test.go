@@ -48,6 +48,9 @@ func TestEveryMemberServesHTTP(t *testing.T) {
 	for _, n := range nodes {
 		url := "http://" + n.HTTPAddress()
 		eventually(t, n.Status().Node+" is ready", func() bool { code, _ := get(t, url+"/readyz"); return code == http.StatusOK })
+		for path, want := range map[string]string{"/healthz/renew": `{"renew":true}`, "/healthz/grant": `{"grant":true}`, "/metrics": "\ncoordd_can_grant 1"} {
+			eventually(t, path+" has "+want, func() bool { _, body := get(t, url+path); return strings.Contains(body, want) })
+		}
 		eventually(t, "the member reports the lease", func() bool {
 			code, body := get(t, url+"/v1/lease?name=job")
 			return code == http.StatusOK && strings.Contains(body, "END_REASON_RELEASED")

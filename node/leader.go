@@ -73,7 +73,7 @@ func (n *Node) runTerm(g *group, term uint64) {
 	}
 	cancel(nil)
 	running.Wait()
-	n.setState("following")
+	n.setState(stateTermEnded)
 }
 
 // serve starts serving in a term. Its goroutines stop when ctx ends.
@@ -126,7 +126,7 @@ func (n *Node) newRaftLessor(g *group, term uint64, window lessor.Authority) *le
 func (n *Node) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 	return lessor.Config{
 		Node: n.cfg.Name, Term: term, Clock: n.clock, Rules: n.cfg.hooks.Rules, Metrics: n.metrics.lessor, Log: log, ProofKey: n.proofKey(),
-		Limits: lessor.Limits{Inflight: n.cfg.MaxInflightAcquires, Waiters: n.cfg.MaxWaiters, WaitersPerName: n.cfg.MaxWaitersPerName},
+		Limits: lessor.Limits{TTL: n.cfg.MaxTTL, Inflight: n.cfg.MaxInflightAcquires, Waiters: n.cfg.MaxWaiters, WaitersPerName: n.cfg.MaxWaitersPerName},
 	}
 }
 
@@ -139,7 +139,7 @@ func (n *Node) activate(ctx context.Context, le *lessor.Lessor) {
 	n.mu.Lock()
 	ended := ctx.Err() != nil
 	if !ended {
-		n.serving, n.state = le, "serving"
+		n.serving, n.state = le, stateServing
 	}
 	n.mu.Unlock()
 	if !ended { // log outside the lock, because logging can be slow

@@ -30,14 +30,17 @@ type peerInfo struct {
 	siteKnown               bool
 	gossip                  string // IP:port, if known
 	startCount              uint64
-	lastContact             clock.Instant // last direct contact, or 0
-	roundTrip               time.Duration // 0 until measured
-	slowProbes              int           // consecutive slow round trips
-	maxOpVersion            uint32        // 0 if unknown
-	applied                 uint64        // Raft index
-	group                   leases.ID     // its Raft group
-	hasLeader               bool          // it knows a leader of that group
-	unsynced                bool          // as reported by the peer
+	lastContact             clock.Instant  // last direct contact, or 0
+	roundTrip               time.Duration  // 0 until measured
+	slowProbes              int            // consecutive slow round trips
+	maxOpVersion            uint32         // 0 if unknown
+	applied                 uint64         // Raft index
+	group                   leases.ID      // its Raft group
+	hasLeader               bool           // it knows a leader of that group
+	unsynced                bool           // as reported by the peer
+	noArbiter               bool           // as reported by the peer
+	duplicates              []*peerv1.Node // as reported by the peer; read-only
+	grantingAt              clock.Instant  // time of its last response if it was a serving leader, or 0
 }
 
 func newAddressBook(self string, c clock.Clock) *addressBook {

@@ -29,7 +29,7 @@ func (n *Node) bootstrapOrJoin() {
 	for joining := false; n.ctx.Err() == nil && !n.usesArbiter(); joining = true {
 		if n.inConfiguration(n.raftGroup()) {
 			if joining {
-				n.setState("following")
+				n.setState(stateJoined)
 			}
 			return
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/duplicates"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
@@ -48,9 +49,10 @@ func (n *Node) probeMembers(g *group) {
 			addresses[a] = true
 		}
 	}
-	if n.usesArbiter() { // include members of other Raft groups
-		for _, a := range n.driver.peerAddresses() {
-			addresses[a] = true
+	root, _ := n.authorityRoot()
+	for _, m := range root.Members { // include other Raft groups, and other processes with this name
+		if m.Address != n.cfg.Advertise {
+			addresses[m.Address] = true
 		}
 	}
 	for _, s := range g.Servers() {
@@ -138,9 +140,14 @@ func (n *Node) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Durati
 	if self := n.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {
 		return
 	}
+	n.observeProcess(resp.GetSelf())
 	slow := 0
 	n.addresses.recordContact(resp.GetSelf(), func(e *peerInfo) {
 		e.roundTrip, e.maxOpVersion, e.applied, e.unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(), resp.GetUnsynced()
+		e.noArbiter, e.duplicates, e.grantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
+		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.id {
+			e.grantingAt = e.lastContact
+		}
 		if roundTrip <= n.cfg.ElectionTimeout/10 {
 			e.slowProbes = 0
 			return
@@ -152,6 +159,21 @@ func (n *Node) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Durati
 		n.log.Warn("high latency to member; raise --election-timeout on all nodes to ten round trips",
 			"member", resp.GetSelf().GetName(), "round_trip", roundTrip, "election_timeout", n.cfg.ElectionTimeout)
 	}
+}
+
+// observeProcess records contact with a process, which may have this node's own name.
+func (n *Node) observeProcess(p *peerv1.Node) {
+	n.duplicates.Observe(n.clock.Now(),
+		duplicates.Process{Name: n.cfg.Name, Address: n.cfg.Advertise, ID: n.processID},
+		duplicates.Process{Name: p.GetName(), Address: p.GetAddress(), ID: p.GetProcessId()})
+}
+
+// observedDuplicates returns the processes that this node has itself seen sharing a name.
+func (n *Node) observedDuplicates() (found []*peerv1.Node) {
+	for _, p := range n.duplicates.Duplicates(n.clock.Now()) {
+		found = append(found, &peerv1.Node{Name: p.Name, Address: p.Address})
+	}
+	return found
 }
 
 // recordPeers updates the address book from a Hello response.

@@ -96,7 +96,7 @@ func (n *Node) joinRootGroup() {
 		case !known || g == nil || n.identity().Group != root.Group:
 		case n.inConfiguration(g):
 			if waited {
-				n.setState("following")
+				n.setState(stateJoined)
 				waited = false
 			}
 		default:

@@ -67,7 +67,9 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 	for name, g := range map[string]statusMetric{
 		"leases":         {help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) }},
 		"waiters":        {help: "Queued acquire requests.", value: func(s Status) float64 { return float64(s.Waiters) }},
-		"serving":        {help: "1 if this node can grant leases.", value: func(s Status) float64 { return boolValue(s.Serving) }},
+		"serving":        {help: "1 if this node handles lease requests itself.", value: func(s Status) float64 { return boolValue(s.Serving) }},
+		"can_grant":      {help: "1 if new leases can be acquired through this member.", value: func(s Status) float64 { return boolValue(s.GrantErr == nil) }},
+		"can_renew":      {help: "1 if holders can keep their leases through this member.", value: func(s Status) float64 { return boolValue(s.RenewErr == nil) }},
 		"term":           {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
 		"epoch":          {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
 		"revision":       {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},

@@ -26,6 +26,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/duplicates"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/node/internal/stall"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -70,6 +71,8 @@ type Node struct {
 	driver      *authorityDriver // nil without an arbiter
 	syncer      *statesync.Syncer
 	journal     journal
+	processID   uint64 // tells this process from another one with a copy of its data
+	duplicates  *duplicates.Detector
 	removed     removedSet
 	raftEnded   chan struct{} // closed when the Raft listener stops
 
@@ -101,7 +104,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n := &Node{
 		cfg: cfg, clock: cfg.Clock, fatal: make(chan struct{}), raftEnded: make(chan struct{}), membershipSem: make(chan struct{}, 1),
-		state: "not started", forward: map[string]*transport.Conn{},
+		state: stateNew, processID: newNonce(), duplicates: duplicates.New(cfg.ElectionTimeout), forward: map[string]*transport.Conn{},
 	}
 	n.log, n.flushLog = logqueue.Wrap(cfg.Log)
 	n.log = n.log.With("node", cfg.Name)
@@ -245,7 +248,7 @@ func (n *Node) listen(ctx context.Context) error {
 	}
 	n.server = server.New(server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
-		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.handleStatus, Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
+		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.handleStatus, Health: n.healthChecks(), Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
 		AddressOf: n.addressOf,
 	})
 	n.server.Start()

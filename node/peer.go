@@ -32,7 +32,7 @@ func (n *Node) nodeInfo() *peerv1.Node {
 	self := n.identity()
 	return &peerv1.Node{
 		Name: self.Name, ServerId: self.ServerID(), Address: n.cfg.Advertise, Site: n.cfg.Site, StartCount: self.StartCount,
-		Gossip: n.syncer.GossipAddress(),
+		Gossip: n.syncer.GossipAddress(), ProcessId: n.processID,
 	}
 }
 
@@ -59,6 +59,10 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
 		resp.ProofKey = self.ProofKey[:]
 	}
+	if cluster == self.Cluster {
+		n.observeProcess(req.GetSelf())
+	}
+	resp.AcceptingEpoch, resp.Duplicates = n.acceptingEpoch(), n.observedDuplicates()
 	resp.ReachesArbiter = n.driver != nil && n.driver.arbiterReachable()
 	if g != nil {
 		resp.Group = idBytes(self.Group)

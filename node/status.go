@@ -3,6 +3,8 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -24,7 +26,9 @@ type Status struct {
 	Cluster         leases.ID // zero until the node belongs to a cluster
 	Node            string
 	State           string // human-readable description
-	Serving         bool   // this node can grant leases
+	Serving         bool   // this node handles lease requests itself
+	GrantErr        error  // why no lease can be acquired through this node or its leader, or nil
+	RenewErr        error  // the same for renewals, which also work in a grace period
 	Leader          string // name, if known
 	LeaderAddress   string
 	Term            uint64
@@ -47,6 +51,10 @@ type Member struct {
 	RoundTrip                     time.Duration // 0 until measured
 	Note                          string        // why it is not a voter
 	Unsynced                      bool          // as reported by the member
+	Excluded                      bool          // listed in the root register, but not in the Raft group
+	CatchingUp                    bool          // it will become a voter
+	NoArbiter                     bool          // the cluster has an arbiter, and the member reports it unreachable
+	Duplicates                    []string      // the addresses of its processes, if more than one is running
 }
 
 // JobStateStatus describes the replication of checkpoints and topics on one node.
@@ -54,6 +62,14 @@ type JobStateStatus = statesync.Status
 
 // GossipStatus describes gossip activity since the node started.
 type GossipStatus = statesync.GossipStatus
+
+// These states record past events, so Status replaces them with the node's current role.
+const (
+	stateNew       = "not started"
+	stateJoined    = "joined the Raft group"
+	stateServing   = "serving"
+	stateTermEnded = "no longer leading"
+)
 
 // Status returns this node's view.
 func (n *Node) Status() Status {
@@ -79,7 +95,10 @@ func (n *Node) Status() Status {
 			s.Epoch, s.Revision, s.Leases = root.Epoch, 0, stats.Leases
 		}
 	}
+	s.GrantErr = n.checkGrants(false)
+	s.RenewErr = ignoreGrace(s.GrantErr)
 	if g == nil {
+		s.Members = n.withExcluded(nil)
 		return s
 	}
 	_, leader := g.Raft.LeaderWithID()
@@ -93,7 +112,63 @@ func (n *Node) Status() Status {
 		}
 		s.Members = append(s.Members, m)
 	}
+	s.State = s.role()
+	s.Members = n.withExcluded(s.Members)
+	n.markDuplicates(s.Members)
 	return s
+}
+
+// role describes a node that has a Raft group.
+func (s Status) role() string {
+	switch {
+	case s.Serving && s.Authority != nil && s.Authority.Root.Mode == authority.Fallback:
+		return "serving in fallback mode"
+	case s.Serving:
+		return stateServing
+	case !slices.Contains([]string{stateNew, stateJoined, stateServing, stateTermEnded}, s.State):
+		return s.State
+	case s.Leader == "":
+		return "looking for a leader"
+	case s.Leader == s.Node:
+		return "leading, not serving"
+	}
+	return "following"
+}
+
+// withExcluded appends the members that only the root register lists. It keeps those of earlier
+// Raft groups until an operator removes them.
+func (n *Node) withExcluded(members []Member) []Member {
+	root, _ := n.authorityRoot()
+	for _, m := range root.Members {
+		if n.removed.has(m.ServerID) || slices.ContainsFunc(members, func(o Member) bool { return o.Name == m.Name }) {
+			continue
+		}
+		live, _ := n.addresses.liveNames(n.cfg.Name, root.Group, 2*n.cfg.ElectionTimeout)
+		members = append(members, Member{
+			Name: m.Name, ServerID: m.ServerID, Address: m.Address, Site: m.Site,
+			Reachable: slices.Contains(live, m.Name), Excluded: true, Note: "not in the Raft group",
+		})
+	}
+	return members
+}
+
+// markDuplicates sets Member.Duplicates. It includes what peers have seen, because a copy of this
+// node may never contact it.
+func (n *Node) markDuplicates(members []Member) {
+	found := n.observedDuplicates()
+	for _, m := range members {
+		if e, alive := n.addresses.alive(m.ServerID, 2*n.cfg.ElectionTimeout); alive {
+			found = append(found, e.duplicates...)
+		}
+	}
+	addresses := map[string][]string{}
+	for _, p := range found {
+		addresses[p.GetName()] = append(addresses[p.GetName()], p.GetAddress())
+	}
+	for i, m := range members {
+		slices.Sort(addresses[m.Name])
+		members[i].Duplicates = slices.Compact(addresses[m.Name])
+	}
 }
 
 func (n *Node) memberStatus(server raft.Server, voters int) Member {
@@ -103,6 +178,7 @@ func (n *Node) memberStatus(server raft.Server, voters int) Member {
 	} else {
 		e, alive := n.addresses.alive(m.ServerID, 2*n.cfg.ElectionTimeout)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.address, e.site, alive, e.roundTrip, e.unsynced
+		m.NoArbiter = e.noArbiter && n.usesArbiter()
 	}
 	switch {
 	case m.Voter:
@@ -111,7 +187,7 @@ func (n *Node) memberStatus(server raft.Server, voters int) Member {
 	case !m.Reachable:
 		m.Note = "non-voter: disconnected"
 	default:
-		m.Note = "catching up"
+		m.Note, m.CatchingUp = "catching up", true
 	}
 	return m
 }
@@ -136,6 +212,9 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
 		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
 	}
+	if s.RenewErr != nil {
+		p.RenewError = strings.TrimPrefix(s.RenewErr.Error(), leases.ErrUnavailable.Error()+": ")
+	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
 	}
@@ -143,6 +222,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		p.Members = append(p.Members, &coorddv1.Member{
 			Name: m.Name, ServerId: m.ServerID, Address: m.Address, Site: m.Site, Voter: m.Voter, Leader: m.Leader,
 			Reachable: m.Reachable, RoundTripUs: uint32(m.RoundTrip.Microseconds()), Note: m.Note, Unsynced: m.Unsynced,
+			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 		})
 	}
 	return p

@@ -126,8 +126,8 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (l
 }
 
 // Status describes the cluster and, if name is not empty, that lease. If no serving node is found,
-// it returns another node's view, in which Cluster.Serving is false and Lease is nil. It fails only
-// if no node responds.
+// it returns another node's view, in which Lease is nil and Cluster.Serving is false or
+// Cluster.RenewError is set. It fails only if no node responds.
 func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusResponse, error) {
 	if name != "" {
 		if err := leases.ValidateName(name); err != nil {
@@ -136,7 +136,8 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	}
 	var best *coorddv1.StatusResponse
 	consider := func(r *coorddv1.StatusResponse) {
-		if best == nil || best.GetCluster().GetLeader() == "" && r.GetCluster().GetLeader() != "" {
+		view := r.GetCluster() // a leader knows best why it is not serving
+		if best == nil || view.GetLeader() != "" && (best.GetCluster().GetLeader() == "" || view.GetLeader() == view.GetNode()) {
 			best = r
 		}
 	}
@@ -151,12 +152,17 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			}
 			return err
 		}
-		if r.GetCluster().GetServing() {
+		if r.GetCluster().GetServing() && (name != "" || r.GetCluster().GetRenewError() == "") {
 			best = r
 			return nil
 		}
 		consider(r)
 		s.hint(r.GetCluster().GetLeaderAddress())
+		for _, m := range r.GetCluster().GetMembers() {
+			if r.GetCluster().GetServing() && m.GetReachable() && !m.GetNoArbiter() {
+				s.hint(m.GetAddress()) // in fallback mode, another member may reach the arbiter
+			}
+		}
 		return &leases.UnavailableError{Reason: "node is not serving: " + r.GetCluster().GetState()}
 	})
 	if best != nil {

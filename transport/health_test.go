@@ -1,8 +1,10 @@
 package transport_test
 
 import (
+	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -100,5 +102,27 @@ func TestReflectionIsOptIn(t *testing.T) {
 		if !slices.Contains(services, want) {
 			t.Errorf("got the services %q, want %s among them", services, want)
 		}
+	}
+}
+
+func TestHealthWatchFollowsCheck(t *testing.T) {
+	var passing atomic.Bool
+	n := serve(t, &backend{}, func(cfg *server.Config) {
+		cfg.Health = server.HealthChecks{"grant": func(context.Context) error {
+			if passing.Load() {
+				return nil
+			}
+			return leases.ErrNoQuorum
+		}}
+	})
+	w, err := healthv1.NewHealthClient(plainConn(t, n.addr)).Watch(timeout(t, 20*time.Second), &healthv1.HealthCheckRequest{Service: "grant"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"NOT_SERVING", "SERVING"} {
+		if r, err := w.Recv(); r.GetStatus().String() != want {
+			t.Fatalf("got %v, %v, want %s", r, err, want)
+		}
+		passing.Store(true)
 	}
 }

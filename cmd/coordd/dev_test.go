@@ -39,13 +39,20 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	}
 
 	t.Run("status", func(t *testing.T) {
-		if got := command(t, "status", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, "grants leases     yes\n") {
+		if got := waitHealthyStatus(t, "--addr", addr); !strings.Contains(got.stdout, "grants leases     yes\n") {
 			t.Errorf("got %+v, want a serving cluster", got)
 		}
 		eventually(t, 10*time.Second, "all three vote", func() bool {
 			view, ok := clusterStatus(t, addr)
 			return ok && voters(view) == devSize && view.Leader != "" && view.Cluster != ""
 		})
+	})
+	t.Run("short TTL", func(t *testing.T) {
+		for _, args := range [][]string{{"run", "--addr", addr, "--ttl", "5s", "short", "true"}, {"lease", "acquire", "--addr", addr, "--ttl", "5s", "shorter"}} {
+			if got := command(t, args...); strings.Count(got.stderr, "may not survive a takeover") != 1 {
+				t.Errorf("%s: got %+v, want one warning", args[0], got)
+			}
+		}
 	})
 	t.Run("status of a lease", func(t *testing.T) { testStatusOfLease(t, addr) })
 	t.Run("failover", func(t *testing.T) { testDevFailover(t, addr, socketIn(dev.out.String())) })
@@ -109,11 +116,11 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		}
 	}
 	failover("fallback")
-	if got := command(t, "status"); got.code != 0 || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
+	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
 	failover("raft")
-	if got := command(t, "status"); got.code != 0 || strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
+	if got := waitHealthyStatus(t); strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}
 	if err := lease.Release(t.Context()); err != nil {
@@ -186,4 +193,14 @@ func TestDevExitsOnSIGTERM(t *testing.T) {
 	if got := dev.wait(10 * time.Second); got != 0 {
 		t.Errorf("got code %d, want 0", got)
 	}
+}
+
+// waitHealthyStatus repeats coordd status, because a stalled machine makes members look unreachable.
+func waitHealthyStatus(t *testing.T, args ...string) (got result) {
+	t.Helper()
+	eventually(t, 20*time.Second, "the cluster is healthy", func() bool {
+		got = command(t, append([]string{"status"}, args...)...)
+		return got.code == 0 && strings.HasPrefix(got.stdout, "HEALTHY: ")
+	})
+	return got
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -147,7 +148,7 @@ func clusterStatus(t *testing.T, addr string) (view admincmd.ClusterView, ok boo
 			t.Fatalf("status -o json: %v in %s", err, got.stdout)
 		}
 	}
-	return view, got.code == 0
+	return view, got.code == 0 || got.code == cli.ExitDegraded
 }
 
 func voters(v admincmd.ClusterView) int {

@@ -199,6 +199,9 @@ func TestStatusWithoutCluster(t *testing.T) {
 	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
 	}
+	if !strings.HasPrefix(got.stdout, "UNAVAILABLE: no member responded") {
+		t.Errorf("got %q, want the verdict", got.stdout)
+	}
 	if took := time.Since(startTime); took > 5*time.Second {
 		t.Errorf("took %v, want about the --timeout", took)
 	}

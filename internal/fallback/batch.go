@@ -93,7 +93,7 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 		case inGrace:
 			return table.Result{}, s.graceError(now)
 		case aboveCeiling:
-			return table.Result{}, s.ceilingError(op.TTL)
+			return table.Result{}, s.cfg.CeilingError(op.TTL)
 		}
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
@@ -115,7 +115,7 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 // counts as a renewal so that the holder keeps its lease (S57).
 func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	if op.TTL > s.cfg.Ceiling && s.rules.On(rules.ReclaimCeiling) {
-		return table.Result{}, s.ceilingError(op.TTL)
+		return table.Result{}, s.cfg.CeilingError(op.TTL)
 	}
 	r := t.Apply(op)
 	switch {
@@ -140,9 +140,10 @@ func (s *Shard) graceError(now clock.Instant) error {
 	return e
 }
 
-func (s *Shard) ceilingError(ttl time.Duration) error {
+// CeilingError returns the error for a TTL above the ceiling.
+func (c EpochConfig) CeilingError(ttl time.Duration) error {
 	return &leases.InvalidError{
 		Field: "ttl", Value: ttl.String(),
-		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", s.cfg.Ceiling),
+		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", c.Ceiling),
 	}
 }

@@ -49,3 +49,9 @@ func SurvivingTTL(authorityLease time.Duration) time.Duration {
 	}
 	return ttl
 }
+
+// TooShort reports whether a takeover can stop a holder that needs killAfter to shut down. An
+// authority lease of 0 means a cluster without an arbiter, which has no takeovers.
+func TooShort(ttl, killAfter, authorityLease time.Duration) bool {
+	return authorityLease > 0 && MaxOutage(ttl, killAfter) < Takeover(authorityLease)
+}

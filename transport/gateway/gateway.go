@@ -53,8 +53,9 @@ type Config struct {
 	// Ready backs /readyz and returns why the node cannot serve. It is called concurrently, with a
 	// timeout of 5s.
 	Ready   func(context.Context) error
-	Metrics http.Handler // serves /metrics if not nil
-	Log     *slog.Logger // nil: silent
+	Health  server.HealthChecks // served at /healthz/NAME, with the same timeout
+	Metrics http.Handler        // serves /metrics if not nil
+	Log     *slog.Logger        // nil: silent
 }
 
 // Server serves HTTP on one port.

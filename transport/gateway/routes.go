@@ -67,8 +67,11 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	}
 	routes := map[string]route{
 		"/healthz":         page(http.HandlerFunc(s.health)),
-		"/readyz":          page(http.HandlerFunc(s.ready)),
+		"/readyz":          page(checkHandler("ready", s.cfg.Ready)),
 		"/v1/openapi.json": page(http.HandlerFunc(serveOpenAPI)),
+	}
+	for name, check := range s.cfg.Health {
+		routes["/healthz/"+name] = page(checkHandler(name, check))
 	}
 	if s.cfg.Metrics != nil {
 		routes["/metrics"] = page(s.cfg.Metrics)
@@ -102,12 +105,14 @@ func (s *Server) health(w http.ResponseWriter, _ *http.Request) {
 	writeJSON(w, http.StatusOK, []byte(`{"healthy":true}`))
 }
 
-func (s *Server) ready(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), readyTimeout)
-	defer cancel()
-	if err := s.cfg.Ready(ctx); err != nil {
-		reject(w, http.StatusServiceUnavailable, err)
-		return
+func checkHandler(name string, check func(context.Context) error) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		ctx, cancel := context.WithTimeout(r.Context(), readyTimeout)
+		defer cancel()
+		if err := check(ctx); err != nil {
+			reject(w, http.StatusServiceUnavailable, err)
+			return
+		}
+		writeJSON(w, http.StatusOK, fmt.Appendf(nil, `{%q:true}`, name))
 	}
-	writeJSON(w, http.StatusOK, []byte(`{"ready":true}`))
 }

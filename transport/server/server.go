@@ -64,7 +64,8 @@ type Config struct {
 	// uses a member's server ID needs a certificate for that address.
 	AddressOf  func(serverID string) string
 	Limits     Limits
-	Reflection bool // enables gRPC server reflection
+	Health     HealthChecks // served as grpc.health.v1 services
+	Reflection bool         // enables gRPC server reflection
 }
 
 // Server serves clients, peers and Raft on one port.
@@ -119,7 +120,7 @@ func New(cfg Config) *Server {
 	if cfg.Drill != nil {
 		drillv1.RegisterDrillServer(s.grpc, cfg.Drill)
 	}
-	healthv1.RegisterHealthServer(s.grpc, health{closing: s.service.closing})
+	healthv1.RegisterHealthServer(s.grpc, newHealth(s.service.closing, cfg.Health))
 	if cfg.Reflection {
 		reflection.Register(s.grpc)
 	}

@@ -48,9 +48,10 @@ type Config struct {
 	Disks            bool
 	Unadopted        bool // bootstrap without the arbiter; implies Disks
 	RebootstrapAfter time.Duration
-	SiteRoundTrip    time.Duration  // between hosts at different sites; 0 uses Delay
-	ArbiterRoundTrip time.Duration  // added to every arbiter call, whatever its fault
-	BeforeStart      func(*Cluster) // called before any node starts, to set up faults
+	SiteRoundTrip    time.Duration      // between hosts at different sites; 0 uses Delay
+	ArbiterRoundTrip time.Duration      // added to every arbiter call, whatever its fault
+	BeforeStart      func(*Cluster)     // called before any node starts, to set up faults
+	Configure        func(*node.Config) // adjusts the configuration at each start; optional
 }
 
 // Cluster is a set of nodes, numbered from 0, with their network and clients. Its methods are not
@@ -208,6 +209,9 @@ func (c *Cluster) Start(i int) {
 		if !c.cfg.Unadopted {
 			cfg.Bootstrap, cfg.Join = false, nil
 		}
+	}
+	if c.cfg.Configure != nil {
+		c.cfg.Configure(&cfg)
 	}
 	nodehook.Set(&cfg, hooks)
 	n, err := node.New(cfg)

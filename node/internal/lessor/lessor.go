@@ -13,6 +13,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"time"
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/proof"
@@ -61,6 +62,7 @@ type Config struct {
 // Limits caps the number of in-flight and queued acquires.
 type Limits struct {
 	Inflight, Waiters, WaitersPerName int
+	TTL                               time.Duration // longest TTL of a new lease; 0 means no limit
 }
 
 // Init loads the current leases. The lessor stops when ctx ends.

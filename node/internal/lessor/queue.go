@@ -50,7 +50,7 @@ type acquireResult struct {
 
 // acquire blocks until the request is granted or rejected, its wait times out, or ctx ends.
 func (le *Lessor) acquire(ctx context.Context, s *session, c leases.AcquireRequest) (leases.Grant, error) {
-	if err := c.Validate(); err != nil {
+	if err := le.validate(c); err != nil {
 		return leases.Grant{}, err
 	}
 	callback := make(chan acquireResult, 1)

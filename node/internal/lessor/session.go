@@ -72,7 +72,7 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 // returns false, nothing was started. The caller should then use Acquire, which returns the error
 // or waits for a quorum check or a higher TTL ceiling.
 func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
-	if c.Validate() != nil {
+	if s.lessor.validate(c) != nil {
 		return false
 	}
 	le := s.lessor
@@ -244,4 +244,18 @@ func (s *session) deliver() {
 			s.events(e)
 		}
 	}
+}
+
+// validate rejects an acquire that this lessor can never grant, before it queues.
+func (le *Lessor) validate(c leases.AcquireRequest) error {
+	if err := c.Validate(); err != nil {
+		return err
+	}
+	if limit := le.cfg.Limits.TTL; limit > 0 && c.TTL > limit {
+		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)"}
+	}
+	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {
+		return r.epoch.CeilingError(c.TTL)
+	}
+	return nil
 }

@@ -154,7 +154,7 @@ func ParseProof(s string) (leases.Proof, error) {
 }
 
 func ToOpened(i leases.Info) *coorddv1.Opened {
-	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout)}
+	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout), AuthorityLeaseMs: MillisUp(i.AuthorityLease)}
 }
 
 func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
@@ -165,7 +165,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 	if !(o.MaxClockDrift >= 0 && o.MaxClockDrift <= 0.5) {
 		return leases.Info{}, &leases.InvalidError{Field: "max_clock_drift", Value: fmt.Sprint(o.MaxClockDrift), Want: "from 0 to 0.5"}
 	}
-	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs)}, nil
+	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs)}, nil
 }
 
 func ToEvent(e leases.Event) *coorddv1.Event {

@@ -129,6 +129,7 @@ type authorityView struct {
 	GraceDone         bool             `json:"grace_done"`
 	GraceRemainingMS  uint32           `json:"grace_remaining_ms"`
 	Pinned            bool             `json:"pinned"`
+	RebootstrapWait   string           `json:"rebootstrap_wait,omitempty"`
 	LeaseMS           uint32           `json:"lease_ms"`
 	MaxClockDrift     float64          `json:"max_clock_drift"`
 	WindowRemainingMS uint32           `json:"window_remaining_ms"`
@@ -164,7 +165,7 @@ func viewAuthority(a *coorddv1.Authority) *authorityView {
 		Owner: a.GetOwner(), OwnerTerm: a.GetOwnerTerm(), Sequence: a.GetSequence(), Candidates: append([]string{}, a.GetTakeoverCandidates()...),
 		TTLCeilingMS: a.GetTtlCeilingMs(), GraceDone: a.GetGraceDone(), GraceRemainingMS: a.GetGraceRemainingMs(), Pinned: a.GetPinned(),
 		LeaseMS: a.GetLeaseMs(), MaxClockDrift: a.GetMaxClockDrift(), WindowRemainingMS: a.GetWindowRemainingMs(), WindowSource: a.GetWindowSource(),
-		Arbiter: viewHealth(a.GetArbiter()),
+		Arbiter: viewHealth(a.GetArbiter()), RebootstrapWait: a.GetRebootstrapWait(),
 		Shards: shardsView{
 			Count: a.GetShards().GetCount(), Bytes: a.GetShards().GetBytes(),
 			Fullest: a.GetShards().GetFullest(), FullestBytes: a.GetShards().GetFullestBytes(),
@@ -193,27 +194,6 @@ func (v *authorityView) modeSuffix() string {
 	return ""
 }
 
-// reason returns the arbiter-related reason why no leases are granted, if there is one.
-func (v *authorityView) reason(isLeader bool) string {
-	var reason string
-	switch {
-	case v == nil:
-		return ""
-	case v.Mode == "":
-		reason = "the root register has not been read yet"
-	case v.inGracePeriod():
-		reason = "grace period after a takeover: " + v.graceText()
-	case v.Mode == authority.Importing:
-		reason = v.Owner + " is importing the leases from the arbiter"
-	case v.Mode == authority.Raft && isLeader && v.WindowRemainingMS == 0:
-		reason = "the leader's authority lease expired; it must reach the arbiter or all of " + strings.Join(v.Candidates, ", ")
-	}
-	if !v.Arbiter.Reachable || v.Arbiter.Error != "" {
-		reason = strings.TrimPrefix(reason+"; arbiter: "+v.Arbiter.String(), "; ")
-	}
-	return reason
-}
-
 func (v *authorityView) graceText() string {
 	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", cli.Milliseconds(v.GraceRemainingMS))
 }
@@ -236,6 +216,7 @@ func (v *authorityView) fields(isLeader bool) []string {
 	return append(pairs,
 		"root register", fmt.Sprintf("written %d times, last by %s", v.Sequence, formatOwner(v.Owner, v.OwnerTerm)),
 		"candidates", orNone(strings.Join(v.Candidates, ", ")),
+		"rebootstrap", v.RebootstrapWait,
 		"TTL ceiling", cli.Milliseconds(v.TTLCeilingMS).String(),
 		"arbiter", v.Arbiter.String(),
 		"shards", v.Shards.String())

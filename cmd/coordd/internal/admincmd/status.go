@@ -2,7 +2,7 @@
 package admincmd
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -25,8 +25,9 @@ func NewStatus() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status [NAME]",
 		Short: "Show the cluster's status, or a lease",
-		Long: `Shows the leader, the members and the arbiter. If the cluster cannot grant leases,
-it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`,
+		Long: `Prints a verdict with its cause and the next step, and then the leader, the members
+and the arbiter. The exit code is 0 for HEALTHY, 1 for DEGRADED (leases are still
+granted) and 69 for UNAVAILABLE. With NAME, it acts as coordd lease get.`,
 		Example: `  coordd status
   coordd status nightly
   coordd status --addr 10.0.0.1:7420,10.0.0.2:7420 -o json`,
@@ -36,6 +37,10 @@ it prints the reason and exits with 69. With NAME, it acts as coordd lease get.`
 				return leasecmd.PrintLease(cmd, &conn, out, args[0])
 			}
 			resp, err := conn.Status(cmd.Context(), func(*coorddv1.StatusResponse) bool { return true })
+			if cli.ExitCode(err) == cli.ExitUnavailable {
+				problem := Problem{"no member responded at " + conn.Addrs.String(), "check the members, --addr, the network and the certificates"}
+				return cmp.Or(out.Print(cmd.OutOrStdout(), Verdict{Unavailable, []Problem{problem}}), err)
+			}
 			if err != nil {
 				return err
 			}
@@ -53,14 +58,12 @@ func printCluster(w io.Writer, out cli.Output, resp *coorddv1.StatusResponse) er
 	if err := out.Print(w, view); err != nil {
 		return err
 	}
-	if !view.Serving {
-		return cli.Exit(cli.ExitUnavailable, errors.New("cannot grant leases: "+view.reason()))
-	}
-	return nil
+	return view.err()
 }
 
 // ClusterView is the output of coordd status.
 type ClusterView struct {
+	Verdict
 	Serving           bool         `json:"serving"`
 	Cluster           string       `json:"cluster,omitempty"`
 	Leader            string       `json:"leader,omitempty"`
@@ -79,6 +82,8 @@ type ClusterView struct {
 
 	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
 	JobState  *jobStateView  `json:"job_state,omitempty"` // nil until the responding node has joined
+
+	renewError string
 }
 
 type MemberView struct {
@@ -92,6 +97,12 @@ type MemberView struct {
 	RoundTripUS uint32 `json:"round_trip_us,omitempty"`
 	Note        string `json:"note,omitempty"`
 	Unsynced    bool   `json:"unsynced,omitempty"`
+
+	Excluded    bool     `json:"excluded,omitempty"`
+	CatchingUp  bool     `json:"catching_up,omitempty"`
+	NoArbiter   bool     `json:"no_arbiter,omitempty"`
+	Partitioned bool     `json:"partitioned,omitempty"` // unreachable, but alive at the arbiter
+	Duplicates  []string `json:"duplicates,omitempty"`
 }
 
 func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
@@ -112,8 +123,9 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 		Drills:            c.GetDrills(),
 		Authority:         viewAuthority(c.GetAuthority()),
 		JobState:          viewJobState(c.GetJobState()),
+		renewError:        c.GetRenewError(),
 	}
-	view.Serving = view.Serving && !view.Authority.inGracePeriod() // no new grants in a grace period
+	view.Serving = view.Serving && view.renewError == "" && !view.Authority.inGracePeriod() // no new grants in a grace period
 	if view.Serving {
 		view.Waiters = new(c.GetWaiters())
 	}
@@ -129,32 +141,14 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 			RoundTripUS: m.GetRoundTripUs(),
 			Note:        m.GetNote(),
 			Unsynced:    m.GetUnsynced(),
+
+			Excluded: m.GetExcluded(), CatchingUp: m.GetCatchingUp(), NoArbiter: m.GetNoArbiter(),
+			Duplicates: m.GetDuplicates(), Partitioned: slices.Contains(c.GetAuthority().GetPartitioned(), m.GetName()),
 		})
 	}
 	slices.SortStableFunc(view.Members, func(a, b MemberView) int { return strings.Compare(a.Name, b.Name) })
+	view.Verdict = verdict(view)
 	return view
-}
-
-// reason explains why the cluster cannot grant leases.
-func (v ClusterView) reason() string {
-	var reason, next string
-	arbiter := v.Authority.reason(v.isLeader())
-	switch {
-	case v.ReportedBy == "":
-		return "no node responded"
-	case arbiter != "":
-		if cause := v.Authority.Arbiter.Error; cause != "" && strings.Contains(v.State, cause) {
-			return arbiter // the node's state would repeat it
-		}
-		reason = arbiter
-	case v.Leader == "":
-		reason, next = "no leader"+v.quorum(), "; check that a majority of the voters is running"
-	case v.isLeader():
-		reason = "the leader is not serving yet"
-	default:
-		reason = v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond"
-	}
-	return fmt.Sprintf("%s (node %s: %s)%s", reason, v.ReportedBy, orNone(v.State), next)
 }
 
 // isLeader reports whether the responding node is the leader.
@@ -178,6 +172,8 @@ func (v ClusterView) quorum() string {
 }
 
 func (v ClusterView) WriteText(w io.Writer) {
+	v.Verdict.WriteText(w)
+	fmt.Fprintln(w)
 	held := fmt.Sprintf("%d held", v.Leases)
 	if v.Waiters != nil {
 		held += fmt.Sprintf(", %d waiting", *v.Waiters)
@@ -226,6 +222,8 @@ func (m MemberView) role() string {
 	switch {
 	case m.Leader:
 		return "leader"
+	case m.Excluded:
+		return "-"
 	case m.Voter:
 		return "voter"
 	default:

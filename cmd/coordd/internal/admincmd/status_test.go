@@ -28,7 +28,7 @@ func TestStatusOutput(t *testing.T) {
 		resp *coorddv1.StatusResponse
 		code int
 	}{
-		{name: "cluster", resp: &coorddv1.StatusResponse{Cluster: serving}},
+		{name: "cluster", code: cli.ExitDegraded, resp: &coorddv1.StatusResponse{Cluster: serving}},
 		{name: "cluster-without-leader", code: cli.ExitUnavailable, resp: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
 			Cluster: serving.Cluster, Node: "n3", Version: "0.1.0", State: "looking for a leader", Term: 4, Epoch: 1, ElectionTimeoutMs: 1000,
 			Members: []*coorddv1.Member{
@@ -42,11 +42,11 @@ func TestStatusOutput(t *testing.T) {
 		}}},
 		{name: "raft-window", resp: arbiterStatus(nil)},
 		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
-		{name: "job-state", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "job-state", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.JobState = &coorddv1.JobState{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
 			c.Members[0].Unsynced = true
 		})},
-		{name: "job-state-unsynced", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "job-state-unsynced", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.JobState = &coorddv1.JobState{
 				Checkpoints: 12, CheckpointBytes: 34567, Unsynced: []string{"n1", "n3"}, Disconnected: []string{"n3"},
 				Compactable: 7, CompactionPendingMembers: []string{"n3"},
@@ -55,7 +55,7 @@ func TestStatusOutput(t *testing.T) {
 			c.Members[0].Voter, c.Members[0].Note, c.Members[0].Unsynced = false, "catching up", true
 			c.Members = append(c.Members, &coorddv1.Member{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Unsynced: true})
 		})},
-		{name: "raft-unanimity", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "raft-unanimity", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Authority.WindowSource, c.Authority.WindowRemainingMs = "unanimity", 2345
 			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", RoundTripUs: 4100, Errors: 17, Error: "dial tcp: i/o timeout"}
 		})},
@@ -68,11 +68,11 @@ func TestStatusOutput(t *testing.T) {
 			fallback(c)
 			c.Authority.GraceRemainingMs = 12345
 		})},
-		{name: "fallback", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceDone = true
 		})},
-		{name: "fallback-pinned", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+		{name: "fallback-pinned", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
 			c.Authority.GraceDone, c.Authority.Pinned = true, true
 			c.Authority.History[1].Reason = "handover"

@@ -2,11 +2,13 @@ package cli
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -124,4 +126,17 @@ func (f *TLSFlags) Load() (*transport.TLS, error) {
 		return nil, Exit(ExitUsage, err)
 	}
 	return tls, nil
+}
+
+// TTLWarning returns a warning if a holder that needs killAfter to shut down may not survive a
+// takeover, and "" otherwise.
+func TTLWarning(info leases.Info, ttl, killAfter time.Duration) string {
+	if !timing.TooShort(ttl, killAfter, info.AuthorityLease) {
+		return ""
+	}
+	advice := "raise it or lower --kill-after"
+	if safe := timing.SurvivingTTL(info.AuthorityLease); !timing.TooShort(safe, killAfter, info.AuthorityLease) {
+		advice = "use at least " + safe.String()
+	}
+	return fmt.Sprintf("--ttl %v is short and may not survive a takeover; %s", ttl, advice)
 }

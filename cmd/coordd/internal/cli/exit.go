@@ -15,6 +15,7 @@ import (
 
 // Exit codes, taken from sysexits.h where it has a match.
 const (
+	ExitDegraded      = 1   // the cluster grants leases but needs attention
 	ExitUsage         = 64  // invalid flag, argument, environment variable or configuration file
 	ExitBadData       = 65  // unreadable register or lock table
 	ExitNeverIssued   = 65  // the cluster never issued the token
@@ -30,7 +31,8 @@ const (
 
 const exitCodesHelp = `Exit codes:
       0  success
-      1  drill run: a guarantee failed or could not be checked, or the cluster
+      1  status: the cluster is degraded
+         drill run: a guarantee failed or could not be checked, or the cluster
          did not recover
      64  invalid flag, argument, environment variable or configuration file
      65  arbiter show: unreadable register

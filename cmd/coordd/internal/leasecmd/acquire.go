@@ -173,6 +173,9 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 	if err != nil {
 		return grant, err
 	}
+	if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
+		a.infof("%s", warning)
+	}
 	if a.wait == 0 {
 		ctx = search
 	}

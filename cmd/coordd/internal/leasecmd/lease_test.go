@@ -59,6 +59,8 @@ func (s *scripted) Open(context.Context, leases.ID, func(leases.Event)) (leases.
 	return s, nil
 }
 
+func (s *scripted) Info() leases.Info { return leases.Info{} }
+
 func (s *scripted) Close() error { return nil }
 
 func (s *scripted) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {

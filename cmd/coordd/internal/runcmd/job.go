@@ -208,7 +208,9 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	j.connected = true
-	if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
+	if warning := cli.TTLWarning(info, j.ttl, j.limits.Grace); warning != "" {
+		j.infof("%s", warning)
+	} else if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
 		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
 	}
 	return nil

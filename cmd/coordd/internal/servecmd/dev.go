@@ -246,15 +246,15 @@ func listenAddrs(members []node.Config) (addrs []string) {
 	return addrs
 }
 
-// devReady waits until the cluster serves and all members are synced, or until it has taken over
-// from an earlier run with the same name. It returns the state for the banner.
+// devReady waits until the cluster serves and all members are synced voters, or until it has taken
+// over from an earlier run with the same name. It returns the state for the banner.
 func devReady(ctx context.Context, members []node.Config) (state string, err error) {
 	c := cli.ClientFlags{Addrs: listenAddrs(members), Timeout: devStartTimeout}
 	fallback := func(c *coorddv1.ClusterStatus) bool { return c.GetAuthority().GetMode() == string(authority.Fallback) }
 	ready := func(r *coorddv1.StatusResponse) bool { return r.GetCluster().GetServing() || fallback(r.GetCluster()) }
 	synced := func(r *coorddv1.StatusResponse) bool {
 		all := r.GetCluster().GetMembers()
-		unsynced := func(m *coorddv1.Member) bool { return m.GetUnsynced() }
+		unsynced := func(m *coorddv1.Member) bool { return m.GetUnsynced() || !m.GetVoter() }
 		return fallback(r.GetCluster()) || ready(r) && len(all) == len(members) && !slices.ContainsFunc(all, unsynced)
 	}
 	resp, err := c.Status(ctx, synced)

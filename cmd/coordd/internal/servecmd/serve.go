@@ -117,6 +117,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	o.gossip.register(fs, c)
 	cli.EndFlagSection(fs, "Gossip")
 
+	fs.DurationVar(&c.MaxTTL, "max-ttl", leases.MaxTTL, "longest TTL to grant; use the same value on all members")
 	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
@@ -269,6 +270,7 @@ func checkNonZero(config node.Config) error {
 		{"min-grace-period", config.Authority.MinGracePeriod == 0, leases.MinTTL},
 		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
 		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
+		{"max-ttl", config.MaxTTL == 0, leases.MinTTL},
 		{"max-waiters", config.MaxWaiters == 0, 1},
 		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
 	}, nonZeroLimits(config)...))

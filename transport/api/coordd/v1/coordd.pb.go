@@ -1944,6 +1944,7 @@ type Opened struct {
 	MaxClockDrift     float64                `protobuf:"fixed64,3,opt,name=max_clock_drift,json=maxClockDrift,proto3" json:"max_clock_drift,omitempty"` // the largest allowed difference between clock rates, as a fraction
 	MaxTtlMs          uint32                 `protobuf:"varint,4,opt,name=max_ttl_ms,json=maxTtlMs,proto3" json:"max_ttl_ms,omitempty"`
 	ElectionTimeoutMs uint32                 `protobuf:"varint,5,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
+	AuthorityLeaseMs  uint32                 `protobuf:"varint,6,opt,name=authority_lease_ms,json=authorityLeaseMs,proto3" json:"authority_lease_ms,omitempty"` // 0 without an arbiter
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2009,6 +2010,13 @@ func (x *Opened) GetMaxTtlMs() uint32 {
 func (x *Opened) GetElectionTimeoutMs() uint32 {
 	if x != nil {
 		return x.ElectionTimeoutMs
+	}
+	return 0
+}
+
+func (x *Opened) GetAuthorityLeaseMs() uint32 {
+	if x != nil {
+		return x.AuthorityLeaseMs
 	}
 	return 0
 }
@@ -4170,7 +4178,7 @@ type ClusterStatus struct {
 	Version           string                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"` // its release
 	Leader            string                 `protobuf:"bytes,4,opt,name=leader,proto3" json:"leader,omitempty"`   // name; empty if unknown
 	LeaderAddress     string                 `protobuf:"bytes,5,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
-	Serving           bool                   `protobuf:"varint,6,opt,name=serving,proto3" json:"serving,omitempty"` // this node can grant leases
+	Serving           bool                   `protobuf:"varint,6,opt,name=serving,proto3" json:"serving,omitempty"` // this node handles lease requests itself
 	State             string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`      // human-readable state of this node
 	Term              uint64                 `protobuf:"varint,8,opt,name=term,proto3" json:"term,omitempty"`
 	Epoch             uint32                 `protobuf:"varint,9,opt,name=epoch,proto3" json:"epoch,omitempty"`
@@ -4179,9 +4187,10 @@ type ClusterStatus struct {
 	Waiters           uint64                 `protobuf:"varint,12,opt,name=waiters,proto3" json:"waiters,omitempty"`   // known only to the leader
 	ElectionTimeoutMs uint32                 `protobuf:"varint,13,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	Members           []*Member              `protobuf:"bytes,14,rep,name=members,proto3" json:"members,omitempty"`
-	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`               // absent if the cluster has no arbiter
-	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                    // drills are enabled: coordd drill may restart or isolate this node
-	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"` // absent until this node is a member
+	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`                     // absent if the cluster has no arbiter
+	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                          // drills are enabled: coordd drill may restart or isolate this node
+	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`       // absent until this node is a member
+	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"` // why leases cannot be renewed through this node; empty if they can
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4333,6 +4342,13 @@ func (x *ClusterStatus) GetJobState() *JobState {
 		return x.JobState
 	}
 	return nil
+}
+
+func (x *ClusterStatus) GetRenewError() string {
+	if x != nil {
+		return x.RenewError
+	}
+	return ""
 }
 
 // JobState describes this node's replica of the checkpoints and topics.
@@ -4898,6 +4914,10 @@ type Member struct {
 	RoundTripUs   uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"` // last measured by this node; 0: never
 	Note          string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                     // human-readable reason why it is not a voter
 	Unsynced      bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                           // the member reports that it has not caught up on job state
+	Excluded      bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                           // listed in the root register, but not in the Raft group
+	CatchingUp    bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`     // it will become a voter
+	NoArbiter     bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`        // the member reports that it cannot reach the arbiter
+	Duplicates    []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                        // the addresses of its processes, if more than one is running
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5000,6 +5020,34 @@ func (x *Member) GetUnsynced() bool {
 		return x.Unsynced
 	}
 	return false
+}
+
+func (x *Member) GetExcluded() bool {
+	if x != nil {
+		return x.Excluded
+	}
+	return false
+}
+
+func (x *Member) GetCatchingUp() bool {
+	if x != nil {
+		return x.CatchingUp
+	}
+	return false
+}
+
+func (x *Member) GetNoArbiter() bool {
+	if x != nil {
+		return x.NoArbiter
+	}
+	return false
+}
+
+func (x *Member) GetDuplicates() []string {
+	if x != nil {
+		return x.Duplicates
+	}
+	return nil
 }
 
 type LeaseStatus struct {
@@ -5251,14 +5299,15 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06events\x18\x04 \x03(\v2\x10.coordd.v1.EventR\x06events\":\n" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\"\xac\x01\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\"\xda\x01\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
 	"\x0fmax_clock_drift\x18\x03 \x01(\x01R\rmaxClockDrift\x12\x1c\n" +
 	"\n" +
 	"max_ttl_ms\x18\x04 \x01(\rR\bmaxTtlMs\x12.\n" +
-	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\"\xbe\x02\n" +
+	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\x12,\n" +
+	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +
@@ -5404,7 +5453,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"r\n" +
 	"\x0eStatusResponse\x122\n" +
 	"\acluster\x18\x01 \x01(\v2\x18.coordd.v1.ClusterStatusR\acluster\x12,\n" +
-	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\x99\x04\n" +
+	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\xba\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -5423,7 +5472,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\amembers\x18\x0e \x03(\v2\x11.coordd.v1.MemberR\amembers\x122\n" +
 	"\tauthority\x18\x0f \x01(\v2\x14.coordd.v1.AuthorityR\tauthority\x12\x16\n" +
 	"\x06drills\x18\x10 \x01(\bR\x06drills\x120\n" +
-	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\"\xa3\x03\n" +
+	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\x12\x1f\n" +
+	"\vrenew_error\x18\x12 \x01(\tR\n" +
+	"renewError\"\xa3\x03\n" +
 	"\bJobState\x12 \n" +
 	"\vcheckpoints\x18\x01 \x01(\x04R\vcheckpoints\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x04R\x0fcheckpointBytes\x12\x16\n" +
@@ -5482,7 +5533,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x87\x02\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x83\x03\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -5494,7 +5545,15 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rround_trip_us\x18\b \x01(\rR\vroundTripUs\x12\x12\n" +
 	"\x04note\x18\t \x01(\tR\x04note\x12\x1a\n" +
 	"\bunsynced\x18\n" +
-	" \x01(\bR\bunsynced\"\xdd\x02\n" +
+	" \x01(\bR\bunsynced\x12\x1a\n" +
+	"\bexcluded\x18\v \x01(\bR\bexcluded\x12\x1f\n" +
+	"\vcatching_up\x18\f \x01(\bR\n" +
+	"catchingUp\x12\x1d\n" +
+	"\n" +
+	"no_arbiter\x18\r \x01(\bR\tnoArbiter\x12\x1e\n" +
+	"\n" +
+	"duplicates\x18\x0e \x03(\tR\n" +
+	"duplicates\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +

@@ -1067,6 +1067,7 @@ type Node struct {
 	StartCount    uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"` // starts of this incarnation; a higher count has the newer address
 	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                            // the sender's own gossip IP:port; empty without gossip
 	SiteKnown     bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`    // in a description of another member: whether site is valid
+	ProcessId     uint64                 `protobuf:"varint,8,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`    // the sender's own; random at each start
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1148,6 +1149,13 @@ func (x *Node) GetSiteKnown() bool {
 		return x.SiteKnown
 	}
 	return false
+}
+
+func (x *Node) GetProcessId() uint64 {
+	if x != nil {
+		return x.ProcessId
+	}
+	return 0
 }
 
 type HelloRequest struct {
@@ -1235,6 +1243,8 @@ type HelloResponse struct {
 	Group          []byte                 `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`                                          // Raft group ID, 16 bytes; empty: none
 	Unsynced       bool                   `protobuf:"varint,14,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                   // the node has not caught up on job state since it started
 	ProofKey       []byte                 `protobuf:"bytes,15,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                    // the cluster's secret, 32 bytes; only for a caller without a cluster
+	AcceptingEpoch uint32                 `protobuf:"varint,16,opt,name=accepting_epoch,json=acceptingEpoch,proto3" json:"accepting_epoch,omitempty"` // 0 unless the node grants leases or redirects to a leader
+	Duplicates     []*Node                `protobuf:"bytes,17,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                // name and address of each process that shares its name
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1370,6 +1380,20 @@ func (x *HelloResponse) GetUnsynced() bool {
 func (x *HelloResponse) GetProofKey() []byte {
 	if x != nil {
 		return x.ProofKey
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetAcceptingEpoch() uint32 {
+	if x != nil {
+		return x.AcceptingEpoch
+	}
+	return 0
+}
+
+func (x *HelloResponse) GetDuplicates() []*Node {
+	if x != nil {
+		return x.Duplicates
 	}
 	return nil
 }
@@ -1694,7 +1718,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\"4\n" +
 	"\x1aTransferLeadershipResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"\xbd\x01\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"\xdc\x01\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -1704,12 +1728,14 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"startCount\x12\x16\n" +
 	"\x06gossip\x18\x06 \x01(\tR\x06gossip\x12\x1d\n" +
 	"\n" +
-	"site_known\x18\a \x01(\bR\tsiteKnown\"\x96\x01\n" +
+	"site_known\x18\a \x01(\bR\tsiteKnown\x12\x1d\n" +
+	"\n" +
+	"process_id\x18\b \x01(\x04R\tprocessId\"\x96\x01\n" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
 	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
-	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xe6\x03\n" +
+	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xc5\x04\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -1727,7 +1753,11 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0freaches_arbiter\x18\f \x01(\bR\x0ereachesArbiter\x12\x14\n" +
 	"\x05group\x18\r \x01(\fR\x05group\x12\x1a\n" +
 	"\bunsynced\x18\x0e \x01(\bR\bunsynced\x12\x1b\n" +
-	"\tproof_key\x18\x0f \x01(\fR\bproofKey\"\x8d\x01\n" +
+	"\tproof_key\x18\x0f \x01(\fR\bproofKey\x12'\n" +
+	"\x0faccepting_epoch\x18\x10 \x01(\rR\x0eacceptingEpoch\x124\n" +
+	"\n" +
+	"duplicates\x18\x11 \x03(\v2\x14.coordd.peer.v1.NodeR\n" +
+	"duplicates\"\x8d\x01\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12$\n" +
@@ -1804,34 +1834,35 @@ var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	17, // 2: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	17, // 3: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
 	17, // 4: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	17, // 5: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	18, // 6: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	20, // 7: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	22, // 8: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	3,  // 9: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	13, // 10: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
-	15, // 11: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
-	11, // 12: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	5,  // 13: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
-	7,  // 14: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
-	9,  // 15: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
-	0,  // 16: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	19, // 17: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	21, // 18: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	23, // 19: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	4,  // 20: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	14, // 21: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
-	16, // 22: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
-	12, // 23: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	6,  // 24: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
-	8,  // 25: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
-	10, // 26: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
-	0,  // 27: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	17, // [17:28] is the sub-list for method output_type
-	6,  // [6:17] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	17, // 5: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	17, // 6: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	18, // 7: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	20, // 8: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	22, // 9: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	3,  // 10: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	13, // 11: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
+	15, // 12: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
+	11, // 13: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
+	5,  // 14: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
+	7,  // 15: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
+	9,  // 16: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
+	0,  // 17: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	19, // 18: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	21, // 19: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	23, // 20: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	4,  // 21: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	14, // 22: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
+	16, // 23: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
+	12, // 24: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
+	6,  // 25: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
+	8,  // 26: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
+	10, // 27: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
+	0,  // 28: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	18, // [18:29] is the sub-list for method output_type
+	7,  // [7:18] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }

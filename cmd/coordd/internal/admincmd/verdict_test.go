@@ -1,0 +1,58 @@
+package admincmd
+
+import (
+	"strings"
+	"testing"
+
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// TestStatusOutput covers further cases, and the exit codes.
+func TestVerdict(t *testing.T) {
+	type status = coorddv1.ClusterStatus
+	leaderless := func(c *status) { c.Serving, c.Leader, c.Members[0].Reachable = false, "", false }
+	for _, c := range []struct {
+		name                string
+		change              func(*status)
+		health, cause, next string
+	}{
+		{"no arbiter", func(c *status) { c.Authority = nil }, Healthy, "", ""},
+		{"permanent non-voter", func(c *status) { c.Members[0].Voter = false }, Healthy, "", ""},
+		{"new member", func(c *status) { c.Members[0].CatchingUp = true }, Degraded, "n1 to catch up", "do not restart"},
+		{
+			"lost before a rebootstrap", func(c *status) { c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true} },
+			Degraded, "cannot reach n1", "coordd remove",
+		},
+		{"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },
+			Degraded, "network partition", "repair the network"},
+		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, Degraded, "n1 to join", "log"},
+		{
+			"follower without the arbiter", func(c *status) { c.Members[0].NoArbiter = true },
+			Degraded, "n1 cannot reach the arbiter", "arbiter check",
+		},
+		{
+			"duplicate comes first", func(c *status) { c.Members[0].Reachable, c.Members[1].Duplicates = false, []string{"a:1", "b:1"} },
+			Degraded, "runs as n2, at a:1 and b:1", "stop the extra process",
+		},
+		{
+			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error = "it is gone; restore it" },
+			Degraded, "it is gone", "restore it",
+		},
+		{"before a takeover", leaderless, Unavailable, "1 of 2 voters", "wait for an election or a takeover"},
+		{
+			"no quorum and no arbiter", func(c *status) { leaderless(c); c.Authority.Arbiter.Reachable = false },
+			Unavailable, "cannot use the arbiter", "restore the connection",
+		},
+		{"hung leader", func(c *status) { c.Serving, c.Node = false, "n1" }, Unavailable, "does not respond", "check that member"},
+		{"fallback without the arbiter", func(c *status) {
+			fallback(c)
+			c.Authority.GraceDone, c.RenewError = true, "cannot reach the arbiter"
+		}, Unavailable, "cannot reach the arbiter", "arbiter check"},
+	} {
+		got := viewCluster(arbiterStatus(c.change).Cluster).Verdict
+		first := append(got.Problems, Problem{})[0]
+		if got.Health != c.health || !strings.Contains(first.Cause, c.cause) || !strings.Contains(first.NextStep, c.next) {
+			t.Errorf("%s: got %+v, want %s with %q and %q", c.name, got, c.health, c.cause, c.next)
+		}
+	}
+}
