@@ -23,8 +23,8 @@ type Applied struct {
 	Results []table.Result
 }
 
-// FSM implements raft.FSM for the lease table. View, Position, WatchStart and Changes are safe for
-// concurrent use.
+// FSM implements raft.FSM for the lease table. View, Capture, Position, WatchStart and Changes are
+// safe for concurrent use.
 type FSM struct {
 	rules rules.Set
 	fatal func(error)
@@ -34,6 +34,8 @@ type FSM struct {
 	feed    *feed
 	haltErr error      // once set, no more entries are applied
 	ops     []table.Op // reused decode buffer
+
+	index, term uint64 // of the last entry applied since the table was replaced, or 0
 }
 
 var _ raft.FSM = (*FSM)(nil)
@@ -63,6 +65,7 @@ func (f *FSM) Apply(l *raft.Log) any {
 		f.halt(fmt.Errorf("cannot apply log entry %d: %w", l.Index, err))
 		return Applied{}
 	}
+	f.index, f.term = l.Index, l.Term
 	if f.rules.On(rules.DecidedTerm) && entry.Term != l.Term {
 		return Applied{StaleTerm: true}
 	}
@@ -111,6 +114,14 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	return snapshot{f.table.Snapshot()}, nil
 }
 
+// Capture returns the table with the index and term of the last applied entry. Both are 0 if no
+// entry has been applied since New, Restore or Reset.
+func (f *FSM) Capture() (s *table.Snapshot, index, term uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.table.Snapshot(), f.index, f.term
+}
+
 // Restore replaces the table with the contents of a snapshot.
 func (f *FSM) Restore(r io.ReadCloser) error {
 	defer r.Close()
@@ -122,7 +133,7 @@ func (f *FSM) Restore(r io.ReadCloser) error {
 		f.halt(err)
 		return err
 	}
-	f.table = restored
+	f.table, f.index, f.term = restored, 0, 0
 	f.restart()
 	return nil
 }
@@ -143,6 +154,6 @@ func (snapshot) Release() {}
 func (f *FSM) Reset() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.table = table.New(f.rules)
+	f.table, f.index, f.term = table.New(f.rules), 0, 0
 	f.feed.restart(leases.Position{})
 }

@@ -31,7 +31,8 @@ type Proposer struct {
 	term           uint64
 	enqueueTimeout time.Duration
 	maxOpVersion   func() (version uint32, node string)
-	precheck       func() error // may be nil
+	precheck       func() error                // may be nil
+	postcheck      func(context.Context) error // may be nil
 
 	mu    sync.Mutex // guards queue, spare and ended
 	queue []proposal
@@ -58,6 +59,11 @@ func NewProposer(log Log, term uint64, enqueueTimeout time.Duration, maxOpVersio
 // window can close while ops are queued (W2). Its error must match leases.ErrUnavailable, and fails
 // all ops in the entry. Call SetPrecheck before Run.
 func (p *Proposer) SetPrecheck(check func() error) { p.precheck = check }
+
+// SetPostcheck sets a function to call after each entry is applied and before its results are
+// delivered (A1). It may block until Run's context ends. If it fails, all ops in the entry have an
+// unknown outcome. Call SetPostcheck before Run.
+func (p *Proposer) SetPostcheck(check func(context.Context) error) { p.postcheck = check }
 
 // Propose queues op without blocking. The callback runs on Run's goroutine. After Run has returned,
 // Propose returns leases.ErrUnavailable and never calls it.
@@ -169,6 +175,8 @@ func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
 		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
 	case len(applied.Results) != len(batch):
 		fail(batch, fmt.Errorf("%w: this node could not apply the log entry", leases.ErrUnknownOutcome))
+	case p.postcheck != nil && p.postcheck(ctx) != nil:
+		fail(batch, fmt.Errorf("%w: authority lost while committing the request", leases.ErrUnknownOutcome))
 	default:
 		for i, b := range batch {
 			b.callback(applied.Results[i], nil)

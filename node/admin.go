@@ -242,7 +242,7 @@ func (n *Node) remove(ctx context.Context, g *group, name string, force bool) (s
 		return "", invalidf("cannot remove %q: only %d of the %d remaining voters are reachable, need %d; restart or remove the unreachable ones first", name, reachable, all, all/2+1)
 	}
 	n.log.Info("removing member", "member", id, "force", force)
-	if err := n.awaitConfigChange(ctx, g.Raft.RemoveServer(server.ID, 0, n.cfg.ElectionTimeout)); err != nil {
+	if err := n.removeServer(ctx, g, server); err != nil {
 		return "", err
 	}
 	n.removed.add(id)

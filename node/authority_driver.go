@@ -31,11 +31,13 @@ type authorityDriver struct {
 	active      atomic.Bool   // see Node.usesArbiter
 
 	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
-	// mutex. Only the authority state machine may be called while it is held.
+	// mutex. Only the state machine and Group.Configuration may be called while it is held.
 	mu        sync.Mutex
 	machine   *authority.Machine
 	changed   chan struct{} // closed and replaced when the authority state machine may have changed
 	formatErr error         // set if the last read found something other than a register
+
+	changingVoters bool // see Node.changeVoters; guarded by mu
 
 	logged  string               // last logged state; owned by run
 	counted authority.Transition // last counted transition; owned by run
@@ -103,7 +105,11 @@ func (a *authorityDriver) run() {
 	n := a.node
 	for n.ctx.Err() == nil {
 		state := a.nodeState()
+		self, g := n.identityAndGroup()
 		a.mu.Lock()
+		if state.Leading && g != nil && self.Group == state.Group {
+			state.Voters, state.ChangingVoters = g.voters(), a.changingVoters
+		}
 		todo, next := a.machine.Next(n.clock.Now(), state)
 		a.broadcast()
 		a.mu.Unlock()
@@ -250,6 +256,8 @@ func (a *authorityDriver) execute(action authority.Action) {
 		a.requestPromises(action)
 	case authority.TransferLeadership:
 		a.transferLeadership(action)
+	case authority.Survey:
+		a.done(action, a.survey(action))
 	case authority.FormGroup:
 		a.groupChanged(action, a.node.rebootstrap(action.Cluster, action.Group, true))
 	case authority.JoinGroup:
@@ -306,7 +314,7 @@ func (a *authorityDriver) groupChanged(action authority.Action, err error) {
 }
 
 func (a *authorityDriver) done(action authority.Action, err error) {
-	if err != nil && a.node.ctx.Err() == nil {
+	if err != nil && !errors.Is(err, errGraceEnded) && a.node.ctx.Err() == nil {
 		a.node.log.Warn("authority change step failed", "step", fmt.Sprintf("%T", action), "err", err)
 		a.node.pause(a.node.cfg.ElectionTimeout / 4)
 	}

@@ -195,6 +195,14 @@ func (w window) CheckWindow() error {
 	return nil
 }
 
+func (w window) WaitToAcknowledge(ctx context.Context) error {
+	return w.driver.waitUntil(ctx, w.mayAcknowledge)
+}
+
+func (w window) mayAcknowledge(m *authority.Machine, now clock.Instant) bool {
+	return m.MayAcknowledge(now, w.term.term, w.opened, w.term.group.voters())
+}
+
 func (w window) InitialDeadline(ttl time.Duration) (at clock.Instant) {
 	w.driver.view(func(m *authority.Machine, now clock.Instant) { at = m.Deadline(now, ttl) })
 	return at
@@ -240,6 +248,14 @@ func (n *Node) serveWindow(ctx context.Context, r *leaderTerm, opened clock.Inst
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	w := window{a, r, opened}
+	// The table may contain grants that the previous lessor could not acknowledge (A4).
+	var open bool
+	if a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
+		open = m.WindowSince(now, r.term, opened) > 0
+		return !open || w.mayAcknowledge(m, now)
+	}) != nil || !open {
+		return
+	}
 	le := n.newRaftLessor(r.group, r.term, w)
 	end := n.startLessor(ctx, le)
 	a.setLessor(r, le)

@@ -99,6 +99,7 @@ func (n *Node) serve(ctx context.Context, g *group, term uint64, running *sync.W
 		if err := n.completeRecovery(ctx, proposer); err != nil {
 			return err
 		}
+		running.Go(func() { n.driver.stabilizeVoters(ctx, g) })
 		running.Go(func() { n.serveWindows(ctx, g, term, proposer) })
 		return nil
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/duplicates"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/transport"
@@ -242,7 +241,7 @@ func (n *Node) promote(g *group, target map[raft.ServerID]uint64, commit uint64)
 		n.membershipSem <- struct{}{}
 		var err error
 		if _, in := g.Server(string(s.ID)); in { // it may have been removed meanwhile
-			err = await.Future(ctx, g.Raft.AddVoter(s.ID, s.Address, 0, n.cfg.ElectionTimeout))
+			err = n.changeVoters(ctx, func() raft.IndexFuture { return g.Raft.AddVoter(s.ID, s.Address, 0, n.cfg.ElectionTimeout) })
 		}
 		<-n.membershipSem
 		cancel()

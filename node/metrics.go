@@ -34,6 +34,7 @@ type nodeMetrics struct {
 
 	arbiterErrors *prometheus.CounterVec // by call
 	arbiterCall   prometheus.Histogram
+	surveys       *prometheus.CounterVec // by outcome
 	changes       *prometheus.CounterVec // by reason
 
 	stalePuts prometheus.Counter
@@ -56,6 +57,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 	m.arbiterErrors = m.all.CounterVec("arbiter_errors_total", "call", "Failed root register calls, by type.")
 	m.arbiterCall = m.all.Histogram("arbiter_duration_seconds", "Duration of root register calls.", metrics.LatencyBuckets)
 	m.changes = m.all.CounterVec("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
+	m.surveys = m.all.CounterVec("surveys_total", "outcome", "Surveys that this node ran to end a grace period early, by outcome.")
 	m.stalePuts = m.all.Counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
 	m.dropped = m.all.Counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")

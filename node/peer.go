@@ -178,7 +178,7 @@ func (n *Node) addMember(ctx context.Context, g *group, req *peerv1.JoinRequest)
 			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a unique name: a live member uses this one, at " + e.address}
 		}
 		n.log.Info("removing previous incarnation of member", "member", s.ID, "for", id)
-		if err := n.awaitConfigChange(ctx, g.Raft.RemoveServer(s.ID, 0, n.cfg.ElectionTimeout)); err != nil {
+		if err := n.removeServer(ctx, g, s); err != nil {
 			return false, err
 		}
 	}
@@ -191,6 +191,9 @@ func (n *Node) addMember(ctx context.Context, g *group, req *peerv1.JoinRequest)
 }
 
 func (n *Node) awaitConfigChange(ctx context.Context, f raft.IndexFuture) error {
+	if n.usesArbiter() {
+		defer n.driver.notify() // see stabilizeVoters
+	}
 	switch err := await.Future(ctx, f); {
 	case err == nil:
 		return nil

@@ -97,7 +97,7 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 // finishImport switches to Raft mode once the table contains the imported leases (F3).
 func (m *Machine) finishImport(now clock.Instant) Action {
 	next := m.r.root.clone()
-	next.Mode, next.RaftEpoch = Raft, next.Epoch
+	next.Mode, next.RaftEpoch, next.Voters = Raft, next.Epoch, m.voterRecord()
 	next.Owner = Owner{Node: m.cfg.Name, Term: m.leader.term}
 	next.Candidates = m.nextCandidates()
 	if c := m.node.Ceiling; c > next.Ceiling() {

@@ -158,8 +158,8 @@ func (m *Machine) leaderDeadlines() []clock.Instant {
 	return []clock.Instant{l.nextWrite, l.nextPoll, l.nextHeartbeat, l.until}
 }
 
-// Done reports the result of an Import, RaiseEpoch, Drain or Install action. A failed Import or
-// RaiseEpoch is retried. A failed Drain or Install ends the handover.
+// Done reports the result of an Import, RaiseEpoch, Drain, Install or Survey action. A failed Drain
+// or Install ends the handover. The others are retried.
 func (m *Machine) Done(now clock.Instant, a Action, err error) {
 	retryAt := now.Add(m.lease() / 10) // err does not matter: NodeState.Epoch shows success
 	switch a := a.(type) {
@@ -175,5 +175,7 @@ func (m *Machine) Done(now clock.Instant, a Action, err error) {
 		m.drained(err)
 	case Install:
 		m.installed(a, err)
+	case Survey:
+		m.surveyDone(now, a, err)
 	}
 }

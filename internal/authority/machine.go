@@ -54,6 +54,8 @@ type Machine struct {
 	leader          *leaderState  // nil unless this node is the leader
 	handover        *handover     // nil unless a handover is in progress
 	force           *forceRequest // nil unless an operator is forcing a takeover
+	surveyTask      *task
+	surveyed        uint32 // latest epoch in which this node's survey closed all shards
 	wantUnpin       bool
 	wantPin         bool
 	leaderlessSince clock.Instant
@@ -86,6 +88,9 @@ type NodeState struct {
 	Bump     bool      // leader only: half of the epoch's tokens are used
 	Raise    uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
 	Now      time.Time // wall time, used only for the history
+
+	Voters         Voters // leader only
+	ChangingVoters bool   // leader only: a voter change is waiting or in progress
 }
 
 // New returns a Machine for a node that has just started.
@@ -94,7 +99,7 @@ func New(cfg Config) *Machine {
 }
 
 // Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Import,
-// RaiseEpoch, Drain, Install, FormGroup, JoinGroup, WriteHeartbeat or LoadHeartbeat.
+// RaiseEpoch, Drain, Install, Survey, FormGroup, JoinGroup, WriteHeartbeat or LoadHeartbeat.
 type Action interface{ action() }
 
 // Load reads the root register. Report the result to Loaded.
@@ -133,6 +138,13 @@ type Drain struct{}
 // Install copies the table's leases to the shards as reclaims in Epoch. Report the result to Done.
 type Install struct{ Epoch, RaftEpoch uint32 }
 
+// Survey finds the valid leases in the logs of Voters and installs them in every shard (section 5a).
+// The driver keeps trying until the grace period of Epoch ends. Report the result to Done.
+type Survey struct {
+	Epoch, RaftEpoch uint32
+	Voters           []string // server IDs
+}
+
 // FormGroup leaves the current Raft group, if any, and starts a new one with this node as its only
 // voter. Report the result to GroupChanged.
 type FormGroup struct{ Cluster, Group leases.ID }
@@ -148,6 +160,7 @@ func (Import) action()             {}
 func (RaiseEpoch) action()         {}
 func (Drain) action()              {}
 func (Install) action()            {}
+func (Survey) action()             {}
 func (FormGroup) action()          {}
 func (JoinGroup) action()          {}
 
@@ -174,7 +187,7 @@ func (m *Machine) step(now clock.Instant) Action {
 	if m.r.version == 0 {
 		return m.bootstrap(now)
 	}
-	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.endGrace, m.takeOver, m.advertise, m.exchangeHeartbeats} {
+	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise, m.exchangeHeartbeats} {
 		if a := step(now); a != nil {
 			return a
 		}
@@ -219,11 +232,10 @@ func (m *Machine) read(now clock.Instant) Action {
 // Loaded reports the result of a Load that started at sent.
 func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err error) {
 	m.reading = false
-	m.nextRead = now.Add(m.lease() / 10)
-	if err != nil {
-		return
+	if err == nil {
+		m.observe(sent, now, reg)
 	}
-	m.observe(sent, now, reg)
+	m.nextRead = now.Add(m.readInterval(now))
 }
 
 // observe processes the register returned by a read or failed CAS that started at sent.
@@ -366,12 +378,12 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 }
 
 // addUnresolved remembers a write whose response was lost. To limit memory use it keeps only the
-// latest write per purpose and TTL ceiling (W5). If an earlier one takes effect, the machine
-// continues from the register's contents. Writes that need their nonce are all kept.
+// latest write per purpose, TTL ceiling (W5) and voter record (A4). If an earlier one takes effect,
+// the machine continues from the register's contents. Writes that need their nonce are all kept.
 func (m *Machine) addUnresolved(s *Swap) {
 	if !s.purpose.needsNonce() {
 		m.unresolved = slices.DeleteFunc(m.unresolved, func(o *Swap) bool {
-			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs
+			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs && slices.Equal(o.root.Voters, s.root.Voters)
 		})
 	}
 	m.unresolved = append(m.unresolved, s)
@@ -445,34 +457,6 @@ func (m *Machine) ArbiterReachable(now clock.Instant) bool {
 // FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
 func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 	return m.r.root.Epoch, m.known && m.r.version > 0 && m.r.root.Mode == Fallback
-}
-
-// GraceRemaining returns the time left in the grace period, or 0. Another node may end it sooner.
-func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
-	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
-		return 0
-	}
-	return max(m.graceEnd().Sub(now), 1)
-}
-
-// graceEnd returns when this node may end the grace period, or 0 if there is none.
-func (m *Machine) graceEnd() clock.Instant {
-	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
-		return 0
-	}
-	if !m.cfg.Rules.On(rules.GraceWait) {
-		return m.epochFrom
-	}
-	return m.epochFrom.Add(m.r.root.Grace())
-}
-
-func (m *Machine) endGrace(now clock.Instant) Action {
-	if end := m.graceEnd(); end == 0 || now.Before(end) {
-		return nil
-	}
-	next := m.r.root.clone()
-	next.GraceDone = true
-	return m.writeAction(now, forGrace, next)
 }
 
 // Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would

@@ -40,6 +40,7 @@ type Root struct {
 	Group      leases.ID    `json:"group"` // the only Raft group that may serve
 	Owner      Owner        `json:"owner"`
 	Candidates []string     `json:"takeover_candidates"` // node names
+	Voters     []string     `json:"voters,omitempty"`    // server IDs; empty disables surveys
 	CeilingMs  int64        `json:"ttl_ceiling_ms"`
 	GraceDone  bool         `json:"grace_done"`
 	Pinned     bool         `json:"pinned,omitempty"` // failback is disabled
@@ -142,6 +143,7 @@ func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
 
 // clone returns a deep copy.
 func (r Root) clone() Root {
+	r.Voters = slices.Clone(r.Voters)
 	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
 	return r
 }
@@ -220,7 +222,7 @@ func (r *Root) validate() error {
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
 		return invalid("mode", r.Mode, "raft, fallback or importing")
-	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.History) > maxHistory:
+	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.Voters) > maxMembers || len(r.History) > maxHistory:
 		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
 	return nil

@@ -2,6 +2,7 @@ package authority
 
 import (
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
@@ -48,6 +49,9 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	reason := Takeover
 	if m.force != nil {
 		reason = Forced
+		if m.cfg.Rules.On(rules.SurveyForced) {
+			next.Voters = nil // a window may still be open, so a survey could miss a grant (A3)
+		}
 	}
 	next.recordTransition(m.cfg.Name, reason, m.node.Now)
 	return m.writeAction(now, forTakeover, next)
@@ -92,4 +96,32 @@ func (f *forceRequest) unlessWritten(sent clock.Instant, version arbiter.Version
 		return nil
 	}
 	return f
+}
+
+// GraceRemaining returns the time left in the grace period, or 0. Another node may end it sooner.
+func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
+	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+		return 0
+	}
+	return max(m.graceEnd().Sub(now), 1)
+}
+
+// graceEnd returns when this node may end the grace period, or 0 if there is none.
+func (m *Machine) graceEnd() clock.Instant {
+	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+		return 0
+	}
+	if !m.cfg.Rules.On(rules.GraceWait) {
+		return m.epochFrom
+	}
+	return m.epochFrom.Add(m.r.root.Grace())
+}
+
+func (m *Machine) endGrace(now clock.Instant) Action {
+	if end := m.graceEnd(); end == 0 || now.Before(end) && m.surveyed != m.r.root.Epoch {
+		return nil
+	}
+	next := m.r.root.clone()
+	next.GraceDone = true
+	return m.writeAction(now, forGrace, next)
 }

@@ -113,6 +113,9 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	if names := m.nextCandidates(); m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
 		next.Candidates, urgent = names, true
 	}
+	if next.Voters = m.voterRecord(); !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
+		urgent = true
+	}
 	if len(m.node.Members) > 0 {
 		next.Members = m.node.Members
 	}

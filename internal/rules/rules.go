@@ -171,10 +171,40 @@ const (
 	ExportCurrent
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandoverReclaims
+	// Survey: a survey of the voters' logs ends the grace period early (section 5a, V12).
+	Survey
+	// AckWindow: a committed op is acknowledged only while the window is open (A1, S63).
+	AckWindow
+	// AckSameWindow: a window that reopened after a failback acknowledges no earlier op (A1, S64).
+	AckSameWindow
+	// SurveyAfterTakeover: a survey starts only after the takeover is confirmed (A3, S65).
+	SurveyAfterTakeover
+	// SurveyQuorum: a survey needs enough responses to intersect every majority (A3, S66).
+	SurveyQuorum
+	// SurveyVoters: only the server IDs in the voter record count in a survey (A3, S66).
+	SurveyVoters
+	// SurveyForced: no survey follows a forced takeover (A3, S67).
+	SurveyForced
+	// AckVoters: an op is acknowledged only if the voter record is empty or current (A4, S68).
+	AckVoters
+	// AckUnresolved: that also holds for the records in unresolved writes (A4, S68).
+	AckUnresolved
+	// VotersStable: voters count as current only once they have committed an entry (A4, S69).
+	VotersStable
+	// VotersCleared: the voter record is cleared before the voters change (A4).
+	VotersCleared
+	// SurveyConsistent: a log that was truncated during a read is read again (A5, S70).
+	SurveyConsistent
+	// SurveyTail: a survey response includes the entries that are not applied yet (A6, S71).
+	SurveyTail
+	// SurveyLastTerm: a survey ranks logs by their last term before their length (A6, S72).
+	SurveyLastTerm
 	// InstallAttempts: an installed lease keeps its attempt ID (A7).
 	InstallAttempts
 	// InstallCloses: an install closes its shard in the same write (A9, S73).
 	InstallCloses
+	// InstallComplete: a survey ends the grace period only after all shards are closed (A10, S74).
+	InstallComplete
 
 	count // number of rules
 )

@@ -27,7 +27,7 @@ func (p patterns) match(path string) bool {
 const (
 	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/rules internal/version"
 	apiTypes  = " tokens leases leases/clock internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
-	engines   = " internal/authority internal/fallback internal/checkpointsync internal/topicsync "
+	engines   = " internal/authority internal/fallback internal/survey internal/checkpointsync internal/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
 	drills    = " internal/drill/... internal/history internal/faulty "
 )

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // apply executes one step of a schedule.
@@ -38,6 +39,8 @@ func (s *Sim) apply(t Step) {
 			extendFault(&s.cut[t.A][i], until)
 			extendFault(&s.cut[i][t.A], until)
 		}
+	case Split:
+		s.split(t.A, t.B, until)
 	case CutArbiter:
 		extendFault(&a.arbiterCut, until)
 	case CutArbiterAll:
@@ -114,6 +117,40 @@ func (s *Sim) applyAction(t Step, a *node, c *client) {
 		}
 	case Force:
 		s.force(a, t.For)
+	case Break:
+		if held := s.fences[t.X].by; held != nil {
+			s.breakLease(held)
+		}
+	}
+}
+
+// split cuts nodes a and b off from the others.
+func (s *Sim) split(a, b int, until Time) {
+	for i := range s.nodes {
+		for j := range s.nodes {
+			if (i == a || i == b) != (j == a || j == b) {
+				extendFault(&s.cut[i][j], until)
+			}
+		}
+	}
+}
+
+// breakLease marks a lease as broken through the first node that is serving (W7).
+func (s *Sim) breakLease(a *attempt) {
+	op := table.Op{Kind: table.KindBreak, Name: leaseNames[a.name], Token: a.holder.Token()}
+	for _, n := range s.nodes {
+		switch {
+		case !n.up || n.pausedUntil[driver] > s.now:
+			continue
+		case n.lessor != nil && n.lessor.open():
+			n.lessor.propose(&op, func(table.Result, error) {})
+		case n.fallback.cfg.Epoch != 0:
+			n.fallback.submit(op, func(table.Result, error) {})
+		default:
+			continue
+		}
+		a.broken = true
+		return
 	}
 }
 

@@ -35,6 +35,7 @@ type attempt struct {
 	holder  holder.Holder
 	proof   leases.Proof
 	ended   bool // released, transferred or withdrawn, or the client has died
+	broken  bool // an operator tried to break the lease, so it may be rejected
 	issued  bool // listed in Sim.issued
 	timerID int  // identifies the current renewal timer
 	tries   int

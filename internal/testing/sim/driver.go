@@ -64,6 +64,7 @@ func (n *node) state() authority.NodeState {
 	}
 	f.Leading, f.Ready, f.VoterNames = true, v.caughtUp(), s.names(v.last().config.voters.nodes())
 	f.Candidates = s.names(v.candidates() | s.listed)
+	f.Voters, f.ChangingVoters = v.voters(), s.now < v.changingVotersUntil
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
 		f.Raise = f.Epoch + s.p.Raise
@@ -147,6 +148,8 @@ func (n *node) perform(a authority.Action) {
 		n.drain(a)
 	case authority.Install:
 		n.install(a)
+	case authority.Survey:
+		n.survey(a)
 	}
 }
 

@@ -65,7 +65,7 @@ func TestEveryRuleAndCounterexampleIsCovered(t *testing.T) {
 		found[n.rule] = true
 		closed(n.name, n.labels)
 	}
-	for r := rules.TakeoverPromise; r <= rules.HandoverReclaims; r++ {
+	for r := rules.TakeoverPromise; r <= rules.InstallComplete; r++ {
 		if !found[r] {
 			t.Errorf("rule %d has no entry in ruleCases", r)
 		}

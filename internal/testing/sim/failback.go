@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
@@ -98,13 +99,18 @@ func (n *node) install(a authority.Install) {
 		n.after(0, func() { n.done(a, errNotLeading) })
 		return
 	}
+	n.installAll(a, a.Epoch, a.RaftEpoch, slices.Collect(v.table.All()))
+}
+
+// installAll installs the leases in all shards and then reports the result of a.
+func (n *node) installAll(a authority.Action, epoch, raftEpoch uint32, all []*leases.Lease) {
 	shards := n.s.params.Shards
 	byShard := make([][]*leases.Lease, shards.Count)
-	for l := range v.table.All() {
+	for _, l := range all {
 		k := n.s.shardOf(l.Name)
 		byShard[k] = append(byShard[k], l)
 	}
-	left := 1
+	left := len(byShard)
 	var failed error
 	end := func(_ []*leases.Lease, err error) {
 		failed = errors.Join(failed, err)
@@ -113,10 +119,6 @@ func (n *node) install(a authority.Install) {
 		}
 	}
 	for k, held := range byShard {
-		if len(held) > 0 {
-			left++
-			n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch, a.RaftEpoch, held), end)
-		}
+		n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, epoch, raftEpoch, held), end)
 	}
-	end(nil, nil)
 }

@@ -102,7 +102,7 @@ type fence struct {
 // checkRejection checks that no node reports a valid lease as not held (I4).
 func (s *Sim) checkRejection(n *node, r *request, resp response) {
 	a := r.a
-	if resp.err == nil || r.kind != renew && r.kind != reclaim || a.ended || r.token != a.holder.Token() {
+	if resp.err == nil || r.kind != renew && r.kind != reclaim || a.ended || a.broken || r.token != a.holder.Token() {
 		return
 	}
 	if errors.Is(resp.err, leases.ErrNotHeld) && a.valid() {
@@ -146,6 +146,8 @@ func (s *Sim) committed(v *server, e *entry, res table.Result) {
 	switch res.Outcome {
 	case table.Granted:
 		s.counts.Grants++
+	case table.Marked:
+		s.counts.Breaks++
 	case table.Imported:
 		s.counts.Imports++
 		if s.root.Mode == authority.Importing && s.root.Epoch == v.table.Epoch() {
@@ -200,8 +202,8 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		c.Ceilings++
 	}
 	if s.tracing {
-		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, ceiling %v, grace done %v",
-			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Ceiling(), root.GraceDone)
+		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, voters %v, ceiling %v, grace done %v",
+			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Voters, root.Ceiling(), root.GraceDone)
 	}
 	if root.Mode == authority.Fallback {
 		for _, n := range s.nodes {
@@ -219,6 +221,7 @@ type Counts struct {
 	Handovers, Failbacks, Imports, Rebootstraps int
 	Reclaimed, ReclaimsRejected                 int
 	Bumps, Ceilings, Unanimous                  int
+	Surveys, Surveyed, Unacknowledged, Breaks   int
 	LateWrites, BootstrapConflicts              int
 }
 
@@ -249,6 +252,10 @@ func (c *Counts) add(d Counts) {
 	c.Rebootstraps += d.Rebootstraps
 	c.Reclaimed += d.Reclaimed
 	c.ReclaimsRejected += d.ReclaimsRejected
+	c.Surveys += d.Surveys
+	c.Surveyed += d.Surveyed
+	c.Unacknowledged += d.Unacknowledged
+	c.Breaks += d.Breaks
 	c.Bumps += d.Bumps
 	c.Ceilings += d.Ceilings
 	c.Unanimous += d.Unanimous

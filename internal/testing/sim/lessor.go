@@ -22,6 +22,8 @@ type lessor struct {
 	inflight  int           // proposals without a result
 	onDrained func()        // if not nil, called when inflight reaches 0
 
+	unacknowledged []func(error) // results that wait for mayAcknowledge
+
 	deadlines [names]leaseDeadline
 	queues    [names]waitQueue
 	withdrawn []leases.ID // attempt IDs
@@ -51,13 +53,17 @@ func (n *node) serveWindow() {
 	t := n.lessor
 	if t != nil && !t.stopped {
 		if t.keepServing(left > 0) {
+			t.acknowledge()
 			t.advanceAll()
 			return
 		}
 		t.stop()
+		t.acknowledge()
 	}
 	if left > 0 && (t == nil || !t.unfinished() || !n.s.rules.On(rules.WindowAgain)) {
-		n.lessor = newLessor(n, n.server)
+		if v := n.server; n.machine.MayAcknowledge(n.clock(), v.term, n.machine.Opened(v.term), v.voters()) {
+			n.lessor = newLessor(n, v)
+		}
 	}
 }
 
@@ -165,7 +171,7 @@ func (le *lessor) propose(op *table.Op, done func(table.Result, error)) {
 	n := le.n
 	op.Epoch = le.v.table.Epoch()
 	le.inflight++
-	le.v.propose(op, le.term, batch, le.precondition(), func(res table.Result, err error) {
+	le.v.propose(op, le.term, batch, le.precondition(), le.afterCheck(func(res table.Result, err error) {
 		le.inflight--
 		switch {
 		case err == nil && res.Outcome == table.StaleEpoch && n.lessor == le && !le.stopped:
@@ -185,7 +191,7 @@ func (le *lessor) propose(op *table.Op, done func(table.Result, error)) {
 		if n.lessor == le && !le.stopped {
 			le.advanceAll()
 		}
-	})
+	}))
 }
 
 // precondition returns a check that the window is still open when an op reaches the log (W2).
@@ -267,7 +273,7 @@ func (le *lessor) renew(r *request) {
 
 func (le *lessor) tryRenew(r *request) bool {
 	l, w, now := le.find(r.name), &le.deadlines[r.name], le.n.clock()
-	if l == nil || l.Token != r.token || l.Session != r.session || w.token != r.token || w.expiring || !now.Before(w.deadline) {
+	if l == nil || l.Token != r.token || l.Session != r.session || l.Broken || w.token != r.token || w.expiring || !now.Before(w.deadline) {
 		return false
 	}
 	w.deadline = max(w.deadline, now.Add(leases.AddDrift(l.TTL)))

@@ -9,7 +9,10 @@ import (
 )
 
 // configuration is a Raft group's membership. It is immutable and shared between logs.
-type configuration struct{ voters, members incarnations }
+type configuration struct {
+	voters, members incarnations
+	voterIDs        []string // cached by server.voters
+}
 
 var emptyConfig = &configuration{}
 
@@ -50,7 +53,7 @@ func (l incarnations) without(w *server) incarnations {
 // is promoted once it is a takeover candidate (W6). A replaced incarnation is removed.
 func (v *server) reconcileMembers() {
 	switch {
-	case !v.caughtUp() || v.changing():
+	case !v.caughtUp() || v.changing() || v.s.now < v.changeDelayedUntil:
 		return
 	case v.table.Epoch() == 0:
 		if v.commit == len(v.log) {
@@ -68,10 +71,10 @@ func (v *server) reconcileMembers() {
 				return
 			}
 		case w != v && v.replaced(w):
-			v.configure(current.voters.without(w), current.members.without(w))
+			v.changeVoters(current.voters.without(w), current.members.without(w))
 			return
 		case !current.voters.contains(w) && v.match[w.id] == len(v.log) && v.reaches(w) && v.mayVote(w):
-			v.configure(current.voters.with(w), current.members)
+			v.changeVoters(current.voters.with(w), current.members)
 			return
 		}
 	}
@@ -97,11 +100,31 @@ func (v *server) mayVote(w *server) bool {
 	return !v.s.rules.On(rules.CandidatesVoters) || v.n.machine.IsCandidate(w.n.name)
 }
 
+// changeVoters asks for the voter record to be cleared, and changes the voters if it has been. The
+// change can be delayed until the voters are on record again, even into a later term (A4).
+func (v *server) changeVoters(voters, members incarnations) {
+	s, n, from := v.s, v.n, v.last().config
+	v.changingVotersUntil = s.now + 2*s.heartbeat
+	n.scheduleDrive()
+	if !n.machine.MayChangeVoters() {
+		return
+	}
+	if len(voters) < len(from.voters) && n.chance(10*s.p.SlowBatch) {
+		v.changeDelayedUntil = s.now + Time(n.rng.Int64N(int64(s.lease)))
+	}
+	s.at(max(s.now, v.changeDelayedUntil), &n.process, raftLoop, func() {
+		if v.caughtUp() && v.last().config == from {
+			v.configure(voters, members)
+		}
+	})
+}
+
 func (v *server) configure(voters, members incarnations) {
 	if v.s.tracing {
 		v.s.trace("%s changes the configuration to voters %v of members %v", v.n.name, voters, members)
 	}
-	v.append(entry{changes: true, config: &configuration{voters, members}})
+	v.append(entry{changes: true, config: &configuration{voters: voters, members: members}})
+	v.append(entry{}) // a barrier makes the configuration stable
 	v.scheduleReplicate()
 	v.n.scheduleDrive()
 }

@@ -30,6 +30,7 @@ type Profile struct {
 	LateMessage  float64
 	Late         float64 // a register write is delayed
 	LoseResponse float64 // an arbiter response is dropped
+	LoseSurvey   float64 // a survey request is dropped
 	SlowBatch    float64 // a proposal is delayed
 	Lateness     float64 // maximum delay, in authority leases
 	LateBy       time.Duration
@@ -42,6 +43,7 @@ func mixed() Profile {
 		Nodes: []int{3, 3, 4}, Leases: []time.Duration{2 * time.Second, 4 * time.Second, 10 * time.Second},
 		TTLs: []float64{0.5, 1, 1.5, 2.5, 4}, Bump: 8,
 		Lose: 0.01, Duplicate: 0.02, Misroute: 0.05, LateMessage: 0.01, Late: 0.01, LoseResponse: 0.01, SlowBatch: 0.01, Lateness: 3,
+		LoseSurvey: 0.6,
 	}
 	p.Weights = [stepKinds]int{
 		Crash: 12, Wipe: 4, WipeAll: 1, Pause: 10, StallRaft: 8, StallDriver: 6,
@@ -92,6 +94,7 @@ func partitions() Profile {
 	p.Name, p.Steps, p.Gap, p.Names = "partitions", 140, 1.0/6, 2
 	p.TTLs = []float64{1, 2.5, 4}
 	p.Duplicate, p.Misroute, p.LateMessage, p.Lateness = 0.2, 0.5, 0.1, 8
+	p.LoseSurvey = 1 // every grace period runs its full length
 	p.Weights = [stepKinds]int{
 		Crash: 6, Pause: 8, StallDriver: 4, Isolate: 40, Partition: 20, CutArbiter: 6, DropResponses: 6, Slow: 8,
 		CutClient: 8, IsolateClient: 4, PauseClient: 8, Acquire: 70, Release: 20, Withdraw: 4, Transfer: 8, Handover: 3, Unpin: 6,
@@ -130,6 +133,7 @@ func slow() Profile {
 	p.Name, p.Steps, p.Gap, p.Names, p.FaultTime = "slow", 140, 1.0/6, 1, 1.5
 	p.Leases, p.TTLs = []time.Duration{8 * time.Second}, []float64{1, 2, 3}
 	p.Duplicate, p.Lose, p.LateMessage, p.Lateness = 0.1, 0.15, 0.1, 3
+	p.LoseSurvey = 0.8
 	p.Weights = [stepKinds]int{
 		Crash: 3, Isolate: 8, Partition: 4, CutArbiter: 10, DropResponses: 4, CutClient: 10, IsolateClient: 10, PauseClient: 24,
 		Acquire: 70, Release: 30, Withdraw: 16, Transfer: 12, MoveLeader: 4, Handover: 2, Unpin: 4,
@@ -142,6 +146,18 @@ func forced() Profile {
 	p := mixed()
 	p.Name, p.Steps, p.Nodes, p.Spare, p.Members = "forced", 200, []int{4}, true, true
 	p.Weights[Force] = 30
+	return p
+}
+
+// sites often splits four nodes in half, so that surveys race with ops and voter changes.
+func sites() Profile {
+	p := mixed()
+	p.Name, p.Steps, p.Gap, p.FaultTime, p.Nodes, p.Bump = "sites", 220, 1.0/10, 1.5, []int{4}, 4
+	p.TTLs, p.SlowBatch, p.Misroute = []float64{1, 2.5, 4}, 0.05, 0.3
+	p.Weights = [stepKinds]int{
+		Split: 8, Crash: 2, Wipe: 3, Pause: 2, StallRaft: 5, StallDriver: 3, CutArbiter: 8, DropResponses: 3, Slow: 5, IsolateClient: 6,
+		Acquire: 100, Release: 30, Withdraw: 4, Transfer: 10, Break: 8, MoveLeader: 12, Handover: 1, Unpin: 6,
+	}
 	return p
 }
 
@@ -173,7 +189,7 @@ func (p *Profile) randomize(rng *rand.Rand) {
 
 var profiles = func() map[string]*Profile {
 	all := map[string]*Profile{}
-	for _, p := range []Profile{mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), randomized()} {
+	for _, p := range []Profile{mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(), randomized()} {
 		all[p.Name] = &p
 	}
 	return all

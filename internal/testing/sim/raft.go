@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/coordd/coordd/leases"
@@ -28,6 +29,8 @@ type server struct {
 	n  *node
 	id int // index in g.servers
 
+	serverID string // unique across groups
+
 	// Persistent state.
 	term  uint64
 	voted int // server voted for in term, or -1
@@ -46,6 +49,9 @@ type server struct {
 	match     []int
 	contact   []Time
 	proposals []*proposal
+
+	changingVotersUntil Time // the voter record stays empty until then
+	changeDelayedUntil  Time // a voter change reaches the log then
 }
 
 type entry struct {
@@ -71,6 +77,7 @@ var (
 // newServer adds a server with an empty log to g.
 func (s *Sim) newServer(g *group, n *node) *server {
 	v := &server{s: s, g: g, n: n, id: len(g.servers), voted: -1, leader: -1, lastContact: s.now, table: table.New(s.rules)}
+	v.serverID = fmt.Sprintf("%s.%d.%x", n.name, v.id, g.id[:4])
 	g.servers = append(g.servers, v)
 	v.electionTimeout = v.randomTimeout()
 	return v

@@ -22,11 +22,14 @@ type schedule struct {
 	script  func(*Sim)
 	lease   time.Duration // authority lease for a script; 0 means 10s
 	spare   bool          // add a fourth node without starting it
+	four    bool          // add a fourth voter
 	profile string
 	seed    uint64 // known to break the invariant
 }
 
 func scripted(script func(*Sim)) schedule { return schedule{script: script} }
+
+func fourVoters(script func(*Sim)) schedule { return schedule{script: script, four: true} }
 
 func random(profile string, seed uint64) schedule { return schedule{profile: profile, seed: seed} }
 
@@ -50,14 +53,14 @@ var ruleCases = []ruleCase{
 	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", scripted(windowBarrier), nil},
 	{"WindowTerm", "S7", rules.WindowTerm, "I2", scripted(windowTerm), nil},
 	{"WindowDeadlines", "W4", rules.WindowDeadlines, "I2", scripted(windowDeadlines), nil},
-	// Confirm would mask this rule, because a leader without a window rejects the confirmation.
-	{"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose), []rules.Rule{rules.Confirm}},
+	// Without a window, the leader would neither acknowledge nor confirm the grant.
+	{"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose), []rules.Rule{rules.Confirm, rules.AckWindow}},
 	{"WindowAgain", "S59", rules.WindowAgain, "I2", scripted(windowAgain), nil},
 	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", scripted(decidedTerm), nil},
 	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", random("mixed", 0), nil},
 	{"QuorumCheck", "V1", rules.QuorumCheck, "I4", random("leaders", 41), nil},
 	{"HandoverWait", "S8", rules.HandoverWait, "I1", scripted(handoverWait), nil},
-	{"HandoverDrain", "S9", rules.HandoverDrain, "I2", scripted(handoverDrain), nil},
+	{"HandoverDrain", "S9", rules.HandoverDrain, "I2", scripted(handoverDrain), []rules.Rule{rules.AckWindow}},
 	{"HandoverOwner", "S58", rules.HandoverOwner, "I1", scripted(handoverOwner), nil},
 
 	// Moving leases between Raft and the shards.
@@ -88,6 +91,26 @@ var ruleCases = []ruleCase{
 	{"ImportGreater", "S16", rules.ImportGreater, "I2", scripted(importGreater), nil},
 	{"BumpGreater", "S17", rules.BumpGreater, "I3", scripted(bumpGreater), nil},
 
+	// Surveys.
+	{"Survey", "V12", rules.Survey, "live", fourVoters(surveyEndsGrace), nil},
+	{"AckWindow", "S63", rules.AckWindow, "I2", fourVoters(ackWindow), nil},
+	{"AckSameWindow", "S64", rules.AckSameWindow, "I2", fourVoters(ackSameWindow), nil},
+	{"SurveyAfterTakeover", "S65", rules.SurveyAfterTakeover, "I2", fourVoters(surveyAfterTakeover), nil},
+	{"SurveyQuorum", "S66", rules.SurveyQuorum, "I2", fourVoters(surveyQuorum), nil},
+	{"SurveyVoters", "S66", rules.SurveyVoters, "I2", fourVoters(surveyVoters), nil},
+	// The operator's mistake breaks I1 in both runs, so only I2 is checked.
+	{"SurveyForced", "S67", rules.SurveyForced, "I2", schedule{script: surveyForced, spare: true}, []rules.Rule{}},
+	{"AckVoters", "S68", rules.AckVoters, "I2", fourVoters(ackVoters), nil},
+	{"AckUnresolved", "S68", rules.AckUnresolved, "I2", fourVoters(ackUnresolved), nil},
+	{"VotersStable", "S69", rules.VotersStable, "I2", fourVoters(votersStable), nil},
+	{"VotersCleared", "V12", rules.VotersCleared, "live", fourVoters(votersCleared), nil},
+	{"SurveyConsistent", "S70", rules.SurveyConsistent, "I2", fourVoters(surveyConsistent), nil},
+	{"SurveyTail", "S71", rules.SurveyTail, "I2", fourVoters(surveyTail), nil},
+	{"SurveyLastTerm", "S72", rules.SurveyLastTerm, "I2", fourVoters(surveyLastTerm), nil},
+	{"InstallAttempts", "V12", rules.InstallAttempts, "live", fourVoters(installAttempts), nil},
+	{"InstallCloses", "S73", rules.InstallCloses, "I5", fourVoters(installCloses), nil},
+	{"InstallComplete", "S74", rules.InstallComplete, "I2", fourVoters(surveyQuorum), nil},
+
 	// Client rules.
 	{"FirstSend", "S40", rules.FirstSend, "I2", random("slow", 58), nil},
 	{"AttemptMatches", "S21", rules.AttemptMatches, "I2", scripted(attemptMatches), nil},
@@ -105,7 +128,7 @@ var ruleCases = []ruleCase{
 	{"CeilingFollows", "V8", rules.CeilingFollows, "live", scripted(ceilingFollows), nil},
 	{"ImportHeartbeat", "V2", rules.ImportHeartbeat, "live", scripted(importHeartbeat), nil},
 	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
-	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), nil},
+	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), []rules.Rule{rules.Survey}},
 	{"PendingGroupCleared", "S60", rules.PendingGroupCleared, "live", scripted(pendingGroupCleared), nil},
 	{"RebootstrapWaits", "V13", rules.RebootstrapWaits, "live", scripted(rebootstrapWaits), nil},
 	{"RebootstrapRecheck", "V13", rules.RebootstrapRecheck, "live", scripted(rebootstrapRecheck), nil},
@@ -124,7 +147,7 @@ func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 	if lease == 0 {
 		lease = 10 * time.Second
 	}
-	if n.spare {
+	if n.spare || n.four {
 		nodes++
 	}
 	p := quiet(lease, nodes)

@@ -38,6 +38,8 @@ const (
 	Unpin                         // an operator allows failback
 	Pin                           // an operator pins the cluster in fallback mode
 	Force                         // all takeover candidates are wiped and A is forced to take over
+	Split                         // A and B are cut off from the other nodes
+	Break                         // an operator breaks the latest lease on X
 	stepKinds
 )
 
@@ -46,7 +48,7 @@ var stepNames = [stepKinds]string{
 	CutNodes: "cut nodes", Partition: "partition", Isolate: "isolate", CutArbiter: "cut arbiter", CutArbiterAll: "cut arbiter all",
 	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client", IsolateClient: "isolate client",
 	PauseClient: "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release", Withdraw: "withdraw", Transfer: "transfer",
-	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force",
+	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force", Split: "split", Break: "break",
 }
 
 func (k StepKind) String() string { return stepNames[k] }
@@ -124,6 +126,10 @@ func (s Step) String() string {
 		desc = "an operator allows failback"
 	case Pin:
 		desc = "an operator pins fallback mode"
+	case Split:
+		desc = a + " and " + b + " are cut off from the other nodes" + duration
+	case Break:
+		desc = "an operator breaks " + x
 	case Force:
 		desc = "unless " + a + " is a candidate, it is forced to take over; the candidates are wiped and down for an extra " + seconds(s.For)
 	}

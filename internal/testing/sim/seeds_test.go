@@ -36,7 +36,7 @@ func seeds(t *testing.T) (from, to uint64) {
 }
 
 func profileOf(seed uint64) *Profile {
-	rotation := [...]string{"mixed", "leaders", "mixed", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced"}
+	rotation := [...]string{"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced"}
 	return profiles[rotation[seed%uint64(len(rotation))]]
 }
 
@@ -46,6 +46,7 @@ var minSteps = [stepKinds]int{
 	CutNodes: 2500, Partition: 2500, Isolate: 4000, CutArbiter: 5000, CutArbiterAll: 700,
 	DropResponses: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000, RestartClient: 300,
 	Acquire: 20000, Release: 6000, Withdraw: 1500, Transfer: 1500, MoveLeader: 2000, Handover: 1000, Unpin: 2000, Pin: 150, Force: 1000,
+	Split: 300, Break: 300,
 }
 
 func formatSteps(steps [stepKinds]int) string {
@@ -100,6 +101,10 @@ func TestSeeds(t *testing.T) {
 		"forced takeovers":              {total.Forced, 20},
 		"grace periods":                 {total.Graces, 1000},
 		"completed grace periods":       {total.GracesEnded, 1000},
+		"surveys":                       {total.Surveys, 1000},
+		"leases found by surveys":       {total.Surveyed, 1000},
+		"ops committed too late":        {total.Unacknowledged, 20},
+		"breaks":                        {total.Breaks, 20},
 		"handovers":                     {total.Handovers, 200},
 		"failbacks":                     {total.Failbacks, 1500},
 		"imports":                       {total.Imports, 1500},

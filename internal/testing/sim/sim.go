@@ -1,8 +1,8 @@
 // Package sim is a deterministic simulator for docs/design/protocol.md. It runs the production
-// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, table.Table and
-// holder.Holder) and simulates Raft, the lessor, the network, the arbiter and the clocks. Nodes and
-// clients crash, pause and lose data. Messages are dropped, delayed and duplicated. A run uses one
-// goroutine and depends only on its Config.
+// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, survey.Tally, table.Table
+// and holder.Holder) and simulates Raft, the lessor, the network, the arbiter and the clocks. Nodes
+// and clients crash, pause and lose data. Messages are dropped, delayed and duplicated. A run uses
+// one goroutine and depends only on its Config.
 package sim
 
 import (
@@ -70,6 +70,8 @@ type Sim struct {
 
 	delayedWrites int                                   // writes held back by a script
 	delayPromise  func(from *node, deliver func()) bool // optional script hook
+	delayLogRead  func(at *node, finish func()) bool    // optional script hook
+	delayResult   func(deliver func()) bool             // optional script hook
 	counts        Counts
 	violation     *Violation
 	healed        bool
@@ -201,6 +203,7 @@ func (s *Sim) heal() {
 	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{}, [len(nodeNames)][maxClients]Time{}
 	s.leaderLease = 4 * s.heartbeat
 	s.arbiter.delayWrite, s.arbiter.delayRead, s.arbiter.rootHiddenFrom, s.delayPromise = nil, nil, 0, nil
+	s.delayLogRead, s.delayResult = nil, nil
 	p := &s.p
 	p.Lose, p.LoseResponse, p.Late, p.Duplicate, p.Misroute, p.LateMessage, p.SlowBatch = 0, 0, 0, 0, 0, 0, 0
 	for _, c := range s.clients {

@@ -46,7 +46,7 @@ func (le *lessor) acquire(r *request) {
 		n.reply(r, response{err: withdrawnError(r)})
 	case q.replace(n, r):
 	case l != nil && le.grantedTo(l, r):
-		le.repeat(r)
+		le.repeat(r, l)
 	case l == nil && q.proposed == nil && len(q.waiting) == 0:
 		q.waiting = append(q.waiting, c)
 		le.advance(r.name)
@@ -93,10 +93,10 @@ func (le *lessor) grantedTo(l *leases.Lease, r *request) bool {
 }
 
 // repeat returns the same token to a retried attempt, without extending the lease (S40).
-func (le *lessor) repeat(r *request) {
+func (le *lessor) repeat(r *request, found *leases.Lease) {
 	le.quorumCheck(func(ok bool) {
 		l := le.find(r.name)
-		if !ok || l == nil || !le.grantedTo(l, r) {
+		if !ok || l == nil || l.Token != found.Token {
 			le.n.reply(r, response{err: errNoWindow})
 			return
 		}
@@ -141,8 +141,7 @@ func (le *lessor) advance(name int) {
 	}
 }
 
-// granted handles the result of a proposed acquire. Responding after the window has closed is safe,
-// because the client measures the TTL from when it sent the request (W2).
+// granted handles the result of a proposed acquire.
 func (le *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil

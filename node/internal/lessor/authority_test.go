@@ -57,6 +57,14 @@ func (w *fakeAuthority) CheckWindow() error {
 	return nil
 }
 
+func (w *fakeAuthority) WaitToAcknowledge(ctx context.Context) error {
+	if !w.closed.Load() {
+		return nil
+	}
+	<-ctx.Done()
+	return ctx.Err()
+}
+
 // newWindowFixture returns a holder of x and one waiter, in a cluster with an arbiter.
 func newWindowFixture(t *testing.T, change ...func(*Config, *RaftConfig)) (*queueFixture, *fakeAuthority) {
 	t.Helper()

@@ -53,6 +53,7 @@ func (r *fallbackReplicator) stoppedError() error {
 }
 
 func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
+	r.lessor.grace.recordEnd(op)
 	return r.replicator.Propose(op, func(result table.Result, err error) {
 		r.countStale(err)
 		r.lessor.mu.Lock()

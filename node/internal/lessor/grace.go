@@ -3,6 +3,7 @@ package lessor
 import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // gracePeriod is the time after a takeover in which holders reclaim their leases and no new leases
@@ -10,6 +11,24 @@ import (
 type gracePeriod struct {
 	epoch uint32        // of the takeover; 0 outside a grace period
 	until clock.Instant // latest end, for error messages
+	ends  []table.Op    // see recordEnd
+}
+
+// maxGraceEnds limits gracePeriod.ends. A lease whose end is not recorded expires instead.
+const maxGraceEnds = 16384
+
+// recordEnd remembers an op that ends a lease during the grace period. A later install can restore
+// that lease, so EndGrace proposes the op again.
+func (g *gracePeriod) recordEnd(op table.Op) {
+	if g.epoch == 0 || len(g.ends) == maxGraceEnds {
+		return
+	}
+	switch op.Kind {
+	case table.KindRelease, table.KindTransfer:
+		g.ends = append(g.ends, releaseOp(op.Session, leases.Ref{Name: op.Name, Token: op.Token}))
+	case table.KindWithdraw:
+		g.ends = append(g.ends, op)
+	}
 }
 
 // graceError returns a *leases.GraceError during a grace period. The caller must hold mu.
@@ -25,7 +44,11 @@ func (le *Lessor) graceError() error {
 func (le *Lessor) EndGrace() {
 	le.mu.Lock()
 	defer le.mu.Unlock()
+	ends := le.grace.ends
 	le.grace = gracePeriod{}
+	for _, op := range ends {
+		le.propose(op, func(table.Result, error) {})
+	}
 	for name := range le.queues {
 		le.advance(name)
 	}

@@ -201,7 +201,7 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 	first := l == nil && grace == nil && q.proposed == nil && len(q.waiting) == 0
 	switch {
 	case l != nil && grantedTo(l, c):
-		go le.repeatGrant(c)
+		go le.repeatGrant(c, l)
 		return nil
 	case l == nil && grace != nil && c.Wait == 0:
 		return grace
@@ -383,7 +383,7 @@ func (p *pendingAcquire) op(kind table.Kind) table.Op {
 
 // repeatGrant responds to a retry of a granted attempt with the same token and no extra time (S40).
 // It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
-func (le *Lessor) repeatGrant(c *pendingAcquire) {
+func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
 	err := le.replicator.confirmRead(c.session.ctx, c.Name)
 	le.mu.Lock()
 	defer le.mu.Unlock()
@@ -391,7 +391,7 @@ func (le *Lessor) repeatGrant(c *pendingAcquire) {
 	switch {
 	case err != nil:
 		c.reply(leases.Grant{}, err)
-	case l == nil || !grantedTo(l, c):
+	case l == nil || l.Token != found.Token: // a later grant may not be safe to acknowledge (A1)
 		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
 	default:
 		granted := &pendingAcquire{AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}

@@ -16,11 +16,14 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Authority limits what a Raft leader may do in a cluster with an arbiter. All methods except
-// WaitForTTL may be called with the lessor's mutex held, so they must not block or call the lessor.
+// Authority limits what a Raft leader may do in a cluster with an arbiter. Methods without a context
+// may be called with the lessor's mutex held, so they must not block or call the lessor.
 type Authority interface {
 	// CheckWindow returns an error matching leases.ErrUnavailable unless the window is open (W1).
 	CheckWindow() error
+	// WaitToAcknowledge waits until the ops committed so far may be acknowledged (A1, A4). It fails
+	// only if ctx ends, so a running lessor never misses the result of an applied op.
+	WaitToAcknowledge(ctx context.Context) error
 	// InitialDeadline returns when a lease from before this lessor may expire (W4).
 	InitialDeadline(ttl time.Duration) clock.Instant
 	// TTLAllowed reports whether the TTL ceiling covers ttl (W5).
@@ -55,10 +58,14 @@ var _ replicator = (*raftReplicator)(nil)
 
 // NewRaft returns a lessor for a leader whose table is up to date. With an arbiter, each window gets
 // a new lessor. Before creating it, wait for the previous one's goroutines and then for a barrier,
-// so that none of its ops can be applied later.
+// so that none of its ops can be applied later. Then wait until ops may be acknowledged, because
+// retries and renewals acknowledge the leases that are already in the table.
 func NewRaft(c Config, r RaftConfig) *Lessor {
 	if r.Authority != nil && c.Rules.On(rules.WindowPropose) {
 		r.Proposer.SetPrecheck(r.Authority.CheckWindow)
+	}
+	if r.Authority != nil {
+		r.Proposer.SetPostcheck(r.Authority.WaitToAcknowledge)
 	}
 	le := &Lessor{cfg: c, authority: r.Authority}
 	le.replicator = &raftReplicator{

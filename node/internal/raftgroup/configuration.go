@@ -17,12 +17,17 @@ type Configuration struct {
 	// Committed reports whether this node knows that the configuration is committed. After a
 	// restart it can be false until there is a leader.
 	Committed bool
+	// Stable reports whether a later entry is committed too. Only then does a majority of these
+	// voters store the log, because a sole voter commits the addition of a second one alone.
+	Stable bool
 }
 
 // Configuration returns the latest configuration in this node's log. A change appears here before
 // Raft acts on it. The call does no I/O and does not wait for Raft.
 func (g *Group) Configuration() Configuration {
+	commit := g.Raft.CommitIndex() // first, so that no later configuration can have committed it
 	latest, _ := g.configs.get(g.Raft.CommitIndex)
+	latest.Stable = latest.Index < commit
 	return latest
 }
 
@@ -32,12 +37,25 @@ func (g *Group) Committed() []raft.Server {
 	return committed.Servers
 }
 
+// Stores returns Raft's log and snapshots, for reading only.
+func (g *Group) Stores() (raft.LogStore, raft.SnapshotStore) {
+	return g.cfg.Storage.Logs, g.cfg.Storage.Snapshots
+}
+
+// Deletions returns how often Raft has truncated or compacted its log since Start.
+func (g *Group) Deletions() uint64 {
+	g.configs.mu.Lock()
+	defer g.configs.mu.Unlock()
+	return g.configs.deletions
+}
+
 // configurations tracks the configurations that Raft stores. Raft does not report their indexes:
 // GetConfiguration().Index() is always 0 in hashicorp/raft 1.7.3.
 type configurations struct {
-	mu       sync.Mutex      // guards the fields below; never held during I/O
-	snapshot Configuration   // from the latest snapshot
-	logged   []Configuration // log entries after that snapshot, oldest first
+	mu        sync.Mutex      // guards the fields below; never held during I/O
+	snapshot  Configuration   // from the latest snapshot
+	logged    []Configuration // log entries after that snapshot, oldest first
+	deletions uint64          // completed calls of DeleteRange
 }
 
 // get reads the commit index under the lock, so that it is never applied to a truncated entry.
@@ -136,6 +154,7 @@ func (l trackedLog) DeleteRange(first, last uint64) error {
 	l.configs.mu.Lock()
 	defer l.configs.mu.Unlock()
 	l.configs.deleteLocked(first, last)
+	l.configs.deletions++
 	return nil
 }
 

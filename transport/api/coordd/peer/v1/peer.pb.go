@@ -23,6 +23,136 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type SurveyRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Cluster  []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`                   // 16 bytes
+	ServerId string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // of the recipient
+	// The end of a log that the sender already has. Only a later log's leases are returned.
+	KnownTerm     uint64 `protobuf:"varint,3,opt,name=known_term,json=knownTerm,proto3" json:"known_term,omitempty"`
+	KnownIndex    uint64 `protobuf:"varint,4,opt,name=known_index,json=knownIndex,proto3" json:"known_index,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SurveyRequest) Reset() {
+	*x = SurveyRequest{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SurveyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SurveyRequest) ProtoMessage() {}
+
+func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SurveyRequest.ProtoReflect.Descriptor instead.
+func (*SurveyRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *SurveyRequest) GetCluster() []byte {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
+func (x *SurveyRequest) GetServerId() string {
+	if x != nil {
+		return x.ServerId
+	}
+	return ""
+}
+
+func (x *SurveyRequest) GetKnownTerm() uint64 {
+	if x != nil {
+		return x.KnownTerm
+	}
+	return 0
+}
+
+func (x *SurveyRequest) GetKnownIndex() uint64 {
+	if x != nil {
+		return x.KnownIndex
+	}
+	return 0
+}
+
+type SurveyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The end of the voter's log. It is set only in the last message.
+	LastTerm      uint64 `protobuf:"varint,1,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
+	LastIndex     uint64 `protobuf:"varint,2,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	Leases        []byte `protobuf:"bytes,3,opt,name=leases,proto3" json:"leases,omitempty"` // an encoded ImportPart op; empty in the last message
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SurveyResponse) Reset() {
+	*x = SurveyResponse{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SurveyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SurveyResponse) ProtoMessage() {}
+
+func (x *SurveyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SurveyResponse.ProtoReflect.Descriptor instead.
+func (*SurveyResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SurveyResponse) GetLastTerm() uint64 {
+	if x != nil {
+		return x.LastTerm
+	}
+	return 0
+}
+
+func (x *SurveyResponse) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
+func (x *SurveyResponse) GetLeases() []byte {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
 type StreamFrame struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Frame:
@@ -37,7 +167,7 @@ type StreamFrame struct {
 
 func (x *StreamFrame) Reset() {
 	*x = StreamFrame{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +179,7 @@ func (x *StreamFrame) String() string {
 func (*StreamFrame) ProtoMessage() {}
 
 func (x *StreamFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +192,7 @@ func (x *StreamFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFrame.ProtoReflect.Descriptor instead.
 func (*StreamFrame) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{0}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *StreamFrame) GetFrame() isStreamFrame_Frame {
@@ -134,7 +264,7 @@ type StreamHandshake struct {
 
 func (x *StreamHandshake) Reset() {
 	*x = StreamHandshake{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -146,7 +276,7 @@ func (x *StreamHandshake) String() string {
 func (*StreamHandshake) ProtoMessage() {}
 
 func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -159,7 +289,7 @@ func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHandshake.ProtoReflect.Descriptor instead.
 func (*StreamHandshake) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *StreamHandshake) GetCluster() []byte {
@@ -208,7 +338,7 @@ type StreamFragment struct {
 
 func (x *StreamFragment) Reset() {
 	*x = StreamFragment{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -220,7 +350,7 @@ func (x *StreamFragment) String() string {
 func (*StreamFragment) ProtoMessage() {}
 
 func (x *StreamFragment) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -233,7 +363,7 @@ func (x *StreamFragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFragment.ProtoReflect.Descriptor instead.
 func (*StreamFragment) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StreamFragment) GetChannel() uint32 {
@@ -272,7 +402,7 @@ type PromiseRequest struct {
 
 func (x *PromiseRequest) Reset() {
 	*x = PromiseRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -284,7 +414,7 @@ func (x *PromiseRequest) String() string {
 func (*PromiseRequest) ProtoMessage() {}
 
 func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -297,7 +427,7 @@ func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseRequest.ProtoReflect.Descriptor instead.
 func (*PromiseRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PromiseRequest) GetCluster() []byte {
@@ -360,7 +490,7 @@ type PromiseResponse struct {
 
 func (x *PromiseResponse) Reset() {
 	*x = PromiseResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -372,7 +502,7 @@ func (x *PromiseResponse) String() string {
 func (*PromiseResponse) ProtoMessage() {}
 
 func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -385,7 +515,7 @@ func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
 func (*PromiseResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PromiseResponse) GetPromised() bool {
@@ -419,7 +549,7 @@ type HandoverRequest struct {
 
 func (x *HandoverRequest) Reset() {
 	*x = HandoverRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -431,7 +561,7 @@ func (x *HandoverRequest) String() string {
 func (*HandoverRequest) ProtoMessage() {}
 
 func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -444,7 +574,7 @@ func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
 func (*HandoverRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *HandoverRequest) GetForwardedBy() string {
@@ -471,7 +601,7 @@ type HandoverResponse struct {
 
 func (x *HandoverResponse) Reset() {
 	*x = HandoverResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +613,7 @@ func (x *HandoverResponse) String() string {
 func (*HandoverResponse) ProtoMessage() {}
 
 func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +626,7 @@ func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
 func (*HandoverResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *HandoverResponse) GetEpoch() uint32 {
@@ -525,7 +655,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -537,7 +667,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -550,7 +680,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AdoptRequest) GetForwardedBy() string {
@@ -590,7 +720,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -602,7 +732,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -615,7 +745,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AdoptResponse) GetEpoch() uint32 {
@@ -635,7 +765,7 @@ type RaiseEpochRequest struct {
 
 func (x *RaiseEpochRequest) Reset() {
 	*x = RaiseEpochRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -647,7 +777,7 @@ func (x *RaiseEpochRequest) String() string {
 func (*RaiseEpochRequest) ProtoMessage() {}
 
 func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -660,7 +790,7 @@ func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochRequest.ProtoReflect.Descriptor instead.
 func (*RaiseEpochRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RaiseEpochRequest) GetForwardedBy() string {
@@ -688,7 +818,7 @@ type RaiseEpochResponse struct {
 
 func (x *RaiseEpochResponse) Reset() {
 	*x = RaiseEpochResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +830,7 @@ func (x *RaiseEpochResponse) String() string {
 func (*RaiseEpochResponse) ProtoMessage() {}
 
 func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +843,7 @@ func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochResponse.ProtoReflect.Descriptor instead.
 func (*RaiseEpochResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RaiseEpochResponse) GetEpoch() uint32 {
@@ -749,7 +879,7 @@ type BreakRequest struct {
 
 func (x *BreakRequest) Reset() {
 	*x = BreakRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -761,7 +891,7 @@ func (x *BreakRequest) String() string {
 func (*BreakRequest) ProtoMessage() {}
 
 func (x *BreakRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -774,7 +904,7 @@ func (x *BreakRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakRequest.ProtoReflect.Descriptor instead.
 func (*BreakRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BreakRequest) GetForwardedBy() string {
@@ -815,7 +945,7 @@ type BreakResponse struct {
 
 func (x *BreakResponse) Reset() {
 	*x = BreakResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -827,7 +957,7 @@ func (x *BreakResponse) String() string {
 func (*BreakResponse) ProtoMessage() {}
 
 func (x *BreakResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -840,7 +970,7 @@ func (x *BreakResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakResponse.ProtoReflect.Descriptor instead.
 func (*BreakResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BreakResponse) GetEnded() bool {
@@ -868,7 +998,7 @@ type RemoveRequest struct {
 
 func (x *RemoveRequest) Reset() {
 	*x = RemoveRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -880,7 +1010,7 @@ func (x *RemoveRequest) String() string {
 func (*RemoveRequest) ProtoMessage() {}
 
 func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -893,7 +1023,7 @@ func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RemoveRequest) GetForwardedBy() string {
@@ -926,7 +1056,7 @@ type RemoveResponse struct {
 
 func (x *RemoveResponse) Reset() {
 	*x = RemoveResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +1068,7 @@ func (x *RemoveResponse) String() string {
 func (*RemoveResponse) ProtoMessage() {}
 
 func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1081,7 @@ func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveResponse.ProtoReflect.Descriptor instead.
 func (*RemoveResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemoveResponse) GetServerId() string {
@@ -971,7 +1101,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1113,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1126,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransferLeadershipRequest) GetForwardedBy() string {
@@ -1022,7 +1152,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1034,7 +1164,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1047,7 +1177,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1074,7 +1204,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1086,7 +1216,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1099,7 +1229,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Node) GetName() string {
@@ -1170,7 +1300,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1312,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1325,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1251,7 +1381,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1393,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1406,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -1410,7 +1540,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1552,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1565,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1476,7 +1606,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1618,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1631,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1530,7 +1660,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1672,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1685,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -1597,7 +1727,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1609,7 +1739,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1622,7 +1752,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -1650,7 +1780,19 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\"\xad\x01\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\"\x86\x01\n" +
+	"\rSurveyRequest\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\fR\acluster\x12\x1b\n" +
+	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x1d\n" +
+	"\n" +
+	"known_term\x18\x03 \x01(\x04R\tknownTerm\x12\x1f\n" +
+	"\vknown_index\x18\x04 \x01(\x04R\n" +
+	"knownIndex\"d\n" +
+	"\x0eSurveyResponse\x12\x1b\n" +
+	"\tlast_term\x18\x01 \x01(\x04R\blastTerm\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\x02 \x01(\x04R\tlastIndex\x12\x16\n" +
+	"\x06leases\x18\x03 \x01(\fR\x06leases\"\xad\x01\n" +
 	"\vStreamFrame\x12?\n" +
 	"\thandshake\x18\x01 \x01(\v2\x1f.coordd.peer.v1.StreamHandshakeH\x00R\thandshake\x12<\n" +
 	"\bfragment\x18\x02 \x01(\v2\x1e.coordd.peer.v1.StreamFragmentH\x00R\bfragment\x12\x16\n" +
@@ -1774,12 +1916,13 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fConfirmResponse\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\xd5\x06\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\xa0\a\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
 	"\aConfirm\x12\x1e.coordd.peer.v1.ConfirmRequest\x1a\x1f.coordd.peer.v1.ConfirmResponse\x12J\n" +
-	"\aPromise\x12\x1e.coordd.peer.v1.PromiseRequest\x1a\x1f.coordd.peer.v1.PromiseResponse\x12G\n" +
+	"\aPromise\x12\x1e.coordd.peer.v1.PromiseRequest\x1a\x1f.coordd.peer.v1.PromiseResponse\x12I\n" +
+	"\x06Survey\x12\x1d.coordd.peer.v1.SurveyRequest\x1a\x1e.coordd.peer.v1.SurveyResponse0\x01\x12G\n" +
 	"\x06Remove\x12\x1d.coordd.peer.v1.RemoveRequest\x1a\x1e.coordd.peer.v1.RemoveResponse\x12k\n" +
 	"\x12TransferLeadership\x12).coordd.peer.v1.TransferLeadershipRequest\x1a*.coordd.peer.v1.TransferLeadershipResponse\x12D\n" +
 	"\x05Break\x12\x1c.coordd.peer.v1.BreakRequest\x1a\x1d.coordd.peer.v1.BreakResponse\x12M\n" +
@@ -1801,65 +1944,69 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*StreamFrame)(nil),                // 0: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),            // 1: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),             // 2: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),             // 3: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),            // 4: coordd.peer.v1.PromiseResponse
-	(*HandoverRequest)(nil),            // 5: coordd.peer.v1.HandoverRequest
-	(*HandoverResponse)(nil),           // 6: coordd.peer.v1.HandoverResponse
-	(*AdoptRequest)(nil),               // 7: coordd.peer.v1.AdoptRequest
-	(*AdoptResponse)(nil),              // 8: coordd.peer.v1.AdoptResponse
-	(*RaiseEpochRequest)(nil),          // 9: coordd.peer.v1.RaiseEpochRequest
-	(*RaiseEpochResponse)(nil),         // 10: coordd.peer.v1.RaiseEpochResponse
-	(*BreakRequest)(nil),               // 11: coordd.peer.v1.BreakRequest
-	(*BreakResponse)(nil),              // 12: coordd.peer.v1.BreakResponse
-	(*RemoveRequest)(nil),              // 13: coordd.peer.v1.RemoveRequest
-	(*RemoveResponse)(nil),             // 14: coordd.peer.v1.RemoveResponse
-	(*TransferLeadershipRequest)(nil),  // 15: coordd.peer.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 16: coordd.peer.v1.TransferLeadershipResponse
-	(*Node)(nil),                       // 17: coordd.peer.v1.Node
-	(*HelloRequest)(nil),               // 18: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),              // 19: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                // 20: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),               // 21: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),             // 22: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),            // 23: coordd.peer.v1.ConfirmResponse
+	(*SurveyRequest)(nil),              // 0: coordd.peer.v1.SurveyRequest
+	(*SurveyResponse)(nil),             // 1: coordd.peer.v1.SurveyResponse
+	(*StreamFrame)(nil),                // 2: coordd.peer.v1.StreamFrame
+	(*StreamHandshake)(nil),            // 3: coordd.peer.v1.StreamHandshake
+	(*StreamFragment)(nil),             // 4: coordd.peer.v1.StreamFragment
+	(*PromiseRequest)(nil),             // 5: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),            // 6: coordd.peer.v1.PromiseResponse
+	(*HandoverRequest)(nil),            // 7: coordd.peer.v1.HandoverRequest
+	(*HandoverResponse)(nil),           // 8: coordd.peer.v1.HandoverResponse
+	(*AdoptRequest)(nil),               // 9: coordd.peer.v1.AdoptRequest
+	(*AdoptResponse)(nil),              // 10: coordd.peer.v1.AdoptResponse
+	(*RaiseEpochRequest)(nil),          // 11: coordd.peer.v1.RaiseEpochRequest
+	(*RaiseEpochResponse)(nil),         // 12: coordd.peer.v1.RaiseEpochResponse
+	(*BreakRequest)(nil),               // 13: coordd.peer.v1.BreakRequest
+	(*BreakResponse)(nil),              // 14: coordd.peer.v1.BreakResponse
+	(*RemoveRequest)(nil),              // 15: coordd.peer.v1.RemoveRequest
+	(*RemoveResponse)(nil),             // 16: coordd.peer.v1.RemoveResponse
+	(*TransferLeadershipRequest)(nil),  // 17: coordd.peer.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 18: coordd.peer.v1.TransferLeadershipResponse
+	(*Node)(nil),                       // 19: coordd.peer.v1.Node
+	(*HelloRequest)(nil),               // 20: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),              // 21: coordd.peer.v1.HelloResponse
+	(*JoinRequest)(nil),                // 22: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),               // 23: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),             // 24: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),            // 25: coordd.peer.v1.ConfirmResponse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	1,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
-	2,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	17, // 2: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	17, // 3: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	17, // 4: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	17, // 5: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	17, // 6: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	18, // 7: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	20, // 8: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	22, // 9: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	3,  // 10: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	13, // 11: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
-	15, // 12: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
-	11, // 13: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	5,  // 14: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
-	7,  // 15: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
-	9,  // 16: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
-	0,  // 17: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	19, // 18: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	21, // 19: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	23, // 20: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	4,  // 21: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	14, // 22: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
-	16, // 23: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
-	12, // 24: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	6,  // 25: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
-	8,  // 26: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
-	10, // 27: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
-	0,  // 28: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	18, // [18:29] is the sub-list for method output_type
-	7,  // [7:18] is the sub-list for method input_type
+	3,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
+	4,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
+	19, // 2: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 3: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	19, // 4: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	19, // 5: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	19, // 6: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	20, // 7: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	22, // 8: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	24, // 9: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	5,  // 10: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	0,  // 11: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	15, // 12: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
+	17, // 13: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
+	13, // 14: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
+	7,  // 15: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
+	9,  // 16: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
+	11, // 17: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
+	2,  // 18: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	21, // 19: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	23, // 20: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	25, // 21: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	6,  // 22: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	1,  // 23: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	16, // 24: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
+	18, // 25: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
+	14, // 26: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
+	8,  // 27: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
+	10, // 28: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
+	12, // 29: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
+	2,  // 30: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	19, // [19:31] is the sub-list for method output_type
+	7,  // [7:19] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
 	7,  // [7:7] is the sub-list for extension extendee
 	0,  // [0:7] is the sub-list for field type_name
@@ -1870,7 +2017,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 	if File_coordd_peer_v1_peer_proto != nil {
 		return
 	}
-	file_coordd_peer_v1_peer_proto_msgTypes[0].OneofWrappers = []any{
+	file_coordd_peer_v1_peer_proto_msgTypes[2].OneofWrappers = []any{
 		(*StreamFrame_Handshake)(nil),
 		(*StreamFrame_Fragment)(nil),
 		(*StreamFrame_Epoch)(nil),
@@ -1881,7 +2028,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

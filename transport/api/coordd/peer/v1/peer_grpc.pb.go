@@ -25,6 +25,7 @@ const (
 	Peer_Join_FullMethodName               = "/coordd.peer.v1.Peer/Join"
 	Peer_Confirm_FullMethodName            = "/coordd.peer.v1.Peer/Confirm"
 	Peer_Promise_FullMethodName            = "/coordd.peer.v1.Peer/Promise"
+	Peer_Survey_FullMethodName             = "/coordd.peer.v1.Peer/Survey"
 	Peer_Remove_FullMethodName             = "/coordd.peer.v1.Peer/Remove"
 	Peer_TransferLeadership_FullMethodName = "/coordd.peer.v1.Peer/TransferLeadership"
 	Peer_Break_FullMethodName              = "/coordd.peer.v1.Peer/Break"
@@ -46,6 +47,8 @@ type PeerClient interface {
 	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
 	// Promise requests that a node start no takeover for one authority lease (W1).
 	Promise(ctx context.Context, in *PromiseRequest, opts ...grpc.CallOption) (*PromiseResponse, error)
+	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
+	Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
@@ -109,6 +112,25 @@ func (c *peerClient) Promise(ctx context.Context, in *PromiseRequest, opts ...gr
 	return out, nil
 }
 
+func (c *peerClient) Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_Survey_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SurveyRequest, SurveyResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_SurveyClient = grpc.ServerStreamingClient[SurveyResponse]
+
 func (c *peerClient) Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RemoveResponse)
@@ -171,7 +193,7 @@ func (c *peerClient) RaiseEpoch(ctx context.Context, in *RaiseEpochRequest, opts
 
 func (c *peerClient) Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamFrame, StreamFrame], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_Stream_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_Stream_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -194,6 +216,8 @@ type PeerServer interface {
 	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
 	// Promise requests that a node start no takeover for one authority lease (W1).
 	Promise(context.Context, *PromiseRequest) (*PromiseResponse, error)
+	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
+	Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
@@ -228,6 +252,9 @@ func (UnimplementedPeerServer) Confirm(context.Context, *ConfirmRequest) (*Confi
 }
 func (UnimplementedPeerServer) Promise(context.Context, *PromiseRequest) (*PromiseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Promise not implemented")
+}
+func (UnimplementedPeerServer) Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error {
+	return status.Error(codes.Unimplemented, "method Survey not implemented")
 }
 func (UnimplementedPeerServer) Remove(context.Context, *RemoveRequest) (*RemoveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
@@ -342,6 +369,17 @@ func _Peer_Promise_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _Peer_Survey_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(SurveyRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(PeerServer).Survey(m, &grpc.GenericServerStream[SurveyRequest, SurveyResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_SurveyServer = grpc.ServerStreamingServer[SurveyResponse]
 
 func _Peer_Remove_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RemoveRequest)
@@ -507,6 +545,11 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Survey",
+			Handler:       _Peer_Survey_Handler,
+			ServerStreams: true,
+		},
 		{
 			StreamName:    "Stream",
 			Handler:       _Peer_Stream_Handler,
