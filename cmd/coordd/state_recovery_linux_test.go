@@ -286,7 +286,7 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q := startThreeNodes(t)
 	old := q.acquire(2, "--ttl", "3s")
 	if got := q.put(q.addrs[2], old, "value", "one", "--confirm", "all"); got.code != 0 {
-		t.Fatalf("got %+v, want it saved", got)
+		t.Fatalf("got %+v, want it saved, with only the TTL warning", got)
 	}
 	_, leading := q.waitLeader("the lease is granted")
 	q.waitFor("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
@@ -295,7 +295,7 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q.waitLeader("n3 is cut off", 2)
 	next := q.acquire(0, "--ttl", "1m", "--wait", "1m")
 	if got := q.put(q.addrs[0], next, "value", "two", "--confirm", "local"); got.code != 0 {
-		t.Errorf("the next holder: got %+v, want it saved", got)
+		t.Errorf("the next holder: got %+v, want it saved, with only the TTL warning", got)
 	}
 	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored but not confirmed") {
 		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, cli.ExitUnavailable)
@@ -342,8 +342,9 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 		t.Logf("%5.1f s: run with %q", time.Since(startTime).Seconds(), flags)
 		return got, dir
 	}
-	if got, _ := run(`echo 37 > "$1/a"`, "--confirm", "all"); got != (result{}) {
-		t.Fatalf("got %+v, want it saved", got)
+	if got, _ := run(`echo 37 > "$1/a"`, "--confirm", "all"); got.code != 0 || got.stdout != "" ||
+		!strings.Contains(got.stderr, "--ttl 3s is short") || strings.Count(got.stderr, "\n") != 1 {
+		t.Fatalf("got %+v, want it saved, with only the TTL warning", got)
 	}
 	q.kill(1, 2)
 	got, dir := run(`echo started`, "--restore-wait", "4s")

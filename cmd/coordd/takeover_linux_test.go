@@ -99,7 +99,7 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 		site, other = westNodes, eastNodes
 	}
 	q.waitFor("the leader's site has joined", []string{q.nodes[leader]}, func(c *coorddv1.ClusterStatus) bool {
-		return len(c.GetMembers()) == len(site)
+		return len(slices.DeleteFunc(slices.Clone(c.GetMembers()), (*coorddv1.Member).GetExcluded)) == len(site)
 	})
 	for _, name := range other {
 		if c := q.view(slices.Index(q.nodes, name)); c.GetServing() {
