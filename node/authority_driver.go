@@ -31,7 +31,7 @@ type authorityDriver struct {
 	active      atomic.Bool   // see Node.usesArbiter
 
 	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
-	// mutex. Only the state machine and Group.Configuration may be called while it is held.
+	// mutex. Only the state machine and group.voters may be called while it is held.
 	mu        sync.Mutex
 	machine   *authority.Machine
 	changed   chan struct{} // closed and replaced when the authority state machine may have changed
@@ -108,7 +108,7 @@ func (a *authorityDriver) run() {
 		self, g := n.identityAndGroup()
 		a.mu.Lock()
 		if state.Leading && g != nil && self.Group == state.Group {
-			state.Voters, state.ChangingVoters = g.voters(), a.changingVoters
+			state.Voters, state.ChangingVoters = g.voters(state.Term), a.changingVoters
 		}
 		todo, next := a.machine.Next(n.clock.Now(), state)
 		a.broadcast()

@@ -88,8 +88,9 @@ func (n *Node) readLog(cluster leases.ID, serverID string) (survey.Response, err
 	return r, err
 }
 
-// voters returns the voters of the latest configuration.
-func (g *group) voters() authority.Voters {
+// voters returns the voters of the latest configuration. They are stable only while this node leads
+// term, because a later leader can truncate a configuration under which entries were committed.
+func (g *group) voters(term uint64) authority.Voters {
 	c := g.Configuration()
 	ids := make([]string, 0, len(c.Servers))
 	for _, s := range c.Servers {
@@ -98,7 +99,7 @@ func (g *group) voters() authority.Voters {
 		}
 	}
 	slices.Sort(ids)
-	return authority.Voters{IDs: ids, Stable: c.Stable}
+	return authority.Voters{IDs: ids, Stable: c.Stable && g.Leads(term)}
 }
 
 // stabilizeVoters commits a barrier after each configuration change in a term, so that the voters

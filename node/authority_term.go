@@ -200,7 +200,7 @@ func (w window) WaitToAcknowledge(ctx context.Context) error {
 }
 
 func (w window) mayAcknowledge(m *authority.Machine, now clock.Instant) bool {
-	return m.MayAcknowledge(now, w.term.term, w.opened, w.term.group.voters())
+	return m.MayAcknowledge(now, w.term.term, w.opened, w.term.group.voters(w.term.term))
 }
 
 func (w window) InitialDeadline(ttl time.Duration) (at clock.Instant) {

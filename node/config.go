@@ -159,7 +159,7 @@ type AuthorityConfig struct {
 	// of leases.DefaultShardBytes).
 	Shards leases.Shards
 	// MinGracePeriod is the lowest TTL ceiling, and therefore the shortest grace period after a
-	// takeover (default 30 s).
+	// takeover that more than half of the voters do not survive (default 30 s).
 	MinGracePeriod time.Duration
 }
 

@@ -127,7 +127,7 @@ func TestTokenCheckNeedsQuorumCheck(t *testing.T) {
 
 // During the grace period, Check can decide only reclaimed, superseded and never-issued tokens.
 func TestCheckIsCorrectAcrossTakeover(t *testing.T) {
-	explore(t, scenario{config: arbiterConfig(), cost: 20, run: func(c *Cluster) {
+	explore(t, scenario{config: fullGraceConfig(), cost: 20, run: func(c *Cluster) {
 		k := c.Client("checker", ClientConfig{})
 		first := c.mustAcquire("first", "kept", 6*time.Second)
 		old := first.Token()

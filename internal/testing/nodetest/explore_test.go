@@ -1,6 +1,7 @@
 package nodetest
 
 import (
+	"cmp"
 	"runtime/debug"
 	"testing"
 	"time"
@@ -55,7 +56,7 @@ func skipUnderRace(t *testing.T) {
 func (s scenario) play(t *testing.T, seed uint64, set rules.Set) *Cluster {
 	t.Helper()
 	cfg := s.config
-	cfg.Seed, cfg.Rules = seed, set
+	cfg.Seed, cfg.Rules = seed, cmp.Or(set, cfg.Rules)
 	var c *Cluster
 	completed := false
 	bubble.Test(t, func(t *testing.T) {
@@ -69,7 +70,7 @@ func (s scenario) play(t *testing.T, seed uint64, set rules.Set) *Cluster {
 	return c
 }
 
-// verify runs a scenario with all rules enabled and fails the test on any violation.
+// verify runs a scenario with its configured rules and fails the test on any violation.
 func (s scenario) verify(t *testing.T, seed uint64) *Cluster {
 	t.Helper()
 	c := s.play(t, seed, rules.Set{})

@@ -125,7 +125,7 @@ func (v *server) voters() authority.Voters {
 		}
 		slices.Sort(c.voterIDs)
 	}
-	return authority.Voters{IDs: c.voterIDs, Stable: v.commit > 0 && v.entryAt(v.commit-1).config == c}
+	return authority.Voters{IDs: c.voterIDs, Stable: v.isLeader && v.commit > 0 && v.entryAt(v.commit-1).config == c}
 }
 
 // mayAcknowledge reports whether the results of committed ops may be used (A1, A4).

@@ -19,10 +19,11 @@ import (
 
 // fakeAuthority has an open window and no TTL ceiling by default.
 type fakeAuthority struct {
-	closed   atomic.Bool
-	deadline func(ttl time.Duration) clock.Instant // optional
-	ceiling  atomic.Int64                          // a time.Duration, or 0
-	raised   chan error                            // results for WaitForTTL
+	closed      atomic.Bool
+	acknowledge chan struct{}                         // if not nil, WaitToAcknowledge receives from it
+	deadline    func(ttl time.Duration) clock.Instant // optional
+	ceiling     atomic.Int64                          // a time.Duration, or 0
+	raised      chan error                            // results for WaitForTTL
 }
 
 func (w *fakeAuthority) InitialDeadline(ttl time.Duration) clock.Instant {
@@ -58,11 +59,15 @@ func (w *fakeAuthority) CheckWindow() error {
 }
 
 func (w *fakeAuthority) WaitToAcknowledge(ctx context.Context) error {
-	if !w.closed.Load() {
+	if w.acknowledge == nil {
 		return nil
 	}
-	<-ctx.Done()
-	return ctx.Err()
+	select {
+	case <-w.acknowledge:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 // newWindowFixture returns a holder of x and one waiter, in a cluster with an arbiter.
@@ -108,7 +113,7 @@ func TestReadsAndRenewalsRequireWindow(t *testing.T) {
 	})
 }
 
-// Neither queued nor new requests are proposed after the window closes (S39). Earlier ops complete.
+// Neither queued nor new requests are proposed after the window closes (S39).
 func TestNothingIsProposedWithoutAWindow(t *testing.T) {
 	for _, on := range []bool{true, false} {
 		bubble.Test(t, func(t *testing.T) {
@@ -146,6 +151,34 @@ func TestNothingIsProposedWithoutAWindow(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 			checkIdle(t, q.lessor)
+		})
+	}
+}
+
+// Neither a committed grant nor its retry is acknowledged until the authority allows it (A1).
+func TestCommittedGrantWaitsToBeAcknowledged(t *testing.T) {
+	for _, want := range []error{nil, leases.ErrUnknownOutcome} {
+		bubble.Test(t, func(t *testing.T) {
+			q, w := newWindowFixture(t)
+			w.acknowledge = make(chan struct{})
+			c := newRequest(0)
+			c.Name = "y"
+			first := goAcquire(t.Context(), q.holder, c)
+			q.log.next().commit()
+			time.Sleep(time.Second)
+			retry := goAcquire(t.Context(), q.holder, c)
+			time.Sleep(time.Second)
+			if received(t, first).err == nil || len(retry) > 0 {
+				t.Fatal("the grant was acknowledged")
+			}
+			if want == nil {
+				close(w.acknowledge)
+			} else {
+				q.end()
+			}
+			if a := received(t, retry); !errors.Is(a.err, want) {
+				t.Errorf("got %v, want %v", a.err, want)
+			}
 		})
 	}
 }

@@ -350,6 +350,29 @@ func TestAcquireWaitsForShardGracePeriod(t *testing.T) {
 	})
 }
 
+func TestInstallDoesNotUndoReleaseOrWithdrawal(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 1, false)
+		s := openSession(t, f.nodes[0])
+		var held []*leases.Lease
+		for i, name := range []string{"released", "withdrawn", "kept"} {
+			held = append(held, &leases.Lease{Name: name, Session: s.id, Attempt: leases.NewID(), Token: tokens.New(fallbackEpoch-1, uint32(i+1)), TTL: time.Minute})
+		}
+		if err := errors.Join(
+			s.Release(t.Context(), held[0].Ref()),
+			s.Withdraw(t.Context(), held[1].Name, held[1].Attempt),
+			fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1, held),
+		); err != nil {
+			t.Fatal(err)
+		}
+		f.endGrace()
+		time.Sleep(opDelay)
+		if p, err := f.nodes[0].List(t.Context(), "", "", 10); err != nil || len(p.Leases) != 1 || p.Leases[0].Name != "kept" {
+			t.Errorf("got %+v, %v; want only the kept lease", p.Leases, err)
+		}
+	})
+}
+
 // A transfer needs a waiter on the same node. Otherwise, and during a grace period, it only
 // releases.
 func TestTransferInFallback(t *testing.T) {

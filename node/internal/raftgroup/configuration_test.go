@@ -76,6 +76,20 @@ func TestUncommittedRemovalDoesNotExclude(t *testing.T) {
 	})
 }
 
+func TestVoterWithoutTheLogIsNotStable(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		a, _ := startServer(t, "a", boltstore.Memory(), nil)
+		time.Sleep(3 * time.Second)
+		if c := a.Configuration(); !c.Stable {
+			t.Errorf("sole voter: got %+v, want it stable", c)
+		}
+		must(t, a.Raft.AddVoter("unreachable", "unreachable", 0, 0).Error())
+		if c := a.Configuration(); !c.Committed || c.Stable {
+			t.Errorf("got %+v, want it committed but not stable", c)
+		}
+	})
+}
+
 func TestConfigurationSurvivesCompaction(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		storage := boltstore.Memory()
@@ -109,5 +123,8 @@ func TestTruncationRestoresPreviousConfiguration(t *testing.T) {
 	must(t, logs.DeleteRange(2, 2))
 	if latest, _ := c.get(func() uint64 { return 2 }); latest.Index != 1 {
 		t.Errorf("latest = %+v, want index 1", latest)
+	}
+	if c.deletions != 1 {
+		t.Errorf("counted %d deletions, want 1", c.deletions)
 	}
 }
