@@ -95,6 +95,9 @@ ca: /etc/coordd/ca.pem
 # Socket for admin commands. The default is admin.sock in data-dir.
 #admin-socket: /run/coordd/admin.sock
 
+# The longest TTL to grant. Use the same value on all members.
+#max-ttl: 5m0s
+
 # Limits on acquires: in progress, queued, and queued for one lease.
 #max-inflight-acquires: 16384
 #max-waiters: 100000

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/json"
 	"maps"
 	"path/filepath"
 	"reflect"
@@ -92,8 +91,8 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
 
 	foreign := maps.Clone(rootOf(table))
-	var root authority.Root
-	if err := json.Unmarshal([]byte(foreign["Value"]["S"]), &root); err != nil {
+	root, err := authority.DecodeRoot([]byte(foreign["Value"]["S"]))
+	if err != nil {
 		t.Fatal(err)
 	}
 	own := root.Cluster

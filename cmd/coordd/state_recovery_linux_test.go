@@ -286,7 +286,7 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q := startThreeNodes(t)
 	old := q.acquire(2, "--ttl", "3s")
 	if got := q.put(q.addrs[2], old, "value", "one", "--confirm", "all"); got.code != 0 {
-		t.Fatalf("got %+v, want it saved, with only the TTL warning", got)
+		t.Fatalf("got %+v, want it saved", got)
 	}
 	_, leading := q.waitLeader("the lease is granted")
 	q.waitFor("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
@@ -295,7 +295,7 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q.waitLeader("n3 is cut off", 2)
 	next := q.acquire(0, "--ttl", "1m", "--wait", "1m")
 	if got := q.put(q.addrs[0], next, "value", "two", "--confirm", "local"); got.code != 0 {
-		t.Errorf("the next holder: got %+v, want it saved, with only the TTL warning", got)
+		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
 	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored but not confirmed") {
 		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, cli.ExitUnavailable)
