@@ -189,6 +189,9 @@ func (le *Lessor) reclaim(ctx context.Context, session leases.ID, epoch uint32, 
 			proven = append(proven, c)
 		}
 	}
+	if len(proven) == 0 {
+		return results, nil
+	}
 	reclaimed, err := le.replicator.reclaim(ctx, session, epoch, proven)
 	if err != nil {
 		return nil, err
