@@ -322,7 +322,8 @@ func TestFullDiskStopsNode(t *testing.T) {
 func TestNodeWithoutClusterDropsCheckpoints(t *testing.T) {
 	t.Parallel()
 	data, _ := populatedDir(t)
-	if err := os.Remove(filepath.Join(data, identity.LogFile)); err != nil {
+	if err := errors.Join(os.Remove(filepath.Join(data, identity.LogFile)), os.Remove(filepath.Join(data, "identity.json")),
+		os.RemoveAll(filepath.Join(data, identity.SnapshotsDir))); err != nil {
 		t.Fatal(err)
 	}
 	n := newNode(t, data)

@@ -47,7 +47,7 @@ func (n *Node) startGroup() error {
 	}
 	g := &group{Group: started}
 	g.joined.Store(g.Raft.LastIndex() > 0) // only members receive the log
-	if self.Bootstrapping {                // from now on, a lost log leads to a new incarnation, not a second bootstrap
+	if self.Bootstrapping {                // from now on, a restart must keep the log
 		if err := n.updateIdentity(func(self *identity.Identity) { self.Bootstrapping = false }); err != nil {
 			return errors.Join(err, g.Close(n.ctx))
 		}

@@ -68,7 +68,7 @@ func (n *Node) discoverOrBootstrap() error {
 	}
 	if n.cfg.hooks.Rules.On(rules.Bootstrap) {
 		if !n.firstStart {
-			n.setState("waiting for its cluster: this node lost its log and will not bootstrap; to start a new cluster, empty the data directory")
+			n.setState("waiting for its cluster: this node has run before and will not bootstrap; to start a new cluster, empty the data directory")
 			return nil
 		}
 		if len(failed) > 0 {

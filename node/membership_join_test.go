@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
@@ -21,7 +20,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/raftlog"
 )
 
 // threeConfigs returns the configurations of a three-node cluster with data directories.
@@ -130,7 +128,7 @@ func writePartialBootstrap(t *testing.T, dir string, self identity.Identity, ste
 		t.Fatal(err)
 	}
 	if step != "identity saved" {
-		s, err := boltstore.Open(dir, raftlog.New(testLog(t)))
+		s, err := boltstore.Open(dir)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -226,45 +224,4 @@ func TestClientRejectsAnotherCluster(t *testing.T) {
 	} else if err := l.Release(ctx); err != nil {
 		t.Error(err)
 	}
-}
-
-// A member that kept its identity but lost its log contacts its known peers. Without any, it waits
-// for an operator (N1).
-func TestMemberWithoutLogDoesNotBootstrap(t *testing.T) {
-	t.Parallel()
-	t.Run("with peers", func(t *testing.T) {
-		t.Parallel()
-		configs := threeConfigs(t)
-		configs[0].Join = nil
-		var nodes []*node.Node
-		for i := range configs {
-			if i > 0 {
-				configs[i].Bootstrap, configs[i].Join = false, []string{configs[0].Listen}
-			}
-			nodes = append(nodes, start(t, configs[i]))
-		}
-		id := oneCluster(t, nodes...)
-		stop(t, nodes[0])
-		if err := os.Remove(filepath.Join(configs[0].DataDir, identity.LogFile)); err != nil {
-			t.Fatal(err)
-		}
-		nodes[0] = start(t, configs[0])
-		if again := oneCluster(t, nodes...); again != id {
-			t.Errorf("cluster: got %v, want %v", again, id)
-		}
-	})
-	t.Run("without peers", func(t *testing.T) {
-		t.Parallel()
-		config := threeConfigs(t)[0]
-		config.Join = nil
-		alone := start(t, config)
-		serving(t, []*node.Node{alone})
-		stop(t, alone)
-		if err := os.Remove(filepath.Join(config.DataDir, identity.LogFile)); err != nil {
-			t.Fatal(err)
-		}
-		alone = start(t, config)
-		eventually(t, "the state has instructions", func() bool { return strings.Contains(alone.Status().State, "empty the data directory") })
-		never(t, 2*config.ElectionTimeout, "the node bootstrapped a cluster", func() bool { return !alone.Status().Cluster.IsZero() })
-	})
 }

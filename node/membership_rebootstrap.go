@@ -32,6 +32,7 @@ func (n *Node) rebootstrap(cluster, group leases.ID, form bool) error {
 		next := identity.New(self.Name)
 		next.Cluster, next.Group, next.StartCount, next.Members = cluster, group, 1, self.Members
 		next.HasArbiter, next.Discard, next.ProofKey = true, true, key
+		next.Checkpoints = self.Checkpoints
 		if form {
 			next.Bootstrapping, next.InitialVoters, next.FirstEpoch = true, 1, max(root.Epoch, 1)
 		}
@@ -73,9 +74,8 @@ func (n *Node) leaveGroup() error {
 
 // discardLog replaces an earlier incarnation's log with an empty one. Identity.Discard stays set
 // throughout, which makes it crash-safe. Without the flag, the old identity could vote twice with
-// an empty log, the new identity could use the old log, or a node without a log would leave its
-// cluster and drop its checkpoints. Raft does not run while the flag is set, so repeating the
-// discard loses nothing. The same holds for the log of an interrupted bootstrap.
+// an empty log, or the new identity could use the old log. Raft does not run while the flag is set,
+// so repeating the discard loses nothing. The same holds for the log of an interrupted bootstrap.
 func (n *Node) discardLog() error {
 	if self := n.identity(); !self.Discard && !self.Bootstrapping {
 		return nil
@@ -84,7 +84,7 @@ func (n *Node) discardLog() error {
 		return fmt.Errorf("discard the previous log: %w", err)
 	}
 	n.fsm.Reset()
-	return n.updateIdentity(func(self *identity.Identity) { self.Discard = false })
+	return n.updateIdentity(func(self *identity.Identity) { self.Discard, self.Log = false, identity.FileVersion{} })
 }
 
 // joinRootGroup keeps the node a member of the group that the root register names.

@@ -6,8 +6,6 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/hashicorp/go-hclog"
-
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
@@ -121,7 +119,7 @@ func TestRebootstrapIsCrashSafe(t *testing.T) {
 		}
 	}
 	voted := func(dir string) error {
-		s, err := boltstore.Open(dir, hclog.NewNullLogger())
+		s, err := boltstore.Open(dir)
 		if err != nil {
 			return err
 		}

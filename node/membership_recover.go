@@ -5,7 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
+	"os"
+	"path/filepath"
 
 	"github.com/hashicorp/raft"
 
@@ -18,6 +21,7 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/boltstore"
 	"github.com/coordd/coordd/node/internal/raftlog"
+	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -38,6 +42,8 @@ type Recovery struct {
 	NewEpoch  uint32   // the epoch after recovery; see SetEpoch
 	Members   []string // names in the log's last configuration, including this node
 
+	CheckpointsLost bool // the checkpoint file is missing; the member will start with an empty one
+
 	log     *slog.Logger
 	dir     *identity.Dir
 	storage boltstore.Storage
@@ -54,18 +60,14 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 	if err != nil {
 		return nil, err
 	}
-	hasLog, err := identity.HasLog(dir)
-	if err != nil {
-		return nil, fmt.Errorf("data directory: %w", err)
-	}
-	if !known || !hasLog || self.Cluster.IsZero() || self.Discard {
-		return nil, &leases.InvalidError{Field: "data directory", Value: dir, Want: "a member's data directory that contains its identity and log"}
+	if !known || self.Log.ID == "" {
+		return nil, &leases.InvalidError{Field: "data directory", Value: dir, Want: "a member's data directory that contains its identity and log (identity.json and raft.db)"}
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.dir, err = identity.Open(dir, self.Name); err != nil {
 		return nil, err
 	}
-	if r.storage, err = boltstore.Open(dir, raftlog.New(log)); err != nil {
+	if err := r.open(dir); err != nil {
 		return nil, errors.Join(err, r.dir.Close())
 	}
 	if err := r.read(); err != nil {
@@ -74,16 +76,32 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 	return r, nil
 }
 
-// read replays the snapshot and the log into a temporary FSM.
-func (r *Recovery) read() error {
-	var err error
+// open verifies the data directory and opens the log. It allows a missing checkpoint file, so that
+// the last member can be recovered without it.
+func (r *Recovery) open(dir string) (err error) {
 	if r.self, _, err = r.dir.Load(); err != nil {
 		return err
 	}
+	if _, err := os.Stat(filepath.Join(dir, savefile.Name)); errors.Is(err, fs.ErrNotExist) {
+		r.CheckpointsLost, r.self.Checkpoints = true, identity.FileVersion{}
+	} else if file, _, err := savefile.Open(dir); err != nil {
+		return fmt.Errorf("%w; to recover without checkpoints, move only this file away", err)
+	} else if err := file.Close(); err != nil {
+		return err
+	}
+	if err := checkFiles(dir, &r.self); err != nil {
+		return err
+	}
+	r.storage, err = boltstore.Open(dir)
+	return err
+}
+
+// read replays the snapshot and the log into a temporary FSM.
+func (r *Recovery) read() error {
 	var fatal error
 	f := fsm.New(rules.Set{}, func(err error) { fatal = err })
-	var members raft.Configuration
-	if members, err = r.restore(f); err != nil {
+	members, err := r.restore(f)
+	if err != nil {
 		return err
 	}
 	last, err := r.storage.Logs.LastIndex()
@@ -153,6 +171,7 @@ func (r *Recovery) SetEpoch(epoch uint32) error {
 func (r *Recovery) Apply(holdersStopped bool) error {
 	next := identity.New(r.Name)
 	next.Cluster, next.Group, next.ProofKey = r.Cluster, r.self.Group, r.self.ProofKey
+	next.Log, next.Checkpoints = r.self.Log, r.self.Checkpoints
 	next.HasArbiter = r.self.HasArbiter // the log may end before the op that records the arbiter
 	next.Recovered = &identity.Recovered{Epoch: r.NewEpoch, HoldersStopped: holdersStopped}
 	if err := r.dir.Save(next); err != nil {

@@ -204,6 +204,9 @@ func (n *Node) loadIdentity() error {
 	if !self.Cluster.IsZero() && self.ProofKey.IsZero() {
 		return &identity.UnusableError{Dir: n.cfg.DataDir, Cause: errors.New("its identity has no proof key")}
 	}
+	if err := checkFiles(n.cfg.DataDir, &self); err != nil {
+		return err
+	}
 	self.StartCount++
 	if known {
 		if err := n.identities.Save(self); err != nil {
@@ -399,6 +402,9 @@ func (n *Node) release(ctx context.Context) error {
 	errs = append(errs, n.syncer.CloseFile())
 	if n.addresses != nil {
 		n.addresses.close()
+	}
+	if n.dirLock != nil && g != nil && n.Err() == nil && errors.Join(errs...) == nil {
+		errs = append(errs, n.recordFiles(ctx))
 	}
 	if n.dirLock != nil && !stalled { // after a stall, keep the lock until the process exits
 		errs = append(errs, n.dirLock.Close())

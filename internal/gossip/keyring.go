@@ -58,7 +58,11 @@ func LoadKeyring(path string) (*Keyring, error) {
 	if err != nil {
 		return nil, err
 	}
-	return NewKeyring(keys...)
+	k, err := NewKeyring(keys...)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return k, nil
 }
 
 // Add installs a key for decryption.
@@ -148,6 +152,9 @@ func readKeys(path string) ([][]byte, error) {
 	content, err := readSecret(path)
 	if err != nil {
 		return nil, err
+	}
+	if first, rest, _ := strings.Cut(string(content), "\n"); strings.HasPrefix(first, checksumPrefix) && first+"\n" != checksumLine(rest) {
+		return nil, &leases.InvalidError{Field: "keyring file", Value: path, Want: "a matching checksum; copy the file from another member, or delete its first line if you edited it"}
 	}
 	var keys [][]byte
 	n := 0

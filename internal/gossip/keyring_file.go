@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"os"
 	"path/filepath"
 	"strings"
@@ -29,10 +30,17 @@ func (k *Keyring) Save(path string) error {
 	for _, key := range k.ring.GetKeys() {
 		text += base64.StdEncoding.EncodeToString(key) + "\n"
 	}
-	if err := replace(path, text); err != nil {
+	if err := replace(path, checksumLine(text)+text); err != nil {
 		return fmt.Errorf("keyring file: %w", err)
 	}
 	return nil
+}
+
+const checksumPrefix = "# checksum "
+
+// checksumLine returns the first line of a saved keyring, which covers the rest of the file.
+func checksumLine(rest string) string {
+	return fmt.Sprintf("%s%08x (delete this line if you edit the file)\n", checksumPrefix, crc32.ChecksumIEEE([]byte(rest)))
 }
 
 // replace atomically writes a file with mode 0600.

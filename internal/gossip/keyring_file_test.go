@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/coordd/coordd/leases"
@@ -49,5 +50,30 @@ func TestLookupFindsKeyByFingerprint(t *testing.T) {
 	}
 	if _, err := k.Lookup(Fingerprint(testKey(3))); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("got %v, want %v", err, leases.ErrInvalid)
+	}
+}
+
+func TestDamagedKeyringIsRejected(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "keys")
+	k, _ := NewKeyring(testKey(1), testKey(2))
+	if err := k.Save(path); err != nil {
+		t.Fatal(err)
+	}
+	saved, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range saved {
+		flipped := bytes.Clone(saved)
+		flipped[i] ^= 1
+		for _, content := range [][]byte{flipped, saved[:i]} {
+			if err := errors.Join(os.Remove(path), os.WriteFile(path, content, 0o600)); err != nil {
+				t.Fatal(err)
+			}
+			got, err := LoadKeyring(path)
+			if err == nil && !slices.Equal(got.Fingerprints(), k.Fingerprints()) || err != nil && !strings.Contains(err.Error(), path) {
+				t.Fatalf("damage at byte %d: got %v, want the same keys or an error that names the file", i, err)
+			}
+		}
 	}
 }

@@ -6,27 +6,32 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
+	"hash/crc32"
 	"unicode"
 	"unicode/utf8"
 )
 
 // version is the file format version. Adding a field requires a new version.
-const version = 1
+const version = 2
 
 // MaxName is the maximum length of a node name in bytes.
 const MaxName = 128
 
-// ErrVersion means that a newer release wrote the file.
+// ErrVersion means that another release wrote the file.
 var ErrVersion = errors.New("unknown version")
 
 type file struct {
 	Version int `json:"version"`
 	Identity
+	Checksum uint32 `json:"checksum"` // CRC-32 of the identity as compact JSON
 }
 
 func encode(id Identity) ([]byte, error) {
-	b, err := json.MarshalIndent(file{version, id}, "", "  ")
+	b, err := json.Marshal(id)
+	if err != nil {
+		return nil, err
+	}
+	b, err = json.MarshalIndent(file{version, id, crc32.ChecksumIEEE(b)}, "", "  ")
 	return append(b, '\n'), err
 }
 
@@ -46,8 +51,8 @@ func decode(b []byte) (Identity, error) {
 	if err := d.Decode(&f); err != nil {
 		return Identity{}, err
 	}
-	if _, err := d.Token(); err != io.EOF {
-		return Identity{}, errors.New("trailing data after the identity")
+	if want, err := encode(f.Identity); err != nil || !bytes.Equal(b, want) {
+		return Identity{}, errors.New("checksum mismatch")
 	}
 	return f.Identity, f.Validate()
 }

@@ -21,6 +21,9 @@ const (
 	lockFile     = "lock"          // locked by the process that uses the directory
 )
 
+// Remedy tells the operator what to do about a damaged data directory.
+const Remedy = "if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member"
+
 // maxFile is the size limit for an identity file in bytes.
 const maxFile = 1 << 20
 
@@ -61,7 +64,7 @@ type UnusableError struct {
 }
 
 func (e *UnusableError) Error() string {
-	return fmt.Sprintf("cannot use data directory %s: %v; if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member", e.Dir, e.Cause)
+	return fmt.Sprintf("cannot use data directory %s: %v; %s", e.Dir, e.Cause, Remedy)
 }
 
 // Is matches ErrUnusable.
@@ -89,10 +92,6 @@ type Dir struct {
 
 // Open locks the named node's data directory, creating it with mode 0700 if needed.
 //
-// If the log is missing, the node gets a new incarnation that has no cluster but keeps the member
-// addresses. The exception is an identity with Bootstrapping or Discard set, which may not have a
-// log yet.
-//
 // Open returns ErrLocked, ErrName, a file system error, or ErrUnusable if the identity is
 // unreadable or a log exists without one.
 func Open(dir, name string) (*Dir, error) {
@@ -108,7 +107,7 @@ func Open(dir, name string) (*Dir, error) {
 		return nil, err
 	}
 	f := &Dir{dir: dir, lock: lock}
-	if err := f.reconcile(name); err != nil {
+	if err := f.check(name); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, nil
@@ -116,9 +115,6 @@ func Open(dir, name string) (*Dir, error) {
 
 // Peek reads the identity in a data directory without locking it.
 func Peek(dir string) (Identity, bool, error) { return (&Dir{dir: dir}).Load() }
-
-// HasLog reports whether there is a log in a data directory.
-func HasLog(dir string) (bool, error) { return nonEmpty(filepath.Join(dir, LogFile)) }
 
 func takeLock(dir string) (*os.File, error) {
 	lock, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o600)
@@ -158,13 +154,13 @@ func writePID(lock *os.File) error {
 	return nil
 }
 
-// reconcile makes the identity consistent with the log.
-func (d *Dir) reconcile(name string) error {
+// check verifies that the directory is new or has the named node's identity.
+func (d *Dir) check(name string) error {
 	id, found, err := d.Load()
 	if err != nil {
 		return err
 	}
-	hasLog, err := HasLog(d.dir)
+	hasLog, err := nonEmpty(filepath.Join(d.dir, LogFile))
 	if err != nil {
 		return err
 	}
@@ -183,27 +179,6 @@ func (d *Dir) reconcile(name string) error {
 	if err := id.CheckName(name); err != nil {
 		return fmt.Errorf("data directory %s: %w", d.dir, err)
 	}
-	if hasLog || id.Discard || id.Bootstrapping && !hasSnapshots {
-		return nil
-	}
-	return d.reincarnate(id)
-}
-
-// reincarnate replaces the identity of a node that lost its log. It deletes the snapshots last,
-// because they are the evidence that a log existed.
-func (d *Dir) reincarnate(old Identity) error {
-	id := New(old.Name)
-	id.Members = old.Members
-	if err := d.Save(id); err != nil {
-		return err
-	}
-	err := os.RemoveAll(filepath.Join(d.dir, SnapshotsDir))
-	if err == nil {
-		err = SyncDir(d.dir)
-	}
-	if err != nil {
-		return fmt.Errorf("data directory: cannot remove the snapshots of a lost log: %w", err)
-	}
 	return nil
 }
 
@@ -211,7 +186,7 @@ func (d *Dir) reincarnate(old Identity) error {
 func (d *Dir) Path() string { return d.dir }
 
 // Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also
-// ErrVersion if a newer release wrote the file.
+// ErrVersion if another release wrote the file.
 func (d *Dir) Load() (Identity, bool, error) {
 	path := filepath.Join(d.dir, identityFile)
 	b, err := readLimited(path, maxFile)
@@ -242,7 +217,7 @@ func (d *Dir) Save(id Identity) error {
 	if d.lock == nil {
 		return fmt.Errorf("data directory %s is closed", d.dir)
 	}
-	if err := replace(d.dir, identityFile, b); err != nil {
+	if err := WriteFile(d.dir, identityFile, b); err != nil {
 		return fmt.Errorf("data directory: cannot save the node's identity: %w", err)
 	}
 	return nil

@@ -107,7 +107,7 @@ func TestEncodingIsIndentedJSON(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := `{
-  "version": 1,
+  "version": 2,
   "name": "a",
   "incarnation": "00000000000000ff",
   "starts": 1,
@@ -117,7 +117,8 @@ func TestEncodingIsIndentedJSON(t *testing.T) {
       "address": "10.0.0.2:7420",
       "starts": 2
     }
-  ]
+  ],
+  "checksum": 2991848973
 }
 `
 	if string(got) != want {
@@ -157,59 +158,15 @@ func TestSaveAfterClose(t *testing.T) {
 	}
 }
 
-func TestLostLogCreatesNewIncarnation(t *testing.T) {
-	bootstrapping, discards := member(), member()
-	bootstrapping.Bootstrapping, discards.Discard = true, true
-	tests := []struct {
-		name  string
-		id    Identity
-		files map[string]string
-		kept  bool
-	}{
-		{"log", member(), map[string]string{LogFile: "log"}, true},
-		{"log and snapshots", member(), map[string]string{LogFile: "log", SnapshotsDir + "/1/state.bin": ""}, true},
-		{"no log", member(), nil, false},
-		{"empty log", member(), map[string]string{LogFile: ""}, false},
-		{"snapshots only", member(), map[string]string{SnapshotsDir + "/1/state.bin": ""}, false},
-		{"bootstrapping, no log yet", bootstrapping, nil, true},
-		{"bootstrapping, log", bootstrapping, map[string]string{LogFile: "log"}, true},
-		{"bootstrapping, log lost", bootstrapping, map[string]string{SnapshotsDir + "/1/state.bin": ""}, false},
-		{"discarding, no log", discards, nil, true},
-		{"discarding, snapshots only", discards, map[string]string{SnapshotsDir + "/1/state.bin": ""}, true},
-	}
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			dir := dirWith(t, tt.id, false)
-			for name, content := range tt.files {
-				put(t, content, dir, name)
-			}
-			f := open(t, dir, "a")
-			got := load(t, f)
-			if tt.kept {
-				if !reflect.DeepEqual(got, tt.id) {
-					t.Errorf("got %+v, want %+v", got, tt.id)
-				}
-				return
-			}
-			if got.Incarnation == tt.id.Incarnation {
-				t.Error("the incarnation outlives its log")
-			}
-			want := Identity{Name: "a", Incarnation: got.Incarnation, Members: tt.id.Members}
-			if !reflect.DeepEqual(got, want) {
-				t.Errorf("got %+v, want %+v", got, want)
-			}
-			if has, err := nonEmpty(filepath.Join(dir, SnapshotsDir)); has || err != nil {
-				t.Errorf("snapshots of the lost log: there %v, error %v, want them gone", has, err)
-			}
-		})
-	}
-}
-
 func TestOpenRejectsUnusableDirectory(t *testing.T) {
-	good, err := encode(New("a"))
-	if err != nil {
-		t.Fatal(err)
+	encoded := func(id Identity) string {
+		b, err := encode(id)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(b)
 	}
+	good := encoded(New("a"))
 	tests := []struct {
 		name    string
 		files   map[string]string
@@ -220,13 +177,13 @@ func TestOpenRejectsUnusableDirectory(t *testing.T) {
 		{"snapshots without identity", map[string]string{SnapshotsDir + "/1/meta.json": ""}, ErrUnusable, []string{SnapshotsDir, "no identity.json"}},
 		{"not JSON", map[string]string{identityFile: "name = a"}, ErrUnusable, []string{"identity.json cannot be read"}},
 		{"empty", map[string]string{identityFile: ""}, ErrUnusable, nil},
-		{"cut off", map[string]string{identityFile: string(good[:len(good)/2])}, ErrUnusable, nil},
-		{"trailing", map[string]string{identityFile: string(good) + "{}"}, ErrUnusable, nil},
-		{"too long", map[string]string{identityFile: string(good) + strings.Repeat(" ", maxFile)}, ErrUnusable, []string{"longer than"}},
-		{"newer version", map[string]string{identityFile: `{"version": 2, "soul": "x"}`}, ErrVersion, []string{"unknown version 2", "reads version 1"}},
-		{"unknown field", map[string]string{identityFile: strings.Replace(string(good), `"starts"`, `"begins"`, 1)}, ErrUnusable, []string{"begins"}},
-		{"bad incarnation", map[string]string{identityFile: `{"version": 1, "name": "a", "incarnation": "XYZ", "starts": 1}`}, ErrUnusable, []string{"incarnation", "XYZ"}},
-		{"other name", map[string]string{identityFile: strings.Replace(string(good), `"a"`, `"b"`, 1)}, ErrName, []string{`"a"`, `"b"`}},
+		{"cut off", map[string]string{identityFile: good[:len(good)/2]}, ErrUnusable, nil},
+		{"trailing", map[string]string{identityFile: good + "{}"}, ErrUnusable, nil},
+		{"too long", map[string]string{identityFile: good + strings.Repeat(" ", maxFile)}, ErrUnusable, []string{"longer than"}},
+		{"newer version", map[string]string{identityFile: `{"version": 3, "soul": "x"}`}, ErrVersion, []string{"unknown version 3", "reads version 2"}},
+		{"unknown field", map[string]string{identityFile: strings.Replace(good, `"starts"`, `"begins"`, 1)}, ErrUnusable, []string{"begins"}},
+		{"bad incarnation", map[string]string{identityFile: encoded(Identity{Name: "a", Incarnation: "XYZ"})}, ErrUnusable, []string{"incarnation", "XYZ"}},
+		{"other name", map[string]string{identityFile: encoded(New("b"))}, ErrName, []string{`"a"`, `"b"`}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -35,8 +35,8 @@ func nonEmpty(path string) (bool, error) {
 	return len(entries) > 0, err
 }
 
-// replace writes a file atomically and durably. It is not safe for concurrent use.
-func replace(dir, name string, content []byte) error {
+// WriteFile writes a file atomically and durably. It is not safe for concurrent use.
+func WriteFile(dir, name string, content []byte) error {
 	path := filepath.Join(dir, name)
 	temp := path + ".new"
 	if err := writeSynced(temp, content); err != nil {

@@ -27,6 +27,16 @@ type Identity struct {
 	Recovered     *Recovered `json:"recovered,omitempty"`   // set while a recovery is in progress
 	StartCount    uint64     `json:"starts"`                // number of starts of this incarnation
 	Members       []Member   `json:"members,omitempty"`     // last known peers
+
+	Log         FileVersion `json:"log,omitzero"`
+	Checkpoints FileVersion `json:"checkpoints,omitzero"`
+}
+
+// FileVersion describes a data file as of the node's last start or clean stop. It reveals a file
+// that was deleted, swapped or restored. It is zero until the file has been created.
+type FileVersion struct {
+	ID      string `json:"id"`
+	Commits uint64 `json:"commits"`
 }
 
 // Recovered holds the steps that remain before a node can serve from a recovered log.

@@ -62,10 +62,9 @@ var libraries = map[patterns]patterns{
 	"github.com/google/btree":             "leases/table",
 	"github.com/grpc-ecosystem/...":       "transport/gateway/...",
 	"github.com/hashicorp/memberlist":     "internal/gossip",
-	"github.com/hashicorp/raft-boltdb/v2": "node/internal/boltstore",
 	"github.com/prometheus/...":           "node/... cmd/...",
 	"github.com/spf13/... go.yaml.in/...": "cmd/...",
-	"go.etcd.io/bbolt/...":                "node/internal/boltstore node/internal/savefile",
+	"go.etcd.io/bbolt/...":                "node/internal/boltfile",
 	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
 	"google.golang.org/...":               "transport/... node/... internal/drill/... bench cmd/coordd/internal/cli",
 }

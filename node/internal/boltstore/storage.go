@@ -1,18 +1,15 @@
-// Package boltstore stores Raft's log, term, vote and snapshots on disk or in memory. It is the
-// only importer of raft-boltdb.
+// Package boltstore stores Raft's log, term, vote and snapshots on disk or in memory.
 package boltstore
 
 import (
 	"errors"
-	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 
-	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/node/internal/boltfile"
 )
 
 // Storage holds Raft's stores. Wrap Logs and Stable in the stall watchdog before adding a
@@ -25,24 +22,19 @@ type Storage struct {
 	Close func() error
 }
 
-// retain is the number of snapshots kept on disk.
-const retain = 2
-
-// Open opens or durably creates the stores in an existing directory. log receives snapshot
-// messages. It returns ErrLocked, ErrCorrupt or a file system error.
-func Open(dir string, log hclog.Logger) (Storage, error) {
-	store, err := openFile(filepath.Join(dir, identity.LogFile))
+// Open verifies and opens the stores in an existing directory, or durably creates them. It returns
+// the errors of boltfile.Open.
+func Open(dir string) (Storage, error) {
+	file, err := boltfile.Open(filepath.Join(dir, identity.LogFile))
 	if err != nil {
 		return Storage{}, err
 	}
-	snapshots, err := raft.NewFileSnapshotStoreWithLogger(dir, retain, log)
+	log := logStore{file}
+	snapshots, err := openSnapshots(filepath.Join(dir, identity.SnapshotsDir), log)
 	if err != nil {
-		return Storage{}, errors.Join(fmt.Errorf("snapshots in %s: %w", dir, err), store.Close())
+		return Storage{}, errors.Join(err, file.Close())
 	}
-	if err := identity.SyncDir(dir); err != nil { // the file may be new, and votes must be durable
-		return Storage{}, errors.Join(fmt.Errorf("open the log: %w", err), store.Close())
-	}
-	return Storage{Logs: store, Stable: store, Snapshots: snapshots, Close: store.Close}, nil
+	return Storage{Logs: log, Stable: log, Snapshots: snapshots, Close: file.Close}, nil
 }
 
 // Memory returns in-memory storage. It loses the term and vote on exit, so the node must not
@@ -57,21 +49,14 @@ func Memory() Storage {
 
 // Reset durably replaces the closed storage in dir with an empty one. After an error or a crash,
 // old data may remain and Reset must be called again. It returns the same errors as Open.
-func Reset(dir string, log hclog.Logger) error {
-	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)), removeFile(filepath.Join(dir, identity.LogFile)))
+func Reset(dir string) error {
+	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)), os.RemoveAll(filepath.Join(dir, identity.LogFile)))
 	if err != nil {
 		return err
 	}
-	empty, err := Open(dir, log)
+	empty, err := Open(dir)
 	if err != nil {
 		return err
 	}
 	return empty.Close()
-}
-
-func removeFile(path string) error {
-	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	return nil
 }

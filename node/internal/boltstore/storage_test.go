@@ -1,25 +1,24 @@
 package boltstore
 
 import (
-	"bytes"
 	"errors"
 	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/node/internal/boltfile"
 )
 
 func open(t *testing.T, dir string) Storage {
 	t.Helper()
-	s, err := Open(dir, hclog.NewNullLogger())
+	s, err := Open(dir)
 	if err != nil {
 		t.Fatalf("Open: %v", err)
 	}
@@ -37,7 +36,7 @@ func mustClose(t *testing.T, s Storage) {
 func entries(first, last uint64) []*raft.Log {
 	var logs []*raft.Log
 	for i := first; i <= last; i++ {
-		logs = append(logs, &raft.Log{Index: i, Term: 3, Data: []byte(strings.Repeat("x", 300)), AppendedAt: time.Unix(1700000000, 12345)})
+		logs = append(logs, &raft.Log{Index: i, Term: 3, Data: []byte(strings.Repeat("x", 300)), Type: raft.LogBarrier, Extensions: []byte("e")})
 	}
 	return logs
 }
@@ -69,7 +68,7 @@ func TestLogSurvivesARestart(t *testing.T) {
 	var got raft.Log
 	must(t, s.Logs.GetLog(50, &got))
 	want := entries(50, 50)[0]
-	if got.Index != 50 || got.Term != want.Term || string(got.Data) != string(want.Data) || !got.AppendedAt.Equal(want.AppendedAt) {
+	if !reflect.DeepEqual(&got, want) {
 		t.Errorf("entry 50: got %+v, want %+v", got, *want)
 	}
 	if err := s.Logs.GetLog(5, &got); !errors.Is(err, raft.ErrLogNotFound) {
@@ -103,14 +102,14 @@ func TestFileLocationsAndMode(t *testing.T) {
 func TestLogInUse(t *testing.T) {
 	dir := t.TempDir()
 	open(t, dir)
-	_, err := Open(dir, hclog.NewNullLogger())
-	if !errors.Is(err, ErrLocked) || !strings.Contains(err.Error(), filepath.Join(dir, identity.LogFile)) {
-		t.Errorf("got %v, want %v that names the file", err, ErrLocked)
+	_, err := Open(dir)
+	if !errors.Is(err, boltfile.ErrLocked) || !strings.Contains(err.Error(), filepath.Join(dir, identity.LogFile)) {
+		t.Errorf("got %v, want %v that names the file", err, boltfile.ErrLocked)
 	}
 }
 
 func TestOpenFailsWithoutDirectory(t *testing.T) {
-	_, err := Open(filepath.Join(t.TempDir(), "none"), hclog.NewNullLogger())
+	_, err := Open(filepath.Join(t.TempDir(), "none"))
 	if !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("got %v, want %v", err, fs.ErrNotExist)
 	}
@@ -149,12 +148,12 @@ func TestOpenRejectsCorruptLog(t *testing.T) {
 			dir := t.TempDir()
 			path := filepath.Join(dir, identity.LogFile)
 			must(t, os.WriteFile(path, tt.content, 0o600))
-			s, err := Open(dir, hclog.NewNullLogger())
+			s, err := Open(dir)
 			if err == nil {
 				s.Close()
 			}
-			if !errors.Is(err, ErrCorrupt) {
-				t.Fatalf("got %v, want %v", err, ErrCorrupt)
+			if !errors.Is(err, boltfile.ErrCorrupt) {
+				t.Fatalf("got %v, want %v", err, boltfile.ErrCorrupt)
 			}
 			for _, want := range []string{path, "move the data directory away"} {
 				if !strings.Contains(err.Error(), want) {
@@ -170,38 +169,19 @@ func TestOpenRejectsCorruptLog(t *testing.T) {
 	}
 }
 
-// With any one page zeroed, the log must either be intact or fail the check.
-func TestCorruptPageIsDetected(t *testing.T) {
+// A crash can leave a partial log file, or snapshots that the log does not list yet.
+func TestFilesLeftByCrashAreIgnored(t *testing.T) {
 	dir := t.TempDir()
-	s := open(t, dir)
-	must(t, s.Logs.StoreLogs(entries(1, 60)))
-	mustClose(t, s)
-	path := filepath.Join(dir, identity.LogFile)
-	whole, err := os.ReadFile(path)
-	must(t, err)
-	page, damaged := os.Getpagesize(), 0
-	for i := 2; i < len(whole)/page; i++ {
-		b := append([]byte(nil), whole...)
-		clear(b[i*page : (i+1)*page])
-		if bytes.Equal(b, whole) {
-			continue // never written
-		}
-		must(t, os.WriteFile(path, b, 0o600))
-		err := check(path)
-		if err != nil {
-			damaged++
-			continue
-		}
-		s := open(t, dir)
-		for index := uint64(1); index <= 60; index++ {
-			if err := s.Logs.GetLog(index, new(raft.Log)); err != nil {
-				t.Fatalf("page %d is damaged, the log opens, but entry %d: %v", i, index, err)
-			}
-		}
-		mustClose(t, s)
+	snapshots := filepath.Join(dir, identity.SnapshotsDir)
+	must(t, os.Mkdir(snapshots, 0o700))
+	for _, name := range []string{"raft.db.new", "snapshots/1-9-A", "snapshots/1-9-B.new"} {
+		must(t, os.WriteFile(filepath.Join(dir, name), []byte("partial"), 0o600))
 	}
-	if damaged == 0 {
-		t.Error("no damage was noticed")
+	sink, err := open(t, dir).Snapshots.Create(1, 5, 1, raft.Configuration{}, 1, nil)
+	must(t, err)
+	must(t, sink.Close())
+	if files, err := os.ReadDir(snapshots); err != nil || len(files) != 1 || files[0].Name() != sink.ID() {
+		t.Errorf("got %v, %v, want only the new snapshot", files, err)
 	}
 }
 

@@ -29,7 +29,7 @@ type Config struct {
 	Dial            func(serverID string, timeout time.Duration) (net.Conn, error)
 	ListenerClosed  <-chan struct{} // closed when no more connections will be offered
 	Log             *slog.Logger
-	Fail            func(error)                     // called after a fatal disk write
+	Fail            func(error)                     // called after a fatal disk error
 	Configure       func(*raft.Config) *raft.Config // test hook
 }
 
@@ -89,8 +89,8 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
 			return err
 		}
-		snapshots := trackedSnapshots{cfg.Storage.Snapshots, &g.configs}
-		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, trackedLog{logs, &g.configs}, g.watchdog.Stable(), snapshots, g.transport)
+		store := checkedStore{trackedLog{logs, &g.configs}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
+		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
 		return err
 	})
 	if err != nil {

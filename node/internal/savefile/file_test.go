@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/node/internal/boltfile"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -109,8 +110,8 @@ func TestLocked(t *testing.T) {
 	f, _, err := Open(dir)
 	must(t, err)
 	defer f.Close()
-	if _, _, err := Open(dir); !errors.Is(err, ErrLocked) || !strings.Contains(err.Error(), filepath.Join(dir, Name)) {
-		t.Errorf("got %v, want %v", err, ErrLocked)
+	if _, _, err := Open(dir); !errors.Is(err, boltfile.ErrLocked) || !strings.Contains(err.Error(), filepath.Join(dir, Name)) {
+		t.Errorf("got %v, want %v", err, boltfile.ErrLocked)
 	}
 }
 
@@ -149,10 +150,10 @@ func openCorrupt(t *testing.T, b []byte) (Content, error) {
 		must(t, f.Close())
 		return content, nil
 	}
-	if !errors.Is(err, ErrCorrupt) {
-		t.Fatalf("got %v, want %v", err, ErrCorrupt)
+	if !errors.Is(err, boltfile.ErrCorrupt) {
+		t.Fatalf("got %v, want %v", err, boltfile.ErrCorrupt)
 	}
-	for _, want := range []string{path, "move it away and restart"} {
+	for _, want := range []string{path, "move the data directory away"} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("got %q, want it to contain %q", err, want)
 		}

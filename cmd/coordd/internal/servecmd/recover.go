@@ -51,6 +51,9 @@ have missed an earlier recovery, import or raise-epoch.`,
 					return err
 				}
 			}
+			if r.CheckpointsLost {
+				fmt.Fprintln(cmd.ErrOrStderr(), "Warning: checkpoints.db is missing. Put it back, or the member starts without checkpoints.")
+			}
 			view := newRecoveryView(r, stopped)
 			if err := out.Print(cmd.OutOrStdout(), view); err != nil || check {
 				return err
