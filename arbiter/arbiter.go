@@ -21,7 +21,7 @@ const (
 	MaxKey = 512
 )
 
-// Version is the number of writes to a register. Zero means that the register does not exist.
+// Version increases with each write to a register. Zero means that the register does not exist.
 type Version uint64
 
 // Nonce is a random ID for one write. Retries of the write use the same nonce.
@@ -48,6 +48,13 @@ type Write struct {
 	Nonce Nonce
 	Data  []byte // UTF-8, at most MaxData bytes; the store must not retain the slice
 	By    string // the writer's name, informational; a store may omit or truncate it
+
+	// Replaces, if not zero, is the nonce that an existing register must have. The version alone does
+	// not identify a register that was deleted and written again.
+	Replaces Nonce
+	// Version, if not zero, is the new version instead of from+1. Only a recovery sets it. A store
+	// need not recognize a retry of such a write.
+	Version Version
 }
 
 // Store holds registers by key. A key is 1 to MaxKey bytes of UTF-8. Implementations must be safe
@@ -79,6 +86,8 @@ var (
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")
+	// ErrDamaged means that a register is corrupt or lost. See DamagedError.
+	ErrDamaged = errors.New("damaged register")
 	// ErrTooLarge means that the data exceeds MaxData.
 	ErrTooLarge = errors.New("register data too large")
 	// ErrInvalid means that the key or the data is malformed.
@@ -110,9 +119,23 @@ func (e *ConflictError) Is(target error) bool {
 
 // RolledBack returns an error that matches ErrRolledBack and names both versions.
 func RolledBack(key string, seen, found Version) error {
-	return fmt.Errorf("register %s was %w to version %d from %d; check whether it was deleted or restored from a backup",
+	return fmt.Errorf("register %s was %w to version %d from %d; run coordd arbiter recover",
 		key, ErrRolledBack, found, seen)
 }
+
+// DamagedError describes a corrupt or lost register. It matches ErrDamaged and ErrUnreachable.
+type DamagedError struct {
+	Key     string
+	Version Version // as stored; a write from this version replaces the register
+	Problem string
+}
+
+func (e *DamagedError) Error() string {
+	return fmt.Sprintf("register %s %s; run coordd arbiter recover", e.Key, e.Problem)
+}
+
+// Is matches ErrDamaged and ErrUnreachable.
+func (e *DamagedError) Is(target error) bool { return target == ErrDamaged || target == ErrUnreachable }
 
 // UnknownError reports why the outcome of a write is unknown. It matches ErrUnknown.
 type UnknownError struct {

@@ -2,6 +2,7 @@ package arbiter
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"sync"
 )
@@ -38,12 +39,19 @@ func (m *Memory) CompareAndSwap(ctx context.Context, key string, from Version, w
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	found := m.registers[key]
-	if found.Version != from {
+	if found.Version != from || from > 0 && w.Replaces != (Nonce{}) && w.Replaces != found.Nonce {
 		if found.Version == from+1 && found.Nonce == w.Nonce {
 			return nil // a retry of the last write
 		}
 		return &ConflictError{Key: key, From: from, Found: found}
 	}
-	m.registers[key] = Register{Version: from + 1, Nonce: w.Nonce, Data: bytes.Clone(w.Data)}
+	m.registers[key] = Register{Version: cmp.Or(w.Version, from+1), Nonce: w.Nonce, Data: bytes.Clone(w.Data)}
 	return nil
+}
+
+// Delete removes a register, to simulate its loss.
+func (m *Memory) Delete(key string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(m.registers, key)
 }

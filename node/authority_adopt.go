@@ -38,6 +38,7 @@ func (n *Node) enableArbiter() bool {
 		return false
 	}
 	n.loops.Go(n.driver.run)
+	n.loops.Go(n.driver.createShards)
 	n.loops.Go(n.joinRootGroup)
 	n.loops.Go(n.serveFallback)
 	return true

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/proof"
+	"github.com/coordd/coordd/internal/registers"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/lessor"
@@ -22,7 +23,7 @@ import (
 // authorityDriver runs the authority state machine. It feeds it events and executes its actions.
 type authorityDriver struct {
 	node  *Node
-	store arbiter.Store
+	store *registers.Store
 	key   string // of the root register
 
 	wake        chan struct{} // capacity 1
@@ -79,10 +80,24 @@ func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 
 func newAuthorityDriver(n *Node) *authorityDriver {
 	cfg := n.cfg
-	return &authorityDriver{
-		node: n, store: cfg.Arbiter, key: authority.RootKey(cfg.ArbiterName), wake: make(chan struct{}, 1), changed: make(chan struct{}),
+	a := &authorityDriver{
+		node: n, key: authority.RootKey(cfg.ArbiterName), wake: make(chan struct{}, 1), changed: make(chan struct{}),
 		raising: make(chan struct{}, 1),
 		machine: n.newMachine(),
+	}
+	a.store = registers.NewStore(n.ctx, registers.Config{
+		Store: cfg.Arbiter, Name: cfg.ArbiterName, Timeout: a.timeout, Rules: cfg.hooks.Rules,
+		Cluster: func() (leases.ID, bool) { self := n.identity(); return self.Cluster, self.HasArbiter },
+	})
+	return a
+}
+
+// createShards ensures that the shards exist. One node is enough, so only the owner does it.
+func (a *authorityDriver) createShards() {
+	for n := a.node; n.ctx.Err() == nil; n.pause(n.cfg.ElectionTimeout) {
+		if root, _ := a.root(); root.Owner.Node == n.cfg.Name && a.err() == nil && a.store.CreateShards(root) == nil {
+			return
+		}
 	}
 }
 
@@ -193,10 +208,10 @@ func (a *authorityDriver) root() (root authority.Root, known bool) {
 	return root, known
 }
 
-// err returns an error if the root register was read but is unusable.
+// err returns an error if the root register or a shard was read but is unusable.
 func (a *authorityDriver) err() (err error) {
 	a.view(func(m *authority.Machine, _ clock.Instant) { err = cmp.Or(m.Err(), a.formatErr) })
-	return err
+	return cmp.Or(err, a.store.Err())
 }
 
 // report logs and counts changes of the root register, and records the arbiter in the identity.
@@ -274,7 +289,7 @@ func (a *authorityDriver) load() (fresh bool) {
 	sent := a.node.clock.Now()
 	reg, err := a.store.Load(ctx, a.key)
 	a.node.metrics.observeArbiterCall("load", sent, err)
-	if failed := err != nil; a.unreachable.Swap(failed) != failed {
+	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if failed {
 			a.node.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
 		} else {

@@ -32,6 +32,8 @@ func (a *authorityDriver) notRaftError() error {
 	root, known := a.root()
 	name := a.node.cfg.Name
 	switch {
+	case a.err() != nil:
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s cannot use the arbiter: %v", name, a.err())}
 	case !known:
 		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
 	case root.Mode == authority.Importing:
@@ -53,7 +55,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
 	})
-	if h, ok := a.store.(interface{ Health() arbiter.Health }); ok {
+	if h, ok := a.node.cfg.Arbiter.(interface{ Health() arbiter.Health }); ok {
 		s.Arbiter = h.Health()
 	}
 	return s

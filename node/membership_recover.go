@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
@@ -24,10 +25,6 @@ import (
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/tokens"
 )
-
-// recoveredEpochs is how far a recovery raises the epoch. It exceeds the number of epochs that the
-// lost majority can have used since the end of this log (N6).
-const recoveredEpochs = 1 << 10
 
 // Recovery rebuilds a cluster from one member's log after a majority of the logs are permanently
 // lost. It locks the data directory until Close and changes the log only in Apply. It is not safe
@@ -128,7 +125,7 @@ func (r *Recovery) read() error {
 		r.Members = append(r.Members, identity.NameOf(string(s.ID)))
 	}
 	f.View(func(t *table.Table) { r.Leases, r.Epoch = t.Len(), t.Epoch() })
-	r.NewEpoch = r.Epoch + recoveredEpochs
+	r.NewEpoch = r.Epoch + authority.RecoveryEpochs
 	if before := r.self.Recovered; before != nil { // an earlier recovery has not completed
 		r.NewEpoch = max(r.NewEpoch, before.Epoch)
 	}

@@ -34,6 +34,7 @@ var checks = []check{
 	{"reads are linearizable", checkLinearizable},
 	{"canceled calls have no effect", checkCanceled},
 	{"registers are independent", checkIndependent},
+	{"write can require a nonce and set the version", checkReplace},
 }
 
 // Run runs the suite. It calls open once per subtest, and open may return the same store each time.

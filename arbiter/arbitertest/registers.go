@@ -206,3 +206,19 @@ func checkIndependent(ctx context.Context, s arbiter.Store) error {
 	}
 	return nil
 }
+
+func checkReplace(ctx context.Context, s arbiter.Store) error {
+	key, first, second := uniqueKey(), newWrite("first"), newWrite("second")
+	if err := write(ctx, s, key, 0, first); err != nil {
+		return err
+	}
+	second.Replaces, second.Version = arbiter.NewNonce(), 1<<42
+	if _, err := asConflict(s.CompareAndSwap(ctx, key, 1, second)); err != nil {
+		return fmt.Errorf("replace another nonce: %w", err)
+	}
+	second.Replaces = first.Nonce
+	if err := write(ctx, s, key, 1, second); err != nil {
+		return err
+	}
+	return expectStored(ctx, s, key, second.Version, second)
+}

@@ -3,6 +3,7 @@ package dynamodb
 import (
 	"encoding/hex"
 	"fmt"
+	"hash/crc32"
 	"strconv"
 	"strings"
 	"time"
@@ -14,12 +15,13 @@ import (
 
 // Item attributes. With the largest key and data, an item stays below DynamoDB's 400 KB limit.
 const (
-	keyAttribute     = "LockKey"   // string; the table's hash key
-	versionAttribute = "Version"   // number
-	nonceAttribute   = "Nonce"     // string, hexadecimal
-	valueAttribute   = "Value"     // string
-	byAttribute      = "UpdatedBy" // string, informational
-	atAttribute      = "UpdatedAt" // string, informational
+	keyAttribute      = "LockKey"   // string; the table's hash key
+	versionAttribute  = "Version"   // number
+	nonceAttribute    = "Nonce"     // string, hexadecimal
+	valueAttribute    = "Value"     // string
+	checksumAttribute = "Checksum"  // string, hexadecimal; covers the attributes above
+	byAttribute       = "UpdatedBy" // string, informational
+	atAttribute       = "UpdatedAt" // string, informational
 )
 
 // maxBy is the length in bytes at which Write.By is truncated.
@@ -37,17 +39,23 @@ func keyOf(key string) item { return item{keyAttribute: text(key)} }
 
 func encode(key string, v arbiter.Version, w arbiter.Write) item {
 	return item{
-		keyAttribute:     text(key),
-		versionAttribute: number(v),
-		nonceAttribute:   text(w.Nonce.String()),
-		valueAttribute:   text(string(w.Data)),
-		byAttribute:      text(strings.ToValidUTF8(w.By[:min(len(w.By), maxBy)], "")),
-		atAttribute:      text(time.Now().UTC().Format(time.RFC3339)),
+		keyAttribute:      text(key),
+		versionAttribute:  number(v),
+		nonceAttribute:    text(w.Nonce.String()),
+		valueAttribute:    text(string(w.Data)),
+		checksumAttribute: text(checksum(key, v, w.Nonce, w.Data)),
+		byAttribute:       text(strings.ToValidUTF8(w.By[:min(len(w.By), maxBy)], "")),
+		atAttribute:       text(time.Now().UTC().Format(time.RFC3339)),
 	}
 }
 
+func checksum(key string, v arbiter.Version, nonce arbiter.Nonce, data []byte) string {
+	head := crc32.ChecksumIEEE(fmt.Appendln(nil, key, v, nonce))
+	return fmt.Sprintf("%08x", crc32.Update(head, crc32.IEEETable, data))
+}
+
 // decode converts an item to a register. A missing item has version 0.
-func decode(i item) (arbiter.Register, error) {
+func decode(key string, i item) (arbiter.Register, error) {
 	if len(i) == 0 {
 		return arbiter.Register{}, nil
 	}
@@ -72,6 +80,9 @@ func decode(i item) (arbiter.Register, error) {
 		return r, invalidAttribute(i, valueAttribute, "a string")
 	}
 	r.Version, r.Data = arbiter.Version(v), []byte(value.Value)
+	if sum, _ := i[checksumAttribute].(*types.AttributeValueMemberS); sum == nil || sum.Value != checksum(key, r.Version, r.Nonce, r.Data) {
+		return arbiter.Register{}, &arbiter.DamagedError{Key: key, Version: r.Version, Problem: "has a wrong or missing checksum"}
+	}
 	return r, nil
 }
 

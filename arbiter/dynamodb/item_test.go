@@ -1,6 +1,7 @@
 package dynamodb
 
 import (
+	"errors"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -20,8 +21,20 @@ func TestEncodeTruncatesWriterName(t *testing.T) {
 
 func TestItemRoundTrip(t *testing.T) {
 	w := write(`{"a":"ü"}`)
-	r, err := decode(encode("k", 1<<60, w))
+	r, err := decode("k", encode("k", 1<<60, w))
 	if err != nil || r.Version != 1<<60 || r.Nonce != w.Nonce || string(r.Data) != string(w.Data) {
 		t.Errorf("got %+v, %v", r, err)
+	}
+}
+
+func TestChangedItemIsDamaged(t *testing.T) {
+	for attribute, value := range (item{
+		versionAttribute: number(5), nonceAttribute: text(arbiter.NewNonce().String()), valueAttribute: text("qayroll"), checksumAttribute: nil,
+	}) {
+		i := encode("k", 4, write("payroll"))
+		i[attribute] = value
+		if _, err := decode("k", i); !errors.Is(err, arbiter.ErrDamaged) {
+			t.Errorf("%s: got %v, want %v", attribute, err, arbiter.ErrDamaged)
+		}
 	}
 }

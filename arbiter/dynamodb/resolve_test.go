@@ -23,6 +23,7 @@ func TestResolveClassifiesFailedCondition(t *testing.T) {
 		{"an older version", encode("k", 3, other), arbiter.ErrRolledBack, arbiter.ErrUnknown},
 		{"no item", nil, arbiter.ErrRolledBack, arbiter.ErrUnknown},
 		{"the same version", encode("k", 4, other), arbiter.ErrUnreachable, arbiter.ErrUnknown},
+		{"a wrong checksum", encode("other", 5, mine), arbiter.ErrDamaged, arbiter.ErrUnknown},
 		{"garbage", item{keyAttribute: text("k")}, arbiter.ErrUnreachable, arbiter.ErrUnknown},
 	} {
 		for _, lost := range []bool{false, true} {
@@ -30,7 +31,7 @@ func TestResolveClassifiesFailedCondition(t *testing.T) {
 			if lost {
 				want = tt.later
 			}
-			err := resolve("k", from, mine.Nonce, tt.item, lost)
+			err := resolve("k", from, mine, tt.item, lost)
 			if !errors.Is(err, want) {
 				t.Errorf("%s, lost %v: got %v, want %v", tt.name, lost, err, want)
 			}
@@ -49,7 +50,7 @@ func TestResolveClassifiesFailedCondition(t *testing.T) {
 
 // A failed condition without an item must not be mistaken for a missing register.
 func TestResolveWithoutItem(t *testing.T) {
-	err := resolve("k", 0, arbiter.NewNonce(), nil, false)
+	err := resolve("k", 0, write("mine"), nil, false)
 	if !errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrConflict) {
 		t.Errorf("got %v, want ErrUnreachable", err)
 	}

@@ -117,7 +117,7 @@ func TestThrottledReadIsRetried(t *testing.T) {
 		if l.n < 4 {
 			return l.exception(400, "ThrottlingException")
 		}
-		return l.respond(200, `{"Item":{"Version":{"N":"7"},"Nonce":{"S":"000102030405060708090a0b0c0d0e0f"},"Value":{"S":"seven"}}}`)
+		return l.respond(200, `{"Item":{"Version":{"N":"7"},"Nonce":{"S":"000102030405060708090a0b0c0d0e0f"},"Value":{"S":"seven"},"Checksum":{"S":"25c3a5a8"}}}`)
 	}, func(t *testing.T, s *Store, _ *network, c clock.Clock) {
 		begin := c.Now()
 		r, err := s.Load(t.Context(), "k")

@@ -4,6 +4,7 @@
 package dynamodb
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -70,11 +71,11 @@ func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) 
 	}); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
-	r, err := decode(item)
-	if err != nil {
+	r, err := decode(key, item)
+	if errors.Is(err, arbiter.ErrNotRegister) {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
-	return r, nil
+	return r, err
 }
 
 // CompareAndSwap implements arbiter.Store.
@@ -84,10 +85,10 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	}
 	in := &sdk.PutItemInput{
 		TableName:                           &s.table,
-		Item:                                encode(key, from+1, w),
+		Item:                                encode(key, cmp.Or(w.Version, from+1), w),
 		ReturnValuesOnConditionCheckFailure: types.ReturnValuesOnConditionCheckFailureAllOld,
 	}
-	setCondition(in, from)
+	setCondition(in, from, w.Replaces)
 	var (
 		failed bool // the write condition failed
 		item   item
@@ -106,14 +107,15 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	case err != nil:
 		return arbiter.Unreachable(key, err)
 	case failed:
-		return resolve(key, from, w.Nonce, item, lost)
+		return resolve(key, from, w, item, lost)
 	default:
 		return nil
 	}
 }
 
-// setCondition makes the write conditional on the register having version from.
-func setCondition(in *sdk.PutItemInput, from arbiter.Version) {
+// setCondition makes the write conditional on the register having version from and, unless it is
+// zero, the given nonce.
+func setCondition(in *sdk.PutItemInput, from arbiter.Version, nonce arbiter.Nonce) {
 	if from == 0 {
 		in.ConditionExpression = aws.String("attribute_not_exists(#key)")
 		in.ExpressionAttributeNames = map[string]string{"#key": keyAttribute}
@@ -122,6 +124,10 @@ func setCondition(in *sdk.PutItemInput, from arbiter.Version) {
 	in.ConditionExpression = aws.String("#version = :from")
 	in.ExpressionAttributeNames = map[string]string{"#version": versionAttribute}
 	in.ExpressionAttributeValues = item{":from": number(from)}
+	if nonce != (arbiter.Nonce{}) {
+		*in.ConditionExpression += " AND #nonce = :nonce"
+		in.ExpressionAttributeNames["#nonce"], in.ExpressionAttributeValues[":nonce"] = nonceAttribute, text(nonce.String())
+	}
 }
 
 // tracingClient records for each try whether its request may have been sent.

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"fmt"
+	"hash/crc32"
 	"maps"
 	"path/filepath"
 	"reflect"
@@ -19,12 +21,18 @@ import (
 func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey(cli.DefaultCluster)) }
 
 func rootItem(data string) fake.Item {
-	return fake.Item{
+	return withChecksum(fake.Item{
 		fake.Key:  {"S": authority.RootKey(cli.DefaultCluster)},
 		"Version": {"N": "7"},
 		"Nonce":   {"S": strings.Repeat("ab", 16)},
 		"Value":   {"S": data},
-	}
+	})
+}
+
+func withChecksum(i fake.Item) fake.Item {
+	covered := fmt.Sprintln(i[fake.Key]["S"], i["Version"]["N"], i["Nonce"]["S"]) + i["Value"]["S"]
+	i["Checksum"] = fake.Value{"S": fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(covered)))}
+	return i
 }
 
 func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
@@ -99,7 +107,7 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	root.Cluster[0]++
 	root.Epoch += 5
 	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
-	table.Put(foreign)
+	table.Put(withChecksum(foreign))
 	wantText := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
 	m.waitOutput(wantText[2], 20*time.Second)
 	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := clusterStatus(t, addr); return !ok })
@@ -118,4 +126,36 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool { return strings.Contains(k, root.Cluster.String()) }) {
 		t.Errorf("got the keys %q, want none of the other cluster's", keys)
 	}
+}
+
+func TestArbiterRecover(t *testing.T) {
+	integration(t, light)
+	at, table := emptyTable(t)
+	run := func(code int, text string, args ...string) {
+		t.Helper()
+		got := command(t, append([]string{"arbiter", "recover", "--endpoint", at.endpoint, "--max-ttl", "1s"}, args...)...)
+		if got.code != code || !strings.Contains(got.stdout+got.stderr, text) {
+			t.Fatalf("%q: got %+v, want code %d and %q", args, got, code, text)
+		}
+	}
+	known := []string{"--last-epoch", "7", "--members", "n1", "--shards", "2", "--authority-lease", "1s", "--min-grace-period", "1s"}
+	run(cli.ExitUsage, "--last-epoch", "--yes")
+	run(cli.ExitUsage, "canceled", known...)
+	run(cli.ExitUsage, "shards", append(known, "--shards", "0", "--yes")...)
+	run(0, "1031", append(known, "--check")...)
+	if keys := table.Keys(); len(keys) > 0 {
+		t.Fatalf("got items %q, want none yet", keys)
+	}
+	run(0, "1031", append(known, "--yes")...)
+
+	damaged := maps.Clone(rootOf(table))
+	damaged["Value"] = fake.Value{"S": strings.ReplaceAll(damaged["Value"]["S"], "1031", "1030")}
+	table.Put(damaged)
+	m, addr := startWithArbiter(t, at)
+	m.waitOutput("checksum; run coordd arbiter recover", 20*time.Second)
+	run(0, "2055", "--yes", "-o", "json")
+	eventually(t, time.Minute, "leases are granted in a later epoch", func() bool {
+		view, ok := clusterStatus(t, addr)
+		return ok && view.Authority.Epoch > 2055
+	})
 }

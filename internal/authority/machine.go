@@ -234,6 +234,8 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 	m.reading = false
 	if err == nil {
 		m.observe(sent, now, reg)
+	} else if errors.Is(err, arbiter.ErrDamaged) {
+		m.rootErr = err
 	}
 	m.nextRead = now.Add(m.readInterval(now))
 }
@@ -325,6 +327,9 @@ func (w writePurpose) needsNonce() bool { return w == forBootstrap || w == forHa
 func (m *Machine) write(now clock.Instant, purpose writePurpose, root Root) *Swap {
 	if m.inflight != nil || now.Before(m.nextTry) {
 		return nil
+	}
+	if root.needsBackup(&m.r.root) {
+		root.Revision = m.r.version + 1
 	}
 	m.inflight = &Swap{
 		From: m.r.version, root: root, purpose: purpose, sent: now,
@@ -445,8 +450,8 @@ func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
 // Version returns the root register's latest known version, or 0 if it is absent or unread.
 func (m *Machine) Version() arbiter.Version { return m.r.version }
 
-// Err returns an error matching ErrForeign or leases.ErrUnreadable while this node cannot use the
-// root register. In that state the machine only reads.
+// Err returns an error matching ErrForeign, arbiter.ErrDamaged or leases.ErrUnreadable while this
+// node cannot use the root register. In that state the machine only reads.
 func (m *Machine) Err() error { return m.rootErr }
 
 // ArbiterReachable reports whether the arbiter responded within half an authority lease.
@@ -456,7 +461,7 @@ func (m *Machine) ArbiterReachable(now clock.Instant) bool {
 
 // FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
 func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
-	return m.r.root.Epoch, m.known && m.r.version > 0 && m.r.root.Mode == Fallback
+	return m.r.root.Epoch, m.rootErr == nil && m.r.version > 0 && m.r.root.Mode == Fallback
 }
 
 // Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would

@@ -47,6 +47,9 @@ type Root struct {
 	Members    []Member     `json:"members"`          // for peer discovery
 	History    []Transition `json:"history"`          // recent transitions, oldest first
 
+	// Revision is the register version of the last change that the backup must include.
+	Revision arbiter.Version `json:"revision,omitempty"`
+
 	// ProofKey is secret, so only Encode writes it.
 	ProofKey proof.Key `json:"-"`
 }
@@ -121,6 +124,7 @@ const (
 	Bump      Reason = "bump"      // half of the epoch's tokens were used
 	Raised    Reason = "raised"    // an operator raised the epoch
 	Adopted   Reason = "adopted"   // an arbiter was added to a running cluster
+	Recovery  Reason = "recovery"  // an operator rebuilt the registers
 )
 
 // Ceiling returns the TTL ceiling.

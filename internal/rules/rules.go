@@ -169,6 +169,14 @@ const (
 	Sealing
 	// ExportCurrent: failback imports only shards written since Raft last served (F2, S12).
 	ExportCurrent
+	// RootBackup: no node bootstraps while a backup of R exists (section 7a, S84).
+	RootBackup
+	// ShardsCreated: shards are created in advance, so that a missing one counts as lost (S85).
+	ShardsCreated
+	// RecoverySeals: a recovery seals every shard before it writes R (section 7a, S86).
+	RecoverySeals
+	// RecoveryTakeover: after a recovery, only a takeover starts serving (section 7a, S87).
+	RecoveryTakeover
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandoverReclaims
 	// Survey: a survey of the voters' logs ends the grace period early (section 5a, V12).

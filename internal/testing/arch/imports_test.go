@@ -27,7 +27,7 @@ func (p patterns) match(path string) bool {
 const (
 	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/rules internal/version"
 	apiTypes  = " tokens leases leases/clock internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
-	engines   = " internal/authority internal/fallback internal/survey internal/checkpointsync internal/topicsync "
+	engines   = " internal/authority internal/fallback internal/registers internal/survey internal/checkpointsync internal/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
 	drills    = " internal/drill/... internal/history internal/faulty "
 )
@@ -41,6 +41,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/proof"},
 	{"arbiter/... vclock/... internal/holder internal/gossip internal/locktable", apiTypes},
+	{"internal/registers", apiTypes + "leases/table internal/authority internal/proof"},
 	{"fsm" + engines, apiTypes + "internal/proof leases/table"},
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/..."},

@@ -1,6 +1,7 @@
 package fakedynamo
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -100,7 +101,7 @@ func (t *Table) putItem(in input) (any, *apiError) {
 	if in.Item.key() == "" {
 		return nil, invalid("the item has no %s string attribute", Key)
 	}
-	cond, err := in.condition()
+	cond, err := in.condition(in.ConditionExpression)
 	if err != nil {
 		return nil, err
 	}
@@ -115,9 +116,13 @@ func (t *Table) putItem(in input) (any, *apiError) {
 	return nil, failed
 }
 
-// condition parses the write condition. It supports attribute_not_exists of the key, and equality.
-func (in *input) condition() (cond func(Item) bool, err *apiError) {
-	expression := in.ConditionExpression
+// condition parses the write condition. It supports attribute_not_exists of the key, = and AND.
+func (in *input) condition(expression string) (cond func(Item) bool, err *apiError) {
+	if left, right, ok := strings.Cut(expression, " AND "); ok {
+		a, errA := in.condition(left)
+		b, errB := in.condition(right)
+		return func(old Item) bool { return a(old) && b(old) }, cmp.Or(errA, errB)
+	}
 	for placeholder, name := range in.ExpressionAttributeNames {
 		switch expression {
 		case "attribute_not_exists(" + placeholder + ")":

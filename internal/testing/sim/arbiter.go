@@ -21,6 +21,10 @@ type store struct {
 	delayWrite     func(n *node, key int, w arbiter.Write, effect func()) bool
 	delayRead      func(n *node, key int, deliver func()) bool
 	rootHiddenFrom int
+
+	// If set, these replace direct access to the registers.
+	readThrough  func(n *node, key int) (arbiter.Register, error)
+	writeThrough func(*write) error
 }
 
 const rootKey = 0
@@ -46,12 +50,15 @@ func (a *store) load(n *node, key int, done func(arbiter.Register, error)) {
 		return
 	}
 	s.after(n.latency(), nil, driver, func() {
-		reg := a.regs[key]
+		reg, err := a.regs[key], error(nil)
+		if a.readThrough != nil {
+			reg, err = a.readThrough(n, key)
+		}
 		if s.now < n.responsesCut || n.chance(s.p.LoseResponse) {
 			respond(n.timeout(), arbiter.Register{}, errUnreachable)
 			return
 		}
-		deliver := func() { respond(n.latency(), reg, nil) }
+		deliver := func() { respond(n.latency(), reg, err) }
 		if a.delayRead == nil || !a.delayRead(n, key, deliver) {
 			deliver()
 		}
@@ -132,7 +139,9 @@ func (a *store) effect(c *write) {
 	s := a.s
 	reg := &a.regs[c.key]
 	var err error
-	if reg.Version == c.from {
+	if a.writeThrough != nil {
+		err = a.writeThrough(c)
+	} else if reg.Version == c.from {
 		old := *reg
 		*reg = arbiter.Register{Version: c.from + 1, Nonce: c.w.Nonce, Data: c.w.Data}
 		suffix := ""

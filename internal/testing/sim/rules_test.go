@@ -111,6 +111,12 @@ var ruleCases = []ruleCase{
 	{"InstallCloses", "S73", rules.InstallCloses, "I5", fourVoters(installCloses), nil},
 	{"InstallComplete", "S74", rules.InstallComplete, "I2", fourVoters(surveyQuorum), nil},
 
+	// Lost registers.
+	{"RootBackup", "S84", rules.RootBackup, "I3", scripted(rootBackup), nil},
+	{"ShardsCreated", "S85", rules.ShardsCreated, "I2", scripted(shardsCreated), nil},
+	{"RecoverySeals", "S86", rules.RecoverySeals, "I2", scripted(recoverySeals), nil},
+	{"RecoveryTakeover", "S87", rules.RecoveryTakeover, "I2", schedule{script: recoveryTakeover, spare: true}, nil},
+
 	// Client rules.
 	{"FirstSend", "S40", rules.FirstSend, "I2", random("slow", 58), nil},
 	{"AttemptMatches", "S21", rules.AttemptMatches, "I2", scripted(attemptMatches), nil},

@@ -1,0 +1,122 @@
+package admincmd
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/registers"
+	"github.com/coordd/coordd/leases"
+)
+
+type recoverOptions struct {
+	store                   cli.ArbiterFlags
+	known                   authority.Root
+	cluster                 string
+	maxTTL, lease, minGrace time.Duration
+	check, yes              bool
+	out                     cli.Output
+}
+
+func newArbiterRecover() *cobra.Command {
+	var o recoverOptions
+	cmd := &cobra.Command{
+		Use:   "recover",
+		Short: "Rebuild deleted, damaged or restored registers",
+		Long: `Rewrites a cluster's registers with a higher epoch. Members may be running or
+stopped. One of them then takes over, and grants resume after --max-ttl.
+
+If the table has no record of the cluster, stop all members and describe it with
+--last-epoch and the flags marked "no record".`,
+		Example: `  coordd arbiter recover --table coordd --region eu-central-1 --check
+  coordd arbiter recover --max-ttl 30s
+  coordd arbiter recover --last-epoch 7 --members n1,n2,n3,n4 --yes -o json`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return o.run(cmd) },
+	}
+	fs, shards := cmd.Flags(), &o.known.Params.Shards
+	o.store.RegisterBare(fs)
+	o.store.RegisterBareName(fs)
+	fs.DurationVar(&o.maxTTL, "max-ttl", leases.MaxTTL, "longest TTL that any current holder may have")
+	fs.Uint32Var(&o.known.Epoch, "last-epoch", 0, "highest epoch used so far, if the table may not show it")
+	fs.StringSliceVar(&o.known.Candidates, "members", nil, "no record: the members' `names`")
+	fs.StringVar(&o.cluster, "cluster-id", "", "no record: the cluster's `ID` (default: a new one)")
+	fs.DurationVar(&o.lease, "authority-lease", authority.DefaultLease, "no record: as for serve")
+	fs.DurationVar(&o.minGrace, "min-grace-period", authority.DefaultCeiling, "no record: as for serve")
+	fs.Uint32Var(&shards.Count, "shards", leases.DefaultShards, "no record: as for serve")
+	fs.Uint32Var(&shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "no record: as for serve")
+	fs.BoolVar(&o.check, "check", false, "show the plan without changing anything")
+	fs.BoolVarP(&o.yes, "yes", "y", false, "skip the confirmation")
+	o.out.Register(cmd)
+	return cmd
+}
+
+// validate checks the flags and completes o.known.
+func (o *recoverOptions) validate() error {
+	switch {
+	case o.out.JSON() && !o.yes && !o.check:
+		return cli.Usagef("-o json requires --check or --yes")
+	case o.maxTTL < leases.MinTTL || o.maxTTL > leases.MaxTTL:
+		return cli.Usagef("invalid --max-ttl %v: want %v to %v", o.maxTTL, leases.MinTTL, leases.MaxTTL)
+	case o.cluster != "" && o.known.Cluster.UnmarshalText([]byte(o.cluster)) != nil:
+		return cli.Usagef("invalid --cluster-id %q: want 32 hexadecimal digits", o.cluster)
+	}
+	p := &o.known.Params
+	p.LeaseMs, p.MinGraceMs, p.MaxClockDrift, p.Hash = o.lease.Milliseconds(), o.minGrace.Milliseconds(), leases.MaxClockDrift, leases.ShardHash
+	o.known.CeilingMs = o.maxTTL.Milliseconds()
+	return validateLease(o.lease)
+}
+
+func (o *recoverOptions) run(cmd *cobra.Command) error {
+	if err := o.validate(); err != nil {
+		return err
+	}
+	table, err := o.store.DynamoDB(cmd.Context(), nil)
+	if err != nil {
+		return err
+	}
+	defer table.Close()
+	r := registers.Recovery{Store: table, Name: o.store.Name, Known: o.known}
+	root, err := r.Plan(cmd.Context(), time.Now())
+	switch {
+	case errors.Is(err, registers.ErrNoRecord):
+		return cli.Usagef("%w: check --table and --name, or pass --last-epoch and --members", err)
+	case errors.Is(err, authority.ErrForeign), errors.Is(err, leases.ErrUnreadable):
+		return cli.Exit(cli.ExitBadData, err)
+	case err != nil:
+		return err
+	}
+	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds()}); err != nil || o.check {
+		return err
+	}
+	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "This interrupts service. Type the cluster's name ("+r.Name+") to continue: ", r.Name) {
+		return cli.Usagef("canceled: the name did not match")
+	}
+	fmt.Fprintf(cmd.ErrOrStderr(), "Rewriting %d shards and the root register.\n", root.Params.Shards.Count)
+	if err := r.Apply(cmd.Context()); err != nil {
+		return cli.Exit(cli.ExitUnavailable, fmt.Errorf("%w; run this command again", err))
+	}
+	fmt.Fprintln(cmd.ErrOrStderr(), "Done. Start any stopped members, and follow the takeover with coordd status.")
+	return nil
+}
+
+type recoveryView struct {
+	Cluster    leases.ID `json:"cluster"`
+	NewEpoch   uint32    `json:"new_epoch"`
+	Candidates []string  `json:"takeover_candidates"`
+	GraceMS    int64     `json:"grace_period_ms"`
+}
+
+func (v recoveryView) WriteText(w io.Writer) {
+	cli.WriteFields(w,
+		"cluster", v.Cluster.String(),
+		"new epoch", fmt.Sprint(v.NewEpoch),
+		"takeover candidates", strings.Join(v.Candidates, ", "),
+		"grace period", fmt.Sprint(time.Duration(v.GraceMS)*time.Millisecond))
+}
