@@ -80,8 +80,8 @@ ca: /etc/coordd/ca.pem
 #authority-lease: 5s
 
 # Number and maximum size of the shards that store leases in fallback mode.
-#shards: 256
-#shard-bytes: 65536
+#shards: 64
+#shard-bytes: 262144
 
 # Minimum pause in new grants after a takeover. Longer lease TTLs extend it.
 #min-grace-period: 30s

@@ -9,9 +9,9 @@ type Shards struct {
 
 // Limits and defaults for Shards.
 const (
-	DefaultShards     = 256
+	DefaultShards     = 64
 	MaxShards         = 4096
-	DefaultShardBytes = 64 << 10
+	DefaultShardBytes = 256 << 10
 	MinShardBytes     = 1 << 10
 	MaxShardBytes     = 256 << 10
 )

@@ -64,6 +64,9 @@ func (n *Node) handover(ctx context.Context, before authority.Root, to string) (
 		if before.Mode == authority.Fallback {
 			return a.pin(ctx)
 		}
+		if err := a.checkCapacity(ctx, before); err != nil {
+			return AuthorityChange{}, err
+		}
 		result := make(chan error, 1)
 		a.update(func(m *authority.Machine, now clock.Instant) { m.Handover(now, func(err error) { result <- err }) })
 		err := a.waitUntil(ctx, func(*authority.Machine, clock.Instant) bool { return len(result) > 0 })

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/proof"
 	"github.com/coordd/coordd/internal/registers"
@@ -30,6 +31,8 @@ type authorityDriver struct {
 	probed      atomic.Int64  // time of the last successful probe before adoption
 	unreachable atomic.Bool   // the last read of the root register failed
 	active      atomic.Bool   // see Node.usesArbiter
+
+	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
 	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
 	// mutex. Only the state machine and group.voters may be called while it is held.

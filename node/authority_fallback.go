@@ -40,6 +40,8 @@ func (n *Node) serveEpoch(epoch uint32) {
 	defer shards.Close()
 	end := n.startLessor(ctx, le)
 	defer func() { cancel(nil); end() }()
+	a.shards.Store(shards)
+	defer a.shards.Store(nil)
 	n.log.Warn("serving leases in fallback mode", "epoch", epoch, "grace", !settings.GraceDone)
 	for ctx.Err() == nil {
 		a.mu.Lock()

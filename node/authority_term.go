@@ -1,9 +1,11 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -105,7 +107,8 @@ func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	n := a.node
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: n.clock, By: n.cfg.Name, Timeout: a.timeout(), Rules: n.cfg.hooks.Rules, Log: n.log,
-		Key: func(shard uint32) string { return authority.ShardKey(n.cfg.ArbiterName, root.Cluster, shard) },
+		Peers: fallbackPeers{n},
+		Key:   func(shard uint32) string { return authority.ShardKey(n.cfg.ArbiterName, root.Cluster, shard) },
 	}
 }
 
@@ -119,10 +122,19 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 	if err != nil {
 		return err
 	}
-	for part := range slices.Chunk(exported, table.MaxPart) {
-		if err := r.apply(table.Op{Kind: table.KindImportPart, Epoch: action.Epoch, Leases: part}, table.Staged); err != nil {
-			return err
-		}
+	// Holders cannot renew meanwhile, so the parts must not take a round trip each. The proposer
+	// limits the size of an entry.
+	parts := slices.Collect(slices.Chunk(exported, table.MaxPart))
+	errs := make([]error, len(parts))
+	var staging sync.WaitGroup
+	for i, part := range parts {
+		staging.Go(func() {
+			errs[i] = r.apply(table.Op{Kind: table.KindImportPart, Epoch: action.Epoch, Leases: part}, table.Staged)
+		})
+	}
+	staging.Wait()
+	if err := cmp.Or(errs...); err != nil {
+		return err
 	}
 	if err := r.apply(table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))}, table.Imported); err != nil {
 		return err

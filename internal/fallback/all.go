@@ -14,7 +14,7 @@ import (
 )
 
 // maxConcurrentShards limits how many shards are processed at once.
-const maxConcurrentShards = 16
+const maxConcurrentShards = 32
 
 // SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
 // name. It is idempotent and retries until ctx is done. If progress is not nil, it is called after

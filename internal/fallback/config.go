@@ -22,6 +22,7 @@ type Config struct {
 	Timeout time.Duration // per store request; 0 means 3s
 	Rules   rules.Set
 	Log     *slog.Logger // nil disables logging
+	Peers   Peers        // nil disables the forwarding of renewals
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/leases/clock"
@@ -13,6 +14,9 @@ import (
 type shardDriver struct {
 	r     *Replicator
 	index uint32
+
+	preferred     atomic.Pointer[peer] // nil for this node
+	renewalQueued chan struct{}        // capacity 1; see acquire
 
 	mu               sync.Mutex // guards the fields below
 	shard            *Shard
@@ -26,7 +30,7 @@ type shardDriver struct {
 }
 
 func newShardDriver(r *Replicator, index uint32) *shardDriver {
-	return &shardDriver{r: r, index: index, shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
+	return &shardDriver{r: r, index: index, renewalQueued: make(chan struct{}, 1), shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
 }
 
 // update calls do with mu held and then advances the shard. It returns false if d is closed.
@@ -67,10 +71,15 @@ func (d *shardDriver) advance() {
 
 // run performs actions and delivers responses until none are left.
 func (d *shardDriver) run(act Action) {
+	var held slot
+	defer held.release()
 	for {
 		var events []Event
-		if act != nil {
+		if act != nil && d.acquire(&held) {
 			events = d.perform(act)
+			if held.actions++; held.actions == actionsPerSlot {
+				held.release()
+			}
 		}
 		d.mu.Lock()
 		next, at := d.shard.Next(d.r.cfg.Clock.Now())
@@ -107,10 +116,14 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 		err = cfg.swap(d.r.ctx, d.index, act)
 		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
+	d.r.load.record(act, began, cfg.Clock.Now(), len(d.r.renewalSlots)+len(d.r.otherSlots), err)
 	d.r.logReachability(err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	events = report(cfg.Clock.Now())
+	if d.r.load.overloaded(cfg.Clock.Now()) {
+		d.shard.shed()
+	}
 	if epoch := d.shard.Superseded(); epoch != 0 {
 		d.r.notifySuperseded(epoch)
 	}

@@ -25,6 +25,9 @@ type Replicator struct {
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
 	superseded chan uint32
+	load       loadMonitor
+
+	renewalSlots, otherSlots chan struct{} // semaphores for store requests
 
 	mu          sync.Mutex // guards the fields below; acquired after shardDriver.mu
 	newest      uint32     // highest epoch sent on superseded
@@ -36,8 +39,12 @@ type Replicator struct {
 func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
+	r.renewalSlots, r.otherSlots = make(chan struct{}, renewalSlots), make(chan struct{}, otherSlots)
 	for k := range r.cfg.Shards.Count {
 		r.drivers = append(r.drivers, newShardDriver(r, k))
+	}
+	if cfg.Peers != nil {
+		r.running.Go(r.trackPeers)
 	}
 	return r
 }
@@ -48,8 +55,21 @@ func (r *Replicator) Close() {
 	for _, d := range r.drivers {
 		d.close()
 	}
+	r.mu.Lock() // excludes spawn
 	r.cancel()
+	r.mu.Unlock()
 	r.running.Wait()
+}
+
+// spawn runs f in a goroutine that Close waits for. It returns false after Close.
+func (r *Replicator) spawn(f func()) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ctx.Err() != nil {
+		return false
+	}
+	r.running.Go(f)
+	return true
 }
 
 // Serve calls Shard.Serve on every shard. The zero EpochConfig stops serving.
@@ -63,16 +83,27 @@ func (r *Replicator) Serve(cfg EpochConfig) {
 // reread the root register. Only the highest epoch is buffered.
 func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 
-// Propose queues op without blocking. After Close it returns an error matching
-// leases.ErrUnavailable and does not call done.
-func (r *Replicator) Propose(op table.Op, done Callback) error {
+// Propose queues op without blocking. If it returns an error, it does not call done. The error is
+// ErrOverloaded for an acquire, or matches leases.ErrUnavailable after Close.
+func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 	d := r.driverFor(op.Name)
 	if !d.update(func() {
+		if op.Kind == table.KindAcquire && (d.shard.Queued() >= maxGrantQueue || r.load.overloaded(r.cfg.Clock.Now())) {
+			err = ErrOverloaded
+			return
+		}
 		d.shard.Propose(op, func(res table.Result, err error) { d.deliver(func() { done(res, err) }) })
 	}) {
 		return errClosed
 	}
-	return nil
+	if extends(op) {
+		r.load.recordRenewal(r.cfg.Clock.Now())
+		select {
+		case d.renewalQueued <- struct{}{}:
+		default:
+		}
+	}
+	return err
 }
 
 var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}

@@ -72,6 +72,10 @@ type Shard struct {
 	retryAt    clock.Instant // no action starts before this time
 	conflicts  int           // consecutive
 	failures   int           // consecutive
+
+	wroteAt        clock.Instant // end of this node's last successful write
+	roundTrip      time.Duration // duration of that write
+	contendedUntil clock.Instant // see contentionWindow
 }
 
 // request is a queued or in-flight op.

@@ -34,6 +34,12 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 		if at := s.batchDeadline(now); now.Before(at) && len(s.queue) < maxBatch {
 			return nil, at
 		}
+		switch at := s.nextWrite(now); {
+		case now.Before(at) && len(s.reads) == 0:
+			return nil, at
+		case now.Before(at), s.readFirst(now):
+			return s.load(), never
+		}
 		if a := s.batch(now); a != nil {
 			return a, never
 		}
@@ -139,6 +145,7 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
+	s.wroteAt, s.roundTrip = now, now.Sub(began)
 	if f.epoch == s.cfg.Epoch { // otherwise the cache was cleared
 		s.version, s.found, s.decodeErr = s.newest, f.table.Shard(), nil
 		s.confirmed, s.confirmedAt, s.lastRead = f.number, began, now
@@ -158,6 +165,9 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 		return nil
 	}
 	s.confirmed, s.confirmedAt, s.lastRead = number, began, now
+	if s.usable && reg.Version != s.version {
+		s.contendedUntil = now.Add(contentionWindow)
+	}
 	if !s.usable || reg.Version != s.version {
 		s.usable, s.lost, s.version = true, false, reg.Version
 		s.found, s.decodeErr = table.DecodeShard(reg.Data)
@@ -183,6 +193,7 @@ func (s *Shard) retry(now clock.Instant, f *pendingAction) {
 		s.retryAt = now.Add(jitter(s.nonce(), conflictBackoff(s.conflicts-1)))
 	}
 	s.requeue(f, f.requests)
+	s.batching = s.batching || s.busy() // skip the batch delay, to retry while the winner pauses
 }
 
 func (s *Shard) requeue(f *pendingAction, requests []*request) {

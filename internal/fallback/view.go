@@ -9,8 +9,9 @@ import (
 
 // observation records when this node first saw a lease's current stamp.
 type observation struct {
-	lease *leases.Lease
-	first clock.Instant // end of the first action that returned the stamp
+	lease   *leases.Lease
+	first   clock.Instant // end of the first action that returned the stamp
+	renewed bool          // this node has seen the lease with an earlier stamp
 }
 
 // setView replaces the cached view and returns events for the leases in the old one. t is the table
@@ -18,9 +19,11 @@ type observation struct {
 func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
 	known := make(map[string]observation, len(view.Leases))
 	for _, l := range view.Leases {
-		seen := observation{l, now}
+		seen := observation{lease: l, first: now}
 		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
-			seen.first = was.first
+			seen.first, seen.renewed = was.first, was.renewed
+		} else if ok {
+			seen.renewed = was.lease.Token == l.Token
 		} else if l.Stamp == installedStamp && s.started {
 			seen.first = s.servedFrom // its last renewal preceded the epoch
 		}

@@ -43,6 +43,9 @@ func appendShard(b []byte, s Shard) []byte {
 	return append(b, "]}"...)
 }
 
+// EncodedSize returns the number of bytes that l takes in a shard register.
+func EncodedSize(l *leases.Lease) int { return len(appendLeaseJSON(nil, l)) + len(",") }
+
 func appendLeaseJSON(b []byte, l *leases.Lease) []byte {
 	b = append(b, `{"name":`...)
 	b = appendText(b, l.Name)

@@ -28,7 +28,7 @@ var writeFixtures = flag.Bool("write-fixtures", false, "write the fixtures that 
 // sampleTable returns a table that uses every field.
 func sampleTable() *Table {
 	table := New(rules.Set{})
-	apply(table, with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes} }))
+	apply(table, with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: 256, Bytes: 64 << 10} }))
 	for _, op := range sampleOps()[4:8] {
 		op.Epoch = 1
 		apply(table, op)

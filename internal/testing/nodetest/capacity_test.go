@@ -36,12 +36,13 @@ func (u usage) String() string {
 // times out still uses its turn.
 type loadTest struct {
 	*Cluster
-	holders []*Client
+	holders  []*Client
+	holds    []*Hold
+	throttle atomic.Bool // reject requests instead of building a long queue
 
-	mu    sync.Mutex // guards the fields below
-	free  time.Time  // when the queue becomes empty
-	used  usage
-	holds []*Hold
+	mu   sync.Mutex // guards the fields below
+	free time.Time  // when the queue becomes empty
+	used usage
 }
 
 const unlimited = 1_000_000 // requests per second
@@ -56,8 +57,12 @@ func runLoadTest(t *testing.T, seed uint64, shards uint32, rate int, run func(*l
 		l := &loadTest{Cluster: c}
 		for i := range c.Size() {
 			c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
+				wait, ok := l.enqueue(call, rate)
+				if !ok {
+					return faulty.Fault{Kind: faulty.Throttled, Before: faulty.Delay(c.True, 2*oneWay)}
+				}
 				return faulty.Fault{After: faulty.Delay(c.True, oneWay), Before: func(ctx context.Context) {
-					pause(ctx, oneWay+l.enqueue(call, rate))
+					pause(ctx, oneWay+wait)
 					l.count(call)
 				}}
 			})
@@ -78,15 +83,18 @@ func runLoadTest(t *testing.T, seed uint64, shards uint32, rate int, run func(*l
 	}
 }
 
-func (l *loadTest) enqueue(call faulty.Call, rate int) time.Duration {
+func (l *loadTest) enqueue(call faulty.Call, rate int) (time.Duration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	wait := max(time.Until(l.free), 0) + time.Second/time.Duration(rate)
+	if l.throttle.Load() && wait > 100*time.Millisecond {
+		return 0, false
+	}
 	l.free = time.Now().Add(wait)
 	if call.Key == authority.RootKey("coordd") {
 		l.used.rootWait = max(l.used.rootWait, wait)
 	}
-	return wait
+	return wait, true
 }
 
 func (l *loadTest) count(call faulty.Call) {
@@ -124,6 +132,15 @@ func (l *loadTest) measure(d time.Duration) (usage, time.Duration) {
 	u = usage{u.reads / s, u.writes / s, u.rejected / s, u.readUnits / s, u.writeUnits / s, u.rootWait}
 	l.t.Logf("%v, least validity %v", u, least.Round(10*time.Millisecond))
 	return u, least
+}
+
+// checkHeadroom measures for one default TTL, in which no job may come close to SIGTERM.
+func (l *loadTest) checkHeadroom() usage {
+	u, least := l.measure(leases.DefaultTTL)
+	if want := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL) + timing.Headroom; least < want {
+		l.Violationf("a lease had only %v left, want %v", least, want)
+	}
+	return u
 }
 
 // hold acquires n leases at random times within one renewal interval. The clients take turns in
@@ -191,7 +208,7 @@ func TestHandoverThroughQueuedArbiterLosesNoLease(t *testing.T) {
 	const ttl = 30 * time.Second
 	for seed := range tier.Seeds(t, 1, 20) {
 		runLoadTest(t, seed, leases.DefaultShards, 350, func(l *loadTest) {
-			l.hold(tier.Size(200, 1000), []int{4, 20, 100, 1000}[seed%4], ttl, 0, 1, 2, 3)
+			l.hold(tier.Size(200, 1000), []int{4, 1, 2, 10, 20, 40, 60, 100, 250, 1000}[seed%10], ttl, 0, 1, 2, 3)
 			if err := l.failover(); err != nil {
 				l.t.Fatal(err)
 			}
@@ -225,7 +242,7 @@ func TestSteadyFallbackLimitsWrites(t *testing.T) {
 		ttl            time.Duration
 		partition      bool
 	}{
-		{"separate clients", tier.Fast, 1000 / scale, 0, leases.DefaultTTL, false},
+		{"separate clients", tier.Fast, tier.Size(40, 1000), 0, leases.DefaultTTL, false},
 		{"separate clients with TTL 30s", tier.Soak, 1000, 0, 30 * time.Second, false},
 		{"few clients", tier.Soak, 4, 0, leases.DefaultTTL, false},
 		{"few clients with TTL 30s", tier.Soak, 4, 0, 30 * time.Second, false},
@@ -264,35 +281,49 @@ func TestTakeoverAndFailbackLoseNoLease(t *testing.T) {
 		lost, other := l.LeaderSite()
 		l.hold(tier.Size(200, 10_000), tier.Size(4, 200), leases.DefaultTTL, l.NodesAt(other)...)
 		l.KillSite(lost)
-		_, least := l.measure(leases.DefaultTTL)
-		if want := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL) + timing.Headroom; least < want {
-			l.Violationf("a lease had only %v left, want %v", least, want)
-		}
+		l.checkHeadroom()
 		l.WaitMode(authority.Fallback)
 		l.measure(timing.RenewInterval(leases.DefaultTTL))
 		for _, i := range l.NodesAt(lost) {
 			l.Start(i)
 		}
 		l.WaitMode(authority.Raft)
-		l.measure(leases.DefaultTTL)
+		l.checkHeadroom()
 	})
 }
 
 func TestOverloadRejectsGrantsAndKeepsLeases(t *testing.T) {
 	skipUnderRace(t)
 	t.Parallel()
+	t.Run("queued", func(t *testing.T) { testOverload(t, false) })
+	t.Run("throttled", func(t *testing.T) {
+		tier.Require(t, tier.Soak)
+		testOverload(t, true)
+	})
+}
+
+func testOverload(t *testing.T, throttle bool) {
 	runLoadTest(t, 0, leases.DefaultShards, tier.Size(150, 350), func(l *loadTest) {
 		l.handOver("fallback")
 		time.Sleep(time.Second) // until every node serves
 		l.hold(tier.Size(200, 1000), tier.Size(8, 100), leases.DefaultTTL, 0, 1, 2, 3)
-		stop := l.churn(tier.Size(100, 1000))
-		u, _ := l.measure(leases.DefaultTTL + 5*time.Second)
+		l.throttle.Store(throttle)
+		stop := l.churn(tier.Size(60, 500))
+		u := l.checkHeadroom()
+		var waiter sync.WaitGroup
+		defer waiter.Wait()
+		waiter.Go(func() {
+			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+			defer cancel()
+			if _, err := l.holders[0].Acquire(ctx, "waiter"); err != nil {
+				l.Violationf("a waiting acquire did not outlast the overload: %w", err)
+			}
+		})
 		if granted, refused := stop(); granted == 0 || refused == 0 {
 			l.Violationf("%d acquires were granted and %d refused, want some of each", granted, refused)
 		}
 		if u.rootWait >= authority.CallTimeout(authority.DefaultLease) {
 			l.Violationf("a request for the root register waited %v", u.rootWait)
 		}
-		l.waitGrantable("after-overload")
 	})
 }

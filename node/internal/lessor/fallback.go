@@ -134,57 +134,70 @@ func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, lim
 func (r *fallbackReplicator) setHasWaiters(name string, ok bool) { r.replicator.TrackWaiter(name, ok) }
 
 func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
-	ops := make([]table.Op, len(held))
-	for i, h := range held {
-		ops[i] = table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token}
-	}
-	return r.proposeAll(ctx, ops), nil
+	done, wait := r.collect(held)
+	r.replicator.Renew(session, held, done)
+	return wait(ctx), nil
 }
 
 func (r *fallbackReplicator) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	ops := make([]table.Op, len(held))
+	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
-		ops[i] = table.Op{
+		refs[i] = c.Ref
+	}
+	done, wait := r.collect(refs)
+	for i, c := range held {
+		op := table.Op{
 			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: session, Token: c.Token,
 			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt,
 		}
+		if err := r.replicator.Propose(op, func(result table.Result, err error) { done(i, result, err) }); err != nil {
+			done(i, table.Result{}, err)
+		}
 	}
-	return r.proposeAll(ctx, ops), nil
+	return wait(ctx), nil
 }
 
-// proposeAll runs renew or reclaim ops concurrently and returns one result per op. Ops still
-// pending when ctx ends have an unknown outcome.
-func (r *fallbackReplicator) proposeAll(ctx context.Context, ops []table.Op) []error {
+// partialResponseDelay is how long successful renewals wait for the rest of their request. One slow
+// shard must not make the client time out, because it would have to repeat them all.
+const partialResponseDelay = 1500 * time.Millisecond
+
+// collect gathers the results of renewing or reclaiming the held leases. Call done once per index.
+// wait returns one error per lease. Those still pending when ctx ends have an unknown outcome.
+func (r *fallbackReplicator) collect(held []leases.Ref) (done func(int, table.Result, error), wait func(context.Context) []error) {
 	type indexedError struct {
 		i   int
 		err error
 	}
-	results := make(chan indexedError, len(ops))
-	for i, op := range ops {
-		h := leases.Ref{Name: op.Name, Token: op.Token}
-		err := r.replicator.Propose(op, func(result table.Result, err error) {
-			r.countStale(err)
-			results <- indexedError{i, renewalError(h, result, err)}
-		})
-		if err != nil {
-			results <- indexedError{i, err}
-		}
+	began := r.config.Clock.Now()
+	results := make(chan indexedError, len(held))
+	done = func(i int, result table.Result, err error) {
+		r.countStale(err)
+		results <- indexedError{i, renewalError(held[i], result, err)}
 	}
-	errs, completed := make([]error, len(ops)), make([]bool, len(ops))
-	for range ops {
-		select {
-		case a := <-results:
-			errs[a.i], completed[a.i] = a.err, true
-		case <-ctx.Done():
-			for i := range errs {
-				if !completed[i] {
-					errs[i] = await.Unknown(ctx)
+	return done, func(ctx context.Context) []error {
+		ctx, cancel := context.WithCancelCause(ctx)
+		defer cancel(nil)
+		var partial *time.Timer
+		errs, completed := make([]error, len(held)), make([]bool, len(held))
+		for range held {
+			select {
+			case a := <-results:
+				errs[a.i], completed[a.i] = a.err, true
+				if a.err == nil && partial == nil {
+					partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() { cancel(context.DeadlineExceeded) })
+					defer partial.Stop()
 				}
+			case <-ctx.Done():
+				for i := range errs {
+					if !completed[i] {
+						errs[i] = await.Unknown(ctx)
+					}
+				}
+				return errs
 			}
-			return errs
 		}
+		return errs
 	}
-	return errs
 }
 
 // renewalError converts the result of a renew or reclaim op to an error.

@@ -25,7 +25,8 @@ import (
 type fallbackCluster struct {
 	t           *testing.T
 	memory      *arbiter.Memory
-	down        atomic.Bool // the arbiter is unreachable
+	down        atomic.Bool  // the arbiter is unreachable
+	hangs       atomic.Value // key whose writes time out
 	calls       atomic.Int64
 	config      fallback.Config
 	nodes       []*Lessor
@@ -47,6 +48,9 @@ func (f *fallbackCluster) CompareAndSwap(ctx context.Context, key string, from a
 	f.calls.Add(1)
 	if f.down.Load() {
 		return arbiter.Unreachable(key, errors.New("it is down"))
+	}
+	if f.hangs.Load() == key {
+		<-ctx.Done()
 	}
 	return f.memory.CompareAndSwap(ctx, key, from, w)
 }
@@ -119,6 +123,25 @@ func requestWithTTL(ttl, wait time.Duration) leases.AcquireRequest {
 	c := newRequest(wait)
 	c.TTL = ttl
 	return c
+}
+
+func TestSlowShardDoesNotFailOtherRenewals(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 1, true)
+		s := openSession(t, f.nodes[0])
+		var held []leases.Ref
+		for _, name := range []string{"a", "b"} {
+			c := newRequest(0)
+			c.Name = name
+			held = append(held, mustAcquire(t, s, c))
+		}
+		f.hangs.Store(f.config.Key(f.config.Shards.Of("b")))
+		began := time.Now()
+		results, err := s.Renew(t.Context(), held)
+		if took := time.Since(began); err != nil || results[0] != nil || !errors.Is(results[1], leases.ErrUnknownOutcome) || took > partialResponseDelay {
+			t.Errorf("got %v, %v after %v", results, err, took)
+		}
+	})
 }
 
 func TestReleaseWakesWaiterOnAnotherNode(t *testing.T) {

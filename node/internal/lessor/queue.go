@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -29,6 +30,7 @@ type pendingAcquire struct {
 	request
 	seq      uint64        // arrival order within this lessor
 	waited   bool          // it has been queued
+	shed     bool          // its last proposal was rejected because of overload
 	since    clock.Instant // when it was first queued
 	until    clock.Instant // when its wait ends, unless Wait is leases.Forever
 	position int           // the queue position last sent to the session
@@ -299,6 +301,9 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 		err := le.confirmedHeldError(c.session.ctx, c.Name)
 		le.mu.Lock()
 		defer le.mu.Unlock()
+		if c.shed && le.find(c.Name) == nil {
+			err = fallback.ErrOverloaded
+		}
 		c.reply(leases.Grant{}, err)
 	})
 }
@@ -425,6 +430,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
 	taken := err == nil && r.Outcome == table.Rejected // another grant came first
+	c.shed = errors.Is(err, fallback.ErrOverloaded)
 	transient := le.isTransient(c, err)
 	switch {
 	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
@@ -451,6 +457,8 @@ func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
 	case le.ctx.Err() != nil:
 		return false
 	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
+		return true
+	case c.shed:
 		return true
 	}
 	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))

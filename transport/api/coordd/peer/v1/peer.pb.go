@@ -539,6 +539,102 @@ func (x *PromiseResponse) GetReachesArbiter() bool {
 	return false
 }
 
+type ForwardRenewalsRequest struct {
+	state         protoimpl.MessageState            `protogen:"open.v1"`
+	Session       []byte                            `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // the holder's session ID; 16 bytes
+	Leases        []*ForwardRenewalsRequest_Renewal `protobuf:"bytes,2,rep,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardRenewalsRequest) Reset() {
+	*x = ForwardRenewalsRequest{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardRenewalsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardRenewalsRequest) ProtoMessage() {}
+
+func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardRenewalsRequest.ProtoReflect.Descriptor instead.
+func (*ForwardRenewalsRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ForwardRenewalsRequest) GetSession() []byte {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *ForwardRenewalsRequest) GetLeases() []*ForwardRenewalsRequest_Renewal {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+type ForwardRenewalsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Renewed       []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"` // one per lease; false is not a rejection
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardRenewalsResponse) Reset() {
+	*x = ForwardRenewalsResponse{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardRenewalsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardRenewalsResponse) ProtoMessage() {}
+
+func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardRenewalsResponse.ProtoReflect.Descriptor instead.
+func (*ForwardRenewalsResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ForwardRenewalsResponse) GetRenewed() []bool {
+	if x != nil {
+		return x.Renewed
+	}
+	return nil
+}
+
 type HandoverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
@@ -549,7 +645,7 @@ type HandoverRequest struct {
 
 func (x *HandoverRequest) Reset() {
 	*x = HandoverRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +657,7 @@ func (x *HandoverRequest) String() string {
 func (*HandoverRequest) ProtoMessage() {}
 
 func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +670,7 @@ func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
 func (*HandoverRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HandoverRequest) GetForwardedBy() string {
@@ -601,7 +697,7 @@ type HandoverResponse struct {
 
 func (x *HandoverResponse) Reset() {
 	*x = HandoverResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -613,7 +709,7 @@ func (x *HandoverResponse) String() string {
 func (*HandoverResponse) ProtoMessage() {}
 
 func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -626,7 +722,7 @@ func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
 func (*HandoverResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *HandoverResponse) GetEpoch() uint32 {
@@ -655,7 +751,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -667,7 +763,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -680,7 +776,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AdoptRequest) GetForwardedBy() string {
@@ -720,7 +816,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -732,7 +828,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -745,7 +841,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AdoptResponse) GetEpoch() uint32 {
@@ -765,7 +861,7 @@ type RaiseEpochRequest struct {
 
 func (x *RaiseEpochRequest) Reset() {
 	*x = RaiseEpochRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -777,7 +873,7 @@ func (x *RaiseEpochRequest) String() string {
 func (*RaiseEpochRequest) ProtoMessage() {}
 
 func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -790,7 +886,7 @@ func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochRequest.ProtoReflect.Descriptor instead.
 func (*RaiseEpochRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RaiseEpochRequest) GetForwardedBy() string {
@@ -818,7 +914,7 @@ type RaiseEpochResponse struct {
 
 func (x *RaiseEpochResponse) Reset() {
 	*x = RaiseEpochResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +926,7 @@ func (x *RaiseEpochResponse) String() string {
 func (*RaiseEpochResponse) ProtoMessage() {}
 
 func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +939,7 @@ func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochResponse.ProtoReflect.Descriptor instead.
 func (*RaiseEpochResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RaiseEpochResponse) GetEpoch() uint32 {
@@ -879,7 +975,7 @@ type BreakRequest struct {
 
 func (x *BreakRequest) Reset() {
 	*x = BreakRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +987,7 @@ func (x *BreakRequest) String() string {
 func (*BreakRequest) ProtoMessage() {}
 
 func (x *BreakRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +1000,7 @@ func (x *BreakRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakRequest.ProtoReflect.Descriptor instead.
 func (*BreakRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BreakRequest) GetForwardedBy() string {
@@ -945,7 +1041,7 @@ type BreakResponse struct {
 
 func (x *BreakResponse) Reset() {
 	*x = BreakResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -957,7 +1053,7 @@ func (x *BreakResponse) String() string {
 func (*BreakResponse) ProtoMessage() {}
 
 func (x *BreakResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -970,7 +1066,7 @@ func (x *BreakResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakResponse.ProtoReflect.Descriptor instead.
 func (*BreakResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BreakResponse) GetEnded() bool {
@@ -998,7 +1094,7 @@ type RemoveRequest struct {
 
 func (x *RemoveRequest) Reset() {
 	*x = RemoveRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1010,7 +1106,7 @@ func (x *RemoveRequest) String() string {
 func (*RemoveRequest) ProtoMessage() {}
 
 func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1023,7 +1119,7 @@ func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RemoveRequest) GetForwardedBy() string {
@@ -1056,7 +1152,7 @@ type RemoveResponse struct {
 
 func (x *RemoveResponse) Reset() {
 	*x = RemoveResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1068,7 +1164,7 @@ func (x *RemoveResponse) String() string {
 func (*RemoveResponse) ProtoMessage() {}
 
 func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1081,7 +1177,7 @@ func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveResponse.ProtoReflect.Descriptor instead.
 func (*RemoveResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RemoveResponse) GetServerId() string {
@@ -1101,7 +1197,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1209,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1222,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TransferLeadershipRequest) GetForwardedBy() string {
@@ -1152,7 +1248,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1164,7 +1260,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1177,7 +1273,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1204,7 +1300,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1312,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1325,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Node) GetName() string {
@@ -1300,7 +1396,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1408,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1421,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1381,7 +1477,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1393,7 +1489,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1406,7 +1502,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -1540,7 +1636,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1552,7 +1648,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1565,7 +1661,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1606,7 +1702,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1714,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1727,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1660,7 +1756,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1672,7 +1768,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1685,7 +1781,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -1727,7 +1823,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1835,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1848,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -1772,6 +1868,58 @@ func (x *ConfirmResponse) GetNonce() uint64 {
 func (x *ConfirmResponse) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
+	}
+	return 0
+}
+
+type ForwardRenewalsRequest_Renewal struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Token         uint64                 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardRenewalsRequest_Renewal) Reset() {
+	*x = ForwardRenewalsRequest_Renewal{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardRenewalsRequest_Renewal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
+
+func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardRenewalsRequest_Renewal.ProtoReflect.Descriptor instead.
+func (*ForwardRenewalsRequest_Renewal) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7, 0}
+}
+
+func (x *ForwardRenewalsRequest_Renewal) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ForwardRenewalsRequest_Renewal) GetToken() uint64 {
+	if x != nil {
+		return x.Token
 	}
 	return 0
 }
@@ -1819,7 +1967,15 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fPromiseResponse\x12\x1a\n" +
 	"\bpromised\x18\x01 \x01(\bR\bpromised\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12'\n" +
-	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"D\n" +
+	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"\xaf\x01\n" +
+	"\x16ForwardRenewalsRequest\x12\x18\n" +
+	"\asession\x18\x01 \x01(\fR\asession\x12F\n" +
+	"\x06leases\x18\x02 \x03(\v2..coordd.peer.v1.ForwardRenewalsRequest.RenewalR\x06leases\x1a3\n" +
+	"\aRenewal\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"3\n" +
+	"\x17ForwardRenewalsResponse\x12\x18\n" +
+	"\arenewed\x18\x01 \x03(\bR\arenewed\"D\n" +
 	"\x0fHandoverRequest\x12!\n" +
 	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\"C\n" +
@@ -1916,13 +2072,14 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fConfirmResponse\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\xa0\a\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\x84\b\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
 	"\aConfirm\x12\x1e.coordd.peer.v1.ConfirmRequest\x1a\x1f.coordd.peer.v1.ConfirmResponse\x12J\n" +
 	"\aPromise\x12\x1e.coordd.peer.v1.PromiseRequest\x1a\x1f.coordd.peer.v1.PromiseResponse\x12I\n" +
-	"\x06Survey\x12\x1d.coordd.peer.v1.SurveyRequest\x1a\x1e.coordd.peer.v1.SurveyResponse0\x01\x12G\n" +
+	"\x06Survey\x12\x1d.coordd.peer.v1.SurveyRequest\x1a\x1e.coordd.peer.v1.SurveyResponse0\x01\x12b\n" +
+	"\x0fForwardRenewals\x12&.coordd.peer.v1.ForwardRenewalsRequest\x1a'.coordd.peer.v1.ForwardRenewalsResponse\x12G\n" +
 	"\x06Remove\x12\x1d.coordd.peer.v1.RemoveRequest\x1a\x1e.coordd.peer.v1.RemoveResponse\x12k\n" +
 	"\x12TransferLeadership\x12).coordd.peer.v1.TransferLeadershipRequest\x1a*.coordd.peer.v1.TransferLeadershipResponse\x12D\n" +
 	"\x05Break\x12\x1c.coordd.peer.v1.BreakRequest\x1a\x1d.coordd.peer.v1.BreakResponse\x12M\n" +
@@ -1944,72 +2101,78 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*SurveyRequest)(nil),              // 0: coordd.peer.v1.SurveyRequest
-	(*SurveyResponse)(nil),             // 1: coordd.peer.v1.SurveyResponse
-	(*StreamFrame)(nil),                // 2: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),            // 3: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),             // 4: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),             // 5: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),            // 6: coordd.peer.v1.PromiseResponse
-	(*HandoverRequest)(nil),            // 7: coordd.peer.v1.HandoverRequest
-	(*HandoverResponse)(nil),           // 8: coordd.peer.v1.HandoverResponse
-	(*AdoptRequest)(nil),               // 9: coordd.peer.v1.AdoptRequest
-	(*AdoptResponse)(nil),              // 10: coordd.peer.v1.AdoptResponse
-	(*RaiseEpochRequest)(nil),          // 11: coordd.peer.v1.RaiseEpochRequest
-	(*RaiseEpochResponse)(nil),         // 12: coordd.peer.v1.RaiseEpochResponse
-	(*BreakRequest)(nil),               // 13: coordd.peer.v1.BreakRequest
-	(*BreakResponse)(nil),              // 14: coordd.peer.v1.BreakResponse
-	(*RemoveRequest)(nil),              // 15: coordd.peer.v1.RemoveRequest
-	(*RemoveResponse)(nil),             // 16: coordd.peer.v1.RemoveResponse
-	(*TransferLeadershipRequest)(nil),  // 17: coordd.peer.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 18: coordd.peer.v1.TransferLeadershipResponse
-	(*Node)(nil),                       // 19: coordd.peer.v1.Node
-	(*HelloRequest)(nil),               // 20: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),              // 21: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                // 22: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),               // 23: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),             // 24: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),            // 25: coordd.peer.v1.ConfirmResponse
+	(*SurveyRequest)(nil),                  // 0: coordd.peer.v1.SurveyRequest
+	(*SurveyResponse)(nil),                 // 1: coordd.peer.v1.SurveyResponse
+	(*StreamFrame)(nil),                    // 2: coordd.peer.v1.StreamFrame
+	(*StreamHandshake)(nil),                // 3: coordd.peer.v1.StreamHandshake
+	(*StreamFragment)(nil),                 // 4: coordd.peer.v1.StreamFragment
+	(*PromiseRequest)(nil),                 // 5: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),                // 6: coordd.peer.v1.PromiseResponse
+	(*ForwardRenewalsRequest)(nil),         // 7: coordd.peer.v1.ForwardRenewalsRequest
+	(*ForwardRenewalsResponse)(nil),        // 8: coordd.peer.v1.ForwardRenewalsResponse
+	(*HandoverRequest)(nil),                // 9: coordd.peer.v1.HandoverRequest
+	(*HandoverResponse)(nil),               // 10: coordd.peer.v1.HandoverResponse
+	(*AdoptRequest)(nil),                   // 11: coordd.peer.v1.AdoptRequest
+	(*AdoptResponse)(nil),                  // 12: coordd.peer.v1.AdoptResponse
+	(*RaiseEpochRequest)(nil),              // 13: coordd.peer.v1.RaiseEpochRequest
+	(*RaiseEpochResponse)(nil),             // 14: coordd.peer.v1.RaiseEpochResponse
+	(*BreakRequest)(nil),                   // 15: coordd.peer.v1.BreakRequest
+	(*BreakResponse)(nil),                  // 16: coordd.peer.v1.BreakResponse
+	(*RemoveRequest)(nil),                  // 17: coordd.peer.v1.RemoveRequest
+	(*RemoveResponse)(nil),                 // 18: coordd.peer.v1.RemoveResponse
+	(*TransferLeadershipRequest)(nil),      // 19: coordd.peer.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),     // 20: coordd.peer.v1.TransferLeadershipResponse
+	(*Node)(nil),                           // 21: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 22: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 23: coordd.peer.v1.HelloResponse
+	(*JoinRequest)(nil),                    // 24: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 25: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 26: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 27: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 28: coordd.peer.v1.ForwardRenewalsRequest.Renewal
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	3,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	4,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	19, // 2: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 3: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	19, // 4: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	19, // 5: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	19, // 6: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	20, // 7: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	22, // 8: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	24, // 9: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	5,  // 10: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	0,  // 11: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	15, // 12: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
-	17, // 13: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
-	13, // 14: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	7,  // 15: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
-	9,  // 16: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
-	11, // 17: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
-	2,  // 18: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	21, // 19: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	23, // 20: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	25, // 21: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	6,  // 22: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	1,  // 23: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	16, // 24: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
-	18, // 25: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
-	14, // 26: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	8,  // 27: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
-	10, // 28: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
-	12, // 29: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
-	2,  // 30: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	19, // [19:31] is the sub-list for method output_type
-	7,  // [7:19] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	28, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	21, // 3: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	21, // 4: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	21, // 5: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	21, // 6: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	21, // 7: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	22, // 8: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	24, // 9: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	26, // 10: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	5,  // 11: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	0,  // 12: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	7,  // 13: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	17, // 14: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
+	19, // 15: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
+	15, // 16: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
+	9,  // 17: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
+	11, // 18: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
+	13, // 19: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
+	2,  // 20: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	23, // 21: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	25, // 22: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	27, // 23: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	6,  // 24: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	1,  // 25: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	8,  // 26: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	18, // 27: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
+	20, // 28: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
+	16, // 29: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
+	10, // 30: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
+	12, // 31: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
+	14, // 32: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
+	2,  // 33: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	21, // [21:34] is the sub-list for method output_type
+	8,  // [8:21] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2028,7 +2191,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

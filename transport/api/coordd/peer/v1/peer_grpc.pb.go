@@ -26,6 +26,7 @@ const (
 	Peer_Confirm_FullMethodName            = "/coordd.peer.v1.Peer/Confirm"
 	Peer_Promise_FullMethodName            = "/coordd.peer.v1.Peer/Promise"
 	Peer_Survey_FullMethodName             = "/coordd.peer.v1.Peer/Survey"
+	Peer_ForwardRenewals_FullMethodName    = "/coordd.peer.v1.Peer/ForwardRenewals"
 	Peer_Remove_FullMethodName             = "/coordd.peer.v1.Peer/Remove"
 	Peer_TransferLeadership_FullMethodName = "/coordd.peer.v1.Peer/TransferLeadership"
 	Peer_Break_FullMethodName              = "/coordd.peer.v1.Peer/Break"
@@ -49,6 +50,9 @@ type PeerClient interface {
 	Promise(ctx context.Context, in *PromiseRequest, opts ...grpc.CallOption) (*PromiseResponse, error)
 	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
 	Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error)
+	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
+	// without leases tests whether the member can serve them.
+	ForwardRenewals(ctx context.Context, in *ForwardRenewalsRequest, opts ...grpc.CallOption) (*ForwardRenewalsResponse, error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
@@ -130,6 +134,16 @@ func (c *peerClient) Survey(ctx context.Context, in *SurveyRequest, opts ...grpc
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_SurveyClient = grpc.ServerStreamingClient[SurveyResponse]
+
+func (c *peerClient) ForwardRenewals(ctx context.Context, in *ForwardRenewalsRequest, opts ...grpc.CallOption) (*ForwardRenewalsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ForwardRenewalsResponse)
+	err := c.cc.Invoke(ctx, Peer_ForwardRenewals_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *peerClient) Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -218,6 +232,9 @@ type PeerServer interface {
 	Promise(context.Context, *PromiseRequest) (*PromiseResponse, error)
 	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
 	Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error
+	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
+	// without leases tests whether the member can serve them.
+	ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
@@ -255,6 +272,9 @@ func (UnimplementedPeerServer) Promise(context.Context, *PromiseRequest) (*Promi
 }
 func (UnimplementedPeerServer) Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error {
 	return status.Error(codes.Unimplemented, "method Survey not implemented")
+}
+func (UnimplementedPeerServer) ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ForwardRenewals not implemented")
 }
 func (UnimplementedPeerServer) Remove(context.Context, *RemoveRequest) (*RemoveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
@@ -380,6 +400,24 @@ func _Peer_Survey_Handler(srv interface{}, stream grpc.ServerStream) error {
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_SurveyServer = grpc.ServerStreamingServer[SurveyResponse]
+
+func _Peer_ForwardRenewals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ForwardRenewalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).ForwardRenewals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_ForwardRenewals_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).ForwardRenewals(ctx, req.(*ForwardRenewalsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _Peer_Remove_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RemoveRequest)
@@ -518,6 +556,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Promise",
 			Handler:    _Peer_Promise_Handler,
+		},
+		{
+			MethodName: "ForwardRenewals",
+			Handler:    _Peer_ForwardRenewals_Handler,
 		},
 		{
 			MethodName: "Remove",

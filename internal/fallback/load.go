@@ -1,0 +1,158 @@
+package fallback
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// ErrOverloaded rejects an acquire to leave the arbiter's capacity to renewals (V19). It matches
+// leases.ErrExhausted.
+var ErrOverloaded = fmt.Errorf("%w: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
+
+const (
+	// A node has at most this many shard requests in flight, for shards with and without renewals.
+	// This limits the queue that a request for the root register can find at the arbiter.
+	renewalSlots = 32
+	otherSlots   = 8
+	// actionsPerSlot lets a shard read, write and retry without waiting for a slot in between.
+	actionsPerSlot = 3
+	// maxGrantQueue is the number of pending ops at which a shard rejects acquires. It leaves room
+	// for renewals in the next write.
+	maxGrantQueue = maxBatch / 2
+
+	// A request has queued at the arbiter if it took queueDelay longer than the fastest one while
+	// at least minConcurrency were in flight.
+	queueDelay     = 150 * time.Millisecond
+	minConcurrency = 6
+	// overloadScore is the excess of queued or failed requests that indicates overload. One stall
+	// of this process delays too few requests to reach it.
+	overloadScore = renewalSlots + otherSlots
+	// failureScore is the weight of a request that fails under load, as when it is throttled. More
+	// than 5% of failures then count as overload.
+	failureScore = 20
+	// loadWindow is how long a response says something about the arbiter's state.
+	loadWindow = time.Second
+)
+
+// loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
+// use.
+type loadMonitor struct {
+	mu      sync.Mutex // guards the fields below; innermost lock
+	fastest time.Duration
+	score   int
+	// The ends of the periods in which the last response, write, failure, renewal and high score
+	// count.
+	respondsUntil, writesUntil, failsUntil, renewsUntil, shedsUntil clock.Instant
+}
+
+// record adds a finished action. inflight includes it.
+func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !now.Before(m.respondsUntil) { // an outage is not overload
+		m.score, m.shedsUntil = 0, 0
+	}
+	change := 1
+	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
+		m.failsUntil = now.Add(pollWithLeases)
+		if inflight >= minConcurrency {
+			change = failureScore
+		}
+	} else {
+		took := now.Sub(began)
+		if m.respondsUntil == 0 || took < m.fastest {
+			m.fastest = took
+		}
+		if took < m.fastest+queueDelay || inflight < minConcurrency {
+			change = -1
+		}
+		m.respondsUntil = now.Add(loadWindow)
+		if _, write := act.(Swap); write {
+			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
+		}
+	}
+	m.score = min(max(m.score+change, 0), 2*overloadScore)
+	if m.score > overloadScore {
+		m.shedsUntil = now.Add(loadWindow)
+	}
+}
+
+// recordRenewal notes that there are held leases to protect.
+func (m *loadMonitor) recordRenewal(now clock.Instant) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.renewsUntil = now.Add(leases.DefaultTTL)
+}
+
+// overloaded reports whether renewals depend on an arbiter that queues or throttles many requests.
+func (m *loadMonitor) overloaded(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
+}
+
+// failing reports whether a recent request failed and no recent write got a response.
+func (m *loadMonitor) failing(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.failsUntil) && !now.Before(m.writesUntil)
+}
+
+// slot is a place in one of the Replicator's semaphores. The zero value holds none.
+type slot struct {
+	semaphore chan struct{}
+	actions   int // performed since it was acquired
+}
+
+func (s *slot) release() {
+	if s.semaphore != nil {
+		<-s.semaphore
+	}
+	*s = slot{}
+}
+
+// acquire obtains a slot unless s holds one. If it has to wait, it postpones the pending action and
+// returns false, so that ops that arrive meanwhile share the write.
+func (d *shardDriver) acquire(s *slot) bool {
+	if s.semaphore != nil {
+		return true
+	}
+	semaphore := d.semaphore()
+	select {
+	case semaphore <- struct{}{}:
+		s.semaphore = semaphore
+		return true
+	default:
+	}
+	d.mu.Lock()
+	d.shard.postpone(d.r.cfg.Clock.Now())
+	d.mu.Unlock()
+	for {
+		promoted := d.renewalQueued
+		if semaphore == d.r.renewalSlots {
+			promoted = nil // keep the position in the semaphore's queue
+		}
+		select {
+		case semaphore <- struct{}{}: // Close cancels the requests that hold the slots
+			s.semaphore = semaphore
+			return false
+		case <-promoted:
+			semaphore = d.semaphore()
+		}
+	}
+}
+
+func (d *shardDriver) semaphore() chan struct{} {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.shard.renewing() {
+		return d.r.renewalSlots
+	}
+	return d.r.otherSlots
+}

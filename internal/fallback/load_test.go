@@ -1,0 +1,208 @@
+package fallback
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+)
+
+const arbiterLatency = 20 * time.Millisecond
+
+// serveLeases starts a Replicator and grants n leases with the default TTL to alice.
+func serveLeases(t *testing.T, cfg Config, n int) (r *Replicator, held []leases.Ref) {
+	r = New(cfg)
+	t.Cleanup(r.Close)
+	r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, GraceDone: true, Ceiling: leases.DefaultTTL})
+	for i := range n {
+		op := acquireOf(fmt.Sprint("job", i), alice)
+		op.TTL = leases.DefaultTTL
+		res, err := do(r, op)
+		if err != nil || res.Outcome != table.Granted {
+			t.Fatalf("got %v, %v", res.Outcome, err)
+		}
+		held = append(held, res.Lease.Ref())
+	}
+	return r, held
+}
+
+// timeRenewal returns how long it takes to renew the leases.
+func timeRenewal(t *testing.T, r *Replicator, want table.Outcome, held ...leases.Ref) time.Duration {
+	began := time.Now()
+	done := make(chan struct{}, len(held))
+	r.Renew(alice, held, func(i int, res table.Result, err error) {
+		if err != nil || res.Outcome != want {
+			t.Errorf("%s: got %v, %v, want %v", held[i].Name, res.Outcome, err, want)
+		}
+		done <- struct{}{}
+	})
+	for range held {
+		<-done
+	}
+	return time.Since(began)
+}
+
+func TestOnlyRoutineRenewalsInBusyShardsArePaced(t *testing.T) {
+	for _, tc := range []struct {
+		name           string
+		leases         int
+		age            time.Duration
+		renewed, paced bool
+	}{
+		{"routine", busyLeases, time.Second, true, true},
+		{"few leases", busyLeases - 1, time.Second, true, false},
+		{"first renewal", busyLeases, time.Second, false, false},
+		{"late renewal", busyLeases, leases.DefaultTTL / 2, true, false},
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			r, held := serveLeases(t, config(newTestStore(arbiterLatency), 1), tc.leases)
+			if tc.renewed {
+				timeRenewal(t, r, table.Renewed, held[0])
+			}
+			time.Sleep(tc.age)
+			timeRenewal(t, r, table.Renewed, held[1])
+			if took := timeRenewal(t, r, table.Renewed, held[0]); took > 2*arbiterLatency != tc.paced {
+				t.Errorf("%s: took %v, want paced = %v", tc.name, took, tc.paced)
+			}
+		})
+	}
+}
+
+func TestContendedShardIsReadBeforeWriting(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := newTestStore(arbiterLatency)
+		a, _ := serveLeases(t, config(store, 1), busyLeases)
+		b, _ := serveLeases(t, config(store, 1), 0)
+		for i := range 20 {
+			if _, err := do([]*Replicator{a, b}[i%2], acquireOf(fmt.Sprint("new", i), alice)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		store.set(func() {
+			if store.conflicts > 2 {
+				t.Errorf("%d conflicts, want at most one per node", store.conflicts)
+			}
+		})
+	})
+}
+
+func TestRenewalsDoNotWaitBehindGrants(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r, held := serveLeases(t, config(newTestStore(arbiterLatency), leases.DefaultShards), 10)
+		for i := range 1000 {
+			if err := r.Propose(acquireOf(fmt.Sprint("new", i), alice), func(table.Result, error) {}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(arbiterLatency / 2)
+		if took := timeRenewal(t, r, table.Renewed, held...); took > 3*arbiterLatency {
+			t.Errorf("took %v", took)
+		}
+	})
+}
+
+// onePeer implements Peers for a cluster with one other member.
+type onePeer struct {
+	*Replicator
+	silent atomic.Bool
+}
+
+func (p *onePeer) Addresses() (string, []string) { return "n1", []string{"n2"} }
+
+func (p *onePeer) Renew(ctx context.Context, _ string, session leases.ID, held []leases.Ref) ([]bool, error) {
+	if p.silent.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return p.RenewForPeer(ctx, session, held)
+}
+
+func TestRenewalsSurviveLossOfPreferredMember(t *testing.T) {
+	for _, tc := range []struct {
+		name  string
+		fail  func(*onePeer, *testStore)
+		delay time.Duration
+	}{
+		{"stopped", func(p *onePeer, _ *testStore) { p.Close() }, 0},
+		{"silent", func(p *onePeer, _ *testStore) { p.silent.Store(true) }, pingInterval + pingTimeout},
+		{"arbiter refuses", func(_ *onePeer, s *testStore) { s.set(func() { s.down = true }) }, 0},
+		{"arbiter hangs", func(_ *onePeer, s *testStore) { s.set(func() { s.hang = true }) }, time.Second},
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			const shards, slack = 8, 5 * arbiterLatency
+			local, remote := newTestStore(arbiterLatency), newTestStore(arbiterLatency)
+			remote.Memory = local.Memory
+			p := &onePeer{}
+			p.Replicator, _ = serveLeases(t, config(remote, shards), 0)
+			cfg := config(local, shards)
+			cfg.Peers = p
+			r, held := serveLeases(t, cfg, 4*shards)
+			time.Sleep(time.Second)
+			timeRenewal(t, r, table.Renewed, held...)
+			if _, swaps := remote.counts(); swaps == 0 {
+				t.Fatal("no renewal was forwarded")
+			}
+			for _, h := range held {
+				timeRenewal(t, r, table.Absent, leases.Ref{Name: h.Name, Token: h.Token + 1})
+			}
+
+			tc.fail(p, remote)
+			if took := timeRenewal(t, r, table.Renewed, held...); took > tc.delay+pingInterval+slack {
+				t.Errorf("%s: the first renewal took %v", tc.name, took)
+			}
+			time.Sleep(time.Second)
+			if took := timeRenewal(t, r, table.Renewed, held...); took > slack {
+				t.Errorf("%s: the second renewal took %v", tc.name, took)
+			}
+		})
+	}
+}
+
+func TestLoadMonitorDetectsOnlyOverload(t *testing.T) {
+	for _, tc := range []struct {
+		name                string
+		took                time.Duration
+		inflight, failEvery int
+		want                bool
+	}{
+		{"busy", arbiterLatency, 40, 0, false},
+		{"slow but idle", time.Second, 1, 0, false},
+		{"queued", time.Second, 40, 0, true},
+		{"throttled", arbiterLatency, 40, 10, true},
+		{"down", arbiterLatency, 40, 1, false},
+	} {
+		var m loadMonitor
+		now := never / 2
+		m.recordRenewal(now)
+		m.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
+		for i := range 200 {
+			var err error
+			if tc.failEvery > 0 && i%tc.failEvery == 0 {
+				err = errors.New("failed")
+			}
+			now = now.Add(10 * time.Millisecond)
+			m.record(Swap{}, now.Add(-tc.took), now, tc.inflight, err)
+		}
+		if got := m.overloaded(now); got != tc.want {
+			t.Errorf("%s: overloaded = %v, want %v", tc.name, got, tc.want)
+		}
+	}
+}
+
+func TestInstallAndSealTakeFourRoundTripsEach(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg := config(newTestStore(arbiterLatency), leases.DefaultShards)
+		began := time.Now()
+		installErr := InstallAll(t.Context(), cfg, 2, 1, nil)
+		_, sealErr := SealAll(t.Context(), cfg, 3, 1, nil)
+		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > 8*arbiterLatency {
+			t.Errorf("took %v: %v", took, err)
+		}
+	})
+}

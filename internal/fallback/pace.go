@@ -1,0 +1,86 @@
+package fallback
+
+import (
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+)
+
+const (
+	// busyLeases is the number of leases from which a shard's writes are paced.
+	busyLeases = 8
+	// maxWriteInterval limits routine renewals to 2.5 writes per second in each shard.
+	maxWriteInterval = 400 * time.Millisecond
+	// contentionWindow is how long a shard counts as contended after another node wrote it. It
+	// spans two polls.
+	contentionWindow = 2 * pollWithLeases
+)
+
+// writeInterval returns how long after a write the routine renewals of a TTL wait for the next one.
+// It is well below the client's request timeout.
+func writeInterval(ttl time.Duration) time.Duration { return min(maxWriteInterval, ttl/25) }
+
+func (s *Shard) busy() bool { return len(s.view.Leases) >= busyLeases }
+
+// nextWrite returns the earliest time at which the queued ops may be written (V18).
+func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
+	if !s.busy() {
+		return now
+	}
+	wait := maxWriteInterval
+	for _, req := range s.queue {
+		if s.routine(req, now) {
+			wait = min(wait, writeInterval(s.Find(req.op.Name).TTL))
+		} else {
+			// A node that lost the last CAS needs one round trip to retry. Back-to-back writes would
+			// starve it.
+			wait = min(wait, s.roundTrip)
+		}
+	}
+	return min(s.wroteAt.Add(wait), s.nextExpiry)
+}
+
+// routine reports whether req renews a lease that has plenty of time left. That is unknown for the
+// first renewal after a grant or takeover.
+func (s *Shard) routine(req *request, now clock.Instant) bool {
+	seen := s.known[req.op.Name]
+	return req.op.Kind == table.KindRenew && seen.renewed && now.Sub(seen.first) < seen.lease.TTL/2
+}
+
+// readFirst reports whether the cache is probably stale. A read costs much less than the rejected
+// write that it saves. The queue must not be empty.
+func (s *Shard) readFirst(now clock.Instant) bool {
+	urgent := func(req *request) bool { return extends(req.op) && !s.routine(req, now) }
+	return s.busy() && now.Before(s.contendedUntil) && s.confirmed <= s.queue[0].after && !slices.ContainsFunc(s.queue, urgent)
+}
+
+// extends reports whether op keeps a held lease alive.
+func extends(op table.Op) bool { return op.Kind == table.KindRenew || op.Kind == table.KindReclaim }
+
+// renewing reports whether a renewal or reclaim is queued or in flight.
+func (s *Shard) renewing() bool {
+	match := func(req *request) bool { return extends(req.op) }
+	return slices.ContainsFunc(s.queue, match) || s.inflight != nil && slices.ContainsFunc(s.inflight.requests, match)
+}
+
+// shed rejects the queued acquires with ErrOverloaded.
+func (s *Shard) shed() {
+	queue := s.queue
+	s.queue = nil
+	for _, req := range queue {
+		if req.op.Kind == table.KindAcquire {
+			req.reject(ErrOverloaded)
+		} else {
+			s.queue = append(s.queue, req)
+		}
+	}
+}
+
+// postpone takes back the action that Next returned. The driver must not have started it.
+func (s *Shard) postpone(now clock.Instant) {
+	f := s.end(now)
+	s.requeue(f, f.requests)
+	s.batching = true // the ops have waited already
+}
