@@ -43,7 +43,7 @@ func mixed() Profile {
 		Nodes: []int{3, 3, 4}, Leases: []time.Duration{2 * time.Second, 4 * time.Second, 10 * time.Second},
 		TTLs: []float64{0.5, 1, 1.5, 2.5, 4}, Bump: 8,
 		Lose: 0.01, Duplicate: 0.02, Misroute: 0.05, LateMessage: 0.01, Late: 0.01, LoseResponse: 0.01, SlowBatch: 0.01, Lateness: 3,
-		LoseSurvey: 0.6,
+		LoseSurvey: 0.8,
 	}
 	p.Weights = [stepKinds]int{
 		Crash: 12, Wipe: 4, WipeAll: 1, Pause: 10, StallRaft: 8, StallDriver: 6,
@@ -73,6 +73,7 @@ func outages() Profile {
 	p := mixed()
 	p.Name, p.Steps, p.Gap, p.Names = "outages", 120, 1.0/6, 2
 	p.Late, p.LoseResponse, p.Lateness = 0.15, 0.1, 4
+	p.LoseSurvey = 0.9
 	p.Weights = [stepKinds]int{
 		Crash: 10, Wipe: 4, Pause: 8, StallRaft: 6, StallDriver: 4, CutNodes: 10, Partition: 14, Isolate: 20,
 		CutArbiter: 30, CutArbiterAll: 4, DropResponses: 14, Throttle: 6, Slow: 20,
@@ -133,7 +134,7 @@ func slow() Profile {
 	p.Name, p.Steps, p.Gap, p.Names, p.FaultTime = "slow", 140, 1.0/6, 1, 1.5
 	p.Leases, p.TTLs = []time.Duration{8 * time.Second}, []float64{1, 2, 3}
 	p.Duplicate, p.Lose, p.LateMessage, p.Lateness = 0.1, 0.15, 0.1, 3
-	p.LoseSurvey = 0.8
+	p.LoseSurvey = 0.95
 	p.Weights = [stepKinds]int{
 		Crash: 3, Isolate: 8, Partition: 4, CutArbiter: 10, DropResponses: 4, CutClient: 10, IsolateClient: 10, PauseClient: 24,
 		Acquire: 70, Release: 30, Withdraw: 16, Transfer: 12, MoveLeader: 4, Handover: 2, Unpin: 4,
@@ -153,7 +154,7 @@ func forced() Profile {
 func sites() Profile {
 	p := mixed()
 	p.Name, p.Steps, p.Gap, p.FaultTime, p.Nodes, p.Bump = "sites", 220, 1.0/10, 1.5, []int{4}, 4
-	p.TTLs, p.SlowBatch, p.Misroute = []float64{1, 2.5, 4}, 0.05, 0.3
+	p.TTLs, p.SlowBatch, p.Misroute, p.LoseSurvey = []float64{1, 2.5, 4}, 0.05, 0.3, 0.1
 	p.Weights = [stepKinds]int{
 		Split: 8, Crash: 2, Wipe: 3, Pause: 2, StallRaft: 5, StallDriver: 3, CutArbiter: 8, DropResponses: 3, Slow: 5, IsolateClient: 6,
 		Acquire: 100, Release: 30, Withdraw: 4, Transfer: 10, Break: 8, MoveLeader: 12, Handover: 1, Unpin: 6,

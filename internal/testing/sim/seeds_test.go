@@ -101,7 +101,7 @@ func TestSeeds(t *testing.T) {
 		"forced takeovers":              {total.Forced, 20},
 		"grace periods":                 {total.Graces, 1000},
 		"completed grace periods":       {total.GracesEnded, 1000},
-		"surveys":                       {total.Surveys, 1000},
+		"surveys":                       {total.Surveys, 500},
 		"leases found by surveys":       {total.Surveyed, 1000},
 		"ops committed too late":        {total.Unacknowledged, 20},
 		"breaks":                        {total.Breaks, 20},
