@@ -15,7 +15,7 @@ const (
 	// pause of this process from using it up.
 	headStart = 10
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
-	redialAfter = 3 * time.Second
+	redialAfter = 2 * time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
@@ -27,8 +27,8 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 			c.releaseLink(o, false)
 		}
 	}()
-	l.cc.Connect()
 	for polls := 0; ; polls++ {
+		l.cc.Connect() // a connection that breaks is idle again
 		state := l.cc.GetState()
 		pending := state == connectivity.Idle || state == connectivity.Connecting
 		silent := l.silence() >= tryTimeout

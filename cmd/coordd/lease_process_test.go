@@ -133,7 +133,7 @@ func testLeaseRepeat(t *testing.T, s *testCluster) {
 	if state := leaseJSON[leasecmd.LeaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
 		t.Errorf("got %+v, want it held under %v", state, first.Token)
 	}
-	wantFailure(t, s.lease(append(args, "--ttl", "20s")...), cli.ExitUsage, "ttl")
+	wantFailure(t, s.lease(append(args, "--ttl", (2*leases.DefaultTTL).String())...), cli.ExitUsage, "ttl")
 }
 
 func testLeaseTransfer(t *testing.T, s *testCluster) {

@@ -34,7 +34,7 @@ type link struct{ one, other string }
 
 func linkOf(a, b string) link { return link{min(a, b), max(a, b)} }
 
-// anyClient is the endpoint of all clients. It is never partitioned.
+// anyClient is the endpoint of all processes that setPID has not named.
 const anyClient = ""
 
 func newNetwork(t *testing.T) *network {

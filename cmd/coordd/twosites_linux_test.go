@@ -38,6 +38,7 @@ func TestTwoSites(t *testing.T) {
 		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
 		"LeaderServesDuringArbiterOutage":    testLeaderServesDuringArbiterOutage,
 		"LeaderLossNeedsNoTakeover":          testLeaderLossNeedsNoTakeover,
+		"JobsSurviveSiteLossAtDefaults":      siteLoss{leader: true, silent: true}.test,
 		"JobResumesAfterSiteLoss":            testJobResumesAfterSiteLoss,
 		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
 		"RestoreNeedsCompleteRead":           testRestoreNeedsCompleteRead,
@@ -60,7 +61,8 @@ type twoSites struct {
 	socketDir        string
 	rebootstrapAfter time.Duration
 	electionTimeout  time.Duration
-	raceDetector     bool // start the nodes with soakRaceCommand
+	raceDetector     bool                 // start the nodes with soakRaceCommand
+	settings         func(i int) []string // if set, replaces the flags that shorten the timings
 	network          *network
 	nodes            []string // names
 	listen           []string // listen addresses
@@ -116,13 +118,16 @@ func (q *twoSites) args(i int) []string {
 	if slices.Contains(westNodes, q.nodes[i]) {
 		site = "west"
 	}
-	return []string{
+	args := []string{
 		"serve", "--name", q.nodes[i], "--site", site, "--listen", q.listen[i], "--advertise", q.addrs[i],
-		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--shards", "8",
-		"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
-		"--rebootstrap-after", q.rebootstrapAfter.String(), "--election-timeout", q.electionTimeout.String(),
-		"--admin-socket", q.socket(i),
+		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--admin-socket", q.socket(i),
 	}
+	if q.settings != nil {
+		return append(args, q.settings(i)...)
+	}
+	return append(args, "--shards", "8",
+		"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
+		"--rebootstrap-after", q.rebootstrapAfter.String(), "--election-timeout", q.electionTimeout.String())
 }
 
 func (q *twoSites) socket(i int) string { return filepath.Join(q.socketDir, q.nodes[i]) }
