@@ -92,7 +92,7 @@ func bootstraps() Profile {
 // partitions stays mostly in fallback mode: nodes reach the arbiter but not each other.
 func partitions() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Names = "partitions", 140, 1.0/6, 2
+	p.Name, p.Steps, p.Gap, p.Names = "partitions", 240, 1.0/6, 2
 	p.TTLs = []float64{1, 2.5, 4}
 	p.Duplicate, p.Misroute, p.LateMessage, p.Lateness = 0.2, 0.5, 0.1, 8
 	p.LoseSurvey = 1 // every grace period runs its full length
