@@ -61,7 +61,7 @@ func (c *Cluster) splitSites() map[string]siteLoad {
 	time.Sleep(c.between(5*time.Second, 10*time.Second))
 	before, began := c.Root(), time.Now()
 	c.PartitionSite("a")
-	loads["a"].grant(time.Minute)
+	loads["a"].grant(10 * time.Second)
 	loads["b"].grant(5 * time.Second)
 	resumed := time.Since(began)
 	for ; time.Since(began) < 90*time.Second; time.Sleep(5 * time.Second) {
@@ -164,6 +164,17 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				serve("served since the follower's return")
 				c.HealArbiter()
 				load.grantUntil("the follower is a candidate", time.Second, listed)
+
+				// A new leader needs the arbiter once (S4).
+				time.Sleep(authority.DefaultLease) // a new incarnation must become a voter first
+				c.CutArbiter(0, 1, 2, 3)
+				c.Stop(c.Leader())
+				time.Sleep(authority.DefaultLease)
+				if i, ok := c.Serving(); ok {
+					c.Violationf("%s serves without having reached the arbiter in its term", c.Host(i))
+				}
+				c.HealArbiter()
+				c.t.Logf("a new leader grants %v after the arbiter returns", load.grant(authority.DefaultLease))
 			}})
 		})
 	}
