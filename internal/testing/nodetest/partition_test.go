@@ -119,6 +119,7 @@ func TestHealedPartitionKeepsTheRaftGroup(t *testing.T) {
 }
 
 func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
+	skipUnderRace(t)
 	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
 		loads := c.splitSites()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -138,6 +139,7 @@ func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
 }
 
 func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
+	skipUnderRace(t)
 	for _, disks := range []bool{true, false} {
 		t.Run(fmt.Sprint("disks=", disks), func(t *testing.T) {
 			cfg := TwoSites()

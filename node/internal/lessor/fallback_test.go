@@ -396,6 +396,29 @@ func TestInstallDoesNotUndoReleaseOrWithdrawal(t *testing.T) {
 	})
 }
 
+// A retry can queue during the grace period before an install restores its own grant.
+func TestWaiterGetsItsInstalledGrant(t *testing.T) {
+	for _, wait := range []time.Duration{leases.Forever, 2 * opDelay} {
+		bubble.Test(t, func(t *testing.T) {
+			f := newFallbackCluster(t, 1, false)
+			s, c := openSession(t, f.nodes[0]), requestWithTTL(time.Minute, wait)
+			goAcquire(t.Context(), s, newRequest(leases.Forever)) // ahead in the queue
+			time.Sleep(opDelay)
+			got := goAcquire(t.Context(), s, c)
+			time.Sleep(opDelay)
+			l := &leases.Lease{Name: c.Name, Session: s.id, Attempt: c.Attempt, Owner: c.Owner, Token: tokens.New(fallbackEpoch-1, 1), TTL: c.TTL}
+			if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1, []*leases.Lease{l}); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(pollDelay)
+			f.endGrace()
+			if a := within(t, pollDelay, got); a.err != nil || a.grant.Token != l.Token {
+				t.Errorf("wait %v: got token %v, %v; want %v", wait, a.grant.Token, a.err, l.Token)
+			}
+		})
+	}
+}
+
 // A transfer needs a waiter on the same node. Otherwise, and during a grace period, it only
 // releases.
 func TestTransferInFallback(t *testing.T) {

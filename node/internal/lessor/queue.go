@@ -301,6 +301,10 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 		err := le.confirmedHeldError(c.session.ctx, c.Name)
 		le.mu.Lock()
 		defer le.mu.Unlock()
+		if l := le.find(c.Name); l != nil && grantedTo(l, c) { // see advance
+			go le.repeatGrant(c, l)
+			return
+		}
 		if c.shed && le.find(c.Name) == nil {
 			err = fallback.ErrOverloaded
 		}
@@ -355,7 +359,15 @@ func (le *Lessor) deleteIfEmpty(name string) {
 func (le *Lessor) advance(name string) {
 	defer le.deleteIfEmpty(name)
 	q := le.queues[name]
-	for q != nil && q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.find(name) == nil && le.graceError() == nil {
+	if q == nil || len(q.waiting) == 0 {
+		return
+	}
+	if l := le.find(name); l != nil { // an install can restore the grant of a queued retry
+		if i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return grantedTo(l, c) }); i >= 0 {
+			go le.repeatGrant(le.removeAt(q, i), l)
+		}
+	}
+	for q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.find(name) == nil && le.graceError() == nil {
 		le.submit(q, le.removeAt(q, 0))
 	}
 }
