@@ -19,7 +19,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// registers is an arbiter that holds a cluster named billing.
+// storeWith is an arbiter that holds a cluster named billing.
 type registers struct {
 	t       *testing.T
 	store   *arbiter.Memory
