@@ -108,6 +108,25 @@ func TestSurveyCountsOnlyVotersThatKeptTheirLogs(t *testing.T) {
 	}})
 }
 
+// The leader logs the grant just after it loses its quorum, so only the survey can deliver it.
+func TestRetryGetsUncommittedGrantFromSurvey(t *testing.T) {
+	explore(t, scenario{config: arbiterConfig(), run: func(c *Cluster) {
+		c.waitVoterRecord(4)
+		c.abandon("long", time.Minute)
+		leader, epoch := c.Leader(), c.Root().Epoch
+		c.Crash((leader + 1) % 4)
+		c.Crash((leader + 2) % 4)
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+		h, err := c.Client("late", ClientConfig{Nodes: []int{leader}}).Acquire(ctx, "x", client.WithTTL(time.Minute))
+		if err != nil {
+			c.Violationf("acquire: %w", err)
+		} else if h.Token().Epoch() != epoch {
+			c.Violationf("got token %v, want the one proposed in epoch %d", h.Token(), epoch)
+		}
+	}})
+}
+
 func TestAnotherMemberFinishesStalledSurvey(t *testing.T) {
 	explore(t, scenario{config: arbiterConfig(), cost: 10, run: func(c *Cluster) {
 		c.waitVoterRecord(4)

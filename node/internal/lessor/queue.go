@@ -402,6 +402,9 @@ func (p *pendingAcquire) op(kind table.Kind) table.Op {
 // It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
 func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
 	err := le.replicator.confirmRead(c.session.ctx, c.Name)
+	if err == nil && le.authority != nil && le.authority.WaitToAcknowledge(c.session.ctx) != nil {
+		err = await.Unknown(c.session.ctx)
+	}
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	l := le.find(c.Name)

@@ -59,7 +59,7 @@ var _ replicator = (*raftReplicator)(nil)
 // NewRaft returns a lessor for a leader whose table is up to date. With an arbiter, each window gets
 // a new lessor. Before creating it, wait for the previous one's goroutines and then for a barrier,
 // so that none of its ops can be applied later. Then wait until ops may be acknowledged, because
-// retries and renewals acknowledge the leases that are already in the table.
+// renewals acknowledge the leases that are already in the table.
 func NewRaft(c Config, r RaftConfig) *Lessor {
 	if r.Authority != nil && c.Rules.On(rules.WindowPropose) {
 		r.Proposer.SetPrecheck(r.Authority.CheckWindow)
