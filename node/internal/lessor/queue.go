@@ -312,19 +312,6 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 	})
 }
 
-// mismatch rejects a retry whose parameters differ from the original request.
-func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
-	switch {
-	case p.TTL != retry.TTL:
-		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String()}
-	case string(p.Attributes) != string(retry.Attributes):
-		return &leases.InvalidError{Field: "attributes", Value: "changed", Want: "the attempt's original value"}
-	case p.Owner != retry.Owner:
-		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String()}
-	}
-	return nil
-}
-
 // cancelWait removes a request from its queue and reports whether it was queued. It also keeps an
 // in-flight request from being requeued. The caller must hold mu.
 func (le *Lessor) cancelWait(c *pendingAcquire) bool {
@@ -395,31 +382,6 @@ func (p *pendingAcquire) op(kind table.Kind) table.Op {
 	return table.Op{
 		Kind: kind, Name: p.Name, Session: p.session.id, Attempt: p.Attempt, TTL: p.TTL,
 		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(),
-	}
-}
-
-// repeatGrant responds to a retry of a granted attempt with the same token and no extra time (S40).
-// It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
-func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
-	err := le.replicator.confirmRead(c.session.ctx, c.Name)
-	if err == nil && le.authority != nil && le.authority.WaitToAcknowledge(c.session.ctx) != nil {
-		err = await.Unknown(c.session.ctx)
-	}
-	le.mu.Lock()
-	defer le.mu.Unlock()
-	l := le.find(c.Name)
-	switch {
-	case err != nil:
-		c.reply(leases.Grant{}, err)
-	case l == nil || l.Token != found.Token: // a later grant may not be safe to acknowledge (A1)
-		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
-	default:
-		granted := &pendingAcquire{AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}
-		if err := granted.mismatch(c); err != nil {
-			c.reply(leases.Grant{}, err)
-			return
-		}
-		c.reply(le.grant(c, table.Result{Outcome: table.Repeated, Lease: l}), nil)
 	}
 }
 
