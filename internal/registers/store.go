@@ -153,7 +153,8 @@ func (s *Store) verify(key string, floor position, reg arbiter.Register) (err er
 // a node that did not notice may write the same versions again.
 func (s *Store) lost(key string, found arbiter.Register) error {
 	s.advance(key, position{version: (found.Version/generation + 1) * generation})
-	if root, at := s.lastRoot(); key == s.rootKey && at.version > 0 {
+	floor := s.floor(key) // a recovered root may have overtaken this response
+	if root, at := s.lastRoot(); key == s.rootKey && 0 < at.version && at.version < floor.version {
 		// Leave evidence for nodes that restart, even if the whole table was lost or restored.
 		root.Revision = at.version
 		_, _ = s.backUp(root) // the next poll retries

@@ -149,3 +149,14 @@ func TestRestartDoesNotHideARollback(t *testing.T) {
 		want(t, load(t, newStore(t, table), rootKey), arbiter.ErrDamaged)
 	}
 }
+
+func TestLateResponseDoesNotInvalidateARecovery(t *testing.T) {
+	table := arbiter.NewMemory()
+	s := newStore(t, table)
+	want(t, putRoot(t, s, 1, 0, 1), nil)
+	sent := s.floor(rootKey)
+	want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey)), nil)
+	want(t, s.CompareAndSwap(t.Context(), rootKey, s.rootAt.version, arbiter.Write{Data: s.root.Encode()}), nil)
+	want(t, s.verify(rootKey, sent, arbiter.Register{}), arbiter.ErrDamaged)
+	want(t, load(t, newStore(t, table), rootKey), nil)
+}

@@ -19,18 +19,18 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// storeWith is an arbiter that holds a cluster named billing.
-type registers struct {
+// testArbiter is an arbiter that holds a cluster named billing.
+type testArbiter struct {
 	t       *testing.T
 	store   *arbiter.Memory
 	cluster leases.ID
 }
 
-func newRegisters(t *testing.T) *registers {
-	return &registers{t: t, store: arbiter.NewMemory(), cluster: leases.ID{0: 1, 15: 2}}
+func newRegisters(t *testing.T) *testArbiter {
+	return &testArbiter{t: t, store: arbiter.NewMemory(), cluster: leases.ID{0: 1, 15: 2}}
 }
 
-func (r *registers) write(key string, data []byte) {
+func (r *testArbiter) write(key string, data []byte) {
 	r.t.Helper()
 	reg, err := r.store.Load(r.t.Context(), key)
 	if err != nil {
@@ -42,7 +42,7 @@ func (r *registers) write(key string, data []byte) {
 }
 
 // root writes a root register in fallback mode, after applying change if it is not nil.
-func (r *registers) root(change func(*authority.Root)) {
+func (r *testArbiter) root(change func(*authority.Root)) {
 	r.t.Helper()
 	at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	root := authority.Root{
@@ -65,7 +65,7 @@ func (r *registers) root(change func(*authority.Root)) {
 	r.write(authority.RootKey("billing"), root.Encode())
 }
 
-func (r *registers) shard(index uint32, s leasetable.Shard) {
+func (r *testArbiter) shard(index uint32, s leasetable.Shard) {
 	r.t.Helper()
 	r.write(authority.ShardKey("billing", r.cluster, index), leasetable.EncodeShard(s))
 }
@@ -80,7 +80,7 @@ func heldLease(name string, epoch, n uint32) *leases.Lease {
 func TestArbiterShowOutput(t *testing.T) {
 	broken := heldLease("nightly", 8, 5)
 	broken.Broken = true
-	full := func(r *registers) {
+	full := func(r *testArbiter) {
 		r.shard(0, leasetable.Shard{Epoch: 8, Leases: []*leases.Lease{heldLease("billing/a", 7, 41)}})
 		r.shard(1, leasetable.Shard{Epoch: 8, Closed: true, Counter: 1, Leases: []*leases.Lease{heldLease("billing/b", 7, 42), broken}})
 		r.shard(2, leasetable.Shard{Epoch: 8})
@@ -88,31 +88,33 @@ func TestArbiterShowOutput(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name string
-		fill func(*registers)
+		fill func(*testArbiter)
 		all  bool
 		code int
 	}{
-		{name: "absent", fill: func(*registers) {}},
-		{name: "grace", fill: func(r *registers) { r.root(nil) }},
-		{name: "fallback", fill: func(r *registers) {
+		{name: "absent", fill: func(*testArbiter) {}},
+		{name: "grace", fill: func(r *testArbiter) { r.root(nil) }},
+		{name: "fallback", fill: func(r *testArbiter) {
 			r.root(nil)
 			r.root(func(root *authority.Root) { root.GraceDone, root.Pinned = true, true })
 			full(r)
 		}},
-		{name: "fallback-leases", all: true, fill: func(r *registers) {
+		{name: "fallback-leases", all: true, fill: func(r *testArbiter) {
 			r.root(func(root *authority.Root) { root.GraceDone = true })
 			full(r)
 		}},
-		{name: "raft", fill: func(r *registers) {
+		{name: "raft", fill: func(r *testArbiter) {
 			r.root(func(root *authority.Root) {
 				root.Mode, root.Epoch, root.RaftEpoch, root.Owner.Term, root.GraceDone = authority.Raft, 9, 9, 3, false
 			})
 			full(r)
 		}},
-		{name: "garbage", code: cli.ExitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte("hello")) }},
-		{name: "foreign", code: cli.ExitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`)) }},
-		{name: "later-release", code: cli.ExitBadData, fill: func(r *registers) { r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`)) }},
-		{name: "garbage-shard", code: cli.ExitBadData, fill: func(r *registers) {
+		{name: "garbage", code: cli.ExitBadData, fill: func(r *testArbiter) { r.write(authority.RootKey("billing"), []byte("hello")) }},
+		{name: "foreign", code: cli.ExitBadData, fill: func(r *testArbiter) {
+			r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`))
+		}},
+		{name: "later-release", code: cli.ExitBadData, fill: func(r *testArbiter) { r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`)) }},
+		{name: "garbage-shard", code: cli.ExitBadData, fill: func(r *testArbiter) {
 			r.root(nil)
 			r.write(authority.ShardKey("billing", r.cluster, 2), []byte("[]"))
 		}},
