@@ -31,7 +31,7 @@ const (
 	queueDelay     = 150 * time.Millisecond
 	minConcurrency = 6
 	// overloadScore is the excess of queued or failed requests that indicates overload. One stall
-	// of this process delays too few requests to reach it.
+	// of this process delays too few requests to exceed it.
 	overloadScore = renewalSlots + otherSlots
 	// failureScore is the weight of a request that fails under load, as when it is throttled. More
 	// than 5% of failures then count as overload.

@@ -40,8 +40,8 @@ type peer struct {
 	cancel  context.CancelFunc
 }
 
-// Renew renews the held leases without blocking. It calls done once with the index of each, as a
-// Callback. The result of a successful renewal may lack its Lease.
+// Renew renews the held leases without blocking. It calls done once with the index of each,
+// possibly before it returns. done must not block. The result may lack its Lease.
 //
 // A renewal goes to its shard's preferred member first, so that the shard has one regular writer
 // (V17). Unless that member reports success, this node renews the lease itself. Safety does not

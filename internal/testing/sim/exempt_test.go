@@ -24,6 +24,7 @@ var exempt = []struct{ labels, reason string }{
 	{"S26 S27 S28 S29 S30 S31 S32 S33 S34 S35 S36 S37 S38", "delegation (section 9) is not implemented"},
 	{"V6", "an optimization that skips a grace period"},
 	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
+	{"V17 V18 V19", "arbiter throughput is not simulated; see capacity_test.go in nodetest"},
 	{"V10", "known and accepted costs"},
 	{"V11", "log recovery is not simulated; see TestSoleVoterWithoutWindowTakesOver in authority"},
 }
