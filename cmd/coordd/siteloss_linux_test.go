@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
 )
 
 // deployment is a two-site cluster with disks, mutual TLS and the default settings.
@@ -137,6 +138,7 @@ func TestJobsSurvivePartitionAtDefaults(t *testing.T) {
 
 	d.killSite(eastNodes)
 	d.wantGrant(westNodes, time.Now())
+	d.wantRunning(west, time.Now().Add(node.DefaultRebootstrapAfter))
 	d.waitLeader("the survivors have formed a group")
 	d.wantRunning(west, time.Now().Add(leases.DefaultTTL))
 }
