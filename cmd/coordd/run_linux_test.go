@@ -385,7 +385,7 @@ func TestRunLeavesNoWriter(t *testing.T) {
 		code  int
 		lines int // on stderr
 	}{
-		"wrapper killed": {"5s", func(t *testing.T, h *wrapper) { h.signal(unix.SIGKILL) }, 128 + 9, 0},
+		"wrapper killed": {"5s", func(t *testing.T, h *wrapper) { h.signal(unix.SIGKILL) }, 128 + 9, 1}, // the TTL warning
 		"supervisor killed": {"15s", func(t *testing.T, h *wrapper) {
 			unix.Kill(child(t, h.Process.Pid), unix.SIGKILL)
 		}, 128 + 9, 1},
