@@ -120,7 +120,7 @@ func (n *Node) measurePause(ctx context.Context, before authority.Root) time.Dur
 		}
 		// A member that is still in the old epoch delays no one: it redirects to the old leader, or
 		// rereads the root register when a request finds a sealed shard.
-		if slices.Min(epochs) > 0 && slices.Max(epochs) > from || clock.Wait(ctx, n.clock, sent.Add(pausePoll)) != nil {
+		if slices.Min(epochs) > 0 && slices.Max(epochs) > from || ctx.Err() != nil || clock.Wait(ctx, n.clock, sent.Add(pausePoll)) != nil {
 			return n.clock.Now().Sub(began)
 		}
 	}
