@@ -63,9 +63,10 @@ var libraries = map[patterns]patterns{
 	"github.com/google/btree":             "leases/table",
 	"github.com/grpc-ecosystem/...":       "transport/gateway/...",
 	"github.com/hashicorp/memberlist":     "internal/gossip",
+	"github.com/hashicorp/raft-boltdb/v2": "node/internal/boltstore",
 	"github.com/prometheus/...":           "node/... cmd/...",
 	"github.com/spf13/... go.yaml.in/...": "cmd/...",
-	"go.etcd.io/bbolt/...":                "node/internal/boltfile",
+	"go.etcd.io/bbolt/...":                "node/internal/boltfile node/internal/boltstore",
 	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
 	"google.golang.org/...":               "transport/... node/... internal/drill/... bench cmd/coordd/internal/cli",
 }
@@ -118,6 +119,27 @@ func TestForbiddenImportsAreDetected(t *testing.T) {
 	} {
 		if mayImport(pkg, path) {
 			t.Errorf("%s may import %s", pkg, path)
+		}
+	}
+}
+
+// The project is committed to these libraries. Wrap one that lacks a feature; do not replace it.
+func TestRequiredLibrariesAreUsed(t *testing.T) {
+	for pkg, required := range map[string][]string{
+		"node": {
+			"github.com/hashicorp/memberlist",
+			"github.com/hashicorp/raft",
+			"github.com/hashicorp/raft-boltdb/v2",
+			"google.golang.org/grpc",
+		},
+		"arbiter/dynamodb": {"github.com/aws/aws-sdk-go-v2/service/dynamodb"},
+	} {
+		// Only this module's imports count: raft-boltdb, for example, imports raft itself.
+		imports := goList(t, "-deps", "-f", `{{if and .Module .Module.Main}}{{join .Imports " "}}{{end}}`, "./"+pkg)
+		for _, library := range required {
+			if !slices.Contains(strings.Fields(string(imports)), library) {
+				t.Errorf("%s must use %s", pkg, library)
+			}
 		}
 	}
 }

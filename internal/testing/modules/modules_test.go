@@ -41,7 +41,7 @@ func TestApplicationsCanImportEachModule(t *testing.T) {
 		"GOMODCACHE=" + t.TempDir(), "GOSUMDB=off", "GOWORK=off", "GOFLAGS=-modcacherw -buildvcs=false",
 	}
 
-	// This version lacks a package that hashicorp/raft imports. Only embedders may be affected.
+	// This version lacks a package that raft-boltdb imports. Only embedders may be affected.
 	const newMetrics = "github.com/hashicorp/go-metrics"
 	for _, pkg := range append([]string{"node", "client"}, published[1:]...) {
 		t.Run(pkg, func(t *testing.T) {

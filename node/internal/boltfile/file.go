@@ -4,6 +4,8 @@
 // A file has one bucket, whose name is the format followed by a random file ID. Each value ends with
 // a CRC-32C of its key and content. The bucket's sequence number is the sum of all these checksums
 // and the transaction ID, which reveals missing and stale records.
+//
+// Create, Keys and Guard also support a file whose records another library keeps in its own buckets.
 package boltfile
 
 import (
@@ -39,14 +41,19 @@ func Corrupt(path string, cause error) error {
 
 const format = "coordd/1/"
 
-var (
-	castagnoli = crc32.MakeTable(crc32.Castagnoli)
-	options    = &bbolt.Options{
+// FirstCommit is the transaction ID of a new file.
+const FirstCommit = 2
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// Options returns the options with which a file must be opened.
+func Options() *bbolt.Options {
+	return &bbolt.Options{
 		Timeout:        time.Second,
 		NoFreelistSync: true, // otherwise each commit rewrites a list that never shrinks
 		FreelistType:   bbolt.FreelistMapType,
 	}
-)
+}
 
 // File is an open file. It is safe for concurrent use; writes are serialized.
 type File struct {
@@ -58,31 +65,41 @@ type File struct {
 // Open verifies and opens a file, or durably creates it. It returns ErrLocked, ErrCorrupt or a file
 // system error, and never changes a damaged file.
 func Open(path string) (*File, error) {
-	if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-		if err := create(path); err != nil {
-			return nil, err
-		}
+	if err := Create(path); err != nil {
+		return nil, err
 	}
-	version, err := inspect(path, true)
+	version, err := verify(path)
 	if err != nil {
 		return nil, err
 	}
-	db, err := bbolt.Open(path, 0o600, options)
-	if errors.Is(err, bolterrors.ErrTimeout) {
-		return nil, fmt.Errorf("%w: %s: stop the other process first", ErrLocked, path)
-	} else if err != nil {
-		return nil, fmt.Errorf("open %s: %w", path, err)
+	db, err := bbolt.Open(path, 0o600, Options())
+	if err != nil {
+		return nil, OpenError(path, err)
 	}
 	return &File{db, path, []byte(format + version.ID)}, nil
 }
 
-// create renames a complete file into place, so that a crash never leaves one that looks damaged.
-func create(path string) error {
+// OpenError adds the path to an error from bbolt.Open, if any, and turns a timeout into ErrLocked.
+func OpenError(path string, err error) error {
+	if errors.Is(err, bolterrors.ErrTimeout) {
+		return fmt.Errorf("%w: %s: stop the other process first", ErrLocked, path)
+	} else if err != nil {
+		return fmt.Errorf("open %s: %w", path, err)
+	}
+	return nil
+}
+
+// Create durably creates a file unless it exists. It renames a complete file into place, so that a
+// crash never leaves one that looks damaged.
+func Create(path string) error {
+	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
 	temp := path + ".new"
 	if err := os.RemoveAll(temp); err != nil {
 		return err
 	}
-	db, err := bbolt.Open(temp, 0o600, options)
+	db, err := bbolt.Open(temp, 0o600, Options())
 	if err != nil {
 		return err
 	}
@@ -116,10 +133,17 @@ func (f *File) Update(do func(*Tx) error) error {
 	})
 }
 
-func (f *File) run(transact func(func(*bbolt.Tx) error) error, do func(*Tx) error) (err error) {
+func (f *File) run(transact func(func(*bbolt.Tx) error) error, do func(*Tx) error) error {
+	return Guard(f.path, func() error {
+		return transact(func(tx *bbolt.Tx) error { return do(&Tx{bucket: tx.Bucket(f.bucket)}) })
+	})
+}
+
+// Guard calls do, which uses the file through bbolt, and returns ErrCorrupt if it panics.
+func Guard(path string, do func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // a truncated memory map faults
-	defer catch(f.path, &err)
-	return transact(func(tx *bbolt.Tx) error { return do(&Tx{bucket: tx.Bucket(f.bucket)}) })
+	defer catch(path, &err)
+	return do()
 }
 
 // catch turns a panic into ErrCorrupt. Like bbolt, this package reports damage internally by panic.
@@ -145,9 +169,6 @@ func (tx *Tx) Get(key []byte) []byte {
 
 // Seek returns the first record whose key is at least from, or a nil key.
 func (tx *Tx) Seek(from []byte) (key, value []byte) { return verified(tx.bucket.Cursor().Seek(from)) }
-
-// Last returns the record with the greatest key, or a nil key.
-func (tx *Tx) Last() (key, value []byte) { return verified(tx.bucket.Cursor().Last()) }
 
 // Put stores a record.
 func (tx *Tx) Put(key, value []byte) error {

@@ -67,7 +67,7 @@ func TestFileIsValidAfterAnyCommitOrCrash(t *testing.T) {
 		}
 		must(t, os.WriteFile(path+".torn", torn, 0o600))
 		for _, p := range []string{path, path + ".torn"} {
-			_, err := inspect(p, true)
+			_, err := verify(p)
 			must(t, err)
 		}
 	}
@@ -89,7 +89,7 @@ func TestFlippedBitIsRejectedOrHarmless(t *testing.T) {
 				damaged[at+bit/8] ^= 1 << (bit % 8)
 				_, err := file.WriteAt(damaged, 0)
 				must(t, err)
-				if _, err := inspect(path, true); errors.Is(err, ErrCorrupt) {
+				if _, err := verify(path); errors.Is(err, ErrCorrupt) {
 					continue
 				}
 				f := open(t, path)

@@ -7,6 +7,8 @@ import (
 	"hash/fnv"
 	"io/fs"
 	"os"
+	"slices"
+	"strings"
 
 	"github.com/coordd/coordd/internal/identity"
 )
@@ -14,7 +16,7 @@ import (
 // Version returns the version of a file that is not being written. It returns ErrCorrupt if the file
 // is missing, or if known is not zero and the file is neither that version nor a later one.
 func Version(path string, known identity.FileVersion) (identity.FileVersion, error) {
-	found, err := inspect(path, false)
+	found, err := inspect(path, func(*verifier, string, []byte) {})
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return known, Corrupt(path, errors.New("the file is missing"))
@@ -27,6 +29,37 @@ func Version(path string, known identity.FileVersion) (identity.FileVersion, err
 	}
 	return found, nil
 }
+
+// verify checks every page and record of a File.
+func verify(path string) (identity.FileVersion, error) {
+	return inspect(path, func(v *verifier, name string, bucket []byte) {
+		require(strings.HasPrefix(name, format), unknownFormat)
+		sum := v.txID
+		v.walkBucket(bucket, func(key, stored []byte) {
+			verified(key, stored)
+			sum += storedChecksum(stored)
+		})
+		require(sum == u64(bucket[8:]), "checksum mismatch: records are missing or stale")
+	})
+}
+
+// Keys verifies the pages of a file from Create whose records are all in the given buckets, so that
+// bbolt can open it safely. It returns the keys by bucket and the last transaction ID, or ErrCorrupt
+// or a file system error. The caller must verify the records.
+func Keys(path string, buckets ...string) (keys map[string][][]byte, commit uint64, _ error) {
+	keys = map[string][][]byte{}
+	version, err := inspect(path, func(v *verifier, name string, bucket []byte) {
+		listed := slices.Contains(buckets, name)
+		require(listed || strings.HasPrefix(name, format), unknownFormat)
+		v.walkBucket(bucket, func(key, _ []byte) {
+			require(listed, unknownFormat)
+			keys[name] = append(keys[name], bytes.Clone(key))
+		})
+	})
+	return keys, version.Commits, err
+}
+
+const unknownFormat = "unknown format: the file is damaged or from another release"
 
 // The layout of bbolt's format version 2, from go.etcd.io/bbolt/internal/common.
 const (
@@ -56,13 +89,12 @@ type verifier struct {
 	file    *os.File
 	visited map[uint64]bool // pages
 	lastKey []byte
-	sum     uint64
 }
 
 type meta struct{ pageSize, root, pages, txID uint64 }
 
-// inspect returns a file's version. If full is set, it also verifies every page and record.
-func inspect(path string, full bool) (_ identity.FileVersion, err error) {
+// inspect returns a file's version. It verifies the meta and root pages, and visits each bucket.
+func inspect(path string, visit func(v *verifier, name string, bucket []byte)) (_ identity.FileVersion, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return identity.FileVersion{}, err
@@ -80,19 +112,18 @@ func inspect(path string, full bool) (_ identity.FileVersion, err error) {
 	v.read(v.pages*v.pageSize-1, 1) // detects truncation
 
 	root := v.page(v.root)
-	flags, name, bucket := leafElement(root[headerSize:])
-	id, ok := bytes.CutPrefix(name, []byte(format))
-	require(ok && u16(root[8:]) == leafPage && u16(root[10:]) == 1 && flags == bucketFlag && len(bucket) >= bucketSize,
-		"unknown format: the file is damaged or from another release")
-	if full {
-		page := bucket[bucketSize:]
-		if u64(bucket) != 0 {
-			page = v.page(u64(bucket))
+	require(u16(root[8:]) == leafPage, unknownFormat)
+	var id, previous []byte
+	for i := range u16(root[10:]) {
+		flags, name, bucket := leafElement(root[headerSize+i*elementSize:])
+		require(flags == bucketFlag && len(bucket) >= bucketSize && bytes.Compare(previous, name) < 0, unknownFormat)
+		if rest, ok := bytes.CutPrefix(name, []byte(format)); ok {
+			id = rest
 		}
-		require(len(page) >= headerSize && u64(page) == u64(bucket), "invalid bucket")
-		v.walk(page)
-		require(v.sum+v.txID == u64(bucket[8:]), "checksum mismatch: records are missing or stale")
+		visit(&v, string(name), bucket)
+		previous = name
 	}
+	require(len(id) > 0, unknownFormat)
 	// The last commit of a killed process may not be durable yet.
 	return identity.FileVersion{ID: string(id), Commits: v.txID}, file.Sync()
 }
@@ -125,8 +156,19 @@ func (v *verifier) page(id uint64) []byte {
 	return v.read(id*v.pageSize, count*v.pageSize)
 }
 
+// walkBucket verifies the pages of a bucket and visits its records.
+func (v *verifier) walkBucket(bucket []byte, visit func(key, value []byte)) {
+	page := bucket[bucketSize:]
+	if u64(bucket) != 0 {
+		page = v.page(u64(bucket))
+	}
+	require(len(page) >= headerSize && u64(page) == u64(bucket), "invalid bucket")
+	v.lastKey = nil
+	v.walk(page, visit)
+}
+
 // walk verifies the tree below a page and returns its first key.
-func (v *verifier) walk(page []byte) (first []byte) {
+func (v *verifier) walk(page []byte, visit func(key, value []byte)) (first []byte) {
 	kind, count := u16(page[8:]), u16(page[10:])
 	require((kind == leafPage || kind == branchPage && count > 0) && headerSize+count*elementSize <= uint64(len(page)), "invalid page header")
 	for i := range count {
@@ -134,12 +176,13 @@ func (v *verifier) walk(page []byte) (first []byte) {
 		var key []byte
 		if kind == branchPage {
 			key = slice(element, u32(element), u32(element[4:]))
-			require(bytes.Equal(key, v.walk(v.page(u64(element[8:])))), "a branch key does not match its page")
+			require(bytes.Equal(key, v.walk(v.page(u64(element[8:])), visit)), "a branch key does not match its page")
 		} else {
 			flags, leafKey, stored := leafElement(element)
-			key, _ = verified(leafKey, stored)
+			key = leafKey
 			require(flags == 0 && bytes.Compare(v.lastKey, key) < 0, "invalid page element")
-			v.lastKey, v.sum = key, v.sum+storedChecksum(stored)
+			v.lastKey = key
+			visit(key, stored)
 		}
 		if i == 0 {
 			first = key

@@ -1,111 +1,154 @@
 package boltstore
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math"
+	"slices"
+	"sync"
 
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
+	bolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/node/internal/boltfile"
 )
 
-// Key prefixes. Log entries sort last.
-const (
-	stablePrefix = iota
-	entryPrefix
-)
+// logStore wraps raft-boltdb. It adds a trailer to each stable value and to each entry's Extensions,
+// and verifies and strips it on reads. It omits AppendedAt, which Raft uses only for metrics.
+type logStore struct {
+	path  string
+	store *raftboltdb.BoltStore
 
-// errNotFound has the exact text that Raft expects for a missing key.
-var errNotFound = errors.New("not found")
+	mu     sync.Mutex // serializes writes and guards the fields below
+	ledger ledger
+	failed error // a failed write may have committed, so no later trailer would be reliable
+}
 
-// logStore implements raft.LogStore and raft.StableStore. It omits an entry's AppendedAt, which
-// Raft uses only for its own metrics.
-type logStore struct{ *boltfile.File }
+func (s *logStore) FirstIndex() (uint64, error) { return s.bound(s.store.FirstIndex, slices.Min) }
+func (s *logStore) LastIndex() (uint64, error)  { return s.bound(s.store.LastIndex, slices.Max) }
 
-func stableKey(key []byte) []byte  { return append([]byte{stablePrefix}, key...) }
-func entryKey(index uint64) []byte { return binary.BigEndian.AppendUint64([]byte{entryPrefix}, index) }
-
-// indexOf returns the log index of a record, or 0 if it is not an entry.
-func indexOf(key, _ []byte) uint64 {
-	if key == nil || key[0] != entryPrefix {
-		return 0
+// bound reads the first or last index and compares it with the ledger. That takes linear time, but
+// Raft does not ask when it appends.
+func (s *logStore) bound(get func() (uint64, error), pick func([]uint64) uint64) (index uint64, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.failed != nil {
+		return 0, s.failed
 	}
-	return binary.BigEndian.Uint64(key[1:])
-}
-
-func (s logStore) FirstIndex() (index uint64, err error) {
-	err = s.View(func(tx *boltfile.Tx) error { index = indexOf(tx.Seek(entryKey(0))); return nil })
+	var want uint64
+	if all := s.ledger.indexes(0, math.MaxUint64); len(all) > 0 {
+		want = pick(all)
+	}
+	err = boltfile.Guard(s.path, func() error { index, err = get(); return err })
+	if err == nil && index != want {
+		return 0, boltfile.Corrupt(s.path, fmt.Errorf("found entry %d instead of %d", index, want))
+	}
 	return index, err
 }
 
-func (s logStore) LastIndex() (index uint64, err error) {
-	err = s.View(func(tx *boltfile.Tx) error { index = indexOf(tx.Last()); return nil })
-	return index, err
-}
-
-func (s logStore) GetLog(index uint64, entry *raft.Log) error {
-	value, err := s.get(entryKey(index), raft.ErrLogNotFound)
-	if err != nil {
+func (s *logStore) GetLog(index uint64, entry *raft.Log) error {
+	return s.read(recordID{index: index}, func() (err error) {
+		*entry, _, err = s.entry(index)
 		return err
-	}
-	r := binenc.NewReader(value, boltfile.ErrCorrupt)
-	*entry = raft.Log{
-		Index: index, Type: raft.LogType(r.Byte("type")), Term: r.Uvarint("term", math.MaxUint64),
-		Extensions: r.Bytes("extensions", len(value)), Data: r.Rest(),
-	}
-	return r.Err()
-}
-
-func (s logStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
-
-func (s logStore) StoreLogs(entries []*raft.Log) error {
-	return s.Update(func(tx *boltfile.Tx) error {
-		for _, e := range entries {
-			head := binenc.AppendBytes(binary.AppendUvarint([]byte{byte(e.Type)}, e.Term), e.Extensions)
-			if err := tx.Put(entryKey(e.Index), append(head, e.Data...)); err != nil {
-				return err
-			}
-		}
-		return nil
 	})
 }
 
-func (s logStore) DeleteRange(first, last uint64) error {
-	return s.Update(func(tx *boltfile.Tx) error {
-		for i := indexOf(tx.Seek(entryKey(first))); i != 0 && i <= last; i = indexOf(tx.Seek(entryKey(i + 1))) {
-			if err := tx.Delete(entryKey(i)); err != nil {
-				return err
-			}
-		}
-		return nil
+func (s *logStore) Get(key []byte) (value []byte, err error) {
+	err = s.read(recordID{key: string(key)}, func() error {
+		value, _, err = s.value(key)
+		return err
 	})
+	return value, err
 }
 
-func (s logStore) Set(key, value []byte) error {
-	return s.Update(func(tx *boltfile.Tx) error { return tx.Put(stableKey(key), value) })
-}
-
-func (s logStore) Get(key []byte) ([]byte, error) { return s.get(stableKey(key), errNotFound) }
-
-func (s logStore) SetUint64(key []byte, value uint64) error {
-	return s.Set(key, binary.AppendUvarint(nil, value))
-}
-
-func (s logStore) GetUint64(key []byte) (uint64, error) {
+func (s *logStore) GetUint64(key []byte) (uint64, error) {
 	b, err := s.Get(key)
 	value, _ := binary.Uvarint(b)
 	return value, err
 }
 
-func (s logStore) get(key []byte, missing error) (value []byte, err error) {
-	err = s.View(func(tx *boltfile.Tx) error {
-		if value = bytes.Clone(tx.Get(key)); value == nil {
-			return missing
+func (s *logStore) entry(index uint64) (e raft.Log, t trailer, err error) {
+	if err := s.store.GetLog(index, &e); err != nil {
+		return e, t, err
+	}
+	if e.Index != index {
+		return e, t, errChecksum
+	}
+	e.Extensions, t, err = cutTrailer(entrySeed(&e), e.Extensions)
+	return e, t, err
+}
+
+func (s *logStore) value(key []byte) ([]byte, trailer, error) {
+	stored, err := s.store.Get(key)
+	if err != nil {
+		return nil, trailer{}, err
+	}
+	return cutTrailer(keySeed(key), stored)
+}
+
+// read calls get, and returns boltfile.ErrCorrupt if the record is damaged or has disappeared.
+func (s *logStore) read(id recordID, get func() error) error {
+	return boltfile.Guard(s.path, func() error {
+		err := get()
+		if errors.Is(err, raft.ErrLogNotFound) || errors.Is(err, raftboltdb.ErrKeyNotFound) {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			if _, exists := s.ledger.checksums[id]; !exists || s.failed != nil {
+				return err
+			}
+			err = get() // it may have been written since
 		}
-		return nil
+		if err == nil || errors.Is(err, bolterrors.ErrDatabaseNotOpen) {
+			return err
+		}
+		return boltfile.Corrupt(s.path, fmt.Errorf("read a record: %w", err))
 	})
-	return value, err
+}
+
+func (s *logStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
+
+func (s *logStore) StoreLogs(entries []*raft.Log) error {
+	if len(entries) == 0 {
+		return nil // the commit would have no trailer
+	}
+	return s.write(func() error {
+		s.ledger.commit++
+		for _, e := range entries {
+			s.ledger.put(recordID{index: e.Index}, checksum(entrySeed(e), e.Extensions))
+		}
+		stored := make([]*raft.Log, len(entries))
+		for i, e := range entries {
+			extensions := slices.Concat(e.Extensions, s.ledger.trailer(recordID{index: e.Index}))
+			stored[i] = &raft.Log{Index: e.Index, Term: e.Term, Type: e.Type, Data: e.Data, Extensions: extensions}
+		}
+		return s.store.StoreLogs(stored)
+	})
+}
+
+func (s *logStore) DeleteRange(first, last uint64) error {
+	return s.write(func() error {
+		if err := s.store.Set(intentKey, s.ledger.intent(s.ledger.indexes(first, last))); err != nil {
+			return err
+		}
+		return s.store.DeleteRange(first, last)
+	})
+}
+
+func (s *logStore) Set(key, value []byte) error {
+	return s.write(func() error { return s.store.Set(key, s.ledger.set(key, value)) })
+}
+
+func (s *logStore) SetUint64(key []byte, value uint64) error {
+	return s.Set(key, binary.AppendUvarint(nil, value))
+}
+
+func (s *logStore) write(do func() error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.failed == nil {
+		s.failed = boltfile.Guard(s.path, do)
+	}
+	return s.failed
 }

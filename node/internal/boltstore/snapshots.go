@@ -16,6 +16,7 @@ import (
 	"sync"
 
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/node/internal/boltfile"
@@ -30,7 +31,7 @@ var snapshotsKey = []byte("Snapshots")
 // file, so a missing snapshot is an error. Raft's own store would silently use an older one.
 type snapshotStore struct {
 	dir string
-	log logStore
+	log *logStore
 
 	mu   sync.Mutex // guards kept and the files in dir
 	kept []snapshot // newest first
@@ -42,10 +43,10 @@ type snapshot struct {
 }
 
 // openSnapshots verifies the snapshots that the log lists.
-func openSnapshots(dir string, log logStore) (*snapshotStore, error) {
+func openSnapshots(dir string, log *logStore) (*snapshotStore, error) {
 	s := &snapshotStore{dir: dir, log: log}
 	list, err := log.Get(snapshotsKey)
-	if errors.Is(err, errNotFound) {
+	if errors.Is(err, raftboltdb.ErrKeyNotFound) {
 		return s, errors.Join(os.MkdirAll(dir, 0o700), identity.SyncDir(filepath.Dir(dir)))
 	} else if err == nil {
 		err = json.Unmarshal(list, &s.kept)

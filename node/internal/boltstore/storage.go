@@ -1,4 +1,5 @@
-// Package boltstore stores Raft's log, term, vote and snapshots on disk or in memory.
+// Package boltstore stores Raft's log, term, vote and snapshots on disk or in memory. It is the
+// only importer of raft-boltdb, to which it adds checksums.
 package boltstore
 
 import (
@@ -9,7 +10,6 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/node/internal/boltfile"
 )
 
 // Storage holds Raft's stores. Wrap Logs and Stable in the stall watchdog before adding a
@@ -25,16 +25,15 @@ type Storage struct {
 // Open verifies and opens the stores in an existing directory, or durably creates them. It returns
 // the errors of boltfile.Open.
 func Open(dir string) (Storage, error) {
-	file, err := boltfile.Open(filepath.Join(dir, identity.LogFile))
+	log, err := openLog(filepath.Join(dir, identity.LogFile))
 	if err != nil {
 		return Storage{}, err
 	}
-	log := logStore{file}
 	snapshots, err := openSnapshots(filepath.Join(dir, identity.SnapshotsDir), log)
 	if err != nil {
-		return Storage{}, errors.Join(err, file.Close())
+		return Storage{}, errors.Join(err, log.store.Close())
 	}
-	return Storage{Logs: log, Stable: log, Snapshots: snapshots, Close: file.Close}, nil
+	return Storage{Logs: log, Stable: log, Snapshots: snapshots, Close: log.store.Close}, nil
 }
 
 // Memory returns in-memory storage. It loses the term and vote on exit, so the node must not
