@@ -105,9 +105,9 @@ func (c *Config) probe(ctx context.Context, d demand, want int64) (int64, error)
 		reg, err := c.load(ctx, i)
 		for reads, writes := 1.0, 0.0; err == nil && served.Add(1) < want; {
 			if c.Clock.Now().Sub(sent) < c.Timeout/3 {
-addWorker()
-}
-sent = c.Clock.Now()
+				addWorker()
+			}
+			sent = c.Clock.Now()
 			if reads*d.writes < writes*d.reads {
 				reg, err = c.load(ctx, i)
 				reads++

@@ -27,10 +27,10 @@ type siteLoss struct {
 
 func TestJobsSurviveSiteLoss(t *testing.T) {
 	for name, s := range map[string]siteLoss{
-		"leader killed": {leader: true},
-		"followers cut off": {silent: true},
+		"leader killed":                     {leader: true},
+		"followers cut off":                 {silent: true},
 		"followers killed after a long TTL": {longTTL: true},
-		"leader cut off after a long TTL": {leader: true, silent: true, longTTL: true},
+		"leader cut off after a long TTL":   {leader: true, silent: true, longTTL: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if !s.leader || !s.silent {

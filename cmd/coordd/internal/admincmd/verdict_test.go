@@ -23,8 +23,10 @@ func TestVerdict(t *testing.T) {
 			"lost before a rebootstrap", func(c *status) { c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true} },
 			Degraded, "cannot reach n1", "coordd remove",
 		},
-		{"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },
-			Degraded, "network partition", "repair the network"},
+		{
+			"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },
+			Degraded, "network partition", "repair the network",
+		},
 		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, Degraded, "n1 to join", "log"},
 		{
 			"follower without the arbiter", func(c *status) { c.Members[0].NoArbiter = true },
