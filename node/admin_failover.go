@@ -78,14 +78,18 @@ func (n *Node) handover(ctx context.Context, before authority.Root, to string) (
 		}
 	case string(authority.Raft):
 		var blocked error
-		giveUp := n.clock.Now().Add(3 * a.lease()) // allows for a member that has just died or reconnected
+		wait := 3 * a.lease() // allows for a member that has just died or reconnected
+		if deadline, ok := ctx.Deadline(); ok {
+			wait = min(wait, time.Until(deadline)/2) // report a partition before the caller times out
+		}
+		giveUp := n.clock.Now().Add(wait)
 		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			root, _, _ := m.Root()
 			if root.Mode == authority.Fallback && m.Unpin() {
 				a.notify()
 			}
 			if names := m.BlockingRebootstrap(); len(names) > 0 && giveUp.Before(now) {
-				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network, or use --force to continue without them"}
+				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network partition, or use --force to continue without them"}
 			}
 			return root.Mode == authority.Raft || blocked != nil
 		})

@@ -33,7 +33,7 @@ func (a *authorityDriver) notRaftError() error {
 	name := a.node.cfg.Name
 	switch {
 	case a.err() != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s cannot use the arbiter: %v", name, a.err())}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot use the arbiter: %v", a.err())} // no name, so that clients merge equal causes
 	case !known:
 		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
 	case root.Mode == authority.Importing:

@@ -125,12 +125,13 @@ func (s *search) err() error {
 	var redirect *leases.NotLeaderError
 	errors.As(best, &redirect)
 
+	advice := s.advice(best)
 	var causes []string
 	addrs := make(map[string][]string) // by cause
 	for _, f := range s.failures {
-		cause := causeOf(f.err)
+		cause := strings.TrimSuffix(causeOf(f.err), advice)
 		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
-			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, nextStep(f.err)), best)
+			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, s.advice(f.err)), best)
 		}
 		if slices.Contains(s.timeouts, cause) { // report all hung nodes together
 			cause = s.timeouts[len(s.timeouts)-1]
@@ -143,7 +144,18 @@ func (s *search) err() error {
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
-	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+nextStep(best), best)
+	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+advice, best)
+}
+
+// advice returns the command that a node recommends, or else the next step for err.
+func (s *search) advice(err error) string {
+	const prefix = "; run coordd "
+	for _, f := range s.failures {
+		if _, command, ok := strings.Cut(f.err.Error(), prefix); ok {
+			return prefix + command
+		}
+	}
+	return nextStep(err)
 }
 
 // causeOf returns err's text without the "unavailable" prefix, for use inside another error.

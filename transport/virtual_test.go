@@ -168,7 +168,13 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 		}
 		f.Cut("client", "n1")
 		defer serveOn(t, f.Host("n2"), follower("n1:7420"))()
+		for _, name := range []string{"n5", "n6"} {
+			defer serveOn(t, f.Host(name), &backend{open: func(context.Context) error {
+				return &leases.UnavailableError{Reason: "no root; run coordd arbiter recover"}
+			}})()
+		}
 		for addrs, want := range map[string]string{
+			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, n6:7420 (no root); run coordd arbiter recover",
 			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 3s)" + advice,
 			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
 		} {

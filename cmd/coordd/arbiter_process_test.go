@@ -42,7 +42,7 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 		t.Errorf("got %+v (%v), want a usable table and round-trip times", got, err)
 	}
 	got = command(t, "arbiter", "show")
-	if got.code != 0 || got.stdout != "cluster coordd not found: register coordd/root does not exist\n" {
+	if got.code != cli.ExitMissed || !strings.Contains(got.stderr, "register coordd/root does not exist") {
 		t.Errorf("got %+v, want no cluster", got)
 	}
 	setenv(t, "COORDD_ARBITER_ENDPOINT", "http://"+nowhere)

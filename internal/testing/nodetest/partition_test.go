@@ -124,7 +124,9 @@ func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
 		loads := c.splitSites()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		if _, err := c.Node(1).Handover(ctx, "raft"); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "n3, n4 are running") {
+		short, stop := context.WithTimeout(ctx, 5*time.Second)
+		defer stop()
+		if _, err := c.Node(1).Handover(short, "raft"); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "n3, n4 are running") {
 			c.Violationf("failback without force: got %v, want an error that names n3 and n4", err)
 		}
 		if _, err := c.Node(1).ForceFailback(ctx); err != nil {

@@ -30,7 +30,8 @@ func newArbiterRecover() *cobra.Command {
 		Use:   "recover",
 		Short: "Rebuild deleted, damaged or restored registers",
 		Long: `Rewrites a cluster's registers with a higher epoch. Members may be running or
-stopped. One of them then takes over, and grants resume after --max-ttl.
+stopped. One of them then takes over. Grants resume after a grace period of
+--max-ttl or the recorded TTL ceiling, whichever is longer.
 
 If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record".`,
@@ -92,7 +93,7 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 	case err != nil:
 		return err
 	}
-	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds()}); err != nil || o.check {
+	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds(), root.Ceiling(), o.maxTTL}); err != nil || o.check {
 		return err
 	}
 	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "This interrupts service. Type the cluster's name ("+r.Name+") to continue: ", r.Name) {
@@ -111,12 +112,18 @@ type recoveryView struct {
 	NewEpoch   uint32    `json:"new_epoch"`
 	Candidates []string  `json:"takeover_candidates"`
 	GraceMS    int64     `json:"grace_period_ms"`
+
+	ceiling, maxTTL time.Duration
 }
 
 func (v recoveryView) WriteText(w io.Writer) {
+	basis := "--max-ttl plus clock drift"
+	if v.ceiling > v.maxTTL {
+		basis = fmt.Sprintf("the TTL ceiling is %v, so a holder's TTL may exceed --max-ttl", v.ceiling)
+	}
 	cli.WriteFields(w,
 		"cluster", v.Cluster.String(),
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
-		"grace period", fmt.Sprint(time.Duration(v.GraceMS)*time.Millisecond))
+		"grace period", fmt.Sprintf("%v (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis))
 }

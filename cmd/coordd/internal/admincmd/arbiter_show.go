@@ -62,7 +62,7 @@ type RegistersView struct {
 	Name    string          `json:"name"`
 	Key     string          `json:"key"`
 	Version arbiter.Version `json:"version"`
-	Root    *authority.Root `json:"root,omitempty"` // nil if the cluster does not exist
+	Root    *authority.Root `json:"root"`
 	Shards  []shardView     `json:"shards"`
 }
 
@@ -89,8 +89,11 @@ type heldView struct {
 func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (RegistersView, error) {
 	view := RegistersView{Name: name, Key: authority.RootKey(name), Shards: []shardView{}}
 	reg, err := store.Load(ctx, view.Key)
-	if err != nil || reg.Version == 0 {
+	if err != nil {
 		return view, err
+	}
+	if reg.Version == 0 {
+		return view, cli.Exit(cli.ExitMissed, fmt.Errorf("register %s does not exist; check --table and --name, or run coordd arbiter recover if the cluster has used it", view.Key))
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
@@ -155,10 +158,6 @@ func shardState(s leasetable.Shard, root authority.Root) string {
 }
 
 func (v RegistersView) WriteText(w io.Writer) {
-	if v.Root == nil {
-		fmt.Fprintf(w, "cluster %s not found: register %s does not exist\n", v.Name, v.Key)
-		return
-	}
 	v.writeRoot(w)
 	if len(v.Root.Members) > 0 {
 		fmt.Fprintln(w)
@@ -190,7 +189,7 @@ func (v RegistersView) writeRoot(w io.Writer) {
 	}
 	cli.WriteFields(w,
 		"cluster", fmt.Sprintf("%s, id %v", v.Name, r.Cluster),
-		"root register", fmt.Sprintf("%s, written %d times, last by %s", v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
+		"root register", fmt.Sprintf("%s, version %d, last written by %s", v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
 		"mode", string(r.Mode)+pinnedSuffix(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),
@@ -213,7 +212,7 @@ func (v RegistersView) writeShards(w io.Writer) {
 		fmt.Fprintln(w, "no shard holds a lease")
 		return
 	}
-	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tWRITES", len(v.Shards), func(i int) []string {
+	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tVERSION", len(v.Shards), func(i int) []string {
 		s := v.Shards[i]
 		return []string{
 			strconv.FormatUint(uint64(s.Shard), 10), strconv.FormatUint(uint64(s.Epoch), 10), s.State, strconv.Itoa(s.Leases),

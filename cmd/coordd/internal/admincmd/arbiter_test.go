@@ -92,7 +92,7 @@ func TestArbiterShowOutput(t *testing.T) {
 		all  bool
 		code int
 	}{
-		{name: "absent", fill: func(*testArbiter) {}},
+		{name: "absent", code: cli.ExitMissed, fill: func(*testArbiter) {}},
 		{name: "grace", fill: func(r *testArbiter) { r.root(nil) }},
 		{name: "fallback", fill: func(r *testArbiter) {
 			r.root(nil)

@@ -214,7 +214,7 @@ func (v *authorityView) fields(isLeader bool) []string {
 		pairs = append(pairs, "window", v.window())
 	}
 	return append(pairs,
-		"root register", fmt.Sprintf("written %d times, last by %s", v.Sequence, formatOwner(v.Owner, v.OwnerTerm)),
+		"root register", fmt.Sprintf("version %d, last written by %s", v.Sequence, formatOwner(v.Owner, v.OwnerTerm)),
 		"candidates", orNone(strings.Join(v.Candidates, ", ")),
 		"rebootstrap", v.RebootstrapWait,
 		"TTL ceiling", cli.Milliseconds(v.TTLCeilingMS).String(),

@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
+	"github.com/coordd/coordd/internal/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -177,6 +178,9 @@ func (v ClusterView) WriteText(w io.Writer) {
 	held := fmt.Sprintf("%d held", v.Leases)
 	if v.Waiters != nil {
 		held += fmt.Sprintf(", %d waiting", *v.Waiters)
+	}
+	if v.Authority != nil && v.Authority.Mode == authority.Fallback { // no member tracks every shard
+		held = "not counted in fallback mode; run coordd lease list"
 	}
 	leader := v.Leader
 	if leader != "" {

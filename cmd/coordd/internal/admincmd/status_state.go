@@ -3,7 +3,6 @@ package admincmd
 import (
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
@@ -50,9 +49,6 @@ func (v *jobStateView) WriteText(w io.Writer) {
 	compaction := ""
 	if len(v.CompactionPendingMembers) > 0 {
 		compaction = fmt.Sprintf("%d checkpoints waiting for %s", v.Compactable, strings.Join(v.CompactionPendingMembers, ", "))
-		if slices.ContainsFunc(v.CompactionPendingMembers, func(name string) bool { return slices.Contains(v.Disconnected, name) }) {
-			compaction += "; run coordd remove if a member is permanently lost"
-		}
 	}
 	gossip := ""
 	if v.GossipMembers != nil {

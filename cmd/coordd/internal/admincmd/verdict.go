@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
@@ -34,15 +35,11 @@ const (
 	checkArbiter = "run coordd arbiter check on the member's machine"
 )
 
-// memberProblems lists the faults that a member can have. Each cause takes the members' names.
+// memberProblems lists the faults of running members. Each cause takes the members' names.
 var memberProblems = []struct {
 	applies func(MemberView) bool
 	Problem
 }{
-	{
-		func(m MemberView) bool { return !m.Reachable && !m.Partitioned },
-		Problem{"cannot reach %s", "restart each member or repair the network; if one is gone for good, run coordd remove NAME"},
-	},
 	{
 		func(m MemberView) bool { return !m.Reachable && m.Partitioned },
 		Problem{"network partition: the arbiter shows %s running but unreachable", "repair the network; in fallback mode, coordd failover --to raft --force gives up the other side"},
@@ -78,6 +75,13 @@ func verdict(v ClusterView) Verdict {
 			add(names+" cannot reach the arbiter", checkArbiter)
 		}
 	}
+	if names := v.names(func(m MemberView) bool { return !m.Reachable && !m.Partitioned }); names != "" {
+		next := "restart each member or repair the network"
+		if v.Serving && (a == nil || a.Mode == authority.Raft && !a.Arbiter.failing()) { // otherwise a removal fails
+			next += "; if one is gone for good, run coordd remove NAME"
+		}
+		add("cannot reach "+names, next)
+	}
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {
 			add(fmt.Sprintf(p.Cause, names), p.NextStep)
@@ -89,11 +93,25 @@ func verdict(v ClusterView) Verdict {
 	case a != nil && a.Pinned:
 		add("an operator pinned the cluster in fallback mode", "run coordd failover --to raft when the maintenance is done")
 	case a != nil && a.Mode == authority.Fallback:
-		add("in fallback mode, so every lease depends on the arbiter", "restore a majority of the voters; failback is automatic")
+		add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
 	case len(problems) == 0:
 		return Verdict{Healthy, problems}
 	}
 	return Verdict{Degraded, problems}
+}
+
+// failbackStep says what an unpinned cluster needs to leave fallback mode.
+func (v ClusterView) failbackStep() string {
+	alone := !slices.ContainsFunc(v.Members, func(m MemberView) bool { return m.Reachable && m.Name != v.ReportedBy })
+	switch {
+	case v.Leader != "":
+		return "wait for the automatic failback"
+	case slices.ContainsFunc(v.Members, func(m MemberView) bool { return !m.Reachable && m.Partitioned }):
+		return "repair the network; failback is then automatic"
+	case alone && !slices.Equal(v.Authority.Candidates, []string{v.ReportedBy}):
+		return "start another member; failback is then automatic"
+	}
+	return "wait; the reachable members resume Raft on their own (see serve --rebootstrap-after)"
 }
 
 // outage explains why no leases are granted.

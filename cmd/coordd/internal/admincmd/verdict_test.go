@@ -58,3 +58,23 @@ func TestVerdict(t *testing.T) {
 		}
 	}
 }
+
+func TestNextStepsInFallbackMode(t *testing.T) {
+	for want, change := range map[string]func(*ClusterView){
+		"resume Raft on their own": func(*ClusterView) {},
+		"wait for the automatic":   func(v *ClusterView) { v.Leader = "n1" },
+		"repair the network":       func(v *ClusterView) { v.Members[2].Partitioned = true },
+		"start another member":     func(v *ClusterView) { v.Members[1].Reachable = false },
+	} {
+		v := ClusterView{
+			Serving: true, ReportedBy: "n1",
+			Members:   []MemberView{{Name: "n1", Reachable: true}, {Name: "n2", Reachable: true}, {Name: "n3"}, {Name: "n4"}},
+			Authority: &authorityView{Mode: "fallback", GraceDone: true, Arbiter: healthView{Reachable: true}},
+		}
+		change(&v)
+		got := verdict(v).Problems
+		if strings.Contains(got[0].NextStep, "remove") || !strings.Contains(got[len(got)-1].NextStep, want) {
+			t.Errorf("got %+v, want %q and no removal", got, want)
+		}
+	}
+}

@@ -19,7 +19,7 @@ const (
 	ExitUsage         = 64  // invalid flag, argument, environment variable or configuration file
 	ExitBadData       = 65  // unreadable register or lock table
 	ExitNeverIssued   = 65  // the cluster never issued the token
-	ExitMissed        = 66  // the requested changes or checkpoint do not exist
+	ExitMissed        = 66  // the requested changes, checkpoint or register do not exist
 	ExitUnavailable   = 69  // no serving node was reached, or a limit was hit
 	ExitInternal      = 70  // internal error or stalled disk
 	ExitUnsaved       = 74  // the final state of --checkpoint-dir was not saved
@@ -40,6 +40,7 @@ const exitCodesHelp = `Exit codes:
          import: not a lock table, or a token is too large
      66  lease watch: changes were missed
          checkpoint get: checkpoint not found
+         arbiter show: root register not found
      69  the cluster or arbiter is unavailable: unreachable, no quorum, wrong
          cluster, in a grace period or at a limit such as --max-waiters;
          a write may still have taken effect

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 const (
@@ -60,6 +61,13 @@ const (
 
 // putError marks an error from the cluster, as opposed to the file system.
 type putError struct{ error }
+
+func (e *putError) Error() string {
+	if errors.Is(e.error, peers.ErrUnconfirmed) {
+		return e.error.Error() + "; use --confirm local to accept a single copy"
+	}
+	return e.error.Error()
+}
 
 func (e *putError) Unwrap() error { return e.error }
 

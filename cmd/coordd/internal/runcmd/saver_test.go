@@ -318,8 +318,8 @@ func TestFinalSaveRetriesTemporaryErrors(t *testing.T) {
 	s.checkpoint = &putRecorder{errs: []error{errStored, errStored, errStored, errStored, errStored, errStored, errStored, errStored}}
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
-	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) {
-		t.Errorf("got %v, want %v", err, peers.ErrUnconfirmed)
+	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) || !strings.Contains(err.Error(), "--confirm local") {
+		t.Errorf("got %v, want %v and advice", err, peers.ErrUnconfirmed)
 	}
 }
 
