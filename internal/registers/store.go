@@ -133,6 +133,9 @@ var errOutdated = fmt.Errorf("%w: the register changed during the request", arbi
 func (s *Store) verify(key string, floor position, reg arbiter.Register) (err error) {
 	switch {
 	case reg.Version < floor.version, reg.Version == floor.version && floor.nonce != arbiter.Nonce{} && reg.Nonce != floor.nonce:
+		if floor.nonce != (arbiter.Nonce{}) { // a write that this node saw, possibly after a recovery
+			s.requireRecovery(key, floor.version)
+		}
 		return s.lost(key, reg)
 	case reg.Version == 0:
 		if existed, err := s.existed(key); err != nil || !existed {
@@ -152,7 +155,7 @@ func (s *Store) verify(key string, floor position, reg arbiter.Register) (err er
 // lost returns the error for a lost register. From then on only a recovered one is accepted, because
 // a node that did not notice may write the same versions again.
 func (s *Store) lost(key string, found arbiter.Register) error {
-	s.advance(key, position{version: (found.Version/generation + 1) * generation})
+	s.requireRecovery(key, found.Version)
 	floor := s.floor(key) // a recovered root may have overtaken this response
 	if root, at := s.lastRoot(); key == s.rootKey && 0 < at.version && at.version < floor.version {
 		// Leave evidence for nodes that restart, even if the whole table was lost or restored.
@@ -164,6 +167,11 @@ func (s *Store) lost(key string, found arbiter.Register) error {
 		problem = "is missing, but this cluster has used it"
 	}
 	return &arbiter.DamagedError{Key: key, Version: found.Version, Problem: problem}
+}
+
+// requireRecovery rejects all versions of a register up to the end of v's generation.
+func (s *Store) requireRecovery(key string, v arbiter.Version) {
+	s.advance(key, position{version: (v/generation + 1) * generation})
 }
 
 // existed looks for evidence that a missing register was written (S84, S85).

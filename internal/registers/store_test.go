@@ -160,3 +160,18 @@ func TestLateResponseDoesNotInvalidateARecovery(t *testing.T) {
 	want(t, s.verify(rootKey, sent, arbiter.Register{}), arbiter.ErrDamaged)
 	want(t, load(t, newStore(t, table), rootKey), nil)
 }
+
+func TestLossAfterARecoveryLeavesEvidence(t *testing.T) {
+	table := arbiter.NewMemory()
+	s := newStore(t, table)
+	want(t, putRoot(t, s, 1, 0, 1), nil)
+	for range 3 {
+		want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey)), nil)
+		table.Delete(rootKey)
+		table.Delete("c/backup")
+		for range 2 * authority.RecoveryEpochs { // polling must not rule out the next recovery
+			want(t, load(t, s, rootKey), arbiter.ErrDamaged)
+		}
+		want(t, putRoot(t, newStore(t, table), 2, 0, 1), arbiter.ErrDamaged)
+	}
+}
