@@ -35,7 +35,7 @@ const (
 // components lists what non-test code may import from this module, besides the utilities. The first
 // matching row applies. No row allows internal/testing, so nothing shipped can import it.
 var components = []struct{ packages, mayImport patterns }{
-	{utilities + " tokens leases/clock arbiter vclock transport/api/...", ""},
+	{utilities + " tokens leases/clock arbiter vclock transport/api/... internal/memsnapshot", ""},
 	{"tokens/guard/...", "tokens/..."},
 	{"leases/... internal/timing", "tokens leases"},
 	{"internal/proof", "leases"},
@@ -48,7 +48,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/holder"},
 	{"node/internal/lessor", apiTypes + "fsm leases/table internal/fallback internal/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/gossip internal/identity internal/mux internal/nodehook internal/proof`},
+		internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
 		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},
@@ -56,7 +56,7 @@ var components = []struct{ packages, mayImport patterns }{
 
 // libraries lists the packages that may import each third-party library in non-test code.
 var libraries = map[patterns]patterns{
-	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/nodehook bench",
+	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook bench",
 
 	"github.com/anishathalye/porcupine":   "internal/history",
 	"github.com/aws/...":                  "arbiter/dynamodb tokens/guard/dynamodb internal/locktable",

@@ -9,20 +9,21 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/memsnapshot"
 	"github.com/coordd/coordd/internal/nodehook"
 )
 
 // disk is a node's in-memory storage. It survives crashes.
 type disk struct {
 	store     *raft.InmemStore
-	snapshots *raft.InmemSnapshotStore
+	snapshots *memsnapshot.Store
 	identity  *identity.Memory
 	archive   *logArchive
 }
 
 func newDisk() *disk {
 	return &disk{
-		store: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore(), identity: identity.NewMemory(),
+		store: raft.NewInmemStore(), snapshots: new(memsnapshot.Store), identity: identity.NewMemory(),
 		archive: &logArchive{entries: map[uint64]*raft.Log{}},
 	}
 }
@@ -32,7 +33,7 @@ func (d *disk) mount(g *gate) *nodehook.Storage {
 	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive}
 	s := &nodehook.Storage{Logs: m, Stable: m, Snapshots: d.snapshots, Identity: d.identity}
 	s.Wipe = func() error {
-		d.store, d.snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
+		d.store, d.snapshots = raft.NewInmemStore(), new(memsnapshot.Store)
 		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive}
 		s.Logs, s.Stable, s.Snapshots = m, m, d.snapshots
 		return nil

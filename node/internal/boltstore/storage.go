@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/memsnapshot"
 )
 
 // Storage holds Raft's stores. Wrap Logs and Stable in the stall watchdog before adding a
@@ -41,7 +42,7 @@ func Open(dir string) (Storage, error) {
 func Memory() Storage {
 	store := raft.NewInmemStore()
 	return Storage{
-		Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(),
+		Logs: store, Stable: store, Snapshots: new(memsnapshot.Store),
 		Close: func() error { return nil },
 	}
 }

@@ -21,13 +21,14 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/boltstore"
 	"github.com/coordd/coordd/tokens"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 type storage struct {
-	logs      *raft.InmemStore
-	snapshots *raft.InmemSnapshotStore
+	logs      raft.LogStore
+	snapshots raft.SnapshotStore
 }
 
 func (s storage) Stores() (raft.LogStore, raft.SnapshotStore) { return s.logs, s.snapshots }
@@ -96,6 +97,20 @@ func TestReadReplaysStoredLog(t *testing.T) {
 				t.Error("the read changed the FSM")
 			}
 		})
+	}
+}
+
+// The leader fails while it sends a snapshot to an in-memory voter.
+func TestReadIgnoresIncompleteSnapshot(t *testing.T) {
+	s := boltstore.Memory()
+	must(t, s.Logs.StoreLog(grant(1, 1, 1, "a")))
+	sink, err := s.Snapshots.Create(1, 100, 1, raft.Configuration{}, 0, nil)
+	must(t, err)
+	for _, state := range []string{"in progress", "canceled"} {
+		if r, err := Read(rules.Set{}, storage{s.Logs, s.Snapshots}, fsm.New(rules.Set{}, nil)); err != nil || len(r.Leases) != 1 {
+			t.Errorf("%s: got %v, %v; want the lease from the log", state, r, err)
+		}
+		must(t, sink.Cancel())
 	}
 }
 
