@@ -53,11 +53,16 @@ func (r *fallbackReplicator) stoppedError() error {
 }
 
 func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
-	r.lessor.grace.recordEnd(op)
+	if op.Kind != table.KindBreak {
+		r.lessor.grace.recordEnd(op) // the holder is finished, whatever the result
+	}
 	return r.replicator.Propose(op, func(result table.Result, err error) {
 		r.countStale(err)
 		r.lessor.mu.Lock()
 		defer r.lessor.mu.Unlock()
+		if op.Kind == table.KindBreak && err == nil && result.Outcome == table.Freed {
+			r.lessor.grace.recordEnd(op)
+		}
 		callback(result, err)
 	})
 }

@@ -396,6 +396,32 @@ func TestInstallDoesNotUndoReleaseOrWithdrawal(t *testing.T) {
 	})
 }
 
+func TestInstallDoesNotUndoImmediateBreak(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 1, false)
+		le, s := f.nodes[0], openSession(t, f.nodes[0])
+		broken := &leases.Lease{Name: "broken", Session: s.id, Token: tokens.New(fallbackEpoch-1, 1), TTL: time.Minute}
+		kept := &leases.Lease{Name: "kept", Session: s.id, Token: tokens.New(fallbackEpoch-1, 2), TTL: time.Minute}
+		if errs, err := s.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: broken.Ref(), TTL: broken.TTL}})); err != nil || errs[0] != nil {
+			t.Fatal(errs, err)
+		}
+		if r, err := le.Break(t.Context(), broken.Ref(), true); err != nil || !r.Ended {
+			t.Fatal(r, err)
+		}
+		if _, err := le.Break(t.Context(), kept.Ref(), true); !errors.Is(err, leases.ErrUnavailable) {
+			t.Fatalf("break before a reclaim: got %v, want %v", err, leases.ErrUnavailable)
+		}
+		if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1, []*leases.Lease{broken, kept}); err != nil {
+			t.Fatal(err)
+		}
+		f.endGrace()
+		time.Sleep(opDelay)
+		if p, err := le.List(t.Context(), "", "", 10); err != nil || len(p.Leases) != 1 || p.Leases[0].Name != "kept" {
+			t.Errorf("got %+v, %v; want only the kept lease", p.Leases, err)
+		}
+	})
+}
+
 // A retry can queue during the grace period before an install restores its own grant.
 func TestWaiterGetsItsInstalledGrant(t *testing.T) {
 	for _, wait := range []time.Duration{leases.Forever, 2 * opDelay} {

@@ -26,7 +26,7 @@ func (g *gracePeriod) recordEnd(op table.Op) {
 	switch op.Kind {
 	case table.KindRelease, table.KindTransfer:
 		g.ends = append(g.ends, releaseOp(op.Session, leases.Ref{Name: op.Name, Token: op.Token}))
-	case table.KindWithdraw:
+	case table.KindWithdraw, table.KindBreak:
 		g.ends = append(g.ends, op)
 	}
 }
