@@ -97,6 +97,13 @@ func (m *loadMonitor) overloaded(now clock.Instant) bool {
 	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
 }
 
+// strained reports whether several recent requests queued or failed.
+func (m *loadMonitor) strained(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.score >= minConcurrency && now.Before(m.respondsUntil)
+}
+
 // failing reports whether a recent request failed and no recent write got a response.
 func (m *loadMonitor) failing(now clock.Instant) bool {
 	m.mu.Lock()

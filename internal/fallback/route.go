@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/leases"
@@ -26,12 +27,27 @@ const (
 	// A member loses its shards as soon as it misses a ping.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 500 * time.Millisecond
-	// forwardTimeout is long because a member that answers pings is slow only if the arbiter is.
-	// A second writer would make that worse.
-	forwardTimeout = 5 * time.Second
+	// maxForwardTimeout applies while the arbiter is under strain, which a second writer would make
+	// worse.
+	maxForwardTimeout = 5 * time.Second
 	// minForwardTTL excludes leases that cannot afford to wait for a silent member.
 	minForwardTTL = 5 * time.Second
+	// starvedAfter is the number of consecutive conflicts after which a node asks the others to renew.
+	starvedAfter = 3
 )
+
+// forwardTimeout returns how long a renewal normally waits for the preferred member. That member may
+// have a slow link to the arbiter, or lose every CAS to a closer one. The timeout lies between
+// writeInterval and the client's request timeout.
+func (r *Replicator) forwardTimeout(held []leases.Ref, batch []int) time.Duration {
+	timeout := time.Second
+	for _, i := range batch {
+		if l := r.Find(held[i].Name); l != nil {
+			timeout = min(timeout, l.TTL/12)
+		}
+	}
+	return timeout
+}
 
 // peer is a member that has answered every ping since ctx was created.
 type peer struct {
@@ -41,7 +57,8 @@ type peer struct {
 }
 
 // Renew renews the held leases without blocking. It calls done once with the index of each,
-// possibly before it returns. done must not block. The result may lack its Lease.
+// possibly before it returns. done must not block, and held must not change. The result may lack
+// its Lease.
 //
 // A renewal goes to its shard's preferred member first, so that the shard has one regular writer
 // (V17). Unless that member reports success, this node renews the lease itself. Safety does not
@@ -54,13 +71,15 @@ func (r *Replicator) Renew(session leases.ID, held []leases.Ref, done func(int, 
 	}
 	for p, batch := range batches {
 		finish := func(renewed []bool) {
+			var rest []int
 			for j, i := range batch {
-				if len(renewed) == len(batch) && renewed[j] {
+				if renewed != nil && renewed[j] {
 					done(i, table.Result{Outcome: table.Renewed}, nil)
 				} else {
-					r.renewLocally(session, held[i], func(res table.Result, err error) { done(i, res, err) })
+					rest = append(rest, i)
 				}
 			}
+			r.renewHedged(session, held, rest, done)
 		}
 		if p == nil || !r.spawn(func() { finish(r.forward(p, session, held, batch)) }) {
 			finish(nil)
@@ -74,13 +93,59 @@ func (r *Replicator) forward(p *peer, session leases.ID, held []leases.Ref, batc
 	for j, i := range batch {
 		refs[j] = held[i]
 	}
-	ctx, cancel := context.WithTimeout(p.ctx, forwardTimeout)
+	ctx, cancel := context.WithTimeout(p.ctx, maxForwardTimeout)
 	defer cancel()
+	defer time.AfterFunc(r.forwardTimeout(held, batch), func() {
+		if !r.load.strained(r.cfg.Clock.Now()) {
+			cancel()
+		}
+	}).Stop()
 	renewed, err := r.cfg.Peers.Renew(ctx, p.address, session, refs)
-	if err != nil {
+	if err != nil || len(renewed) != len(batch) {
 		return nil
 	}
 	return renewed
+}
+
+// renewHedged renews the leases with the indexes in batch on this node. If their shard keeps losing
+// its CAS, it also sends them to all other members, one of which is winning.
+func (r *Replicator) renewHedged(session leases.ID, held []leases.Ref, batch []int, done func(int, table.Result, error)) {
+	finished := make([]atomic.Bool, len(held))
+	finish := func(i int, res table.Result, err error) {
+		if !finished[i].Swap(true) {
+			done(i, res, err)
+		}
+	}
+	for _, i := range batch {
+		r.renewLocally(session, held[i], func(res table.Result, err error) { finish(i, res, err) })
+	}
+	if len(batch) == 0 || r.cfg.Peers == nil {
+		return
+	}
+	hedge := func() {
+		starved := slices.DeleteFunc(batch, func(i int) bool { return finished[i].Load() || !r.starved(held[i].Name) })
+		if len(starved) == 0 {
+			return
+		}
+		_, others := r.cfg.Peers.Addresses()
+		for _, address := range others {
+			r.spawn(func() {
+				for j, renewed := range r.forward(&peer{address: address, ctx: r.ctx}, session, held, starved) {
+					if renewed {
+						finish(starved[j], table.Result{Outcome: table.Renewed}, nil)
+					}
+				}
+			})
+		}
+	}
+	time.AfterFunc(r.forwardTimeout(held, batch)/2, func() { r.spawn(hedge) })
+}
+
+// starved reports whether this node keeps losing the CAS on name's shard at a healthy arbiter.
+func (r *Replicator) starved(name string) (losing bool) {
+	d := r.driverFor(name)
+	d.inspect(func() { losing = d.shard.conflicts >= starvedAfter })
+	return losing && !r.load.strained(r.cfg.Clock.Now())
 }
 
 func (r *Replicator) renewLocally(session leases.ID, h leases.Ref, done Callback) {
@@ -115,6 +180,9 @@ func (r *Replicator) RenewForPeer(ctx context.Context, session leases.ID, held [
 
 // route returns the member that should renew a lease, or nil for this one.
 func (r *Replicator) route(name string) (p *peer) {
+	if r.starved(name) {
+		return nil // renewHedged asks all members
+	}
 	d := r.driverFor(name)
 	d.inspect(func() {
 		if l := d.shard.Find(name); l != nil && l.TTL >= minForwardTTL && d.shard.shared() {

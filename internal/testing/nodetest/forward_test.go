@@ -1,0 +1,40 @@
+package nodetest
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/leases"
+)
+
+// Grants at a member near the arbiter make the distant members lose every CAS.
+func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
+	t.Parallel()
+	cfg := TwoSites()
+	cfg.Arbiter.Shards.Count = 1
+	for near := range 2 { // at least one of them is not the preferred member
+		t.Run(fmt.Sprint("node ", near), func(t *testing.T) {
+			explore(t, scenario{config: cfg, cost: 40, run: func(c *Cluster) {
+				c.handOver("fallback")
+				delay := faulty.Delay(c.True, 40*time.Millisecond)
+				for i := range c.Size() {
+					if i != near {
+						c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: delay, After: delay} })
+					}
+				}
+				time.Sleep(time.Second) // until every node serves
+				at := ClientConfig{Nodes: []int{near}, Site: "a"}
+				jobs := []*Job{c.StartJob("x", at), c.StartJob("y", ClientConfig{Nodes: []int{2, 3}, Site: "b"})}
+				k := c.Client("busy", at)
+				for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+					if h, err := k.TryAcquire(c.t.Context(), "lock"); err == nil {
+						h.Release(c.t.Context())
+					}
+				}
+				c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+			}})
+		})
+	}
+}
