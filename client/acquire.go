@@ -48,7 +48,8 @@ func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) 
 
 // TryAcquire is like Acquire, but returns a *leases.HeldError instead of queuing. It still retries
 // until ctx ends if no node is available or the cluster is in a grace period. In the latter case
-// the error wraps a *leases.GraceError with the time remaining.
+// the error wraps a *leases.GraceError with the time remaining. It does not wait for a higher TTL
+// ceiling, but returns a *leases.CeilingError.
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, false, opts)
 }
@@ -69,7 +70,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
-		a := &attempt{lease: newLease(ctx, c, req), queue: queue, onQueued: o.onQueued}
+		a := &attempt{lease: newLease(ctx, c, req), queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
 		err := a.run(ctx)
 		switch {
 		case err == nil:
@@ -100,9 +101,10 @@ func (c *Client) pause(ctx context.Context, d time.Duration) {
 // attempt sends one acquire request, and resends it under the same attempt ID until it gets a
 // definite response. It is not safe for concurrent use.
 type attempt struct {
-	lease    *Lease
-	queue    bool
-	onQueued func(position int)
+	lease     *Lease
+	queue     bool
+	onQueued  func(position int)
+	onCeiling func(error)
 
 	sends      int             // requests sent so far
 	ctx        context.Context // context for those requests
@@ -148,6 +150,8 @@ func (a *attempt) run(ctx context.Context) error {
 			maxDelay = a.noteGrace(err)
 		case errors.Is(err, leases.ErrHeld) && a.queue: // the server's wait timed out
 			tries = 0
+		case aboveCeiling(err) && a.queue:
+			a.noteCeiling(err)
 		case errors.Is(err, errAttemptFailed), isDefinite(err):
 			return a.quit(err)
 		}
@@ -280,6 +284,17 @@ func (a *attempt) noteGrace(err error) time.Duration {
 	}
 	a.graceEnd = a.lease.client.clock.Now().Add(remaining)
 	return min(max(remaining, backoffBase), maxFailoverBackoff)
+}
+
+// noteCeiling reports the start of a wait for a higher TTL ceiling.
+func (a *attempt) noteCeiling(err error) {
+	if aboveCeiling(a.lastErr) {
+		return
+	}
+	a.lease.client.log.Warn("waiting for a higher TTL ceiling", "lease", a.lease.Name(), "err", err)
+	if a.onCeiling != nil {
+		a.onCeiling(err)
+	}
 }
 
 // inGrace reports whether the last failure was a grace period that is still running.

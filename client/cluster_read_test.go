@@ -45,7 +45,7 @@ func (c *cluster) List(ctx context.Context, prefix, after string, limit int) (le
 func (c *cluster) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
 	return serveRead(c, ctx, call{op: "queue", name: name}, func() (all []leases.Waiter) {
 		for i, w := range c.queues[name] {
-			all = append(all, leases.Waiter{Position: i + 1, Attempt: w.Attempt, Owner: w.Owner})
+			all = append(all, leases.Waiter{Position: i + 1, ID: w.Attempt, Owner: w.Owner})
 		}
 		return all
 	})

@@ -72,6 +72,7 @@ type leaseOptions struct {
 	attributes []byte
 	owner      leases.Owner
 	onQueued   func(position int)
+	onCeiling  func(error)
 }
 
 // WithTTL sets how long the lease lasts after its last renewal: whole milliseconds from
@@ -94,3 +95,7 @@ func WithLabel(s string) LeaseOption { return func(lo *leaseOptions) { lo.owner.
 // OnQueued calls f with the queue position, starting at 1, whenever it changes. f runs on the
 // goroutine that called Acquire.
 func OnQueued(f func(position int)) LeaseOption { return func(lo *leaseOptions) { lo.onQueued = f } }
+
+// OnCeiling calls f with a *leases.CeilingError when Acquire starts to wait for a higher TTL
+// ceiling. f runs on the goroutine that called Acquire.
+func OnCeiling(f func(error)) LeaseOption { return func(lo *leaseOptions) { lo.onCeiling = f } }

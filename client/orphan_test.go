@@ -141,7 +141,7 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 				}
 				ctx, cancel = context.WithTimeout(t.Context(), random(4*time.Second))
 				if queue, _ := a.Queue(ctx, name); len(queue) > 0 && random(2) == 0 {
-					if transferred, _ := l.Transfer(ctx, queue[random(time.Duration(len(queue)))].Attempt); transferred {
+					if transferred, _ := l.Transfer(ctx, queue[random(time.Duration(len(queue)))].ID); transferred {
 						passed.Add(1)
 					}
 				} else {

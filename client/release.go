@@ -22,7 +22,7 @@ func (l *Lease) Release(ctx context.Context) error {
 	return err
 }
 
-// Transfer is like Release, but passes the lease to the waiter whose attempt ID is to (see
+// Transfer is like Release, but passes the lease to the waiter whose ID is to (see
 // Client.Queue), ahead of the queue. It reports whether that waiter is known to have received it.
 // If the waiter has left, the lease is simply released. Only the first call to Transfer or Release
 // takes effect.
@@ -31,7 +31,7 @@ func (l *Lease) Release(ctx context.Context) error {
 // the lease ends immediately, and the errors are those of Release.
 func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "a waiter's attempt ID"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "a waiter's ID"}
 	}
 	return l.releaseAndWait(ctx, to)
 }

@@ -149,7 +149,7 @@ func usedAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	if err != nil || len(queue) != 1 {
 		t.Fatalf("Queue: got %v, %v, want one waiter", queue, err)
 	}
-	l.Transfer(context.Background(), queue[0].Attempt)
+	l.Transfer(context.Background(), queue[0].ID)
 	<-waits
 	return two
 }

@@ -43,7 +43,12 @@ func backoff(n int, limit time.Duration) time.Duration {
 
 // isDefinite reports whether err is the server's decision, as opposed to a transient failure.
 func isDefinite(err error) bool {
-	return isFinal(err) || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
+	return isFinal(err) || aboveCeiling(err) || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
+}
+
+func aboveCeiling(err error) bool {
+	_, ok := errors.AsType[*leases.CeilingError](err)
+	return ok
 }
 
 // isFinal reports whether a retry would get the same response.

@@ -28,7 +28,7 @@ func queueUp(t *testing.T, a, b *Client, opts ...LeaseOption) *contended {
 	if err != nil || len(queue) != 2 {
 		t.Fatalf("Queue: got %v, %v, want two waiters", queue, err)
 	}
-	w.waiters = [2]leases.ID{queue[0].Attempt, queue[1].Attempt}
+	w.waiters = [2]leases.ID{queue[0].ID, queue[1].ID}
 	return w
 }
 

@@ -66,7 +66,7 @@ type Session interface {
 	Reclaim(ctx context.Context, epoch uint32, batch []ReclaimRequest) ([]error, error)
 	// Release ends a lease. It returns ErrNotHeld if the lease had already ended.
 	Release(ctx context.Context, ref Ref) error
-	// Transfer passes a lease to the waiter with the given attempt ID. If that is not possible, it
+	// Transfer passes a lease to the waiter with the given Waiter.ID. If that is not possible, it
 	// releases the lease and returns false. The holder must stop working before it calls Transfer.
 	// It returns ErrNotHeld if the lease had already ended.
 	Transfer(ctx context.Context, ref Ref, to ID) (bool, error)

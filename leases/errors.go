@@ -158,6 +158,24 @@ func (e *UnavailableError) Error() string { return "unavailable: " + e.Reason }
 // Is matches ErrUnavailable.
 func (e *UnavailableError) Is(target error) bool { return target == ErrUnavailable }
 
+// CeilingError rejects an acquire whose TTL is above the TTL ceiling, which cannot rise in fallback
+// mode or during an arbiter outage. A shorter TTL works at once. It matches ErrUnavailable.
+type CeilingError struct {
+	TTL, Ceiling time.Duration
+	Fallback     bool // the cause is fallback mode, not an arbiter outage
+}
+
+func (e *CeilingError) Error() string {
+	when := "during an arbiter outage"
+	if e.Fallback {
+		when = "in fallback mode"
+	}
+	return fmt.Sprintf("cannot raise the TTL ceiling to %v %s: wait, or use a TTL of at most %v", e.TTL, when, e.Ceiling)
+}
+
+// Is matches ErrUnavailable.
+func (e *CeilingError) Is(target error) bool { return target == ErrUnavailable }
+
 // WrongClusterError matches ErrWrongCluster.
 type WrongClusterError struct{ Want, Got ID }
 

@@ -57,7 +57,7 @@ type Page struct {
 // Waiter is a client queued for a lease.
 type Waiter struct {
 	Position int // 1 is the front of the queue
-	Attempt  ID  // identifies the waiter to Transfer
+	ID       ID  // identifies the waiter to Transfer; see WaiterID
 	Owner    Owner
 	Waiting  time.Duration // time spent in this leader's queue
 }

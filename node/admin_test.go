@@ -282,17 +282,17 @@ func TestTransferLeadership(t *testing.T) {
 // holder is a session and the events it receives.
 type holder struct {
 	t       *testing.T
+	id      leases.ID
 	session leases.Session
 	events  chan leases.Event
 }
 
 func holderOf(t *testing.T, b leases.Backend) *holder {
 	t.Helper()
-	h := &holder{t: t, events: make(chan leases.Event, 100)}
-	id := leases.NewID()
+	h := &holder{t: t, id: leases.NewID(), events: make(chan leases.Event, 100)}
 	eventually(t, "a session opens", func() (ok bool) {
 		var err error
-		h.session, err = b.Open(t.Context(), id, func(e leases.Event) { h.events <- e })
+		h.session, err = b.Open(t.Context(), h.id, func(e leases.Event) { h.events <- e })
 		return err == nil
 	})
 	t.Cleanup(func() { h.session.Close() })

@@ -60,8 +60,8 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 	return root.Ceiling()
 }
 
-// waitForTTL waits until the ceiling has been raised to cover ttl (W5). It rejects the TTL during
-// an arbiter outage, and returns a retryable error if the arbiter is only slow.
+// waitForTTL waits until the ceiling has been raised to cover ttl (W5). It does not wait during
+// an arbiter outage.
 func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl time.Duration) error {
 	if a.ttlAllowed(ttl) {
 		return nil
@@ -75,14 +75,14 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	var outage bool
 	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		current = m.Ceiling()
-		outage = ttl > current && a.unreachable.Load() && !m.ArbiterReachable(now)
+		outage = ttl > current && (a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil)
 		return outage || r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
 	})
 	switch {
 	case r.ctx.Err() != nil:
 		return &leases.UnavailableError{Reason: errTermEnded.Error()}
 	case outage:
-		return &leases.InvalidError{Field: "ttl", Value: ttl.String(), Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised while the arbiter is unreachable)", current)}
+		return &leases.CeilingError{TTL: ttl, Ceiling: current}
 	case err != nil:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; retry, or use a TTL of at most %v", ttl, raiseTimeout, current)}
 	}

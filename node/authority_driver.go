@@ -23,9 +23,10 @@ import (
 
 // authorityDriver runs the authority state machine. It feeds it events and executes its actions.
 type authorityDriver struct {
-	node  *Node
-	store *registers.Store
-	key   string // of the root register
+	node   *Node
+	store  *registers.Store
+	writes *registers.WriteMonitor // underlies store
+	key    string                  // of the root register
 
 	wake        chan struct{} // capacity 1
 	probed      atomic.Int64  // time of the last successful probe before adoption
@@ -88,8 +89,9 @@ func newAuthorityDriver(n *Node) *authorityDriver {
 		raising: make(chan struct{}, 1),
 		machine: n.newMachine(),
 	}
+	a.writes = &registers.WriteMonitor{Store: cfg.Arbiter, Clock: n.clock, Tolerance: cfg.Authority.Lease / 2}
 	a.store = registers.NewStore(n.ctx, registers.Config{
-		Store: cfg.Arbiter, Name: cfg.ArbiterName, Timeout: a.timeout, Rules: cfg.hooks.Rules,
+		Store: a.writes, Name: cfg.ArbiterName, Timeout: a.timeout, Rules: cfg.hooks.Rules,
 		Cluster: func() (leases.ID, bool) { self := n.identity(); return self.Cluster, self.HasArbiter },
 	})
 	return a

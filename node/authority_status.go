@@ -58,6 +58,9 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	if h, ok := a.node.cfg.Arbiter.(interface{ Health() arbiter.Health }); ok {
 		s.Arbiter = h.Health()
 	}
+	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
+		s.Arbiter.Reachable, s.Arbiter.Err = false, err
+	}
 	return s
 }
 

@@ -59,7 +59,7 @@ func TestReadsOnEveryMember(t *testing.T) {
 
 	var from leases.Position
 	for _, n := range nodes {
-		from = checkReads(ctx, t, n, held, waiter)
+		from = checkReads(ctx, t, n, held, leases.Waiter{ID: leases.WaiterID(b.id, waiter.Attempt), Owner: waiter.Owner})
 		if n != leader {
 			checkRedirects(ctx, t, n, leader)
 		}
@@ -117,7 +117,7 @@ func TestReadsOnEveryMember(t *testing.T) {
 }
 
 // checkReads checks a member's in-process reads and returns the position of its last list.
-func checkReads(ctx context.Context, t *testing.T, n *node.Node, held []leases.Ref, waiter leases.AcquireRequest) (at leases.Position) {
+func checkReads(ctx context.Context, t *testing.T, n *node.Node, held []leases.Ref, waiter leases.Waiter) (at leases.Position) {
 	t.Helper()
 	name := n.Status().Node
 	s, err := n.Get(ctx, "job-00")
@@ -127,7 +127,7 @@ func checkReads(ctx context.Context, t *testing.T, n *node.Node, held []leases.R
 	if s, err := n.Get(ctx, "job-24"); err != nil || s.Held || s.Last.Token != held[24].Token || s.Last.Reason != leases.ReasonReleased {
 		t.Errorf("%s: get a free name: got %+v, %v", name, s, err)
 	}
-	if w, err := n.Queue(ctx, "job-00"); err != nil || len(w) != 1 || w[0].Attempt != waiter.Attempt || w[0].Owner != waiter.Owner || w[0].Position != 1 {
+	if w, err := n.Queue(ctx, "job-00"); err != nil || len(w) != 1 || w[0].ID != waiter.ID || w[0].Owner != waiter.Owner || w[0].Position != 1 {
 		t.Errorf("%s: queue: got %+v, %v", name, w, err)
 	}
 	var names []string

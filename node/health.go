@@ -23,7 +23,7 @@ func (n *Node) checkLocal() (err error) {
 	if !n.usesArbiter() {
 		return nil
 	}
-	rootErr := n.driver.err()
+	rootErr, writeErr := n.driver.err(), n.driver.writes.Err()
 	n.driver.view(func(m *authority.Machine, now clock.Instant) {
 		epoch, fallback := m.FallbackEpoch()
 		window, _ := m.Window(now, le.Term())
@@ -35,11 +35,30 @@ func (n *Node) checkLocal() (err error) {
 			err = &leases.UnavailableError{Reason: n.cfg.Name + " has no open authority window"}
 		case !m.ArbiterReachable(now):
 			err = &leases.UnavailableError{Reason: n.cfg.Name + " is in fallback mode and cannot reach the arbiter"}
+		case writeErr != nil:
+			err = &leases.UnavailableError{Reason: n.cfg.Name + " is in fallback mode and its " + writeErr.Error()}
 		case m.GraceRemaining(now) > 0:
 			err = &leases.GraceError{Epoch: epoch, Remaining: m.GraceRemaining(now)}
 		}
 	})
 	return err
+}
+
+// idleProbeInterval is how often a follower tests that it could write to the arbiter in a takeover.
+const idleProbeInterval = time.Minute
+
+// probeWrites keeps a.writes current while the node has nothing else to write.
+func (a *authorityDriver) probeWrites() {
+	for n := a.node; n.ctx.Err() == nil; n.pause(a.lease() / 5) {
+		root, known := a.root()
+		interval := idleProbeInterval
+		if root.Mode == authority.Fallback {
+			interval = a.lease()
+		}
+		if known && a.err() == nil && !a.unreachable.Load() && !a.writes.Succeeded(interval) {
+			a.probe()
+		}
+	}
 }
 
 // checkGrants is like checkLocal, but a follower passes if its leader recently reported that it
@@ -120,7 +139,7 @@ func (n *Node) measurePause(ctx context.Context, before authority.Root) time.Dur
 		}
 		// A member that is still in the old epoch delays no one: it redirects to the old leader, or
 		// rereads the root register when a request finds a sealed shard.
-		if slices.Min(epochs) > 0 && slices.Max(epochs) > from || ctx.Err() != nil || clock.Wait(ctx, n.clock, sent.Add(pausePoll)) != nil {
+		if slices.Min(epochs) > 0 && slices.Max(epochs) > from || clock.Wait(ctx, n.clock, sent.Add(pausePoll)) != nil {
 			return n.clock.Now().Sub(began)
 		}
 	}

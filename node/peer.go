@@ -63,7 +63,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		n.observeProcess(req.GetSelf())
 	}
 	resp.AcceptingEpoch, resp.Duplicates = n.acceptingEpoch(), n.observedDuplicates()
-	resp.ReachesArbiter = n.driver != nil && n.driver.arbiterReachable()
+	resp.ReachesArbiter = n.driver != nil && n.driver.arbiterReachable() && n.driver.writes.Err() == nil
 	if g != nil {
 		resp.Group = idBytes(self.Group)
 		_, leader := g.Raft.LeaderWithID()

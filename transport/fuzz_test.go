@@ -192,7 +192,7 @@ func FuzzResponses(f *testing.F) {
 	for _, r := range []proto.Message{
 		&coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: 1, Last: &coorddv1.NotHeld{Token: 1, Reason: 99}}},
 		&coorddv1.ListResponse{Epoch: 1, Leases: []*coorddv1.LeaseStatus{{Name: "a", Held: true, Token: 1 << 60}}},
-		&coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Attempt: leases.NewID().String(), WaitingMs: 1 << 63}}},
+		&coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Id: leases.NewID().String(), WaitingMs: 1 << 63}}},
 		&coorddv1.WatchResponse{Revision: 5, Changes: []*coorddv1.Change{{Kind: 300, Name: "a", Token: 1}}},
 	} {
 		b, err := proto.Marshal(r)
@@ -221,7 +221,7 @@ func FuzzResponses(f *testing.F) {
 		}
 		if q, err := c.Queue(ctx, "a"); err == nil {
 			for _, w := range q {
-				if w.Attempt.IsZero() || w.Waiting < 0 {
+				if w.ID.IsZero() || w.Waiting < 0 {
 					t.Errorf("got the waiter %+v", w)
 				}
 			}

@@ -40,8 +40,8 @@ func TestReadsFollowRedirectToLeader(t *testing.T) {
 	free := leases.State{Name: "free", Last: leases.EndRecord{Token: 5, Reason: leases.ReasonBroken}}
 	page := leases.Page{At: leases.Position{Epoch: 2, Revision: 1 << 40}, Leases: []leases.State{heldState("a"), heldState("b")}, Next: "b"}
 	waiters := []leases.Waiter{
-		{Position: 1, Attempt: leases.NewID(), Owner: full.Owner, Waiting: 90 * time.Minute},
-		{Position: 2, Attempt: leases.NewID(), Waiting: 7 * time.Millisecond},
+		{Position: 1, ID: leases.NewID(), Owner: full.Owner, Waiting: 90 * time.Minute},
+		{Position: 2, ID: leases.NewID(), Waiting: 7 * time.Millisecond},
 	}
 	b := &backend{
 		get: func(_ context.Context, name string) (leases.State, error) {
@@ -97,7 +97,7 @@ func TestLargestReadResponsesFitInAMessage(t *testing.T) {
 	}
 	queue := make([]leases.Waiter, 2*wire.MaxQueue)
 	for i := range queue {
-		queue[i] = leases.Waiter{Position: i + 1, Attempt: leases.NewID(), Owner: longest.Owner, Waiting: leases.Forever}
+		queue[i] = leases.Waiter{Position: i + 1, ID: leases.NewID(), Owner: longest.Owner, Waiting: leases.Forever}
 	}
 	b := &backend{
 		list:  func(context.Context, string, string, int) (leases.Page, error) { return page, nil },
@@ -287,7 +287,7 @@ func TestMalformedReadResponsesAreRejected(t *testing.T) {
 			}
 		}
 	}
-	for name, w := range map[string]*coorddv1.Waiter{"without an attempt": {Position: 1}, "an attempt of zeros": {Attempt: leases.ID{}.String()}} {
+	for name, w := range map[string]*coorddv1.Waiter{"without an ID": {Position: 1}, "an ID of zeros": {Id: leases.ID{}.String()}} {
 		if _, err := dialFake(t, &malformedServer{waiter: w}).Queue(ctx, "a"); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("a waiter %s: got %v, want unavailable", name, err)
 		}
@@ -307,7 +307,7 @@ func TestMalformedReadResponsesAreRejected(t *testing.T) {
 	// Values from a later release are passed through or ignored.
 	conn := dialFake(t, &malformedServer{
 		lease:   &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Token: 1, Reason: 99}},
-		waiter:  &coorddv1.Waiter{Attempt: leases.NewID().String(), WaitingMs: 1<<64 - 1},
+		waiter:  &coorddv1.Waiter{Id: leases.NewID().String(), WaitingMs: 1<<64 - 1},
 		changes: []*coorddv1.WatchResponse{{Changes: []*coorddv1.Change{{Kind: 99, Name: "a", Token: 1, Free: true}}}},
 	})
 	if s, err := conn.Get(ctx, "a"); err != nil || s.Last.Reason != leases.ReasonUnknown {

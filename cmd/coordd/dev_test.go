@@ -119,7 +119,11 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
+	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable, "in fallback mode", "at most 30s")
+	standby := launch(t, "run", "long", "--ttl", "5m", "--wait", "forever", "--", "echo", "started")
+	standby.waitOutput("TTL ceiling", 30*time.Second)
 	failover("raft")
+	standby.waitOutput("started", 30*time.Second)
 	if got := waitHealthyStatus(t); strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}

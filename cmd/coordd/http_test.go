@@ -314,7 +314,8 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 		}
 		post(t, url+"/v1/renew", holderFields(g)).ok()
 	}
-	attempt := leases.NewID().String()
+	attempt := leases.NewID()
+	waiter := leases.WaiterID(attempt, attempt).String()
 	waiting := make(chan response, 1)
 	go func() {
 		waiting <- post(t, other+"/v1/acquire", fields{"name": name, "session": attempt, "attempt": attempt, "ttl_ms": 60_000, "wait_ms": waitForever})
@@ -322,11 +323,11 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 	for _, url := range urls {
 		eventually(t, 20*time.Second, "it waits", func() bool {
 			queue := queueAt(t, url, name)
-			return len(queue) == 1 && queue[0].Attempt == attempt && queue[0].Position == 1
+			return len(queue) == 1 && queue[0].Id == waiter && queue[0].Position == 1
 		})
 	}
 	transfer, r := holderFields(g), new(coorddv1.TransferResponse)
-	transfer["to"] = attempt
+	transfer["to"] = waiter
 	if post(t, one+"/v1/transfer", transfer).into(r); !r.Transferred {
 		t.Error("the lease was released, want a transfer")
 	}

@@ -143,7 +143,7 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
 		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
-	transfer := append(append([]string{"transfer"}, holderArgs(held)...), "--to", queue.Waiters[1].Attempt.String())
+	transfer := append(append([]string{"transfer"}, holderArgs(held)...), "--to", queue.Waiters[1].ID.String())
 	if got := leaseJSON[leasecmd.TransferredView](s, transfer...); !got.Transferred || got.Token != held.Token {
 		t.Errorf("got %+v, want a transfer", got)
 	}

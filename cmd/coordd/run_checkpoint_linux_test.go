@@ -235,13 +235,14 @@ func testCheckpointTooLarge(t *testing.T, addr string) {
 	}
 }
 
-// A directory that the command replaced is not saved as empty.
+// A directory that the command replaced is not saved as empty. The command moves it away in one step,
+// because a save during rm -r would rightly record the deleted files.
 func testCheckpointReplaced(t *testing.T, addr string) {
 	dir := filepath.Join(t.TempDir(), "state")
 	if got := startCounter(t, addr, "replaced", dir, 2, 0).code(); got != 0 {
 		t.Fatalf("got code %d", got)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "replaced", "--", "sh", "-c", `rm -r "$1"; mkdir "$1"`, "sh", dir)
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "replaced", "--", "sh", "-c", `mv "$1" "$1.old"; mkdir "$1"`, "sh", dir)
 	if got.code != cli.ExitUnsaved || !strings.Contains(got.stderr, "another directory") {
 		t.Errorf("got %+v, want code %d and the cause", got, cli.ExitUnsaved)
 	}

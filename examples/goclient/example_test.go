@@ -154,7 +154,7 @@ func ExampleLease_Transfer() {
 		if w.Owner.Label != "standby" {
 			continue
 		}
-		transferred, err := lease.Transfer(ctx, w.Attempt) // the old holder must have stopped working
+		transferred, err := lease.Transfer(ctx, w.ID) // the old holder must have stopped working
 		fmt.Println("transferred:", transferred, err)
 		break
 	}

@@ -51,7 +51,7 @@ type Event struct {
 	Client  string // display name
 	Session leases.ID
 	Name    string
-	Attempt leases.ID     // for Acquire and Withdraw; for Transfer, the successor's attempt
+	Attempt leases.ID     // for Acquire and Withdraw; for Transfer, the successor's waiter ID
 	Token   tokens.Token  // unset for Withdraw and for an Acquire that was not granted
 	TTL     time.Duration // for Acquire
 	Now     bool          // for Break: free the name immediately

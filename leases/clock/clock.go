@@ -105,12 +105,13 @@ func (t *Timer) Stop() bool {
 	return true
 }
 
-// Wait blocks until c reaches at. It returns ctx's cause if ctx ends first.
+// Wait blocks until c reaches at. It returns ctx's cause if ctx has ended, even if at has passed,
+// so that a loop that falls behind still stops.
 func Wait(ctx context.Context, c Clock, at Instant) error {
 	for {
 		remaining := at.Sub(c.Now())
 		if remaining <= 0 {
-			return nil
+			return context.Cause(ctx)
 		}
 		timer := time.NewTimer(min(remaining, maxSleep))
 		select {

@@ -218,6 +218,14 @@ func TestWaitEndsAtDeadlineOrCancel(t *testing.T) {
 	}
 }
 
+func TestWaitReportsCancellationAfterDeadline(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := Wait(ctx, NewRuntime(), 0); !errors.Is(err, context.Canceled) {
+		t.Errorf("got %v, want %v", err, context.Canceled)
+	}
+}
+
 func TestWaitNoticesSuspend(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		clock, done := &skewed{base: NewRuntime(), rate: 1}, make(chan error)

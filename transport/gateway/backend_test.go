@@ -112,7 +112,7 @@ func (t *memBackend) state(l *leases.Lease) leases.State {
 func (t *memBackend) queue(name string) (all []leases.Waiter) {
 	for _, w := range t.waiting {
 		if w.request.Name == name {
-			all = append(all, leases.Waiter{Position: len(all) + 1, Attempt: w.request.Attempt, Owner: w.request.Owner, Waiting: time.Since(w.since)})
+			all = append(all, leases.Waiter{Position: len(all) + 1, ID: w.request.Attempt, Owner: w.request.Owner, Waiting: time.Since(w.since)})
 		}
 	}
 	return all

@@ -27,7 +27,7 @@ const (
 
 // ID identifies a message across retries at any member. The zero ID disables deduplication.
 type ID struct {
-	Publisher [16]byte // random ID of the publisher
+	Publisher [16]byte // random and secret; a delivered message has a hash of it
 	Count     uint64   // sequence number, starting at 1
 }
 

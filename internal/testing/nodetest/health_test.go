@@ -81,6 +81,44 @@ func TestHealthChecksFollowLeaseService(t *testing.T) {
 	})
 }
 
+func (c *Cluster) rejectWrites(i int) {
+	c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+		if call.Swap {
+			f.Kind = faulty.Throttled
+		}
+		return f
+	})
+}
+
+func TestIdleMemberReportsRejectedWrites(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg := arbiterConfig()
+		cfg.Nodes = 2
+		c := New(t, cfg)
+		leader := c.Leader()
+		follower := 1 - leader
+		c.rejectWrites(follower)
+		time.Sleep(time.Minute + 2*cfg.Arbiter.Lease)
+		c.wantChecks("in Raft mode", "ready renew grant", follower)
+		for _, m := range c.Node(leader).Status().Members {
+			if m.NoArbiter != (m.Name == c.Host(follower)) {
+				t.Errorf("got %+v, want only the follower without the arbiter", m)
+			}
+		}
+
+		c.HealArbiter()
+		c.handOver("fallback")
+		time.Sleep(cfg.Arbiter.Lease)
+		c.rejectWrites(leader)
+		time.Sleep(2 * cfg.Arbiter.Lease)
+		c.wantChecks("with writes restored", "ready renew grant", follower)
+		c.wantChecks("in fallback mode", "", leader)
+		if got := c.Node(leader).Status().Authority.Arbiter; got.Err == nil {
+			t.Errorf("got %+v, want the error of the writes", got)
+		}
+	})
+}
+
 func TestStatusPrefersMemberThatReachesArbiter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
@@ -250,20 +288,31 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		}
 		wantError(2*time.Minute, leases.ErrInvalid, "at most 1m0s (the cluster's --max-ttl)")
 
-		c.ArbiterLink(c.Leader()).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-			if call.Swap {
-				f.Kind = faulty.Throttled
-			}
-			return f
-		})
-		wantError(time.Minute, leases.ErrUnavailable, "the arbiter accepted no write")
+		c.rejectWrites(c.Leader())
+		wantError(time.Minute, leases.ErrUnavailable, "cannot raise the TTL ceiling")
 
 		c.CutArbiter(0, 1, 2, 3)
-		wantError(time.Minute, leases.ErrInvalid, "at most 3s (the TTL ceiling cannot be raised while the arbiter is unreachable)")
+		wantError(time.Minute, leases.ErrUnavailable, "during an arbiter outage: wait, or use a TTL of at most 3s")
 
 		c.HealArbiter()
 		c.handOver("fallback")
-		wantError(time.Minute, leases.ErrInvalid, "at most 3s (the TTL ceiling cannot be raised in fallback mode)")
+		want := leases.CeilingError{TTL: time.Minute, Ceiling: 3 * time.Second, Fallback: true}
+		_, err := k.TryAcquire(t.Context(), "free", client.WithTTL(time.Minute))
+		if got, ok := errors.AsType[*leases.CeilingError](err); !ok || *got != want {
+			t.Errorf("without waiting: got %v, want %v", err, &want)
+		}
+
+		var standby sync.WaitGroup
+		standby.Go(func() {
+			explained := 0
+			_, err := k.Acquire(t.Context(), "free", client.WithTTL(time.Minute), client.OnCeiling(func(error) { explained++ }))
+			if err != nil || explained != 1 {
+				t.Errorf("standby: got %v and %d explanations, want the lease and one", err, explained)
+			}
+		})
+		time.Sleep(5 * time.Second)
+		c.handOver("raft")
+		standby.Wait()
 	})
 }
 

@@ -179,7 +179,7 @@ func (l *load) write(ctx context.Context, k *Client, h *Hold, r *rand.Rand, stor
 	defer cancel()
 	if r.IntN(2) == 0 && h.Err() == nil {
 		if w, err := k.Queue(callCtx, h.Name()); err == nil && len(w) > 0 && h.Err() == nil {
-			_, _ = h.Transfer(callCtx, w[r.IntN(len(w))].Attempt)
+			_, _ = h.Transfer(callCtx, w[r.IntN(len(w))].ID)
 			return
 		}
 	}
@@ -242,7 +242,7 @@ var transferredLate = scenario{
 		late.hold(c.between(500*time.Millisecond, 4*time.Second))
 		callCtx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		defer cancel()
-		held.Transfer(callCtx, w[0].Attempt)
+		held.Transfer(callCtx, w[0].ID)
 		c.Logf("a has sent its transfer")
 		if c.Rand.IntN(2) == 0 {
 			time.Sleep(c.between(0, time.Second))

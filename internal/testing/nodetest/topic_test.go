@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -186,4 +187,23 @@ func TestJournalReplicatesHandoverEvents(t *testing.T) {
 			return true
 		})
 	}})
+}
+
+func TestSubscriberCannotSuppressMessages(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, Config{Nodes: 1})
+		c.waitSynced()
+		backend := c.Node(0).Topics()
+		victim := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
+		forged := topics.Publish{Topic: "stock", Payload: []byte("0")}
+		setupErr := errors.Join(victim.publish(0, peers.Local), backend.Subscribe(t.Context(), "stock", vclock.Context{}, false, func(e topics.Event) error {
+			forged.ID = topics.ID{Publisher: e.Message.ID.Publisher, Count: 2}
+			return nil
+		}))
+		_, err := backend.Publish(t.Context(), forged, peers.Local)
+		var r reader
+		if err := errors.Join(setupErr, err, victim.publish(0, peers.Local), r.read(c, 0, 10)); err != nil || r.sum != 1+2 {
+			t.Errorf("got sum %d (%v), want both of the victim's messages", r.sum, err)
+		}
+	})
 }

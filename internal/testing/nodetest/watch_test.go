@@ -337,7 +337,7 @@ func watching(corrupt func(leases.Batch) leases.Batch) scenario {
 				callCtx, cancel := context.WithTimeout(ctx, ttl)
 				defer cancel()
 				if q, err := k.Queue(callCtx, h.Name()); err == nil && len(q) > 0 && r.IntN(3) == 0 {
-					_, _ = h.Transfer(callCtx, q[0].Attempt)
+					_, _ = h.Transfer(callCtx, q[0].ID)
 					return
 				}
 				_ = h.Release(callCtx)

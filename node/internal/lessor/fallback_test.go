@@ -473,9 +473,10 @@ func TestTransferInFallback(t *testing.T) {
 				}
 				first := goAcquire(t.Context(), openSession(t, f.nodes[0]), newRequest(leases.Forever))
 				req := newRequest(leases.Forever)
-				successor := goAcquire(t.Context(), openSession(t, f.nodes[c.successor]), req)
+				s := openSession(t, f.nodes[c.successor])
+				successor := goAcquire(t.Context(), s, req)
 				time.Sleep(opDelay)
-				if transferred, err := holder.Transfer(t.Context(), held, req.Attempt); transferred != c.transferred || err != nil {
+				if transferred, err := holder.Transfer(t.Context(), held, leases.WaiterID(s.id, req.Attempt)); transferred != c.transferred || err != nil {
 					t.Errorf("got %v, %v, want transferred %v", transferred, err, c.transferred)
 				}
 				switch {

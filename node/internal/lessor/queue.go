@@ -29,6 +29,7 @@ type pendingAcquire struct {
 	leases.AcquireRequest
 	request
 	seq      uint64        // arrival order within this lessor
+	id       leases.ID     // the waiter ID; set when it is first queued
 	waited   bool          // it has been queued
 	shed     bool          // its last proposal was rejected because of overload
 	since    clock.Instant // when it was first queued
@@ -235,7 +236,7 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 		le.replicator.setHasWaiters(c.Name, true)
 	}
 	if !c.waited {
-		c.waited, c.since = true, le.cfg.Clock.Now()
+		c.waited, c.since, c.id = true, le.cfg.Clock.Now(), leases.WaiterID(c.session.id, c.Attempt)
 	}
 	le.startWaitTimer(c)
 	c.notifyPosition(i + 1)
@@ -274,7 +275,7 @@ func (q *waitQueue) find(session, attempt leases.ID) *pendingAcquire {
 // replace fails old and gives its position to c. The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
 	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
-	c.since, c.seq, c.waited = old.since, old.seq, old.waited
+	c.since, c.seq, c.waited, c.id = old.since, old.seq, old.waited, old.id
 	if q.proposed == old {
 		q.proposed = c // the result goes to the latest retry
 		return

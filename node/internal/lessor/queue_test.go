@@ -345,7 +345,7 @@ func (c *workload) step() {
 			case 0, 1:
 				go holder.Release(context.Background(), h)
 			case 2, 3:
-				go holder.Transfer(context.Background(), h, m.request.Attempt)
+				go holder.Transfer(context.Background(), h, leases.WaiterID(m.session.id, m.request.Attempt))
 			case 4:
 				go c.lessor.Break(context.Background(), h, c.rand.IntN(2) == 0)
 			}

@@ -75,7 +75,7 @@ func (le *Lessor) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 	now := le.cfg.Clock.Now()
 	waiters := make([]leases.Waiter, len(q.waiting))
 	for i, c := range q.waiting {
-		waiters[i] = leases.Waiter{Position: i + 1, Attempt: c.Attempt, Owner: c.Owner, Waiting: now.Sub(c.since)}
+		waiters[i] = leases.Waiter{Position: i + 1, ID: c.id, Owner: c.Owner, Waiting: now.Sub(c.since)}
 	}
 	return waiters, nil
 }

@@ -113,7 +113,7 @@ func TestQueue(t *testing.T) {
 			c.Owner = leases.Owner{Label: fmt.Sprint("worker ", i), PID: uint32(i)}
 			q.addWaiter(c)
 			time.Sleep(10 * time.Second)
-			want = append(want, leases.Waiter{Position: i + 1, Attempt: c.Attempt, Owner: c.Owner, Waiting: time.Duration(3-i) * 10 * time.Second})
+			want = append(want, leases.Waiter{Position: i + 1, ID: q.waiterID(i), Owner: c.Owner, Waiting: time.Duration(3-i) * 10 * time.Second})
 		}
 		goAcquire(t.Context(), q.waiter[1], q.requests[1]) // a retry keeps its position and waiting time
 		got, err := q.lessor.Queue(t.Context(), "x")

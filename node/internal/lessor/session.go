@@ -255,7 +255,7 @@ func (le *Lessor) validate(c leases.AcquireRequest) error {
 		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)"}
 	}
 	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {
-		return r.epoch.CeilingError(c.TTL)
+		return &leases.CeilingError{TTL: c.TTL, Ceiling: r.epoch.Ceiling, Fallback: true}
 	}
 	return nil
 }

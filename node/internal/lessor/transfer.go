@@ -18,7 +18,7 @@ func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref,
 		return false, err
 	}
 	if to.IsZero() {
-		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the attempt ID of a waiter for the lease"}
+		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the ID of a waiter for the lease"}
 	}
 	callback, wait := await.Result()
 	if !le.proposeTransfer(session, h, to, callback) {
@@ -31,7 +31,7 @@ func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref,
 	return false, releaseError(h, r, err)
 }
 
-// proposeTransfer proposes a transfer and returns true if the attempt is queued. The successor
+// proposeTransfer proposes a transfer and returns true if the waiter is queued. The successor
 // leaves the queue while the op is in flight. callback runs with mu held.
 func (le *Lessor) proposeTransfer(session leases.ID, h leases.Ref, to leases.ID, callback fsm.Callback) bool {
 	le.mu.Lock()
@@ -40,7 +40,7 @@ func (le *Lessor) proposeTransfer(session leases.ID, h leases.Ref, to leases.ID,
 	if q == nil || q.proposed != nil || l == nil || l.Token != h.Token || l.Session != session {
 		return false // a delayed duplicate must not disturb the queue
 	}
-	i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return c.Attempt == to })
+	i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return c.id == to })
 	if i < 0 {
 		return false
 	}

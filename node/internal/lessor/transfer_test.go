@@ -70,10 +70,14 @@ func (q *queueFixture) addWaiter(c leases.AcquireRequest) {
 	q.got = append(q.got, goAcquire(ctx, s, c))
 }
 
+func (q *queueFixture) waiterID(i int) leases.ID {
+	return leases.WaiterID(q.waiter[i].id, q.requests[i].Attempt)
+}
+
 // transfer starts a transfer to waiter i and returns its result channel and log entry.
 func (q *queueFixture) transfer(i int) (<-chan transferResult, *logEntry) {
 	q.t.Helper()
-	got := goTransfer(q.holder, q.grant.Token, q.requests[i].Attempt)
+	got := goTransfer(q.holder, q.grant.Token, q.waiterID(i))
 	w := q.log.next()
 	if ops := w.ops(); len(ops) != 1 || ops[0].Kind != table.KindTransfer || ops[0].Attempt != q.requests[i].Attempt {
 		q.t.Fatalf("got entry %v, want the transfer to waiter %d", ops, i)
@@ -89,12 +93,16 @@ func (q *queueFixture) checkWaiters(want ...int) {
 	if err != nil {
 		q.t.Fatal(err)
 	}
+	var ids []leases.ID
+	for i := range q.requests {
+		ids = append(ids, q.waiterID(i))
+	}
 	var got []int
 	for i, w := range waiters {
 		if w.Position != i+1 {
 			q.t.Errorf("waiter %d has position %d", i, w.Position)
 		}
-		got = append(got, slices.IndexFunc(q.requests, func(c leases.AcquireRequest) bool { return c.Attempt == w.Attempt }))
+		got = append(got, slices.Index(ids, w.ID))
 	}
 	if !slices.Equal(got, want) {
 		q.t.Errorf("waiting: got %v, want %v", got, want)
@@ -202,6 +210,22 @@ func TestTransferSkipsQueue(t *testing.T) {
 	})
 }
 
+// After a leader change, a client that copied an ID may be queued ahead of its owner.
+func TestTransferIgnoresCopiedIDs(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		q := newQueueFixture(t, 1)
+		q.addWaiter(q.requests[0])
+		listed, err := q.lessor.Queue(t.Context(), "x")
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := goTransfer(q.holder, q.grant.Token, listed[1].ID)
+		q.log.next().commit()
+		q.checkTransfer(got, true, nil)
+		q.checkGranted(1)
+	})
+}
+
 func TestTransferWithoutWaiterReleases(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueueFixture(t, 2)
@@ -260,7 +284,7 @@ func TestOnlyHolderCanTransfer(t *testing.T) {
 				}
 				before, _ := q.lessor.Queue(t.Context(), "x")
 				holder := q.lessor.find("x").Token
-				got := goTransfer(s, token, q.requests[2].Attempt)
+				got := goTransfer(s, token, q.waiterID(2))
 				w := q.log.next()
 				if op := w.ops()[0]; op.Kind != table.KindRelease {
 					t.Errorf("proposed a %v, want a plain release", op.Kind)
@@ -297,7 +321,7 @@ func TestDuplicateTransferIsHarmless(t *testing.T) {
 					w.commit()
 					synctest.Wait()
 				}
-				again := goTransfer(q.holder, q.grant.Token, q.requests[1].Attempt)
+				again := goTransfer(q.holder, q.grant.Token, q.waiterID(1))
 				if !committed {
 					w.commit()
 				}
@@ -442,7 +466,7 @@ func TestTransferRacesWithExpiryAndBreak(t *testing.T) {
 		}
 	}
 	expires := func(*queueFixture) { time.Sleep(leases.AddDrift(time.Minute)) }
-	transfers := func(q *queueFixture) { go q.holder.Transfer(context.Background(), q.held(), q.requests[1].Attempt) }
+	transfers := func(q *queueFixture) { go q.holder.Transfer(context.Background(), q.held(), q.waiterID(1)) }
 	for _, c := range []struct {
 		what          string
 		first, second func(*queueFixture)
@@ -492,7 +516,7 @@ func TestTermEndsDuringATransfer(t *testing.T) {
 		q.checkTransfer(got, false, leases.ErrUnknownOutcome)
 		q.checkRejected(1, leases.ErrUnknownOutcome)
 		q.checkRejected(0, leases.ErrUnavailable)
-		if g := received(t, goTransfer(q.holder, q.grant.Token, q.requests[1].Attempt)); !errors.Is(g.err, leases.ErrUnavailable) && !errors.Is(g.err, leases.ErrUnknownOutcome) {
+		if g := received(t, goTransfer(q.holder, q.grant.Token, q.waiterID(1))); !errors.Is(g.err, leases.ErrUnavailable) && !errors.Is(g.err, leases.ErrUnknownOutcome) {
 			t.Errorf("after the end: got %v, want an indeterminate error", g.err)
 		}
 		w.commit()
@@ -511,7 +535,7 @@ func TestTransferDuringEpochBump(t *testing.T) {
 					t.Fatal(err)
 				}
 				bump := q.log.next()
-				got := goTransfer(q.holder, q.grant.Token, q.requests[1].Attempt)
+				got := goTransfer(q.holder, q.grant.Token, q.waiterID(1))
 				bump.commit()
 				stale := q.log.next()
 				// The table has the new epoch, and the transfer has no result yet.
@@ -548,7 +572,7 @@ func TestTransferReleasesIfTokensAreExhausted(t *testing.T) {
 		g := mustGrant(t, log, holder, newRequest(0))
 		log.next().fail(raft.ErrEnqueueTimeout) // the bump
 		waits := goAcquire(t.Context(), successor, c)
-		got := goTransfer(holder, g.Token, c.Attempt)
+		got := goTransfer(holder, g.Token, leases.WaiterID(successor.id, c.Attempt))
 		log.next().commit()
 		log.next().commit()
 		if g := received(t, got); g.transferred || g.err != nil {

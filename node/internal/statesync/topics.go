@@ -2,6 +2,7 @@ package statesync
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"strings"
@@ -47,6 +48,11 @@ func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 	s.Refresh()
 	results := make(chan writeResult, 1)
 	p.At = time.Now().UnixMilli()
+	if p.ID.Publisher != [16]byte{} {
+		// A subscriber who knew the ID could make the publisher's next messages look like retries.
+		sum := sha256.Sum256(p.ID.Publisher[:])
+		p.ID.Publisher = [16]byte(sum[:])
+	}
 	until := s.confirmDeadline(ctx)
 	s.links.update(func() {
 		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) { results <- writeResult{receipt: r, err: err} })

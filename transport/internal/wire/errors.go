@@ -53,7 +53,7 @@ var errorMappings = []errorMapping{
 	{leases.ErrReleased, coorddv1.Code_CODE_RELEASED, codes.Aborted, nil, nil},
 	{leases.ErrLost, coorddv1.Code_CODE_LOST, codes.Aborted, nil, nil},
 	{leases.ErrClosed, coorddv1.Code_CODE_CLOSED, codes.Unavailable, nil, nil},
-	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable, nil, decodeUnavailable},
+	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable, encodeUnavailable, decodeUnavailable},
 }
 
 // InternalError is a remote error without a mapping: a bug, or a code from a later release. The
@@ -425,8 +425,17 @@ func decodeBehind(s *coorddv1.Status) error {
 	return &peers.BehindError{Missing: s.GetBehind().Missing}
 }
 
-// decodeUnavailable recovers the typed error from the text alone.
+func encodeUnavailable(err error, s *coorddv1.Status) {
+	if e, ok := errors.AsType[*leases.CeilingError](err); ok {
+		s.Details = &coorddv1.Status_Ceiling{Ceiling: &coorddv1.Ceiling{TtlMs: MillisUp(e.TTL), CeilingMs: MillisUp(e.Ceiling), Fallback: e.Fallback}}
+	}
+}
+
+// decodeUnavailable recovers an UnavailableError from the text alone.
 func decodeUnavailable(s *coorddv1.Status) error {
+	if d := s.GetCeiling(); d != nil {
+		return &leases.CeilingError{TTL: fromMillis(d.TtlMs), Ceiling: fromMillis(d.CeilingMs), Fallback: d.Fallback}
+	}
 	reason, sentinel := Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()
 	if _, rest, ok := strings.Cut(reason, sentinel+": "); ok {
 		reason = rest

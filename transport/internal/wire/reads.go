@@ -70,7 +70,7 @@ func ToQueueResponse(waiters []leases.Waiter) *coorddv1.QueueResponse {
 	r := &coorddv1.QueueResponse{}
 	for _, w := range waiters[:min(len(waiters), MaxQueue)] {
 		r.Waiters = append(r.Waiters, &coorddv1.Waiter{
-			Position: toCount(w.Position), Attempt: w.Attempt.String(), Owner: toOwner(w.Owner), WaitingMs: uint64(max(w.Waiting, 0) / time.Millisecond),
+			Position: toCount(w.Position), Id: w.ID.String(), Owner: toOwner(w.Owner), WaitingMs: uint64(max(w.Waiting, 0) / time.Millisecond),
 		})
 	}
 	return r
@@ -79,7 +79,7 @@ func ToQueueResponse(waiters []leases.Waiter) *coorddv1.QueueResponse {
 func FromQueueResponse(r *coorddv1.QueueResponse) ([]leases.Waiter, error) {
 	var waiters []leases.Waiter
 	for _, w := range r.Waiters {
-		attempt, err := ParseID("attempt", w.Attempt)
+		id, err := ParseID("waiter", w.Id)
 		if err != nil {
 			return nil, BadResponse(err)
 		}
@@ -87,7 +87,7 @@ func FromQueueResponse(r *coorddv1.QueueResponse) ([]leases.Waiter, error) {
 		if w.WaitingMs <= uint64(leases.Forever/time.Millisecond) {
 			waiting = time.Duration(w.WaitingMs) * time.Millisecond
 		}
-		waiters = append(waiters, leases.Waiter{Position: int(w.Position), Attempt: attempt, Owner: fromOwner(w.Owner), Waiting: waiting})
+		waiters = append(waiters, leases.Waiter{Position: int(w.Position), ID: id, Owner: fromOwner(w.Owner), Waiting: waiting})
 	}
 	return waiters, nil
 }

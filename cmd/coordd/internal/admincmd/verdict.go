@@ -72,7 +72,7 @@ func verdict(v ClusterView) Verdict {
 		if a.Arbiter.failing() {
 			add(v.arbiterProblem())
 		} else if names := v.names(func(m MemberView) bool { return m.Reachable && m.NoArbiter }); names != "" {
-			add(names+" cannot reach the arbiter", checkArbiter)
+			add(names+" cannot use the arbiter", checkArbiter)
 		}
 	}
 	if names := v.names(func(m MemberView) bool { return !m.Reachable && !m.Partitioned }); names != "" {

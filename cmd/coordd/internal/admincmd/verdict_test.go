@@ -30,7 +30,7 @@ func TestVerdict(t *testing.T) {
 		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, Degraded, "n1 to join", "log"},
 		{
 			"follower without the arbiter", func(c *status) { c.Members[0].NoArbiter = true },
-			Degraded, "n1 cannot reach the arbiter", "arbiter check",
+			Degraded, "n1 cannot use the arbiter", "arbiter check",
 		},
 		{
 			"duplicate comes first", func(c *status) { c.Members[0].Reachable, c.Members[1].Duplicates = false, []string{"a:1", "b:1"} },

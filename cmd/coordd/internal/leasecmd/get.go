@@ -170,7 +170,7 @@ func newLeaseQueue() *cobra.Command {
 		Long: `Lists the waiters for lease NAME in queue order. Waiting times restart when the
 leader changes.`,
 		Example: `  coordd lease queue nightly
-  coordd lease queue nightly -o json | jq -r '.waiters[0].attempt'`,
+  coordd lease queue nightly -o json | jq -r '.waiters[0].id'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var waiters []leases.Waiter
@@ -198,7 +198,7 @@ type QueueView struct {
 
 type waiterView struct {
 	Position  int          `json:"position"`
-	Attempt   leases.ID    `json:"attempt"`
+	ID        leases.ID    `json:"id"`
 	Owner     leases.Owner `json:"owner"`
 	WaitingMS int64        `json:"waiting_ms"`
 }
@@ -206,7 +206,7 @@ type waiterView struct {
 func viewQueue(name string, waiters []leases.Waiter) QueueView {
 	view := QueueView{Name: name, Waiters: []waiterView{}}
 	for _, w := range waiters {
-		view.Waiters = append(view.Waiters, waiterView{w.Position, w.Attempt, w.Owner, w.Waiting.Milliseconds()})
+		view.Waiters = append(view.Waiters, waiterView{w.Position, w.ID, w.Owner, w.Waiting.Milliseconds()})
 	}
 	return view
 }
@@ -216,8 +216,8 @@ func (v QueueView) WriteText(w io.Writer) {
 		fmt.Fprintf(w, "no waiters for lease %q\n", v.Name)
 		return
 	}
-	cli.WriteTable(w, "POSITION\tWAITER\tWAITING\tATTEMPT", len(v.Waiters), func(i int) []string {
+	cli.WriteTable(w, "POSITION\tWAITER\tWAITING\tID", len(v.Waiters), func(i int) []string {
 		x := v.Waiters[i]
-		return []string{strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(), x.Attempt.String()}
+		return []string{strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(), x.ID.String()}
 	})
 }

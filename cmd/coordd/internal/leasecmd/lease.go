@@ -219,7 +219,7 @@ func newLeaseTransfer() *cobra.Command {
 		out cli.Output
 	)
 	cmd := &cobra.Command{
-		Use:   "transfer NAME --to ATTEMPT",
+		Use:   "transfer NAME --to ID",
 		Short: "Transfer a lease to a waiter",
 		Long: `Transfers lease NAME to a waiter, ahead of the queue and with a new token. If that
 is not possible, it releases the lease. Either way, you no longer hold it.`,
@@ -233,7 +233,7 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return err
 			}
 			if to.String() == "" {
-				return cli.Usagef("--to (or %s) is required: pass an attempt from coordd lease queue %s", cli.EnvName("to"), args[0])
+				return cli.Usagef("--to (or %s) is required: pass an ID from coordd lease queue %s", cli.EnvName("to"), args[0])
 			}
 			view := TransferredView{Ref: held}
 			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
@@ -251,7 +251,7 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
-	cmd.Flags().Var(&to, "to", "the successor's attempt, from lease queue (required)")
+	cmd.Flags().Var(&to, "to", "the successor's ID, from lease queue (required)")
 	h.register(cmd.Flags())
 	out.Register(cmd)
 	return cmd

@@ -549,7 +549,7 @@ func TestLeaseOutput(t *testing.T) {
 		{"get-never-held", viewState(leases.State{Name: "nightly"})},
 		{"list", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{listed}, Next: "nightly"})},
 		{"list-empty", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}})},
-		{"queue", viewQueue("nightly", []leases.Waiter{{Position: 1, Attempt: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}})},
+		{"queue", viewQueue("nightly", []leases.Waiter{{Position: 1, ID: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}})},
 		{"queue-empty", viewQueue("nightly", nil)},
 		{"acquired", AcquiredView{
 			Proof: leases.Proof{3}.String(),

@@ -190,7 +190,8 @@ func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease
 		defer cancel()
 	}
 	queued := false
-	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), client.OnQueued(func(position int) {
+	explain := client.OnCeiling(func(err error) { j.infof("%v; retrying", err) })
+	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), explain, client.OnQueued(func(position int) {
 		if !queued {
 			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
 		}

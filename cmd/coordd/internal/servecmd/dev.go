@@ -35,7 +35,7 @@ const (
 	devPortStep         = 10
 	devElectionTimeout  = 300 * time.Millisecond
 	devAuthorityLease   = 2 * time.Second
-	devMinGracePeriod   = 5 * time.Second
+	devMinGracePeriod   = authority.DefaultCeiling // fallback mode accepts the same TTLs as in production
 	devRebootstrapAfter = 5 * time.Second
 	devStartTimeout     = 15 * time.Second
 	devStopTimeout      = 5 * time.Second

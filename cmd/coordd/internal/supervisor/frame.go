@@ -35,11 +35,14 @@ const (
 
 const frameSize = 16
 
-func (f frame) writeTo(w io.Writer) error {
+func (f frame) encode() []byte {
 	b := make([]byte, 0, frameSize)
 	b = binary.NativeEndian.AppendUint64(b, uint64(f.kind))
-	b = binary.NativeEndian.AppendUint64(b, uint64(f.value))
-	_, err := w.Write(b)
+	return binary.NativeEndian.AppendUint64(b, uint64(f.value))
+}
+
+func (f frame) writeTo(w io.Writer) error {
+	_, err := w.Write(f.encode())
 	return err
 }
 

@@ -28,7 +28,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -244,11 +243,12 @@ func (t *Tree) Wait() Result {
 	return t.result
 }
 
-// send uses a short timeout, because a stopped supervisor does not read. The backstop covers a
-// request that is lost.
+// send drops the request if the pipe is full, because a stopped supervisor does not read. The
+// backstop covers that case. A write deadline would also drop it whenever this process stalls.
 func (t *Tree) send(f frame) {
-	t.requests.SetWriteDeadline(time.Now().Add(50 * time.Millisecond))
-	f.writeTo(t.requests)
+	if pipe, err := t.requests.SyscallConn(); err == nil {
+		pipe.Control(func(fd uintptr) { unix.Write(int(fd), f.encode()) }) // os.Pipe is non-blocking
+	}
 }
 
 // takeOver kills the supervisor, which reparents the command's processes to this one.

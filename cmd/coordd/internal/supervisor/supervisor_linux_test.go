@@ -733,3 +733,19 @@ func TestHookRejectsManualInvocation(t *testing.T) {
 		}
 	}
 }
+
+func TestSendDoesNotWaitForFullPipe(t *testing.T) {
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Close()
+	defer w.Close()
+	tree, want := &Tree{requests: w}, frame{requestDeadline, 7}
+	for range 2 << 20 / frameSize {
+		tree.send(want)
+	}
+	if got, err := readFrame(r); err != nil || got != want {
+		t.Errorf("got %v, %v, want %v", got, err, want)
+	}
+}

@@ -929,7 +929,7 @@ type TransferRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Session       string                 `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
 	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
-	To            string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"` // the successor's attempt ID, from Queue
+	To            string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"` // the successor's waiter ID, from Queue
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1343,7 +1343,7 @@ func (x *QueueResponse) GetWaiters() []*Waiter {
 type Waiter struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Position      uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"` // 1 is the head of the queue
-	Attempt       string                 `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"`    // identifies the waiter in a Transfer
+	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`              // identifies the waiter in a Transfer
 	Owner         *Owner                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	WaitingMs     uint64                 `protobuf:"varint,4,opt,name=waiting_ms,json=waitingMs,proto3" json:"waiting_ms,omitempty"` // time in this node's queue
 	unknownFields protoimpl.UnknownFields
@@ -1387,9 +1387,9 @@ func (x *Waiter) GetPosition() uint32 {
 	return 0
 }
 
-func (x *Waiter) GetAttempt() string {
+func (x *Waiter) GetId() string {
 	if x != nil {
-		return x.Attempt
+		return x.Id
 	}
 	return ""
 }
@@ -2735,7 +2735,7 @@ func (x *Release) GetLease() *LeaseRef {
 type Transfer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         *LeaseRef              `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
-	To            []byte                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // the successor's attempt ID
+	To            []byte                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // the successor's waiter ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3081,6 +3081,7 @@ type Status struct {
 	//	*Status_Unconfirmed
 	//	*Status_Incomplete
 	//	*Status_Behind
+	//	*Status_Ceiling
 	Details       isStatus_Details `protobuf_oneof:"details"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3245,6 +3246,15 @@ func (x *Status) GetBehind() *Behind {
 	return nil
 }
 
+func (x *Status) GetCeiling() *Ceiling {
+	if x != nil {
+		if x, ok := x.Details.(*Status_Ceiling); ok {
+			return x.Ceiling
+		}
+	}
+	return nil
+}
+
 type isStatus_Details interface {
 	isStatus_Details()
 }
@@ -3297,6 +3307,10 @@ type Status_Behind struct {
 	Behind *Behind `protobuf:"bytes,14,opt,name=behind,proto3,oneof"`
 }
 
+type Status_Ceiling struct {
+	Ceiling *Ceiling `protobuf:"bytes,15,opt,name=ceiling,proto3,oneof"`
+}
+
 func (*Status_HeldBy) isStatus_Details() {}
 
 func (*Status_NotHeld) isStatus_Details() {}
@@ -3320,6 +3334,8 @@ func (*Status_Unconfirmed) isStatus_Details() {}
 func (*Status_Incomplete) isStatus_Details() {}
 
 func (*Status_Behind) isStatus_Details() {}
+
+func (*Status_Ceiling) isStatus_Details() {}
 
 // Stale reports that a token is not the newest for its lease.
 type Stale struct {
@@ -3909,6 +3925,67 @@ func (x *Exhausted) GetFlag() string {
 	return ""
 }
 
+// Ceiling reports a TTL above the TTL ceiling, which cannot be raised at the moment.
+type Ceiling struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TtlMs         uint32                 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	CeilingMs     uint32                 `protobuf:"varint,2,opt,name=ceiling_ms,json=ceilingMs,proto3" json:"ceiling_ms,omitempty"`
+	Fallback      bool                   `protobuf:"varint,3,opt,name=fallback,proto3" json:"fallback,omitempty"` // the cause is fallback mode, not an arbiter outage
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Ceiling) Reset() {
+	*x = Ceiling{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Ceiling) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Ceiling) ProtoMessage() {}
+
+func (x *Ceiling) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Ceiling.ProtoReflect.Descriptor instead.
+func (*Ceiling) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *Ceiling) GetTtlMs() uint32 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *Ceiling) GetCeilingMs() uint32 {
+	if x != nil {
+		return x.CeilingMs
+	}
+	return 0
+}
+
+func (x *Ceiling) GetFallback() bool {
+	if x != nil {
+		return x.Fallback
+	}
+	return false
+}
+
 // Grace reports a grace period, in which holders must reclaim their leases.
 type Grace struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -3920,7 +3997,7 @@ type Grace struct {
 
 func (x *Grace) Reset() {
 	*x = Grace{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[54]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +4009,7 @@ func (x *Grace) String() string {
 func (*Grace) ProtoMessage() {}
 
 func (x *Grace) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[54]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +4022,7 @@ func (x *Grace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grace.ProtoReflect.Descriptor instead.
 func (*Grace) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{54}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Grace) GetEpoch() uint32 {
@@ -3974,7 +4051,7 @@ type Missed struct {
 
 func (x *Missed) Reset() {
 	*x = Missed{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[55]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3986,7 +4063,7 @@ func (x *Missed) String() string {
 func (*Missed) ProtoMessage() {}
 
 func (x *Missed) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[55]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3999,7 +4076,7 @@ func (x *Missed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Missed.ProtoReflect.Descriptor instead.
 func (*Missed) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{55}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Missed) GetFrom() *Position {
@@ -4033,7 +4110,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[56]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4045,7 +4122,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[56]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4058,7 +4135,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{56}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Position) GetEpoch() uint32 {
@@ -4084,7 +4161,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[57]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4096,7 +4173,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[57]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4109,7 +4186,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{57}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -4129,7 +4206,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[58]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4141,7 +4218,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[58]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4154,7 +4231,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{58}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *StatusResponse) GetCluster() *ClusterStatus {
@@ -4197,7 +4274,7 @@ type ClusterStatus struct {
 
 func (x *ClusterStatus) Reset() {
 	*x = ClusterStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[59]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4209,7 +4286,7 @@ func (x *ClusterStatus) String() string {
 func (*ClusterStatus) ProtoMessage() {}
 
 func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[59]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4222,7 +4299,7 @@ func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterStatus.ProtoReflect.Descriptor instead.
 func (*ClusterStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{59}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ClusterStatus) GetCluster() string {
@@ -4371,7 +4448,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4383,7 +4460,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4396,7 +4473,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{60}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -4506,7 +4583,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4518,7 +4595,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4531,7 +4608,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Authority) GetMode() string {
@@ -4694,7 +4771,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4706,7 +4783,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4719,7 +4796,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -4769,7 +4846,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4781,7 +4858,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4794,7 +4871,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -4839,7 +4916,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4851,7 +4928,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4864,7 +4941,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -4924,7 +5001,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4936,7 +5013,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4949,7 +5026,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Member) GetName() string {
@@ -5069,7 +5146,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5081,7 +5158,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5094,7 +5171,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -5250,10 +5327,10 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\fQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"<\n" +
 	"\rQueueResponse\x12+\n" +
-	"\awaiters\x18\x01 \x03(\v2\x11.coordd.v1.WaiterR\awaiters\"\x85\x01\n" +
+	"\awaiters\x18\x01 \x03(\v2\x11.coordd.v1.WaiterR\awaiters\"{\n" +
 	"\x06Waiter\x12\x1a\n" +
-	"\bposition\x18\x01 \x01(\rR\bposition\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\tR\aattempt\x12&\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12&\n" +
 	"\x05owner\x18\x03 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\x1d\n" +
 	"\n" +
 	"waiting_ms\x18\x04 \x01(\x04R\twaitingMs\"8\n" +
@@ -5378,7 +5455,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\bposition\x18\x03 \x01(\rR\bposition\"]\n" +
 	"\x05Ended\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12)\n" +
-	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\xaf\x05\n" +
+	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\xdf\x05\n" +
 	"\x06Status\x12#\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x0f.coordd.v1.CodeR\x04code\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
@@ -5397,7 +5474,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\r \x01(\v2\x15.coordd.v1.IncompleteH\x00R\n" +
 	"incomplete\x12+\n" +
-	"\x06behind\x18\x0e \x01(\v2\x11.coordd.v1.BehindH\x00R\x06behindB\t\n" +
+	"\x06behind\x18\x0e \x01(\v2\x11.coordd.v1.BehindH\x00R\x06behind\x12.\n" +
+	"\aceiling\x18\x0f \x01(\v2\x12.coordd.v1.CeilingH\x00R\aceilingB\t\n" +
 	"\adetails\"I\n" +
 	"\x05Stale\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x14\n" +
@@ -5438,7 +5516,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\tExhausted\x12\x1a\n" +
 	"\bresource\x18\x01 \x01(\tR\bresource\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x04R\x05limit\x12\x12\n" +
-	"\x04flag\x18\x03 \x01(\tR\x04flag\"K\n" +
+	"\x04flag\x18\x03 \x01(\tR\x04flag\"[\n" +
+	"\aCeiling\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\rR\x05ttlMs\x12\x1d\n" +
+	"\n" +
+	"ceiling_ms\x18\x02 \x01(\rR\tceilingMs\x12\x1a\n" +
+	"\bfallback\x18\x03 \x01(\bR\bfallback\"K\n" +
 	"\x05Grace\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12,\n" +
 	"\x12grace_remaining_ms\x18\x02 \x01(\rR\x10graceRemainingMs\"\x8b\x01\n" +
@@ -5645,7 +5728,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_coordd_v1_coordd_proto_goTypes = []any{
 	(TokenState)(0),          // 0: coordd.v1.TokenState
 	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
@@ -5705,25 +5788,26 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
 	(*Invalid)(nil),          // 56: coordd.v1.Invalid
 	(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
-	(*Grace)(nil),            // 58: coordd.v1.Grace
-	(*Missed)(nil),           // 59: coordd.v1.Missed
-	(*Position)(nil),         // 60: coordd.v1.Position
-	(*StatusRequest)(nil),    // 61: coordd.v1.StatusRequest
-	(*StatusResponse)(nil),   // 62: coordd.v1.StatusResponse
-	(*ClusterStatus)(nil),    // 63: coordd.v1.ClusterStatus
-	(*JobState)(nil),         // 64: coordd.v1.JobState
-	(*Authority)(nil),        // 65: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 66: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 67: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 68: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 69: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 70: coordd.v1.LeaseStatus
+	(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
+	(*Grace)(nil),            // 59: coordd.v1.Grace
+	(*Missed)(nil),           // 60: coordd.v1.Missed
+	(*Position)(nil),         // 61: coordd.v1.Position
+	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
+	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
+	(*ClusterStatus)(nil),    // 64: coordd.v1.ClusterStatus
+	(*JobState)(nil),         // 65: coordd.v1.JobState
+	(*Authority)(nil),        // 66: coordd.v1.Authority
+	(*ArbiterHealth)(nil),    // 67: coordd.v1.ArbiterHealth
+	(*Shards)(nil),           // 68: coordd.v1.Shards
+	(*AuthorityChange)(nil),  // 69: coordd.v1.AuthorityChange
+	(*Member)(nil),           // 70: coordd.v1.Member
+	(*LeaseStatus)(nil),      // 71: coordd.v1.LeaseStatus
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	70, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	70, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	71, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	71, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -5765,58 +5849,59 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	55, // 42: coordd.v1.Status.wrong_cluster:type_name -> coordd.v1.WrongCluster
 	56, // 43: coordd.v1.Status.invalid:type_name -> coordd.v1.Invalid
 	57, // 44: coordd.v1.Status.exhausted:type_name -> coordd.v1.Exhausted
-	59, // 45: coordd.v1.Status.missed:type_name -> coordd.v1.Missed
-	58, // 46: coordd.v1.Status.grace:type_name -> coordd.v1.Grace
+	60, // 45: coordd.v1.Status.missed:type_name -> coordd.v1.Missed
+	59, // 46: coordd.v1.Status.grace:type_name -> coordd.v1.Grace
 	48, // 47: coordd.v1.Status.stale:type_name -> coordd.v1.Stale
 	49, // 48: coordd.v1.Status.unconfirmed:type_name -> coordd.v1.Unconfirmed
 	50, // 49: coordd.v1.Status.incomplete:type_name -> coordd.v1.Incomplete
 	51, // 50: coordd.v1.Status.behind:type_name -> coordd.v1.Behind
-	34, // 51: coordd.v1.HeldBy.owner:type_name -> coordd.v1.Owner
-	3,  // 52: coordd.v1.NotHeld.reason:type_name -> coordd.v1.EndReason
-	60, // 53: coordd.v1.Missed.from:type_name -> coordd.v1.Position
-	60, // 54: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
-	60, // 55: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
-	63, // 56: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	70, // 57: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
-	69, // 58: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	65, // 59: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	64, // 60: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	66, // 61: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	67, // 62: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	68, // 63: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	34, // 64: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 65: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 66: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	61, // 67: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 68: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 69: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 70: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 71: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 72: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 73: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 74: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 75: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 76: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 77: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 78: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 79: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	62, // 80: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 81: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 82: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 83: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 84: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 85: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 86: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 87: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 88: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 89: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 90: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 91: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	79, // [79:92] is the sub-list for method output_type
-	66, // [66:79] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	58, // 51: coordd.v1.Status.ceiling:type_name -> coordd.v1.Ceiling
+	34, // 52: coordd.v1.HeldBy.owner:type_name -> coordd.v1.Owner
+	3,  // 53: coordd.v1.NotHeld.reason:type_name -> coordd.v1.EndReason
+	61, // 54: coordd.v1.Missed.from:type_name -> coordd.v1.Position
+	61, // 55: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
+	61, // 56: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
+	64, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
+	71, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	70, // 59: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	66, // 60: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	65, // 61: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	67, // 62: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	68, // 63: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	69, // 64: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	34, // 65: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 66: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 67: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 68: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 69: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 70: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 71: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 72: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 73: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 74: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 75: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 76: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 77: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 78: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 79: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 80: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 81: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 82: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 83: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 84: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 85: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 86: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 87: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 88: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 89: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 90: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 91: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 92: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	80, // [80:93] is the sub-list for method output_type
+	67, // [67:80] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -5850,15 +5935,16 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Unconfirmed)(nil),
 		(*Status_Incomplete)(nil),
 		(*Status_Behind)(nil),
+		(*Status_Ceiling)(nil),
 	}
-	file_coordd_v1_coordd_proto_msgTypes[60].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

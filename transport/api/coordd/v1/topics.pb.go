@@ -300,7 +300,7 @@ type Message struct {
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`       // actor:counter
 	After         string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"` // the publisher's position, which lists the message's causal predecessors
 	Payload       []byte                 `protobuf:"bytes,3,opt,name=payload,proto3" json:"payload,omitempty"`
-	Publisher     string                 `protobuf:"bytes,4,opt,name=publisher,proto3" json:"publisher,omitempty"`
+	Publisher     string                 `protobuf:"bytes,4,opt,name=publisher,proto3" json:"publisher,omitempty"` // a hash of the publisher's ID
 	Count         uint64                 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`
 	Node          string                 `protobuf:"bytes,6,opt,name=node,proto3" json:"node,omitempty"` // the node that accepted the message
 	Site          string                 `protobuf:"bytes,7,opt,name=site,proto3" json:"site,omitempty"`
