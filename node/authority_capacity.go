@@ -21,6 +21,7 @@ func (a *authorityDriver) checkCapacity(ctx context.Context, root authority.Root
 	var held []*leases.Lease
 	a.node.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
 	cfg := a.fallbackConfig(root)
+	cfg.Timeout = a.timeout() // the probe must not delay the writes that keep the window open
 	cfg.Key = func(i uint32) string { return fmt.Sprintf("%s/scratch/capacity/%02d", a.node.cfg.ArbiterName, i) }
 	return fallback.CheckCapacity(ctx, cfg, len(root.Members), held)
 }

@@ -73,12 +73,24 @@ func (a *authorityDriver) lease() time.Duration {
 	return a.node.cfg.Authority.Lease
 }
 
-// timeout is the time limit for one arbiter call or promise request.
+// timeout is the time limit for one promise request, or one arbiter call in Raft mode.
 func (a *authorityDriver) timeout() time.Duration { return authority.CallTimeout(a.lease()) }
+
+// fallbackTimeout is the time limit for one arbiter call while the shards are in use. Calls may then
+// queue at the arbiter, and no window depends on a quick retry (V19).
+func (a *authorityDriver) fallbackTimeout() time.Duration { return 3 * a.timeout() }
+
+// callTimeout is the time limit for one arbiter call in the current mode.
+func (a *authorityDriver) callTimeout() time.Duration {
+	if root, known := a.root(); known && root.Mode != authority.Raft {
+		return a.fallbackTimeout()
+	}
+	return a.timeout()
+}
 
 // callContext returns the context for one arbiter call.
 func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
-	limit := a.timeout()
+	limit := a.callTimeout()
 	return context.WithTimeoutCause(a.node.ctx, limit, fmt.Errorf("the arbiter did not respond within %v", limit))
 }
 
@@ -91,7 +103,7 @@ func newAuthorityDriver(n *Node) *authorityDriver {
 	}
 	a.writes = &registers.WriteMonitor{Store: cfg.Arbiter, Clock: n.clock, Tolerance: cfg.Authority.Lease / 2}
 	a.store = registers.NewStore(n.ctx, registers.Config{
-		Store: a.writes, Name: cfg.ArbiterName, Timeout: a.timeout, Rules: cfg.hooks.Rules,
+		Store: a.writes, Name: cfg.ArbiterName, Timeout: a.callTimeout, Rules: cfg.hooks.Rules,
 		Cluster: func() (leases.ID, bool) { self := n.identity(); return self.Cluster, self.HasArbiter },
 	})
 	return a

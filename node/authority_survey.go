@@ -48,7 +48,9 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 		},
 	})
 	if err == nil {
-		err = fallback.InstallAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, found.Leases)
+		cfg := a.fallbackConfig(root)
+		cfg.Standby = root.Owner.Node != n.cfg.Name
+		err = fallback.InstallAll(ctx, cfg, action.Epoch, action.RaftEpoch, found.Leases)
 	}
 	outcome := "failed"
 	switch {

@@ -106,7 +106,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	n := a.node
 	return fallback.Config{
-		Store: a.store, Shards: root.Params.Shards, Clock: n.clock, By: n.cfg.Name, Timeout: a.timeout(), Rules: n.cfg.hooks.Rules, Log: n.log,
+		Store: a.store, Shards: root.Params.Shards, Clock: n.clock, By: n.cfg.Name, Timeout: a.fallbackTimeout(), Rules: n.cfg.hooks.Rules, Log: n.log,
 		Peers: fallbackPeers{n},
 		Key:   func(shard uint32) string { return authority.ShardKey(n.cfg.ArbiterName, root.Cluster, shard) },
 	}

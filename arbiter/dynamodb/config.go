@@ -15,15 +15,16 @@ import (
 	sdk "github.com/aws/aws-sdk-go-v2/service/dynamodb"
 	"github.com/aws/smithy-go/logging"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases/clock"
 )
 
 // DefaultTimeout limits a call, unless the caller's context sets a tighter limit.
-const DefaultTimeout = 1500 * time.Millisecond
+const DefaultTimeout = 5 * time.Second
 
-// maxIdleConns is high because a node in fallback mode has one write in flight per shard.
-const maxIdleConns = 64
+// maxIdleConns exceeds a node's requests in flight, so that only its first burst needs handshakes.
+const maxIdleConns = 100
 
 // Config locates the table. Credentials come from the SDK's default chain: environment, profile,
 // web identity, container, instance.
@@ -58,7 +59,7 @@ func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*con
 		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
 	s := &Store{table: c.Table, region: sdkConfig.Region, timeout: c.Timeout, clock: c.Clock, log: c.Log, flushLog: flushLog, closeIdle: func() {}}
-	s.circuit = newCircuit(c.Clock, c.Log.With("table", c.Table))
+	s.health = arbiter.Health{Store: "DynamoDB table " + s.table + " in " + s.region, Reachable: true}
 	if rt == nil {
 		network := c.transport(sdkConfig.HTTPClient)
 		rt, s.closeIdle = network, network.CloseIdleConnections
@@ -124,7 +125,7 @@ func (c *Config) transport(client any) *http.Transport {
 	t := buildable.GetTransport()
 	t.DialContext = dialer.DialContext
 	t.TLSHandshakeTimeout = c.Timeout
-	t.MaxIdleConnsPerHost = maxIdleConns
+	t.MaxIdleConns, t.MaxIdleConnsPerHost = maxIdleConns, maxIdleConns
 	t.Protocols = new(http.Protocols)
 	t.Protocols.SetHTTP1(true)
 	t.TLSClientConfig.NextProtos = []string{"http/1.1"} // the cloned TLS config still offers HTTP/2

@@ -35,35 +35,37 @@ const (
 	lost              // may have been applied
 )
 
-// do runs request through the circuit breaker, with retries. request must return nil for every
+// do runs request with retries and updates the store's health. request must return nil for every
 // usable response, including a failed condition. anyLost reports whether a try may have taken
 // effect without a response. err is nil if the last try succeeded.
 func (s *Store) do(ctx context.Context, request func(context.Context) error) (anyLost bool, err error) {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return false, err
 	}
-	probe, err := s.circuit.begin()
-	if err != nil {
-		return false, err
+	anyLost, err = s.retry(ctx, request)
+	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+		return anyLost, err // cancellation says nothing about the store's health
 	}
-	v, anyLost, err := s.retry(ctx, request)
-	if errors.Is(ctx.Err(), context.Canceled) && err != nil {
-		s.circuit.abandon(probe) // cancellation says nothing about the store's health
-	} else {
-		s.circuit.end(probe, v, err)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.health.Reachable, s.health.Err = err == nil, err
+	if err != nil {
+		s.health.Errors++
 	}
 	return anyLost, err
 }
 
-func (s *Store) retry(ctx context.Context, request func(context.Context) error) (v outcome, anyLost bool, err error) {
-	limit := s.tryTimeout(ctx)
+// retry lets each try use all of the remaining time. Abandoning a slow try would close its
+// connection and put a duplicate at the end of the table's queue (V19).
+func (s *Store) retry(ctx context.Context, request func(context.Context) error) (anyLost bool, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, s.timeout, fmt.Errorf("call timed out after %v", s.timeout))
 	defer cancel()
 	for n := 1; ; n++ {
-		v, err = s.tryOnce(ctx, limit, request)
+		var v outcome
+		v, err = s.tryOnce(ctx, request)
 		anyLost = anyLost || v == lost
 		if v == succeeded || v == rejected {
-			return v, anyLost, err
+			return anyLost, err
 		}
 		err = fmt.Errorf("try %d of %d: %w", n, maxTries, err)
 		if n == maxTries || clock.Wait(ctx, s.clock, s.clock.Now().Add(backoff(n))) != nil {
@@ -73,7 +75,7 @@ func (s *Store) retry(ctx context.Context, request func(context.Context) error) 
 	if ctxErr := arbiter.ContextErr(ctx); ctxErr != nil && !errors.Is(err, context.Cause(ctx)) {
 		err = fmt.Errorf("%w; %w", err, ctxErr)
 	}
-	return v, anyLost, err
+	return anyLost, err
 }
 
 // backoff returns the wait before try n+1, with full jitter so that callers do not retry together.
@@ -81,30 +83,18 @@ func backoff(n int) time.Duration {
 	return retry.FullJitter(n-1, baseBackoff, baseBackoff<<maxTries) + 1
 }
 
-// minTryTimeout gives a slow store time to respond, if the call's own deadline allows it.
-const minTryTimeout = 400 * time.Millisecond
-
-// tryTimeout returns half of the call's remaining time, so that a lost try leaves time for another.
-func (s *Store) tryTimeout(ctx context.Context) time.Duration {
-	limit := s.timeout
-	if end, ok := ctx.Deadline(); ok {
-		limit = min(limit, time.Until(end).Round(time.Millisecond))
-	}
-	return min(limit, max(limit/2, minTryTimeout))
-}
-
-func (s *Store) tryOnce(ctx context.Context, limit time.Duration, request func(context.Context) error) (outcome, error) {
-	limited, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no response within %v", limit))
-	defer cancel()
+func (s *Store) tryOnce(ctx context.Context, request func(context.Context) error) (outcome, error) {
 	t := &try{}
 	begin := s.clock.Now()
-	err := request(context.WithValue(limited, tryKey{}, t))
+	err := request(context.WithValue(ctx, tryKey{}, t))
 	v := classify(err, t.sent.Load())
 	if v == succeeded || v == rejected {
-		s.circuit.recordRoundTrip(s.clock.Now().Sub(begin))
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.health.RoundTrip = s.clock.Now().Sub(begin)
 		return v, err
 	}
-	if ctxErr := arbiter.ContextErr(limited); ctxErr != nil {
+	if ctxErr := arbiter.ContextErr(ctx); ctxErr != nil {
 		err = ctxErr // more specific than the SDK's error
 	}
 	s.log.Debug("DynamoDB request failed", "err", err, "sent", t.sent.Load())

@@ -84,7 +84,7 @@ func TestResponseDeterminesOutcomeAndRetries(t *testing.T) {
 				if took := c.Now().Sub(begin); took > DefaultTimeout {
 					t.Errorf("call took %v, want at most %v", took, DefaultTimeout)
 				}
-				if h := s.circuit.Stats(); (h.State == stateHealthy) != (tt.want == nil) || (h.Err == nil) != (tt.want == nil) {
+				if h := s.Health(); h.Reachable != (tt.want == nil) || (h.Err == nil) != (tt.want == nil) {
 					t.Errorf("got health %+v", h)
 				}
 			})
@@ -150,8 +150,8 @@ func TestCallsRespectTimeouts(t *testing.T) {
 		if took := c.Now().Sub(begin); took != DefaultTimeout || !errors.Is(err, arbiter.ErrUnknown) {
 			t.Errorf("got %v after %v, want ErrUnknown after %v", err, took, DefaultTimeout)
 		}
-		if got := n.count("PutItem"); got != 2 {
-			t.Errorf("got %d tries, want 2 of half the time each", got)
+		if got := n.count("PutItem"); got != 1 {
+			t.Errorf("got %d tries, want 1 that uses all of the time", got)
 		}
 
 		begin = c.Now()
@@ -165,7 +165,25 @@ func TestCallsRespectTimeouts(t *testing.T) {
 			t.Errorf("got %q, want %q instead of the standard context error", err, want)
 		}
 		if got := n.count("GetItem"); got != 1 {
-			t.Errorf("got %d tries, want 1 for such a short deadline", got)
+			t.Errorf("got %d tries, want 1", got)
+		}
+	})
+}
+
+func TestTimeoutsDoNotBlockLaterCalls(t *testing.T) {
+	inBubble(t, call.hang, func(t *testing.T, s *Store, n *network, _ clock.Clock) {
+		const calls = 10
+		for range calls {
+			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+			_, _ = s.Load(ctx, "shard")
+			cancel()
+		}
+		if h := s.Health(); h.Reachable || h.Errors != calls {
+			t.Errorf("got health %+v, want %d errors", h, calls)
+		}
+		n.handle(func(l call) (*http.Response, error) { return l.respond(200, `{}`) })
+		if _, err := s.Load(t.Context(), "root"); err != nil || !s.Health().Reachable {
+			t.Errorf("got %v and health %+v, want success", err, s.Health())
 		}
 	})
 }
@@ -200,16 +218,12 @@ func TestLogsAndErrorsOmitCredentials(t *testing.T) {
 		n.handle(func(l call) (*http.Response, error) { return l.exception(500, "InternalServerError") })
 		log := slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		s := openFake(t, n, Config{Clock: clock.NewRuntime(), Log: log})
-		var errs []string
-		for range openThreshold + 1 {
-			_, err := s.Load(t.Context(), "k")
-			errs = append(errs, fmt.Sprint(err))
-		}
+		_, err := s.Load(t.Context(), "k")
 		s.Close() // flushes the log
-		if !strings.Contains(logged.String(), "DynamoDB request failed") || !strings.Contains(logged.String(), "probing once per second") {
-			t.Errorf("log lacks the expected lines: %s", logged.String())
+		if !strings.Contains(logged.String(), "DynamoDB request failed") {
+			t.Errorf("log lacks the expected line: %s", logged.String())
 		}
-		if all := logged.String() + strings.Join(errs, "\n"); strings.Contains(all, secret) || strings.Contains(all, "Signature") {
+		if all := logged.String() + fmt.Sprint(err); strings.Contains(all, secret) || strings.Contains(all, "Signature") {
 			t.Errorf("credentials leaked: %s", all)
 		}
 	})

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
+	"sync"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -25,8 +26,7 @@ import (
 // connect returns ErrUnreachable. Its outcome is unknown only if a request was sent and got no
 // definite response. An item that is not a register yields ErrUnreachable and ErrNotRegister.
 //
-// After three consecutive calls are lost or throttled, calls fail immediately with ErrUnreachable,
-// except for one probe per second.
+// Calls are independent: a failed one never delays another. Callers must limit their concurrency.
 type Store struct {
 	client    *sdk.Client
 	closeIdle func()
@@ -36,7 +36,9 @@ type Store struct {
 	clock     clock.Clock
 	log       *slog.Logger
 	flushLog  func(context.Context)
-	circuit   *circuit
+
+	mu     sync.Mutex // guards health
+	health arbiter.Health
 }
 
 var _ arbiter.Store = (*Store)(nil)
@@ -49,10 +51,9 @@ func (s *Store) Close() {
 
 // Health summarizes the store's recent calls.
 func (s *Store) Health() arbiter.Health {
-	h := s.circuit.Stats()
-	return arbiter.Health{
-		Store: "DynamoDB table " + s.table + " in " + s.region, Reachable: h.Err == nil, RoundTrip: h.RoundTrip, Errors: h.Failed, Err: h.Err,
-	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.health
 }
 
 // Load implements arbiter.Store.

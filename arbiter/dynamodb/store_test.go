@@ -22,7 +22,7 @@ import (
 func TestConformance(t *testing.T) {
 	s := createLocal(t, nil)
 	arbitertest.Run(t, func(*testing.T) arbiter.Store { return s })
-	if h := s.circuit.Stats(); h.State != stateHealthy || h.RoundTrip <= 0 || h.Failed != 0 || h.Calls == 0 {
+	if h := s.Health(); !h.Reachable || h.RoundTrip <= 0 || h.Errors != 0 {
 		t.Errorf("got health %+v", h)
 	}
 }
@@ -215,7 +215,7 @@ func TestMalformedItemsAreReported(t *testing.T) {
 			}
 		})
 	}
-	if h := s.circuit.Stats(); h.State != stateHealthy {
+	if h := s.Health(); !h.Reachable {
 		t.Errorf("got health %+v, want healthy because the store responded", h)
 	}
 }
@@ -265,7 +265,7 @@ func TestCanceledWriteIsUnknownOnlyIfSent(t *testing.T) {
 		if !errors.Is(err, tt.want) || !errors.Is(err, context.Canceled) {
 			t.Errorf("%s: got %v, want %v and context.Canceled", tt.name, err, tt.want)
 		}
-		if h := s.circuit.Stats(); h.Failures != 0 {
+		if h := s.Health(); !h.Reachable || h.Errors != 0 {
 			t.Errorf("%s: cancellation counted as a store failure: %+v", tt.name, h)
 		}
 	}

@@ -171,7 +171,7 @@ func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
 		}
 	}))
 	defer silent.Close()
-	for lease, limit := range map[string]string{"10s": "1.5s", "2s": "400ms"} {
+	for lease, limit := range map[string]string{"5s": "1s", "2s": "400ms"} {
 		got := inProcess(t, "arbiter", "check", "--endpoint", silent.URL, "--region", "local", "--authority-lease", lease)
 		if words := "call timed out after " + limit; got.code != cli.ExitUnavailable || !strings.Contains(got.stdout, words) {
 			t.Errorf("--authority-lease %s: got %+v, want code %d and %q", lease, got, cli.ExitUnavailable, words)

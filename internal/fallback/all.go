@@ -13,8 +13,14 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// maxConcurrentShards limits how many shards are processed at once.
-const maxConcurrentShards = 32
+const (
+	// maxConcurrentShards limits how many shards are sealed or read at once.
+	maxConcurrentShards = 32
+	// Installs compete with renewals and reclaims, so their limits are lower. If the arbiter is slow,
+	// all other nodes start a standby install before the owner's has finished.
+	maxConcurrentInstalls = 16
+	maxStandbyInstalls    = 4
+)
 
 // SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
 // name. It is idempotent and retries until ctx is done. If progress is not nil, it is called after
@@ -25,7 +31,7 @@ func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress 
 	cfg = cfg.withDefaults()
 	var sealed atomic.Int64
 	found := make([][]*leases.Lease, cfg.Shards.Count)
-	err := forEach(ctx, len(found), func(ctx context.Context, i int) (err error) {
+	err := forEach(ctx, len(found), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
 		found[i], err = cfg.rewrite(ctx, NewSeal(uint32(i), cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch))
 		if err == nil && progress != nil {
 			progress(int(sealed.Add(1)), len(found))
@@ -47,7 +53,11 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 		k := cfg.Shards.Of(l.Name)
 		byShard[k] = append(byShard[k], l)
 	}
-	return forEach(ctx, len(byShard), func(ctx context.Context, k int) error {
+	limit := maxConcurrentInstalls
+	if cfg.Standby {
+		limit = maxStandbyInstalls
+	}
+	return forEach(ctx, len(byShard), limit, func(ctx context.Context, k int) error {
 		_, err := cfg.rewrite(ctx, NewInstall(uint32(k), cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
 		return err
 	})
@@ -81,14 +91,14 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 	}
 }
 
-// forEach calls do for 0 to n-1 with limited concurrency. The first error cancels the other calls.
-func forEach(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
+// forEach calls do for 0 to n-1, at most limit at a time. The first error cancels the other calls.
+func forEach(ctx context.Context, n, limit int, do func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var next atomic.Int64
 	var running sync.WaitGroup
-	errs := make(chan error, maxConcurrentShards)
-	for range min(n, maxConcurrentShards) {
+	errs := make(chan error, limit)
+	for range min(n, limit) {
 		running.Go(func() {
 			for i := int(next.Add(1)) - 1; i < n; i = int(next.Add(1)) - 1 {
 				err := do(ctx, i)

@@ -23,6 +23,7 @@ type Config struct {
 	Rules   rules.Set
 	Log     *slog.Logger // nil disables logging
 	Peers   Peers        // nil disables the forwarding of renewals
+	Standby bool         // slows InstallAll because another node is probably running it too
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)

@@ -126,7 +126,7 @@ func (r *Replicator) Confirm(ctx context.Context, name string) error {
 // not a snapshot across shards. Errors match leases.ErrUnavailable.
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	found := make([][]*leases.Lease, len(r.drivers))
-	err := forEach(ctx, len(r.drivers), func(ctx context.Context, i int) (err error) {
+	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
 		found[i], err = linearizableRead(ctx, r.drivers[i], (*Shard).Leases)
 		return err
 	})

@@ -3,7 +3,9 @@ package storetest
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -13,10 +15,10 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
-	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -25,7 +27,7 @@ import (
 
 func TestMain(m *testing.M) {
 	// With the race detector, each cluster needs about a tenth of a core to keep up with its
-	// heartbeats and polls. Too many at once starve the lease renewals on a busy machine.
+	// heartbeats and polls.
 	tier.SetParallelism(2)
 	goleak.VerifyTestMain(dynamolocal.Main(m))
 }
@@ -53,17 +55,24 @@ func createTable(t *testing.T) func() *dynamodb.Store {
 
 // cluster is a set of in-process nodes that share one arbiter.
 type cluster struct {
-	t      *testing.T
-	name   string
-	store  arbiter.Store // direct access, without faults
-	faults []*faulty.Store
-	nodes  []*node.Node
+	t       *testing.T
+	name    string
+	store   arbiter.Store // direct access, without faults
+	faults  []*faulty.Store
+	configs []node.Config
+	nodes   []*node.Node
 }
 
 func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store) *cluster {
 	c := &cluster{t: t, name: name, store: open(), nodes: make([]*node.Node, size)}
-	for range size {
+	for i := range size {
 		c.faults = append(c.faults, faulty.New(open()))
+		c.configs = append(c.configs, node.Config{
+			Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 500 * time.Millisecond,
+			Arbiter: c.faults[i], ArbiterName: name, RebootstrapAfter: 4 * time.Second,
+			// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
+			Authority: node.AuthorityConfig{Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
+		})
 	}
 	t.Cleanup(func() {
 		for i := range c.nodes {
@@ -73,17 +82,21 @@ func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store
 	return c
 }
 
+// keepVoters makes the nodes keep their data in dir, their addresses and their Raft group.
+func (c *cluster) keepVoters(dir string) {
+	for i := range c.configs {
+		cfg := &c.configs[i]
+		cfg.InMemory, cfg.DataDir = false, filepath.Join(dir, cfg.Name)
+		cfg.Listen, cfg.RebootstrapAfter = ports.Address(c.t), time.Hour
+	}
+}
+
 func (c *cluster) start(i int) {
 	c.t.Helper()
 	if c.nodes[i] != nil {
 		return
 	}
-	// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
-	n, err := node.New(node.Config{
-		Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 500 * time.Millisecond,
-		Arbiter: c.faults[i], ArbiterName: c.name, RebootstrapAfter: 4 * time.Second,
-		Authority: node.AuthorityConfig{Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
-	})
+	n, err := node.New(c.configs[i])
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -99,7 +112,6 @@ func (c *cluster) startAll() {
 	}
 }
 
-// stop closes node i, which loses its in-memory state.
 func (c *cluster) stop(i int) {
 	if c.nodes[i] == nil {
 		return
@@ -201,33 +213,49 @@ func (c *cluster) waitForVoters() {
 	})
 }
 
-// client returns a client that knows every node's address.
-func (c *cluster) client() *client.Client {
+// call retries request in the given session until it succeeds. Unlike package client, it never
+// renews or reclaims in the background and keeps no deadline for a lease.
+func (c *cluster) call(what string, session leases.ID, request func(context.Context, leases.Session) error) {
 	c.t.Helper()
 	conn, err := transport.Dial(transport.DialConfig{Addrs: c.addresses()})
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	k := client.New(conn)
-	c.t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer conn.Close()
+	c.eventually(what, func() bool {
+		ctx, cancel := context.WithTimeout(c.t.Context(), 10*time.Second)
 		defer cancel()
-		k.Close(ctx)
-		conn.Close()
+		s, err := conn.Open(ctx, session, func(leases.Event) {})
+		if err != nil {
+			return false
+		}
+		defer s.Close()
+		if err = request(ctx, s); errors.Is(err, leases.ErrNotHeld) {
+			c.t.Fatalf("waiting until %s: %v\n%s", what, err, c.state())
+		}
+		return err == nil
 	})
-	return k
 }
 
-// waitForGrant waits until a new lease can be acquired.
-func (c *cluster) waitForGrant() {
+// acquire acquires a free name with a TTL that outlasts any stall.
+func (c *cluster) acquire(session leases.ID, name string) leases.Ref {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
-	defer cancel()
-	l, err := c.client().Acquire(ctx, "fresh", client.WithTTL(time.Second))
-	if err != nil {
-		c.t.Fatalf("cannot acquire a lease: %v\n%s", err, c.state())
-	}
-	l.Release(ctx)
+	req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: leases.MaxTTL}
+	var grant leases.Grant
+	c.call(name+" is granted", session, func(ctx context.Context, s leases.Session) (err error) {
+		grant, err = s.Acquire(ctx, req)
+		return err
+	})
+	return leases.Ref{Name: name, Token: grant.Token}
+}
+
+// renew succeeds only if the cluster still has the lease with this session and token.
+func (c *cluster) renew(session leases.ID, ref leases.Ref) {
+	c.t.Helper()
+	c.call(ref.Name+" is renewed", session, func(ctx context.Context, s leases.Session) error {
+		results, err := s.Renew(ctx, []leases.Ref{ref})
+		return errors.Join(append(results, err)...)
+	})
 }
 
 // injectOnce injects the first fault that plan returns. The result reports whether there was one.

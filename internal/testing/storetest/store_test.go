@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/testing/nodetest"
 	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/leases"
 )
 
 func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
@@ -45,14 +45,16 @@ func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
 }
 
 // Each subtest loses the request or the response of one kind of arbiter call, once. A subtest waits
-// out a real grace period, so only soak runs every kind. Package nodetest runs all in virtual time.
+// for a real takeover, so only soak runs every kind. Package nodetest runs all in virtual time.
 func TestLeaseSurvivesLostArbiterCalls(t *testing.T) {
 	open := createTable(t)
 	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse} {
 		for _, step := range tier.Size([]string{"takeover", "write shard", "failback"}, nodetest.Steps) {
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				t.Parallel()
-				c := newCluster(t, fmt.Sprintf("lost-%x-%d", step, kind), 3, open)
+				dir := t.TempDir() // removed after the nodes stop
+				c := newCluster(t, fmt.Sprintf("lost-%x-%d", step, kind), 2, open)
+				c.keepVoters(dir)
 				injected := c.injectOnce(func(call faulty.Call) faulty.Kind {
 					if nodetest.Step(t.Context(), c.store, call) == step {
 						return kind
@@ -69,40 +71,39 @@ func TestLeaseSurvivesLostArbiterCalls(t *testing.T) {
 }
 
 // runTransitions holds a lease through a takeover, a failback, a handover and a second failback.
+// The voters never change, so a survey ends every grace period, even one that a stall causes.
 func runTransitions(c *cluster) {
 	c.t.Helper()
 	c.startAll()
-	c.waitForVoters()
-	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
-	defer cancel()
-	kept, err := c.client().Acquire(ctx, "kept", client.WithTTL(20*time.Second))
-	if err != nil {
-		c.t.Fatal(err)
+	c.eventually("all nodes are recorded as voters and takeover candidates", func() bool {
+		root := c.root()
+		return len(root.Voters) == len(c.nodes) && len(root.Candidates) == len(c.nodes)
+	})
+	session := leases.NewID()
+	kept := c.acquire(session, "kept")
+	verify := func(transition string) {
+		c.t.Helper()
+		c.acquire(session, "after-"+transition)
+		c.renew(session, kept)
 	}
-	token := kept.Token()
-	first := c.leader()
-	second := (first + 1) % len(c.nodes)
-	c.stop(first)
-	c.stop(second)
+	leader := c.leader()
+	c.stop(leader)
 	c.waitForMode(authority.Fallback)
-	c.start(first)
-	c.start(second)
+	verify("takeover")
+	c.start(leader)
 	c.waitForMode(authority.Raft)
-	c.waitForVoters()
-	c.waitForGrant()
-	c.handOver(ctx, authority.Fallback)
-	c.waitForGrant()
-	c.handOver(ctx, authority.Raft)
-	c.waitForGrant()
-	if err := kept.Err(); err != nil || kept.Token() != token {
-		c.t.Errorf("the lease was lost or its token changed: %v\n%s", err, c.state())
-	}
-	kept.Release(ctx)
+	verify("failback")
+	c.handOver(authority.Fallback)
+	verify("handover")
+	c.handOver(authority.Raft)
+	verify("second-failback")
 }
 
 // handOver switches the mode as an operator would, retrying until it succeeds.
-func (c *cluster) handOver(ctx context.Context, to authority.Mode) {
+func (c *cluster) handOver(to authority.Mode) {
 	c.t.Helper()
+	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
+	defer cancel()
 	c.eventually("the mode is "+string(to), func() bool {
 		if c.root().Mode == to {
 			return true
