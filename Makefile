@@ -14,7 +14,7 @@ GUARD_MODULES := tokens/guard/sql/sqltest tokens/guard/cosmos tokens/guard/blob 
 OTHER_MODULES := client/k8slock examples/nightly-billing
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
-# These packages test with real clocks and processes, so they run apart from CPU-bound tests.
+# These packages test with real clocks and processes, so they run one at a time.
 REALTIME := ./examples/site-loss ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./internal/gossip ./bench ./internal/drill/...
 GUARDS := ./tokens/guard/...
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS)),$(shell go list ./...))
@@ -72,7 +72,7 @@ RACE := -race -vet=off -count=1 -timeout 20m
 test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
 	$(STEP) 'race detector' $(GOTEST) $(RACE) $(OTHERS)
-	$(STEP) 'real processes' $(GOTEST) $(RACE) $(REALTIME)
+	$(STEP) 'real processes' $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'guards' scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
 	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
 

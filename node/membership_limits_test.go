@@ -51,7 +51,7 @@ func TestHelloDoesNotRecordNonMembers(t *testing.T) {
 		}
 		return resp
 	}
-	for i := range 3000 {
+	for i := range tier.Size(100, 3000) {
 		hello(i)
 	}
 	// The node saves its address book once per election timeout.
