@@ -13,6 +13,9 @@ const (
 	busyLeases = 8
 	// maxWriteInterval limits routine renewals to 2.5 writes per second in each shard.
 	maxWriteInterval = 400 * time.Millisecond
+	// maxBurst is how long a node may keep writing a shard before it pauses for maxWriteInterval.
+	// The pause lets a node that is further from the arbiter win a CAS.
+	maxBurst = 1500 * time.Millisecond
 	// contentionWindow is how long a shard counts as contended after another node wrote it. It
 	// spans two polls.
 	contentionWindow = 2 * pollWithLeases
@@ -26,6 +29,9 @@ func (s *Shard) busy() bool { return len(s.view.Leases) >= busyLeases }
 
 // nextWrite returns the earliest time at which the queued ops may be written (V18).
 func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
+	if s.wroteAt.Sub(s.burstFrom) >= maxBurst {
+		return s.wroteAt.Add(maxWriteInterval)
+	}
 	if !s.busy() {
 		return now
 	}

@@ -75,6 +75,7 @@ type Shard struct {
 
 	wroteAt        clock.Instant // end of this node's last successful write
 	roundTrip      time.Duration // duration of that write
+	burstFrom      clock.Instant // end of its first write since it last paused
 	contendedUntil clock.Instant // see contentionWindow
 }
 

@@ -145,6 +145,9 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
+	if began.Sub(s.wroteAt) >= maxWriteInterval {
+		s.burstFrom = now
+	}
 	s.wroteAt, s.roundTrip = now, now.Sub(began)
 	if f.epoch == s.cfg.Epoch { // otherwise the cache was cleared
 		s.version, s.found, s.decodeErr = s.newest, f.table.Shard(), nil
@@ -189,10 +192,14 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 
 // retry returns a batch to the front of the queue after a conflict.
 func (s *Shard) retry(now clock.Instant, f *pendingAction) {
-	if s.conflicts++; s.conflicts > 1 {
-		s.retryAt = now.Add(jitter(s.nonce(), conflictBackoff(s.conflicts-1)))
-	}
 	s.requeue(f, f.requests)
+	if s.conflicts++; s.conflicts > 1 {
+		backoff := conflictBackoff(s.conflicts - 1)
+		if s.renewing() { // two tries must fit into the pause after the winner's burst
+			backoff = min(backoff, maxWriteInterval/5)
+		}
+		s.retryAt = now.Add(jitter(s.nonce(), backoff))
+	}
 	s.batching = s.batching || s.busy() // skip the batch delay, to retry while the winner pauses
 }
 

@@ -14,8 +14,9 @@ func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Arbiter.Shards.Count = 1
-	for near := range 2 { // at least one of them is not the preferred member
-		t.Run(fmt.Sprint("node ", near), func(t *testing.T) {
+	for i := range 3 {
+		near, partitioned := i%2, i == 2 // at least one of the two nodes is not the preferred member
+		t.Run(fmt.Sprintf("node %d, partitioned %v", near, partitioned), func(t *testing.T) {
 			explore(t, scenario{config: cfg, cost: 40, run: func(c *Cluster) {
 				c.handOver("fallback")
 				delay := faulty.Delay(c.True, 40*time.Millisecond)
@@ -27,6 +28,9 @@ func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
 				time.Sleep(time.Second) // until every node serves
 				at := ClientConfig{Nodes: []int{near}, Site: "a"}
 				jobs := []*Job{c.StartJob("x", at), c.StartJob("y", ClientConfig{Nodes: []int{2, 3}, Site: "b"})}
+				if partitioned {
+					c.PartitionSite("a")
+				}
 				k := c.Client("busy", at)
 				for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
 					if h, err := k.TryAcquire(c.t.Context(), "lock"); err == nil {
