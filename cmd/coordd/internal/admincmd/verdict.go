@@ -78,7 +78,7 @@ func verdict(v ClusterView) Verdict {
 	if names := v.names(func(m MemberView) bool { return !m.Reachable && !m.Partitioned }); names != "" {
 		next := "restart each member or repair the network"
 		if v.Serving && (a == nil || a.Mode == authority.Raft && !a.Arbiter.failing()) { // otherwise a removal fails
-			next += "; if one is gone for good, run coordd remove NAME"
+			next += "; if one is permanently lost, run coordd remove NAME"
 		}
 		add("cannot reach "+names, next)
 	}
@@ -137,7 +137,7 @@ func (v ClusterView) outage() (cause, next string) {
 		return "no leader" + v.quorum() + "; " + cause, "restore the connection to the arbiter; " + checkArbiter
 	case v.Leader == "":
 		return "no leader" + v.quorum() + state,
-			"wait for an election or a takeover; if all of " + strings.Join(a.Candidates, ", ") + " are gone for good, see coordd takeover --help"
+			"wait for an election or a takeover; if all of " + strings.Join(a.Candidates, ", ") + " are permanently lost, see coordd takeover --help"
 	}
 	switch {
 	case v.Cluster == "":
