@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/registers"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -19,7 +20,7 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		own := AuthorityConfig{Lease: time.Second, Shards: leases.Shards{Count: 4, Bytes: 4096}, MinGracePeriod: 30 * time.Second}
 		n := &Node{clock: clock.NewRuntime(), ctx: t.Context(), cfg: Config{Name: "n1", Authority: own}}
 		a := &authorityDriver{
-			node: n, wake: make(chan struct{}, 1), changed: make(chan struct{}),
+			node: n, wake: make(chan struct{}, 1), changed: make(chan struct{}), writes: &registers.WriteMonitor{},
 			machine: authority.New(authority.Config{Name: "n1", Params: own.params(own.Shards)}),
 		}
 		if got := a.lease(); got != time.Second {

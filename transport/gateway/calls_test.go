@@ -171,7 +171,7 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			name: "queue", method: "GET", path: "/v1/queue?name=a",
 			want:         &coorddv1.QueueRequest{Name: "a"},
 			response:     &coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Position: 1, Id: attempt, Owner: owner, WaitingMs: 1234}}},
-			responseJSON: `{"waiters":[{"position":1,"attempt":"` + attempt + `","owner":` + ownerJSON + `,"waiting_ms":"1234"}]}`,
+			responseJSON: `{"waiters":[{"position":1,"id":"` + attempt + `","owner":` + ownerJSON + `,"waiting_ms":"1234"}]}`,
 		},
 		{
 			name: "check", method: "GET", path: "/v1/check?name=a%2Fb&token=9007199254740990",

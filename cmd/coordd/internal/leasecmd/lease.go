@@ -71,7 +71,7 @@ func newLeaseRenew() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "renew NAME",
 		Short: "Renew a lease",
-		Long: `Renews lease NAME for its full TTL. Run it every third of the TTL. Retry on exit
+		Long: `Renews lease NAME for its full TTL. Run it four times per TTL. Retry on exit
 code 69. On exit code 76 the lease is lost: stop working.
 
 After a takeover, a renewal needs --reclaim. Never pass it once a full TTL has
