@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptrace"
@@ -25,8 +24,6 @@ import (
 )
 
 const secret = "topsecret"
-
-var discard = slog.New(slog.DiscardHandler)
 
 func staticCredentials(o *config.LoadOptions) error {
 	o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {

@@ -195,13 +195,14 @@ func TestLoadMonitorDetectsOnlyOverload(t *testing.T) {
 	}
 }
 
-func TestInstallAndSealTakeFourRoundTripsEach(t *testing.T) {
+// Each shard takes a read and a write. The 64 shards are installed 16 at a time and sealed 32 at a time.
+func TestInstallAndSealRunConcurrently(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := config(newTestStore(arbiterLatency), leases.DefaultShards)
 		began := time.Now()
 		installErr := InstallAll(t.Context(), cfg, 2, 1, nil)
 		_, sealErr := SealAll(t.Context(), cfg, 3, 1, nil)
-		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > 8*arbiterLatency {
+		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > (8+4)*arbiterLatency {
 			t.Errorf("took %v: %v", took, err)
 		}
 	})
