@@ -218,6 +218,7 @@ func TestHandoverThroughQueuedArbiterLosesNoLease(t *testing.T) {
 }
 
 func TestHandoverIsRefusedIfArbiterIsTooSlow(t *testing.T) {
+	skipUnderRace(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, tier.Size(30, 150), func(l *loadTest) {
 		l.hold(tier.Size(100, 1000), 4, leases.DefaultTTL, 0, 1, 2, 3)

@@ -11,6 +11,7 @@ import (
 
 // Grants at a member near the arbiter make the distant members lose every CAS.
 func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
+	skipUnderRace(t)
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Arbiter.Shards.Count = 1

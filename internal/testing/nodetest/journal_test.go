@@ -57,7 +57,8 @@ func TestJournalRecordsTakeoverEventsOnce(t *testing.T) {
 		c.Crash(0)
 		c.Crash(1)
 		c.WaitMode(authority.Fallback)
-		h, err := c.Client("second", ClientConfig{}).Acquire(context.Background(), job.Lease, client.WithTTL(3*time.Second))
+		// n3 must grant the lease, because it rejects only tokens that it knows to be stale.
+		h, err := c.Client("second", ClientConfig{Nodes: []int{2}}).Acquire(context.Background(), job.Lease, client.WithTTL(3*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}

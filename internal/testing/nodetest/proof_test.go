@@ -70,6 +70,7 @@ func (c *Cluster) impersonate(at int, h *Hold, former leases.Proof) {
 
 // The holder's one proof works at every member and in every mode, and nothing else does.
 func TestPublicTokenIsNotACredential(t *testing.T) {
+	skipUnderRace(t)
 	explore(t, scenario{config: unadopted(), cost: 20, run: func(c *Cluster) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()

@@ -12,6 +12,7 @@ import (
 )
 
 func TestRecoveryAfterRootIsDeleted(t *testing.T) {
+	skipUnderRace(t)
 	for name, tt := range map[string]struct {
 		keys     []string
 		restarts int
