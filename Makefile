@@ -66,7 +66,7 @@ lint: ## check formatting, go.mod, vet and staticcheck in every module
 	$(STEP) gofumpt scripts/unformatted $(TOOL) gofumpt -l .
 	$(foreach m,$(MODULES),$(STEP) 'lint $(m)' sh -c 'cd $(m) && go mod tidy -diff && go vet ./... && $(TOOL) staticcheck ./...'$(newline))
 
-RACE := -race -vet=off -count=1 -timeout 20m
+RACE := -race -vet=off -count=1 -timeout 30m
 
 .PHONY: test-integration
 test-integration: export COORDD_TIER := integration

@@ -50,8 +50,8 @@ func TestMain(m *testing.M) {
 type pool chan struct{}
 
 var (
-	light = make(pool, tier.Size(4, 1)) // tests that mostly wait
-	heavy = make(pool, tier.Size(2, 1)) // tests that generate load
+	light = make(pool, tier.Size(3, 1)) // tests that mostly wait
+	heavy = make(pool, 1)               // tests that generate load
 )
 
 // integration marks t as an integration test and runs it in parallel, within the limit of p.

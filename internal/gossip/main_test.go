@@ -10,5 +10,6 @@ import (
 
 func TestMain(m *testing.M) {
 	tier.SetParallelism(4)
-	goleak.VerifyTestMain(m)
+	// A memberlist probe ignores Shutdown and ends only when its timer fires.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
