@@ -10,9 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/leaks"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
@@ -27,20 +26,7 @@ func TestMain(m *testing.M) {
 	if race.Enabled {
 		tier.SetParallelism(6)
 	}
-	goleak.VerifyTestMain(settlingMain{m})
-}
-
-// settlingMain delays the leak check, because a memberlist probe ends only when its timer fires.
-type settlingMain struct{ *testing.M }
-
-func (m settlingMain) Run() int {
-	code := m.M.Run()
-	for range 60 { // each Find retries for about half a second
-		if code != 0 || goleak.Find() == nil {
-			break
-		}
-	}
-	return code
+	leaks.VerifyTestMain(m)
 }
 
 // testLog writes a node's log into the test's output.
