@@ -53,6 +53,9 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
 		return nil
 	}
+	if m.node.ShardLost { // the import would seal the other shards and never finish
+		return nil
+	}
 	return m.startImport(now)
 }
 

@@ -91,6 +91,7 @@ type NodeState struct {
 
 	Voters         Voters // leader only
 	ChangingVoters bool   // leader only: a voter change is waiting or in progress
+	ShardLost      bool   // leader only: a shard needs a recovery (section 7a)
 }
 
 // New returns a Machine for a node that has just started.

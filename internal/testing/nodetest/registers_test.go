@@ -62,3 +62,22 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 		})
 	}
 }
+
+func TestLostShardDoesNotEndLeasesInOtherShards(t *testing.T) {
+	skipUnderRace(t)
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, arbiterConfig())
+		kept := c.mustAcquire("keeper", "kept", 10*time.Second)
+		time.Sleep(3 * time.Second) // the shards are created in the background
+		root := c.Root()
+		other := (root.Params.Shards.Of("kept") + 1) % root.Params.Shards.Count
+		c.arbiter.Delete(authority.ShardKey("coordd", root.Cluster, other))
+		c.Partition([]string{c.Host(0), c.Host(1)}, []string{c.Host(2), c.Host(3)})
+		c.WaitMode(authority.Fallback)
+		c.HealAll()
+		time.Sleep(root.Grace() + 15*time.Second)
+		if mode, err := c.Root().Mode, kept.Err(); mode != authority.Fallback || err != nil {
+			t.Errorf("got mode %s and lease error %v, want fallback mode and a held lease", mode, err)
+		}
+	})
+}
