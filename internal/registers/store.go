@@ -33,8 +33,8 @@ type Config struct {
 }
 
 // Store is one node's view of the arbiter. Calls for a root or shard register that was lost fail with
-// arbiter.ErrDamaged until Recovery rebuilds it. Other keys pass through. It is safe for concurrent
-// use.
+// arbiter.ErrDamaged until Recovery rebuilds it. Any other register that is damaged appears empty, so
+// that its next write repairs it. A Store is safe for concurrent use.
 type Store struct {
 	cfg         Config
 	ctx         context.Context // for additional requests
@@ -67,7 +67,7 @@ func (s *Store) tracks(key string) bool {
 // Load implements arbiter.Store.
 func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if !s.tracks(key) {
-		return s.cfg.Store.Load(ctx, key)
+		return orDamaged(s.cfg.Store.Load(ctx, key))
 	}
 	floor := s.floor(key)
 	reg, err := s.cfg.Store.Load(ctx, key)
@@ -98,7 +98,11 @@ func (s *Store) Err() error {
 // CompareAndSwap implements arbiter.Store. It replaces only a write that this node has seen.
 func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	if !s.tracks(key) {
-		return s.cfg.Store.CompareAndSwap(ctx, key, from, w)
+		err := s.cfg.Store.CompareAndSwap(ctx, key, from, w)
+		if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
+			return &arbiter.ConflictError{Key: key, From: from, Found: arbiter.Register{Version: d.Version}}
+		}
+		return err
 	}
 	floor := s.floor(key)
 	if from == 0 || from < floor.version { // such a write could succeed because the register was lost

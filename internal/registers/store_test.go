@@ -1,6 +1,7 @@
 package registers
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"time"
@@ -174,4 +175,41 @@ func TestLossAfterARecoveryLeavesEvidence(t *testing.T) {
 		}
 		want(t, putRoot(t, newStore(t, table), 2, 0, 1), arbiter.ErrDamaged)
 	}
+}
+
+// corrupt is a table in which one version of a register has a wrong checksum.
+type corrupt struct {
+	arbiter.Store
+	damage *arbiter.DamagedError
+}
+
+func (c corrupt) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	reg, err := c.Store.Load(ctx, key)
+	if key == c.damage.Key && reg.Version == c.damage.Version {
+		return arbiter.Register{}, c.damage
+	}
+	return reg, err
+}
+
+func (c corrupt) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	if _, err := c.Load(ctx, key); err != nil && from != c.damage.Version {
+		return arbiter.Unreachable(key, err)
+	}
+	return c.Store.CompareAndSwap(ctx, key, from, w)
+}
+
+func TestDamagedHeartbeatNeedsNoRecovery(t *testing.T) {
+	table, key := arbiter.NewMemory(), authority.HeartbeatKey("c", leases.ID{1}, "n1")
+	want(t, table.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Version: 7}), nil)
+	s := newStore(t, corrupt{table, &arbiter.DamagedError{Key: key, Version: 7}})
+	if reg, err := s.Load(t.Context(), key); err != nil || reg.Version != 7 {
+		t.Errorf("got version %d and error %v, want version 7", reg.Version, err)
+	}
+	w := arbiter.Write{Nonce: arbiter.NewNonce()}
+	err := s.CompareAndSwap(t.Context(), key, 0, w) // the member has restarted
+	c, ok := errors.AsType[*arbiter.ConflictError](err)
+	if !ok {
+		t.Fatalf("got %v, want a conflict", err)
+	}
+	want(t, s.CompareAndSwap(t.Context(), key, c.Found.Version, w), nil)
 }
