@@ -135,6 +135,8 @@ func (v ClusterView) outage() (cause, next string) {
 	case v.Leader == "" && a.Arbiter.failing():
 		cause, _ = v.arbiterProblem()
 		return "no leader" + v.quorum() + "; " + cause, "restore the connection to the arbiter; " + checkArbiter
+	case v.Leader == "" && slices.ContainsFunc(v.Members, func(m MemberView) bool { return m.Reachable && slices.Contains(a.Candidates, m.Name) }):
+		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
 	case v.Leader == "":
 		return "no leader" + v.quorum() + state,
 			"wait for an election or a takeover; if all of " + strings.Join(a.Candidates, ", ") + " are permanently lost, see coordd takeover --help"

@@ -7,6 +7,17 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+func TestForcedTakeoverIsSuggestedOnlyWithoutCandidates(t *testing.T) {
+	for candidate, want := range map[string]bool{"n1": true, "n2": false} {
+		view := viewCluster(arbiterStatus(func(c *coorddv1.ClusterStatus) {
+			c.Serving, c.Leader, c.Members[0].Reachable, c.Authority.TakeoverCandidates = false, "", false, []string{candidate}
+		}).Cluster)
+		if next := view.Problems[0].NextStep; strings.Contains(next, "coordd takeover") != want {
+			t.Errorf("candidate %s, n1 unreachable: got next step %q", candidate, next)
+		}
+	}
+}
+
 // TestStatusOutput covers further cases, and the exit codes.
 func TestVerdict(t *testing.T) {
 	type status = coorddv1.ClusterStatus
