@@ -17,13 +17,19 @@ type Backend interface {
 	// avoids the node on which the previous session failed, if possible. on is called serially for
 	// each event and must not block.
 	//
+	// The session serves only the names for which DomainOf returns domain. If that is not empty, the
+	// serving node is the domain's delegate. The first node asked takes a free domain.
+	//
 	// ErrNotLeader, ErrNoQuorum and ErrUnavailable are retryable and imply nothing about any lease.
-	// Open can also return ErrWrongCluster or ErrClosed.
-	Open(ctx context.Context, session ID, on func(Event)) (Session, error)
+	// Open can also return ErrWrongCluster, ErrClosed or, if there are too many domains, ErrExhausted.
+	Open(ctx context.Context, session ID, domain string, on func(Event)) (Session, error)
 }
 
 // Reader provides read access to leases. It is safe for concurrent use. ErrNotLeader, ErrNoQuorum,
 // ErrUnavailable and ErrUnknownOutcome are retryable.
+//
+// A prefix such as "@jobs/" selects names in that domain. Any other prefix selects replicated
+// leases, which include the domains but not the names in them.
 type Reader interface {
 	// Get returns the state of a lease. It is linearizable.
 	Get(ctx context.Context, name string) (State, error)

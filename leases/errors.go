@@ -133,14 +133,19 @@ func (e *NotHeldError) Error() string {
 // Is matches ErrNotHeld.
 func (e *NotHeldError) Is(target error) bool { return target == ErrNotHeld }
 
-// NotLeaderError redirects a request to the leader. It matches ErrNotLeader.
+// NotLeaderError redirects a request to the leader, or to a domain's delegate. It matches
+// ErrNotLeader.
 type NotLeaderError struct {
 	Node   string // the responding node
-	Leader string // the leader's address; empty if unknown
+	Leader string // the address to use; empty if unknown
+	Domain string // set if the address is this domain's delegate
 }
 
 func (e *NotLeaderError) Error() string {
-	if e.Leader == "" {
+	switch {
+	case e.Domain != "":
+		return fmt.Sprintf("node %s is not the delegate of %s; retry at %s", e.Node, e.Domain, e.Leader)
+	case e.Leader == "":
 		return fmt.Sprintf("node %s is not the leader and no leader is known", e.Node)
 	}
 	return fmt.Sprintf("node %s is not the leader; retry at %s", e.Node, e.Leader)

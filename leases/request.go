@@ -5,8 +5,6 @@ import (
 	"math"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/coordd/coordd/tokens"
 )
@@ -87,9 +85,13 @@ type AcquireRequest struct {
 
 // Validate returns an *InvalidError if a field is outside its limits.
 func (r AcquireRequest) Validate() error {
-	if err := ValidateName(r.Name); err != nil {
+	if err := ValidateAcquirable(r.Name); err != nil {
 		return err
 	}
+	return r.validateFields()
+}
+
+func (r *AcquireRequest) validateFields() error {
 	switch {
 	case r.Attempt.IsZero():
 		return &InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
@@ -106,42 +108,6 @@ func (r AcquireRequest) Validate() error {
 		}
 	}
 	return nil
-}
-
-// ValidateName returns an *InvalidError unless name is 1 to MaxName bytes of printable UTF-8
-// without a leading "@".
-func ValidateName(name string) error {
-	if name == "" || len(name) > MaxName || !printable(name) || name[0] == '@' {
-		return &InvalidError{Field: "name", Value: truncate(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8 without a leading @", MaxName)}
-	}
-	return nil
-}
-
-// ValidatePart is like ValidateName for a prefix or page cursor, which may be empty.
-func ValidatePart(field, s string) error {
-	if s == "" || ValidateName(s) == nil {
-		return nil
-	}
-	return &InvalidError{Field: field, Value: truncate(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8 without a leading @", MaxName)}
-}
-
-func printable(s string) bool {
-	ascii := true
-	for _, c := range []byte(s) {
-		ascii = ascii && ' ' <= c && c <= '~'
-	}
-	if ascii { // fast path
-		return true
-	}
-	if !utf8.ValidString(s) {
-		return false
-	}
-	for _, r := range s {
-		if !unicode.IsPrint(r) {
-			return false
-		}
-	}
-	return true
 }
 
 // Grant is the response to a successful acquire. The holder must count the TTL from when it first
@@ -188,5 +154,5 @@ func (r ReclaimRequest) Validate() error {
 	if err := r.Ref.Validate(); err != nil {
 		return err
 	}
-	return AcquireRequest{Name: r.Name, Attempt: ID{1}, TTL: r.TTL, Owner: r.Owner, Attributes: r.Attributes}.Validate()
+	return (&AcquireRequest{Attempt: ID{1}, TTL: r.TTL, Owner: r.Owner, Attributes: r.Attributes}).validateFields()
 }

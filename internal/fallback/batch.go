@@ -95,6 +95,14 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 		case aboveCeiling:
 			return table.Result{}, s.cfg.CeilingError(op.TTL)
 		}
+	case table.KindDelegate:
+		switch {
+		case held && (op.Token == 0 || l.Session == op.Session): // likewise
+		case inGrace && (op.Token == 0 || s.rules.On(rules.ReplaceInGrace)): // a replacement is a new grant (D5)
+			return table.Result{}, s.graceError(now)
+		case aboveCeiling:
+			return table.Result{}, s.cfg.CeilingError(op.TTL)
+		}
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
 		if inGrace && s.rules.On(rules.TransferInGrace) || aboveCeiling {

@@ -213,6 +213,28 @@ const (
 	InstallCloses
 	// InstallComplete: a survey ends the grace period only after all shards are closed (A10, S74).
 	InstallComplete
+	// DelegationAttempt: a restarted node cannot resume its delegation (D1, S26).
+	DelegationAttempt
+	// DomainNames: the replicated table ignores the names in a domain (D1, S27).
+	DomainNames
+	// Coverage: a delegate grants and renews only what its delegation outlasts (D2, S31).
+	Coverage
+	// DelegationValid: a delegate rejects a request only while its delegation is valid (D2, S33).
+	DelegationValid
+	// BlockOrder: a delegate uses a block only if it exceeds all earlier ones (D3, S32).
+	BlockOrder
+	// ReleaseEmpty: a delegate releases its domain only if it has no leases (D4, S34).
+	ReleaseEmpty
+	// DelegateStops: a delegate stops serving and renewing before it hands over (D5, S35).
+	DelegateStops
+	// ReplaceToken: a replacement applies only to the delegation that it names (D5, S35).
+	ReplaceToken
+	// ReplaceTTL: a replacement's TTL is no shorter than the old delegation's (D5, S35).
+	ReplaceTTL
+	// ReplaceInGrace: no delegation is replaced during the grace period (D5, S35).
+	ReplaceInGrace
+	// ReplaceInherits: a successor keeps the leases that it was handed (D5, S35).
+	ReplaceInherits
 
 	count // number of rules
 )

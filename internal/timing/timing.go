@@ -55,3 +55,17 @@ func SurvivingTTL(authorityLease time.Duration) time.Duration {
 func TooShort(ttl, killAfter, authorityLease time.Duration) bool {
 	return authorityLease > 0 && MaxOutage(ttl, killAfter) < Takeover(authorityLease)
 }
+
+// DomainRenewInterval is the time between the renewals of a domain. It is short, because it adds to
+// the domain's TTL, which is how long a crashed delegate blocks the domain.
+const DomainRenewInterval = time.Second
+
+// DomainTTL returns the TTL, in whole seconds, with which a delegate can grant and renew leases of
+// up to maxTTL throughout a takeover (D6). At the defaults it equals the default TTL ceiling.
+func DomainTTL(maxTTL, authorityLease time.Duration) time.Duration {
+	ttl := maxTTL.Truncate(time.Second)
+	for ttl < leases.MaxTTL && leases.SubDrift(ttl) < maxTTL+DomainRenewInterval+Takeover(authorityLease) {
+		ttl += time.Second
+	}
+	return ttl
+}

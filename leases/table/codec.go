@@ -122,6 +122,16 @@ func appendBody(b []byte, op *Op) []byte {
 		b = append(b, op.Session[:]...)
 		b = binary.AppendUvarint(b, uint64(op.Token))
 		b = appendLeaseFields(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
+	case KindDelegate:
+		b = binenc.AppendBytes(b, op.Name)
+		b = append(append(b, op.Session[:]...), op.Attempt[:]...)
+		b = binary.AppendUvarint(b, uint64(op.Token))
+		b = appendLeaseFields(b, op.TTL, op.Owner, op.Attributes, op.AcquiredAt)
+	case KindReserve:
+		b = binenc.AppendBytes(b, op.Name)
+		b = append(b, op.Session[:]...)
+		b = binary.AppendUvarint(b, uint64(op.Token))
+		b = binary.AppendUvarint(b, uint64(op.Count))
 	case KindImportPart:
 		b = binary.AppendUvarint(b, uint64(len(op.Leases)))
 		for _, l := range op.Leases {
@@ -193,6 +203,16 @@ func (d *decoder) op(op *Op) {
 		op.Session = d.id("session")
 		op.Token = d.token("token")
 		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.leaseFields()
+	case KindDelegate:
+		op.Name = d.String("name", leases.MaxName)
+		op.Session, op.Attempt = d.id("session"), d.id("attempt")
+		op.Token = d.token("token")
+		op.TTL, op.Owner, op.Attributes, op.AcquiredAt = d.leaseFields()
+	case KindReserve:
+		op.Name = d.String("name", leases.MaxName)
+		op.Session = d.id("session")
+		op.Token = d.token("token")
+		op.Count = d.Uint32("count")
 	case KindImportPart:
 		for range d.Uvarint("number of leases", MaxPart) {
 			op.Leases = append(op.Leases, d.staged())

@@ -35,7 +35,7 @@ func (t *Table) importPart(op *Op) Result {
 
 // importable reports whether l has an unreserved name and a token from before epoch.
 func importable(l *leases.Lease, epoch uint32) bool {
-	return l.Name[0] != '@' && l.Token.Epoch() < epoch
+	return replicable(l.Name) && l.Token.Epoch() < epoch
 }
 
 // staged returns a deep copy of l without its stamp, which Import assigns.

@@ -27,6 +27,8 @@ const (
 	KindAdopt                      // adds an arbiter, which all later leaders must use
 	KindRenew                      // shards only: resets a lease's TTL
 	KindReclaim                    // shards only: restores a lease from an earlier epoch
+	KindDelegate                   // grants a domain, or replaces its delegation
+	KindReserve                    // reserves a block of tokens for a domain
 )
 
 // OpVersion is the highest op version that this release supports.
@@ -61,12 +63,16 @@ func (k Kind) String() string {
 		return "renew"
 	case KindReclaim:
 		return "reclaim"
+	case KindDelegate:
+		return "delegate"
+	case KindReserve:
+		return "reserve"
 	default:
 		return fmt.Sprintf("kind %d", uint8(k))
 	}
 }
 
-func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReclaim }
+func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReserve }
 
 // Version returns the op version needed to apply kind k. A leader proposes an op only if all voters
 // support its version.
@@ -80,14 +86,14 @@ type Op struct {
 	// epoch to start.
 	Epoch     uint32
 	Name      string       // all except Bootstrap, Bump, ImportPart, Import and Adopt
-	Session   leases.ID    // Acquire, Withdraw, Release, Transfer, Renew, Reclaim
-	Attempt   leases.ID    // Acquire, Withdraw; for Transfer, the successor's attempt
-	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim
+	Session   leases.ID    // Acquire, Withdraw, Release, Transfer, Renew, Reclaim, Delegate, Reserve
+	Attempt   leases.ID    // Acquire, Withdraw, Delegate; for Transfer, the successor's attempt
+	Token     tokens.Token // Release, Expire, Break, Transfer, Renew, Reclaim, Reserve; Delegate: to replace, or 0
 	Successor leases.ID    // Transfer: the successor's session
 	Now       bool         // Break: free the name immediately
 	Stamp     uint64       // Expire: in a shard, the stamp observed for a full TTL; otherwise 0
 
-	// Acquire, Transfer and Reclaim store these in the lease. TTL is in whole milliseconds.
+	// Acquire, Transfer, Reclaim and Delegate store these in the lease. TTL is in whole milliseconds.
 	// AcquiredAt is the proposer's wall-clock time. It is optional and informational, and is stored
 	// as UTC milliseconds between 1970 and 9999.
 	TTL        time.Duration
@@ -101,7 +107,7 @@ type Op struct {
 	// Bootstrap (zero without an arbiter), Adopt
 	Shards leases.Shards
 	Leases []*leases.Lease // ImportPart: at most MaxPart
-	Count  uint32          // Import: expected number of staged leases
+	Count  uint32          // Import: expected number of staged leases; Reserve: 1 to MaxBlock tokens
 }
 
 // MaxPart is the maximum number of leases per ImportPart. Larger entries would delay heartbeats.
@@ -140,6 +146,10 @@ func (op *Op) invalid() *leases.InvalidError {
 			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidLeaseFields())
 	case KindReclaim:
 		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidLeaseFields())
+	case KindDelegate:
+		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt), positiveToken(max(op.Token, 1)), op.invalidLeaseFields())
+	case KindReserve:
+		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), positive("count", uint64(op.Count), MaxBlock))
 	case KindImportPart:
 		return op.invalidPart()
 	case KindAdopt:
@@ -225,11 +235,11 @@ func wholeTTL(d time.Duration) *leases.InvalidError {
 // Outcome is the effect of an Op.
 type Outcome uint8
 
-// Outcomes. Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed
-// and Reclaimed increment the revision. Staged changes only the pending import. The others change
-// nothing.
+// Outcomes. Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed,
+// Reclaimed and Reserved increment the revision. Staged changes only the pending import. The others
+// change nothing.
 const (
-	// Ignored means that the op is invalid, does not apply to this table, or uses a reserved name.
+	// Ignored means that the op is invalid, or that it or its name does not apply to this table.
 	Ignored Outcome = iota
 	// Granted means that Result.Lease is a new lease.
 	Granted
@@ -268,17 +278,19 @@ const (
 	Renewed
 	// Reclaimed means that Result.Lease was restored with its old token and a new stamp.
 	Reclaimed
-	// ShardFull means that a shard would exceed its size limit.
+	// ShardFull means that a shard would exceed its size limit, or a domain MaxDomainLeases.
 	ShardFull
 	// Closed means that the shard no longer accepts reclaims.
 	Closed
+	// Reserved means that Result.Block belongs to the domain's holder.
+	Reserved
 )
 
 var outcomes = [...]string{
 	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "rejected", TokensExhausted: "tokens exhausted",
 	Freed: "freed", Absent: "absent", Bootstrapped: "bootstrapped", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "not bootstrapped",
 	Marked: "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
-	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "shard full", Closed: "closed",
+	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "shard full", Closed: "closed", Reserved: "reserved",
 }
 
 // String returns the outcome's lowercase name.
@@ -295,6 +307,7 @@ type Result struct {
 	Lease   *leases.Lease    // see Outcome
 	End     leases.EndRecord // Freed, Absent, Transferred
 	Field   string           // Mismatch: "ttl", "owner", "attributes", "count" or "shards"
+	Block   Block            // Reserved, and a Delegate op that was granted; may be empty in the latter
 }
 
 // invalidLease returns an error if l cannot be encoded or stored.

@@ -252,7 +252,7 @@ func (s *Shard) invalid() error {
 		switch {
 		case l.Name <= last:
 			return fmt.Errorf("lease %.40q is out of order after lease %.40q", l.Name, last)
-		case l.Name[0] == '@':
+		case !replicable(l.Name):
 			return fmt.Errorf("lease %.40q has a reserved name", l.Name)
 		case !isText(l.Name, l.Owner):
 			return fmt.Errorf("lease %.40q has a name or owner that is not UTF-8", l.Name)

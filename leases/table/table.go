@@ -13,22 +13,23 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// Table holds the leases of a Raft group (see New) or of one shard (see OpenShard). The same
-// sequence of ops always produces the same state and results. It uses no clock, randomness or I/O:
-// the caller decides when a lease expires and applies an Expire op.
+// Table holds the leases of a Raft group (New), one shard (OpenShard) or one domain (NewDomain). The
+// same sequence of ops always produces the same state and results. It uses no clock, randomness or
+// I/O: the caller decides when a lease expires and applies an Expire op.
 //
-// Apply and Snapshot require exclusive access. The other methods may run concurrently.
+// Apply, AddBlock and Snapshot require exclusive access. The other methods may run concurrently.
 type Table struct {
 	rules         rules.Set
 	cluster       leases.ID // zero before bootstrap and in a shard
 	initialVoters uint32
 	epoch         uint32 // 0 before bootstrap
-	counter       uint32 // number of grants in this epoch
+	counter       uint32 // number of tokens granted or reserved in this epoch
 	revision      uint64
 	held          leaseSet
 	staged        staging
 	ended         history
-	shard         *openShard // nil for a Raft table
+	shard         *openShard    // nil unless it is a shard
+	domain        *domainTokens // nil unless it is a domain
 }
 
 // New returns an empty Raft table that awaits a Bootstrap op. The zero rules.Set enables all rules.
@@ -46,7 +47,7 @@ func newTable(historySize int) *Table {
 func (t *Table) Apply(op Op) Result {
 	r := t.apply(&op)
 	switch r.Outcome {
-	case Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed, Reclaimed:
+	case Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Imported, Adopted, Renewed, Reclaimed, Reserved:
 		t.revision++
 	}
 	return r
@@ -69,7 +70,7 @@ func (t *Table) apply(op *Op) Result {
 		return Result{Outcome: StaleEpoch}
 	case op.Kind == KindAdopt:
 		return t.adopt(op)
-	case op.Name[0] == '@' || t.shard != nil && t.held.shards.Of(op.Name) != t.shard.index:
+	case !t.stores(op):
 		return Result{Outcome: Ignored}
 	}
 	switch op.Kind {
@@ -87,6 +88,10 @@ func (t *Table) apply(op *Op) Result {
 		return t.renew(op)
 	case KindReclaim:
 		return t.reclaim(op)
+	case KindDelegate:
+		return t.delegate(op)
+	case KindReserve:
+		return t.reserve(op)
 	default:
 		return t.expire(op)
 	}
@@ -96,7 +101,9 @@ func (t *Table) apply(op *Op) Result {
 func (t *Table) accepts(k Kind) bool {
 	switch k {
 	case KindBootstrap, KindBump, KindImportPart, KindImport, KindAdopt:
-		return t.shard == nil
+		return t.shard == nil && t.domain == nil
+	case KindDelegate, KindReserve:
+		return t.domain == nil
 	case KindRenew, KindReclaim:
 		return t.shard != nil
 	default:
@@ -156,19 +163,26 @@ func (t *Table) acquire(op *Op) Result {
 		return t.acquireHeld(l, op)
 	case t.tokensExhausted():
 		return Result{Outcome: TokensExhausted}
-	case !t.held.fits(op, nil):
+	case !t.held.fits(op, nil), t.domain != nil && t.Len() >= MaxDomainLeases:
 		return Result{Outcome: ShardFull}
 	}
 	return Result{Outcome: Granted, Lease: t.grant(op, op.Session)}
 }
 
 func (t *Table) tokensExhausted() bool {
+	if t.domain != nil {
+		return len(t.domain.blocks) == 0
+	}
 	return t.tokenCounter(uint64(t.counter)+1) > uint64(tokens.MaxCounter)
 }
 
 // grant creates the lease for session. The name must be free and a token must be available.
 func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
-	t.counter++
+	if t.domain != nil {
+		t.domain.advance()
+	} else {
+		t.counter++
+	}
 	l := leaseOf(op, session)
 	l.Token, l.Stamp = t.Newest(), t.stamp(nil)
 	t.held.put(l)
@@ -307,11 +321,15 @@ func (t *Table) MaxTTL() time.Duration { return t.held.maxTTL() }
 // Epoch returns the current epoch, or 0 before bootstrap.
 func (t *Table) Epoch() uint32 { return t.epoch }
 
-// Counter returns the number of grants that this table has made in the current epoch.
+// Counter returns the number of tokens that this table has granted or reserved in this epoch.
 func (t *Table) Counter() uint32 { return t.counter }
 
-// Newest returns the last token granted in this epoch. Its counter is 0 if there was none.
+// Newest returns the last token granted or reserved in this epoch. Its counter is 0 if there was
+// none. For a domain it is the last token granted, or else the delegation's.
 func (t *Table) Newest() tokens.Token {
+	if t.domain != nil {
+		return t.domain.last
+	}
 	n := min(t.tokenCounter(uint64(t.counter)), uint64(tokens.MaxCounter))
 	return tokens.New(t.epoch, uint32(n))
 }

@@ -117,6 +117,14 @@ func (s *Sim) applyAction(t Step, a *node, c *client) {
 		}
 	case Force:
 		s.force(a, t.For)
+	case MoveDomain:
+		if d := s.delegate(); d != nil {
+			d.handOver(a, s.nodes[t.B])
+		}
+	case ReleaseDomain:
+		if d := s.delegate(); d != nil {
+			d.releaseIfIdle()
+		}
 	case Break:
 		if held := s.fences[t.X].by; held != nil {
 			s.breakLease(held)

@@ -26,6 +26,9 @@ func (le *lessor) ceiling() time.Duration {
 	use := floor
 	if s.rules.On(rules.CeilingLowered) {
 		use = max(le.v.table.MaxTTL(), floor)
+		for _, ttl := range le.domainTTLs {
+			use = max(use, ttl)
+		}
 		for i := range le.queues {
 			use = max(use, time.Duration(le.proposedTTLMs[i])*time.Millisecond)
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -51,14 +52,17 @@ const (
 	release
 	withdraw
 	transfer
+	grantDomain // from a node
+	reserve     // from a node
 )
 
 var kinds = [...]string{"acquire", "renew", "reclaim", "release", "withdraw", "transfer"}
 
-// request is an immutable message from a client to a node.
+// request is an immutable message from a client or a delegate to a node.
 type request struct {
 	kind    kind
-	a       *attempt
+	a       *attempt       // nil for a delegate
+	respond func(response) // nil for a client
 	name    int
 	session leases.ID
 	attempt leases.ID
@@ -72,6 +76,7 @@ type request struct {
 
 type response struct {
 	grant leases.Grant
+	block table.Block
 	err   error
 }
 
@@ -129,8 +134,16 @@ func (s *Sim) deliver(r *request, to int, d time.Duration) {
 	})
 }
 
-// handle routes r to the lessor that has authority, if any.
 func (n *node) handle(r *request) {
+	if r.name == delegated {
+		n.handleDelegated(r)
+	} else {
+		n.handleReplicated(r)
+	}
+}
+
+// handleReplicated routes r to the lessor that has authority, if any.
+func (n *node) handleReplicated(r *request) {
 	if left, _ := n.window(); left > 0 && n.lessor != nil && n.lessor.open() {
 		n.lessor.handle(r)
 		return
@@ -144,11 +157,15 @@ func (n *node) handle(r *request) {
 
 // reply sends a response, which the network may drop or duplicate.
 func (n *node) reply(r *request, a response) {
-	s, c := n.s, r.a.c
-	s.checkRejection(n, r, a)
 	if a.grant.Token != 0 {
 		a.grant.Proof = n.root.ProofKey.Signer().Sign(leases.Ref{Name: leaseNames[r.name], Token: a.grant.Token})
 	}
+	if r.respond != nil {
+		r.respond(a)
+		return
+	}
+	s, c := n.s, r.a.c
+	s.checkRejection(n, r, a)
 	if c.chance(s.p.Lose) || s.responsesCut[n.id][c.id] > s.now {
 		return
 	}

@@ -21,7 +21,8 @@ var exempt = []struct{ labels, reason string }{
 	{"S50", "considered and left out of the protocol"},
 	{"S53", "streams are not simulated; the lessor tests cover replaced acquire requests"},
 	{"S81 S82 S83", "nothing to disable; see package proof and TestPublicTokenIsNotACredential in nodetest"},
-	{"S26 S27 S28 S29 S30 S31 S32 S33 S34 S35 S36 S37 S38", "delegation (section 9) is not implemented"},
+	{"S28 S29 S30 S36 S37", "these concern designs for delegation that were not chosen; see delegation.pml"},
+	{"S38", "an assumption: clock rates differ by at most ρ"},
 	{"V6", "an optimization that skips a grace period"},
 	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
 	{"V17 V18 V19", "arbiter throughput is not simulated; see capacity_test.go in nodetest"},
@@ -66,7 +67,7 @@ func TestEveryRuleAndCounterexampleIsCovered(t *testing.T) {
 		found[n.rule] = true
 		closed(n.name, n.labels)
 	}
-	for r := rules.TakeoverPromise; r <= rules.InstallComplete; r++ {
+	for r := rules.TakeoverPromise; r <= rules.ReplaceInherits; r++ {
 		if !found[r] {
 			t.Errorf("rule %d has no entry in ruleCases", r)
 		}

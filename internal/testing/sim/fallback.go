@@ -168,6 +168,8 @@ func (le *fallbackLessor) handle(q *request) {
 		le.finish(q, op)
 	case transfer:
 		le.transfer(q, op)
+	case grantDomain, reserve:
+		le.submit(delegationOp(q), func(res table.Result, err error) { le.n.reply(q, delegationResponse(q, res, err)) })
 	}
 }
 

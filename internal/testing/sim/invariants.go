@@ -223,6 +223,7 @@ type Counts struct {
 	Bumps, Ceilings, Unanimous                  int
 	Surveys, Surveyed, Unacknowledged, Breaks   int
 	LateWrites, BootstrapConflicts              int
+	Delegations, DelegatedGrants, Inherited     int
 }
 
 func (c *Counts) reclaimed(res table.Result, err error) {
@@ -259,6 +260,9 @@ func (c *Counts) add(d Counts) {
 	c.Bumps += d.Bumps
 	c.Ceilings += d.Ceilings
 	c.Unanimous += d.Unanimous
+	c.Delegations += d.Delegations
+	c.DelegatedGrants += d.DelegatedGrants
+	c.Inherited += d.Inherited
 	c.LateWrites += d.LateWrites
 	c.BootstrapConflicts += d.BootstrapConflicts
 }

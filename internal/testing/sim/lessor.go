@@ -29,10 +29,11 @@ type lessor struct {
 	withdrawn []leases.ID // attempt IDs
 
 	// TTL ceiling state (W5).
-	wantedTTL     time.Duration // TTL that is waiting for a higher ceiling, or 0
-	limit         time.Duration // longest TTL accepted while lowering the ceiling, or 0
-	slackSince    Time          // when the ceiling became higher than needed, or 0
-	proposedTTLMs [names]int    // TTL of each name's in-flight proposal
+	wantedTTL     time.Duration   // TTL that is waiting for a higher ceiling, or 0
+	limit         time.Duration   // longest TTL accepted while lowering the ceiling, or 0
+	slackSince    Time            // when the ceiling became higher than needed, or 0
+	proposedTTLMs [names]int      // TTL of each name's in-flight proposal
+	domainTTLs    []time.Duration // the same for the domain, which has no queue
 }
 
 // leaseDeadline is the leader's unreplicated state for a lease.
@@ -242,6 +243,8 @@ func (le *lessor) handle(r *request) {
 		le.withdraw(r)
 	case transfer:
 		le.transfer(r)
+	case grantDomain, reserve:
+		le.delegation(r)
 	}
 }
 

@@ -39,6 +39,7 @@ type node struct {
 	unanimous bool          // unanimity last extended the window
 	batched   [classes]Time // when the latest pending proposal reaches the log
 	fallback  *fallbackLessor
+	delegate  *delegate // the latest one since the node started, or nil
 }
 
 // latency returns a random message delay, usually a few milliseconds.
@@ -95,7 +96,7 @@ func (n *node) start() {
 func (n *node) crash(wipe bool) {
 	n.generation++
 	n.up = false
-	n.lessor = nil
+	n.lessor, n.delegate = nil, nil
 	v := n.server
 	if v == nil {
 		return

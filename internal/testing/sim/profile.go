@@ -3,25 +3,28 @@ package sim
 import (
 	"math/rand/v2"
 	"time"
+
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Profile controls how random schedules are generated.
 type Profile struct {
-	Name      string
-	Steps     int
-	Gap       float64 // mean time between steps, in authority leases
-	FaultTime float64 // mean duration of a fault, in authority leases
-	Weights   [stepKinds]int
-	Nodes     []int
-	Randomize bool            // randomize the weights and probabilities per seed
-	Early     bool            // faults start before bootstrap
-	Spare     bool            // the fourth node starts only for a forced takeover
-	Leases    []time.Duration // choices for the authority lease
-	TTLs      []float64       // in authority leases
-	Members   bool            // nodes advertise their addresses in the root register
-	Names     int             // number of lease names; 0 means all
-	Bump      uint32          // grants per epoch before a bump
-	Raise     uint32          // if not 0, an operator raises the epoch by this much instead
+	Name       string
+	Steps      int
+	Gap        float64 // mean time between steps, in authority leases
+	FaultTime  float64 // mean duration of a fault, in authority leases
+	Weights    [stepKinds]int
+	Nodes      []int
+	Randomize  bool            // randomize the weights and probabilities per seed
+	Early      bool            // faults start before bootstrap
+	Spare      bool            // the fourth node starts only for a forced takeover
+	Leases     []time.Duration // choices for the authority lease
+	TTLs       []float64       // in authority leases
+	DomainTTLs []float64       // in authority leases; nil disables delegation
+	Members    bool            // nodes advertise their addresses in the root register
+	Names      int             // number of lease names; 0 means all
+	Bump       uint32          // grants per epoch before a bump
+	Raise      uint32          // if not 0, an operator raises the epoch by this much instead
 
 	// Per-message fault probabilities.
 	Lose         float64 // a client message is dropped
@@ -162,6 +165,20 @@ func sites() Profile {
 	return p
 }
 
+// domains has delegates that crash, pause and hand over while authority moves. Their TTLs differ,
+// as on members with different settings.
+func domains() Profile {
+	p := mixed()
+	p.Name, p.Steps, p.Gap, p.Bump = "domains", 200, 1.0/4, 3*table.FirstBlock
+	p.TTLs, p.DomainTTLs = []float64{0.5, 1, 2}, []float64{1.5, 3, 3, 4}
+	p.Duplicate, p.Misroute, p.LoseSurvey = 0.15, 0.1, 0.5
+	p.Weights = [stepKinds]int{
+		Crash: 6, Wipe: 1, Pause: 5, StallRaft: 2, Isolate: 6, Split: 2, CutArbiter: 4, DropResponses: 2, Slow: 2, IsolateClient: 3, PauseClient: 3,
+		Acquire: 90, Release: 50, Withdraw: 4, MoveLeader: 3, Handover: 2, Unpin: 5, MoveDomain: 12, ReleaseDomain: 8,
+	}
+	return p
+}
+
 // randomized uses a different mix of faults for each seed.
 func randomized() Profile {
 	p := mixed()
@@ -190,7 +207,7 @@ func (p *Profile) randomize(rng *rand.Rand) {
 
 var profiles = func() map[string]*Profile {
 	all := map[string]*Profile{}
-	for _, p := range []Profile{mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(), randomized()} {
+	for _, p := range []Profile{mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(), domains(), randomized()} {
 		all[p.Name] = &p
 	}
 	return all

@@ -117,6 +117,19 @@ var ruleCases = []ruleCase{
 	{"RecoverySeals", "S86", rules.RecoverySeals, "I2", scripted(recoverySeals), nil},
 	{"RecoveryTakeover", "S87", rules.RecoveryTakeover, "I2", schedule{script: recoveryTakeover, spare: true}, nil},
 
+	// Delegation.
+	{"DelegationAttempt", "S26", rules.DelegationAttempt, "I2", random("domains", 0), nil},
+	{"DomainNames", "S27", rules.DomainNames, "I2", random("domains", 0), nil},
+	{"Coverage", "S31", rules.Coverage, "I2", random("domains", 16), nil},
+	{"DelegationValid", "S33", rules.DelegationValid, "I4", random("domains", 7), nil},
+	{"BlockOrder", "S32", rules.BlockOrder, "I3", random("domains", 46), nil},
+	{"ReleaseEmpty", "S34", rules.ReleaseEmpty, "I2", random("domains", 0), nil},
+	{"DelegateStops", "S35", rules.DelegateStops, "I2", random("domains", 29), nil},
+	{"ReplaceToken", "S35", rules.ReplaceToken, "I2", random("domains", 2), nil},
+	{"ReplaceTTL", "S35", rules.ReplaceTTL, "I2", scripted(replaceTTL), nil},
+	{"ReplaceInGrace", "S35", rules.ReplaceInGrace, "I4", scripted(replaceInGrace), nil},
+	{"ReplaceInherits", "S35", rules.ReplaceInherits, "I2", random("domains", 0), nil},
+
 	// Client rules.
 	{"FirstSend", "S40", rules.FirstSend, "I2", random("slow", 58), nil},
 	{"AttemptMatches", "S21", rules.AttemptMatches, "I2", scripted(attemptMatches), nil},

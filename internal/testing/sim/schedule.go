@@ -40,6 +40,8 @@ const (
 	Force                         // all takeover candidates are wiped and A is forced to take over
 	Split                         // A and B are cut off from the other nodes
 	Break                         // an operator breaks the latest lease on X
+	MoveDomain                    // the delegate hands its domain over to A and B
+	ReleaseDomain                 // the delegate releases its domain, if it is idle
 	stepKinds
 )
 
@@ -49,6 +51,7 @@ var stepNames = [stepKinds]string{
 	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client", IsolateClient: "isolate client",
 	PauseClient: "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release", Withdraw: "withdraw", Transfer: "transfer",
 	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force", Split: "split", Break: "break",
+	MoveDomain: "move domain", ReleaseDomain: "release domain",
 }
 
 func (k StepKind) String() string { return stepNames[k] }
@@ -130,6 +133,10 @@ func (s Step) String() string {
 		desc = a + " and " + b + " are cut off from the other nodes" + duration
 	case Break:
 		desc = "an operator breaks " + x
+	case MoveDomain:
+		desc = "the delegate hands over to " + a + " and " + b
+	case ReleaseDomain:
+		desc = "the delegate releases its domain, if it is idle"
 	case Force:
 		desc = "unless " + a + " is a candidate, it is forced to take over; the candidates are wiped and down for an extra " + seconds(s.For)
 	}
@@ -151,7 +158,7 @@ func (s *Sim) generate(seed uint64) []Step {
 	}
 	for i := range steps {
 		t += time.Duration(rng.ExpFloat64() * p.Gap * float64(s.lease))
-		step := Step{At: t, A: rng.IntN(len(s.nodes)), B: rng.IntN(len(s.nodes)), C: rng.IntN(maxClients - 1), X: rng.IntN(names - 1)}
+		step := Step{At: t, A: rng.IntN(len(s.nodes)), B: rng.IntN(len(s.nodes)), C: rng.IntN(maxClients - 1), X: rng.IntN(probe)}
 		for w := rng.IntN(total); ; step.Kind++ {
 			if w -= p.Weights[step.Kind]; w < 0 {
 				break
@@ -162,6 +169,9 @@ func (s *Sim) generate(seed uint64) []Step {
 		}
 		if p.Names > 0 {
 			step.X %= p.Names
+		}
+		if p.DomainTTLs != nil && step.X > 0 {
+			step.X = delegated
 		}
 		step.For = time.Duration((0.05 + rng.ExpFloat64()*p.FaultTime) * float64(s.lease))
 		ttl := pick(rng, p.TTLs) * float64(s.lease)

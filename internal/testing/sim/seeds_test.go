@@ -25,7 +25,7 @@ func seeds(t *testing.T) (from, to uint64) {
 	t.Helper()
 	from, to = 1, tier.Size[uint64](1000, 20000)
 	if race.Enabled {
-		to = 12 // enough to use every profile
+		to = 13 // enough to use every profile
 	}
 	if text := os.Getenv("COORDD_SIM_SEEDS"); text != "" {
 		if n, err := fmt.Sscanf(text, "%d-%d", &from, &to); n != 2 || from > to {
@@ -36,7 +36,7 @@ func seeds(t *testing.T) (from, to uint64) {
 }
 
 func profileOf(seed uint64) *Profile {
-	rotation := [...]string{"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced"}
+	rotation := [...]string{"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced", "domains"}
 	return profiles[rotation[seed%uint64(len(rotation))]]
 }
 
@@ -46,7 +46,7 @@ var minSteps = [stepKinds]int{
 	CutNodes: 2500, Partition: 2500, Isolate: 4000, CutArbiter: 5000, CutArbiterAll: 700,
 	DropResponses: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000, RestartClient: 300,
 	Acquire: 20000, Release: 6000, Withdraw: 1500, Transfer: 1500, MoveLeader: 2000, Handover: 1000, Unpin: 2000, Pin: 150, Force: 1000,
-	Split: 300, Break: 300,
+	Split: 300, Break: 300, MoveDomain: 300, ReleaseDomain: 300,
 }
 
 func formatSteps(steps [stepKinds]int) string {
@@ -115,6 +115,9 @@ func TestSeeds(t *testing.T) {
 		"ceilings":                      {total.Ceilings, 1000},
 		"windows by unanimity":          {total.Unanimous, 5000},
 		"writes that took effect late":  {total.LateWrites, 500},
+		"delegations":                   {total.Delegations, 200},
+		"grants by delegates":           {total.DelegatedGrants, 300},
+		"leases handed over":            {total.Inherited, 50},
 		"bootstrap conflicts":           {total.BootstrapConflicts, 50},
 		"expiries in fallback":          {total.Expired, 500},
 		"leases kept across a failover": {total.Kept, 100},

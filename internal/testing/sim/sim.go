@@ -1,13 +1,14 @@
 // Package sim is a deterministic simulator for docs/design/protocol.md. It runs the production
-// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, survey.Tally, table.Table
-// and holder.Holder) and simulates Raft, the lessor, the network, the arbiter and the clocks. Nodes
-// and clients crash, pause and lose data. Messages are dropped, delayed and duplicated. A run uses
-// one goroutine and depends only on its Config.
+// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, survey.Tally, table.Table,
+// delegation.Machine and holder.Holder) and simulates Raft, the lessor, the network, the arbiter and
+// the clocks. Nodes and clients crash, pause and lose data. Messages are dropped, delayed and
+// duplicated. A run uses one goroutine and depends only on its Config.
 package sim
 
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -16,11 +17,16 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// names is the number of lease names. The last is reserved for the liveness probe.
-const names = 4
+// Indexes in leaseNames. The names before probe are ordinary.
+const (
+	probe     = iota + 3 // reserved for the liveness probe
+	domain               // held by nodes
+	delegated            // a name in the domain
+	names
+)
 
 var (
-	leaseNames = [names]string{"x", "y", "z", "probe"}
+	leaseNames = [names]string{"x", "y", "z", "probe", "@d", "@d/x"}
 	nodeNames  = [...]string{"n0", "n1", "n2", "n3"}
 )
 
@@ -221,22 +227,26 @@ func (s *Sim) heal() {
 	s.probe()
 }
 
-// probe repeats until the cluster is healthy and a Raft leader has granted a lease.
+// probe repeats until the cluster is healthy and a Raft leader has granted a lease. If the profile
+// uses delegation, some client must also hold the delegated name.
 func (s *Sim) probe() {
 	for _, n := range s.nodes {
 		n.machine.Unpin() // a handover may have just finished
 	}
 	c := s.clients[maxClients-1]
-	a := c.attempts[names-1]
+	a, delegating := c.attempts[probe], s.p.DomainTTLs != nil
+	if sub := c.attempts[delegated]; delegating && (sub == nil || sub.holder.Err() != nil) {
+		c.begin(delegated, time.Second, true)
+	}
 	switch {
 	case a != nil && !a.ended && a.valid():
-		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() {
+		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() && (!delegating || slices.ContainsFunc(s.fences[delegated].holders, (*attempt).valid)) {
 			s.live = true
 			return
 		}
 		a.relinquish(release)
 	case a == nil || a.ended || a.holder.Err() != nil:
-		c.begin(names-1, s.lease, false)
+		c.begin(probe, s.lease, false)
 	}
 	s.after(s.lease/4, nil, driver, s.probe)
 }
