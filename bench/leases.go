@@ -182,7 +182,7 @@ func openSessions(b *backends, renewed int) (*sessions, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	for _, one := range b.all {
-		session, err := one.Open(ctx, leases.NewID(), func(leases.Event) {})
+		session, err := one.Open(ctx, leases.NewID(), "", func(leases.Event) {})
 		if err != nil {
 			return nil, errors.Join(err, s.close())
 		}

@@ -104,7 +104,7 @@ func nodeBytes(n int) (each float64, err error) {
 			return 0, err
 		}
 	}
-	s, err := single.Open(ctx, session, func(leases.Event) {})
+	s, err := single.Open(ctx, session, "", func(leases.Event) {})
 	if err != nil {
 		return 0, err
 	}

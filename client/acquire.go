@@ -132,7 +132,7 @@ func (a *attempt) run(ctx context.Context) error {
 	}
 	for tries := 0; ctx.Err() == nil; {
 		maxDelay := requestTimeout(a.lease.req.TTL)
-		s, err := c.sessions.get(ctx)
+		s, err := a.lease.sessions.get(ctx)
 		if err == nil {
 			c.warnShortTTL(a.lease.req, s.Info().AuthorityLease)
 			a.send(ctx, s)
@@ -214,7 +214,7 @@ func timeLeft(ctx context.Context) time.Duration {
 // await waits for the response to the latest request, or for a grant in response to any request.
 func (a *attempt) await(ctx context.Context, s leases.Session) error {
 	l, c, timeout := a.lease, a.lease.client, requestTimeout(a.lease.req.TTL)
-	sessions, start, queued := c.sessions, time.Now(), false
+	sessions, start, queued := l.sessions, time.Now(), false
 	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
 	inTime := func() bool { return queued || time.Since(start) <= timeout }
 	limit := sessions.adjustTimeout(timeout)

@@ -19,7 +19,7 @@ type instant struct {
 	last atomic.Uint32 // counter of the newest token
 }
 
-func (i *instant) Open(context.Context, leases.ID, func(leases.Event)) (leases.Session, error) {
+func (i *instant) Open(context.Context, leases.ID, string, func(leases.Event)) (leases.Session, error) {
 	return i, nil
 }
 

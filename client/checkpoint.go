@@ -100,7 +100,7 @@ func (c *Client) checkpoint(key checkpoints.Key, token tokens.Token, opts []Chec
 // Checkpoints returns the low-level checkpoint API, which can also list, watch and resolve
 // siblings. It fails if the backend passed to New does not support checkpoints.
 func (c *Client) Checkpoints() (checkpoints.Backend, error) {
-	b, ok := c.reader.(interface {
+	b, ok := c.backend.(interface {
 		Checkpoints() checkpoints.Backend
 	})
 	if !ok {

@@ -15,6 +15,9 @@
 // pause between checking its lease and writing. Pass the fencing token to your data store so that
 // it can reject such writes.
 //
+// A name such as "@jobs/42" is delegated: one member grants all names in "@jobs" from its own
+// memory, without replication. That takes microseconds, but the leases end if that member crashes.
+//
 // Elect runs a leader election. Get, List, Queue and Watch inspect the leases of all clients.
 // Checkpoint saves a job's progress, and Publish and Subscribe exchange messages between workers.
 //
@@ -28,6 +31,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -52,8 +56,8 @@ type Client struct {
 
 	warnedTTL atomic.Bool // a short TTL has been logged
 
-	reader    leases.Reader
-	sessions  *sessionKeeper
+	backend   leases.Backend
+	sessions  *sessionKeeper // for replicated names
 	renewer   *renewer
 	deadlines *scheduler // expiry of held leases
 	timeouts  *scheduler // response timeouts of pending acquires
@@ -69,7 +73,8 @@ type Client struct {
 	mu      sync.Mutex
 	closing bool
 	stopped bool
-	active  map[leases.ID]*Lease // unsettled leases by attempt ID
+	active  map[leases.ID]*Lease      // unsettled leases by attempt ID
+	domains map[string]*sessionKeeper // for delegated names
 
 	closed   chan struct{} // closed when Close finishes
 	closeErr error         // valid once closed is closed
@@ -97,13 +102,14 @@ func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOpti
 func newClient(b leases.Backend, o clientopt.Options) *Client {
 	c := &Client{
 		clock: o.Clock, log: o.Logger, owner: o.Owner, session: o.Session, rules: o.Rules, hooks: o.Hooks,
-		reader: b, flushLog: o.FlushLog,
-		active: map[leases.ID]*Lease{},
-		closed: make(chan struct{}),
+		backend: b, flushLog: o.FlushLog,
+		active:  map[leases.ID]*Lease{},
+		domains: map[string]*sessionKeeper{},
+		closed:  make(chan struct{}),
 	}
 	c.ctx, c.stop = context.WithCancelCause(context.Background())
 	c.callsCtx, c.cancelCalls = context.WithCancelCause(c.ctx)
-	c.sessions = newSessionKeeper(c, b)
+	c.sessions = newSessionKeeper(c, "")
 	c.renewer = newRenewer(c)
 	c.deadlines = newScheduler(c.clock, func(l *Lease) { l.step((*holder.Holder).CheckExpiry) })
 	c.timeouts = newScheduler(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.timedOut = true }) })
@@ -155,7 +161,7 @@ func (c *Client) finalize(l *Lease, r request, done func(error)) {
 func (c *Client) finalizeInline(ctx context.Context, l *Lease, r request, done func(error)) {
 	start, tries := time.Now(), 0
 	if ctx.Err() == nil {
-		if err := c.sessions.call(ctx, requestTimeout(l.req.TTL), r); isFinal(err) {
+		if err := l.sessions.call(ctx, requestTimeout(l.req.TTL), r); isFinal(err) {
 			done(err)
 			return
 		} else if ctx.Err() == nil {
@@ -170,7 +176,7 @@ func (c *Client) finalizeAsync(l *Lease, r request, done func(error), d time.Dur
 	if !c.spawn(func() {
 		ctx, cancel := withTimeout(c.ctx, d)
 		defer cancel()
-		done(c.sessions.callUntilFinal(ctx, requestTimeout(l.req.TTL), r, tries))
+		done(l.sessions.callUntilFinal(ctx, requestTimeout(l.req.TTL), r, tries))
 	}) {
 		c.settle(l, errClosed)
 	}
@@ -184,7 +190,24 @@ func (c *Client) register(l *Lease) error {
 		return errClosed
 	}
 	c.active[l.req.Attempt] = l
+	l.sessions = c.sessionsFor(leases.DomainOf(l.req.Name))
+	l.sessions.leases++
 	return nil
+}
+
+// sessionsFor returns the session keeper for a domain. The caller must hold mu.
+func (c *Client) sessionsFor(domain string) *sessionKeeper {
+	if domain == "" {
+		return c.sessions
+	}
+	k := c.domains[domain]
+	if k == nil {
+		// A delegate ends its sessions when it releases an idle domain.
+		maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool { return k.leases == 0 && k.idle() })
+		k = newSessionKeeper(c, domain)
+		c.domains[domain] = k
+	}
+	return k
 }
 
 // settle marks l as settled, which means that the client has no more requests to send for it.
@@ -199,6 +222,7 @@ func (c *Client) settle(l *Lease, outcome error) {
 	if c.active[l.req.Attempt] == l {
 		delete(c.active, l.req.Attempt)
 	}
+	l.sessions.leases--
 	l.outcome = outcome
 	close(l.settled)
 }

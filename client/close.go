@@ -104,6 +104,9 @@ func (c *Client) shutdown() {
 	c.timeouts.stop()
 	c.renewer.stop()
 	c.sessions.close()
+	for _, k := range c.domains { // no lease can register any more
+		k.close()
+	}
 	if c.conn != nil {
 		if err := c.conn.Close(); err != nil {
 			c.log.Warn("failed to close connection", "err", err)

@@ -144,7 +144,7 @@ func (c *cluster) client(opts ...Option) *Client {
 	return New(c, append([]Option{WithClock(clock.NewRuntime())}, opts...)...)
 }
 
-func (c *cluster) Open(ctx context.Context, session leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (c *cluster) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	c.mu.Lock()
 	c.opened++
 	try, open := c.opened, c.open

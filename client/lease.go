@@ -16,6 +16,7 @@ import (
 // concurrent use.
 type Lease struct {
 	client        *Client
+	sessions      *sessionKeeper // for the name's domain; set by register
 	req           leases.AcquireRequest
 	values        context.Context         // supplies the values of ctx
 	cancelAcquire context.CancelCauseFunc // cancels the pending acquire

@@ -19,7 +19,7 @@ func (c *Client) Get(ctx context.Context, name string) (leases.State, error) {
 		return leases.State{}, err
 	}
 	return withRetry(ctx, c, fmt.Sprintf("get lease %q", name), func(ctx context.Context) (leases.State, error) {
-		return c.reader.Get(ctx, name)
+		return c.backend.Get(ctx, name)
 	})
 }
 
@@ -29,7 +29,7 @@ func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error
 		return nil, err
 	}
 	return withRetry(ctx, c, fmt.Sprintf("queue for lease %q", name), func(ctx context.Context) ([]leases.Waiter, error) {
-		return c.reader.Queue(ctx, name)
+		return c.backend.Queue(ctx, name)
 	})
 }
 
@@ -56,7 +56,7 @@ func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page
 	return func(yield func(leases.Page, error) bool) {
 		for after := ""; ; {
 			page, err := withRetry(ctx, c, fmt.Sprintf("list leases %q", prefix), func(ctx context.Context) (leases.Page, error) {
-				return c.reader.List(ctx, prefix, after, leases.MaxPage)
+				return c.backend.List(ctx, prefix, after, leases.MaxPage)
 			})
 			if !yield(page, err) || err != nil || page.Next == "" {
 				return
@@ -75,6 +75,6 @@ func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (le
 		return leases.CheckResult{}, err
 	}
 	return withRetry(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
-		return c.reader.Check(ctx, name, token)
+		return c.backend.Check(ctx, name, token)
 	})
 }

@@ -70,25 +70,27 @@ func (r *renewer) stop() {
 }
 
 func (r *renewer) onTimer() {
-	for part := range slices.Chunk(r.popDue(r.client.clock.Now()), maxBatch) {
-		r.client.spawn(func() { r.renew(part) })
+	for _, due := range r.popDue(r.client.clock.Now()) {
+		for part := range slices.Chunk(due, maxBatch) {
+			r.client.spawn(func() { r.renew(part) })
+		}
 	}
 }
 
-// popDue returns the leases to renew now. To form larger batches, it includes those due within a
-// quarter of the first lease's renewal interval.
-func (r *renewer) popDue(now clock.Instant) (batch []*Lease) {
+// popDue returns the leases to renew now, by session. To form larger batches, it includes those due
+// within a quarter of the first lease's renewal interval.
+func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	cutoff := now
+	cutoff, batches := now, map[*sessionKeeper][]*Lease{}
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
-		if len(batch) == 0 {
+		if len(batches) == 0 {
 			cutoff = now.Add(timing.RenewInterval(t.lease.req.TTL) / 4)
 		}
-		batch = append(batch, t.lease)
+		batches[t.lease.sessions] = append(batches[t.lease.sessions], t.lease)
 	}
 	r.due.rearm()
-	return batch
+	return batches
 }
 
 // renew renews a batch, and immediately reclaims any leases affected by a takeover.
@@ -119,7 +121,7 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	sent := c.clock.Now()
 	var included []*Lease
 	var results []error
-	err := c.sessions.call(ctx, requestTimeout(minTTL), func(ctx context.Context, s leases.Session) error {
+	err := b.leases[0].sessions.call(ctx, requestTimeout(minTTL), func(ctx context.Context, s leases.Session) error {
 		sent = c.clock.Now() // after connecting, but before sending
 		if included = r.ready(b); len(included) == 0 {
 			return nil

@@ -309,8 +309,8 @@ type short struct{ *cluster }
 
 type shortSession struct{ leases.Session }
 
-func (s short) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
-	l, err := s.cluster.Open(ctx, id, on)
+func (s short) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+	l, err := s.cluster.Open(ctx, id, domain, on)
 	return shortSession{l}, err
 }
 

@@ -77,23 +77,25 @@ var errTimeout = errors.New("request timed out")
 // request makes one call on a session.
 type request func(ctx context.Context, s leases.Session) error
 
-// sessionKeeper keeps a session open to the serving node, and replaces it after failures.
+// sessionKeeper keeps a session open to the serving node or to one domain's delegate, and replaces
+// it after failures.
 type sessionKeeper struct {
-	client  *Client
-	backend leases.Backend
+	client *Client
+	domain string
+	leases int // unsettled leases that use it; guarded by Client.mu
 
 	mu              sync.Mutex     // guards the fields below
 	session         leases.Session // nil while disconnected
 	opening         chan struct{}  // closed when the pending open finishes; nil if there is none
 	failed          int            // consecutive failed opens
 	err             error          // why the last session ended or failed to open
-	closed          bool           // the last open found the backend closed or misconfigured
+	closed          bool           // the last open found the backend closed, misconfigured or full
 	transientErrors int            // consecutive transient errors
 	timeouts        int            // consecutive sessions that timed out
 }
 
-func newSessionKeeper(c *Client, b leases.Backend) *sessionKeeper {
-	return &sessionKeeper{client: c, backend: b, err: &leases.UnavailableError{Reason: "no node has responded yet"}}
+func newSessionKeeper(c *Client, domain string) *sessionKeeper {
+	return &sessionKeeper{client: c, domain: domain, err: &leases.UnavailableError{Reason: "no node has responded yet"}}
 }
 
 // get returns a live session, opening one if necessary. It retries until ctx ends or the backend is
@@ -113,6 +115,24 @@ func (k *sessionKeeper) get(ctx context.Context) (leases.Session, error) {
 			err, _ := k.lastFailure()
 			return nil, err
 		}
+	}
+}
+
+// idle reports whether no session is open or being opened. It returns false rather than wait for mu,
+// because its caller holds Client.mu, which is acquired after mu.
+func (k *sessionKeeper) idle() bool {
+	if !k.mu.TryLock() {
+		return false
+	}
+	defer k.mu.Unlock()
+	if k.session == nil {
+		return k.opening == nil
+	}
+	select {
+	case <-k.session.Done():
+		return true
+	default:
+		return false
 	}
 }
 
@@ -161,7 +181,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, 4))
 	ctx, cancel := withTimeout(k.client.ctx, limit)
 	defer cancel()
-	s, err := k.backend.Open(ctx, k.client.session, k.client.handleEvent)
+	s, err := k.client.backend.Open(ctx, k.client.session, k.domain, k.client.handleEvent)
 
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -176,7 +196,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}
 		k.failed++
-		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid)
+		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid) || k.domain != "" && errors.Is(err, leases.ErrExhausted)
 		level := slog.LevelDebug
 		if k.failed == 1 {
 			level = slog.LevelInfo

@@ -88,7 +88,7 @@ func (p *Publisher) resetID() {
 // Topics returns the low-level topic API. It fails if the backend passed to New does not support
 // topics.
 func (c *Client) Topics() (topics.Backend, error) {
-	b, ok := c.reader.(interface{ Topics() topics.Backend })
+	b, ok := c.backend.(interface{ Topics() topics.Backend })
 	if !ok {
 		return nil, &leases.UnavailableError{Reason: "the client's backend does not support topics"}
 	}

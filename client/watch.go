@@ -57,7 +57,7 @@ func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) e
 	return t.run(ctx, func(limit time.Duration) (done bool, err error) {
 		from := w.from
 		err = stream(ctx, t, limit, func(ctx context.Context, on func(leases.Batch) error) error {
-			return c.reader.Watch(ctx, w.prefix, from, on)
+			return c.backend.Watch(ctx, w.prefix, from, on)
 		}, func(b leases.Batch) bool { return w.deliver(b, yield) })
 		return isPermanent(err) || !w.started && matches(err, leases.ErrExhausted), err
 	})

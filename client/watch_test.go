@@ -254,7 +254,7 @@ func TestWatchBacksOff(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closeClient(t, a)
-		a.reader = brief{c}
+		a.backend = brief{c}
 		for _, err := range a.Watch(within(t, time.Minute), "") {
 			if err != nil {
 				mustBe(t, "Watch", err, leases.ErrUnavailable, context.DeadlineExceeded)

@@ -46,6 +46,28 @@ func New(set rules.Set, fatal func(error)) *FSM {
 	return &FSM{rules: set, fatal: fatal, table: table.New(set), feed: newFeed(RetainedChanges)}
 }
 
+// NewLocal returns a state machine for a domain's table, which is not replicated. Change it only
+// with ApplyOp and AddBlock.
+func NewLocal(t *table.Table) *FSM {
+	f := &FSM{table: t, feed: newFeed(RetainedChanges)}
+	f.restart()
+	return f
+}
+
+// ApplyOp applies one op to a state machine from NewLocal.
+func (f *FSM) ApplyOp(op table.Op) table.Result {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.apply(op)
+}
+
+// AddBlock adds tokens to a state machine from NewLocal.
+func (f *FSM) AddBlock(b table.Block) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.table.AddBlock(b)
+}
+
 // View calls read with the current table. read must not retain the table or call the FSM.
 func (f *FSM) View(read func(*table.Table)) {
 	f.mu.RLock()

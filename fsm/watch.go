@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/coordd/coordd/leases"
@@ -26,6 +27,23 @@ func (f *FSM) WatchStart(from leases.Position) (leases.Position, error) {
 		return f.feed.newest(), nil
 	}
 	return from, f.feed.missed(from)
+}
+
+// Watch calls on with an empty batch at from, and then with all changes to names that start with
+// prefix. It returns the first error from on or Changes. When ctx ends, a last batch reports any
+// progress, so that the watcher resumes from as late as possible.
+func (f *FSM) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) (err error) {
+	for b := (leases.Batch{At: from}); err == nil; {
+		if err := on(b); err != nil {
+			return err
+		}
+		from = b.At
+		b, err = f.Changes(ctx, prefix, from)
+	}
+	if last, _, missed := f.since(prefix, from); missed == nil && last.At != from {
+		return cmp.Or(on(last), err)
+	}
+	return err
 }
 
 // Changes waits for changes after from to names that start with prefix, and returns up to 512 of

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -102,11 +103,13 @@ func (a *adminServer) TransferLeadership(ctx context.Context, req *adminv1.Trans
 // Break implements adminv1.AdminServer.
 func (a *adminServer) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.BreakResponse, error) {
 	n := a.node
-	if le := n.activeLessor(); le != nil {
-		b, err := le.Break(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
+	h := leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}
+	b, err := n.breakLease(ctx, h, req.GetNow())
+	redirect, ok := err.(*leases.NotLeaderError)
+	if !ok || redirect.Leader == "" {
 		return &adminv1.BreakResponse{Ended: b.Ended, MaxRemainingMs: server.MillisUp(b.MaxRemaining)}, err
 	}
-	leader, err := n.leaderClient()
+	leader, err := n.addresses.dial(redirect.Leader, n.cfg.TLS, n.cfg.Network)
 	if err != nil {
 		return nil, err
 	}
@@ -116,15 +119,27 @@ func (a *adminServer) Break(ctx context.Context, req *adminv1.BreakRequest) (*ad
 
 // Break handles a forwarded admin request.
 func (p *peerServer) Break(ctx context.Context, req *peerv1.BreakRequest) (*peerv1.BreakResponse, error) {
-	if _, err := p.verifyForwarded(req.GetForwardedBy()); err != nil {
+	verify := func(by string) error { _, err := p.verifyForwarded(by); return err }
+	if leases.DomainOf(req.GetName()) != "" { // a delegate need not lead, or be in the same Raft group
+		verify = p.verifyKnown
+	}
+	if err := verify(req.GetForwardedBy()); err != nil {
 		return nil, err
 	}
-	le, err := p.node.requireLessor()
-	if err != nil {
-		return nil, err
-	}
-	b, err := le.Break(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
+	b, err := p.node.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
 	return &peerv1.BreakResponse{Ended: b.Ended, MaxRemainingMs: server.MillisUp(b.MaxRemaining)}, err
+}
+
+// breakLease breaks a lease that this node serves.
+func (n *Node) breakLease(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
+	if err := h.Validate(); err != nil {
+		return leases.BreakResult{}, err
+	}
+	le, err := n.lessorFor(ctx, h.Name)
+	if le == nil {
+		return leases.BreakResult{}, cmp.Or(err, error(&leases.NotHeldError{Name: h.Name, Token: h.Token}))
+	}
+	return le.Break(ctx, h, now)
 }
 
 // Remove handles a forwarded admin request.
@@ -197,11 +212,22 @@ func (p *peerServer) verifyForwarded(by string) (*group, error) {
 	if g == nil || g.Raft.State() != raft.Leader {
 		return nil, n.notServing()
 	}
-	_, known := n.addresses.get(by)
-	if _, in := g.Server(by); !in || !known {
-		return nil, &leases.InvalidError{Field: "member", Value: truncate(by), Want: "the server ID of a cluster member"}
+	if _, in := g.Server(by); !in {
+		return nil, errNotMember(by)
 	}
-	return g, nil
+	return g, p.verifyKnown(by)
+}
+
+// verifyKnown checks that the caller's address is known, so that its certificate was checked.
+func (p *peerServer) verifyKnown(by string) error {
+	if _, known := p.node.addresses.get(by); !known {
+		return errNotMember(by)
+	}
+	return nil
+}
+
+func errNotMember(id string) error {
+	return &leases.InvalidError{Field: "member", Value: truncate(id), Want: "the server ID of a cluster member"}
 }
 
 func (n *Node) leaderClient() (peerv1.PeerClient, error) {

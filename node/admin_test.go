@@ -292,7 +292,7 @@ func holderOf(t *testing.T, b leases.Backend) *holder {
 	h := &holder{t: t, id: leases.NewID(), events: make(chan leases.Event, 100)}
 	eventually(t, "a session opens", func() (ok bool) {
 		var err error
-		h.session, err = b.Open(t.Context(), h.id, func(e leases.Event) { h.events <- e })
+		h.session, err = b.Open(t.Context(), h.id, "", func(e leases.Event) { h.events <- e })
 		return err == nil
 	})
 	t.Cleanup(func() { h.session.Close() })

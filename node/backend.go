@@ -7,27 +7,40 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 )
 
-// localBackend serves requests from this node's lessor. It never forwards them.
+// localBackend serves requests from this node's lessors. It never forwards them.
 type localBackend struct{ node *Node }
 
 var _ leases.Backend = localBackend{}
 
 // Open implements leases.Backend.
-func (l localBackend) Open(_ context.Context, session leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (l localBackend) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	n := l.node
 	if session.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "none", Want: "16 random bytes"}
 	}
-	le, err := n.requireLessor()
+	if domain == "" {
+		le, err := n.requireLessor()
+		if err != nil {
+			return nil, err
+		}
+		return le.Open(session, n.info(), on)
+	}
+	if err := leases.ValidateDomain(domain); err != nil {
+		return nil, err
+	}
+	d, err := n.domains.Take(ctx, domain)
 	if err != nil {
 		return nil, err
 	}
-	return le.Open(session, n.info(), on)
+	info := n.info()
+	info.MaxTTL, info.AuthorityLease = n.cfg.MaxDelegatedTTL, 0 // takeovers do not affect its leases
+	return d.Lessor.Open(session, info, on)
 }
 
 func (n *Node) info() leases.Info {
@@ -78,32 +91,30 @@ func (n *Node) notServing() error {
 var _ leases.Backend = (*Node)(nil)
 
 // Open implements leases.Backend for in-process clients. A node that is not serving forwards the
-// session to the leader.
-func (n *Node) Open(ctx context.Context, session leases.ID, on func(leases.Event)) (leases.Session, error) {
-	b, err := n.backend()
-	if err != nil {
-		return nil, err
-	}
-	return b.Open(ctx, session, on)
+// session to the leader or the delegate. It takes a free domain itself, so that its process can
+// acquire those names without a round trip.
+func (n *Node) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+	return forward(n, func(b leases.Backend) (leases.Session, error) { return b.Open(ctx, session, domain, on) })
 }
 
-// backend returns the local backend if this node is serving, or else a connection to the leader.
-func (n *Node) backend() (leases.Backend, error) {
-	if n.activeLessor() != nil {
-		return localBackend{n}, nil
-	}
-	err := n.notServing()
+// forward makes a call on this node, and follows a redirect.
+func forward[T any](n *Node, call func(leases.Backend) (T, error)) (none T, err error) {
 	if n.ctx.Err() != nil {
-		return nil, fmt.Errorf("%w: %w", leases.ErrClosed, err)
+		return none, fmt.Errorf("%w: %w", leases.ErrClosed, n.notServing())
 	}
-	notLeader, ok := err.(*leases.NotLeaderError)
-	if !ok || notLeader.Leader == "" {
-		return nil, err
+	result, err := call(localBackend{n})
+	redirect, ok := err.(*leases.NotLeaderError)
+	if !ok || redirect.Leader == "" {
+		return result, err
 	}
-	return n.forwardTo(notLeader.Leader)
+	conn, err := n.forwardTo(redirect.Leader)
+	if err != nil {
+		return none, err
+	}
+	return call(conn)
 }
 
-// forwardTo returns a shared connection to a leader. The node closes it.
+// forwardTo returns a shared connection to a leader or delegate. The node closes it.
 func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -121,92 +132,80 @@ func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	return conn, nil
 }
 
+// reader responds to reads of some names.
+type reader interface {
+	Get(ctx context.Context, name string) (leases.State, error)
+	List(ctx context.Context, prefix, after string, limit int) (leases.Page, error)
+	Queue(ctx context.Context, name string) ([]leases.Waiter, error)
+	Check(ctx context.Context, h leases.Ref) (leases.CheckResult, error)
+}
+
+// read calls the local reader for a name or prefix, unless invalid is set.
+func read[T any](ctx context.Context, n *Node, name string, invalid error, call func(reader) (T, error)) (none T, err error) {
+	if invalid != nil {
+		return none, invalid
+	}
+	le, err := n.lessorFor(ctx, name)
+	switch {
+	case err != nil:
+		return none, err
+	case le == nil:
+		return call(domains.Free{})
+	}
+	return call(le)
+}
+
+// lessorFor returns the local lessor for a name or prefix. It returns nil if that is in a domain
+// without a delegate.
+func (n *Node) lessorFor(ctx context.Context, name string) (*lessor.Lessor, error) {
+	domain := leases.DomainOf(name)
+	if domain == "" {
+		return n.requireLessor()
+	}
+	d, err := n.domains.Find(ctx, domain)
+	if d == nil {
+		return nil, err
+	}
+	return d.Lessor.Lessor, nil
+}
+
 // Get implements leases.Reader.
 func (l localBackend) Get(ctx context.Context, name string) (leases.State, error) {
-	if err := leases.ValidateName(name); err != nil {
-		return leases.State{}, err
-	}
-	le, err := l.node.requireLessor()
-	if err != nil {
-		return leases.State{}, err
-	}
-	return le.Get(ctx, name)
+	return read(ctx, l.node, name, leases.ValidateName(name), func(r reader) (leases.State, error) { return r.Get(ctx, name) })
 }
 
 // List implements leases.Reader.
 func (l localBackend) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
-	if err := leases.ValidateList(prefix, after, limit); err != nil {
-		return leases.Page{}, err
-	}
-	le, err := l.node.requireLessor()
-	if err != nil {
-		return leases.Page{}, err
-	}
-	return le.List(ctx, prefix, after, limit)
+	return read(ctx, l.node, prefix, leases.ValidateList(prefix, after, limit), func(r reader) (leases.Page, error) { return r.List(ctx, prefix, after, limit) })
 }
 
 // Queue implements leases.Reader.
 func (l localBackend) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
-	if err := leases.ValidateName(name); err != nil {
-		return nil, err
-	}
-	le, err := l.node.requireLessor()
-	if err != nil {
-		return nil, err
-	}
-	return le.Queue(ctx, name)
-}
-
-// Watch implements leases.Reader. Any member can serve it.
-func (l localBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
-	return l.node.Watch(ctx, prefix, from, on)
-}
-
-// Get implements leases.Reader.
-func (n *Node) Get(ctx context.Context, name string) (leases.State, error) {
-	b, err := n.backend()
-	if err != nil {
-		return leases.State{}, err
-	}
-	return b.Get(ctx, name)
-}
-
-// List implements leases.Reader.
-func (n *Node) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
-	b, err := n.backend()
-	if err != nil {
-		return leases.Page{}, err
-	}
-	return b.List(ctx, prefix, after, limit)
-}
-
-// Queue implements leases.Reader.
-func (n *Node) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
-	b, err := n.backend()
-	if err != nil {
-		return nil, err
-	}
-	return b.Queue(ctx, name)
+	return read(ctx, l.node, name, leases.ValidateName(name), func(r reader) ([]leases.Waiter, error) { return r.Queue(ctx, name) })
 }
 
 // Check implements leases.Reader.
 func (l localBackend) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
 	h := leases.Ref{Name: name, Token: token}
-	if err := h.Validate(); err != nil {
-		return leases.CheckResult{}, err
-	}
-	le, err := l.node.requireLessor()
-	if err != nil {
-		return leases.CheckResult{}, err
-	}
-	return le.Check(ctx, h)
+	return read(ctx, l.node, name, h.Validate(), func(r reader) (leases.CheckResult, error) { return r.Check(ctx, h) })
+}
+
+// Get implements leases.Reader.
+func (n *Node) Get(ctx context.Context, name string) (leases.State, error) {
+	return forward(n, func(b leases.Backend) (leases.State, error) { return b.Get(ctx, name) })
+}
+
+// List implements leases.Reader.
+func (n *Node) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
+	return forward(n, func(b leases.Backend) (leases.Page, error) { return b.List(ctx, prefix, after, limit) })
+}
+
+// Queue implements leases.Reader.
+func (n *Node) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
+	return forward(n, func(b leases.Backend) ([]leases.Waiter, error) { return b.Queue(ctx, name) })
 }
 
 // Check implements leases.Reader.
 func (n *Node) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
-	b, err := n.backend()
-	if err != nil {
-		return leases.CheckResult{}, err
-	}
-	return b.Check(ctx, name, token)
+	return forward(n, func(b leases.Backend) (leases.CheckResult, error) { return b.Check(ctx, name, token) })
 }

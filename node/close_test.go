@@ -54,7 +54,7 @@ func TestCloseWhileTheGroupStarts(t *testing.T) {
 		closed <- n.Close(ctx)
 	}()
 	eventually(t, "the node is being closed", func() bool {
-		_, err := n.Open(t.Context(), leases.NewID(), nil)
+		_, err := n.Open(t.Context(), leases.NewID(), "", nil)
 		return errors.Is(err, leases.ErrClosed)
 	})
 	close(store.release)

@@ -7,9 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"time"
 
@@ -42,6 +44,7 @@ const (
 	DefaultMaxInflightAcquires = 16384
 	DefaultMaxWaiters          = 100000
 	DefaultMaxWaitersPerName   = 1000
+	DefaultMaxDomains          = 64
 
 	// MaxVoters is the maximum number of voters. Further members are non-voters.
 	MaxVoters = 7
@@ -92,6 +95,16 @@ type Config struct {
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.
 	MaxTTL time.Duration
+
+	// MaxDomains limits the domains that this node takes (default 64; see leases.DomainOf). It
+	// accepts as many again from members that stop.
+	MaxDomains int
+	// MaxDelegatedTTL is the longest TTL of a name in a domain, up to MaxTTL (default
+	// leases.DefaultTTL). A crashed delegate blocks its domains for about 10 s longer than this.
+	MaxDelegatedTTL time.Duration
+	// DomainSites pins domains, such as "@jobs", to sites. Another site holds such a domain only
+	// while no member of its own site is reachable. Use the same value on all members.
+	DomainSites map[string]string
 
 	// Checkpoints limits the checkpoint store, Topics each topic, and Journal the journal.
 	// MaxTopics and MaxTopicBytes limit all topics together. Zero values select the defaults.
@@ -184,6 +197,7 @@ func (c *Config) Validate() error {
 		reject("data", c.DataDir, "either DataDir or InMemory")
 	}
 	c.validateAuthority(reject)
+	c.validateDomains(reject)
 	problems = append(problems, c.validateGossip()...)
 	for _, err := range []error{c.Checkpoints.Validate(), c.Topics.Validate(), c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes), c.Journal.Validate()} {
 		if err != nil {
@@ -253,6 +267,20 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	}
 }
 
+func (c *Config) validateDomains(reject func(field, value, want string)) {
+	if c.MaxDomains < 1 || c.MaxDomains > 512 { // each of a client's domains needs its own stream
+		reject("max domains", fmt.Sprint(c.MaxDomains), "1 to 512")
+	}
+	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL && (ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
+		reject("max delegated ttl", ttl.String(), fmt.Sprintf("%v to %v (the max ttl), in whole milliseconds", leases.MinTTL, c.MaxTTL))
+	}
+	for _, domain := range slices.Sorted(maps.Keys(c.DomainSites)) {
+		if site := c.DomainSites[domain]; !leases.IsDomain(domain) || site == "" {
+			reject("domain site", domain+"="+site, "a domain and a site, as in @jobs=aws")
+		}
+	}
+}
+
 func (c *Config) setDefaults() {
 	c.ArbiterName = cmp.Or(c.ArbiterName, "coordd")
 	c.Authority.Lease = cmp.Or(c.Authority.Lease, authority.DefaultLease)
@@ -270,6 +298,8 @@ func (c *Config) setDefaults() {
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
 	c.MaxInflightAcquires = cmp.Or(c.MaxInflightAcquires, DefaultMaxInflightAcquires)
 	c.MaxTTL = cmp.Or(c.MaxTTL, leases.MaxTTL)
+	c.MaxDomains = cmp.Or(c.MaxDomains, DefaultMaxDomains)
+	c.MaxDelegatedTTL = cmp.Or(c.MaxDelegatedTTL, min(leases.DefaultTTL, c.MaxTTL))
 	c.MaxWaiters = cmp.Or(c.MaxWaiters, DefaultMaxWaiters)
 	c.MaxWaitersPerName = cmp.Or(c.MaxWaitersPerName, DefaultMaxWaitersPerName)
 	if c.Clock == nil {

@@ -2,6 +2,7 @@ package node
 
 import (
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -30,17 +31,18 @@ type peerInfo struct {
 	siteKnown               bool
 	gossip                  string // IP:port, if known
 	startCount              uint64
-	lastContact             clock.Instant  // last direct contact, or 0
-	roundTrip               time.Duration  // 0 until measured
-	slowProbes              int            // consecutive slow round trips
-	maxOpVersion            uint32         // 0 if unknown
-	applied                 uint64         // Raft index
-	group                   leases.ID      // its Raft group
-	hasLeader               bool           // it knows a leader of that group
-	unsynced                bool           // as reported by the peer
-	noArbiter               bool           // as reported by the peer
-	duplicates              []*peerv1.Node // as reported by the peer; read-only
-	grantingAt              clock.Instant  // time of its last response if it was a serving leader, or 0
+	lastContact             clock.Instant    // last direct contact, or 0
+	roundTrip               time.Duration    // 0 until measured
+	slowProbes              int              // consecutive slow round trips
+	maxOpVersion            uint32           // 0 if unknown
+	applied                 uint64           // Raft index
+	group                   leases.ID        // its Raft group
+	hasLeader               bool             // it knows a leader of that group
+	unsynced                bool             // as reported by the peer
+	noArbiter               bool             // as reported by the peer
+	duplicates              []*peerv1.Node   // as reported by the peer; read-only
+	domains                 []*peerv1.Domain // likewise
+	grantingAt              clock.Instant    // time of its last response if it was a serving leader, or 0
 }
 
 func newAddressBook(self string, c clock.Clock) *addressBook {
@@ -121,6 +123,24 @@ func (b *addressBook) alive(id string, within time.Duration) (peerInfo, bool) {
 	return e, ok && e.lastContact != 0 && b.clock.Now().Sub(e.lastContact) <= within
 }
 
+// reachable returns the servers that were in contact within the given time, sorted by name. A nil
+// book, as before the node starts, has none.
+func (b *addressBook) reachable(within time.Duration) (all []peerInfo) {
+	if b == nil {
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	now := b.clock.Now()
+	for _, e := range b.entries {
+		if e.lastContact != 0 && now.Sub(e.lastContact) <= within && e.name != identity.NameOf(b.self) {
+			all = append(all, e)
+		}
+	}
+	slices.SortFunc(all, func(a, b peerInfo) int { return strings.Compare(a.name, b.name) })
+	return all
+}
+
 // setSelf records this node's new server ID.
 func (b *addressBook) setSelf(self string) {
 	b.mu.Lock()
@@ -132,15 +152,10 @@ func (b *addressBook) setSelf(self string) {
 // liveNames returns own and the names of recently contacted nodes. It also reports whether one of
 // those nodes knows a leader of the group.
 func (b *addressBook) liveNames(own string, group leases.ID, within time.Duration) (names []string, hasLeader bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	now := b.clock.Now()
 	names = append(names, own)
-	for _, e := range b.entries {
-		if e.lastContact != 0 && now.Sub(e.lastContact) <= within && e.name != own {
-			names = append(names, e.name)
-			hasLeader = hasLeader || e.hasLeader && e.group == group
-		}
+	for _, e := range b.reachable(within) {
+		names = append(names, e.name)
+		hasLeader = hasLeader || e.hasLeader && e.group == group
 	}
 	slices.Sort(names)
 	return slices.Compact(names), hasLeader

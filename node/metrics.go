@@ -37,7 +37,8 @@ type nodeMetrics struct {
 	surveys       *prometheus.CounterVec // by outcome
 	changes       *prometheus.CounterVec // by reason
 
-	stalePuts prometheus.Counter
+	stalePuts        prometheus.Counter
+	delegationsEnded *prometheus.CounterVec // by reason
 
 	all        metrics.Set
 	fromStatus []statusMetric
@@ -58,6 +59,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 	m.arbiterCall = m.all.Histogram("arbiter_duration_seconds", "Duration of root register calls.", metrics.LatencyBuckets)
 	m.changes = m.all.CounterVec("authority_changes_total", "reason", "Authority changes seen by this node, by reason.")
 	m.surveys = m.all.CounterVec("surveys_total", "outcome", "Surveys that this node ran to end a grace period early, by outcome.")
+	m.delegationsEnded = m.all.CounterVec("delegations_ended_total", "reason", "Domains that this member stopped serving, by reason.")
 	m.stalePuts = m.all.Counter("checkpoints_stale_total", "Checkpoints rejected for a stale fencing token.")
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "coordd", Name: "watchers", Help: "Active watches on this node."})
 	m.dropped = m.all.Counter("watchers_dropped_total", "Watches ended because the changes they needed were no longer retained.")
@@ -67,16 +69,19 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 		func() float64 { return float64(logqueue.Dropped(log)) }))
 	m.status = status
 	for name, g := range map[string]statusMetric{
-		"leases":         {help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) }},
-		"waiters":        {help: "Queued acquire requests.", value: func(s Status) float64 { return float64(s.Waiters) }},
-		"serving":        {help: "1 if this node handles lease requests itself.", value: func(s Status) float64 { return boolValue(s.Serving) }},
-		"can_grant":      {help: "1 if new leases can be acquired through this member.", value: func(s Status) float64 { return boolValue(s.GrantErr == nil) }},
-		"can_renew":      {help: "1 if holders can keep their leases through this member.", value: func(s Status) float64 { return boolValue(s.RenewErr == nil) }},
-		"term":           {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
-		"epoch":          {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
-		"revision":       {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},
-		"voters":         {help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) }},
-		"authority_mode": {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", value: func(s Status) float64 { return s.Authority.mode() }},
+		"leases":            {help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) }},
+		"waiters":           {help: "Queued acquire requests.", value: func(s Status) float64 { return float64(s.Waiters) }},
+		"domains":           {help: "Domains that this member serves.", value: func(s Status) float64 { return s.sumOwnDomains(func(Domain) int { return 1 }) }},
+		"delegated_leases":  {help: "Held leases in this member's domains.", value: func(s Status) float64 { return s.sumOwnDomains(func(d Domain) int { return d.Leases }) }},
+		"delegated_waiters": {help: "Queued acquire requests in this member's domains.", value: func(s Status) float64 { return s.sumOwnDomains(func(d Domain) int { return d.Waiters }) }},
+		"serving":           {help: "1 if this node handles lease requests itself.", value: func(s Status) float64 { return boolValue(s.Serving) }},
+		"can_grant":         {help: "1 if new leases can be acquired through this member.", value: func(s Status) float64 { return boolValue(s.GrantErr == nil) }},
+		"can_renew":         {help: "1 if holders can keep their leases through this member.", value: func(s Status) float64 { return boolValue(s.RenewErr == nil) }},
+		"term":              {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
+		"epoch":             {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
+		"revision":          {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},
+		"voters":            {help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) }},
+		"authority_mode":    {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", value: func(s Status) float64 { return s.Authority.mode() }},
 		"window_remaining_seconds": {help: "Time left in the leader's authority window.", value: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
 		}},
@@ -151,6 +156,15 @@ func boolValue(ok bool) float64 {
 		return 1
 	}
 	return 0
+}
+
+func (s Status) sumOwnDomains(value func(Domain) int) (sum float64) {
+	for _, d := range s.Domains {
+		if d.Delegate == s.Node && d.Reported {
+			sum += float64(value(d))
+		}
+	}
+	return sum
 }
 
 func (s Status) voters() (n int) {

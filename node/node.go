@@ -3,8 +3,8 @@
 // authority protocol and serves leases in fallback mode.
 //
 // This package handles lifecycle, membership (membership_*.go), authority (authority_*.go) and the
-// admin API (admin_*.go). Its internal packages serve leases (lessor), replicate checkpoints and
-// topics (statesync) and run Raft (raftgroup).
+// admin API (admin_*.go). Its internal packages serve leases (lessor), hold domains (domains),
+// replicate checkpoints and topics (statesync) and run Raft (raftgroup).
 package node
 
 import (
@@ -26,6 +26,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/duplicates"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/node/internal/stall"
@@ -70,6 +71,8 @@ type Node struct {
 	started     clock.Instant
 	driver      *authorityDriver // nil without an arbiter
 	syncer      *statesync.Syncer
+	domains     *domains.Manager
+	tokens      tokenVerifier
 	journal     journal
 	processID   uint64 // tells this process from another one with a copy of its data
 	duplicates  *duplicates.Detector
@@ -91,7 +94,7 @@ type Node struct {
 	state    string         // see Status.State
 	err      error
 	watchCtx context.Context            // canceled and set to nil when the node is isolated
-	forward  map[string]*transport.Conn // connections to leaders, by address
+	forward  map[string]*transport.Conn // connections to leaders and delegates, by address
 }
 
 // New validates cfg and returns a node that is not started yet. The error lists every problem.
@@ -111,8 +114,10 @@ func New(cfg Config) (*Node, error) {
 	n.journal = journal{node: n, lastStale: map[string]clock.Instant{}}
 	n.ctx, n.cancel = context.WithCancelCause(context.Background())
 	n.fsm = fsm.New(cfg.hooks.Rules, n.fail)
+	n.tokens.Node = n
 	n.syncer = n.newSyncer()
 	n.metrics = newMetrics(n.clock, n.log, n.Status)
+	n.domains = n.newDomains()
 	if cfg.Metrics != nil {
 		if err := cfg.Metrics.Register(n.metrics); err != nil {
 			return nil, fmt.Errorf("metrics: %w", err)
@@ -340,10 +345,16 @@ func (n *Node) fail(err error) {
 	}
 }
 
-// Close transfers leadership if possible and releases all resources. It returns no later than the
-// end of ctx, even if a disk write hangs. The node remains a cluster member. Close is idempotent.
+// Close hands over its domains and leadership if possible, and releases all resources. It returns no
+// later than the end of ctx, even if a disk write hangs. The node remains a cluster member. Close is
+// idempotent.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
+		if n.Err() == nil {
+			half, cancel := await.Half(ctx)
+			_ = n.domains.Close(half) // each domain logs its own failure
+			cancel()
+		}
 		if g := n.raftGroup(); g != nil && n.Err() == nil {
 			n.syncer.Drain(ctx)
 			g.StepDown(ctx)
@@ -397,7 +408,7 @@ func (n *Node) release(ctx context.Context) error {
 	if g != nil {
 		errs = append(errs, g.CloseConns(ctx))
 	}
-	errs = append(errs, n.syncer.Close(ctx))
+	errs = append(errs, n.domains.Close(ctx), n.syncer.Close(ctx))
 	errs = append(errs, await.Group(ctx, &n.loops, "background tasks"))
 	errs = append(errs, n.syncer.CloseFile())
 	if n.addresses != nil {

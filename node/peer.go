@@ -62,7 +62,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	if cluster == self.Cluster {
 		n.observeProcess(req.GetSelf())
 	}
-	resp.AcceptingEpoch, resp.Duplicates = n.acceptingEpoch(), n.observedDuplicates()
+	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = n.acceptingEpoch(), n.observedDuplicates(), n.ownDomains()
 	resp.ReachesArbiter = n.driver != nil && n.driver.arbiterReachable() && n.driver.writes.Err() == nil
 	if g != nil {
 		resp.Group = idBytes(self.Group)

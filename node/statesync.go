@@ -31,7 +31,7 @@ func (n *Node) newSyncer() *statesync.Syncer {
 		Name: c.Name, Site: c.Site, ElectionTimeout: c.ElectionTimeout, TLS: c.TLS, Network: c.Network,
 		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
 		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes,
-		Membership: membership{n}, Tokens: &tokenVerifier{Node: n}, Journal: &n.journal,
+		Membership: membership{n}, Tokens: &n.tokens, Journal: &n.journal,
 		Fail: n.fail, Clock: n.clock, Log: n.log,
 	}
 	if c.Gossip != "" {

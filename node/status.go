@@ -38,6 +38,7 @@ type Status struct {
 	Waiters         int // queued on this node
 	ElectionTimeout time.Duration
 	Members         []Member
+	Domains         []Domain         // sorted by name
 	Authority       *AuthorityStatus // nil without an arbiter
 	Drills          bool             // Config.Drills is set
 	JobState        JobStateStatus
@@ -85,7 +86,7 @@ func (n *Node) Status() Status {
 	if le != nil {
 		stats = le.Stats()
 	}
-	s.JobState, s.Waiters = n.syncer.Status(), stats.Waiters
+	s.JobState, s.Waiters, s.Domains = n.syncer.Status(), stats.Waiters, n.domainStatus()
 	if g != nil {
 		s.Term = g.Raft.CurrentTerm()
 	}
@@ -198,7 +199,11 @@ func (n *Node) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*
 	if req.GetName() == "" {
 		return resp, nil
 	}
-	lease, err := localBackend{n}.Get(ctx, req.GetName())
+	get := localBackend{n}.Get
+	if leases.DomainOf(req.GetName()) != "" { // clients look for the serving node, not the delegate
+		get = n.Get
+	}
+	lease, err := get(ctx, req.GetName())
 	if err != nil {
 		return nil, err
 	}
@@ -224,6 +229,9 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Reachable: m.Reachable, RoundTripUs: uint32(m.RoundTrip.Microseconds()), Note: m.Note, Unsynced: m.Unsynced,
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 		})
+	}
+	for _, d := range s.Domains {
+		p.Domains = append(p.Domains, &coorddv1.Domain{Name: d.Name, Delegate: d.Delegate, Reported: d.Reported, Leases: uint64(d.Leases), Waiters: uint64(d.Waiters)})
 	}
 	return p
 }

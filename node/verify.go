@@ -73,6 +73,9 @@ type tokenCheck struct {
 // checkLocal checks a token against the cached shards, or against the lease table if that has
 // reached the newest known epoch.
 func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (check tokenCheck) {
+	if leases.DomainOf(lease) != "" { // only the delegate knows
+		return check
+	}
 	if l := v.cachedLease(lease); l != nil {
 		switch {
 		case l.Token == token:

@@ -14,15 +14,36 @@ const isolatedAfter = 8
 // leaderPolls is the number of checks for a leader per election timeout.
 const leaderPolls = 4
 
-// Watch implements leases.Reader. Every member serves watches from its own recent history. On an
-// isolated member the watch ends with leases.ErrNoQuorum.
+// Watch implements leases.Reader. Every member serves watches of replicated leases from its own
+// recent history. On an isolated member the watch ends with leases.ErrNoQuorum. A watch of a domain
+// is forwarded to its delegate.
 func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+	_, err := forward(n, func(b leases.Backend) (struct{}, error) {
+		return struct{}{}, b.Watch(ctx, prefix, from, func(b leases.Batch) error {
+			from = b.At // a redirect can follow the first batch
+			return on(b)
+		})
+	})
+	return err
+}
+
+// Watch implements leases.Reader.
+func (l localBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	if err := leases.ValidatePart("prefix", prefix); err != nil {
 		return err
 	}
-	if n.ctx.Err() != nil {
-		return fmt.Errorf("%w: %w", leases.ErrClosed, n.notServing())
+	n, watch := l.node, l.node.watchTable
+	if leases.DomainOf(prefix) != "" {
+		watch = n.domains.Watch
 	}
+	n.metrics.watchers.Inc()
+	defer n.metrics.watchers.Dec()
+	err := watch(ctx, prefix, from, on)
+	n.metrics.countDroppedWatch(err)
+	return err
+}
+
+func (n *Node) watchTable(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	watchCtx := n.watchContext()
 	switch {
 	case watchCtx != nil:
@@ -33,7 +54,6 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	}
 	at, err := n.fsm.WatchStart(from)
 	if err != nil {
-		n.metrics.countDroppedWatch(err)
 		return err
 	}
 	if at == (leases.Position{}) { // resuming from zero would mean "from now" and skip changes
@@ -42,17 +62,7 @@ func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, o
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(watchCtx, func() { cancel(context.Cause(watchCtx)) })()
-	n.metrics.watchers.Inc()
-	defer n.metrics.watchers.Dec()
-	for b := (leases.Batch{At: at}); ; {
-		if err := on(b); err != nil {
-			return err
-		}
-		if b, err = n.fsm.Changes(ctx, prefix, b.At); err != nil {
-			n.metrics.countDroppedWatch(err)
-			return err
-		}
-	}
+	return n.fsm.Watch(ctx, prefix, at, on)
 }
 
 // watchContext returns a context that ends when the node stops or becomes isolated. It returns nil

@@ -24,8 +24,8 @@ type asyncBackend struct {
 	pending []func(error)
 }
 
-func (b *asyncBackend) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
-	s, err := b.backend.Open(ctx, id, on)
+func (b *asyncBackend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+	s, err := b.backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err
 	}

@@ -42,7 +42,7 @@ type backend struct {
 	sessions []*backendSession
 }
 
-func (b *backend) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (b *backend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if b.open != nil {
 		if err := b.open(ctx); err != nil {
 			return nil, err
@@ -261,7 +261,7 @@ func dial(t testing.TB, cfg transport.DialConfig) *transport.Conn {
 // open opens a session on a new connection.
 func open(t testing.TB, on func(leases.Event), addrs ...string) leases.Session {
 	t.Helper()
-	s, err := dial(t, transport.DialConfig{Addrs: addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), on)
+	s, err := dial(t, transport.DialConfig{Addrs: addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), "", on)
 	if err != nil {
 		t.Fatalf("opening a session: %v", err)
 	}

@@ -41,14 +41,16 @@ type Conn struct {
 	cancel   context.CancelCauseFunc
 	running  sync.WaitGroup // searches and session goroutines; Close waits for them
 
-	mu           sync.Mutex       // guards the fields below
-	pinned       leases.ID        // zero: no cluster yet
-	links        map[string]*link // active and idle links by address
-	start        int              // index in Addrs where the next search starts
-	first        string           // if set, the address to try first
-	avoid        string           // if set, where the last session stream failed
-	watchAvoid   string           // if set, where the last watch failed
-	anyNodeStart int              // like start, for calls that any node can serve
+	mu           sync.Mutex             // guards the fields below
+	pinned       leases.ID              // zero: no cluster yet
+	links        map[string]*link       // active and idle links by address
+	start        int                    // index in Addrs where the next search starts
+	first        string                 // if set, the address to try first
+	avoid        string                 // if set, where the last session stream failed
+	watchAvoid   string                 // if set, where the last watch failed
+	anyNodeStart int                    // like start, for calls that any node can serve
+	delegates    map[string]string      // by domain, the address that served it last
+	unreachable  map[string]unreachable // by address; only searches for delegates use it
 }
 
 var _ leases.Backend = (*Conn)(nil)
@@ -75,7 +77,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: make(map[string]*link)}
+	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }
@@ -110,13 +112,19 @@ func (c *Conn) enter() bool {
 
 // Open opens a session at the serving node. It tries each address at most once, for about a second,
 // and follows redirects to the leader. An address that is slow to connect loses its turn.
-func (c *Conn) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
+//
+// With a domain, the session goes directly to its delegate, or through another member if the
+// delegate is unreachable. The first configured address that responds takes a free domain.
+func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
 	}
+	if err := leases.ValidateDomain(domain); domain != "" && err != nil {
+		return nil, err
+	}
 	var opened *session
-	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) (err error) {
-		opened, err = c.open(ctx, l, id, on)
+	err := c.searchFor(ctx, domain, func(ctx context.Context, l *link, _ *search) (err error) {
+		opened, err = c.open(ctx, l, id, domain, on)
 		return err
 	})
 	if err != nil {
@@ -219,7 +227,9 @@ func (c *Conn) startSession(s *session) bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
-	c.avoid = ""
+	if s.domain == "" {
+		c.avoid = ""
+	}
 	s.link.refs++
 	c.running.Go(s.send)
 	c.running.Go(s.receive)
@@ -230,10 +240,13 @@ func (c *Conn) startSession(s *session) bool {
 // sessionEnded releases the session's link and steers the next search away from its node.
 func (c *Conn) sessionEnded(s *session, err error) {
 	c.mu.Lock()
-	c.avoid, c.first = s.link.addr, ""
-	var other *leases.NotLeaderError
-	if errors.As(err, &other) {
-		c.first = other.Leader
+	if s.domain != "" {
+		delete(c.delegates, s.domain)
+	} else {
+		c.avoid, c.first = s.link.addr, ""
+		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {
+			c.first = other.Leader
+		}
 	}
 	c.mu.Unlock()
 	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", s.link.addr, "err", err)

@@ -124,7 +124,7 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			_, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), nil)
+			_, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil)
 			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrClosed) {
 				t.Fatalf("got %v, want %v", err, c.want)
 			}
@@ -143,7 +143,7 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 func TestOpenHonorsItsDeadline(t *testing.T) {
 	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t), hungAddr(t), hungAddr(t)}})
 	start := time.Now()
-	_, err := c.Open(timeout(t, 200*time.Millisecond), leases.NewID(), nil)
+	_, err := c.Open(timeout(t, 200*time.Millisecond), leases.NewID(), "", nil)
 	if took := time.Since(start); took > 5*time.Second {
 		t.Errorf("it took %v, want about 200 ms", took)
 	}
@@ -162,7 +162,7 @@ func TestOpenLimitsRedirects(t *testing.T) {
 			return &leases.NotLeaderError{Node: "n", Leader: hops[(i+1)%len(hops)]}
 		}}).addr
 	}
-	_, err := dial(t, transport.DialConfig{Addrs: hops[:1]}).Open(timeout(t, 10*time.Second), leases.NewID(), nil)
+	_, err := dial(t, transport.DialConfig{Addrs: hops[:1]}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil)
 	if !errors.Is(err, leases.ErrNotLeader) || called.Load() != 4 {
 		t.Errorf("got %v after calling %d nodes, want not leader after the first and three more", err, called.Load())
 	}
@@ -173,19 +173,19 @@ func TestHostNamesAreResolvedOnEachDial(t *testing.T) {
 	n := newNetwork()
 	n.point("coordd:7420", ports.Address(t))
 	c := dial(t, transport.DialConfig{Addrs: []string{"coordd:7420"}, Network: n})
-	if _, err := c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrUnavailable) {
+	if _, err := c.Open(ctx, leases.NewID(), "", nil); !errors.Is(err, leases.ErrUnavailable) {
 		t.Fatalf("got %v, want unavailable", err)
 	}
 	first := serve(t, &backend{})
 	n.point("coordd:7420", first.addr)
-	s, err := c.Open(ctx, leases.NewID(), nil)
+	s, err := c.Open(ctx, leases.NewID(), "", nil)
 	if err != nil {
 		t.Fatalf("after the name resolves: %v", err)
 	}
 	n.point("coordd:7420", serve(t, &backend{}).addr)
 	first.stop()
 	within(t, "Done", s.Done())
-	if _, err := c.Open(ctx, leases.NewID(), nil); err != nil {
+	if _, err := c.Open(ctx, leases.NewID(), "", nil); err != nil {
 		t.Fatalf("after the address changed: %v", err)
 	}
 }
@@ -205,7 +205,7 @@ func TestNextOpenPrefersAnotherNode(t *testing.T) {
 	c := dial(t, transport.DialConfig{Addrs: []string{"n1:1", "n2:1"}, Network: n})
 	next := func(want ...string) leases.Session {
 		t.Helper()
-		s, err := c.Open(ctx, leases.NewID(), nil)
+		s, err := c.Open(ctx, leases.NewID(), "", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -235,7 +235,7 @@ func TestSessionsShareAConnection(t *testing.T) {
 	n := newNetwork()
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}).addr}, Network: n})
 	for range 3 {
-		if _, err := c.Open(ctx, leases.NewID(), nil); err != nil {
+		if _, err := c.Open(ctx, leases.NewID(), "", nil); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -252,13 +252,13 @@ func TestClusterIsPinned(t *testing.T) {
 		n.point("coordd:1", mine.addr)
 		c := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
 		transporthook.SetRules(c, set)
-		s, err := c.Open(ctx, leases.NewID(), nil)
+		s, err := c.Open(ctx, leases.NewID(), "", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		s.Close()
 		n.point("coordd:1", other.addr)
-		s, err = c.Open(ctx, leases.NewID(), nil)
+		s, err = c.Open(ctx, leases.NewID(), "", nil)
 		var wrong *leases.WrongClusterError
 		switch {
 		case name == "off" && err != nil:
@@ -273,17 +273,17 @@ func TestWrongClusterDoesNotHideTheRightOne(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	right, other := serve(t, &backend{}), serve(t, &backend{cluster: leases.ID{9}})
 	c := dial(t, transport.DialConfig{Addrs: []string{right.addr, other.addr}})
-	s, err := c.Open(ctx, leases.NewID(), nil)
+	s, err := c.Open(ctx, leases.NewID(), "", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.Close() // so the other one is called first
-	if s, err = c.Open(ctx, leases.NewID(), nil); err != nil || s.Info().Cluster != cluster {
+	if s, err = c.Open(ctx, leases.NewID(), "", nil); err != nil || s.Info().Cluster != cluster {
 		t.Fatalf("got %v, want a session with the right cluster", err)
 	}
 	right.stop()
 	within(t, "Done", s.Done())
-	if _, err = c.Open(ctx, leases.NewID(), nil); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrWrongCluster) {
+	if _, err = c.Open(ctx, leases.NewID(), "", nil); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrWrongCluster) {
 		t.Errorf("with the right cluster down: got %v, want unavailable", err)
 	}
 }
@@ -292,14 +292,14 @@ func TestCallsFailAfterConnClose(t *testing.T) {
 	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t)}})
 	opened := make(chan error, 1)
 	go func() {
-		_, err := c.Open(context.Background(), leases.NewID(), nil)
+		_, err := c.Open(context.Background(), leases.NewID(), "", nil)
 		opened <- err
 	}()
 	c.Close()
 	if err := within(t, "the end of Open", opened); !errors.Is(err, leases.ErrClosed) {
 		t.Errorf("Open while it is closed: got %v, want closed", err)
 	}
-	if _, err := c.Open(t.Context(), leases.NewID(), nil); !errors.Is(err, leases.ErrClosed) {
+	if _, err := c.Open(t.Context(), leases.NewID(), "", nil); !errors.Is(err, leases.ErrClosed) {
 		t.Errorf("Open afterwards: got %v, want closed", err)
 	}
 	if _, err := c.Status(t.Context(), ""); !errors.Is(err, leases.ErrClosed) {

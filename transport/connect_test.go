@@ -31,7 +31,7 @@ func TestOpenPassesSilentAddresses(t *testing.T) {
 		c, _ := dialPastLostSite(t, f, "lost1 lost2 n1")
 		defer c.Close()
 		start := time.Now()
-		_, err := c.Open(t.Context(), leases.NewID(), nil)
+		_, err := c.Open(t.Context(), leases.NewID(), "", nil)
 		if took := time.Since(start); err != nil || took > 400*time.Millisecond {
 			t.Errorf("got %v after %v, want a session within 400ms", err, took)
 		}
@@ -49,7 +49,7 @@ func TestRepeatedSearchesSkipSilentAddresses(t *testing.T) {
 			limit := 1500 * time.Millisecond
 			for i := range 20 {
 				start := time.Now()
-				_, err := c.Open(t.Context(), leases.NewID(), nil)
+				_, err := c.Open(t.Context(), leases.NewID(), "", nil)
 				if took := time.Since(start); !errors.Is(err, leases.ErrNotLeader) || took > limit {
 					t.Fatalf("%s, search %d: got %v after %v, want not leader within %v", hosts, i, err, took, limit)
 				}
@@ -60,7 +60,7 @@ func TestRepeatedSearchesSkipSilentAddresses(t *testing.T) {
 				t.Errorf("%s: dialed %s, want n1 once and the silent addresses repeatedly", hosts, dials)
 			}
 			f.HealAll()
-			if _, err := c.Open(t.Context(), leases.NewID(), nil); err != nil {
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
 				t.Errorf("%s, after the site returned: %v", hosts, err)
 			}
 		})

@@ -15,7 +15,7 @@ func (c *Conn) Get(ctx context.Context, name string) (s leases.State, err error)
 	if err := leases.ValidateName(name); err != nil {
 		return leases.State{}, err
 	}
-	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.Get(ctx, &coorddv1.GetRequest{Name: name})
 		if err == nil {
 			s, err = wire.FromLeaseStatus(r.Lease)
@@ -30,7 +30,7 @@ func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p lea
 	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return leases.Page{}, err
 	}
-	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+	err = c.callServingNode(ctx, prefix, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.List(ctx, &coorddv1.ListRequest{Prefix: prefix, After: after, Limit: uint32(limit)})
 		if err == nil {
 			p, err = wire.FromListResponse(r)
@@ -45,7 +45,7 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
 	}
-	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.Queue(ctx, &coorddv1.QueueRequest{Name: name})
 		if err == nil {
 			waiters, err = wire.FromQueueResponse(r)
@@ -55,10 +55,11 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 	return waiters, err
 }
 
-// callServingNode performs a read at the serving node. It does not retry an invalid request.
-func (c *Conn) callServingNode(ctx context.Context, rpc func(context.Context, coorddv1.CoorddClient) error) error {
+// callServingNode performs a read at the node that serves a name or prefix. It does not retry an
+// invalid request.
+func (c *Conn) callServingNode(ctx context.Context, name string, rpc func(context.Context, coorddv1.CoorddClient) error) error {
 	var rejected error
-	err := c.search(ctx, func(ctx context.Context, l *link, _ *search) error {
+	err := c.searchFor(ctx, leases.DomainOf(name), func(ctx context.Context, l *link, _ *search) error {
 		err := rpc(ctx, coorddv1.NewCoorddClient(l.cc))
 		if err == nil {
 			err = c.verifyCluster(ctx, l)
@@ -103,7 +104,7 @@ func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (chec
 	if err := h.Validate(); err != nil {
 		return leases.CheckResult{}, err
 	}
-	err = c.callServingNode(ctx, func(ctx context.Context, node coorddv1.CoorddClient) error {
+	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.Check(ctx, &coorddv1.CheckRequest{Name: name, Token: uint64(token)})
 		if err == nil {
 			check, err = wire.FromCheckResponse(h, r)

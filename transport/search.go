@@ -25,6 +25,7 @@ const (
 // search is one pass over the candidate addresses. It tries each at most once.
 type search struct {
 	wanted       string        // the kind of node, for the error message
+	domain       string        // set in a search for a delegate
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	queue        []string      // addresses still to try, in order
@@ -131,6 +132,9 @@ func (s *search) err() error {
 	for _, f := range s.failures {
 		cause := strings.TrimSuffix(causeOf(f.err), advice)
 		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
+			if s.domain != "" {
+				return wire.WithMessage(fmt.Sprintf("the delegate of %s at %s is unavailable (%s)%s", s.domain, f.addr, cause, advice), best)
+			}
 			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, s.advice(f.err)), best)
 		}
 		if slices.Contains(s.timeouts, cause) { // report all hung nodes together
@@ -154,6 +158,9 @@ func (s *search) advice(err error) string {
 		if _, command, ok := strings.Cut(f.err.Error(), prefix); ok {
 			return prefix + command
 		}
+	}
+	if s.domain != "" && errors.Is(err, leases.ErrNotLeader) {
+		return "; if it has crashed, wait for the domain to expire (see coordd lease get " + s.domain + ")"
 	}
 	return nextStep(err)
 }
@@ -197,7 +204,7 @@ func relevance(err error) int {
 	switch {
 	case errors.Is(err, leases.ErrWrongCluster):
 		return 0
-	case errors.Is(err, leases.ErrNoQuorum):
+	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrExhausted):
 		return 3
 	case errors.Is(err, leases.ErrNotLeader):
 		return 2
@@ -206,7 +213,7 @@ func relevance(err error) int {
 }
 
 // search finds the serving node by calling visit on each address until it returns nil.
-func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *search) error) error {
+func (c *Conn) search(ctx context.Context, visit visitor) error {
 	s := c.newSearch()
 	addr, err := c.walk(ctx, s, func(try context.Context, l *link, s *search) error {
 		err := visit(try, l, s)
@@ -223,7 +230,7 @@ func (c *Conn) search(ctx context.Context, visit func(context.Context, *link, *s
 }
 
 // walk calls visit on each address of s until it returns nil, and returns that address.
-func (c *Conn) walk(ctx context.Context, s *search, visit func(context.Context, *link, *search) error) (addr string, err error) {
+func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string, err error) {
 	if !c.enter() {
 		return "", errConnClosed
 	}

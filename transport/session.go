@@ -26,6 +26,7 @@ const maxUnsent = 131072
 type session struct {
 	conn   *Conn
 	link   *link
+	domain string
 	stream grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse]
 	cancel context.CancelCauseFunc // ends the stream
 	info   leases.Info
@@ -64,17 +65,17 @@ type callResult struct {
 	err   error
 }
 
-func (c *Conn) open(ctx context.Context, l *link, id leases.ID, on func(leases.Event)) (*session, error) {
+func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, on func(leases.Event)) (*session, error) {
 	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
-	stream, opened, err := c.openStream(streamCtx, l, id)
+	stream, opened, err := c.openStream(withHeaders(streamCtx, ctx), l, id, domain)
 	if !stop() || err != nil {
 		cancel(nil)
 		return nil, l.openError(ctx, err)
 	}
 	s := &session{
-		conn: c, link: l, stream: stream, cancel: cancel, on: on,
+		conn: c, link: l, domain: domain, stream: stream, cancel: cancel, on: on,
 		wake: make(chan struct{}, 1), done: make(chan struct{}), inFlight: make(map[uint64]*call),
 	}
 	if s.info, err = wire.FromOpened(opened); err == nil {
@@ -92,13 +93,13 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, on func(leases.E
 }
 
 // openStream opens the stream and reads the first response.
-func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
+func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID, domain string) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	// A failed Send returns only EOF. Recv returns the real error.
-	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster()}})
+	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster(), Domain: domain}})
 	first, err := stream.Recv()
 	switch {
 	case err != nil:

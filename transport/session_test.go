@@ -471,7 +471,7 @@ func TestEndedSessionFailsItsCalls(t *testing.T) {
 			b := &backend{}
 			n := serve(t, b)
 			c := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
-			s, err := c.Open(timeout(t, 10*time.Second), leases.NewID(), nil)
+			s, err := c.Open(timeout(t, 10*time.Second), leases.NewID(), "", nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -547,7 +547,7 @@ func TestSessionPanicsBecomeErrors(t *testing.T) {
 		t.Errorf("the panic was not logged: %s", n.log)
 	}
 	b.open = func(context.Context) error { panic("ouch") }
-	_, err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Open(ctx, leases.NewID(), nil)
+	_, err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Open(ctx, leases.NewID(), "", nil)
 	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("Open: got %v, want an error containing ouch", err)
 	}

@@ -82,7 +82,7 @@ func (s *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 	s.end() // an earlier try may have reached the wrong cluster
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(try, func() { cancel(context.Cause(try)) })
-	stream, err := open(ctx, l.cc)
+	stream, err := open(withHeaders(ctx, try), l.cc)
 	var first *R
 	if err == nil {
 		first, err = stream.Recv()

@@ -49,7 +49,7 @@ func TestMutualTLSCarriesGRPCAndRaft(t *testing.T) {
 	})
 	mine := ca.load("client")
 	c := dial(t, transport.DialConfig{Addrs: []string{n.addr}, TLS: mine})
-	s, err := c.Open(ctx, leases.NewID(), nil)
+	s, err := c.Open(ctx, leases.NewID(), "", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -119,7 +119,7 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 			}
 			ctx := timeout(t, 10*time.Second)
 			conn := dial(t, transport.DialConfig{Addrs: []string{c.addr}, TLS: c.tls})
-			_, err := conn.Open(ctx, leases.NewID(), nil)
+			_, err := conn.Open(ctx, leases.NewID(), "", nil)
 			check("Open", err)
 			if advice := "; check the certificate, key and CA"; err != nil && !strings.Contains(err.Error(), advice) {
 				t.Errorf("Open: got %v, want the advice %q", err, advice)
@@ -149,7 +149,7 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 		if addr == secure {
 			t1 = mine
 		}
-		if _, err := dial(t, transport.DialConfig{Addrs: []string{addr}, TLS: t1}).Open(timeout(t, 10*time.Second), leases.NewID(), nil); err != nil {
+		if _, err := dial(t, transport.DialConfig{Addrs: []string{addr}, TLS: t1}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err != nil {
 			t.Errorf("the server afterwards: %v", err)
 		}
 	}
@@ -160,14 +160,14 @@ func TestServerNameIsTheDialedHost(t *testing.T) {
 	n := newNetwork()
 	n.point("n2.example:7420", serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"n2.example"} }))).addr)
 	c := dial(t, transport.DialConfig{Addrs: []string{"n2.example:7420"}, TLS: ca.load("client"), Network: n})
-	if _, err := c.Open(timeout(t, 10*time.Second), leases.NewID(), nil); err != nil {
+	if _, err := c.Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err != nil {
 		t.Errorf("by its DNS name: %v", err)
 	}
 }
 
 func TestMissingServerConfigDoesNotAllowPlaintext(t *testing.T) {
 	n := serve(t, &backend{}, withTLS(&transport.TLS{}))
-	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second), leases.NewID(), nil); err == nil {
+	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err == nil {
 		t.Error("a server without TLS.Server accepted plaintext")
 	}
 }

@@ -35,7 +35,7 @@ func TestPartitionIsNoticed(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		s, err := c.Open(t.Context(), leases.NewID(), nil)
+		s, err := c.Open(t.Context(), leases.NewID(), "", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -55,7 +55,7 @@ func TestPartitionIsNoticed(t *testing.T) {
 			t.Errorf("the acquire in flight: got %v, want an unknown outcome", err)
 		}
 		start = time.Now()
-		if _, err := c.Open(t.Context(), leases.NewID(), nil); err != nil {
+		if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
 			t.Errorf("the other node: %v", err)
 		}
 		if took := time.Since(start); took > time.Second {
@@ -179,7 +179,7 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
 		} {
 			c := dial(t, transport.DialConfig{Addrs: strings.Fields(addrs), Network: f.Host("client")})
-			if _, err := c.Open(t.Context(), leases.NewID(), nil); err == nil || err.Error() != want {
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil || err.Error() != want {
 				t.Errorf("got %q, want %q", err, want)
 			}
 			c.Close()

@@ -22,7 +22,7 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
 		return coorddv1.NewCoorddClient(cc).Watch(ctx, &coorddv1.WatchRequest{Prefix: prefix, Epoch: from.Epoch, Revision: from.Revision})
 	}
-	w := &watch{conn: c}
+	w := &watch{conn: c, domain: leases.DomainOf(prefix)}
 	stopped := false
 	err := readStream(ctx, c, w.find, open, func(r *coorddv1.WatchResponse) error {
 		b, err := wire.FromWatchResponse(r)
@@ -32,7 +32,7 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 		}
 		return err
 	})
-	if err == nil {
+	if err == nil || errors.Is(err, leases.ErrNotLeader) && !stopped { // a free domain now has a delegate
 		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", w.addr)}
 	}
 	if !stopped && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
@@ -43,19 +43,16 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 
 // watch tracks which node serves a Watch.
 type watch struct {
-	conn *Conn
-	addr string // empty until a node is found
+	conn   *Conn
+	domain string
+	addr   string // empty until a node is found, and for a domain
 }
 
 // find is a nodeFinder.
 func (w *watch) find(ctx context.Context, begin func(context.Context, *link) error) error {
 	c := w.conn
-	c.mu.Lock()
-	s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
-	c.mu.Unlock()
-	s.wanted = "available node"
 	var rejected error
-	addr, err := c.walk(ctx, s, func(try context.Context, l *link, _ *search) error {
+	visit := func(try context.Context, l *link, _ *search) error {
 		err := begin(try, l)
 		if err == nil {
 			err = c.verifyCluster(try, l)
@@ -64,8 +61,17 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 			rejected = err // keep the last rejection
 		}
 		return err
-	})
-	w.addr = addr
+	}
+	var err error
+	if w.domain != "" {
+		err = c.searchFor(ctx, w.domain, visit)
+	} else {
+		c.mu.Lock()
+		s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
+		c.mu.Unlock()
+		s.wanted = "available node"
+		w.addr, err = c.walk(ctx, s, visit)
+	}
 	if err != nil && rejected != nil {
 		return rejected
 	}

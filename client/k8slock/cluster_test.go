@@ -107,7 +107,7 @@ func (s *site) pass(ctx context.Context) error {
 	}
 }
 
-func (s *site) Open(ctx context.Context, _ leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (s *site) Open(ctx context.Context, _ leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	return &session{site: s, on: on, done: make(chan struct{})}, s.pass(ctx)
 }
 

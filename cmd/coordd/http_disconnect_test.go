@@ -81,7 +81,7 @@ func (h *disconnects) name() string {
 // hold acquires a lease and returns a function that releases it.
 func (h *disconnects) hold(t *testing.T, name string) (release func()) {
 	t.Helper()
-	s, err := h.backend.Open(t.Context(), leases.NewID(), func(leases.Event) {})
+	s, err := h.backend.Open(t.Context(), leases.NewID(), "", func(leases.Event) {})
 	if err != nil {
 		t.Fatal(err)
 	}

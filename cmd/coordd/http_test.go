@@ -346,7 +346,7 @@ func churn(t *testing.T, addrs []string, leasesInAll int, name func(int) string)
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	s, err := conn.Open(t.Context(), leases.NewID(), func(leases.Event) {})
+	s, err := conn.Open(t.Context(), leases.NewID(), "", func(leases.Event) {})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -756,7 +756,7 @@ type fakeBackend struct {
 	on     func(leases.Event)
 }
 
-func (a *fakeBackend) Open(_ context.Context, _ leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (a *fakeBackend) Open(_ context.Context, _ leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	a.on = on
 	return a, nil
 }
@@ -781,7 +781,7 @@ func TestBackendRecordsEveryRequest(t *testing.T) {
 	r := NewRecorder(&now)
 	a := &fakeBackend{grant: leases.Grant{Token: 7}}
 	events := 0
-	s, err := r.Backend("A", a).Open(t.Context(), leases.ID{1}, func(leases.Event) { events++ })
+	s, err := r.Backend("A", a).Open(t.Context(), leases.ID{1}, "", func(leases.Event) { events++ })
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -124,9 +124,9 @@ type backend struct {
 	client string
 }
 
-func (b *backend) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
+func (b *backend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	s := &session{backend: b, id: id}
-	inner, err := b.Backend.Open(ctx, id, func(e leases.Event) {
+	inner, err := b.Backend.Open(ctx, id, domain, func(e leases.Event) {
 		if x, ok := e.(leases.Ended); ok {
 			s.begin(Event{Kind: Renew, Name: x.Ref.Name, Token: x.Ref.Token})(NotHeld, 0, x.Err)
 		}

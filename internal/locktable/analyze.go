@@ -113,7 +113,7 @@ func (an *analyzer) token(key string, item Item, attribute, missing string) (uin
 }
 
 func (an *analyzer) addLock(l Lock, item Item) {
-	if err := leases.ValidateName(l.Key); err != nil {
+	if err := leases.ValidateAcquirable(l.Key); err != nil {
 		if an.found.Invalid++; an.found.Invalid <= MaxListed {
 			an.found.InvalidKeys = append(an.found.InvalidKeys, InvalidKey{l.Key, err})
 		}

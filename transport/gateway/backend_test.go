@@ -98,7 +98,7 @@ func acquisition(session leases.ID, c leases.AcquireRequest) table.Op {
 	return table.Op{Kind: table.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
 }
 
-func (t *memBackend) Open(_ context.Context, id leases.ID, _ func(leases.Event)) (leases.Session, error) {
+func (t *memBackend) Open(_ context.Context, id leases.ID, _ string, _ func(leases.Event)) (leases.Session, error) {
 	return &memSession{t, id, make(chan struct{})}, nil
 }
 

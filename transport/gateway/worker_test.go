@@ -55,7 +55,7 @@ func (w *worker) expectExit(t *testing.T, code int, wantText string) {
 // holder acquires the lease in-process.
 func (b *memBackend) holder(t *testing.T) (leases.Session, leases.Ref) {
 	t.Helper()
-	s, err := b.Open(t.Context(), leases.NewID(), nil)
+	s, err := b.Open(t.Context(), leases.NewID(), "", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -30,7 +30,7 @@ func (s *Service) Get(ctx context.Context, r *coorddv1.GetRequest) (*coorddv1.Ge
 	err := leases.ValidateName(r.Name)
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			state, err := s.backend.Get(ctx, r.Name)
+			state, err := s.backendFor(ctx).Get(ctx, r.Name)
 			resp.Lease = wire.ToLeaseStatus(state)
 			return err
 		})
@@ -45,7 +45,7 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 	err := leases.ValidateList(r.Prefix, r.After, limit)
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			page, err := s.backend.List(ctx, r.Prefix, r.After, limit)
+			page, err := s.backendFor(ctx).List(ctx, r.Prefix, r.After, limit)
 			resp = wire.ToListResponse(page)
 			return err
 		})
@@ -59,7 +59,7 @@ func (s *Service) Queue(ctx context.Context, r *coorddv1.QueueRequest) (*coorddv
 	err := leases.ValidateName(r.Name)
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			waiters, err := s.backend.Queue(ctx, r.Name)
+			waiters, err := s.backendFor(ctx).Queue(ctx, r.Name)
 			resp = wire.ToQueueResponse(waiters)
 			return err
 		})
@@ -74,7 +74,7 @@ func (s *Service) Watch(r *coorddv1.WatchRequest, stream grpc.ServerStreamingSer
 		return wire.ToGRPC(err)
 	}
 	return s.stream(stream.Context(), "Watch", func(ctx context.Context) error {
-		return s.backend.Watch(ctx, r.Prefix, from, func(b leases.Batch) error {
+		return s.backendFor(ctx).Watch(ctx, r.Prefix, from, func(b leases.Batch) error {
 			return stream.Send(wire.ToWatchResponse(b))
 		})
 	})
@@ -133,7 +133,7 @@ func (s *Service) Check(ctx context.Context, r *coorddv1.CheckRequest) (*coorddv
 	err := h.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			c, err := s.backend.Check(ctx, h.Name, h.Token)
+			c, err := s.backendFor(ctx).Check(ctx, h.Name, h.Token)
 			resp = wire.ToCheckResponse(c)
 			return err
 		})

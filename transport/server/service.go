@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -28,7 +30,8 @@ type ServiceConfig struct {
 	// Backend serves the calls. It returns errors while it is not serving.
 	Backend leases.Backend
 	// Cluster reaches whichever node is serving, and defaults to Backend. The Service uses it to
-	// withdraw attempts that it generated, even after Backend has stopped serving.
+	// withdraw attempts that it generated, even after Backend has stopped serving, and for calls
+	// that ask to be forwarded.
 	Cluster leases.Backend
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
@@ -124,6 +127,14 @@ func (s *Service) untilClosed(ctx context.Context, grace time.Duration) (context
 		cancel(ErrClosing)
 	})
 	return ctx, func() { stop(); cancel(nil) }
+}
+
+// backendFor returns the backend for a call.
+func (s *Service) backendFor(ctx context.Context) leases.Backend {
+	if slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), "true") {
+		return s.cluster
+	}
+	return s.backend
 }
 
 func limitError(resource string, slots chan struct{}) error {

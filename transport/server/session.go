@@ -103,7 +103,10 @@ func (ss *serverStream) open() error {
 			return err
 		}
 	}
-	session, err := ss.beginSession(ctx, id)
+	if err := leases.ValidateDomain(msg.Open.Domain); msg.Open.Domain != "" && err != nil {
+		return err
+	}
+	session, err := ss.beginSession(ctx, id, msg.Open.Domain)
 	if err != nil {
 		return err
 	}
@@ -116,13 +119,13 @@ func (ss *serverStream) open() error {
 	return nil
 }
 
-func (ss *serverStream) beginSession(ctx context.Context, id leases.ID) (s leases.Session, err error) {
+func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain string) (s leases.Session, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			s, err = nil, panicError(ss.log, "Open", p)
 		}
 	}()
-	s, err = ss.backend.Open(ctx, id, ss.out.event)
+	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
 	switch {
 	case errors.Is(err, leases.ErrClosed):
 		return nil, ErrClosing

@@ -10,19 +10,19 @@ import (
 )
 
 // sessionCall runs a unary call in a temporary backend session.
-func (s *Service) sessionCall(ctx context.Context, id leases.ID, call func(context.Context, leases.Session) error) error {
+func (s *Service) sessionCall(ctx context.Context, id leases.ID, name string, call func(context.Context, leases.Session) error) error {
 	if err := s.enter(); err != nil {
 		return err
 	}
 	defer s.running.Done()
 	ctx, done := s.untilClosed(ctx, shutdownTimeout)
 	defer done()
-	return withSession(ctx, s.backend, id, call)
+	return withSession(ctx, s.backendFor(ctx), id, name, call)
 }
 
-// withSession opens a session on b for one call. A failure to open has no side effects.
-func withSession(ctx context.Context, b leases.Backend, id leases.ID, call func(context.Context, leases.Session) error) error {
-	session, err := b.Open(ctx, id, func(leases.Event) {})
+// withSession opens a session on b for one call about name. A failure to open has no side effects.
+func withSession(ctx context.Context, b leases.Backend, id leases.ID, name string, call func(context.Context, leases.Session) error) error {
+	session, err := b.Open(ctx, id, leases.DomainOf(name), func(leases.Event) {})
 	if err != nil {
 		return readError(err)
 	}
@@ -41,7 +41,7 @@ func respond[R any](r *R, err error) (*R, error) {
 func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*coorddv1.WithdrawResponse, error) {
 	w, err := fromWithdrawRequest(r)
 	if err == nil {
-		err = s.sessionCall(ctx, w.session, func(ctx context.Context, b leases.Session) error { return b.Withdraw(ctx, w.name, w.attempt) })
+		err = s.sessionCall(ctx, w.session, r.Name, func(ctx context.Context, b leases.Session) error { return b.Withdraw(ctx, w.name, w.attempt) })
 	}
 	return respond(&coorddv1.WithdrawResponse{}, err)
 }
@@ -50,7 +50,7 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
-		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error {
+		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error {
 			return singleResult(b.Renew(ctx, []leases.Ref{ref}))
 		})
 	}
@@ -61,7 +61,7 @@ func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv
 func (s *Service) Reclaim(ctx context.Context, r *coorddv1.ReclaimRequest) (*coorddv1.ReclaimResponse, error) {
 	session, lease, err := fromReclaimRequest(r)
 	if err == nil {
-		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error {
+		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error {
 			return singleResult(b.Reclaim(ctx, r.Epoch, []leases.ReclaimRequest{lease}))
 		})
 	}
@@ -83,7 +83,7 @@ func singleResult(results []error, err error) error {
 func (s *Service) Release(ctx context.Context, r *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
-		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) error { return b.Release(ctx, ref) })
+		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error { return b.Release(ctx, ref) })
 	}
 	return respond(&coorddv1.ReleaseResponse{}, err)
 }
@@ -97,7 +97,7 @@ func (s *Service) Transfer(ctx context.Context, r *coorddv1.TransferRequest) (*c
 	}
 	resp := &coorddv1.TransferResponse{}
 	if err == nil {
-		err = s.sessionCall(ctx, session, func(ctx context.Context, b leases.Session) (err error) {
+		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) (err error) {
 			resp.Transferred, err = b.Transfer(ctx, ref, to)
 			return err
 		})

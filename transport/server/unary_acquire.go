@@ -70,7 +70,7 @@ func (s *Service) acquire(ctx context.Context, a unaryAcquire) (g leases.Grant, 
 	}()
 	ctx, done := s.untilClosed(ctx, 0)
 	defer done()
-	err = withSession(ctx, s.backend, a.session, func(ctx context.Context, b leases.Session) (err error) {
+	err = withSession(ctx, s.backendFor(ctx), a.session, a.request.Name, func(ctx context.Context, b leases.Session) (err error) {
 		g, err = b.Acquire(ctx, a.request)
 		return err
 	})
@@ -125,7 +125,7 @@ func (s *Service) tryUndo(ctx context.Context, a unaryAcquire) (err error) {
 	}()
 	ctx, cancel := context.WithTimeout(ctx, undoTryTimeout)
 	defer cancel()
-	session, err := s.cluster.Open(ctx, a.session, func(leases.Event) {})
+	session, err := s.cluster.Open(ctx, a.session, leases.DomainOf(a.request.Name), func(leases.Event) {})
 	if err != nil {
 		return err
 	}

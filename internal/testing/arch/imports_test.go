@@ -41,14 +41,15 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/proof"},
 	{"arbiter/... vclock/... internal/holder internal/gossip internal/locktable", apiTypes},
+	{"internal/delegation", apiTypes + "leases/table internal/holder"},
 	{"internal/registers", apiTypes + "leases/table internal/authority internal/proof"},
 	{"fsm" + engines, apiTypes + "internal/proof leases/table"},
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/..."},
 	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/holder"},
-	{"node/internal/lessor", apiTypes + "fsm leases/table internal/fallback internal/proof node/internal/await node/internal/metrics"},
+	{"node/internal/lessor", apiTypes + "fsm leases/table internal/delegation internal/fallback internal/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
+		internal/delegation internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
 		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},

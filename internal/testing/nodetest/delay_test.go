@@ -24,8 +24,8 @@ func (l *delayingBackend) hold(d time.Duration) {
 	l.until = time.Now().Add(d)
 }
 
-func (l *delayingBackend) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
-	s, err := l.Backend.Open(ctx, id, on)
+func (l *delayingBackend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+	s, err := l.Backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +75,7 @@ func sendLater(b leases.Backend, after time.Duration, id leases.ID, e endRequest
 	time.Sleep(after)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
-	s, err := b.Open(ctx, id, func(leases.Event) {})
+	s, err := b.Open(ctx, id, "", func(leases.Event) {})
 	if err != nil {
 		return
 	}

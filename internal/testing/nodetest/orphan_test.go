@@ -39,8 +39,8 @@ func (l *lossy) count() int {
 	return len(l.committed)
 }
 
-func (l *lossy) Open(ctx context.Context, id leases.ID, on func(leases.Event)) (leases.Session, error) {
-	s, err := l.Backend.Open(ctx, id, on)
+func (l *lossy) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+	s, err := l.Backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err
 	}

@@ -34,7 +34,7 @@ func (c *Cluster) impersonate(at int, h *Hold, former leases.Proof) {
 	var s leases.Session
 	c.eventually("the node accepts a session", func() bool {
 		var err error
-		s, err = c.Node(at).Open(ctx, leases.NewID(), func(leases.Event) {})
+		s, err = c.Node(at).Open(ctx, leases.NewID(), "", func(leases.Event) {})
 		return err == nil
 	})
 	defer s.Close()

@@ -124,7 +124,7 @@ func TestSlowArbiterCallsCauseNoTakeover(t *testing.T) {
 		jobs := []*Job{c.StartJob("a", ClientConfig{Site: "a"}), c.StartJob("b", ClientConfig{Site: "b"})}
 		epoch := c.Root().Epoch
 		// A session ends when the window closes, however briefly.
-		session, err := c.Node(c.Leader()).Open(context.Background(), leases.NewID(), func(leases.Event) {})
+		session, err := c.Node(c.Leader()).Open(context.Background(), leases.NewID(), "", func(leases.Event) {})
 		if err != nil {
 			c.t.Fatal(err)
 		}

@@ -484,7 +484,7 @@ func (c *Cluster) churn(count int) {
 		writing.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 			defer cancel()
-			s, err := leader.Open(ctx, leases.NewID(), func(leases.Event) {})
+			s, err := leader.Open(ctx, leases.NewID(), "", func(leases.Event) {})
 			if err != nil {
 				c.Violationf("open: %w", err)
 				return

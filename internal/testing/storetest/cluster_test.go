@@ -225,7 +225,7 @@ func (c *cluster) call(what string, session leases.ID, request func(context.Cont
 	c.eventually(what, func() bool {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 10*time.Second)
 		defer cancel()
-		s, err := conn.Open(ctx, session, func(leases.Event) {})
+		s, err := conn.Open(ctx, session, "", func(leases.Event) {})
 		if err != nil {
 			return false
 		}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -70,6 +71,14 @@ func CallContext(ctx, nodeCtx context.Context, name string) (context.Context, fu
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(nodeCtx, func() { cancel(&leases.UnavailableError{Reason: name + " is stopping"}) })
 	return ctx, func() { stop(); cancel(nil) }
+}
+
+// Half returns a child of ctx that has half of its remaining time.
+func Half(ctx context.Context) (context.Context, context.CancelFunc) {
+	if end, ok := ctx.Deadline(); ok {
+		return context.WithTimeout(ctx, time.Until(end)/2)
+	}
+	return context.WithCancel(ctx)
 }
 
 // Unknown returns the error for a request whose context ended before its result was known. It

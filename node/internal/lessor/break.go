@@ -12,7 +12,7 @@ import (
 // Break revokes a lease (W7). It requires the token, so that a delayed duplicate cannot revoke a
 // later lease (S51).
 func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
-	if err := h.Validate(); err != nil {
+	if err := le.validateRef(h); err != nil {
 		return leases.BreakResult{}, err
 	}
 	if l := le.find(h.Name); l != nil && !le.cfg.Rules.On(rules.BreakToken) {

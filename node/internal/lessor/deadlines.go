@@ -2,30 +2,32 @@ package lessor
 
 import (
 	"container/heap"
-	"slices"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/tokens"
 )
 
-// leaseDeadline is the leader's in-memory state for one lease.
+// leaseDeadline is the in-memory state for one lease.
 type leaseDeadline struct {
-	token    tokens.Token
+	leases.Ref
 	deadline clock.Instant
 	// waited is set from a queued grant until its first renewal. The first deadline may be shorter
 	// than the TTL, so every response must carry this flag.
 	waited bool
-	// expiring is set once the expiry is proposed. Renewals then fail.
-	expiring bool
+
+	checkAt clock.Instant // orders the heap
+	index   int           // in the heap; -1 once the expiry is proposed, after which renewals fail
 }
+
+func (d *leaseDeadline) expiring() bool { return d.index < 0 }
 
 // deadlineTracker holds lease deadlines and orders them for expiry. Renewals leave the heap alone;
 // an entry that comes up too early is pushed back. Lessor.mu guards it.
 type deadlineTracker struct {
-	byName map[string]*leaseDeadline
-	due    expiryHeap
-	wake   chan struct{} // signals a new earliest entry
+	byName  map[string]*leaseDeadline
+	due     expiryHeap
+	wakesAt clock.Instant // when the expiry loop runs next
+	wake    chan struct{} // signals an entry before wakesAt
 }
 
 func (t *deadlineTracker) reset() {
@@ -33,56 +35,63 @@ func (t *deadlineTracker) reset() {
 }
 
 func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited bool) {
-	t.byName[l.Name] = &leaseDeadline{token: l.Token, deadline: deadline, waited: waited}
-	t.schedule(l.Name, l.Token, deadline)
-	t.compact()
+	if old := t.byName[l.Name]; old != nil { // it was transferred
+		t.forget(old.Ref)
+	}
+	d := &leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
+	t.byName[l.Name] = d
+	t.schedule(d, deadline)
 }
 
 func (t *deadlineTracker) forget(h leases.Ref) {
-	if w := t.byName[h.Name]; w != nil && w.token == h.Token {
-		delete(t.byName, h.Name)
-	}
-}
-
-func (t *deadlineTracker) schedule(name string, token tokens.Token, at clock.Instant) {
-	heap.Push(&t.due, expiryEntry{at, name, token})
-	if t.due[0].token == token {
-		select {
-		case t.wake <- struct{}{}:
-		default:
-		}
-	}
-}
-
-// compact drops heap entries of ended leases once they outnumber the live ones. Leases with long
-// TTLs that are released quickly would otherwise pile up.
-func (t *deadlineTracker) compact() {
-	if len(t.due) < 2*len(t.byName)+128 {
+	d := t.byName[h.Name]
+	if d == nil || d.Token != h.Token {
 		return
 	}
-	t.due = slices.DeleteFunc(t.due, func(d expiryEntry) bool {
-		w := t.byName[d.name]
-		return w == nil || w.token != d.token
-	})
-	heap.Init(&t.due)
+	delete(t.byName, h.Name)
+	if !d.expiring() {
+		heap.Remove(&t.due, d.index)
+	}
 }
 
-type expiryEntry struct {
-	at    clock.Instant
-	name  string
-	token tokens.Token
+// schedule adds d to the heap.
+func (t *deadlineTracker) schedule(d *leaseDeadline, at clock.Instant) {
+	d.checkAt = at
+	heap.Push(&t.due, d)
+	if at < t.wakesAt {
+		t.wakesAt = at
+		signal(t.wake)
+	}
+}
+
+// signal sends on c without blocking.
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }
 
 // expiryHeap is a min-heap ordered by time.
-type expiryHeap []expiryEntry
+type expiryHeap []*leaseDeadline
 
 func (h expiryHeap) Len() int           { return len(h) }
-func (h expiryHeap) Less(i, j int) bool { return h[i].at < h[j].at }
-func (h expiryHeap) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
-func (h *expiryHeap) Push(x any)        { *h = append(*h, x.(expiryEntry)) }
+func (h expiryHeap) Less(i, j int) bool { return h[i].checkAt < h[j].checkAt }
+
+func (h expiryHeap) Swap(i, j int) {
+	h[i], h[j] = h[j], h[i]
+	h[i].index, h[j].index = i, j
+}
+
+func (h *expiryHeap) Push(x any) {
+	d := x.(*leaseDeadline)
+	d.index = len(*h)
+	*h = append(*h, d)
+}
+
 func (h *expiryHeap) Pop() any {
 	last := len(*h) - 1
 	d := (*h)[last]
-	*h = (*h)[:last]
+	(*h)[last], *h, d.index = nil, (*h)[:last], -1
 	return d
 }

@@ -2,15 +2,18 @@
 //
 // An acquire arrives on a session (session.go) and enters the FIFO queue for its name (queue.go).
 // When it is first and the name is free, it is proposed to a replicator, which stores it in the Raft
-// log (raft.go) or in the arbiter (fallback.go). The end of a lease advances its queue.
+// log (raft.go), in the arbiter (fallback.go) or only in memory (domain.go). The end of a lease
+// advances its queue.
 //
-// In Raft mode, deadlines exist only in the leader's memory (deadlines.go), and quorum checks keep a
-// deposed leader from responding (quorum.go).
+// A leader and a delegate keep deadlines only in memory (owned.go). Quorum checks keep a deposed
+// leader from responding (quorum.go).
 package lessor
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -24,12 +27,13 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// Lessor serves lease requests during one Raft term, authority window or fallback epoch. Call Init
-// and then Run before any other method. It is safe for concurrent use.
+// Lessor serves lease requests during one Raft term, authority window, fallback epoch or
+// delegation. Call Init and then Run before any other method. It is safe for concurrent use.
 type Lessor struct {
 	cfg        Config
 	authority  Authority // nil without an arbiter and in fallback mode
 	replicator replicator
+	domain     string          // empty unless it serves a delegation
 	ctx        context.Context // ends when the lessor stops
 
 	mu        sync.Mutex // guards the fields below and the replicator's state
@@ -46,10 +50,10 @@ type Lessor struct {
 	signer    *proof.Signer
 }
 
-// Config holds the settings common to both modes.
+// Config holds the settings common to all lessors.
 type Config struct {
 	Node    string // for error messages
-	Term    uint64 // 0 in fallback mode
+	Term    uint64 // 0 unless it serves a Raft term
 	Clock   clock.Clock
 	Limits  Limits
 	Rules   rules.Set
@@ -162,11 +166,27 @@ func (le *Lessor) notifyHolder(l *leases.Lease, e leases.Event) {
 	}
 }
 
+// checkDomain rejects a name that another lessor serves, so that it is not reported as free.
+func (le *Lessor) checkDomain(name string) error {
+	if domain := leases.DomainOf(name); domain != le.domain {
+		return &leases.InvalidError{Field: "name", Value: name, Want: fmt.Sprintf("a name in the session's domain %q: open a session for domain %q", le.domain, domain)}
+	}
+	return nil
+}
+
+// validateRef returns a *leases.InvalidError unless h is valid for this lessor.
+func (le *Lessor) validateRef(h leases.Ref) error {
+	if err := h.Validate(); err != nil {
+		return err
+	}
+	return le.checkDomain(h.Name)
+}
+
 func (le *Lessor) find(name string) *leases.Lease { return le.replicator.find(name) }
 
 func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	for _, h := range held {
-		if err := h.Validate(); err != nil {
+		if err := le.validateRef(h); err != nil {
 			return nil, err
 		}
 	}
@@ -179,7 +199,7 @@ func (le *Lessor) reclaim(ctx context.Context, session leases.ID, epoch uint32, 
 	results := make([]error, len(held))
 	var proven []leases.ReclaimRequest
 	for i, c := range held {
-		if err := c.Validate(); err != nil {
+		if err := cmp.Or(c.Validate(), le.checkDomain(c.Name)); err != nil {
 			return nil, err
 		}
 		if le.cfg.Rules.On(rules.ReclaimProof) {
@@ -205,7 +225,7 @@ func (le *Lessor) reclaim(ctx context.Context, session leases.ID, epoch uint32, 
 }
 
 func (le *Lessor) release(ctx context.Context, session leases.ID, h leases.Ref) error {
-	if err := h.Validate(); err != nil {
+	if err := le.validateRef(h); err != nil {
 		return err
 	}
 	r, err := le.proposeAndWait(ctx, releaseOp(session, h))

@@ -27,10 +27,7 @@ func newPositionUpdates() positionUpdates {
 
 func (p *positionUpdates) moved(name string) {
 	p.names[name] = struct{}{}
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
+	signal(p.wake)
 }
 
 // notifyPosition sends a waiter its 1-based position if it changed.

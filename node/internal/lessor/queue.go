@@ -33,7 +33,7 @@ type pendingAcquire struct {
 	waited   bool          // it has been queued
 	shed     bool          // its last proposal was rejected because of overload
 	since    clock.Instant // when it was first queued
-	until    clock.Instant // when its wait ends, unless Wait is leases.Forever
+	until    time.Time     // when its wait ends, unless Wait is leases.Forever
 	position int           // the queue position last sent to the session
 }
 
@@ -41,7 +41,7 @@ type pendingAcquire struct {
 func (s *session) newAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) *pendingAcquire {
 	pending := &pendingAcquire{AcquireRequest: c, request: request{session: s, done: done}}
 	if c.Wait != leases.Forever {
-		pending.until = s.lessor.cfg.Clock.Now().Add(c.Wait)
+		pending.until = time.Now().Add(c.Wait)
 	}
 	return pending
 }
@@ -103,13 +103,20 @@ func (le *Lessor) start(c *pendingAcquire) error {
 	if err := le.admit(&c.request, c); err != nil {
 		return err
 	}
-	if le.authority != nil && !le.authority.TTLAllowed(c.TTL) { // recheck under mu: the ceiling may have been lowered (W5)
-		c.forget()
-		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered; try again"}
+	err := le.checkCeiling(c.TTL)
+	if err == nil {
+		err = le.enqueue(c)
 	}
-	if err := le.enqueue(c); err != nil {
+	if err != nil {
 		c.forget()
-		return err
+	}
+	return err
+}
+
+// checkCeiling repeats the check of a TTL under mu, because the ceiling may have been lowered (W5).
+func (le *Lessor) checkCeiling(ttl time.Duration) error {
+	if le.authority != nil && !le.authority.TTLAllowed(ttl) {
+		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered; try again"}
 	}
 	return nil
 }
@@ -292,7 +299,7 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 	if c.timer != nil || c.Wait == leases.Forever {
 		return
 	}
-	c.timer = time.AfterFunc(c.until.Sub(le.cfg.Clock.Now()), func() {
+	c.timer = time.AfterFunc(time.Until(c.until), func() {
 		le.mu.Lock()
 		removed := le.cancelWait(c)
 		le.mu.Unlock()
@@ -436,7 +443,7 @@ func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
 		return false
 	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
 		return true
-	case c.shed:
+	case c.shed, err == errAwaitingTokens:
 		return true
 	}
 	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))

@@ -412,8 +412,8 @@ func (c *workload) check() {
 		c.t.Errorf("count of acquires: got %d, want none with nothing in the log", le.inflight)
 	}
 	for name, w := range raftOf(le).deadlines.byName {
-		if l := le.find(name); len(c.log.entries) == 0 && (l == nil || l.Token != w.token) {
-			c.t.Errorf("token %v of %s has a deadline, but the table has %+v", w.token, name, l)
+		if l := le.find(name); len(c.log.entries) == 0 && (l == nil || l.Token != w.Token) {
+			c.t.Errorf("token %v of %s has a deadline, but the table has %+v", w.Token, name, l)
 		}
 	}
 }

@@ -3,7 +3,6 @@ package lessor
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -42,16 +41,12 @@ type RaftConfig struct {
 	QuorumTimeout time.Duration
 }
 
-// raftReplicator replicates ops through the Raft log. Deadlines exist only in the leader's memory.
+// raftReplicator replicates ops through the Raft log.
 type raftReplicator struct {
-	fsm      *fsm.FSM
+	ownedTable
 	proposer *fsm.Proposer
 	quorum   *quorumChecker
-	lessor   *Lessor
-
-	// Lessor.mu guards the fields below. It is acquired before the FSM's lock.
-	deadlines deadlineTracker
-	bumped    uint32 // the last epoch for which a bump was proposed, or 0
+	bumped   uint32 // the last epoch for which a bump was proposed, or 0; guarded by Lessor.mu
 }
 
 var _ replicator = (*raftReplicator)(nil)
@@ -69,29 +64,10 @@ func NewRaft(c Config, r RaftConfig) *Lessor {
 	}
 	le := &Lessor{cfg: c, authority: r.Authority}
 	le.replicator = &raftReplicator{
-		lessor: le, fsm: r.FSM, proposer: r.Proposer,
+		ownedTable: ownedTable{lessor: le, fsm: r.FSM}, proposer: r.Proposer,
 		quorum: newQuorumChecker(c.Clock, c.Rules, r.QuorumTimeout, r.CheckQuorum),
 	}
 	return le
-}
-
-// init gives every lease in the table a full TTL, because the previous leader may have just renewed
-// it (N3). With an arbiter the deadline can be later still (W4).
-func (r *raftReplicator) init() {
-	began := r.lessor.cfg.Clock.Now() // τ in the protocol
-	r.deadlines.reset()
-	var held []*leases.Lease // copied, because Authority must not be called under the FSM's lock
-	r.fsm.View(func(table *table.Table) { held = slices.Collect(table.All()) })
-	for _, l := range held {
-		deadline := began.Add(leases.AddDrift(l.TTL))
-		if r.lessor.authority != nil {
-			deadline = max(deadline, r.lessor.authority.InitialDeadline(l.TTL))
-		}
-		if !r.lessor.cfg.Rules.On(rules.NewTermDeadlines) {
-			deadline = began
-		}
-		r.deadlines.track(l, deadline, false)
-	}
 }
 
 func (r *raftReplicator) run(ctx context.Context, running *sync.WaitGroup) {
@@ -114,16 +90,19 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		le := r.lessor
 		le.mu.Lock()
 		defer le.mu.Unlock()
-		switch {
-		case err != nil:
-		case result.Outcome == table.Freed:
-			r.deadlines.forget(result.Lease.Ref())
-			le.ended(result.Lease, result.End)
-		case result.Outcome == table.Marked, kind == table.KindBreak && result.Outcome == table.Repeated:
-			le.breaking(result.Lease)
+		if err == nil {
+			r.applied(kind, &result)
+		}
+		if result.Outcome == table.Reserved {
+			r.maybeBumpEpoch()
 		}
 		callback(result, err)
 	})
+}
+
+func (r *raftReplicator) granted(l *leases.Lease, waited bool) {
+	r.track(l, r.lessor.cfg.Clock.Now(), waited)
+	r.maybeBumpEpoch()
 }
 
 // checkWindow returns an error if the cluster has an arbiter and the window is closed.
@@ -145,59 +124,16 @@ func (r *raftReplicator) confirmRead(ctx context.Context, _ string) error {
 	return r.checkWindow()
 }
 
-func (r *raftReplicator) setHasWaiters(string, bool) {}
-
-func (r *raftReplicator) find(name string) (l *leases.Lease) {
-	r.fsm.View(func(table *table.Table) { l, _ = table.Get(name) })
-	return l
-}
-
-func (r *raftReplicator) lookup(name string) (l *leases.Lease, last leases.EndRecord) {
-	r.fsm.View(func(table *table.Table) {
-		l, _ = table.Get(name)
-		last, _ = table.Last(name)
-	})
-	return l, last
-}
-
-func (r *raftReplicator) list(ctx context.Context, prefix, after string, limit int) (p page, err error) {
-	if err := r.confirmRead(ctx, prefix); err != nil {
-		return page{}, err
-	}
-	r.fsm.View(func(table *table.Table) {
-		p.at = leases.Position{Epoch: table.Epoch(), Revision: table.Revision()}
-		for l := range table.From(prefix, after) {
-			if p.more = len(p.leases) == limit; p.more {
-				return
-			}
-			p.leases = append(p.leases, l)
-		}
-	})
-	return p, nil
-}
-
-func (r *raftReplicator) longestTTL() (ttl time.Duration) {
-	r.fsm.View(func(table *table.Table) { ttl = table.MaxTTL() })
-	return ttl
-}
-
-func (r *raftReplicator) count() (n int) {
-	r.fsm.View(func(t *table.Table) { n = t.Len() })
-	return n
-}
-
-func (r *raftReplicator) shards() (s leases.Shards, fill []uint32) {
-	r.fsm.View(func(table *table.Table) { s, fill = table.Shards(), slices.Clone(table.Fill()) })
-	return s, fill
-}
-
 // maybeBumpEpoch starts a new epoch once half of the token counter is used (N6). With an arbiter
 // the authority driver does this, because the root register must change first. The caller must hold
 // mu.
 func (r *raftReplicator) maybeBumpEpoch() {
+	if r.lessor.authority != nil {
+		return
+	}
 	var epoch, counter uint32
 	r.fsm.View(func(table *table.Table) { epoch, counter = table.Epoch(), table.Counter() })
-	if r.lessor.authority != nil || counter < tokens.MaxCounter/2 || r.bumped == epoch {
+	if counter < tokens.MaxCounter/2 || r.bumped == epoch {
 		return
 	}
 	r.bumped = epoch
@@ -217,18 +153,6 @@ func (r *raftReplicator) maybeBumpEpoch() {
 	if err != nil {
 		failed(err)
 	}
-}
-
-// check fails if the term ends during the call, because the table may then be another group's.
-func (r *raftReplicator) check(ctx context.Context, h leases.Ref) (c leases.CheckResult, err error) {
-	if err := r.confirmRead(ctx, h.Name); err != nil {
-		return c, err
-	}
-	r.fsm.View(func(table *table.Table) { c = table.Check(h.Name, h.Token) })
-	if r.lessor.ctx.Err() != nil {
-		return leases.CheckResult{}, r.stoppedError()
-	}
-	return c, nil
 }
 
 // RaiseEpoch raises the table's epoch to at least to. It is for clusters without an arbiter.

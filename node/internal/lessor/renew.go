@@ -79,16 +79,16 @@ func (r *raftReplicator) extend(session leases.ID, held []leases.Ref, start cloc
 }
 
 // extendOne must be called with mu held.
-func (r *raftReplicator) extendOne(session leases.ID, h leases.Ref, start, now clock.Instant) error {
+func (r *ownedTable) extendOne(session leases.ID, h leases.Ref, start, now clock.Instant) error {
 	w, l := r.deadlines.byName[h.Name], r.find(h.Name)
 	switch {
 	case l == nil || l.Token != h.Token || l.Session != session:
 		return notHeld(h, r.endRecord(h))
-	case w == nil || w.token != h.Token: // applied, but not tracked yet
+	case w == nil || w.Token != h.Token: // applied, but not tracked yet
 		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted; try again", h.Name)}
 	case l.Broken:
 		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
-	case w.expiring || !now.Before(w.deadline):
+	case w.expiring() || !now.Before(w.deadline):
 		return notHeld(h, leases.EndRecord{Reason: leases.ReasonExpired})
 	}
 	if moved := start.Add(leases.AddDrift(l.TTL)); w.deadline.Before(moved) {
@@ -98,17 +98,17 @@ func (r *raftReplicator) extendOne(session leases.ID, h leases.Ref, start, now c
 	return nil
 }
 
-func (r *raftReplicator) endRecord(h leases.Ref) (e leases.EndRecord) {
+func (r *ownedTable) endRecord(h leases.Ref) (e leases.EndRecord) {
 	r.fsm.View(func(table *table.Table) { e, _ = table.Ended(h.Name, h.Token) })
 	return e
 }
 
-// reclaim renews. Raft mode has nothing to reclaim, but a holder may have started to reclaim just
-// before the failback.
-func (r *raftReplicator) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
+// reclaim renews. There is nothing to reclaim, but a holder may have started to reclaim just before
+// the failback.
+func (r *ownedTable) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
 		refs[i] = c.Ref
 	}
-	return r.renew(ctx, session, refs)
+	return r.lessor.replicator.renew(ctx, session, refs)
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/coordd/coordd/leases/table"
 )
 
-// replicator stores leases and tracks their lifetimes, in the Raft log or in the arbiter. Queues,
-// sessions and notifications belong to the Lessor and are the same in both modes.
+// replicator stores leases and tracks their lifetimes, in the Raft log, the arbiter or a
+// delegate's memory. Queues, sessions and notifications belong to the Lessor and are always the same.
 //
 // A replicator calls Lessor.ended for each lease that ends on this node and Lessor.breaking for
 // each broken lease. Methods that are called with Lessor.mu held must not block.
@@ -25,7 +25,8 @@ type replicator interface {
 	stoppedError() error
 
 	// propose submits op in the current epoch. It is called with mu held. Unless it returns an
-	// error, it later calls callback once with mu held. Callbacks for one name run in op order.
+	// error, it calls callback once with mu held, possibly before it returns. Callbacks for one name
+	// run in op order.
 	propose(op table.Op, callback fsm.Callback) error
 
 	// find returns the locally known lease for a name, or nil.

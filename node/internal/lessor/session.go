@@ -2,6 +2,7 @@ package lessor
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
@@ -88,7 +89,7 @@ func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, 
 
 // StartRelease is a non-blocking Release, with the same contract as StartAcquire.
 func (s *session) StartRelease(h leases.Ref, done func(error)) bool {
-	if h.Validate() != nil {
+	if s.lessor.validateRef(h) != nil {
 		return false
 	}
 	return s.lessor.startRelease(&request{session: s, done: func(_ leases.Grant, err error) { done(err) }}, h) == nil
@@ -251,7 +252,14 @@ func (le *Lessor) validate(c leases.AcquireRequest) error {
 	if err := c.Validate(); err != nil {
 		return err
 	}
-	if limit := le.cfg.Limits.TTL; limit > 0 && c.TTL > limit {
+	if err := le.checkDomain(c.Name); err != nil {
+		return err
+	}
+	switch limit := le.cfg.Limits.TTL; {
+	case limit == 0 || c.TTL <= limit:
+	case le.domain != "":
+		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: fmt.Sprintf("at most %v in domain %s (the members' --max-delegated-ttl)", limit, le.domain)}
+	default:
 		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)"}
 	}
 	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {

@@ -14,7 +14,7 @@ import (
 // transfer releases a lease and grants it to the chosen waiter, ahead of the queue (W8). If there
 // is no such waiter, it only releases.
 func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref, to leases.ID) (bool, error) {
-	if err := h.Validate(); err != nil {
+	if err := le.validateRef(h); err != nil {
 		return false, err
 	}
 	if to.IsZero() {

@@ -1,6 +1,7 @@
 package lessor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -13,7 +14,7 @@ import (
 // withdraw cancels an attempt. Its op is ordered after any grant in flight. Delayed duplicates of
 // the acquire are rejected for withdrawalRetention.
 func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, attempt leases.ID) error {
-	if err := leases.ValidateName(name); err != nil {
+	if err := cmp.Or(leases.ValidateName(name), le.checkDomain(name)); err != nil {
 		return err
 	}
 	if attempt.IsZero() {

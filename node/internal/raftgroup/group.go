@@ -166,11 +166,8 @@ func (g *Group) StepDown(ctx context.Context) {
 	if g.Raft.State() != raft.Leader || Voters(g.Servers()) < 2 {
 		return
 	}
-	if end, ok := ctx.Deadline(); ok {
-		half, cancel := context.WithTimeout(ctx, time.Until(end)/2)
-		defer cancel()
-		ctx = half
-	}
+	ctx, cancel := await.Half(ctx)
+	defer cancel()
 	if err := await.Future(ctx, g.Raft.LeadershipTransfer()); err != nil {
 		g.cfg.Log.Warn("failed to transfer leadership", "err", err)
 	}

@@ -252,7 +252,7 @@ func decodeNotHeld(s *coorddv1.Status) error {
 func encodeNotLeader(err error, s *coorddv1.Status) {
 	var e *leases.NotLeaderError
 	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_NotLeader{NotLeader: &coorddv1.NotLeader{Node: Truncate(e.Node, MaxDetail), Leader: Truncate(e.Leader, MaxDetail)}}
+		s.Details = &coorddv1.Status_NotLeader{NotLeader: &coorddv1.NotLeader{Node: Truncate(e.Node, MaxDetail), Leader: Truncate(e.Leader, MaxDetail), Domain: Truncate(e.Domain, MaxDetail)}}
 	}
 }
 
@@ -261,7 +261,7 @@ func decodeNotLeader(s *coorddv1.Status) error {
 	if d == nil {
 		return nil
 	}
-	return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader}
+	return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader, Domain: d.Domain}
 }
 
 func encodeWrongCluster(err error, s *coorddv1.Status) {

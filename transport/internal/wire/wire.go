@@ -23,6 +23,9 @@ const (
 	ResponseMargin = 200 * time.Millisecond
 )
 
+// ForwardHeader is the gRPC header that asks a node to forward a call instead of redirecting it.
+const ForwardHeader = "coordd-forward"
+
 // Limits of one session stream.
 const (
 	MaxCalls  = 512   // calls per message

@@ -94,7 +94,7 @@ func (c *ClientFlags) CallInSession(ctx context.Context, session leases.ID, call
 
 // inSession makes one call on a new stream to the serving node. Leases outlive the stream.
 func inSession(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
-	s, err := b.Open(ctx, session, func(leases.Event) {})
+	s, err := b.Open(ctx, session, "", func(leases.Event) {})
 	if err != nil {
 		return err
 	}

@@ -50,7 +50,7 @@ func next[T any](list *[]T) (first T, ok bool) {
 	return first, ok
 }
 
-func (s *scripted) Open(context.Context, leases.ID, func(leases.Event)) (leases.Session, error) {
+func (s *scripted) Open(context.Context, leases.ID, string, func(leases.Event)) (leases.Session, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err, ok := next(&s.opens); ok && err != nil {

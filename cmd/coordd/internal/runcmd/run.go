@@ -108,7 +108,7 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 
 // validate checks the flags and sets the derived fields. given reports whether a flag was set.
 func (o *runOptions) validate(name string, given func(flag string) bool) error {
-	if err := leases.ValidateName(name); err != nil {
+	if err := leases.ValidateAcquirable(name); err != nil {
 		return err
 	}
 	if err := o.setLimits(given("kill-after")); err != nil {

@@ -1126,7 +1126,7 @@ func (x *GetResponse) GetLease() *LeaseStatus {
 
 type ListRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"` // empty: all names
+	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"` // "@jobs/…": names in that domain; empty: all replicated names
 	After         string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`   // next of the previous page
 	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`  // 1 to 1000; 0: 100
 	unknownFields protoimpl.UnknownFields
@@ -1530,7 +1530,7 @@ func (x *CheckResponse) GetBroken() bool {
 
 type WatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"` // empty: all names
+	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"` // "@jobs/…": names in that domain; empty: all replicated names
 	Epoch         uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`  // epoch and revision give the starting position; both 0: now
 	Revision      uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1889,6 +1889,7 @@ type Open struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       []byte                 `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // 16 bytes
 	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // the expected cluster ID, 16 bytes; empty on the first connection
+	Domain        string                 `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"`   // such as "@jobs"; the session serves only its names. Empty: replicated names
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1935,6 +1936,13 @@ func (x *Open) GetCluster() []byte {
 		return x.Cluster
 	}
 	return nil
+}
+
+func (x *Open) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
 }
 
 type Opened struct {
@@ -3705,6 +3713,7 @@ type NotLeader struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Leader        string                 `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"` // address; empty if unknown
+	Domain        string                 `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"` // set if the address is this domain's delegate
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3749,6 +3758,13 @@ func (x *NotLeader) GetNode() string {
 func (x *NotLeader) GetLeader() string {
 	if x != nil {
 		return x.Leader
+	}
+	return ""
+}
+
+func (x *NotLeader) GetDomain() string {
+	if x != nil {
+		return x.Domain
 	}
 	return ""
 }
@@ -4268,6 +4284,7 @@ type ClusterStatus struct {
 	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                          // drills are enabled: coordd drill may restart or isolate this node
 	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`       // absent until this node is a member
 	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"` // why leases cannot be renewed through this node; empty if they can
+	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                         // sorted by name
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4428,6 +4445,90 @@ func (x *ClusterStatus) GetRenewError() string {
 	return ""
 }
 
+func (x *ClusterStatus) GetDomains() []*Domain {
+	if x != nil {
+		return x.Domains
+	}
+	return nil
+}
+
+// Domain is a group of names that one member grants from its own memory.
+type Domain struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`          // such as "@jobs"
+	Delegate      string                 `protobuf:"bytes,2,opt,name=delegate,proto3" json:"delegate,omitempty"`  // the member's name
+	Reported      bool                   `protobuf:"varint,3,opt,name=reported,proto3" json:"reported,omitempty"` // the delegate recently confirmed that it serves the domain; the counts are valid
+	Leases        uint64                 `protobuf:"varint,4,opt,name=leases,proto3" json:"leases,omitempty"`
+	Waiters       uint64                 `protobuf:"varint,5,opt,name=waiters,proto3" json:"waiters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Domain) Reset() {
+	*x = Domain{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Domain) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Domain) ProtoMessage() {}
+
+func (x *Domain) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Domain.ProtoReflect.Descriptor instead.
+func (*Domain) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *Domain) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Domain) GetDelegate() string {
+	if x != nil {
+		return x.Delegate
+	}
+	return ""
+}
+
+func (x *Domain) GetReported() bool {
+	if x != nil {
+		return x.Reported
+	}
+	return false
+}
+
+func (x *Domain) GetLeases() uint64 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
+func (x *Domain) GetWaiters() uint64 {
+	if x != nil {
+		return x.Waiters
+	}
+	return 0
+}
+
 // JobState describes this node's replica of the checkpoints and topics.
 type JobState struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -4448,7 +4549,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4460,7 +4561,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4473,7 +4574,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -4583,7 +4684,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4595,7 +4696,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4608,7 +4709,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Authority) GetMode() string {
@@ -4771,7 +4872,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4783,7 +4884,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4796,7 +4897,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -4846,7 +4947,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +4959,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +4972,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -4916,7 +5017,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4928,7 +5029,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4941,7 +5042,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -5001,7 +5102,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5013,7 +5114,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5026,7 +5127,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Member) GetName() string {
@@ -5146,7 +5247,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5158,7 +5259,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5171,7 +5272,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -5373,10 +5474,11 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06status\x18\x01 \x01(\v2\x11.coordd.v1.StatusR\x06status\x12)\n" +
 	"\x06opened\x18\x02 \x01(\v2\x11.coordd.v1.OpenedR\x06opened\x12*\n" +
 	"\areplies\x18\x03 \x03(\v2\x10.coordd.v1.ReplyR\areplies\x12(\n" +
-	"\x06events\x18\x04 \x03(\v2\x10.coordd.v1.EventR\x06events\":\n" +
+	"\x06events\x18\x04 \x03(\v2\x10.coordd.v1.EventR\x06events\"R\n" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\"\xda\x01\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xda\x01\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -5502,10 +5604,11 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\x12,\n" +
 	"\x06reason\x18\x03 \x01(\x0e2\x14.coordd.v1.EndReasonR\x06reason\x12\x1d\n" +
 	"\n" +
-	"next_token\x18\x04 \x01(\x04R\tnextToken\"7\n" +
+	"next_token\x18\x04 \x01(\x04R\tnextToken\"O\n" +
 	"\tNotLeader\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x16\n" +
-	"\x06leader\x18\x02 \x01(\tR\x06leader\"4\n" +
+	"\x06leader\x18\x02 \x01(\tR\x06leader\x12\x16\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"4\n" +
 	"\fWrongCluster\x12\x12\n" +
 	"\x04want\x18\x01 \x01(\fR\x04want\x12\x10\n" +
 	"\x03got\x18\x02 \x01(\fR\x03got\"Q\n" +
@@ -5536,7 +5639,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"r\n" +
 	"\x0eStatusResponse\x122\n" +
 	"\acluster\x18\x01 \x01(\v2\x18.coordd.v1.ClusterStatusR\acluster\x12,\n" +
-	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\xba\x04\n" +
+	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\xe7\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -5557,7 +5660,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06drills\x18\x10 \x01(\bR\x06drills\x120\n" +
 	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\x12\x1f\n" +
 	"\vrenew_error\x18\x12 \x01(\tR\n" +
-	"renewError\"\xa3\x03\n" +
+	"renewError\x12+\n" +
+	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\"\x86\x01\n" +
+	"\x06Domain\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bdelegate\x18\x02 \x01(\tR\bdelegate\x12\x1a\n" +
+	"\breported\x18\x03 \x01(\bR\breported\x12\x16\n" +
+	"\x06leases\x18\x04 \x01(\x04R\x06leases\x12\x18\n" +
+	"\awaiters\x18\x05 \x01(\x04R\awaiters\"\xa3\x03\n" +
 	"\bJobState\x12 \n" +
 	"\vcheckpoints\x18\x01 \x01(\x04R\vcheckpoints\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x04R\x0fcheckpointBytes\x12\x16\n" +
@@ -5728,7 +5838,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
 var file_coordd_v1_coordd_proto_goTypes = []any{
 	(TokenState)(0),          // 0: coordd.v1.TokenState
 	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
@@ -5795,19 +5905,20 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
 	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
 	(*ClusterStatus)(nil),    // 64: coordd.v1.ClusterStatus
-	(*JobState)(nil),         // 65: coordd.v1.JobState
-	(*Authority)(nil),        // 66: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 67: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 68: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 69: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 70: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 71: coordd.v1.LeaseStatus
+	(*Domain)(nil),           // 65: coordd.v1.Domain
+	(*JobState)(nil),         // 66: coordd.v1.JobState
+	(*Authority)(nil),        // 67: coordd.v1.Authority
+	(*ArbiterHealth)(nil),    // 68: coordd.v1.ArbiterHealth
+	(*Shards)(nil),           // 69: coordd.v1.Shards
+	(*AuthorityChange)(nil),  // 70: coordd.v1.AuthorityChange
+	(*Member)(nil),           // 71: coordd.v1.Member
+	(*LeaseStatus)(nil),      // 72: coordd.v1.LeaseStatus
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	71, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	71, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	72, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	72, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -5862,46 +5973,47 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	61, // 55: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	61, // 56: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
 	64, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	71, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
-	70, // 59: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	66, // 60: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	65, // 61: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	67, // 62: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	68, // 63: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	69, // 64: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	34, // 65: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 66: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 67: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 68: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 69: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 70: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 71: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 72: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 73: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 74: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 75: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 76: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 77: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 78: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 79: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 80: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 81: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 82: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 83: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 84: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 85: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 86: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 87: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 88: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 89: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 90: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 91: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 92: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	80, // [80:93] is the sub-list for method output_type
-	67, // [67:80] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	72, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	71, // 59: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	67, // 60: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	66, // 61: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	65, // 62: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	68, // 63: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	69, // 64: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	70, // 65: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	34, // 66: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 67: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 68: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 69: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 70: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 71: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 72: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 73: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 74: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 75: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 76: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 77: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 78: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 79: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 80: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 81: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 82: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 83: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 84: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 85: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 86: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 87: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 88: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 89: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 90: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 91: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 92: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 93: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	81, // [81:94] is the sub-list for method output_type
+	68, // [68:81] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -5937,14 +6049,14 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Behind)(nil),
 		(*Status_Ceiling)(nil),
 	}
-	file_coordd_v1_coordd_proto_msgTypes[61].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[62].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   68,
+			NumMessages:   69,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

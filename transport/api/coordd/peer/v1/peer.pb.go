@@ -153,6 +153,348 @@ func (x *SurveyResponse) GetLeases() []byte {
 	return nil
 }
 
+type DelegateRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes
+	Op            []byte                 `protobuf:"bytes,2,opt,name=op,proto3" json:"op,omitempty"`           // an encoded Delegate, Reserve, Renew, Reclaim or Release op
+	Proof         []byte                 `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`     // for a reclaim
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DelegateRequest) Reset() {
+	*x = DelegateRequest{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DelegateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DelegateRequest) ProtoMessage() {}
+
+func (x *DelegateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DelegateRequest.ProtoReflect.Descriptor instead.
+func (*DelegateRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DelegateRequest) GetCluster() []byte {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
+func (x *DelegateRequest) GetOp() []byte {
+	if x != nil {
+		return x.Op
+	}
+	return nil
+}
+
+func (x *DelegateRequest) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
+}
+
+type DelegateResponse struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Token            uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"` // this and the next two fields describe a granted domain
+	Proof            []byte                 `protobuf:"bytes,2,opt,name=proof,proto3" json:"proof,omitempty"`
+	AcquiredAtUnixMs int64                  `protobuf:"varint,3,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"`
+	BlockFirst       uint64                 `protobuf:"varint,4,opt,name=block_first,json=blockFirst,proto3" json:"block_first,omitempty"` // the reserved tokens are first, first + stride, and so on
+	BlockCount       uint32                 `protobuf:"varint,5,opt,name=block_count,json=blockCount,proto3" json:"block_count,omitempty"`
+	BlockStride      uint32                 `protobuf:"varint,6,opt,name=block_stride,json=blockStride,proto3" json:"block_stride,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *DelegateResponse) Reset() {
+	*x = DelegateResponse{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DelegateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DelegateResponse) ProtoMessage() {}
+
+func (x *DelegateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DelegateResponse.ProtoReflect.Descriptor instead.
+func (*DelegateResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DelegateResponse) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
+}
+
+func (x *DelegateResponse) GetAcquiredAtUnixMs() int64 {
+	if x != nil {
+		return x.AcquiredAtUnixMs
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetBlockFirst() uint64 {
+	if x != nil {
+		return x.BlockFirst
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetBlockCount() uint32 {
+	if x != nil {
+		return x.BlockCount
+	}
+	return 0
+}
+
+func (x *DelegateResponse) GetBlockStride() uint32 {
+	if x != nil {
+		return x.BlockStride
+	}
+	return 0
+}
+
+// The first TakeDomainRequest has all fields but leases. The others have only leases.
+type TakeDomainRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes
+	Domain        string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`              // of the delegation to replace
+	TtlMs         uint32                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // likewise
+	Epoch         uint32                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`              // epoch and revision give the domain's last watch position
+	Revision      uint64                 `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`
+	Count         uint32                 `protobuf:"varint,7,opt,name=count,proto3" json:"count,omitempty"`  // the number of leases that follow
+	Leases        []byte                 `protobuf:"bytes,8,opt,name=leases,proto3" json:"leases,omitempty"` // an encoded ImportPart op
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeDomainRequest) Reset() {
+	*x = TakeDomainRequest{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeDomainRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeDomainRequest) ProtoMessage() {}
+
+func (x *TakeDomainRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeDomainRequest.ProtoReflect.Descriptor instead.
+func (*TakeDomainRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *TakeDomainRequest) GetCluster() []byte {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
+func (x *TakeDomainRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *TakeDomainRequest) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *TakeDomainRequest) GetTtlMs() uint32 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *TakeDomainRequest) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *TakeDomainRequest) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *TakeDomainRequest) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *TakeDomainRequest) GetLeases() []byte {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+type TakeDomainResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeDomainResponse) Reset() {
+	*x = TakeDomainResponse{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeDomainResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeDomainResponse) ProtoMessage() {}
+
+func (x *TakeDomainResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeDomainResponse.ProtoReflect.Descriptor instead.
+func (*TakeDomainResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
+}
+
+// Domain describes a domain that the sender serves.
+type Domain struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Leases        uint32                 `protobuf:"varint,2,opt,name=leases,proto3" json:"leases,omitempty"`
+	Waiters       uint32                 `protobuf:"varint,3,opt,name=waiters,proto3" json:"waiters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Domain) Reset() {
+	*x = Domain{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Domain) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Domain) ProtoMessage() {}
+
+func (x *Domain) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Domain.ProtoReflect.Descriptor instead.
+func (*Domain) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Domain) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Domain) GetLeases() uint32 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
+func (x *Domain) GetWaiters() uint32 {
+	if x != nil {
+		return x.Waiters
+	}
+	return 0
+}
+
 type StreamFrame struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Frame:
@@ -167,7 +509,7 @@ type StreamFrame struct {
 
 func (x *StreamFrame) Reset() {
 	*x = StreamFrame{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -179,7 +521,7 @@ func (x *StreamFrame) String() string {
 func (*StreamFrame) ProtoMessage() {}
 
 func (x *StreamFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -192,7 +534,7 @@ func (x *StreamFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFrame.ProtoReflect.Descriptor instead.
 func (*StreamFrame) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StreamFrame) GetFrame() isStreamFrame_Frame {
@@ -264,7 +606,7 @@ type StreamHandshake struct {
 
 func (x *StreamHandshake) Reset() {
 	*x = StreamHandshake{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -276,7 +618,7 @@ func (x *StreamHandshake) String() string {
 func (*StreamHandshake) ProtoMessage() {}
 
 func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -289,7 +631,7 @@ func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHandshake.ProtoReflect.Descriptor instead.
 func (*StreamHandshake) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StreamHandshake) GetCluster() []byte {
@@ -338,7 +680,7 @@ type StreamFragment struct {
 
 func (x *StreamFragment) Reset() {
 	*x = StreamFragment{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -350,7 +692,7 @@ func (x *StreamFragment) String() string {
 func (*StreamFragment) ProtoMessage() {}
 
 func (x *StreamFragment) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -363,7 +705,7 @@ func (x *StreamFragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFragment.ProtoReflect.Descriptor instead.
 func (*StreamFragment) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamFragment) GetChannel() uint32 {
@@ -402,7 +744,7 @@ type PromiseRequest struct {
 
 func (x *PromiseRequest) Reset() {
 	*x = PromiseRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -414,7 +756,7 @@ func (x *PromiseRequest) String() string {
 func (*PromiseRequest) ProtoMessage() {}
 
 func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -427,7 +769,7 @@ func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseRequest.ProtoReflect.Descriptor instead.
 func (*PromiseRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PromiseRequest) GetCluster() []byte {
@@ -490,7 +832,7 @@ type PromiseResponse struct {
 
 func (x *PromiseResponse) Reset() {
 	*x = PromiseResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -502,7 +844,7 @@ func (x *PromiseResponse) String() string {
 func (*PromiseResponse) ProtoMessage() {}
 
 func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -515,7 +857,7 @@ func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
 func (*PromiseResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PromiseResponse) GetPromised() bool {
@@ -549,7 +891,7 @@ type ForwardRenewalsRequest struct {
 
 func (x *ForwardRenewalsRequest) Reset() {
 	*x = ForwardRenewalsRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +903,7 @@ func (x *ForwardRenewalsRequest) String() string {
 func (*ForwardRenewalsRequest) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +916,7 @@ func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ForwardRenewalsRequest) GetSession() []byte {
@@ -600,7 +942,7 @@ type ForwardRenewalsResponse struct {
 
 func (x *ForwardRenewalsResponse) Reset() {
 	*x = ForwardRenewalsResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -612,7 +954,7 @@ func (x *ForwardRenewalsResponse) String() string {
 func (*ForwardRenewalsResponse) ProtoMessage() {}
 
 func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -625,7 +967,7 @@ func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsResponse.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ForwardRenewalsResponse) GetRenewed() []bool {
@@ -645,7 +987,7 @@ type HandoverRequest struct {
 
 func (x *HandoverRequest) Reset() {
 	*x = HandoverRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -657,7 +999,7 @@ func (x *HandoverRequest) String() string {
 func (*HandoverRequest) ProtoMessage() {}
 
 func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -670,7 +1012,7 @@ func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
 func (*HandoverRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *HandoverRequest) GetForwardedBy() string {
@@ -697,7 +1039,7 @@ type HandoverResponse struct {
 
 func (x *HandoverResponse) Reset() {
 	*x = HandoverResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +1051,7 @@ func (x *HandoverResponse) String() string {
 func (*HandoverResponse) ProtoMessage() {}
 
 func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +1064,7 @@ func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
 func (*HandoverResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *HandoverResponse) GetEpoch() uint32 {
@@ -751,7 +1093,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +1105,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +1118,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AdoptRequest) GetForwardedBy() string {
@@ -816,7 +1158,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +1170,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +1183,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AdoptResponse) GetEpoch() uint32 {
@@ -861,7 +1203,7 @@ type RaiseEpochRequest struct {
 
 func (x *RaiseEpochRequest) Reset() {
 	*x = RaiseEpochRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +1215,7 @@ func (x *RaiseEpochRequest) String() string {
 func (*RaiseEpochRequest) ProtoMessage() {}
 
 func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +1228,7 @@ func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochRequest.ProtoReflect.Descriptor instead.
 func (*RaiseEpochRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RaiseEpochRequest) GetForwardedBy() string {
@@ -914,7 +1256,7 @@ type RaiseEpochResponse struct {
 
 func (x *RaiseEpochResponse) Reset() {
 	*x = RaiseEpochResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +1268,7 @@ func (x *RaiseEpochResponse) String() string {
 func (*RaiseEpochResponse) ProtoMessage() {}
 
 func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,7 +1281,7 @@ func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseEpochResponse.ProtoReflect.Descriptor instead.
 func (*RaiseEpochResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RaiseEpochResponse) GetEpoch() uint32 {
@@ -975,7 +1317,7 @@ type BreakRequest struct {
 
 func (x *BreakRequest) Reset() {
 	*x = BreakRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -987,7 +1329,7 @@ func (x *BreakRequest) String() string {
 func (*BreakRequest) ProtoMessage() {}
 
 func (x *BreakRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1000,7 +1342,7 @@ func (x *BreakRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakRequest.ProtoReflect.Descriptor instead.
 func (*BreakRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BreakRequest) GetForwardedBy() string {
@@ -1041,7 +1383,7 @@ type BreakResponse struct {
 
 func (x *BreakResponse) Reset() {
 	*x = BreakResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1053,7 +1395,7 @@ func (x *BreakResponse) String() string {
 func (*BreakResponse) ProtoMessage() {}
 
 func (x *BreakResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1066,7 +1408,7 @@ func (x *BreakResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BreakResponse.ProtoReflect.Descriptor instead.
 func (*BreakResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BreakResponse) GetEnded() bool {
@@ -1094,7 +1436,7 @@ type RemoveRequest struct {
 
 func (x *RemoveRequest) Reset() {
 	*x = RemoveRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1106,7 +1448,7 @@ func (x *RemoveRequest) String() string {
 func (*RemoveRequest) ProtoMessage() {}
 
 func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1119,7 +1461,7 @@ func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RemoveRequest) GetForwardedBy() string {
@@ -1152,7 +1494,7 @@ type RemoveResponse struct {
 
 func (x *RemoveResponse) Reset() {
 	*x = RemoveResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1164,7 +1506,7 @@ func (x *RemoveResponse) String() string {
 func (*RemoveResponse) ProtoMessage() {}
 
 func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1177,7 +1519,7 @@ func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveResponse.ProtoReflect.Descriptor instead.
 func (*RemoveResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RemoveResponse) GetServerId() string {
@@ -1197,7 +1539,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1551,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1564,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TransferLeadershipRequest) GetForwardedBy() string {
@@ -1248,7 +1590,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1260,7 +1602,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1273,7 +1615,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1300,7 +1642,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1654,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1667,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Node) GetName() string {
@@ -1396,7 +1738,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1750,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1763,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1471,13 +1813,14 @@ type HelloResponse struct {
 	ProofKey       []byte                 `protobuf:"bytes,15,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                    // the cluster's secret, 32 bytes; only for a caller without a cluster
 	AcceptingEpoch uint32                 `protobuf:"varint,16,opt,name=accepting_epoch,json=acceptingEpoch,proto3" json:"accepting_epoch,omitempty"` // 0 unless the node grants leases or redirects to a leader
 	Duplicates     []*Node                `protobuf:"bytes,17,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                // name and address of each process that shares its name
+	Domains        []*Domain              `protobuf:"bytes,18,rep,name=domains,proto3" json:"domains,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1489,7 +1832,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1502,7 +1845,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -1624,6 +1967,13 @@ func (x *HelloResponse) GetDuplicates() []*Node {
 	return nil
 }
 
+func (x *HelloResponse) GetDomains() []*Domain {
+	if x != nil {
+		return x.Domains
+	}
+	return nil
+}
+
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
@@ -1636,7 +1986,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1648,7 +1998,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1661,7 +2011,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1702,7 +2052,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +2064,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +2077,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1756,7 +2106,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1768,7 +2118,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1781,7 +2131,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -1823,7 +2173,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1835,7 +2185,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1848,7 +2198,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -1882,7 +2232,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +2244,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +2257,7 @@ func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest_Renewal.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest_Renewal) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7, 0}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *ForwardRenewalsRequest_Renewal) GetName() string {
@@ -1940,7 +2290,34 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\tlast_term\x18\x01 \x01(\x04R\blastTerm\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x02 \x01(\x04R\tlastIndex\x12\x16\n" +
-	"\x06leases\x18\x03 \x01(\fR\x06leases\"\xad\x01\n" +
+	"\x06leases\x18\x03 \x01(\fR\x06leases\"Q\n" +
+	"\x0fDelegateRequest\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\fR\acluster\x12\x0e\n" +
+	"\x02op\x18\x02 \x01(\fR\x02op\x12\x14\n" +
+	"\x05proof\x18\x03 \x01(\fR\x05proof\"\xd2\x01\n" +
+	"\x10DelegateResponse\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x14\n" +
+	"\x05proof\x18\x02 \x01(\fR\x05proof\x12-\n" +
+	"\x13acquired_at_unix_ms\x18\x03 \x01(\x03R\x10acquiredAtUnixMs\x12\x1f\n" +
+	"\vblock_first\x18\x04 \x01(\x04R\n" +
+	"blockFirst\x12\x1f\n" +
+	"\vblock_count\x18\x05 \x01(\rR\n" +
+	"blockCount\x12!\n" +
+	"\fblock_stride\x18\x06 \x01(\rR\vblockStride\"\xd2\x01\n" +
+	"\x11TakeDomainRequest\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\fR\acluster\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x15\n" +
+	"\x06ttl_ms\x18\x04 \x01(\rR\x05ttlMs\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\rR\x05epoch\x12\x1a\n" +
+	"\brevision\x18\x06 \x01(\x04R\brevision\x12\x14\n" +
+	"\x05count\x18\a \x01(\rR\x05count\x12\x16\n" +
+	"\x06leases\x18\b \x01(\fR\x06leases\"\x14\n" +
+	"\x12TakeDomainResponse\"N\n" +
+	"\x06Domain\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x18\n" +
+	"\awaiters\x18\x03 \x01(\rR\awaiters\"\xad\x01\n" +
 	"\vStreamFrame\x12?\n" +
 	"\thandshake\x18\x01 \x01(\v2\x1f.coordd.peer.v1.StreamHandshakeH\x00R\thandshake\x12<\n" +
 	"\bfragment\x18\x02 \x01(\v2\x1e.coordd.peer.v1.StreamFragmentH\x00R\bfragment\x12\x16\n" +
@@ -2033,7 +2410,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
 	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
-	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xc5\x04\n" +
+	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xf7\x04\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2055,7 +2432,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0faccepting_epoch\x18\x10 \x01(\rR\x0eacceptingEpoch\x124\n" +
 	"\n" +
 	"duplicates\x18\x11 \x03(\v2\x14.coordd.peer.v1.NodeR\n" +
-	"duplicates\"\x8d\x01\n" +
+	"duplicates\x120\n" +
+	"\adomains\x18\x12 \x03(\v2\x16.coordd.peer.v1.DomainR\adomains\"\x8d\x01\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12$\n" +
@@ -2072,14 +2450,17 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fConfirmResponse\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\x84\b\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\xaa\t\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
 	"\aConfirm\x12\x1e.coordd.peer.v1.ConfirmRequest\x1a\x1f.coordd.peer.v1.ConfirmResponse\x12J\n" +
 	"\aPromise\x12\x1e.coordd.peer.v1.PromiseRequest\x1a\x1f.coordd.peer.v1.PromiseResponse\x12I\n" +
 	"\x06Survey\x12\x1d.coordd.peer.v1.SurveyRequest\x1a\x1e.coordd.peer.v1.SurveyResponse0\x01\x12b\n" +
-	"\x0fForwardRenewals\x12&.coordd.peer.v1.ForwardRenewalsRequest\x1a'.coordd.peer.v1.ForwardRenewalsResponse\x12G\n" +
+	"\x0fForwardRenewals\x12&.coordd.peer.v1.ForwardRenewalsRequest\x1a'.coordd.peer.v1.ForwardRenewalsResponse\x12M\n" +
+	"\bDelegate\x12\x1f.coordd.peer.v1.DelegateRequest\x1a .coordd.peer.v1.DelegateResponse\x12U\n" +
+	"\n" +
+	"TakeDomain\x12!.coordd.peer.v1.TakeDomainRequest\x1a\".coordd.peer.v1.TakeDomainResponse(\x01\x12G\n" +
 	"\x06Remove\x12\x1d.coordd.peer.v1.RemoveRequest\x1a\x1e.coordd.peer.v1.RemoveResponse\x12k\n" +
 	"\x12TransferLeadership\x12).coordd.peer.v1.TransferLeadershipRequest\x1a*.coordd.peer.v1.TransferLeadershipResponse\x12D\n" +
 	"\x05Break\x12\x1c.coordd.peer.v1.BreakRequest\x1a\x1d.coordd.peer.v1.BreakResponse\x12M\n" +
@@ -2101,78 +2482,88 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*SurveyRequest)(nil),                  // 0: coordd.peer.v1.SurveyRequest
 	(*SurveyResponse)(nil),                 // 1: coordd.peer.v1.SurveyResponse
-	(*StreamFrame)(nil),                    // 2: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),                // 3: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),                 // 4: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),                 // 5: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 6: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 7: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 8: coordd.peer.v1.ForwardRenewalsResponse
-	(*HandoverRequest)(nil),                // 9: coordd.peer.v1.HandoverRequest
-	(*HandoverResponse)(nil),               // 10: coordd.peer.v1.HandoverResponse
-	(*AdoptRequest)(nil),                   // 11: coordd.peer.v1.AdoptRequest
-	(*AdoptResponse)(nil),                  // 12: coordd.peer.v1.AdoptResponse
-	(*RaiseEpochRequest)(nil),              // 13: coordd.peer.v1.RaiseEpochRequest
-	(*RaiseEpochResponse)(nil),             // 14: coordd.peer.v1.RaiseEpochResponse
-	(*BreakRequest)(nil),                   // 15: coordd.peer.v1.BreakRequest
-	(*BreakResponse)(nil),                  // 16: coordd.peer.v1.BreakResponse
-	(*RemoveRequest)(nil),                  // 17: coordd.peer.v1.RemoveRequest
-	(*RemoveResponse)(nil),                 // 18: coordd.peer.v1.RemoveResponse
-	(*TransferLeadershipRequest)(nil),      // 19: coordd.peer.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),     // 20: coordd.peer.v1.TransferLeadershipResponse
-	(*Node)(nil),                           // 21: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 22: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 23: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                    // 24: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 25: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 26: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 27: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 28: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	(*DelegateRequest)(nil),                // 2: coordd.peer.v1.DelegateRequest
+	(*DelegateResponse)(nil),               // 3: coordd.peer.v1.DelegateResponse
+	(*TakeDomainRequest)(nil),              // 4: coordd.peer.v1.TakeDomainRequest
+	(*TakeDomainResponse)(nil),             // 5: coordd.peer.v1.TakeDomainResponse
+	(*Domain)(nil),                         // 6: coordd.peer.v1.Domain
+	(*StreamFrame)(nil),                    // 7: coordd.peer.v1.StreamFrame
+	(*StreamHandshake)(nil),                // 8: coordd.peer.v1.StreamHandshake
+	(*StreamFragment)(nil),                 // 9: coordd.peer.v1.StreamFragment
+	(*PromiseRequest)(nil),                 // 10: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),                // 11: coordd.peer.v1.PromiseResponse
+	(*ForwardRenewalsRequest)(nil),         // 12: coordd.peer.v1.ForwardRenewalsRequest
+	(*ForwardRenewalsResponse)(nil),        // 13: coordd.peer.v1.ForwardRenewalsResponse
+	(*HandoverRequest)(nil),                // 14: coordd.peer.v1.HandoverRequest
+	(*HandoverResponse)(nil),               // 15: coordd.peer.v1.HandoverResponse
+	(*AdoptRequest)(nil),                   // 16: coordd.peer.v1.AdoptRequest
+	(*AdoptResponse)(nil),                  // 17: coordd.peer.v1.AdoptResponse
+	(*RaiseEpochRequest)(nil),              // 18: coordd.peer.v1.RaiseEpochRequest
+	(*RaiseEpochResponse)(nil),             // 19: coordd.peer.v1.RaiseEpochResponse
+	(*BreakRequest)(nil),                   // 20: coordd.peer.v1.BreakRequest
+	(*BreakResponse)(nil),                  // 21: coordd.peer.v1.BreakResponse
+	(*RemoveRequest)(nil),                  // 22: coordd.peer.v1.RemoveRequest
+	(*RemoveResponse)(nil),                 // 23: coordd.peer.v1.RemoveResponse
+	(*TransferLeadershipRequest)(nil),      // 24: coordd.peer.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),     // 25: coordd.peer.v1.TransferLeadershipResponse
+	(*Node)(nil),                           // 26: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 27: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 28: coordd.peer.v1.HelloResponse
+	(*JoinRequest)(nil),                    // 29: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 30: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 31: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 32: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 33: coordd.peer.v1.ForwardRenewalsRequest.Renewal
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	3,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
-	4,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	28, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	21, // 3: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	21, // 4: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	21, // 5: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	21, // 6: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	21, // 7: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	22, // 8: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	24, // 9: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	26, // 10: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	5,  // 11: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	0,  // 12: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	7,  // 13: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	17, // 14: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
-	19, // 15: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
-	15, // 16: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	9,  // 17: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
-	11, // 18: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
-	13, // 19: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
-	2,  // 20: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	23, // 21: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	25, // 22: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	27, // 23: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	6,  // 24: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	1,  // 25: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	8,  // 26: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	18, // 27: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
-	20, // 28: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
-	16, // 29: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	10, // 30: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
-	12, // 31: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
-	14, // 32: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
-	2,  // 33: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	21, // [21:34] is the sub-list for method output_type
-	8,  // [8:21] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	8,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
+	9,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
+	33, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	26, // 3: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	26, // 4: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	26, // 5: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	26, // 6: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	6,  // 7: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
+	26, // 8: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	27, // 9: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	29, // 10: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	31, // 11: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	10, // 12: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	0,  // 13: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	12, // 14: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	2,  // 15: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	4,  // 16: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	22, // 17: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
+	24, // 18: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
+	20, // 19: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
+	14, // 20: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
+	16, // 21: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
+	18, // 22: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
+	7,  // 23: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	28, // 24: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	30, // 25: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	32, // 26: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	11, // 27: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	1,  // 28: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	13, // 29: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	3,  // 30: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	5,  // 31: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	23, // 32: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
+	25, // 33: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
+	21, // 34: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
+	15, // 35: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
+	17, // 36: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
+	19, // 37: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
+	7,  // 38: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	24, // [24:39] is the sub-list for method output_type
+	9,  // [9:24] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2180,7 +2571,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 	if File_coordd_peer_v1_peer_proto != nil {
 		return
 	}
-	file_coordd_peer_v1_peer_proto_msgTypes[2].OneofWrappers = []any{
+	file_coordd_peer_v1_peer_proto_msgTypes[7].OneofWrappers = []any{
 		(*StreamFrame_Handshake)(nil),
 		(*StreamFrame_Fragment)(nil),
 		(*StreamFrame_Epoch)(nil),
@@ -2191,7 +2582,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,6 +27,8 @@ const (
 	Peer_Promise_FullMethodName            = "/coordd.peer.v1.Peer/Promise"
 	Peer_Survey_FullMethodName             = "/coordd.peer.v1.Peer/Survey"
 	Peer_ForwardRenewals_FullMethodName    = "/coordd.peer.v1.Peer/ForwardRenewals"
+	Peer_Delegate_FullMethodName           = "/coordd.peer.v1.Peer/Delegate"
+	Peer_TakeDomain_FullMethodName         = "/coordd.peer.v1.Peer/TakeDomain"
 	Peer_Remove_FullMethodName             = "/coordd.peer.v1.Peer/Remove"
 	Peer_TransferLeadership_FullMethodName = "/coordd.peer.v1.Peer/TransferLeadership"
 	Peer_Break_FullMethodName              = "/coordd.peer.v1.Peer/Break"
@@ -53,6 +55,10 @@ type PeerClient interface {
 	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
 	// without leases tests whether the member can serve them.
 	ForwardRenewals(ctx context.Context, in *ForwardRenewalsRequest, opts ...grpc.CallOption) (*ForwardRenewalsResponse, error)
+	// Delegate acquires, renews or releases a domain, or reserves tokens for it (section 9).
+	Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (*DelegateResponse, error)
+	// TakeDomain hands a domain over to the recipient, which responds once it serves it (D5).
+	TakeDomain(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse], error)
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
@@ -145,6 +151,29 @@ func (c *peerClient) ForwardRenewals(ctx context.Context, in *ForwardRenewalsReq
 	return out, nil
 }
 
+func (c *peerClient) Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (*DelegateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DelegateResponse)
+	err := c.cc.Invoke(ctx, Peer_Delegate_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerClient) TakeDomain(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_TakeDomain_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[TakeDomainRequest, TakeDomainResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_TakeDomainClient = grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse]
+
 func (c *peerClient) Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RemoveResponse)
@@ -207,7 +236,7 @@ func (c *peerClient) RaiseEpoch(ctx context.Context, in *RaiseEpochRequest, opts
 
 func (c *peerClient) Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamFrame, StreamFrame], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_Stream_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[2], Peer_Stream_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -235,6 +264,10 @@ type PeerServer interface {
 	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
 	// without leases tests whether the member can serve them.
 	ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error)
+	// Delegate acquires, renews or releases a domain, or reserves tokens for it (section 9).
+	Delegate(context.Context, *DelegateRequest) (*DelegateResponse, error)
+	// TakeDomain hands a domain over to the recipient, which responds once it serves it (D5).
+	TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error
 	// Remove and the next five calls are admin requests that a member forwards to the leader.
 	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
@@ -275,6 +308,12 @@ func (UnimplementedPeerServer) Survey(*SurveyRequest, grpc.ServerStreamingServer
 }
 func (UnimplementedPeerServer) ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForwardRenewals not implemented")
+}
+func (UnimplementedPeerServer) Delegate(context.Context, *DelegateRequest) (*DelegateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Delegate not implemented")
+}
+func (UnimplementedPeerServer) TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error {
+	return status.Error(codes.Unimplemented, "method TakeDomain not implemented")
 }
 func (UnimplementedPeerServer) Remove(context.Context, *RemoveRequest) (*RemoveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
@@ -419,6 +458,31 @@ func _Peer_ForwardRenewals_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_Delegate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DelegateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).Delegate(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_Delegate_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).Delegate(ctx, req.(*DelegateRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Peer_TakeDomain_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(PeerServer).TakeDomain(&grpc.GenericServerStream[TakeDomainRequest, TakeDomainResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_TakeDomainServer = grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]
+
 func _Peer_Remove_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RemoveRequest)
 	if err := dec(in); err != nil {
@@ -562,6 +626,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peer_ForwardRenewals_Handler,
 		},
 		{
+			MethodName: "Delegate",
+			Handler:    _Peer_Delegate_Handler,
+		},
+		{
 			MethodName: "Remove",
 			Handler:    _Peer_Remove_Handler,
 		},
@@ -591,6 +659,11 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Survey",
 			Handler:       _Peer_Survey_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "TakeDomain",
+			Handler:       _Peer_TakeDomain_Handler,
+			ClientStreams: true,
 		},
 		{
 			StreamName:    "Stream",

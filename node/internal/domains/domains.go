@@ -1,0 +1,218 @@
+// Package domains runs the delegations of one node (section 9 of docs/design/protocol.md). It takes
+// a domain when it is first needed, keeps it renewed and supplied with tokens, and releases it when
+// it is idle or hands it over when the node stops.
+package domains
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/coordd/coordd/internal/delegation"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/lessor"
+)
+
+// Cluster is a Manager's view of the other members. It must be safe for concurrent use.
+type Cluster interface {
+	// Get reads a replicated lease. It is linearizable.
+	Get(ctx context.Context, name string) (leases.State, error)
+	// Cached returns this node's copy of a replicated lease, which may be stale, or nil.
+	Cached(name string) *leases.Lease
+	// Send passes a request to a serving node. After failures, it may try another one.
+	Send(ctx context.Context, r *delegation.Request, failures int) delegation.Response
+	// HandOver calls Accept on the member at address.
+	HandOver(ctx context.Context, address string, h Handover) error
+	// Members returns this node and the members that it reaches.
+	Members() (self Member, others []Member)
+	// DomainTTL returns the TTL for a new delegation.
+	DomainTTL() time.Duration
+	// Epoch returns the newest epoch that this node knows of.
+	Epoch() uint32
+	// LessorConfig returns the settings for a domain's lessor.
+	LessorConfig() lessor.Config
+}
+
+// Member is a possible delegate.
+type Member struct {
+	Name, Site, Address string
+	Domains             int // how many it holds
+}
+
+// Config configures a Manager. All fields except Sites are required.
+type Config struct {
+	Cluster    Cluster
+	MaxDomains int
+	MaxTTL     time.Duration     // of a delegated lease
+	Sites      map[string]string // pinned domains and their sites
+	Clock      clock.Clock
+	Log        *slog.Logger
+	Ended      *prometheus.CounterVec // counts delegations by how they ended
+}
+
+// Manager holds a node's domains. It is safe for concurrent use.
+type Manager struct {
+	cfg     Config
+	ctx     context.Context // ends when the node stops
+	running sync.WaitGroup
+	closing chan struct{}
+
+	mu      sync.Mutex // guards the fields below and the closing of the channel above
+	domains map[string]*Domain
+	closed  bool
+}
+
+// New returns a Manager without domains. When ctx ends, it drops them without a handover.
+func New(ctx context.Context, cfg Config) *Manager {
+	return &Manager{cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{}}
+}
+
+// Close hands over or releases all domains, and accepts no more. It waits for that until ctx ends.
+// Call it again after the Manager's context has ended, to wait for the remaining goroutines.
+func (m *Manager) Close(ctx context.Context) error {
+	m.mu.Lock()
+	if !m.closed {
+		m.closed = true
+		close(m.closing)
+	}
+	m.mu.Unlock()
+	return await.Group(ctx, &m.running, "delegations")
+}
+
+// Find returns the domain if this node serves it, and nil if the domain is free. The error is a
+// *leases.NotLeaderError if another member holds it.
+func (m *Manager) Find(ctx context.Context, name string) (*Domain, error) {
+	m.mu.Lock()
+	d := m.domains[name]
+	m.mu.Unlock()
+	if d != nil && d.await(ctx) == nil {
+		return d, nil
+	}
+	return nil, m.locate(ctx, name)
+}
+
+// Take is like Find, but takes a free domain. It redirects to the site that the domain is pinned
+// to, and fails with leases.ErrExhausted if this node has too many domains.
+func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
+	for {
+		if d, err := m.Find(ctx, name); d != nil || err != nil {
+			return d, err
+		}
+		if pinned := m.pinnedElsewhere(name); len(pinned) > 0 {
+			return nil, m.redirect(name, pinned[0].Address)
+		}
+		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains)
+		if err == nil {
+			err = d.await(ctx)
+		}
+		switch {
+		case err == nil:
+			return d, nil
+		case !errors.Is(err, leases.ErrHeld): // otherwise another member was faster
+			return nil, err
+		}
+	}
+}
+
+// locate returns nil if a domain is free, and otherwise an error that says who holds it.
+func (m *Manager) locate(ctx context.Context, name string) error {
+	_, others := m.cfg.Cluster.Members()
+	cached := m.cfg.Cluster.Cached(name)
+	if cached != nil && slices.ContainsFunc(others, func(o Member) bool { return o.Address == string(cached.Attributes) }) {
+		return m.redirect(name, string(cached.Attributes)) // it corrects the client if this is stale
+	}
+	s, err := m.cfg.Cluster.Get(ctx, name)
+	switch self, _ := m.cfg.Cluster.Members(); {
+	case err != nil:
+		// The error must not redirect to the leader.
+		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot look up domain %s: %v", name, strings.TrimPrefix(err.Error(), "unavailable: "))}
+	case !s.Held:
+		return nil
+	case s.Owner.Label != self.Name:
+		return m.redirect(name, string(s.Attributes))
+	}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("%s has stopped serving domain %s, which is free within %v", s.Owner.Label, name, s.MaxRemaining.Round(time.Second))}
+}
+
+func (m *Manager) redirect(domain, address string) error {
+	self, _ := m.cfg.Cluster.Members()
+	return &leases.NotLeaderError{Node: self.Name, Leader: address, Domain: domain}
+}
+
+// pinnedElsewhere returns the reachable members at the site that a domain is pinned to, unless this
+// node is there too. While that site is unreachable, any member may hold the domain.
+func (m *Manager) pinnedElsewhere(domain string) []Member {
+	site, pinned := m.cfg.Sites[domain]
+	if !pinned {
+		return nil
+	}
+	self, others := m.cfg.Cluster.Members()
+	if self.Site == site {
+		return nil
+	}
+	return slices.DeleteFunc(m.successors(domain, self, others), func(o Member) bool { return o.Site != site })
+}
+
+// start begins a delegation. If the node already has one for the domain, it returns that and false.
+func (m *Manager) start(from Handover, limit int) (d *Domain, started bool, err error) {
+	self, _ := m.cfg.Cluster.Members()
+	ttl := max(m.cfg.Cluster.DomainTTL(), from.TTL)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch d := m.domains[from.Name]; {
+	case m.closed:
+		return nil, false, &leases.UnavailableError{Reason: self.Name + " is stopping"}
+	case d != nil:
+		return d, false, nil
+	case len(m.domains) >= limit:
+		return nil, false, &leases.ExhaustedError{Resource: "domains on member " + self.Name, Limit: uint64(m.cfg.MaxDomains), Flag: "--max-domains"}
+	}
+	d = newDomain(m, self, from, ttl)
+	m.domains[from.Name] = d
+	m.running.Go(d.run)
+	return d, true, nil
+}
+
+// remove makes room for another delegation of d's domain.
+func (m *Manager) remove(d *Domain) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.domains[d.name] == d {
+		delete(m.domains, d.name)
+	}
+}
+
+// Status describes a domain that this node serves.
+type Status struct {
+	Name            string
+	Leases, Waiters int
+}
+
+// Status returns the domains that this node serves, sorted by name.
+func (m *Manager) Status() (all []Status) {
+	m.mu.Lock()
+	held := slices.Collect(maps.Values(m.domains))
+	m.mu.Unlock()
+	for _, d := range held {
+		select {
+		case <-d.ready:
+			if d.err == nil {
+				s := d.Lessor.Stats()
+				all = append(all, Status{d.name, s.Leases, s.Waiters})
+			}
+		default:
+		}
+	}
+	slices.SortFunc(all, func(a, b Status) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}

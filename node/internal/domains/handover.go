@@ -1,0 +1,119 @@
+package domains
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/internal/delegation"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+const (
+	// moveDelay is how long a domain stays with a member before it moves to its pinned site. It
+	// keeps a site that comes and goes from moving the domain all the time.
+	moveDelay = 30 * time.Second
+	// maxSuccessors is how many members a delegate asks in turn.
+	maxSuccessors = 3
+)
+
+// Handover is the final state of a delegation whose delegate has stopped (D5).
+type Handover struct {
+	leases.Ref
+	TTL    time.Duration
+	At     leases.Position // after the last change, so that watches continue
+	Leases []*leases.Lease
+}
+
+// Accept replaces a delegation and serves its leases. If ctx ends first, it keeps trying in the
+// background. It fails with leases.ErrNotHeld if the delegation has ended or was already replaced.
+func (m *Manager) Accept(ctx context.Context, h Handover) error {
+	// A member at its limit must still be able to take the domains of another one.
+	d, started, err := m.start(h, 2*m.cfg.MaxDomains)
+	switch {
+	case err != nil:
+		return err
+	case !started:
+		return &leases.UnavailableError{Reason: "the member is already requesting domain " + h.Name}
+	}
+	return d.await(ctx)
+}
+
+// successors sorts members by how well they suit a domain: those at its site first, because its
+// clients are probably there, and then those with the fewest domains.
+func (m *Manager) successors(domain string, self Member, others []Member) []Member {
+	site := cmp.Or(m.cfg.Sites[domain], self.Site)
+	distance := func(o Member) int {
+		if o.Site == site {
+			return 0
+		}
+		return 1
+	}
+	slices.SortFunc(others, func(a, b Member) int {
+		return cmp.Or(distance(a)-distance(b), a.Domains-b.Domains, cmp.Compare(a.Name, b.Name))
+	})
+	return others
+}
+
+// leave gives up the domain because the node is stopping.
+func (d *Domain) leave() {
+	self, others := d.manager.cfg.Cluster.Members()
+	if d.Lessor == nil {
+		d.end(&leases.UnavailableError{Reason: self.Name + " is stopping"})
+		return
+	}
+	d.handOver(d.manager.successors(d.name, self, others))
+}
+
+// moveIfPinned hands the domain over to the site that it is pinned to, and reports whether it did.
+func (d *Domain) moveIfPinned() bool {
+	if d.manager.cfg.Clock.Now().Before(d.moveAfter) {
+		return false
+	}
+	pinned := d.manager.pinnedElsewhere(d.name)
+	if len(pinned) == 0 {
+		return false
+	}
+	d.handOver(pinned)
+	return true
+}
+
+// handOver stops serving and passes the leases to the first successor that takes them. Several may
+// try, but only one can replace the delegation.
+func (d *Domain) handOver(successors []Member) {
+	m := d.manager
+	h := Handover{TTL: d.ttl}
+	h.Leases, _ = d.Lessor.Freeze(false)
+	h.At = d.Lessor.Changes().Position()
+	watched := d.watchers.Load() > 0
+	d.update(func(machine *delegation.Machine, _ clock.Instant) {
+		machine.Stop()
+		h.Ref = machine.Ref()
+	})
+	d.end(nil)
+	if len(h.Leases) == 0 && !watched {
+		d.release()
+		return
+	}
+	err := errors.New("no other member is reachable")
+	for _, to := range successors[:min(len(successors), maxSuccessors)] {
+		ctx, cancel := context.WithTimeout(m.ctx, requestTimeout)
+		err = m.cfg.Cluster.HandOver(ctx, to.Address, h)
+		cancel()
+		if err == nil {
+			d.log.Info("handed over the domain", "to", to.Name, "leases", len(h.Leases))
+			m.cfg.Ended.WithLabelValues("handed_over").Inc()
+			return
+		}
+	}
+	if len(h.Leases) == 0 {
+		d.release()
+		return
+	}
+	d.log.Warn("no member confirmed the handover; the domain's leases may end", "leases", len(h.Leases), "err", err)
+	m.cfg.Ended.WithLabelValues("lost").Inc()
+	_, _, _ = m.start(h, 2*m.cfg.MaxDomains) // unless this node is stopping, it can be its own successor
+}
