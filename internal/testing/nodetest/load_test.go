@@ -14,6 +14,7 @@ import (
 // load runs workers that repeatedly acquire, renew and release a few names, and sometimes crash.
 type load struct {
 	c       *Cluster
+	prefix  string // of the names
 	names   int
 	ttl     time.Duration
 	workers sync.WaitGroup
@@ -67,7 +68,7 @@ func (l *load) work(ctx context.Context, i int, r *rand.Rand) {
 // once acquires one lease and holds it for a while.
 func (l *load) once(ctx context.Context, k *Client, r *rand.Rand) {
 	upTo := func(d time.Duration) time.Duration { return time.Duration(r.Int64N(int64(d))) }
-	name := fmt.Sprintf("x%d", r.IntN(l.names))
+	name := fmt.Sprintf("%sx%d", l.prefix, r.IntN(l.names))
 	acquire := k.Acquire
 	if r.IntN(3) == 0 {
 		acquire = k.TryAcquire

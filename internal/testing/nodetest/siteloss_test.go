@@ -98,8 +98,12 @@ func (c *Cluster) timeGrant(k *Client, name string, delay time.Duration) <-chan 
 		time.Sleep(delay)
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		// The longest TTL that fallback mode always grants.
-		if _, err := k.Acquire(ctx, name, client.WithTTL(authority.DefaultCeiling)); err != nil {
+		// The longest TTL that fallback mode always grants, unless the name is delegated.
+		ttl := authority.DefaultCeiling
+		if leases.DomainOf(name) != "" {
+			ttl = leases.DefaultTTL
+		}
+		if _, err := k.Acquire(ctx, name, client.WithTTL(ttl)); err != nil {
 			c.Violationf("%w", err)
 		}
 		granted <- time.Now()
