@@ -7,6 +7,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // Applier is a member of a plain hashicorp/raft group with default settings: in-memory log, TCP
@@ -61,9 +63,9 @@ func (a *Applier) close() {
 
 type applyTarget struct{ raft *raft.Raft }
 
-func (a applyTarget) worker(context.Context, int) (worker, error) {
-	op := make([]byte, packetSize)
-	apply := func() error { return a.raft.Apply(op, stopTimeout).Error() }
+func (a applyTarget) Worker(context.Context, int) (harness.Worker, error) {
+	op := make([]byte, harness.PacketSize)
+	apply := func() error { return a.raft.Apply(op, harness.StopTimeout).Error() }
 	return func(context.Context) (time.Duration, error) {
 		began := time.Now()
 		if err := apply(); err != nil {
@@ -74,7 +76,7 @@ func (a applyTarget) worker(context.Context, int) (worker, error) {
 	}, nil
 }
 
-func (applyTarget) close() error { return nil }
+func (applyTarget) Close() error { return nil }
 
 type noopFSM struct{}
 

@@ -5,88 +5,21 @@ import (
 	"errors"
 	"io"
 	"net"
-	"sync"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
-
-// packetSize is the size in bytes of a request or response in the baseline scenarios.
-const packetSize = 64
-
-// listener serves TCP connections on loopback.
-type listener struct {
-	net.Listener
-	run sync.WaitGroup
-
-	mu     sync.Mutex // guards the fields below
-	conns  map[net.Conn]struct{}
-	closed bool
-}
-
-// listen calls serve in a new goroutine for each accepted connection.
-func (l *listener) listen(serve func(net.Conn) error) (addr string, err error) {
-	if l.Listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
-		return "", err
-	}
-	l.conns = map[net.Conn]struct{}{}
-	l.run.Go(func() {
-		for {
-			conn, err := l.Accept()
-			if err != nil {
-				return
-			}
-			if !l.track(conn) {
-				conn.Close()
-				return
-			}
-			l.run.Go(func() {
-				_ = serve(conn) // always returns an error when the connection closes
-				l.drop(conn)
-			})
-		}
-	})
-	return l.Addr().String(), nil
-}
-
-func (l *listener) track(conn net.Conn) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if !l.closed {
-		l.conns[conn] = struct{}{}
-	}
-	return !l.closed
-}
-
-func (l *listener) drop(conn net.Conn) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	conn.Close()
-	delete(l.conns, conn)
-}
-
-func (l *listener) close() {
-	if l.Listener == nil {
-		return
-	}
-	l.Listener.Close()
-	l.mu.Lock()
-	l.closed = true
-	for conn := range l.conns {
-		conn.Close()
-	}
-	l.mu.Unlock()
-	l.run.Wait()
-}
 
 // Echo sends each packet back.
 type Echo struct {
 	Base
-	listener listener
+	listener harness.Listener
 }
 
 // Start starts listening.
 func (e *Echo) Start(_ None, addr *string) (err error) {
-	*addr, err = e.listener.listen(func(conn net.Conn) error {
-		for b := make([]byte, packetSize); ; {
+	*addr, err = e.listener.Listen(func(conn net.Conn) error {
+		for b := make([]byte, harness.PacketSize); ; {
 			if err := receive(conn, b); err != nil {
 				return err
 			}
@@ -98,7 +31,25 @@ func (e *Echo) Start(_ None, addr *string) (err error) {
 	return err
 }
 
-func (e *Echo) close() { e.listener.close() }
+func (e *Echo) close() { e.listener.Close() }
+
+// Streamer echoes messages on gRPC streams.
+type Streamer struct {
+	Base
+	stop func()
+}
+
+// Start starts listening.
+func (s *Streamer) Start(_ None, addr *string) (err error) {
+	*addr, s.stop, err = harness.ServeEcho("127.0.0.1:0")
+	return err
+}
+
+func (s *Streamer) close() {
+	if s.stop != nil {
+		s.stop()
+	}
+}
 
 func receive(conn net.Conn, b []byte) error {
 	_, err := io.ReadFull(conn, b)
@@ -109,12 +60,12 @@ func receive(conn net.Conn, b []byte) error {
 // responds after one replies. Each client gets its own goroutine and follower connections.
 type Replicator struct {
 	Base
-	listener listener
+	listener harness.Listener
 }
 
 // Start starts listening.
 func (r *Replicator) Start(followers []string, addr *string) (err error) {
-	*addr, err = r.listener.listen(func(conn net.Conn) error { return replicate(conn, followers) })
+	*addr, err = r.listener.Listen(func(conn net.Conn) error { return replicate(conn, followers) })
 	return err
 }
 
@@ -128,7 +79,7 @@ func replicate(conn net.Conn, followers []string) error {
 		defer other.Close()
 		others = append(others, other)
 	}
-	for b := make([]byte, packetSize); ; {
+	for b := make([]byte, harness.PacketSize); ; {
 		if err := receive(conn, b); err != nil {
 			return err
 		}
@@ -151,7 +102,7 @@ func replicate(conn net.Conn, followers []string) error {
 	}
 }
 
-func (r *Replicator) close() { r.listener.close() }
+func (r *Replicator) close() { r.listener.Close() }
 
 // pings is a target whose workers have a TCP connection each.
 type pings struct {
@@ -159,13 +110,13 @@ type pings struct {
 	conns []net.Conn
 }
 
-func (p *pings) worker(ctx context.Context, _ int) (worker, error) {
+func (p *pings) Worker(ctx context.Context, _ int) (harness.Worker, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", p.addr)
 	if err != nil {
 		return nil, err
 	}
 	p.conns = append(p.conns, conn)
-	b := make([]byte, packetSize)
+	b := make([]byte, harness.PacketSize)
 	ping := func() error {
 		if _, err := conn.Write(b); err != nil {
 			return err
@@ -182,7 +133,7 @@ func (p *pings) worker(ctx context.Context, _ int) (worker, error) {
 	}, nil
 }
 
-func (p *pings) close() error {
+func (p *pings) Close() error {
 	var errs []error
 	for _, conn := range p.conns {
 		errs = append(errs, conn.Close())

@@ -3,6 +3,8 @@ package main
 import (
 	"fmt"
 	"slices"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // goal is a target ratio between a scenario and a baseline. Both are measured close together in time,
@@ -50,7 +52,7 @@ func (g goal) evaluate(scenarios map[string]*Scenario, rounds int) (Verdict, boo
 			v.Rounds = append(v.Rounds, ratio)
 		}
 	}
-	v.Median = median(v.Rounds)
+	v.Median = harness.Median(v.Rounds)
 	v.Met = v.Median <= g.target
 	if g.atLeast {
 		v.Met = v.Median >= g.target

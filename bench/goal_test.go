@@ -5,19 +5,6 @@ import (
 	"testing"
 )
 
-func TestMedianOfOddAndEvenCounts(t *testing.T) {
-	for _, tt := range []struct {
-		values []float64
-		want   float64
-	}{
-		{nil, 0}, {[]float64{3}, 3}, {[]float64{9, 1, 5}, 5}, {[]float64{4, 1, 2, 3}, 2.5},
-	} {
-		if got := median(tt.values); got != tt.want {
-			t.Errorf("median(%v): got %v, want %v", tt.values, got, tt.want)
-		}
-	}
-}
-
 func TestSummaryPrefersQuietRounds(t *testing.T) {
 	noisy := func(rate float64) Result { return Result{Rate: rate, BackgroundCPU: quietLimit + 1} }
 	for _, tt := range []struct {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -17,11 +18,11 @@ import (
 const keepTTL = 3 * time.Second
 
 // openLeases opens the target for l.Kind on node or, if node is nil, on connections to l.Addrs.
-func openLeases(l Load, node leases.Backend) (target, error) {
+func openLeases(l Load, node leases.Backend) (harness.Target, error) {
 	b := &backends{node: node}
 	for range min(l.Conns, l.Workers) {
 		if err := b.open(l.Addrs); err != nil {
-			return nil, errors.Join(err, b.close())
+			return nil, errors.Join(err, b.Close())
 		}
 	}
 	switch l.Kind {
@@ -29,7 +30,7 @@ func openLeases(l Load, node leases.Backend) (target, error) {
 		c := newClients(b, l.Kind == "keep")
 		if l.Kind == "holding" {
 			if err := c.hold(l.Leases); err != nil {
-				return nil, errors.Join(err, c.close())
+				return nil, errors.Join(err, c.Close())
 			}
 		}
 		return c, nil
@@ -40,7 +41,7 @@ func openLeases(l Load, node leases.Backend) (target, error) {
 		}
 		return s, nil
 	}
-	return nil, errors.Join(fmt.Errorf("unknown load kind %q", l.Kind), b.close())
+	return nil, errors.Join(fmt.Errorf("unknown load kind %q", l.Kind), b.Close())
 }
 
 // backends holds the connections that the workers share, or the same embedded node several times.
@@ -62,7 +63,7 @@ func (b *backends) open(addrs []string) error {
 	return nil
 }
 
-func (b *backends) close() error {
+func (b *backends) Close() error {
 	var errs []error
 	for _, one := range b.all {
 		if conn, ok := one.(*transport.Conn); ok {
@@ -93,25 +94,17 @@ func newClients(b *backends, kept bool) *clients {
 	return c
 }
 
-func (c *clients) worker(_ context.Context, i int) (worker, error) {
+func (c *clients) Worker(_ context.Context, i int) (harness.Worker, error) {
 	one, name := c.all[i%len(c.all)], key(i)
 	if c.kept {
 		return c.keep(one, name), nil
 	}
-	return func(ctx context.Context) (time.Duration, error) {
-		began := time.Now()
-		l, err := one.Acquire(ctx, name)
-		if err != nil {
-			return 0, err
-		}
-		took := time.Since(began)
-		return took, l.Release(ctx)
-	}, nil
+	return harness.AcquireRelease(one, name), nil
 }
 
 // hold acquires n background leases on the first client.
 func (c *clients) hold(n int) error {
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StartTimeout)
 	defer cancel()
 	errs := make([]error, n)
 	inParallel(n, func(i int) {
@@ -130,7 +123,7 @@ func (c *clients) track(l *client.Lease) {
 }
 
 // keep returns a worker whose step waits for the next renewal of its lease.
-func (c *clients) keep(one *client.Client, name string) worker {
+func (c *clients) keep(one *client.Client, name string) harness.Worker {
 	var l *client.Lease
 	return func(ctx context.Context) (time.Duration, error) {
 		if l == nil {
@@ -151,15 +144,15 @@ func (c *clients) keep(one *client.Client, name string) worker {
 	}
 }
 
-func (c *clients) close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
+func (c *clients) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StopTimeout)
 	defer cancel()
 	inParallel(len(c.held), func(i int) { _ = c.held[i].Release(ctx) }) // on failure the lease expires
 	var errs []error
 	for _, one := range c.all {
 		errs = append(errs, one.Close(ctx))
 	}
-	return errors.Join(append(errs, c.backends.close())...)
+	return errors.Join(append(errs, c.backends.Close())...)
 }
 
 // sessions is a target that bypasses package client. Each worker acquires and releases its own
@@ -179,19 +172,19 @@ type batch struct {
 
 func openSessions(b *backends, renewed int) (*sessions, error) {
 	s := &sessions{backends: b, renewed: renewed}
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StartTimeout)
 	defer cancel()
 	for _, one := range b.all {
 		session, err := one.Open(ctx, leases.NewID(), func(leases.Event) {})
 		if err != nil {
-			return nil, errors.Join(err, s.close())
+			return nil, errors.Join(err, s.Close())
 		}
 		s.all = append(s.all, session)
 	}
 	return s, nil
 }
 
-func (s *sessions) worker(ctx context.Context, i int) (worker, error) {
+func (s *sessions) Worker(ctx context.Context, i int) (harness.Worker, error) {
 	one := s.all[i%len(s.all)]
 	if s.renewed > 0 {
 		return s.renew(ctx, one, i)
@@ -235,7 +228,7 @@ func inParallel(n int, f func(i int)) {
 }
 
 // renew returns a worker whose step renews its whole batch.
-func (s *sessions) renew(ctx context.Context, one leases.Session, i int) (worker, error) {
+func (s *sessions) renew(ctx context.Context, one leases.Session, i int) (harness.Worker, error) {
 	held, err := acquireAll(ctx, one, i*s.renewed, s.renewed)
 	if err != nil {
 		return nil, err
@@ -252,8 +245,8 @@ func (s *sessions) renew(ctx context.Context, one leases.Session, i int) (worker
 	}, nil
 }
 
-func (s *sessions) close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
+func (s *sessions) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StopTimeout)
 	defer cancel()
 	var errs []error
 	for _, l := range s.held {
@@ -264,5 +257,5 @@ func (s *sessions) close() error {
 	for _, one := range s.all {
 		errs = append(errs, one.Close())
 	}
-	return errors.Join(append(errs, s.backends.close())...)
+	return errors.Join(append(errs, s.backends.Close())...)
 }

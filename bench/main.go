@@ -17,6 +17,8 @@ import (
 	"regexp"
 	"syscall"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 func main() {
@@ -163,7 +165,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err erro
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	fleet := newFleet(dir, stderr)
 	defer func() { err = errors.Join(err, fleet.stop()) }() // also runs on panic
-	r := &Report{Machine: thisMachine(), At: time.Now(), Time: s.time, Warm: s.warm, Rounds: s.rounds, Conns: s.conns, Disk: filepath.Dir(dir)}
+	r := &Report{Machine: harness.ThisMachine(), At: time.Now(), Time: s.time, Warm: s.warm, Rounds: s.rounds, Conns: s.conns, Disk: filepath.Dir(dir)}
 	if err := r.measureAll(ctx, fleet, s, scenarios, sizes, stderr); err != nil {
 		return err
 	}

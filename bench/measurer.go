@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases"
@@ -93,14 +94,14 @@ func nodeBytes(n int) (each float64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 10*startTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*harness.StartTimeout)
 	defer cancel()
 	if err := single.Start(ctx); err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, single.Close(ctx)) }()
 	for !single.Status().Serving {
-		if err := pause(ctx, 10*time.Millisecond); err != nil {
+		if err := harness.Pause(ctx, 10*time.Millisecond); err != nil {
 			return 0, err
 		}
 	}
@@ -161,6 +162,6 @@ func (s *Size) snapshots(h SizeRequest) error {
 		}
 		restore = append(restore, float64(time.Since(began))/1e6)
 	}
-	s.TakeUS, s.WriteMS, s.RestoreMS = median(take), median(write), median(restore)
+	s.TakeUS, s.WriteMS, s.RestoreMS = harness.Median(take), harness.Median(write), harness.Median(restore)
 	return nil
 }

@@ -1,6 +1,10 @@
 package main
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/coordd/coordd/bench/internal/harness"
+)
 
 // quietLimit is the highest background CPU use, in percent, at which a round counts as quiet.
 const quietLimit = 10
@@ -39,7 +43,7 @@ func summary(rounds []Result) (m Result, quiet bool) {
 		for _, r := range rounds {
 			values = append(values, value(r))
 		}
-		return median(values)
+		return harness.Median(values)
 	}
 	return Result{
 		P50:           of(func(r Result) float64 { return r.P50 }),
@@ -52,17 +56,4 @@ func summary(rounds []Result) (m Result, quiet bool) {
 		ClientAllocs:  of(func(r Result) float64 { return r.ClientAllocs }),
 		BackgroundCPU: of(func(r Result) float64 { return r.BackgroundCPU }),
 	}, quiet
-}
-
-// median returns 0 for an empty slice.
-func median(values []float64) float64 {
-	values = slices.Sorted(slices.Values(values))
-	switch n := len(values); {
-	case n == 0:
-		return 0
-	case n%2 == 1:
-		return values[n/2]
-	default:
-		return (values[n/2-1] + values[n/2]) / 2
-	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 
+	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/node"
 )
 
@@ -31,7 +32,7 @@ func (m *Member) Start(c MemberConfig, addr *string) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StartTimeout)
 	defer cancel()
 	if err := n.Start(ctx); err != nil {
 		return err

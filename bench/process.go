@@ -9,47 +9,40 @@ import (
 	"os"
 	"os/exec"
 	"sync"
-	"syscall"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // process is a child process that runs one role.
 type process struct {
-	role  string
-	cmd   *exec.Cmd
-	rpc   *rpc.Client
-	ended chan struct{} // closed after exit is set
-	exit  error
+	*harness.Process
+	role string
+	rpc  *rpc.Client
 }
 
-// launch re-executes this program in a role. The child gets its own process group, so that Ctrl-C
-// reaches only the parent.
+// launch re-executes this program in a role.
 func launch(role string, stderr io.Writer) (*process, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, err
 	}
-	p := &process{role: role, cmd: exec.Command(self), ended: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), roleVariable+"="+role)
-	p.cmd.Stderr = stderr
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	in, err := p.cmd.StdinPipe()
+	cmd := exec.Command(self)
+	cmd.Env = append(os.Environ(), roleVariable+"="+role)
+	cmd.Stderr = stderr
+	in, err := cmd.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
-	out, err := p.cmd.StdoutPipe()
+	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return nil, err
 	}
-	if err := p.cmd.Start(); err != nil {
+	child, err := harness.StartProcess(cmd) // its exit closes the pipes, which fails pending calls
+	if err != nil {
 		return nil, err
 	}
-	p.rpc = rpc.NewClient(stdio{out, in})
-	go func() {
-		p.exit = p.cmd.Wait() // closes the pipes, which fails pending calls
-		close(p.ended)
-	}()
-	return p, nil
+	return &process{Process: child, role: role, rpc: rpc.NewClient(stdio{out, in})}, nil
 }
 
 // call makes an RPC to the process.
@@ -61,11 +54,11 @@ func (p *process) call(ctx context.Context, method string, args, reply any) erro
 	select {
 	case <-call.Done:
 		if call.Error != nil {
-			return fmt.Errorf("%s of %s (process %d): %w", method, p.role, p.cmd.Process.Pid, call.Error)
+			return fmt.Errorf("%s of %s (process %d): %w", method, p.role, p.PID, call.Error)
 		}
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("%s of %s (process %d): no response: %w", method, p.role, p.cmd.Process.Pid, context.Cause(ctx))
+		return fmt.Errorf("%s of %s (process %d): no response: %w", method, p.role, p.PID, context.Cause(ctx))
 	}
 }
 
@@ -73,14 +66,8 @@ func (p *process) call(ctx context.Context, method string, args, reply any) erro
 // exit.
 func (p *process) stop() error {
 	p.rpc.Close() // closes the child's standard input
-	select {
-	case <-p.ended:
-	case <-time.After(closeTimeout + time.Second):
-		_ = p.cmd.Process.Kill()
-		<-p.ended
-	}
-	if p.exit != nil {
-		return fmt.Errorf("process %d (%s) failed: %w", p.cmd.Process.Pid, p.role, p.exit)
+	if err := p.Wait(closeTimeout + time.Second); err != nil {
+		return fmt.Errorf("process %d (%s) failed: %w", p.PID, p.role, err)
 	}
 	return nil
 }

@@ -8,20 +8,22 @@ import (
 	"strings"
 	"time"
 	"unicode/utf8"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // Report holds the results of a run.
 type Report struct {
-	Machine   Machine       `json:"machine"`
-	At        time.Time     `json:"at"`
-	Time      time.Duration `json:"time_ns"` // measured per scenario and round
-	Warm      time.Duration `json:"warm_ns"`
-	Rounds    int           `json:"rounds"`
-	Conns     int           `json:"conns"`
-	Disk      string        `json:"disk"` // parent of the members' data directories
-	Scenarios []*Scenario   `json:"scenarios"`
-	Sizes     []Size        `json:"sizes"`
-	Verdicts  []Verdict     `json:"verdicts"`
+	Machine   harness.Machine `json:"machine"`
+	At        time.Time       `json:"at"`
+	Time      time.Duration   `json:"time_ns"` // measured per scenario and round
+	Warm      time.Duration   `json:"warm_ns"`
+	Rounds    int             `json:"rounds"`
+	Conns     int             `json:"conns"`
+	Disk      string          `json:"disk"` // parent of the members' data directories
+	Scenarios []*Scenario     `json:"scenarios"`
+	Sizes     []Size          `json:"sizes"`
+	Verdicts  []Verdict       `json:"verdicts"`
 }
 
 // evaluate computes a verdict for each goal whose scenarios were measured.

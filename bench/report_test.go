@@ -4,17 +4,9 @@ import (
 	"strings"
 	"testing"
 	"time"
-)
 
-func TestParseBusySkipsIdleTime(t *testing.T) {
-	const stat = "cpu  100 10 20 9000 800 3 4 5 77 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n"
-	if got, want := parseBusy(stat), (100+10+20+3+4+5)*tick; got != want {
-		t.Errorf("got %v, want %v", got, want)
-	}
-	if got := parseBusy(""); got != 0 {
-		t.Errorf("empty input: got %v, want 0", got)
-	}
-}
+	"github.com/coordd/coordd/bench/internal/harness"
+)
 
 func TestTableIsAligned(t *testing.T) {
 	var b strings.Builder
@@ -41,7 +33,7 @@ func TestNumberKeepsSignificantDigits(t *testing.T) {
 func TestRatesUseEachProcessDuration(t *testing.T) {
 	driver, one, two := new(process), new(process), new(process)
 	samples := map[*process]*Sample{
-		driver: {Took: 2 * time.Second, Steps: 40_000, CPU: time.Second, Mallocs: 200_000, P50: 1500 * time.Nanosecond},
+		driver: {Took: 2 * time.Second, Sample: harness.Sample{Steps: 40_000, P50: 1500 * time.Nanosecond}, CPU: time.Second, Mallocs: 200_000},
 		one:    {Took: time.Second, CPU: 500 * time.Millisecond, Mallocs: 20_000},
 		two:    {Took: 4 * time.Second, CPU: time.Second, Mallocs: 80_000},
 	}

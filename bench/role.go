@@ -12,6 +12,8 @@ import (
 	"runtime/pprof"
 	"syscall"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // roleVariable is the environment variable that selects a child's role. The child serves RPCs on
@@ -107,11 +109,10 @@ func usage() Usage {
 
 // Sample is a process's activity between Begin and End.
 type Sample struct {
+	harness.Sample // of this process's load
 	Took           time.Duration
 	CPU            time.Duration
 	Mallocs        uint64
-	Steps          uint64 // steps completed by this process's load
-	P50, P99, P999 time.Duration
 	Failure        string // the error that aborted the load, if any
 }
 
@@ -119,7 +120,7 @@ type Sample struct {
 type Base struct {
 	began   Usage
 	profile *os.File // the CPU profile in progress
-	load    *load
+	load    *harness.Load
 }
 
 // Begin starts a sample. If path is not empty, it also starts a CPU profile in path.cpu.pprof.
@@ -138,7 +139,7 @@ func (b *Base) Begin(path string, _ *None) error {
 		b.profile = f
 	}
 	if b.load != nil {
-		b.load.counts.Store(new(histogram))
+		b.load.Begin()
 	}
 	b.began = usage()
 	return nil
@@ -148,15 +149,13 @@ func (b *Base) Begin(path string, _ *None) error {
 // process started to path.allocs.pprof.
 func (b *Base) End(path string, s *Sample) error {
 	if b.load != nil {
-		b.load.waitForStep()
+		var err error
+		if s.Sample, err = b.load.End(); err != nil {
+			s.Failure = err.Error()
+		}
 	}
 	now := usage()
-	*s = Sample{Took: now.At - b.began.At, CPU: now.CPU - b.began.CPU, Mallocs: now.Mallocs - b.began.Mallocs}
-	if b.load != nil {
-		h := b.load.counts.Load()
-		s.Steps, s.P50, s.P99, s.P999 = h.count(), h.quantile(.5), h.quantile(.99), h.quantile(.999)
-		s.Failure = b.load.failure()
-	}
+	s.Took, s.CPU, s.Mallocs = now.At-b.began.At, now.CPU-b.began.CPU, now.Mallocs-b.began.Mallocs
 	if b.profile == nil {
 		return nil
 	}
@@ -175,11 +174,11 @@ func (b *Base) End(path string, s *Sample) error {
 }
 
 // begin starts a load on t unless err is set. Stopping the load closes t.
-func (b *Base) begin(workers int, t target, err error) error {
+func (b *Base) begin(workers int, t harness.Target, err error) error {
 	if err != nil {
 		return err
 	}
-	b.load, err = startLoad(workers, t)
+	b.load, err = harness.StartLoad(workers, t)
 	return err
 }
 
@@ -190,7 +189,7 @@ func (b *Base) Unload(None, *None) error {
 	}
 	l := b.load
 	b.load = nil
-	return l.stop()
+	return l.Stop()
 }
 
 func (b *Base) close() { _ = b.Unload(None{}, nil) }

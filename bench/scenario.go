@@ -5,8 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // row is one workload.
@@ -118,27 +121,24 @@ func (f *fleet) measure(ctx context.Context, c scenario, warm, d time.Duration, 
 		return r, err
 	}
 	defer func() {
-		end, cancel := context.WithTimeout(context.WithoutCancel(ctx), startTimeout)
+		end, cancel := context.WithTimeout(context.WithoutCancel(ctx), harness.StartTimeout)
 		defer cancel()
 		err = errors.Join(err, driver.call(end, "Unload", None{}, nil))
 	}()
-	if err := pause(ctx, warm); err != nil {
+	if err := harness.Pause(ctx, warm); err != nil {
 		return r, err
 	}
 	samples, others, err := f.sample(ctx, c.duration(d), func(p *process) any {
 		if profiles == "" {
 			return ""
 		}
-		return filepath.Join(profiles, strings.ReplaceAll(c.String(), "/", "-"), fmt.Sprintf("%s-%d", p.role, p.cmd.Process.Pid))
+		return filepath.Join(profiles, strings.ReplaceAll(c.String(), "/", "-"), fmt.Sprintf("%s-%d", p.role, p.PID))
 	})
 	if err != nil {
 		return r, err
 	}
 	if failure := samples[driver].Failure; failure != "" {
 		return r, errors.New(failure)
-	}
-	if samples[driver].Steps == 0 {
-		return r, fmt.Errorf("no worker completed a step within %v", startTimeout)
 	}
 	return c.result(samples, testbed.servers, driver, others), nil
 }
@@ -150,22 +150,22 @@ func (f *fleet) sample(ctx context.Context, d time.Duration, path func(*process)
 		samples[p] = new(Sample)
 	}
 	own := usage()
-	before, began := busy(), time.Now()
+	before, began := harness.Busy(), time.Now()
 	if err := f.callAll(ctx, "Begin", path, func(*process) any { return new(None) }); err != nil {
 		return nil, 0, err
 	}
-	if err := pause(ctx, d); err != nil {
+	if err := harness.Pause(ctx, d); err != nil {
 		return nil, 0, err
 	}
 	if err := f.callAll(ctx, "End", path, func(p *process) any { return samples[p] }); err != nil {
 		return nil, 0, err
 	}
-	used, took := busy()-before, time.Since(began)
+	used, took := harness.Busy()-before, time.Since(began)
 	used -= usage().CPU - own.CPU
 	for _, s := range samples {
 		used -= s.CPU
 	}
-	return samples, 100 * used.Seconds() / (took.Seconds() * float64(cores)), nil
+	return samples, 100 * used.Seconds() / (took.Seconds() * float64(runtime.NumCPU())), nil
 }
 
 // result converts samples to rates. It uses each process's own sample duration, because the samples

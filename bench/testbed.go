@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
 )
 
 // testbed is a set of servers that several rows share.
@@ -100,7 +102,7 @@ func clusterTestbed(ctx context.Context, f *fleet, disk bool) (*testbed, error) 
 
 // leader waits until the testbed has a leader and all members are voters.
 func (r *testbed) leader(ctx context.Context) (*process, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("no leader with %d followers after %v", members-1, startTimeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, harness.StartTimeout, fmt.Errorf("no leader with %d followers after %v", members-1, harness.StartTimeout))
 	defer cancel()
 	for {
 		for _, p := range r.servers {
@@ -112,7 +114,7 @@ func (r *testbed) leader(ctx context.Context) (*process, error) {
 				return p, nil
 			}
 		}
-		if err := pause(ctx, 20*time.Millisecond); err != nil {
+		if err := harness.Pause(ctx, 20*time.Millisecond); err != nil {
 			return nil, err
 		}
 	}
@@ -134,14 +136,4 @@ func (f *fleet) driverFor(ctx context.Context, r *testbed, embedded bool) (*proc
 		f.all, f.driver = append(f.all, p), p
 	}
 	return f.driver, nil
-}
-
-// pause sleeps for d or until ctx ends.
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
 }

@@ -50,7 +50,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
-	{"cmd/... bench examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
+	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
 		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},
 }
 
@@ -68,7 +68,7 @@ var libraries = map[patterns]patterns{
 	"github.com/spf13/... go.yaml.in/...": "cmd/...",
 	"go.etcd.io/bbolt/...":                "node/internal/boltfile node/internal/boltstore",
 	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
-	"google.golang.org/...":               "transport/... node/... internal/drill/... bench cmd/coordd/internal/cli",
+	"google.golang.org/...":               "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
 }
 
 func mayImport(pkg, path string) bool {

@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"context"
@@ -13,6 +13,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
+
+// PacketSize is the size in bytes of a request or response in the baseline scenarios.
+const PacketSize = 64
 
 // The same flow control windows as in package transport.
 const (
@@ -38,31 +41,17 @@ var echoStream = grpc.StreamDesc{
 
 const echoService = "coordd.bench.Echo"
 
-// Streamer echoes messages on gRPC streams.
-type Streamer struct {
-	Base
-	server *grpc.Server
-	run    sync.WaitGroup
-}
-
-// Start starts listening.
-func (s *Streamer) Start(_ None, addr *string) error {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+// ServeEcho echoes messages on gRPC streams at listen until stop is called.
+func ServeEcho(listen string) (addr string, stop func(), err error) {
+	l, err := net.Listen("tcp", listen)
 	if err != nil {
-		return err
+		return "", nil, err
 	}
-	s.server = grpc.NewServer(grpc.StaticStreamWindowSize(streamWindow), grpc.StaticConnWindowSize(connWindow), grpc.WaitForHandlers(true))
-	s.server.RegisterService(&grpc.ServiceDesc{ServiceName: echoService, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{echoStream}}, nil)
-	s.run.Go(func() { _ = s.server.Serve(l) })
-	*addr = l.Addr().String()
-	return nil
-}
-
-func (s *Streamer) close() {
-	if s.server != nil {
-		s.server.Stop()
-	}
-	s.run.Wait()
+	server := grpc.NewServer(grpc.StaticStreamWindowSize(streamWindow), grpc.StaticConnWindowSize(connWindow), grpc.WaitForHandlers(true))
+	server.RegisterService(&grpc.ServiceDesc{ServiceName: echoService, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{echoStream}}, nil)
+	var run sync.WaitGroup
+	run.Go(func() { _ = server.Serve(l) })
+	return l.Addr().String(), func() { server.Stop(); run.Wait() }, nil
 }
 
 // streams is a target whose workers share streams, each on its own connection.
@@ -85,12 +74,13 @@ type stream struct {
 	unsent  []byte
 }
 
-func openStreams(l Load) (*streams, error) {
+// OpenStreams returns a target with n streams to a ServeEcho server. A step is two round trips.
+func OpenStreams(addr string, n int, coalesced bool) (Target, error) {
 	s := &streams{}
-	for range min(l.Conns, l.Workers) {
-		one, err := openStream(l)
+	for range n {
+		one, err := openStream(addr, coalesced)
 		if err != nil {
-			return nil, errors.Join(err, s.close())
+			return nil, errors.Join(err, s.Close())
 		}
 		s.open = append(s.open, one)
 		s.run.Go(one.receive)
@@ -101,8 +91,8 @@ func openStreams(l Load) (*streams, error) {
 	return s, nil
 }
 
-func openStream(l Load) (*stream, error) {
-	conn, err := grpc.NewClient("passthrough:///"+l.Addrs[0], grpc.WithTransportCredentials(insecure.NewCredentials()),
+func openStream(addr string, coalesced bool) (*stream, error) {
+	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(streamWindow), grpc.WithStaticConnWindowSize(connWindow))
 	if err != nil {
 		return nil, err
@@ -114,17 +104,17 @@ func openStream(l Load) (*stream, error) {
 		return nil, errors.Join(err, conn.Close())
 	}
 	s := &stream{conn: conn, stream: opened, cancel: cancel, ended: make(chan struct{})}
-	if l.Kind == "coalesced" {
+	if coalesced {
 		s.wake = make(chan struct{}, 1)
 	}
 	return s, nil
 }
 
-func (s *streams) worker(_ context.Context, i int) (worker, error) {
+func (s *streams) Worker(_ context.Context, i int) (Worker, error) {
 	one := s.open[i%len(s.open)]
 	replies := make(chan struct{}, 1)
 	one.mu.Lock()
-	b := make([]byte, packetSize)
+	b := make([]byte, PacketSize)
 	binary.BigEndian.PutUint32(b, uint32(len(one.waiting)))
 	one.waiting = append(one.waiting, replies)
 	one.mu.Unlock()
@@ -193,13 +183,13 @@ func (s *stream) receive() {
 		s.mu.Lock()
 		waiting := s.waiting
 		s.mu.Unlock()
-		for b := msg.Value; len(b) >= packetSize; b = b[packetSize:] {
+		for b := msg.Value; len(b) >= PacketSize; b = b[PacketSize:] {
 			waiting[binary.BigEndian.Uint32(b)] <- struct{}{}
 		}
 	}
 }
 
-func (s *streams) close() error {
+func (s *streams) Close() error {
 	var errs []error
 	for _, one := range s.open {
 		one.cancel()

@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"math/rand/v2"
@@ -55,5 +55,18 @@ func TestBucketsAreContiguousAndPrecise(t *testing.T) {
 func TestEmptyHistogram(t *testing.T) {
 	if got := new(histogram).quantile(.5); got != 0 {
 		t.Errorf("got %v, want 0", got)
+	}
+}
+
+func TestMedianOfOddAndEvenCounts(t *testing.T) {
+	for _, tt := range []struct {
+		values []float64
+		want   float64
+	}{
+		{nil, 0}, {[]float64{3}, 3}, {[]float64{9, 1, 5}, 5}, {[]float64{4, 1, 2, 3}, 2.5},
+	} {
+		if got := Median(tt.values); got != tt.want {
+			t.Errorf("Median(%v): got %v, want %v", tt.values, got, tt.want)
+		}
 	}
 }

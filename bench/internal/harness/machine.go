@@ -1,4 +1,4 @@
-package main
+package harness
 
 import (
 	"fmt"
@@ -10,13 +10,11 @@ import (
 	"time"
 )
 
-// tick is the unit of /proc/stat.
-const tick = 10 * time.Millisecond
+// Tick is the unit of /proc/stat.
+const Tick = 10 * time.Millisecond
 
-var cores = runtime.NumCPU()
-
-// busy returns the total CPU time used since boot, or 0 if /proc/stat is not available.
-func busy() time.Duration {
+// Busy returns the total CPU time used since boot, or 0 if /proc/stat is not available.
+func Busy() time.Duration {
 	stat, err := os.ReadFile("/proc/stat")
 	if err != nil {
 		return 0
@@ -31,7 +29,7 @@ func parseBusy(stat string) (d time.Duration) {
 	line, _, _ := strings.Cut(stat, "\n")
 	for i, field := range strings.Fields(line) {
 		if ticks, err := strconv.ParseInt(field, 10, 64); err == nil && i <= 8 && i != 4 && i != 5 {
-			d += time.Duration(ticks) * tick
+			d += time.Duration(ticks) * Tick
 		}
 	}
 	return d
@@ -47,11 +45,12 @@ type Machine struct {
 	Go     string `json:"go"`
 }
 
-func thisMachine() Machine {
+// ThisMachine describes this machine and the working directory's commit.
+func ThisMachine() Machine {
 	m := Machine{
-		Commit: commit(), CPU: "unknown", Cores: cores, Memory: field("/proc/meminfo", "MemTotal"), System: runtime.GOOS + "/" + runtime.GOARCH, Go: runtime.Version(),
+		Commit: commit(), CPU: "unknown", Cores: runtime.NumCPU(), Memory: Field("/proc/meminfo", "MemTotal"), System: runtime.GOOS + "/" + runtime.GOARCH, Go: runtime.Version(),
 	}
-	if cpu := field("/proc/cpuinfo", "model name"); cpu != "" {
+	if cpu := Field("/proc/cpuinfo", "model name"); cpu != "" {
 		m.CPU = cpu
 	}
 	if release, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
@@ -64,8 +63,8 @@ func (m Machine) String() string {
 	return fmt.Sprintf("commit %s; %d × %s, %s, %s, %s", m.Commit, m.Cores, m.CPU, m.Memory, m.System, m.Go)
 }
 
-// field returns the value from the first "name : value" line of a file.
-func field(file, name string) string {
+// Field returns the value from the first "name : value" line of a file.
+func Field(file, name string) string {
 	content, _ := os.ReadFile(file) // exists only on Linux
 	for line := range strings.Lines(string(content)) {
 		if key, value, ok := strings.Cut(line, ":"); ok && strings.TrimSpace(key) == name {

@@ -1,8 +1,9 @@
-package main
+package harness
 
 import (
 	"math"
 	"math/bits"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -59,4 +60,17 @@ func (h *histogram) quantile(q float64) time.Duration {
 		}
 	}
 	return 0
+}
+
+// Median returns 0 for an empty slice.
+func Median(values []float64) float64 {
+	values = slices.Sorted(slices.Values(values))
+	switch n := len(values); {
+	case n == 0:
+		return 0
+	case n%2 == 1:
+		return values[n/2]
+	default:
+		return (values[n/2-1] + values[n/2]) / 2
+	}
 }
