@@ -11,7 +11,7 @@ GOTEST := $(CURDIR)/scripts/gotest
 
 # Nested modules keep large SDKs and drivers out of the root module's dependencies.
 GUARD_MODULES := tokens/guard/sql/sqltest tokens/guard/cosmos tokens/guard/blob tokens/guard/s3
-OTHER_MODULES := client/k8slock examples/nightly-billing
+OTHER_MODULES := client/k8slock examples/nightly-billing bench/peers
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
@@ -100,6 +100,12 @@ model: ## check the protocol models (needs spin, takes hours)
 .PHONY: bench
 bench: ## benchmark a cluster (10 minutes, or ARGS=-quick)
 	go run ./bench $(ARGS)
+
+.PHONY: bench-peers
+bench-peers: build ## compare with etcd and Redis (7 minutes, or ARGS=-quick)
+	$(STEP) 'etcd and Redis' scripts/peers
+	CGO_ENABLED=0 go build -C bench/peers -o ../../bin/bench-peers .
+	PATH="$$PATH:$(CURDIR)/bin/redis/bin" bin/bench-peers -etcd bin/etcd $(ARGS)
 
 .PHONY: bench-smoke
 bench-smoke:

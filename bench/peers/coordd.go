@@ -1,0 +1,175 @@
+package main
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/arbiter/dynamodb"
+	"github.com/coordd/coordd/bench/internal/harness"
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
+)
+
+// startCoordd starts a cluster with an arbiter: three members, or two at each of two sites.
+func (b *testbed) startCoordd(ctx context.Context, s servers) error {
+	names := []string{"n1", "n2", "n3"}
+	if s.wan {
+		names = append(names, "n4")
+	}
+	listen, err := b.addresses(len(names))
+	if err != nil {
+		return err
+	}
+	arbiter := httptest.NewServer(fakedynamo.New("coordd"))
+	b.onClose(arbiter.Close)
+	common := []string{"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", arbiter.URL}
+	var tls *transport.TLS
+	if s.tls {
+		cert, key := filepath.Join(b.dir, "cert.pem"), filepath.Join(b.dir, "key.pem")
+		if tls, err = selfSigned(cert, key); err != nil {
+			return err
+		}
+		common = append(common, "--cert", cert, "--key", key, "--ca", cert)
+	}
+	var embedded *node.Node
+	advertised := slices.Clone(listen)
+	for i, name := range names {
+		args := slices.Concat(common, []string{"--name", name, "--listen", listen[i]})
+		if s.disk {
+			args = append(args, "--data-dir", filepath.Join(b.dir, name))
+		}
+		if s.wan { // members i and i^1 share a site
+			local := func(c net.Conn) bool { return dialedBy(c, b.pid(name)) || dialedBy(c, b.pid(names[i^1])) }
+			if advertised[i], err = b.proxy(listen[i], local); err != nil {
+				return err
+			}
+			args = append(args, "--site", fmt.Sprint("site", i/2+1), "--advertise", advertised[i])
+		}
+		if s.embedded && i == len(names)-1 {
+			embedded, err = b.embed(ctx, name, listen[i], arbiter.URL)
+		} else {
+			err = b.launch(name, b.coordd, args...)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) { return coorddLeader(ctx, names, listen, tls) })
+	if err != nil {
+		return err
+	}
+	b.leader = b.pid(names[leader])
+	// The leader comes first, so it also becomes the delegate. Clients are at its site.
+	addrs := slices.Concat(advertised[leader:], advertised[:leader])
+	options := []client.Option{client.WithTLS(tls)}
+	if s.wan {
+		direct := map[string]string{advertised[leader]: listen[leader], advertised[leader^1]: listen[leader^1]}
+		options = append(options, client.WithNetwork(siteNetwork{transport.TCP(), direct}))
+	}
+	b.open = func(r *row) (harness.Target, error) {
+		return openCoordd(r, func() (*client.Client, error) {
+			if embedded != nil {
+				return client.New(embedded), nil
+			}
+			return client.Dial(addrs, options...)
+		})
+	}
+	return nil
+}
+
+func openCoordd(r *row, connect func() (*client.Client, error)) (harness.Target, error) {
+	t := new(target)
+	var clients []*client.Client
+	for range min(r.Workers, maxConns) {
+		c, err := connect()
+		if err != nil {
+			return nil, errors.Join(err, t.Close())
+		}
+		clients = append(clients, c)
+		t.closers = append(t.closers, func() error { return closeWithin(c.Close) })
+	}
+	t.worker = func(_ context.Context, i int) (harness.Worker, error) {
+		return harness.AcquireRelease(clients[i%len(clients)], r.key(i)), nil
+	}
+	return t, nil
+}
+
+func closeWithin(f func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StopTimeout)
+	defer cancel()
+	return f(ctx)
+}
+
+// embed starts a member in this process.
+func (b *testbed) embed(ctx context.Context, name, listen, arbiter string) (*node.Node, error) {
+	store, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: arbiter})
+	if err != nil {
+		return nil, err
+	}
+	n, err := node.New(node.Config{Name: name, Listen: listen, InMemory: true, Arbiter: store})
+	if err != nil {
+		return nil, err
+	}
+	b.onClose(func() { _ = closeWithin(n.Close) })
+	return n, n.Start(ctx)
+}
+
+// coorddLeader returns the leader's index if it serves through Raft and all members vote.
+func coorddLeader(ctx context.Context, names, addrs []string, tls *transport.TLS) (int, error) {
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: tls})
+	if err != nil {
+		return 0, err
+	}
+	defer conn.Close()
+	status, err := conn.Status(ctx, "")
+	if err != nil {
+		return 0, err
+	}
+	c, voters := status.GetCluster(), 0
+	for _, m := range c.GetMembers() {
+		if m.GetVoter() && m.GetReachable() {
+			voters++
+		}
+	}
+	leader, mode := slices.Index(names, c.GetLeader()), c.GetAuthority().GetMode()
+	if leader < 0 || !c.GetServing() || voters < len(names) || mode != "raft" {
+		return 0, fmt.Errorf("coordd is %s in mode %q with %d of %d voters", c.GetState(), mode, voters, len(names))
+	}
+	return leader, nil
+}
+
+// selfSigned writes one certificate that serves as the CA and for all members and clients.
+func selfSigned(certFile, keyFile string) (*transport.TLS, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	template := &x509.Certificate{
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(1, 0, 0), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
+	}
+	cert, certErr := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	private, keyErr := x509.MarshalPKCS8PrivateKey(key)
+	if err := errors.Join(certErr, keyErr,
+		os.WriteFile(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}), 0o600),
+		os.WriteFile(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), 0o600),
+	); err != nil {
+		return nil, err
+	}
+	return transport.LoadTLS(certFile, keyFile, certFile)
+}

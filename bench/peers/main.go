@@ -1,0 +1,209 @@
+// Command peers runs one closed loop against coordd, etcd and Redis, and writes the results as a
+// Markdown table, JSON and an SVG chart. It needs Linux. See ../README.md for the method.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"regexp"
+	"runtime"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/coordd/coordd/bench/internal/harness"
+)
+
+type settings struct {
+	Time       time.Duration `json:"time_ns"`
+	MemoryTime time.Duration `json:"memory_time_ns"`
+	Rounds     int           `json:"rounds"`
+
+	rows                []*row
+	out                 string
+	coordd, etcd, redis string // programs
+}
+
+func main() {
+	if len(os.Args) == 3 && os.Args[1] == echoCommand {
+		serveEcho(os.Args[2])
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	context.AfterFunc(ctx, stop) // a second signal exits immediately
+	s, err := parse(os.Args[1:])
+	if err == nil {
+		err = run(ctx, s)
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "bench-peers:", err)
+		os.Exit(1)
+	}
+}
+
+func parse(args []string) (s settings, err error) {
+	f := flag.NewFlagSet("bench-peers", flag.ExitOnError)
+	f.DurationVar(&s.Time, "time", 1500*time.Millisecond, "how long to measure each row in each round")
+	f.DurationVar(&s.MemoryTime, "memory-time", 3*time.Minute, "how long to sample the leader's memory")
+	f.IntVar(&s.Rounds, "rounds", 3, "number of times to measure each row")
+	quick := f.Bool("quick", false, "smoke test: defaults to one round of 0.3s and -memory-time 1s")
+	only := f.String("only", "", "measure only the rows whose name matches this regular expression")
+	f.StringVar(&s.out, "out", "bin/peers", "directory for the results and the disk rows' temporary data")
+	f.StringVar(&s.coordd, "coordd", "bin/coordd", "coordd program")
+	f.StringVar(&s.etcd, "etcd", "etcd", "etcd 3.6 program")
+	f.StringVar(&s.redis, "redis", "redis-server", "Redis program")
+	_ = f.Parse(args) // exits on error
+	if *quick {
+		s.Time, s.MemoryTime, s.Rounds = 300*time.Millisecond, time.Second, 1
+		_ = f.Parse(args) // explicit flags take precedence
+	}
+	if f.NArg() > 0 {
+		return s, fmt.Errorf("unexpected argument %q", f.Arg(0))
+	}
+	if s.Rounds < 1 || min(s.Time, s.MemoryTime) < 50*time.Millisecond {
+		return s, errors.New("-rounds must be at least 1, and -time and -memory-time at least 50ms")
+	}
+	pattern, err := regexp.Compile(*only)
+	if err != nil {
+		return s, fmt.Errorf("-only: %w", err)
+	}
+	var names []string
+	for _, r := range allRows() {
+		if names = append(names, r.Name); pattern.MatchString(r.Name) {
+			s.rows = append(s.rows, r)
+		}
+	}
+	if len(s.rows) == 0 {
+		return s, fmt.Errorf("-only %q matches none of %v", *only, names)
+	}
+	return s, nil
+}
+
+// run writes the results even if rows fail or the run is interrupted.
+func run(ctx context.Context, s settings) error {
+	if err := os.MkdirAll(s.out, 0o777); err != nil {
+		return err
+	}
+	// The in-memory arbiter accepts any credentials. Members inherit these.
+	os.Setenv("AWS_ACCESS_KEY_ID", "local")
+	os.Setenv("AWS_SECRET_ACCESS_KEY", "local")
+	r := &report{Machine: harness.ThisMachine(), At: time.Now(), Settings: s, Rows: s.rows, Versions: versions(s)}
+	timed := slices.DeleteFunc(slices.Clone(s.rows), func(r *row) bool { return r.Name == memoryRow })
+	for round := 1; round <= s.Rounds; round++ {
+		for rest := timed; len(rest) > 0; {
+			n := 1
+			for n < len(rest) && rest[n].system.servers == rest[0].system.servers {
+				n++
+			}
+			runGroup(ctx, s, round, rest[:n])
+			rest = rest[n:]
+		}
+	}
+	if m := r.row(memoryRow); m != nil {
+		runGroup(ctx, s, 1, []*row{m})
+	}
+	r.evaluate()
+	fmt.Print(r.markdown())
+	if err := r.save(s.out); err != nil {
+		return err
+	}
+	fmt.Fprintf(os.Stderr, "wrote results.md, results.json and chart.svg to %s\n", s.out)
+	if slices.ContainsFunc(s.rows, func(r *row) bool { return len(r.Failed) > 0 }) {
+		return errors.New("some rows failed")
+	}
+	return context.Cause(ctx)
+}
+
+// runGroup starts the servers that rows share, measures each row once and stops the servers.
+func runGroup(ctx context.Context, s settings, round int, rows []*row) {
+	if ctx.Err() != nil {
+		return
+	}
+	b := &testbed{settings: s}
+	defer b.close()
+	startErr := b.start(ctx, rows[0].system.servers)
+	for _, r := range rows {
+		res, err := result{}, startErr
+		if err == nil {
+			res, err = b.measure(ctx, r)
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		prefix := fmt.Sprintf("round %d: %-27s", round, r.Name)
+		if err != nil {
+			r.Failed = append(r.Failed, fmt.Sprintf("round %d: %v", round, err))
+			fmt.Fprintf(os.Stderr, "%s FAILED: %v\n", prefix, err)
+			continue
+		}
+		res.Round = round
+		r.Rounds = append(r.Rounds, res)
+		fmt.Fprintf(os.Stderr, "%s p50 %7s µs, %9s pairs/s\n", prefix, number(res.P50), number(res.Rate))
+	}
+}
+
+func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
+	runtime.GC() // the previous row's heap must not set this row's collection rate
+	t, err := b.open(r)
+	if err != nil {
+		return res, err
+	}
+	load, err := harness.StartLoad(r.Workers, t)
+	if err != nil {
+		return res, errors.Join(err, b.exited())
+	}
+	defer func() { err = errors.Join(err, load.Stop(), b.exited()) }()
+	if err := harness.Pause(ctx, min(b.Time/3, time.Second)); err != nil {
+		return res, err
+	}
+	background, began := harness.Busy()-b.cpu(), time.Now()
+	load.Begin()
+	if r.Name == memoryRow {
+		res.RSS, res.PeakRSS, err = sampleMemory(ctx, b.leader, b.MemoryTime)
+	} else {
+		err = harness.Pause(ctx, b.Time)
+	}
+	if err != nil {
+		return res, err
+	}
+	sample, err := load.End()
+	if err != nil {
+		return res, err
+	}
+	took := time.Since(began).Seconds()
+	res.P50, res.P99, res.Rate = float64(sample.P50)/1e3, float64(sample.P99)/1e3, float64(sample.Steps)/took
+	res.Background = max(0, 100*(harness.Busy()-b.cpu()-background).Seconds()/took/float64(runtime.NumCPU()))
+	return res, b.verify(ctx)
+}
+
+const memorySamples = 60
+
+// sampleMemory returns a process's resident set size at even intervals over d, and the peak since
+// the process started, in MB.
+func sampleMemory(ctx context.Context, pid int, d time.Duration) (samples []float64, peak float64, err error) {
+	read := func(field string) (float64, error) {
+		var kib float64
+		if _, err := fmt.Sscan(harness.Field(fmt.Sprintf("/proc/%d/status", pid), field), &kib); err != nil {
+			return 0, fmt.Errorf("cannot read the leader's %s: %w", field, err)
+		}
+		return kib * 1024 / 1e6, nil
+	}
+	for i := 1; i <= memorySamples; i++ {
+		if err := harness.Pause(ctx, d/memorySamples); err != nil {
+			return nil, 0, err
+		}
+		rss, err := read("VmRSS")
+		if err != nil {
+			return nil, 0, err
+		}
+		if samples = append(samples, rss); i%10 == 0 {
+			fmt.Fprintf(os.Stderr, "%s: %.0f MB after %v of %v\n", memoryRow, rss, (d * time.Duration(i) / memorySamples).Round(time.Millisecond), d)
+		}
+	}
+	peak, err = read("VmHWM")
+	return samples, max(peak, slices.Max(samples)), err
+}

@@ -1,0 +1,200 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.uber.org/zap"
+
+	"github.com/coordd/coordd/bench/internal/harness"
+	"github.com/coordd/coordd/client"
+)
+
+// versions returns the version lines of the peers that are installed.
+func versions(s settings) (lines []string) {
+	for _, program := range []string{s.etcd, s.redis} {
+		if out, err := exec.Command(program, "--version").Output(); err == nil {
+			line, _, _ := strings.Cut(string(out), "\n")
+			line, _, _ = strings.Cut(line, " sha=")
+			lines = append(lines, strings.NewReplacer("Version: ", "", "server v=", "").Replace(line))
+		}
+	}
+	return lines
+}
+
+// timed returns a worker that calls acquire and release, and reports the latency of acquire.
+func timed(acquire, release func(context.Context) error) harness.Worker {
+	return func(ctx context.Context) (time.Duration, error) {
+		began := time.Now()
+		if err := acquire(ctx); err != nil {
+			return 0, err
+		}
+		took := time.Since(began)
+		return took, release(ctx)
+	}
+}
+
+// startEtcd starts three members. Clients connect only to the leader, which is etcd's best case.
+func (b *testbed) startEtcd(ctx context.Context, s servers) error {
+	addrs, err := b.addresses(6)
+	if err != nil {
+		return err
+	}
+	addrs, peers := addrs[:3], addrs[3:]
+	for i, addr := range addrs {
+		name := fmt.Sprint("e", i)
+		if err := b.launch(name, b.etcd, "--name", name, "--data-dir", filepath.Join(b.dir, name), "--log-level", "error",
+			"--listen-client-urls", "http://"+addr, "--advertise-client-urls", "http://"+addr,
+			"--listen-peer-urls", "http://"+peers[i], "--initial-advertise-peer-urls", "http://"+peers[i],
+			"--initial-cluster", fmt.Sprintf("e0=http://%s,e1=http://%s,e2=http://%s", peers[0], peers[1], peers[2]),
+			"--unsafe-no-fsync="+strconv.FormatBool(!s.disk),
+		); err != nil {
+			return err
+		}
+	}
+	probe, err := dialEtcd(addrs[0])
+	if err != nil {
+		return err
+	}
+	b.onClose(func() { probe.Close() })
+	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) {
+		leader, none := 0, errors.New("etcd has no leader")
+		for i, addr := range addrs {
+			status, err := probe.Status(ctx, addr)
+			if err != nil {
+				return 0, err
+			}
+			if status.Leader == status.Header.MemberId {
+				leader, none = i, nil
+			}
+		}
+		return leader, none
+	})
+	b.open = func(r *row) (harness.Target, error) { return openEtcd(r, addrs[leader]) }
+	return err
+}
+
+func dialEtcd(addr string) (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: []string{addr}, Logger: zap.NewNop()})
+}
+
+// openEtcd gives each worker a mutex on a session of its own, which is created before the loop.
+func openEtcd(r *row, addr string) (harness.Target, error) {
+	t := new(target)
+	var clients []*clientv3.Client
+	for range min(r.Workers, maxConns) {
+		c, err := dialEtcd(addr)
+		if err != nil {
+			return nil, errors.Join(err, t.Close())
+		}
+		clients, t.closers = append(clients, c), append(t.closers, c.Close) // also ends the sessions
+	}
+	t.worker = func(ctx context.Context, i int) (harness.Worker, error) {
+		c := clients[i%len(clients)]
+		lease, err := c.Grant(ctx, 3600) // must not expire during a later row
+		if err != nil {
+			return nil, err
+		}
+		session, err := concurrency.NewSession(c, concurrency.WithLease(lease.ID))
+		if err != nil {
+			return nil, err
+		}
+		m := concurrency.NewMutex(session, r.key(i))
+		return timed(m.Lock, m.Unlock), nil
+	}
+	return t, nil
+}
+
+// unlock deletes a key if it still has the holder's value.
+var unlock = redis.NewScript(`return redis.call("GET", KEYS[1]) == ARGV[1] and redis.call("DEL", KEYS[1]) or 0`)
+
+// startRedis starts one node without persistence. Each worker has its own connection.
+func (b *testbed) startRedis(ctx context.Context, _ servers) error {
+	addrs, err := b.addresses(1)
+	if err != nil {
+		return err
+	}
+	host, port, _ := net.SplitHostPort(addrs[0])
+	if err := b.launch("redis", b.redis, "--bind", host, "--port", port, "--dir", b.dir, "--save", "", "--appendonly", "no"); err != nil {
+		return err
+	}
+	b.open = func(r *row) (harness.Target, error) {
+		c := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: r.Workers})
+		return &target{closers: []func() error{c.Close}, worker: func(_ context.Context, i int) (harness.Worker, error) {
+			keys, owner := []string{r.key(i)}, rand.Text()
+			return timed(func(ctx context.Context) error {
+				ok, err := c.SetNX(ctx, keys[0], owner, client.DefaultTTL).Result()
+				return expect(ok, err)
+			}, func(ctx context.Context) error {
+				return expect(unlock.Run(ctx, c, keys, owner).Bool())
+			}), nil
+		}}, nil
+	}
+	return b.awaitListener(ctx, addrs[0])
+}
+
+var errNotOwner = errors.New("the key has another owner")
+
+func expect(ok bool, err error) error {
+	if !ok {
+		return cmp.Or(err, errNotOwner)
+	}
+	return err
+}
+
+func (b *testbed) awaitListener(ctx context.Context, addr string) error {
+	return b.await(ctx, func(ctx context.Context) error {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+		if err != nil {
+			return err
+		}
+		return conn.Close()
+	})
+}
+
+// echoCommand is the argument that makes this program an echo server.
+const echoCommand = "serve-echo"
+
+// serveEcho serves until the process is killed.
+func serveEcho(addr string) {
+	if _, _, err := harness.ServeEcho(addr); err != nil {
+		log.Fatal(err)
+	}
+	select {}
+}
+
+func (b *testbed) startEcho(ctx context.Context, s servers) error {
+	addrs, err := b.addresses(1)
+	if err != nil {
+		return err
+	}
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	addr := addrs[0]
+	if err := b.launch("echo", self, echoCommand, addr); err != nil {
+		return err
+	}
+	if s.wan {
+		if addr, err = b.proxy(addr, func(net.Conn) bool { return false }); err != nil {
+			return err
+		}
+	}
+	b.open = func(*row) (harness.Target, error) { return harness.OpenStreams(addr, 1, false) }
+	return b.awaitListener(ctx, addrs[0])
+}

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/coordd/coordd/bench/internal/harness"
+)
+
+// Kinds of system, by where a grant is recorded.
+const (
+	delegated    = "delegated"
+	replicated   = "replicated"
+	unreplicated = "unreplicated"
+	baseline     = "baseline" // grants nothing
+)
+
+// servers describes a set of server processes.
+type servers struct {
+	program                  string // coordd, etcd, redis or echo
+	disk, tls, wan, embedded bool
+}
+
+// system is one way to acquire a lease. It has a row for each worker count.
+type system struct {
+	name, label, kind string
+	servers           servers
+	workers           []int
+	contended         bool // all workers use one name
+}
+
+const (
+	many      = 512
+	memoryRow = "leader-memory/512"
+)
+
+var oneAndMany = []int{1, many}
+
+// systems are in measurement order. Neighbors with equal servers share them.
+var systems = []system{
+	{"redis", "Redis, one node", unreplicated, servers{program: "redis"}, oneAndMany, false},
+	{"delegated/embedded", "coordd, embedded", delegated, servers{program: "coordd", embedded: true}, oneAndMany, false},
+	{"echo/wan", "gRPC stream echo between the sites", baseline, servers{program: "echo", wan: true}, []int{1}, false},
+	{"replicated/wan", "coordd, memory, sites 20 ms apart", replicated, servers{program: "coordd", wan: true}, []int{1, 16, many}, false},
+	{"delegated/wan", "coordd, remote, sites 20 ms apart", delegated, servers{program: "coordd", wan: true}, oneAndMany, false},
+	{"echo", "gRPC stream echo", baseline, servers{program: "echo"}, []int{1}, false},
+	{"delegated/remote", "coordd, remote", delegated, servers{program: "coordd"}, oneAndMany, false},
+	{"replicated/memory", "coordd, memory", replicated, servers{program: "coordd"}, oneAndMany, false},
+	{"replicated/contended", "coordd, memory, one name", replicated, servers{program: "coordd"}, []int{16}, true},
+	{"etcd/tmpfs", "etcd, tmpfs, no fsync", replicated, servers{program: "etcd"}, oneAndMany, false},
+	{"etcd/contended", "etcd, tmpfs, no fsync, one name", replicated, servers{program: "etcd"}, []int{16}, true},
+	{"replicated/mtls", "coordd, memory, mTLS", replicated, servers{program: "coordd", tls: true}, oneAndMany, false},
+	{"replicated/disk", "coordd, disk", replicated, servers{program: "coordd", disk: true}, oneAndMany, false},
+	{"etcd/disk", "etcd, disk", replicated, servers{program: "etcd", disk: true}, oneAndMany, false},
+	{"leader-memory", "coordd, memory, sustained", replicated, servers{program: "coordd"}, []int{many}, false},
+}
+
+// row is a system with a worker count, and its measurements.
+type row struct {
+	Name    string   `json:"name"`
+	Label   string   `json:"label"`
+	Kind    string   `json:"kind"`
+	Workers int      `json:"workers"`
+	Rounds  []result `json:"rounds"`
+	Failed  []string `json:"failed,omitempty"`
+
+	system system
+}
+
+func allRows() (rows []*row) {
+	for _, s := range systems {
+		for _, n := range s.workers {
+			rows = append(rows, &row{Name: fmt.Sprintf("%s/%d", s.name, n), Label: s.label, Kind: s.kind, Workers: n, system: s})
+		}
+	}
+	return rows
+}
+
+// key returns the name that worker i acquires. Rows on the same servers share no name or domain.
+func (r *row) key(i int) string {
+	prefix := fmt.Sprintf("%s-%d", r.Kind, r.Workers)
+	switch {
+	case r.system.contended:
+		return prefix + "/shared"
+	case r.Kind == delegated:
+		prefix = "@" + prefix
+	}
+	return fmt.Sprintf("%s/%d", prefix, i)
+}
+
+// result is one measurement of a row.
+type result struct {
+	Round      int       `json:"round"`
+	P50        float64   `json:"p50_us"`
+	P99        float64   `json:"p99_us"`
+	Rate       float64   `json:"pairs_per_second"`
+	Background float64   `json:"background_cpu_percent"` // share of the machine used by unrelated processes
+	PeakRSS    float64   `json:"peak_rss_mb,omitempty"`
+	RSS        []float64 `json:"rss_mb,omitempty"` // at even intervals
+}
+
+type metric func(result) float64
+
+func p50(r result) float64        { return r.P50 }
+func p99(r result) float64        { return r.P99 }
+func rate(r result) float64       { return r.Rate }
+func background(r result) float64 { return r.Background }
+func peakRSS(r result) float64    { return r.PeakRSS }
+
+// growth is the highest RSS in the last third of the samples over that in the middle third. The
+// first third is left out because the heap is still reaching its working size.
+func growth(r result) float64 {
+	n := len(r.RSS) / 3
+	return slices.Max(r.RSS[2*n:]) / slices.Max(r.RSS[n:2*n])
+}
+
+// median returns the median over the rounds, or 0 if there are none.
+func (r *row) median(m metric) float64 {
+	var values []float64
+	for _, res := range r.Rounds {
+		values = append(values, m(res))
+	}
+	return harness.Median(values)
+}
+
+// goal limits a row's metric, divided by a base row's metric from the same round if base is set.
+type goal struct {
+	description string
+	row         string
+	metric      metric
+	base        string
+	baseMetric  metric
+	op          string // ≤ or ≥
+	limit       float64
+}
+
+var goals = []goal{
+	{"embedded delegated p50 ÷ Redis p50", "delegated/embedded/1", p50, "redis/1", p50, "≤", 0.15},
+	{"embedded delegated p99 ÷ Redis p50", "delegated/embedded/1", p99, "redis/1", p50, "≤", 1},
+	{"embedded delegated pairs/s ÷ Redis, 512 workers", "delegated/embedded/512", rate, "redis/512", rate, "≥", 8},
+	{"remote delegated p50 ÷ gRPC stream echo", "delegated/remote/1", p50, "echo/1", p50, "≤", 1.4},
+	{"remote delegated p50, sites 20 ms apart ÷ one site", "delegated/wan/1", p50, "delegated/remote/1", p50, "≤", 1.1},
+	{"replicated in memory, pairs/s ÷ etcd without fsync, 512 workers", "replicated/memory/512", rate, "etcd/tmpfs/512", rate, "≥", 10},
+	{"replicated in memory, p50 ÷ etcd without fsync", "replicated/memory/1", p50, "etcd/tmpfs/1", p50, "≤", 0.4},
+	{"replicated on disk, p50 ÷ etcd on disk", "replicated/disk/1", p50, "etcd/disk/1", p50, "≤", 0.9},
+	{"replicated p50 ÷ round trip between the sites, 16 workers", "replicated/wan/16", p50, "echo/wan/1", p50, "≤", 1.2},
+	{"handovers/s ÷ etcd's mutex, 16 workers on one name", "replicated/contended/16", rate, "etcd/contended/16", rate, "≥", 8},
+	{"leader's peak RSS in MB, 512 workers", memoryRow, peakRSS, "", nil, "≤", 150},
+	{"leader's RSS, last third of the run ÷ middle third", memoryRow, growth, "", nil, "≤", 1.1},
+}
