@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,8 +57,8 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
 	o := leaseOptions{ttl: DefaultTTL, owner: c.owner}
-	for _, opt := range opts {
-		opt(&o)
+	if len(opts) > 0 {
+		o = o.with(opts)
 	}
 	for n := 0; ; n++ {
 		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
@@ -70,8 +71,8 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
-		a := &attempt{lease: newLease(ctx, c, req), queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
-		err := a.run(ctx)
+		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
+		err := a.run()
 		switch {
 		case err == nil:
 			return a.lease, nil
@@ -106,38 +107,54 @@ type attempt struct {
 	onQueued  func(position int)
 	onCeiling func(error)
 
-	sends      int             // requests sent so far
-	ctx        context.Context // context for those requests
-	sent       clock.Instant   // when the latest request was sent
-	unresolved int             // requests that may have been granted, or may still be
-	position   int             // last reported queue position, or 0
-	lastErr    error           // most recent failure
-	graceEnd   clock.Instant   // valid if lastErr is a GraceError
+	ctx     context.Context // the caller's; see blockingContext
+	release func()          // releases ctx; nil unless blockingContext has replaced it
+
+	sends      int           // requests sent so far
+	sent       clock.Instant // when the latest request was sent
+	unresolved int           // requests that may have been granted, or may still be
+	position   int           // last reported queue position, or 0
+	lastErr    error         // most recent failure
+	graceEnd   clock.Instant // valid if lastErr is a GraceError
 }
 
+// blockingContext returns a context that also ends when the client closes or the attempt ends. It is
+// created on demand, because most attempts wait only for their inbox.
+func (a *attempt) blockingContext() context.Context {
+	if a.release == nil {
+		a.ctx, a.release = mergeCancel(a.ctx, a.lease.client.callsCtx)
+	}
+	return a.ctx
+}
+
+// stopped reports whether the caller has stopped waiting or the client is closing.
+func (a *attempt) stopped() bool { return a.ctx.Err() != nil || a.lease.client.callsCtx.Err() != nil }
+
+// wait waits for a signal to the lease. It returns false if the attempt has stopped instead.
+func (a *attempt) wait() bool { return a.lease.wait(a.ctx) && a.lease.client.callsCtx.Err() == nil }
+
 // run returns nil once the lease is held. On failure it withdraws the attempt.
-func (a *attempt) run(ctx context.Context) error {
+func (a *attempt) run() error {
 	c := a.lease.client
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	a.lease.cancelAcquire = cancel
 	if err := c.register(a.lease); err != nil {
 		return err
 	}
-	a.ctx = ctx
-	if c.hooks != nil && c.hooks.AcceptLateGrants() {
-		detached, stop := context.WithCancel(c.ctx)
-		defer stop()
-		a.ctx = detached
-	}
-	for tries := 0; ctx.Err() == nil; {
+	defer func() {
+		if a.release != nil {
+			a.release()
+		}
+	}()
+	for tries := 0; !a.stopped(); {
 		maxDelay := requestTimeout(a.lease.req.TTL)
-		s, err := a.lease.sessions.get(ctx)
+		s, _, err := a.lease.sessions.current()
+		if s == nil {
+			s, err = a.lease.sessions.get(a.blockingContext())
+		}
 		if err == nil {
 			c.warnShortTTL(a.lease.req, s.Info().AuthorityLease)
-			a.send(ctx, s)
-			err = a.await(ctx, s)
-		} else if ctx.Err() == nil { // the backend is closed
+			a.send(s)
+			err = a.await(s)
+		} else if !a.stopped() { // the backend is closed
 			return a.quit(err)
 		}
 		switch {
@@ -159,36 +176,40 @@ func (a *attempt) run(ctx context.Context) error {
 			a.lastErr = err
 		}
 		tries++
-		sleep(ctx, c.clock, backoff(tries, maxDelay))
+		sleep(a.blockingContext(), c.clock, backoff(tries, maxDelay))
 	}
-	return a.quit(a.failure(ctx))
+	return a.quit(a.failure())
 }
 
 // send sends the request and posts the response to the lease's inbox.
-func (a *attempt) send(ctx context.Context, s leases.Session) {
-	req := a.lease.req
+func (a *attempt) send(s leases.Session) {
+	l, req := a.lease, a.lease.req
 	if a.queue {
-		req.Wait = serverWait(ctx)
+		req.Wait = serverWait(a.ctx)
 	}
 	a.sends++
 	a.unresolved++
 	n := a.sends
-	a.sent = a.lease.attempted()
-	responded := func(g leases.Grant, err error) {
-		a.lease.post(func(in *inbox) { in.responses = append(in.responses, response{n, g, err}) })
-	}
+	a.sent = l.attempted()
+	responded := func(g leases.Grant, err error) { l.respond(response{n, g, err}) }
 	if s, ok := s.(asyncSession); ok && s.StartAcquire(req, responded) {
 		return
 	}
-	a.lease.client.spawn(func() { responded(s.Acquire(a.ctx, req)) })
+	ctx, sent := a.blockingContext(), req // a copy, so that only this path moves it to the heap
+	if h := l.client.hooks; h != nil && h.AcceptLateGrants() {
+		ctx = l.client.ctx
+	}
+	l.client.spawn(func() { responded(s.Acquire(ctx, sent)) })
 }
 
-// asyncSession is an optional extension of leases.Session that saves a goroutine per acquire.
+// asyncSession is an optional extension of leases.Session that saves a goroutine per acquire and a
+// timer per release.
 type asyncSession interface {
-	// StartAcquire starts an acquire. If it returns false, the caller must use Acquire instead.
-	// Otherwise done is called exactly once, at the latest when the session ends. done must not
-	// block or call the session.
+	// StartAcquire and StartRelease start a call. If they return false, the caller must use the
+	// blocking method instead. Otherwise done is called exactly once, at the latest when the session
+	// ends. done must not block or call the session.
 	StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool
+	StartRelease(h leases.Ref, done func(error)) bool
 }
 
 // serverWait returns how long the server should keep the request queued.
@@ -212,29 +233,21 @@ func timeLeft(ctx context.Context) time.Duration {
 }
 
 // await waits for the response to the latest request, or for a grant in response to any request.
-func (a *attempt) await(ctx context.Context, s leases.Session) error {
-	l, c, timeout := a.lease, a.lease.client, requestTimeout(a.lease.req.TTL)
-	sessions, start, queued := l.sessions, time.Now(), false
+func (a *attempt) await(s leases.Session) error {
+	l, c, sessions, timeout := a.lease, a.lease.client, a.lease.sessions, requestTimeout(a.lease.req.TTL)
+	in := l.takeInbox()
+	if r, responded := a.collect(in.responses); responded { // an embedded delegate responds at once
+		return a.handleResponse(s, r, true)
+	}
 	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
+	start, queued := time.Now(), false
 	inTime := func() bool { return queued || time.Since(start) <= timeout }
 	limit := sessions.adjustTimeout(timeout)
 	until := a.sent.Add(limit)
 	c.timeouts.schedule(&l.timeout, until)
 	defer c.timeouts.cancel(&l.timeout)
 	for {
-		select {
-		case <-l.wake:
-		case <-ctx.Done():
-			return errWaitEnded
-		}
-		in := l.takeInbox()
-		r, responded := a.collect(in.responses)
 		switch {
-		case responded && ctx.Err() != nil && !isDefinite(r.err):
-			return errWaitEnded // r.err only reports the cancellation
-		case responded:
-			sessions.onResponse(s, r.err, inTime())
-			return a.handleResponse(ctx, r)
 		case in.position != 0:
 			sessions.onResponse(s, nil, inTime())
 			queued = true
@@ -245,8 +258,15 @@ func (a *attempt) await(ctx context.Context, s leases.Session) error {
 		case !queued:
 			sessions.onTimeout(s, limit)
 			return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, limit)
-		case timeLeft(ctx) > 2*responseMargin: // otherwise the final response is about to arrive
+		case timeLeft(a.ctx) > 2*responseMargin: // otherwise the final response is about to arrive
 			return errResend
+		}
+		if !a.wait() {
+			return errWaitEnded
+		}
+		in = l.takeInbox()
+		if r, responded := a.collect(in.responses); responded {
+			return a.handleResponse(s, r, inTime())
 		}
 	}
 }
@@ -265,10 +285,14 @@ func (a *attempt) collect(all []response) (chosen response, ok bool) {
 	return chosen, ok
 }
 
-func (a *attempt) handleResponse(ctx context.Context, r response) error {
+func (a *attempt) handleResponse(s leases.Session, r response, inTime bool) error {
+	if !isDefinite(r.err) && a.stopped() {
+		return errWaitEnded // r.err only reports the cancellation
+	}
+	a.lease.sessions.onResponse(s, r.err, inTime)
 	switch {
 	case r.err == nil:
-		return a.granted(ctx, r.grant)
+		return a.granted(r.grant)
 	case errors.Is(r.err, leases.ErrNotHeld):
 		return fmt.Errorf("%w: %w", errAttemptFailed, r.err)
 	}
@@ -314,7 +338,7 @@ func (a *attempt) setPosition(position int) {
 }
 
 // granted records a grant and waits for the renewal that confirms it, if one is needed.
-func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
+func (a *attempt) granted(g leases.Grant) error {
 	l := a.lease
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
 		l.unresolved, l.acquiredAt, l.proof = a.unresolved > 0, g.AcquiredAt, g.Proof
@@ -334,17 +358,15 @@ func (a *attempt) granted(ctx context.Context, g leases.Grant) error {
 		case holder.Ended:
 			return fmt.Errorf("%w: grant was not confirmed: %w", errAttemptFailed, reason)
 		}
-		select {
-		case <-l.wake:
-		case <-ctx.Done():
+		if a.stopped() || !a.wait() {
 			return errWaitEnded
 		}
 	}
 }
 
-// failure returns the error to report after ctx has ended.
-func (a *attempt) failure(ctx context.Context) error {
-	cause := context.Cause(ctx)
+// failure returns the error to report after the attempt has stopped.
+func (a *attempt) failure() error {
+	cause := cmp.Or(context.Cause(a.ctx), context.Cause(a.lease.client.callsCtx))
 	if errors.Is(cause, leases.ErrClosed) {
 		return cause
 	}
@@ -378,11 +400,12 @@ func (a *attempt) awaitLateGrant(err error) error {
 	for {
 		select {
 		case <-a.lease.wake:
-		case <-a.lease.settled:
+		case <-a.lease.whenSettled():
 			return err
 		}
 		if r, ok := a.collect(a.lease.takeInbox().responses); ok && r.err == nil {
-			return a.granted(a.ctx, r.grant)
+			a.ctx = a.lease.client.ctx
+			return a.granted(r.grant)
 		}
 	}
 }

@@ -156,21 +156,6 @@ func (c *Client) finalize(l *Lease, r request, done func(error)) {
 	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL), 0)
 }
 
-// finalizeInline is like finalize, but makes the first try in the calling goroutine, which is
-// usually enough. The caller must not hold l.mu.
-func (c *Client) finalizeInline(ctx context.Context, l *Lease, r request, done func(error)) {
-	start, tries := time.Now(), 0
-	if ctx.Err() == nil {
-		if err := l.sessions.call(ctx, requestTimeout(l.req.TTL), r); isFinal(err) {
-			done(err)
-			return
-		} else if ctx.Err() == nil {
-			tries++
-		}
-	}
-	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL)-time.Since(start), tries)
-}
-
 // finalizeAsync retries r for up to d. tries is the number of tries already made.
 func (c *Client) finalizeAsync(l *Lease, r request, done func(error), d time.Duration, tries int) {
 	if !c.spawn(func() {
@@ -214,17 +199,17 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 func (c *Client) settle(l *Lease, outcome error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	select {
-	case <-l.settled:
+	if l.settled {
 		return
-	default:
 	}
 	if c.active[l.req.Attempt] == l {
 		delete(c.active, l.req.Attempt)
 	}
 	l.sessions.leases--
-	l.outcome = outcome
-	close(l.settled)
+	l.settled, l.outcome = true, outcome
+	if l.settledWait != nil {
+		close(l.settledWait)
+	}
 }
 
 // handleEvent processes a notification from the serving node. It does not block.

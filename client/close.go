@@ -35,7 +35,6 @@ func (c *Client) Close(ctx context.Context) error {
 	c.cancelCalls(errClosed)
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
-		l.cancelAcquire(errClosed)
 		l.notifyClosing()
 	}
 	c.closeErr = drain(ctx, all)
@@ -44,11 +43,13 @@ func (c *Client) Close(ctx context.Context) error {
 	return c.closeErr
 }
 
-// notifyClosing cancels the lease's context so that the application releases it.
+// notifyClosing wakes a pending acquire, and cancels the lease's context so that the application
+// releases it.
 func (l *Lease) notifyClosing() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.end(fmt.Errorf("%w: release the lease", errClosed))
+	signal(l.wake)
 }
 
 // drain waits until the leases have settled or ctx ends.
@@ -56,12 +57,12 @@ func drain(ctx context.Context, all []*Lease) error {
 	var unsettled error
 	for _, l := range all {
 		select {
-		case <-l.settled:
+		case <-l.whenSettled():
 			continue
 		default:
 		}
 		select {
-		case <-l.settled:
+		case <-l.whenSettled():
 		case <-ctx.Done():
 			if unsettled == nil {
 				unsettled = l.unsettledError()

@@ -15,16 +15,17 @@ import (
 // Lease is an acquired lease. The client renews it until it is released or lost. It is safe for
 // concurrent use.
 type Lease struct {
-	client        *Client
-	sessions      *sessionKeeper // for the name's domain; set by register
-	req           leases.AcquireRequest
-	values        context.Context         // supplies the values of ctx
-	cancelAcquire context.CancelCauseFunc // cancels the pending acquire
-	wake          chan struct{}           // signaled when the inbox or stage may have changed
-	renewed       chan struct{}           // see Renewed
-	settled       chan struct{}           // closed when no more requests need to be sent
-	outcome       error                   // result of the release; valid once settled
-	transferred   bool                    // a successor got the lease; valid once settled
+	client   *Client
+	sessions *sessionKeeper // for the name's domain; set by register
+	req      leases.AcquireRequest
+	values   context.Context // supplies the values of ctx
+	wake     chan struct{}   // signaled when the inbox or stage may have changed, or the client closes
+
+	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
+	settled     bool          // no more requests need to be sent
+	settledWait chan struct{} // see whenSettled
+	outcome     error         // result of the release
+	transferred bool          // a successor got the lease; set by the release before it settles
 
 	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
 	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
@@ -33,7 +34,9 @@ type Lease struct {
 	proof      leases.Proof
 	acquiredAt time.Time // informational
 	inbox      inbox
-	unresolved bool // an acquire request was still unresolved at the time of the grant
+	buffer     [1]response   // saves an allocation for the inbox
+	renewed    chan struct{} // created on first use
+	unresolved bool          // an acquire request was still unresolved at the time of the grant
 	releasing  bool
 	ctx        context.Context // created on first use
 	cancel     context.CancelCauseFunc
@@ -56,14 +59,13 @@ func FromContext(ctx context.Context) (*Lease, bool) {
 // newLease returns the state for a new attempt. The lease's context inherits values.
 func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lease {
 	l := &Lease{
-		client:  c,
-		req:     req,
-		values:  values,
-		wake:    make(chan struct{}, 1),
-		renewed: make(chan struct{}, 1),
-		settled: make(chan struct{}),
-		holder:  holder.New(req.Name, req.TTL, c.rules),
+		client: c,
+		req:    req,
+		values: values,
+		wake:   make(chan struct{}, 1),
+		holder: holder.New(req.Name, req.TTL, c.rules),
 	}
+	l.inbox.responses = l.buffer[:0]
 	l.expiry.lease, l.timeout.lease, l.renewal.lease = l, l, l
 	return l
 }
@@ -95,7 +97,15 @@ func (l *Lease) Deadline() clock.Instant {
 
 // Renewed returns a channel that is signaled when Deadline advances. It supports one receiver and
 // is never closed, so also select on Done.
-func (l *Lease) Renewed() <-chan struct{} { return l.renewed }
+func (l *Lease) Renewed() <-chan struct{} {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.renewed == nil {
+		l.renewed = make(chan struct{}, 1)
+		signal(l.renewed) // for the deadlines so far
+	}
+	return l.renewed
+}
 
 // Context returns a context that is canceled when the holder must stop working. It carries the
 // values of the context passed to Acquire, and the lease's fence (see guard.From).
@@ -180,6 +190,25 @@ func (l *Lease) finish() {
 		l.settle()
 	}
 }
+
+// whenSettled returns a channel that is closed once no more requests need to be sent.
+func (l *Lease) whenSettled() <-chan struct{} {
+	l.client.mu.Lock()
+	defer l.client.mu.Unlock()
+	if l.settled {
+		return closedChannel
+	}
+	if l.settledWait == nil {
+		l.settledWait = make(chan struct{})
+	}
+	return l.settledWait
+}
+
+var closedChannel = func() chan struct{} {
+	c := make(chan struct{})
+	close(c)
+	return c
+}()
 
 // settle cleans up once nothing is left to release. If the lease was never held, attempt.quit
 // cleans up instead. The caller must hold mu.

@@ -75,6 +75,14 @@ type leaseOptions struct {
 	onCeiling  func(error)
 }
 
+// with applies opts to a copy of o.
+func (o leaseOptions) with(opts []LeaseOption) leaseOptions {
+	for _, opt := range opts {
+		opt(&o)
+	}
+	return o
+}
+
 // WithTTL sets how long the lease lasts after its last renewal: whole milliseconds from
 // leases.MinTTL to leases.MaxTTL. A shorter TTL frees a dead holder's lease sooner, but survives
 // only shorter outages. It should span several election timeouts.

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/leases"
@@ -37,20 +39,22 @@ func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 }
 
 func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred bool, err error) {
-	request, err := l.release(to)
+	r := releaseCall{lease: l, successor: to}
+	send, err := r.begin()
 	if err != nil {
 		return false, fmt.Errorf("release: %w", err)
 	}
-	if request != nil {
-		l.client.finalizeInline(ctx, l, request, l.released)
+	if send {
+		r.run(ctx)
 	}
+	settled := l.whenSettled()
 	select {
-	case <-l.settled:
+	case <-settled:
 		return l.transferred, l.outcome
 	default:
 	}
 	select {
-	case <-l.settled:
+	case <-settled:
 		return l.transferred, l.outcome
 	case <-ctx.Done():
 		return false, l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v: %w",
@@ -58,16 +62,31 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	}
 }
 
-// release ends the lease locally and returns the request to send, or nil if a release has already
-// started. successor is zero for a plain release.
-func (l *Lease) release(successor leases.ID) (request, error) {
+// releaseCall releases or transfers a lease. It is not safe for concurrent use.
+type releaseCall struct {
+	lease     *Lease
+	successor leases.ID // zero for a plain release
+
+	ref   leases.Ref
+	began clock.Instant
+	// unresolved means that an acquire request could still arrive and be granted again, so the
+	// attempt must be withdrawn too.
+	unresolved   bool
+	maybeApplied bool // a try had an unknown outcome
+	done         bool // the lease has ended in the cluster
+}
+
+// begin ends the lease locally. It returns false if a release has already started.
+func (r *releaseCall) begin() (send bool, err error) {
+	l := r.lease
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.releasing {
-		return nil, nil
+		return false, nil
 	}
 	before := l.holder.Stage()
-	l.releasing = l.holder.Release(l.client.clock.Now())
+	r.ref, r.unresolved, r.began = l.holder.Ref(), l.unresolved, l.client.clock.Now()
+	l.releasing = l.holder.Release(r.began)
 	if l.holder.Stage() == holder.Ended {
 		if before != holder.Ended {
 			l.finish()
@@ -80,12 +99,98 @@ func (l *Lease) release(successor leases.ID) (request, error) {
 		if errors.Is(err, leases.ErrExpired) {
 			err = fmt.Errorf("%w: %w", &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
 		}
-		return nil, err
+		return false, err
 	}
 	if hooks := l.client.hooks; hooks != nil {
 		hooks.Releasing(l.Name(), l.req.Attempt)
 	}
-	return l.releaseRequest(successor), nil
+	l.inbox = inbox{responses: l.buffer[:0]} // the attempt has finished with it
+	return true, nil
+}
+
+// run makes the first try in the calling goroutine, which is usually enough. It continues in the
+// background until the response is final or the lease must have expired.
+func (r *releaseCall) run(ctx context.Context) {
+	l, tries := r.lease, 0
+	if ctx.Err() == nil {
+		if err := r.firstTry(ctx); isFinal(err) {
+			l.released(err)
+			return
+		} else if ctx.Err() == nil {
+			tries++
+		}
+	}
+	retry := *r
+	l.client.finalizeAsync(l, retry.send, l.released, leases.AddDrift(l.req.TTL)-l.client.clock.Now().Sub(r.began), tries)
+}
+
+// firstTry is sessionKeeper.call for send. In the common case it needs no context or timer.
+func (r *releaseCall) firstTry(ctx context.Context) error {
+	l, timeout := r.lease, requestTimeout(r.lease.req.TTL)
+	s, _, _ := l.sessions.current()
+	async, ok := s.(asyncSession)
+	if !ok || r.unresolved || !r.successor.IsZero() || !async.StartRelease(r.ref, func(err error) { l.respond(response{err: err}) }) {
+		call := *r
+		err := l.sessions.call(ctx, timeout, call.send)
+		*r = call
+		return err
+	}
+	var start time.Time
+	var limit time.Duration
+	for {
+		in := l.takeInbox()
+		switch i := slices.IndexFunc(in.responses, func(r response) bool { return r.seq == 0 }); {
+		case i >= 0:
+			if limit != 0 {
+				l.client.timeouts.cancel(&l.timeout)
+			}
+			err := r.record(in.responses[i].err)
+			l.sessions.onResponse(s, err, limit == 0 || time.Since(start) <= timeout)
+			return err
+		case limit == 0:
+			start, limit = time.Now(), l.sessions.adjustTimeout(timeout)
+			l.client.timeouts.schedule(&l.timeout, r.began.Add(limit))
+		case in.timedOut && l.client.clock.Now().Sub(r.began) >= limit:
+			l.sessions.onTimeout(s, limit)
+			return r.record(leases.ErrUnknownOutcome)
+		}
+		if !l.wait(ctx) {
+			l.client.timeouts.cancel(&l.timeout)
+			return r.record(leases.ErrUnknownOutcome)
+		}
+	}
+}
+
+// send is the request for one try.
+func (r *releaseCall) send(ctx context.Context, s leases.Session) (err error) {
+	switch {
+	case r.done:
+	case r.successor.IsZero():
+		err = r.record(s.Release(ctx, r.ref))
+	default:
+		r.lease.transferred, err = s.Transfer(ctx, r.ref, r.successor)
+		err = r.record(err)
+	}
+	if err == nil && r.unresolved {
+		return s.Withdraw(ctx, r.ref.Name, r.lease.req.Attempt)
+	}
+	return err
+}
+
+// record takes the result of a try, and returns nil if this or an earlier try ended the lease.
+func (r *releaseCall) record(err error) error {
+	notHeld, _ := errors.AsType[*leases.NotHeldError](err)
+	switch {
+	case err == nil:
+	case notHeld != nil && (notHeld.Reason == leases.ReasonReleased || notHeld.Reason == leases.ReasonTransferred):
+		r.lease.transferred = notHeld.Reason == leases.ReasonTransferred
+	case errors.Is(err, leases.ErrNotHeld) && r.maybeApplied:
+	default:
+		r.maybeApplied = r.maybeApplied || !hadNoEffect(err)
+		return err
+	}
+	r.done = true
+	return nil
 }
 
 // released records the result of the release.
@@ -115,40 +220,6 @@ func (l *Lease) withBreakError(err error) error {
 		return fmt.Errorf("release: %w", reason)
 	default:
 		return fmt.Errorf("%w; earlier: %w", err, reason)
-	}
-}
-
-// releaseRequest returns the request that releases or transfers the lease. An unresolved acquire
-// request could still arrive and be granted again, so in that case it also withdraws the attempt.
-// The caller must hold mu.
-func (l *Lease) releaseRequest(successor leases.ID) request {
-	h, unresolved := l.holder.Ref(), l.unresolved
-	maybeApplied, done := false, false
-	return func(ctx context.Context, s leases.Session) error {
-		if !done {
-			var err error
-			if successor.IsZero() {
-				err = s.Release(ctx, h)
-			} else {
-				l.transferred, err = s.Transfer(ctx, h, successor)
-			}
-			var notHeld *leases.NotHeldError
-			switch {
-			case err == nil:
-				done = true
-			case errors.As(err, &notHeld) && (notHeld.Reason == leases.ReasonReleased || notHeld.Reason == leases.ReasonTransferred):
-				done, l.transferred = true, notHeld.Reason == leases.ReasonTransferred
-			case errors.Is(err, leases.ErrNotHeld) && maybeApplied:
-				done = true
-			default:
-				maybeApplied = maybeApplied || !hadNoEffect(err)
-				return err
-			}
-		}
-		if unresolved {
-			return s.Withdraw(ctx, l.Name(), l.req.Attempt)
-		}
-		return nil
 	}
 }
 

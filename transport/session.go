@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"runtime"
 	"slices"
 	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -22,7 +22,7 @@ import (
 const maxUnsent = 131072
 
 // session is the client side of a Session stream. One goroutine sends the queued calls in batches,
-// and another receives.
+// and another receives. On an idle session the caller sends, which saves a change of goroutine.
 type session struct {
 	conn   *Conn
 	link   *link
@@ -34,30 +34,43 @@ type session struct {
 	wake   chan struct{} // wakes the sender
 	done   chan struct{} // closed when err is set
 
-	mu       sync.Mutex // guards the fields below
-	err      error      // why the session ended
-	lastID   uint64
-	unsent   []*call // acquires
-	urgent   []*call // all other calls, which are sent first
-	inFlight map[uint64]*call
+	delivering []*call // buffer for deliver
+
+	mu         sync.Mutex // guards the fields below
+	err        error      // why the session ended
+	lastID     uint64
+	replies    uint64  // number received
+	sending    bool    // a goroutine is in sendQueued
+	concurrent bool    // the last response had several replies
+	unsent     []*call // acquires
+	urgent     []*call // all other calls, which are sent first
+	inFlight   map[uint64]*call
 }
 
 var _ leases.Session = (*session)(nil)
 
 // call is a request and the destination of its result.
 type call struct {
-	msg       *coorddv1.Call   // the ID is assigned when it is sent
-	result    chan callResult  // capacity 1
-	done      func(callResult) // used instead of result; must not block
-	abandoned bool             // the caller stopped waiting; guarded by session.mu
+	msg       *coorddv1.Call // the ID is assigned when it is sent
+	abandoned bool           // the caller stopped waiting; guarded by session.mu
+
+	// Exactly one of these is set. The functions must not block.
+	result   chan callResult // capacity 1
+	done     func(leases.Grant, error)
+	released func(error)
 }
 
 func (c *call) complete(a callResult) {
-	if c.done != nil {
-		c.done(a)
-		return
+	switch {
+	case c.result != nil:
+		c.result <- a
+	case c.released != nil:
+		c.released(a.err)
+	case a.err != nil:
+		c.done(leases.Grant{}, a.err)
+	default:
+		c.done(wire.FromGranted(a.reply.Granted))
 	}
-	c.result <- a
 }
 
 type callResult struct {
@@ -145,11 +158,11 @@ func (s *session) Close() error {
 
 // Acquire implements leases.Session.
 func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
-	a, err := wire.ToAcquire(c)
-	if err != nil {
+	var m wire.AcquireCall
+	if err := m.Set(c); err != nil {
 		return leases.Grant{}, err
 	}
-	r, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Acquire{Acquire: a}})
+	r, err := s.do(ctx, &m.Call)
 	if err != nil {
 		return leases.Grant{}, err
 	}
@@ -159,22 +172,29 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 // StartAcquire is a non-blocking Acquire. If it returns true, done is called exactly once, at the
 // latest when the session ends, and must not block. If it returns false, nothing was started and
 // Acquire returns the reason.
-func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
-	a, err := wire.ToAcquire(c)
-	if err != nil {
+func (s *session) StartAcquire(req leases.AcquireRequest, done func(leases.Grant, error)) bool {
+	m := new(struct { // one allocation for everything
+		call
+		wire.AcquireCall
+	})
+	if m.Set(req) != nil {
 		return false
 	}
-	return s.start(&coorddv1.Call{Call: &coorddv1.Call_Acquire{Acquire: a}}, func(a callResult) {
-		if a.err != nil {
-			done(leases.Grant{}, a.err)
-			return
-		}
-		done(wire.FromGranted(a.reply.Granted))
-	})
+	m.call = call{msg: &m.Call, done: done}
+	return s.enqueue(context.Background(), &m.call) == nil
 }
 
-func (s *session) start(msg *coorddv1.Call, done func(callResult)) bool {
-	return s.enqueue(context.Background(), &call{msg: msg, done: done}) == nil
+// StartRelease is a non-blocking Release, with the same contract as StartAcquire.
+func (s *session) StartRelease(h leases.Ref, done func(error)) bool {
+	m := new(struct {
+		call
+		wire.ReleaseCall
+	})
+	if m.Set(h) != nil {
+		return false
+	}
+	m.call = call{msg: &m.Call, released: done}
+	return s.enqueue(context.Background(), &m.call) == nil
 }
 
 // Withdraw implements leases.Session.
@@ -188,10 +208,11 @@ func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error
 
 // Release implements leases.Session.
 func (s *session) Release(ctx context.Context, h leases.Ref) error {
-	if err := h.Validate(); err != nil {
+	var m wire.ReleaseCall
+	if err := m.Set(h); err != nil {
 		return err
 	}
-	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Lease: wire.ToRef(h)}}})
+	_, err := s.do(ctx, &m.Call)
 	return err
 }
 
@@ -290,13 +311,26 @@ func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 	if ctx.Err() != nil {
 		return noResponseError(ctx, s.info.Node)
 	}
+	idle, err := s.push(calls)
+	switch {
+	case idle:
+		s.sendQueued(1)
+	case err == nil:
+		s.wakeSender()
+	}
+	return err
+}
+
+// push adds calls to the queues. It reports whether the caller may send them itself. That cannot
+// block if they are small and the node has responded to everything else.
+func (s *session) push(calls []*call) (idle bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("session with node %s ended: %v", s.info.Node, causeOf(s.err))}
+		return false, &leases.UnavailableError{Reason: fmt.Sprintf("session with node %s ended: %v", s.info.Node, causeOf(s.err))}
 	}
 	if len(s.unsent)+len(s.urgent)+len(calls) > maxUnsent {
-		return &leases.ExhaustedError{Resource: "calls queued for node " + s.info.Node, Limit: maxUnsent}
+		return false, &leases.ExhaustedError{Resource: "calls queued for node " + s.info.Node, Limit: maxUnsent}
 	}
 	for _, c := range calls {
 		if c.msg.GetAcquire() != nil {
@@ -305,11 +339,14 @@ func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 			s.urgent = append(s.urgent, c)
 		}
 	}
+	return len(s.unsent)+len(s.urgent) == 1 && s.replies == s.lastID && !s.concurrent && calls[0].result == nil, nil
+}
+
+func (s *session) wakeSender() {
 	select {
 	case s.wake <- struct{}{}:
 	default:
 	}
-	return nil
 }
 
 func (s *session) wait(ctx context.Context, c *call) (*coorddv1.Reply, error) {
@@ -336,49 +373,60 @@ func (s *session) abandon(c *call) {
 
 func (s *session) send() {
 	for {
-		msg := s.nextMessage()
-		if msg == nil {
-			select {
-			case <-s.wake:
-				// Callers whose replies arrived together are about to call again. Yield to batch
-				// them.
-				runtime.Gosched()
-				continue
-			case <-s.done:
-				return
-			}
-		}
-		if s.stream.Send(msg) != nil {
-			return // receive gets the error
+		select {
+		case <-s.wake:
+			// Callers whose replies arrived together are about to call again. Yield to batch them.
+			runtime.Gosched()
+			s.sendQueued(math.MaxInt)
+		case <-s.done:
+			return
 		}
 	}
 }
 
-// nextMessage batches queued calls and marks them in flight. It returns nil if there are none.
-func (s *session) nextMessage() *coorddv1.SessionRequest {
+// sendQueued sends up to limit messages, unless another goroutine is sending. The sender goroutine
+// gets whatever remains.
+func (s *session) sendQueued(limit int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	queued := len(s.urgent) + len(s.unsent)
-	if queued == 0 {
-		return nil
+	if s.sending {
+		return
 	}
-	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(queued, wire.MaxCalls))}, 0
+	s.sending = true
+	for ; limit > 0 && len(s.urgent)+len(s.unsent) > 0; limit-- {
+		msg := s.nextMessage()
+		if len(msg.Calls) == 0 {
+			continue
+		}
+		s.mu.Unlock()
+		err := s.stream.Send(msg)
+		s.mu.Lock()
+		if err != nil {
+			return // receive gets the error
+		}
+	}
+	if s.sending = false; len(s.urgent)+len(s.unsent) > 0 {
+		s.wakeSender()
+	}
+}
+
+// nextMessage batches queued calls and marks them in flight. The caller must hold mu.
+func (s *session) nextMessage() *coorddv1.SessionRequest {
+	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(len(s.urgent)+len(s.unsent), wire.MaxCalls))}, 0
 	for _, queue := range []*[]*call{&s.urgent, &s.unsent} {
-		for len(*queue) > 0 && len(msg.Calls) < wire.MaxCalls && size < wire.FullMessage {
-			c := (*queue)[0]
-			(*queue)[0], *queue = nil, (*queue)[1:]
+		n := 0
+		for ; n < len(*queue) && len(msg.Calls) < wire.MaxCalls && size < wire.FullMessage; n++ {
+			c := (*queue)[n]
 			if c.abandoned {
 				continue
 			}
 			s.lastID++
 			c.msg.Id = s.lastID
 			s.inFlight[c.msg.Id] = c
-			size += proto.Size(c.msg)
+			size += wire.CallSize(c.msg)
 			msg.Calls = append(msg.Calls, c.msg)
 		}
-	}
-	if len(msg.Calls) == 0 {
-		return nil
+		*queue = wire.Dequeue(*queue, n)
 	}
 	return msg
 }
@@ -392,9 +440,7 @@ func (s *session) receive() {
 					s.on(e)
 				}
 			}
-			for _, r := range msg.Replies {
-				s.deliver(r)
-			}
+			s.deliver(msg.Replies)
 			err = wire.FromStatus(msg.Status)
 		} else {
 			err = s.streamError(err)
@@ -406,14 +452,23 @@ func (s *session) receive() {
 	}
 }
 
-func (s *session) deliver(r *coorddv1.Reply) {
-	s.mu.Lock()
-	c := s.inFlight[r.Id]
-	delete(s.inFlight, r.Id)
-	s.mu.Unlock()
-	if c != nil {
-		c.complete(callResult{r, wire.FromStatus(r.Status)})
+func (s *session) deliver(replies []*coorddv1.Reply) {
+	if len(replies) == 0 {
+		return
 	}
+	s.mu.Lock()
+	s.replies, s.concurrent = s.replies+uint64(len(replies)), len(replies) > 1
+	for _, r := range replies {
+		s.delivering = append(s.delivering, s.inFlight[r.Id])
+		delete(s.inFlight, r.Id)
+	}
+	s.mu.Unlock()
+	for i, c := range s.delivering {
+		if c != nil {
+			c.complete(callResult{replies[i], wire.FromStatus(replies[i].Status)})
+		}
+	}
+	s.delivering = wire.Dequeue(s.delivering, len(replies))
 }
 
 // streamError describes a stream that ended without a status from the node.

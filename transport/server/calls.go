@@ -70,6 +70,13 @@ func (ss *serverStream) acquireSlot(slot chan struct{}) bool {
 	select {
 	case slot <- struct{}{}:
 		return true
+	default:
+	}
+	ss.out.hold(false) // only sent replies free their slots
+	ss.out.signal()
+	select {
+	case slot <- struct{}{}:
+		return true
 	case <-ss.ctx.Done():
 		return false
 	}
@@ -121,10 +128,10 @@ func (ss *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 	return ss.startAsync("Acquire", id, ss.acquires, func(s *asyncCall) bool {
 		return ss.async.StartAcquire(req, func(g leases.Grant, err error) {
 			if err != nil {
-				s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
+				s.reply(nil, err)
 				return
 			}
-			s.reply(&coorddv1.Reply{Id: id, Granted: wire.ToGranted(g)})
+			s.reply(wire.ToGranted(g), nil)
 		})
 	})
 }
@@ -139,9 +146,7 @@ func (ss *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 		return false
 	}
 	return ss.startAsync("Release", id, ss.others, func(s *asyncCall) bool {
-		return ss.async.StartRelease(ref, func(err error) {
-			s.reply(&coorddv1.Reply{Id: id, Status: callStatus(err)})
-		})
+		return ss.async.StartRelease(ref, func(err error) { s.reply(nil, err) })
 	})
 }
 
@@ -149,6 +154,7 @@ func (ss *serverStream) startRelease(id uint64, x *coorddv1.Release) bool {
 type asyncCall struct {
 	*serverStream
 	slot    chan struct{}
+	msg     coorddv1.Reply
 	replied atomic.Bool // prevents a second reply after a panic
 }
 
@@ -158,9 +164,10 @@ func (ss *serverStream) startAsync(method string, id uint64, slot chan struct{},
 		return false
 	}
 	s := &asyncCall{serverStream: ss, slot: slot}
+	s.msg.Id = id
 	defer func() {
 		if p := recover(); p != nil {
-			s.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(panicError(ss.log, method, p))})
+			s.reply(nil, panicError(ss.log, method, p))
 			started = true
 		}
 	}()
@@ -170,9 +177,10 @@ func (ss *serverStream) startAsync(method string, id uint64, slot chan struct{},
 	return started
 }
 
-func (c *asyncCall) reply(r *coorddv1.Reply) {
+func (c *asyncCall) reply(granted *coorddv1.Granted, err error) {
 	if !c.replied.Swap(true) {
-		c.out.reply(r, c.slot)
+		c.msg.Granted, c.msg.Status = granted, callStatus(err)
+		c.out.reply(&c.msg, c.slot)
 		c.endCall()
 	}
 }

@@ -20,6 +20,7 @@ type outbox struct {
 	events    []*coorddv1.Event
 	positions map[leases.ID]*coorddv1.Queued // unsent Queued events, updated in place
 	dropped   uint64
+	held      bool                      // the reader is about to send the replies itself
 	last      *coorddv1.SessionResponse // the final message, set by close
 }
 
@@ -43,8 +44,19 @@ func (o *outbox) signal() {
 func (o *outbox) reply(r *coorddv1.Reply, slot chan struct{}) {
 	o.mu.Lock()
 	o.replies = append(o.replies, reply{r, slot})
+	held := o.held
 	o.mu.Unlock()
-	o.signal()
+	if !held {
+		o.signal()
+	}
+}
+
+// hold sets whether replies leave the writer asleep, and reports whether any are queued.
+func (o *outbox) hold(held bool) (queued bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.held = held
+	return len(o.replies) > 0
 }
 
 // event queues e without blocking. It keeps only the newest queue position of each attempt.
@@ -79,10 +91,14 @@ func (o *outbox) close(last *coorddv1.SessionResponse) {
 	o.signal()
 }
 
-// next returns the next message, or nil if there is none yet, and whether it is the final one.
-func (o *outbox) next() (msg *coorddv1.SessionResponse, last bool) {
+// next returns the next message, or nil if there is none. In that case it also returns the final
+// message, if it is set.
+func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	if len(o.events)+len(o.replies) == 0 {
+		return nil, o.last
+	}
 	msg = &coorddv1.SessionResponse{Replies: make([]*coorddv1.Reply, 0, min(len(o.replies), wire.MaxCalls))}
 	size := 0
 	for size < wire.FullMessage && len(msg.Events) < wire.MaxCalls && len(o.events) > 0 {
@@ -94,21 +110,14 @@ func (o *outbox) next() (msg *coorddv1.SessionResponse, last bool) {
 		size += proto.Size(e)
 		msg.Events = append(msg.Events, e)
 	}
-	for size < wire.FullMessage && len(msg.Replies) < wire.MaxCalls && len(o.replies) > 0 {
-		r := o.replies[0]
-		o.replies[0] = reply{}
-		o.replies = o.replies[1:]
+	for size < wire.FullMessage && len(msg.Replies) < min(wire.MaxCalls, len(o.replies)) {
+		r := o.replies[len(msg.Replies)]
 		<-r.slot
 		size += replySize(r.Reply)
 		msg.Replies = append(msg.Replies, r.Reply)
 	}
-	switch {
-	case len(msg.Events)+len(msg.Replies) > 0:
-		return msg, false
-	case o.last != nil:
-		return o.last, true
-	}
-	return nil, false
+	o.replies = wire.Dequeue(o.replies, len(msg.Replies))
+	return msg, nil
 }
 
 // replySize returns an upper limit on r's encoded size, cheaply in the common case.

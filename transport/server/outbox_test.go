@@ -55,9 +55,9 @@ func TestOutboxIsBounded(t *testing.T) {
 	events, replies := 0, uint64(0)
 	for {
 		msg, last := o.next()
-		if last {
-			if msg.Status.Code != coorddv1.Code_CODE_NO_QUORUM || len(slot) > 0 {
-				t.Errorf("got the last message %v with %d slots occupied, want no quorum and none", msg, len(slot))
+		if msg == nil {
+			if last.GetStatus().GetCode() != coorddv1.Code_CODE_NO_QUORUM || len(slot) > 0 {
+				t.Errorf("got the last message %v with %d slots occupied, want no quorum and none", last, len(slot))
 			}
 			break
 		}

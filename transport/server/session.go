@@ -50,7 +50,8 @@ func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionR
 }
 
 // serverStream is the server side of a Session stream. One goroutine reads, one writes, and the
-// handler waits for the end. Each call gets a goroutine unless it can complete by callback.
+// handler waits for the end. Each call gets a goroutine unless it can complete by callback. If
+// that happens at once, as at a delegate, the reader also sends the reply.
 type serverStream struct {
 	*Service
 	stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
@@ -62,6 +63,7 @@ type serverStream struct {
 	session leases.Session
 	async   asyncSession // session, if it supports callbacks
 
+	sendMu                   sync.Mutex // held while taking messages from out and sending them; never unlocked after the last
 	out                      *outbox
 	acquires, renews, others chan struct{} // semaphores, held until the reply leaves the outbox
 	lastID                   uint64        // used only by the reader
@@ -139,6 +141,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 // run serves the stream until it ends and returns the reason.
 func (ss *serverStream) run() error {
 	written := make(chan struct{})
+	ss.sendMu.Lock() // for write, whose first message must precede all replies
 	ss.running.Go(func() {
 		defer close(written)
 		ss.write(&coorddv1.SessionResponse{Opened: wire.ToOpened(ss.session.Info())})
@@ -222,7 +225,9 @@ func (ss *serverStream) read() {
 		}
 		select {
 		case <-ss.opened:
+			ss.out.hold(true)
 			err = ss.dispatch(msg)
+			ss.flush()
 		default:
 			err = ss.dispatchFirst(msg)
 		}
@@ -244,24 +249,52 @@ func (ss *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
 	}
 }
 
-func (ss *serverStream) write(msg *coorddv1.SessionResponse) {
-	for last := false; ; {
-		if msg != nil {
-			if err := ss.stream.Send(msg); err != nil {
-				ss.end(errClientClosed)
-				return
-			}
+// flush sends the replies that were queued during dispatch, or leaves them to a busy writer.
+func (ss *serverStream) flush() {
+	switch {
+	case !ss.out.hold(false):
+	case ss.sendMu.TryLock():
+		defer ss.sendMu.Unlock()
+		ss.sendQueued()
+	default:
+		ss.out.signal()
+	}
+}
+
+// write sends messages until the last one. The caller must have locked sendMu.
+func (ss *serverStream) write(first *coorddv1.SessionResponse) {
+	for ok := ss.send(first); ok; ss.sendMu.Lock() {
+		last, sent := ss.sendQueued()
+		if last != nil {
+			ss.send(last)
 		}
-		if last {
+		if last != nil || !sent {
 			return
 		}
-		if msg, last = ss.out.next(); msg != nil {
-			continue
-		}
+		ss.sendMu.Unlock()
 		select {
 		case <-ss.out.wake:
 		case <-ss.stream.Context().Done():
-			return
+			ok = false
 		}
 	}
+}
+
+// sendQueued empties the outbox and returns its final message, if any. It returns false if the
+// stream is broken. The caller must hold sendMu.
+func (ss *serverStream) sendQueued() (last *coorddv1.SessionResponse, ok bool) {
+	for {
+		msg, last := ss.out.next()
+		if msg == nil || !ss.send(msg) {
+			return last, msg == nil
+		}
+	}
+}
+
+func (ss *serverStream) send(msg *coorddv1.SessionResponse) bool {
+	err := ss.stream.Send(msg)
+	if err != nil {
+		ss.end(errClientClosed)
+	}
+	return err == nil
 }

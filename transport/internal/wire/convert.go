@@ -7,6 +7,8 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -29,18 +31,70 @@ func fromOwner(o *coorddv1.Owner) leases.Owner {
 	return leases.Owner{Label: o.GetLabel(), Site: o.GetSite(), Host: o.GetHost(), PID: o.GetPid()}
 }
 
-// ToAcquire validates and encodes c. It rounds durations up to whole milliseconds.
-func ToAcquire(c leases.AcquireRequest) (*coorddv1.Acquire, error) {
+// AcquireCall is an Acquire call and the memory for its parts.
+type AcquireCall struct {
+	coorddv1.Call
+	oneof   coorddv1.Call_Acquire
+	acquire coorddv1.Acquire
+	owner   coorddv1.Owner
+	attempt leases.ID
+}
+
+// Set validates and encodes c. It rounds durations up to whole milliseconds.
+func (m *AcquireCall) Set(c leases.AcquireRequest) error {
 	if err := c.Validate(); err != nil {
-		return nil, err
+		return err
 	}
-	a := &coorddv1.Acquire{Name: c.Name, Attempt: c.Attempt[:], TtlMs: MillisUp(c.TTL), WaitMs: waitForever, Owner: toOwner(c.Owner), Attributes: c.Attributes}
+	a := &m.acquire
+	m.Call.Call, m.oneof.Acquire, m.attempt = &m.oneof, a, c.Attempt
+	a.Name, a.Attempt, a.TtlMs, a.WaitMs, a.Attributes = c.Name, m.attempt[:], MillisUp(c.TTL), waitForever, c.Attributes
+	if o := c.Owner; o != (leases.Owner{}) {
+		a.Owner, m.owner.Label, m.owner.Site, m.owner.Host, m.owner.Pid = &m.owner, o.Label, o.Site, o.Host, o.PID
+	}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
-			return nil, &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever", fromMillis(waitForever-1))}
+			return &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever", fromMillis(waitForever-1))}
 		}
 	}
-	return a, nil
+	return nil
+}
+
+// ReleaseCall is a Release call and the memory for its parts.
+type ReleaseCall struct {
+	coorddv1.Call
+	oneof   coorddv1.Call_Release
+	release coorddv1.Release
+	ref     coorddv1.LeaseRef
+}
+
+// Set validates and encodes h.
+func (m *ReleaseCall) Set(h leases.Ref) error {
+	m.Call.Call, m.oneof.Release, m.release.Lease = &m.oneof, &m.release, &m.ref
+	m.ref.Name, m.ref.Token = h.Name, uint64(h.Token)
+	return h.Validate()
+}
+
+// CallSize returns an upper limit on c's encoded size, cheaply in the common cases.
+func CallSize(c *coorddv1.Call) int {
+	const fixed = 96 // IDs, numbers, tags and lengths
+	switch x := c.Call.(type) {
+	case *coorddv1.Call_Acquire:
+		a, o := x.Acquire, x.Acquire.GetOwner()
+		return fixed + len(a.Name) + len(a.Attributes) + len(o.GetLabel()) + len(o.GetSite()) + len(o.GetHost())
+	case *coorddv1.Call_Release:
+		return fixed + len(x.Release.GetLease().GetName())
+	}
+	return proto.Size(c)
+}
+
+// Dequeue removes the first n elements of a queue. It keeps the memory of an emptied queue, unless
+// that is large.
+func Dequeue[T any](queue []T, n int) []T {
+	clear(queue[:n])
+	if n == len(queue) && cap(queue) <= 2*MaxCalls {
+		return queue[:0]
+	}
+	return queue[n:]
 }
 
 func FromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
