@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,8 +25,15 @@ type Log interface {
 // leases.ErrUnknownOutcome. It is called exactly once per op, in log order.
 type Callback func(table.Result, error)
 
-// Proposer appends ops to the log during one term. One entry is in flight at a time, and ops that
-// arrive in the meantime form the next entry. Propose is safe for concurrent use.
+// With a distant majority, entries are at least 1/entriesPerRoundTrip of a round trip apart, which
+// is the longest that an op waits for its entry. maxInFlight leaves room for disk writes.
+const (
+	entriesPerRoundTrip = 8
+	maxInFlight         = 12
+)
+
+// Proposer appends ops to the log during one term. By default one entry is in flight at a time, and
+// ops that arrive in the meantime form the next entry. Propose is safe for concurrent use.
 type Proposer struct {
 	log            Log
 	term           uint64
@@ -33,6 +41,7 @@ type Proposer struct {
 	maxOpVersion   func() (version uint32, node string)
 	precheck       func() error                // may be nil
 	postcheck      func(context.Context) error // may be nil
+	roundTrip      func() time.Duration        // may be nil
 
 	mu    sync.Mutex // guards queue, spare and ended
 	queue []proposal
@@ -40,7 +49,16 @@ type Proposer struct {
 	ended error      // set when Run returns
 	wake  chan struct{}
 
-	buf []byte // encode buffer, used only by Run
+	// Only Run uses the fields below.
+	buf      []byte         // encode buffer
+	inFlight []pendingEntry // in log order
+}
+
+// pendingEntry is a batch whose callbacks have not run yet.
+type pendingEntry struct {
+	batch  []proposal
+	future raft.ApplyFuture // nil if the batch was not submitted
+	done   chan error       // receives the error for the callbacks, or nil once the entry is applied
 }
 
 type proposal struct {
@@ -65,6 +83,12 @@ func (p *Proposer) SetPrecheck(check func() error) { p.precheck = check }
 // unknown outcome. Call SetPostcheck before Run.
 func (p *Proposer) SetPostcheck(check func(context.Context) error) { p.postcheck = check }
 
+// SetRoundTrip sets a function that returns the network round trip of a commit. While it is
+// positive, several entries may be in flight. Commit latency would be the wrong signal: it also
+// rises when the CPU is saturated, which is when large batches matter most. Call SetRoundTrip
+// before Run.
+func (p *Proposer) SetRoundTrip(roundTrip func() time.Duration) { p.roundTrip = roundTrip }
+
 // Propose queues op without blocking. The callback runs on Run's goroutine. After Run has returned,
 // Propose returns leases.ErrUnavailable and never calls it.
 func (p *Proposer) Propose(op table.Op, callback Callback) error {
@@ -84,25 +108,48 @@ func (p *Proposer) Propose(op table.Op, callback Callback) error {
 // Run proposes ops until ctx ends. Queued ops then fail with leases.ErrUnavailable, and ops in
 // flight with leases.ErrUnknownOutcome.
 func (p *Proposer) Run(ctx context.Context) {
-	defer p.end(&leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
-	for {
-		batch, data := p.next()
-		if len(batch) > 0 {
-			p.commit(ctx, batch, data)
-			p.reuse(batch)
+	defer p.end()
+	spacing := time.NewTimer(time.Hour)
+	defer spacing.Stop()
+	var (
+		spaced  <-chan time.Time // fires when the next entry may overlap the last one
+		overlap bool             // spaced has fired
+	)
+	for ctx.Err() == nil {
+		var wake <-chan struct{}
+		if len(p.inFlight) == 0 || overlap && len(p.inFlight) < maxInFlight {
+			if batch, data := p.next(); len(batch) == 0 {
+				wake = p.wake
+			} else {
+				spaced, overlap = nil, false
+				if d := p.spacing(); d > 0 {
+					spacing.Reset(d)
+					spaced = spacing.C
+				}
+				p.inFlight = append(p.inFlight, p.submit(ctx, batch, data))
+			}
 		}
-		if ctx.Err() != nil {
-			return
-		}
-		if len(batch) > 0 {
-			continue
+		var done <-chan error
+		if len(p.inFlight) > 0 {
+			done = p.inFlight[0].done
 		}
 		select {
 		case <-ctx.Done():
-			return
-		case <-p.wake:
+		case <-wake:
+		case <-spaced:
+			spaced, overlap = nil, true
+		case err := <-done:
+			p.finish(ctx, err)
 		}
 	}
+}
+
+// spacing returns the minimum time between overlapping entries, or 0 if they must not overlap.
+func (p *Proposer) spacing() time.Duration {
+	if p.roundTrip == nil {
+		return 0
+	}
+	return p.roundTrip() / entriesPerRoundTrip
 }
 
 // next dequeues and encodes as many ops as fit in one entry.
@@ -141,52 +188,64 @@ func (p *Proposer) reuse(batch []proposal) {
 	}
 }
 
-func (p *Proposer) commit(ctx context.Context, batch []proposal, data []byte) {
-	if version, node := p.maxOpVersion(); !supported(batch, version) {
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("node %s supports ops only up to version %d; upgrade it first", node, version)})
-		return
-	}
-	if ctx.Err() != nil {
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
-		return
-	}
-	if p.precheck != nil {
-		if err := p.precheck(); err != nil {
-			fail(batch, err)
-			return
-		}
+// submit passes an entry to Raft. A rejected batch also becomes a pendingEntry, so that its
+// callbacks do not overtake earlier ones.
+func (p *Proposer) submit(ctx context.Context, batch []proposal, data []byte) pendingEntry {
+	done := make(chan error, 1)
+	if err := p.check(ctx, batch); err != nil {
+		done <- err
+		return pendingEntry{batch: batch, done: done}
 	}
 	future := p.log.Apply(data, p.enqueueTimeout)
-	done := make(chan error, 1)
-	go func() { done <- future.Error() }()
-	select {
-	case err := <-done:
-		if err != nil {
-			fail(batch, mapRaftError(err))
-			return
-		}
-	case <-ctx.Done():
-		fail(batch, fmt.Errorf("%w: leadership lost while committing the request", leases.ErrUnknownOutcome))
+	go func() { done <- mapRaftError(future.Error()) }()
+	return pendingEntry{batch, future, done}
+}
+
+// check returns an error if batch must not be submitted now.
+func (p *Proposer) check(ctx context.Context, batch []proposal) error {
+	if version, node := p.maxOpVersion(); !supported(batch, version) {
+		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s supports ops only up to version %d; upgrade it first", node, version)}
+	}
+	if ctx.Err() != nil {
+		return p.termEnded()
+	}
+	if p.precheck != nil {
+		return p.precheck()
+	}
+	return nil
+}
+
+// finish runs the callbacks of the oldest entry, whose done channel has yielded err.
+func (p *Proposer) finish(ctx context.Context, err error) {
+	e := p.inFlight[0]
+	p.inFlight = slices.Delete(p.inFlight, 0, 1)
+	defer p.reuse(e.batch)
+	if err != nil {
+		fail(e.batch, err)
 		return
 	}
-	applied := future.Response().(Applied)
+	applied := e.future.Response().(Applied)
 	switch {
 	case applied.StaleTerm:
-		fail(batch, &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)})
-	case len(applied.Results) != len(batch):
-		fail(batch, fmt.Errorf("%w: this node could not apply the log entry", leases.ErrUnknownOutcome))
+		fail(e.batch, p.termEnded())
+	case len(applied.Results) != len(e.batch):
+		fail(e.batch, fmt.Errorf("%w: this node could not apply the log entry", leases.ErrUnknownOutcome))
 	case p.postcheck != nil && p.postcheck(ctx) != nil:
-		fail(batch, fmt.Errorf("%w: authority lost while committing the request", leases.ErrUnknownOutcome))
+		fail(e.batch, fmt.Errorf("%w: authority lost while committing the request", leases.ErrUnknownOutcome))
 	default:
-		for i, b := range batch {
-			b.callback(applied.Results[i], nil)
+		for i := range e.batch {
+			e.batch[i].callback(applied.Results[i], nil)
 		}
 	}
 }
 
+func (p *Proposer) termEnded() error {
+	return &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)}
+}
+
 func supported(batch []proposal, version uint32) bool {
-	for _, b := range batch {
-		if b.op.Kind.Version() > version {
+	for i := range batch {
+		if batch[i].op.Kind.Version() > version {
 			return false
 		}
 	}
@@ -202,13 +261,25 @@ func fail(batch []proposal, err error) {
 // mapRaftError classifies a Raft error. Only errors returned before dispatch guarantee that the
 // entry will never be applied.
 func mapRaftError(err error) error {
+	if err == nil {
+		return nil
+	}
 	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		return &leases.UnavailableError{Reason: err.Error()}
 	}
 	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, err)
 }
 
-func (p *Proposer) end(cause error) {
+// end fails all remaining ops, in order.
+func (p *Proposer) end() {
+	for _, e := range p.inFlight {
+		if e.future == nil {
+			fail(e.batch, <-e.done)
+		} else {
+			fail(e.batch, fmt.Errorf("%w: leadership lost while committing the request", leases.ErrUnknownOutcome))
+		}
+	}
+	cause := p.termEnded()
 	p.mu.Lock()
 	queue := p.queue
 	p.queue, p.ended = nil, cause

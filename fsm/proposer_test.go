@@ -8,12 +8,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 )
@@ -326,4 +328,69 @@ func TestOpUnsupportedByVoterIsNotProposed(t *testing.T) {
 	if !errors.Is(a.err, leases.ErrUnavailable) || len(log.sizes()) != 0 {
 		t.Errorf("got %v and %d entries, want %v and none", a.err, len(log.sizes()), leases.ErrUnavailable)
 	}
+}
+
+// manualLog is a Log whose entries the test completes, in any order.
+type manualLog chan *future
+
+func (l manualLog) Apply([]byte, time.Duration) raft.ApplyFuture {
+	f := &future{done: make(chan struct{}), response: Applied{Results: make([]table.Result, 1)}}
+	l <- f
+	return f
+}
+
+func TestOverlappingEntriesAreCheckedAndReportedInOrder(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const roundTrip, rejected, completed = 80 * time.Millisecond, 2, 5
+		log := make(manualLog, 2*maxInFlight)
+		p := NewProposer(log, 1, time.Second, supportsAllOps)
+		p.SetRoundTrip(func() time.Duration { return roundTrip })
+		var prechecks, postchecks atomic.Int32
+		p.SetPrecheck(func() error {
+			if prechecks.Add(1)-1 == rejected {
+				return leases.ErrUnavailable
+			}
+			return nil
+		})
+		p.SetPostcheck(func(ctx context.Context) error {
+			if postchecks.Add(1) == completed-1 { // the last completed entry
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		})
+		ctx, cancel := context.WithCancel(t.Context())
+		go p.Run(ctx)
+		responses := make(chan response, 2*maxInFlight)
+		for i := range maxInFlight + 1 {
+			propose(t, p, responses, acquire(fmt.Sprint(i)))
+			time.Sleep(roundTrip / entriesPerRoundTrip)
+			synctest.Wait()
+		}
+		if len(log) != maxInFlight-1 || len(responses) != 0 {
+			t.Errorf("got %d entries and %d responses, want %d and none", len(log), len(responses), maxInFlight-1)
+		}
+		var futures []*future
+		for len(log) > 0 {
+			futures = append(futures, <-log)
+		}
+		for i := completed - 2; i >= 0; i-- {
+			close(futures[i].done)
+			synctest.Wait()
+		}
+		cancel()
+		for i := range maxInFlight + 1 {
+			want := leases.ErrUnknownOutcome
+			if i == rejected {
+				want = leases.ErrUnavailable
+			} else if i < completed-1 {
+				want = nil
+			}
+			if r := <-responses; r.name != fmt.Sprint(i) || !errors.Is(r.err, want) {
+				t.Errorf("response %d: got op %s with %v, want %v", i, r.name, r.err, want)
+			}
+		}
+		for _, f := range append(futures[completed-1:], <-log) {
+			close(f.done)
+		}
+	})
 }

@@ -132,7 +132,9 @@ func (n *Node) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 }
 
 func (n *Node) proposer(g *group, term uint64) *fsm.Proposer {
-	return fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
+	p := fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
+	p.SetRoundTrip(g.QuorumRoundTrip)
+	return p
 }
 
 // activate routes client requests to a lessor, unless ctx has ended.

@@ -39,7 +39,7 @@ type Group struct {
 
 	cfg       Config
 	shutdown  func() raft.Future // memoized, because only Raft's first shutdown future waits
-	transport *raft.NetworkTransport
+	transport *transport
 	watchdog  *stall.Watchdog
 	streams   *streamLayer
 	configs   configurations
@@ -72,13 +72,9 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	}
 	notify := make(chan bool, 1)
 	g.ctx, g.stop = context.WithCancel(ctx)
-	g.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: g.streams, MaxPool: 3,
-		// Disable pipelining. If the response decoder sees a newer term, the sender can block
-		// forever and hang Shutdown (hashicorp/raft issue 612). Group commit makes it unnecessary
-		// anyway.
-		MaxRPCsInFlight: 1,
-		Timeout:         max(4*cfg.ElectionTimeout, 2*time.Second), Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
+	g.transport = newTransport(raft.NetworkTransportConfig{
+		Stream: g.streams, MaxPool: 3, Timeout: max(4*cfg.ElectionTimeout, 2*time.Second),
+		Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
 	})
 	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
