@@ -124,10 +124,11 @@ func (c *configurations) deleteLocked(first, last uint64) {
 	c.logged = slices.DeleteFunc(c.logged, func(e Configuration) bool { return first <= e.Index && e.Index <= last })
 }
 
-// trackedLog reports log changes to configs.
+// trackedLog reports log changes to configs and segments.
 type trackedLog struct {
 	raft.LogStore
-	configs *configurations
+	configs  *configurations
+	segments *segmenter
 }
 
 func (l trackedLog) IsMonotonic() bool {
@@ -137,12 +138,19 @@ func (l trackedLog) IsMonotonic() bool {
 
 func (l trackedLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
 
+// StoreLogs stores copies. On the leader, an entry is a field of its future, so a store or cache
+// that kept the pointer would also keep the results of all its ops.
 func (l trackedLog) StoreLogs(entries []*raft.Log) error {
-	if err := l.LogStore.StoreLogs(entries); err != nil {
+	copies := make([]*raft.Log, len(entries))
+	for i, e := range entries {
+		copies[i] = new(*e)
+	}
+	if err := l.LogStore.StoreLogs(copies); err != nil {
 		return err
 	}
 	for _, e := range entries {
 		l.configs.add(e)
+		l.segments.add(e)
 	}
 	return nil
 }

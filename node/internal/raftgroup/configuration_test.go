@@ -32,8 +32,8 @@ func must(t *testing.T, err error) {
 }
 
 // startServer starts a server that can reach only peer, which may be nil. Server "a" bootstraps.
-func startServer(t *testing.T, id string, storage boltstore.Storage, peer *Group) (g *Group, stop func()) {
-	g, err := Start(context.Background(), Config{
+func startServer(t *testing.T, id string, storage boltstore.Storage, peer *Group, configure ...func(*Config)) (g *Group, stop func()) {
+	cfg := Config{
 		ServerID: id, Bootstrap: id == "a", ElectionTimeout: time.Second, FSM: emptyFSM{}, Storage: storage,
 		Log: slog.New(slog.DiscardHandler), Fail: func(err error) { t.Error(err) },
 		Configure: func(c *raft.Config) *raft.Config { c.TrailingLogs = 0; return c },
@@ -43,7 +43,11 @@ func startServer(t *testing.T, id string, storage boltstore.Storage, peer *Group
 			}
 			return nil, errors.New("unreachable")
 		},
-	})
+	}
+	for _, f := range configure {
+		f(&cfg)
+	}
+	g, err := Start(context.Background(), cfg)
 	must(t, err)
 	stop = func() { must(t, errors.Join(g.Close(context.Background()), g.CloseConns(context.Background()))) }
 	t.Cleanup(stop)
@@ -116,7 +120,7 @@ func TestConfigurationSurvivesCompaction(t *testing.T) {
 
 func TestTruncationRestoresPreviousConfiguration(t *testing.T) {
 	c := &configurations{}
-	logs := trackedLog{raft.NewInmemStore(), c}
+	logs := trackedLog{raft.NewInmemStore(), c, newSegmenter()}
 	for i := range uint64(2) {
 		must(t, logs.StoreLog(&raft.Log{Index: i + 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(raft.Configuration{})}))
 	}

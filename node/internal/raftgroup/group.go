@@ -43,6 +43,7 @@ type Group struct {
 	watchdog  *stall.Watchdog
 	streams   *streamLayer
 	configs   configurations
+	segments  *segmenter
 	loops     sync.WaitGroup
 	barriers  sync.WaitGroup // in flight
 	closeOnce sync.Once      // closes the transport and the storage
@@ -64,7 +65,7 @@ const (
 
 // Start starts Raft. The caller must call Close and then CloseConns.
 func Start(ctx context.Context, cfg Config) (*Group, error) {
-	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg)}
+	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg), segments: newSegmenter()}
 	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
 	logs, err := raft.NewLogCache(cachedEntries, g.watchdog.Logs())
 	if err != nil {
@@ -85,7 +86,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
 			return err
 		}
-		store := checkedStore{trackedLog{logs, &g.configs}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
+		store := checkedStore{trackedLog{logs, &g.configs, g.segments}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
 		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
 		return err
 	})
@@ -95,6 +96,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	}
 	g.shutdown = sync.OnceValue(g.Raft.Shutdown)
 	g.loops.Go(func() { g.watchLeadership(notify) })
+	g.loops.Go(g.compactLoop)
 	return g, nil
 }
 
