@@ -57,23 +57,22 @@ func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
 	}
 	e := Entry{Ops: ops[:0]}
 	term, n := binary.Uvarint(b)
-	if n <= 0 || n != len(binary.AppendUvarint(nil, term)) {
+	if n <= 0 || n > 1 && b[n-1] == 0 { // not the shortest form
 		return Entry{}, fmt.Errorf("log entry: %w: invalid term", leases.ErrCorrupt)
 	}
 	e.Term, b = term, b[n:]
+	var decoder table.OpDecoder
 	for len(b) > 0 {
 		if len(e.Ops) == maxOps {
 			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, maxOps)
 		}
-		op, rest, err := table.DecodeOp(b)
-		var unreadable *leases.UnreadableError
-		if errors.As(err, &unreadable) {
-			unreadable.Since = since
+		e.Ops = append(e.Ops, table.Op{})
+		if b, err = decoder.Decode(b, &e.Ops[len(e.Ops)-1]); err != nil {
+			if unreadable, ok := errors.AsType[*leases.UnreadableError](err); ok {
+				unreadable.Since = since
+			}
+			return Entry{}, fmt.Errorf("log entry, op %d: %w", len(e.Ops), err)
 		}
-		if err != nil {
-			return Entry{}, fmt.Errorf("log entry, op %d: %w", len(e.Ops)+1, err)
-		}
-		e.Ops, b = append(e.Ops, op), rest
 	}
 	return e, nil
 }

@@ -195,3 +195,22 @@ func BenchmarkApply(b *testing.B) {
 		f.Apply(&raft.Log{Index: 2, Term: 1, Data: data})
 	}
 }
+
+func TestDecodingAllocatesOnlyNames(t *testing.T) {
+	const ops, perEntry = 100, 4 // the release in the header, and the first owner's strings
+	entry := Entry{Term: 1}
+	for range ops {
+		op := acquire("job")
+		op.Owner = leases.Owner{Label: "worker", Site: "east", Host: "host-1"}
+		entry.Ops = append(entry.Ops, op)
+	}
+	data, buf := entry.Encode(), make([]table.Op, ops)
+	got := testing.AllocsPerRun(10, func() {
+		if _, err := decodeEntry(data, buf); err != nil {
+			t.Fatal(err)
+		}
+	})
+	if got > ops+perEntry {
+		t.Errorf("%v allocations for %d ops, want at most %d", got, ops, ops+perEntry)
+	}
+}

@@ -138,22 +138,35 @@ func appendBody(b []byte, op *Op) []byte {
 // DecodeOp decodes one op and returns the remaining input. op.Attributes aliases b; op.Leases does
 // not. An unknown kind yields a *leases.UnreadableError. Other errors match leases.ErrCorrupt.
 func DecodeOp(b []byte) (op Op, rest []byte, err error) {
-	d := newDecoder(b)
-	op.Kind = Kind(d.Byte("kind"))
-	if d.Err() == nil && !op.Kind.known() {
-		return Op{}, nil, &leases.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
+	if rest, err = new(OpDecoder).Decode(b, &op); err != nil {
+		return Op{}, nil, err
 	}
-	body := decoder{d.Record("body", op.Kind.maxBody())}
-	body.op(&op)
+	return op, rest, nil
+}
+
+// OpDecoder decodes a sequence of ops. Consecutive ops tend to come from one client, so it shares
+// their owners' strings. The zero value is ready to use. It is not safe for concurrent use.
+type OpDecoder struct{ owner leases.Owner }
+
+// Decode is like DecodeOp, but overwrites *op, whose contents are undefined after an error.
+func (o *OpDecoder) Decode(b []byte, op *Op) (rest []byte, err error) {
+	d := newDecoder(b)
+	*op = Op{Kind: Kind(d.Byte("kind"))}
+	if d.Err() == nil && !op.Kind.known() {
+		return nil, &leases.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
+	}
+	body := decoder{Reader: d.Record("body", op.Kind.maxBody()), owner: o.owner}
+	body.op(op)
 	if body.Finish() == nil {
 		if err := op.invalid(); err != nil {
 			body.Failf("%w", err)
 		}
 	}
 	if body.Err() != nil {
-		return Op{}, nil, fmt.Errorf("%v: %w", op.Kind, body.Err())
+		return nil, fmt.Errorf("%v: %w", op.Kind, body.Err())
 	}
-	return op, d.Rest(), nil
+	o.owner = body.owner
+	return d.Rest(), nil
 }
 
 func (d *decoder) op(op *Op) {
@@ -226,9 +239,9 @@ func appendLeaseFields(b []byte, ttl time.Duration, o leases.Owner, attributes [
 
 func (d *decoder) leaseFields() (ttl time.Duration, o leases.Owner, attributes []byte, at time.Time) {
 	ttl = time.Duration(d.Uvarint("ttl", math.MaxUint32)) * time.Millisecond
-	o.Label = d.String("owner label", leases.MaxLabel)
-	o.Site = d.String("owner site", leases.MaxLabel)
-	o.Host = d.String("owner host", leases.MaxLabel)
+	o.Label = d.label("owner label", &d.owner.Label)
+	o.Site = d.label("owner site", &d.owner.Site)
+	o.Host = d.label("owner host", &d.owner.Host)
 	o.PID = d.Uint32("pid")
 	attributes = d.Bytes("attributes", leases.MaxAttributes)
 	at = fromMillis(d.Uvarint("timestamp", maxMillis))
@@ -249,9 +262,20 @@ func fromMillis(ms uint64) time.Time {
 }
 
 // decoder extends binenc.Reader with this package's field types.
-type decoder struct{ binenc.Reader }
+type decoder struct {
+	binenc.Reader
+	owner leases.Owner // the last owner's strings
+}
 
-func newDecoder(b []byte) decoder { return decoder{binenc.NewReader(b, leases.ErrCorrupt)} }
+func newDecoder(b []byte) decoder { return decoder{Reader: binenc.NewReader(b, leases.ErrCorrupt)} }
+
+// label reads a string of an owner into *last. It allocates only if the value differs.
+func (d *decoder) label(field string, last *string) string {
+	if b := d.Bytes(field, leases.MaxLabel); string(b) != *last {
+		*last = string(b)
+	}
+	return *last
+}
 
 func (d *decoder) token(field string) tokens.Token {
 	return tokens.Token(d.Uvarint(field, uint64(tokens.Max)))

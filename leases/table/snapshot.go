@@ -211,7 +211,7 @@ func (in *tableReader) take(size int, f func(*decoder)) {
 // record calls f to decode a length-prefixed record.
 func (in *tableReader) record(label string, f func(*decoder)) {
 	in.take(binary.MaxVarintLen64+maxRecord, func(d *decoder) {
-		body := decoder{d.Record(label, maxRecord)}
+		body := decoder{Reader: d.Record(label, maxRecord)}
 		f(&body)
 		in.err = body.Finish()
 	})
