@@ -195,8 +195,9 @@ func (n *Node) completeBootstrap(ctx context.Context, g *group, proposer *fsm.Pr
 // it. Every release supports version 1.
 func (n *Node) minOpVersion(g *group) (version uint32, node string) {
 	version = table.OpVersion
-	for _, s := range g.Servers() {
-		if s.Suffrage != raft.Voter || string(s.ID) == n.identity().ServerID() {
+	self := n.identity().ServerID()
+	for _, s := range g.Configuration().Servers {
+		if s.Suffrage != raft.Voter || string(s.ID) == self {
 			continue
 		}
 		e, _ := n.addresses.get(string(s.ID))

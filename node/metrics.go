@@ -198,7 +198,8 @@ func (m *nodeMetrics) countDroppedWatch(err error) {
 	}
 }
 
-// measuredFSM records apply and snapshot metrics.
+// measuredFSM records apply and snapshot metrics. The metrics of each entry use the runtime's clock,
+// because reading the node's clock is a system call.
 type measuredFSM struct {
 	*fsm.FSM
 	m *nodeMetrics
@@ -206,9 +207,9 @@ type measuredFSM struct {
 
 // Apply implements raft.FSM.
 func (f measuredFSM) Apply(l *raft.Log) any {
-	began := f.m.clock.Now()
+	began := time.Now()
 	applied := f.FSM.Apply(l)
-	f.m.apply.Observe(f.m.since(began))
+	f.m.apply.Observe(time.Since(began).Seconds())
 	if a, ok := applied.(fsm.Applied); ok {
 		f.m.batch.Observe(float64(len(a.Results)))
 	}
@@ -248,20 +249,20 @@ type measuredLog struct {
 
 // Apply implements fsm.Log.
 func (l measuredLog) Apply(entry []byte, timeout time.Duration) raft.ApplyFuture {
-	return measuredEntry{l.Log.Apply(entry, timeout), l.m, l.m.clock.Now()}
+	return measuredEntry{l.Log.Apply(entry, timeout), l.m, time.Now()}
 }
 
 type measuredEntry struct {
 	raft.ApplyFuture
 	m     *nodeMetrics
-	began clock.Instant
+	began time.Time
 }
 
 // Error implements raft.Future.
 func (e measuredEntry) Error() error {
 	err := e.ApplyFuture.Error()
 	if err == nil {
-		e.m.commit.Observe(e.m.since(e.began))
+		e.m.commit.Observe(time.Since(e.began).Seconds())
 	}
 	return err
 }

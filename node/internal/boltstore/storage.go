@@ -19,6 +19,8 @@ type Storage struct {
 	Logs      raft.LogStore
 	Stable    raft.StableStore
 	Snapshots raft.SnapshotStore
+	// InMemory means that the stores do no I/O, so they need neither the watchdog nor a cache.
+	InMemory bool
 	// Close releases the stores after Raft has shut down. It blocks while a write is in progress.
 	Close func() error
 }
@@ -42,7 +44,7 @@ func Open(dir string) (Storage, error) {
 func Memory() Storage {
 	store := raft.NewInmemStore()
 	return Storage{
-		Logs: store, Stable: store, Snapshots: new(memsnapshot.Store),
+		Logs: store, Stable: store, Snapshots: new(memsnapshot.Store), InMemory: true,
 		Close: func() error { return nil },
 	}
 }

@@ -67,7 +67,7 @@ const (
 func Start(ctx context.Context, cfg Config) (*Group, error) {
 	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg), segments: newSegmenter()}
 	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
-	logs, err := raft.NewLogCache(cachedEntries, g.watchdog.Logs())
+	logs, err := g.logStore()
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
 	}
@@ -98,6 +98,15 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	g.loops.Go(func() { g.watchLeadership(notify) })
 	g.loops.Go(g.compactLoop)
 	return g, nil
+}
+
+// logStore guards and caches a log on disk. For a log in memory, passing each write to the
+// watchdog's goroutine would cost more than the write.
+func (g *Group) logStore() (raft.LogStore, error) {
+	if g.cfg.Storage.InMemory {
+		return g.cfg.Storage.Logs, nil
+	}
+	return raft.NewLogCache(cachedEntries, g.watchdog.Logs())
 }
 
 // Context returns a context that ends with Start's context or on Close.
