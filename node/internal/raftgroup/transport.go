@@ -1,7 +1,8 @@
 package raftgroup
 
 import (
-	"maps"
+	"bufio"
+	"io"
 	"slices"
 	"sync"
 	"time"
@@ -19,13 +20,18 @@ const (
 	minSamples = 3
 )
 
-// transport adds pipelined replication to distant peers. It measures distance with heartbeats,
-// which wait for neither the disk nor other requests.
+// transport replaces the way in which Raft's transport replicates entries. It uses a cheaper
+// encoding, and a pipeline to distant peers. It measures distance with heartbeats, which wait for
+// neither the disk nor other requests.
 type transport struct {
 	*raft.NetworkTransport
+	stream  raft.StreamLayer
+	timeout time.Duration // of one request
+	rpcs    chan raft.RPC
+	closed  chan struct{}
 
-	mu    sync.Mutex // guards peers and their contents
-	peers map[raft.ServerID]*roundTrips
+	mu    sync.Mutex // guards peers and their contents, and the closing of closed
+	peers map[raft.ServerID]*peer
 }
 
 var (
@@ -33,61 +39,172 @@ var (
 	_ raft.WithClose   = (*transport)(nil)
 )
 
-// roundTrips holds the durations of the latest heartbeats to one peer. Their minimum excludes
-// dialing and scheduling delays.
-type roundTrips struct {
+type peer struct {
+	used time.Time
+	idle *appendConn // may be nil
+	down bool        // the latest heartbeat failed
+
+	// The minimum of the latest heartbeats' round trips excludes dialing and scheduling delays.
 	samples [32]time.Duration
 	count   int
-	updated time.Time
-	down    bool // the latest heartbeat failed
+}
+
+func (p *peer) setIdle(c *appendConn) {
+	if p.idle != nil {
+		_ = p.idle.Close()
+	}
+	p.idle = c
 }
 
 func newTransport(cfg raft.NetworkTransportConfig) *transport {
-	cfg.MaxRPCsInFlight = maxPipelined + 2 // Raft's queues hold two fewer, and must never fill
-	return &transport{NetworkTransport: raft.NewNetworkTransportWithConfig(&cfg), peers: map[raft.ServerID]*roundTrips{}}
+	t := &transport{
+		stream: cfg.Stream, timeout: cfg.Timeout, rpcs: make(chan raft.RPC), closed: make(chan struct{}),
+		peers: map[raft.ServerID]*peer{},
+	}
+	cfg.Stream = splitLayer{cfg.Stream, t}
+	t.NetworkTransport = raft.NewNetworkTransportWithConfig(&cfg)
+	go func() {
+		for {
+			select {
+			case rpc := <-t.NetworkTransport.Consumer():
+				t.deliver(rpc)
+			case <-t.closed:
+				return
+			}
+		}
+	}()
+	return t
+}
+
+// Consumer implements raft.Transport.
+func (t *transport) Consumer() <-chan raft.RPC { return t.rpcs }
+
+func (t *transport) deliver(rpc raft.RPC) {
+	select {
+	case t.rpcs <- rpc:
+	case <-t.closed:
+	}
+}
+
+// serve passes the requests on c to Raft, one at a time.
+func (t *transport) serve(c *appendConn) error {
+	for {
+		req, err := c.readRequest()
+		if err != nil {
+			return err
+		}
+		result := make(chan raft.RPCResponse, 1)
+		t.deliver(raft.RPC{Command: req, RespChan: result})
+		select {
+		case r := <-result:
+			if err := c.writeResponse(r); err != nil {
+				return err
+			}
+		case <-t.closed:
+			return io.EOF
+		}
+	}
+}
+
+// Close implements raft.WithClose. Call it after Raft has stopped sending. It is idempotent.
+func (t *transport) Close() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.IsShutdown() {
+		close(t.closed)
+	}
+	for _, p := range t.peers {
+		p.setIdle(nil)
+	}
+	return t.NetworkTransport.Close()
+}
+
+// update calls f with mu held. It first forgets the peers that this node no longer leads, because
+// they may have left, and their connections may have broken unnoticed.
+func (t *transport) update(id raft.ServerID, f func(*peer)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := time.Now()
+	for other, p := range t.peers {
+		if now.Sub(p.used) > 2*t.timeout {
+			p.setIdle(nil)
+			delete(t.peers, other)
+		}
+	}
+	p := t.peers[id]
+	if p == nil {
+		p = new(peer)
+		t.peers[id] = p
+	}
+	p.used = now
+	f(p)
+}
+
+// conn takes the peer's idle connection, or dials.
+func (t *transport) conn(id raft.ServerID, target raft.ServerAddress) (c *appendConn, err error) {
+	if t.update(id, func(p *peer) { c, p.idle = p.idle, nil }); c != nil {
+		return c, nil
+	}
+	conn, err := t.stream.Dial(target, t.timeout)
+	if err != nil {
+		return nil, err
+	}
+	_ = conn.SetDeadline(time.Now().Add(t.timeout)) // fails only if the write does
+	if _, err := conn.Write([]byte{appendPreface}); err != nil {
+		_ = conn.Close()
+		return nil, err
+	}
+	return &appendConn{Conn: conn, r: bufio.NewReader(conn)}, nil
 }
 
 // AppendEntries implements raft.Transport.
 func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
-	if heartbeat := req.PrevLogEntry == 0 && len(req.Entries) == 0; !heartbeat {
-		return t.NetworkTransport.AppendEntries(id, target, req, resp)
+	if req.PrevLogEntry == 0 && len(req.Entries) == 0 {
+		return t.heartbeat(id, target, req, resp)
 	}
-	sent := time.Now()
-	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
-	t.observe(id, time.Since(sent), err)
-	return err
+	c, err := t.conn(id, target)
+	if err != nil {
+		return err
+	}
+	_ = c.SetDeadline(time.Now().Add(t.timeout))
+	if err = c.writeRequest(req); err == nil {
+		err = c.readResponse(resp)
+	}
+	if err != nil {
+		_ = c.Close()
+		return err
+	}
+	t.update(id, func(p *peer) { p.setIdle(c) })
+	return nil
 }
 
-func (t *transport) observe(id raft.ServerID, roundTrip time.Duration, err error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	r := t.peers[id]
-	if r == nil {
-		maps.DeleteFunc(t.peers, func(_ raft.ServerID, r *roundTrips) bool { return time.Since(r.updated) > time.Minute })
-		r = new(roundTrips)
-		t.peers[id] = r
-	}
-	r.updated, r.down = time.Now(), err != nil
-	if err == nil {
-		r.samples[r.count%len(r.samples)] = roundTrip
-		r.count++
-	}
+// heartbeat uses Raft's own encoding, for which the receiver has a fast path.
+func (t *transport) heartbeat(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	sent := time.Now()
+	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
+	t.update(id, func(p *peer) {
+		if p.down = err != nil; !p.down {
+			p.samples[p.count%len(p.samples)] = time.Since(sent)
+			p.count++
+		}
+	})
+	return err
 }
 
 // distance returns the round trip to a distant peer, and 0 for any other.
 func (t *transport) distance(id raft.ServerID) (roundTrip time.Duration, down bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.peers[id]
-	if r == nil {
+	p := t.peers[id]
+	if p == nil {
 		return 0, false
 	}
-	if r.count >= minSamples {
-		if d := slices.Min(r.samples[:min(r.count, len(r.samples))]); d >= minPipelineRoundTrip {
-			return d, r.down
+	if p.count >= minSamples {
+		if d := slices.Min(p.samples[:min(p.count, len(p.samples))]); d >= minPipelineRoundTrip {
+			return d, p.down
 		}
 	}
-	return 0, r.down
+	return 0, p.down
 }
 
 // QuorumRoundTrip returns the network round trip that a leader needs to commit an entry. It returns
@@ -105,86 +222,4 @@ func (g *Group) QuorumRoundTrip() time.Duration {
 		return reached[i]
 	}
 	return 0
-}
-
-// AppendEntriesPipeline implements raft.Transport. If it declines, Raft asks again after the next
-// successful request.
-func (t *transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
-	if d, _ := t.distance(id); d == 0 {
-		return nil, raft.ErrPipelineReplicationNotSupported
-	}
-	inner, err := t.NetworkTransport.AppendEntriesPipeline(id, target)
-	if err != nil {
-		return nil, err
-	}
-	p := &pipeline{
-		inner: inner, slots: make(chan struct{}, maxPipelined), responses: make(chan raft.AppendFuture),
-		failed: make(chan struct{}), closed: make(chan struct{}),
-	}
-	p.forwarding.Go(p.forward)
-	return p, nil
-}
-
-// pipeline keeps Raft's pipeline from hanging. Raft stops consuming responses after a rejection or
-// a newer term, and its sender then blocks forever on a full queue (hashicorp/raft issue 612). Here
-// the sender waits only for a slot, and such a response ends the wait. So does a network error or
-// the transport's timeout.
-type pipeline struct {
-	inner      raft.AppendPipeline
-	slots      chan struct{} // one element per unanswered request
-	responses  chan raft.AppendFuture
-	failed     chan struct{} // closed once err is set
-	err        error
-	closed     chan struct{}
-	closeOnce  sync.Once
-	forwarding sync.WaitGroup
-}
-
-func (p *pipeline) AppendEntries(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
-	select {
-	case <-p.failed: // even if a slot is free
-		return nil, p.err
-	default:
-	}
-	select {
-	case p.slots <- struct{}{}:
-		return p.inner.AppendEntries(req, resp)
-	case <-p.failed:
-		return nil, p.err
-	}
-}
-
-// forward passes responses to Raft, up to the last one that Raft will consume.
-func (p *pipeline) forward() {
-	p.err = raft.ErrPipelineShutdown
-	defer close(p.failed)
-	for {
-		var f raft.AppendFuture
-		select {
-		case f = <-p.inner.Consumer():
-		case <-p.closed:
-			return
-		}
-		if err := f.Error(); err != nil {
-			p.err = err // not forwarded, because Raft would count it as contact with the peer
-			return
-		}
-		select {
-		case p.responses <- f:
-		case <-p.closed:
-			return
-		}
-		if resp := f.Response(); !resp.Success || resp.Term > f.Request().Term {
-			return
-		}
-		<-p.slots
-	}
-}
-
-func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.responses }
-
-func (p *pipeline) Close() error {
-	p.closeOnce.Do(func() { close(p.closed) })
-	p.forwarding.Wait()
-	return p.inner.Close()
 }

@@ -80,8 +80,8 @@ func TestPipelineSenderDoesNotHang(t *testing.T) {
 					for range good + 1 {
 						select {
 						case f := <-p.Consumer():
-							if f.Error() != nil {
-								t.Errorf("Raft would count %v as contact with the peer", f.Error())
+							if f.Response().Term == 0 {
+								t.Error("Raft would count a timeout as contact with the peer")
 							}
 						case <-t.Context().Done():
 						}
