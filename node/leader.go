@@ -132,7 +132,9 @@ func (n *Node) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 }
 
 func (n *Node) proposer(g *group, term uint64) *fsm.Proposer {
-	return fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
+	p := fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
+	p.SetRoundTrip(g.QuorumRoundTrip)
+	return p
 }
 
 // activate routes client requests to a lessor, unless ctx has ended.
@@ -193,8 +195,9 @@ func (n *Node) completeBootstrap(ctx context.Context, g *group, proposer *fsm.Pr
 // it. Every release supports version 1.
 func (n *Node) minOpVersion(g *group) (version uint32, node string) {
 	version = table.OpVersion
-	for _, s := range g.Servers() {
-		if s.Suffrage != raft.Voter || string(s.ID) == n.identity().ServerID() {
+	self := n.identity().ServerID()
+	for _, s := range g.Configuration().Servers {
+		if s.Suffrage != raft.Voter || string(s.ID) == self {
 			continue
 		}
 		e, _ := n.addresses.get(string(s.ID))

@@ -39,10 +39,11 @@ type Group struct {
 
 	cfg       Config
 	shutdown  func() raft.Future // memoized, because only Raft's first shutdown future waits
-	transport *raft.NetworkTransport
+	transport *transport
 	watchdog  *stall.Watchdog
 	streams   *streamLayer
 	configs   configurations
+	segments  *segmenter
 	loops     sync.WaitGroup
 	barriers  sync.WaitGroup // in flight
 	closeOnce sync.Once      // closes the transport and the storage
@@ -64,21 +65,17 @@ const (
 
 // Start starts Raft. The caller must call Close and then CloseConns.
 func Start(ctx context.Context, cfg Config) (*Group, error) {
-	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg)}
+	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg), segments: newSegmenter()}
 	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
-	logs, err := raft.NewLogCache(cachedEntries, g.watchdog.Logs())
+	logs, err := g.logStore()
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
 	}
 	notify := make(chan bool, 1)
 	g.ctx, g.stop = context.WithCancel(ctx)
-	g.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: g.streams, MaxPool: 3,
-		// Disable pipelining. If the response decoder sees a newer term, the sender can block
-		// forever and hang Shutdown (hashicorp/raft issue 612). Group commit makes it unnecessary
-		// anyway.
-		MaxRPCsInFlight: 1,
-		Timeout:         max(4*cfg.ElectionTimeout, 2*time.Second), Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
+	g.transport = newTransport(raft.NetworkTransportConfig{
+		Stream: g.streams, MaxPool: 3, Timeout: max(4*cfg.ElectionTimeout, 2*time.Second),
+		Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
 	})
 	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
@@ -89,7 +86,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
 			return err
 		}
-		store := checkedStore{trackedLog{logs, &g.configs}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
+		store := checkedStore{trackedLog{logs, &g.configs, g.segments}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
 		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
 		return err
 	})
@@ -99,7 +96,17 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	}
 	g.shutdown = sync.OnceValue(g.Raft.Shutdown)
 	g.loops.Go(func() { g.watchLeadership(notify) })
+	g.loops.Go(g.compactLoop)
 	return g, nil
+}
+
+// logStore guards and caches a log on disk. For a log in memory, passing each write to the
+// watchdog's goroutine would cost more than the write.
+func (g *Group) logStore() (raft.LogStore, error) {
+	if g.cfg.Storage.InMemory {
+		return g.cfg.Storage.Logs, nil
+	}
+	return raft.NewLogCache(cachedEntries, g.watchdog.Logs())
 }
 
 // Context returns a context that ends with Start's context or on Close.
