@@ -102,27 +102,37 @@ func (le *Lessor) checkServing() error {
 
 func (le *Lessor) stoppedError() error { return le.replicator.stoppedError() }
 
-// propose submits op, and resubmits it if the epoch changes first. The caller must hold mu, and
-// callback runs with mu held.
+// propose submits op. The caller must hold mu, and callback runs with mu held.
 func (le *Lessor) propose(op table.Op, callback fsm.Callback) {
 	err := le.checkServing()
-	if err == nil {
-		err = le.replicator.propose(op, func(r table.Result, err error) {
-			le.draining.proposed--
-			if err == nil && r.Outcome == table.StaleEpoch {
-				le.cfg.Metrics.stale.Inc()
-				le.repropose(op, callback)
-			} else {
-				callback(r, err)
-			}
-			le.signalIfDrained()
-		})
+	switch {
+	case err != nil:
+	case le.domain != "": // applied at once, so nothing is left to drain or resubmit
+		err = le.replicator.propose(op, callback)
+	default:
+		err = le.replicate(op, callback)
 	}
 	if err != nil {
 		callback(table.Result{}, err)
-		return
 	}
-	le.draining.proposed++
+}
+
+// replicate submits op, and resubmits it if the epoch changes first. The caller must hold mu.
+func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
+	err := le.replicator.propose(op, func(r table.Result, err error) {
+		le.draining.proposed--
+		if err == nil && r.Outcome == table.StaleEpoch {
+			le.cfg.Metrics.stale.Inc()
+			le.repropose(op, callback)
+		} else {
+			callback(r, err)
+		}
+		le.signalIfDrained()
+	})
+	if err == nil {
+		le.draining.proposed++
+	}
+	return err
 }
 
 // repropose resubmits an op from an earlier epoch. The caller must hold mu.
