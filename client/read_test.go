@@ -216,7 +216,7 @@ func TestInvalidReadsFailLocally(t *testing.T) {
 	c := newCluster()
 	a := c.client()
 	defer closeClient(t, a)
-	_, err := a.Get(t.Context(), "@x")
+	_, err := a.Get(t.Context(), "@x/")
 	mustBe(t, "Get", err, leases.ErrInvalid)
 	_, err = a.Queue(t.Context(), "")
 	mustBe(t, "Queue", err, leases.ErrInvalid)

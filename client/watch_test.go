@@ -126,6 +126,7 @@ func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 	t.Logf("seed %d", seed)
 	inBubble(t, func(t *testing.T, c *cluster) {
 		rnd := rand.New(rand.NewPCG(seed, 3)) // guarded by c.mu
+		steps := rand.New(rand.NewPCG(seed, 4))
 		a := c.client()
 		defer closeClient(t, a)
 		c.setFault(func(k call) fault {
@@ -148,11 +149,19 @@ func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 		w := listen(ctx, a, "x", From(leases.Position{Epoch: 1}))
 		for i := range 200 {
 			l := acquire(t, a, fmt.Sprintf("x%d", i))
-			time.Sleep(time.Duration(rand.Int64N(1000)) * time.Millisecond)
-			if rand.IntN(3) == 0 {
+			time.Sleep(time.Duration(steps.Int64N(1000)) * time.Millisecond)
+			if steps.IntN(3) == 0 {
 				c.breakAll(leases.ErrUnavailable)
 			}
 			release(t, l)
+			// Timeouts and backoff could otherwise leave time for only a few resumptions.
+			for len(c.callsOf("watch")) < (i+1)/20 {
+				c.breakAll(leases.ErrUnavailable)
+				time.Sleep(time.Second)
+				if _, _, err := w.now(); err != nil {
+					t.Fatalf("the watch ended: %v", err)
+				}
+			}
 		}
 		c.setFault(nil)
 		time.Sleep(time.Minute)
@@ -164,9 +173,6 @@ func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 			if change.Revision != uint64(i+1) {
 				t.Fatalf("change %d has revision %d, want %d", i, change.Revision, i+1)
 			}
-		}
-		if n := len(c.callsOf("watch")); n < 10 {
-			t.Errorf("only %d watches were started, want at least 10 to exercise resumption", n)
 		}
 		cancel()
 		w.now()

@@ -22,7 +22,7 @@ func acquireRequest(change func(*AcquireRequest)) AcquireRequest {
 func TestAcquireRequestEnforcesLimits(t *testing.T) {
 	const (
 		wantTTL   = ": want from 1s to 5m0s, in whole milliseconds"
-		wantName  = ": want 1 to 512 bytes of printable UTF-8 without a leading @"
+		wantName  = ": want 1 to 512 bytes of printable UTF-8"
 		wantLabel = ": want at most 128 bytes of printable UTF-8"
 	)
 	for _, c := range []struct {
@@ -66,7 +66,8 @@ func TestAcquireRequestEnforcesLimits(t *testing.T) {
 		{"longest name - 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName-1) }, ""},
 		{"longest name", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName) }, ""},
 		{"longest name + 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName+1) }, `invalid name "` + strings.Repeat("n", 40) + `… (513 bytes)"` + wantName},
-		{"reserved name", func(c *AcquireRequest) { c.Name = "@jobs" }, `invalid name "@jobs"` + wantName},
+		{"domain", func(c *AcquireRequest) { c.Name = "@jobs" }, `invalid name "@jobs": want a name in the domain, such as @jobs/42`},
+		{"delegated name", func(c *AcquireRequest) { c.Name = "@jobs/42" }, ""},
 		{"@ within", func(c *AcquireRequest) { c.Name = "me@home" }, ""},
 		{"spaces within", func(c *AcquireRequest) { c.Name = "nightly job" }, ""},
 		{"non-Latin script", func(c *AcquireRequest) { c.Name = "夜間バッチ/1" }, ""},
@@ -174,7 +175,8 @@ func TestReclaimRequestEnforcesLimits(t *testing.T) {
 	}{
 		{"all fields", func(*ReclaimRequest) {}, ""},
 		{"name and ttl alone", func(c *ReclaimRequest) { *c = ReclaimRequest{Ref: c.Ref, TTL: MinTTL} }, ""},
-		{"reserved name", func(c *ReclaimRequest) { c.Name = "@job" }, "name"},
+		{"domain", func(c *ReclaimRequest) { c.Name = "@job" }, ""},
+		{"invalid name", func(c *ReclaimRequest) { c.Name = "@job/" }, "name"},
 		{"no token", func(c *ReclaimRequest) { c.Token = 0 }, "token"},
 		{"token too high", func(c *ReclaimRequest) { c.Token = tokens.Max + 1 }, "token"},
 		{"no ttl", func(c *ReclaimRequest) { c.TTL = 0 }, "ttl"},

@@ -361,7 +361,7 @@ func TestBreakThroughAnyMember(t *testing.T) {
 		for _, o := range []operator{directly, forwarded} {
 			_, err = o.breakLease(leases.Ref{Name: "job"}, true)
 			checkInvalid(t, "break without a token", err, "token")
-			_, err = o.breakLease(leases.Ref{Name: "@job", Token: 1}, true)
+			_, err = o.breakLease(leases.Ref{Name: "@job/", Token: 1}, true)
 			checkInvalid(t, "break with an invalid name", err, "name")
 			for _, h := range []leases.Ref{{Name: "job", Token: held.Token + 1}, {Name: "free", Token: held.Token}} {
 				if _, err := o.breakLease(h, true); !errors.Is(err, leases.ErrNotHeld) {

@@ -144,13 +144,13 @@ func checkReads(ctx context.Context, t *testing.T, n *node.Node, held []leases.R
 		t.Errorf("%s: list: got %v", name, names)
 	}
 	for call, err := range map[string]error{
-		"get":    failed(n.Get(ctx, "@x")),
+		"get":    failed(n.Get(ctx, "@x/")),
 		"queue":  failed(n.Queue(ctx, "")),
-		"list":   failed(n.List(ctx, "@", "", 10)),
+		"list":   failed(n.List(ctx, "@a b", "", 10)),
 		"after":  failed(n.List(ctx, "", "\x00", 10)),
 		"few":    failed(n.List(ctx, "", "", 0)),
 		"many":   failed(n.List(ctx, "", "", leases.MaxPage+1)),
-		"prefix": n.Watch(ctx, "@", leases.Position{}, nil),
+		"prefix": n.Watch(ctx, "@a b", leases.Position{}, nil),
 	} {
 		if !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%s: invalid %s: got %v, want %v", name, call, err, leases.ErrInvalid)

@@ -93,7 +93,7 @@ func TestMalformedCheckResponsesAreRejected(t *testing.T) {
 			t.Errorf("%v: got %v, want unavailable, and %q", tt.response, err, tt.wantText)
 		}
 	}
-	for _, h := range []leases.Ref{{Name: "@a", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {
+	for _, h := range []leases.Ref{{Name: "@a/", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {
 		if _, err := c.Check(ctx, h.Name, h.Token); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%+v: got %v, want %v", h, err, leases.ErrInvalid)
 		}

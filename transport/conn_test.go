@@ -358,7 +358,7 @@ func TestStatusPrefersTheServingNode(t *testing.T) {
 	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), gone+" (connection refused)") || !strings.Contains(err.Error(), hangs+" (timed out") {
 		t.Errorf("no reachable node: got %v, want unavailable with each cause", err)
 	}
-	if _, err := dial(t, transport.DialConfig{Addrs: []string{leader}}).Status(ctx, "@a"); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := dial(t, transport.DialConfig{Addrs: []string{leader}}).Status(ctx, "@a/"); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
 }

@@ -155,7 +155,7 @@ func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
 		})
 	}
 	conn := dial(t, transport.DialConfig{Addrs: []string{gone}})
-	_, e1 := conn.Get(ctx, "@a")
+	_, e1 := conn.Get(ctx, "@a/")
 	_, e2 := conn.List(ctx, strings.Repeat("n", 513), "", 1)
 	_, e3 := conn.List(ctx, "", "\xff", 1)
 	_, e4 := conn.List(ctx, "", "", 0)
@@ -276,7 +276,7 @@ func TestMalformedReadResponsesAreRejected(t *testing.T) {
 		"a last token out of range": {Name: "a", Last: &coorddv1.NotHeld{Token: beyond}},
 		"a next token out of range": {Name: "a", Last: &coorddv1.NotHeld{Token: 1, NextToken: beyond}},
 		"the largest uint64 token":  {Name: "a", Held: true, Token: 1<<64 - 1},
-		"a reserved name":           {Name: "@a", Held: true, Token: 1},
+		"an invalid name":           {Name: "@a/", Held: true, Token: 1},
 	} {
 		c := dialFake(t, &malformedServer{lease: l})
 		_, e1 := c.Get(ctx, "a")

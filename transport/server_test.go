@@ -219,7 +219,7 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 	}{
 		{"no name", "name", acquire(func(a *coorddv1.Acquire) { a.Name = "" })},
 		{"a long name", "name", acquire(func(a *coorddv1.Acquire) { a.Name = strings.Repeat("n", 513) })},
-		{"a reserved name", "name", acquire(func(a *coorddv1.Acquire) { a.Name = "@a" })},
+		{"a domain", "name", acquire(func(a *coorddv1.Acquire) { a.Name = "@a" })},
 		{"a name with a newline", "name", acquire(func(a *coorddv1.Acquire) { a.Name = "a\nb" })},
 		{"no attempt", "attempt", acquire(func(a *coorddv1.Acquire) { a.Attempt = nil })},
 		{"a long attempt", "attempt", acquire(func(a *coorddv1.Acquire) { a.Attempt = make([]byte, 17) })},
@@ -239,7 +239,7 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		{"a reclaim in an epoch out of range", "epoch", reclaim(tokens.MaxEpoch+1, 1)},
 		{"a reclaim without a lease", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease = nil })},
 		{"a reclaim without a name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
-		{"a reclaim of a reserved name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a" })},
+		{"a reclaim of an invalid name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a/" })},
 		{"a reclaim without a token", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
 		{"a reclaim of a token out of range", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = uint64(tokens.Max) + 1 })},
 		{"a reclaim without a TTL", "ttl", badLease(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 })},
@@ -303,7 +303,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 	if !errors.As(err, &got) || *got != *want {
 		t.Errorf("got %v, want %v", err, want)
 	}
-	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "@a"}); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "@a/"}); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
 	var internal *wire.InternalError

@@ -398,7 +398,7 @@ func TestInvalidCallsAreNotSent(t *testing.T) {
 	bad = acquireRequest("a")
 	bad.Wait = 50 * 24 * time.Hour
 	_, e2 := s.Acquire(ctx, bad)
-	_, e3 := s.Renew(ctx, []leases.Ref{{Name: "@a", Token: 1}})
+	_, e3 := s.Renew(ctx, []leases.Ref{{Name: "@a/", Token: 1}})
 	e4 := s.Withdraw(ctx, "a", leases.ID{})
 	e5 := s.Release(ctx, leases.Ref{Name: "a"})
 	_, e6 := s.Transfer(ctx, leases.Ref{Name: "a"}, leases.NewID())

@@ -49,10 +49,11 @@ func badStateRequests() []badRequest {
 		change(r)
 		return r
 	}
-	for _, name := range []string{"", longer, "@a", "a\nb"} {
-		add("PutCheckpoint", "name", "1 to 512 bytes", put(func(r *coorddv1.PutCheckpointRequest) { r.Lease = name }))
-		add("GetCheckpoint", "name", "1 to 512 bytes", &coorddv1.GetCheckpointRequest{Lease: name, Key: "k"})
-		add("ResolveCheckpoint", "name", "1 to 512 bytes", resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Lease = name }))
+	const size = "1 to 512 bytes"
+	for name, limits := range map[string]string{"": size, longer: size, "a\nb": size, "@a": "a name in the domain", "@a/": "a name after the /"} {
+		add("PutCheckpoint", "name", limits, put(func(r *coorddv1.PutCheckpointRequest) { r.Lease = name }))
+		add("GetCheckpoint", "name", limits, &coorddv1.GetCheckpointRequest{Lease: name, Key: "k"})
+		add("ResolveCheckpoint", "name", limits, resolve(func(r *coorddv1.ResolveCheckpointRequest) { r.Lease = name }))
 	}
 	for _, key := range []string{"", strings.Repeat("k", checkpoints.MaxName+1), "a b", "ü", "a\n"} {
 		add("PutCheckpoint", "key", "1 to 128 bytes", put(func(r *coorddv1.PutCheckpointRequest) { r.Key = key }))

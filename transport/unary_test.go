@@ -270,16 +270,17 @@ func badRequests() []badRequest {
 		change(r)
 		return r
 	}
-	for _, name := range []string{"", longer, "@a", "a\nb"} {
-		add("Reclaim", "name", "1 to 512 bytes", reclaim(func(r *coorddv1.ReclaimRequest) { r.Name = name }))
-		add("Acquire", "name", "1 to 512 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Name = name }))
-		add("Withdraw", "name", "1 to 512 bytes", &coorddv1.WithdrawRequest{Name: name, Session: id, Attempt: id})
-		add("Renew", "name", "1 to 512 bytes", &coorddv1.RenewRequest{Name: name, Session: id, Token: 1})
-		add("Release", "name", "1 to 512 bytes", &coorddv1.ReleaseRequest{Name: name, Session: id, Token: 1})
-		add("Transfer", "name", "1 to 512 bytes", &coorddv1.TransferRequest{Name: name, Session: id, Token: 1, To: id})
-		add("Get", "name", "1 to 512 bytes", &coorddv1.GetRequest{Name: name})
-		add("Queue", "name", "1 to 512 bytes", &coorddv1.QueueRequest{Name: name})
-		add("Check", "name", "1 to 512 bytes", &coorddv1.CheckRequest{Name: name, Token: 1})
+	const size = "1 to 512 bytes"
+	for name, limits := range map[string]string{"": size, longer: size, "a\nb": size, "@a/": "a name after the /"} {
+		add("Reclaim", "name", limits, reclaim(func(r *coorddv1.ReclaimRequest) { r.Name = name }))
+		add("Acquire", "name", limits, acquire(func(r *coorddv1.AcquireRequest) { r.Name = name }))
+		add("Withdraw", "name", limits, &coorddv1.WithdrawRequest{Name: name, Session: id, Attempt: id})
+		add("Renew", "name", limits, &coorddv1.RenewRequest{Name: name, Session: id, Token: 1})
+		add("Release", "name", limits, &coorddv1.ReleaseRequest{Name: name, Session: id, Token: 1})
+		add("Transfer", "name", limits, &coorddv1.TransferRequest{Name: name, Session: id, Token: 1, To: id})
+		add("Get", "name", limits, &coorddv1.GetRequest{Name: name})
+		add("Queue", "name", limits, &coorddv1.QueueRequest{Name: name})
+		add("Check", "name", limits, &coorddv1.CheckRequest{Name: name, Token: 1})
 	}
 	for _, x := range []string{"", "abc", id + "0", strings.Repeat("x", 32), strings.Repeat("0", 32)} {
 		// An explicit attempt requires a session.

@@ -86,8 +86,8 @@ func (b *badInput) stateValues(t *testing.T) {
 			if known == slices.Contains(uncheckedStateFields, field) {
 				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
-			for _, value := range w.values {
-				b.wantInvalidOnBoth(t, fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value)), apiMethod{c.name, c.method, c.path, withField(c.request, field, value)}, cmp.Or(w.as, field), w.valid)
+			for value, valid := range w.all() {
+				b.wantInvalidOnBoth(t, fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value)), apiMethod{c.name, c.method, c.path, withField(c.request, field, value)}, cmp.Or(w.as, field), valid)
 			}
 		}
 	}

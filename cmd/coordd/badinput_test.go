@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"maps"
 	"net"
 	"net/http"
@@ -132,8 +133,26 @@ type invalidSet struct {
 	values []any
 }
 
+// badDomain is printable, so its error names the valid range of a domain instead.
+const badDomain = "@a b"
+
+// all iterates over the invalid values, each with the range that its error must name.
+func (s invalidSet) all() iter.Seq2[any, string] {
+	return func(yield func(any, string) bool) {
+		for _, value := range s.values {
+			valid := s.valid
+			if value == badDomain {
+				valid = "a domain of 1 to 63 letters"
+			}
+			if !yield(value, valid) {
+				return
+			}
+		}
+	}
+}
+
 var (
-	wrongParts  = invalidSet{"printable UTF-8", []any{strings.Repeat("n", 513), "@a", "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
+	wrongParts  = invalidSet{"printable UTF-8", []any{strings.Repeat("n", 513), badDomain, "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
 	wrongIDs    = invalidSet{"32 hexadecimal digits", []any{"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32), strings.Repeat("f", 60_000)}}
 	wrongProofs = invalidSet{wrongIDs.valid, []any{"abc", strings.Repeat("x", 32), strings.Repeat("f", 60_000)}}
 	wrongWords  = invalidSet{"at most 128 bytes", []any{strings.Repeat("l", 129), "a\x00", "a\tb"}}
@@ -190,7 +209,7 @@ func (b *badInput) values(t *testing.T) {
 			if known == slices.Contains(uncheckedFields, field) {
 				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 			}
-			for _, value := range w.values {
+			for value, valid := range w.all() {
 				if c.name == "Status" && value == "" {
 					continue // an empty name selects the cluster status
 				}
@@ -198,10 +217,10 @@ func (b *badInput) values(t *testing.T) {
 				r := withField(c.request, field, value)
 				what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
 				invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
-				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, w.valid) || len(invalid.Error()) > 1000 {
-					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, w.valid)
+				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, valid) || len(invalid.Error()) > 1000 {
+					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, valid)
 				}
-				b.wantInvalid(t, what, b.callHTTP(t, c, r), 400, field, w.valid)
+				b.wantInvalid(t, what, b.callHTTP(t, c, r), 400, field, valid)
 			}
 		})
 	}
@@ -439,7 +458,8 @@ func (b *badInput) streamCalls(t *testing.T) {
 		{"name", "1 to 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Name = "" })},
 		{"name", "1 to 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Name = long })},
 		{"name", "1 to 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Name = "a\x00" })},
-		{"name", "1 to 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Name = "@a" })},
+		{"name", "1 to 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Name = "a\x00" })},
+		{"name", "a name in the domain", acquire(func(a *coorddv1.Acquire) { a.Name = "@a" })},
 		{"ttl", "1s to 5m0s", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 0 })},
 		{"ttl", "1s to 5m0s", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 999 })},
 		{"ttl", "1s to 5m0s", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 1<<32 - 1 })},

@@ -20,7 +20,7 @@ func TestFenceCheckUsage(t *testing.T) {
 		{nil, "missing argument; usage: coordd fence check NAME TOKEN"},
 		{[]string{"a"}, "usage: coordd fence check NAME TOKEN"},
 		{[]string{"a", "1", "2"}, "usage: coordd fence check NAME TOKEN"},
-		{[]string{"@a", "1"}, `invalid name "@a"`},
+		{[]string{"@a/", "1"}, `invalid name "@a/"`},
 		{[]string{"", "1"}, `invalid name ""`},
 		{[]string{"a\n", "1"}, "invalid name"},
 		{[]string{strings.Repeat("n", leases.MaxName+1), "1"}, "1 to 512 bytes"},

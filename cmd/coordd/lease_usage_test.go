@@ -13,6 +13,7 @@ func TestLeaseUsage(t *testing.T) {
 		{"lease aquire", "did you mean acquire?"},
 		{"lease acquire", "missing argument; usage: coordd lease acquire NAME"},
 		{"lease acquire @eu", `invalid name "@eu"`},
+		{"lease renew @eu", `invalid name "@eu"`},
 		{"lease acquire job --ttl 500ms", `invalid ttl "500ms": want from 1s to 5m0s`},
 		{"lease acquire job --attempt " + session, "--session (or COORDD_SESSION) is required"},
 		{"lease acquire job --session 12", `invalid --session "12": want 32 hexadecimal digits`},

@@ -77,7 +77,7 @@ func TestUsageErrors(t *testing.T) {
 		{name: "too few arguments", args: "remove", want: []string{"missing argument; usage: coordd remove NAME"}},
 		{name: "unknown help topic", args: "help stats", want: []string{`unknown command "stats"`, "did you mean status?"}},
 		{name: "unexpected argument", args: "version now", want: []string{`unexpected arguments ["now"]; usage: coordd version`}},
-		{name: "bad lease name", args: "status @eu", want: []string{`invalid name "@eu"`}},
+		{name: "bad lease name", args: "status @eu/", want: []string{`invalid name "@eu/"`}},
 		{name: "bad environment", env: [2]string{"COORDD_TIMEOUT", "soon"}, args: "status", want: []string{`COORDD_TIMEOUT="soon"`}},
 		{name: "bad address in the environment", env: [2]string{"COORDD_ADDR", "nowhere"}, args: "status", want: []string{"COORDD_ADDR", "host:port"}},
 		{name: "out of range in the environment", env: [2]string{"COORDD_TTL", "1s"}, args: "run job true", want: []string{"invalid --ttl 1s: want from 3s", "(--ttl is from COORDD_TTL)"}},

@@ -18,6 +18,15 @@ func TestDefaultsSurviveTakeover(t *testing.T) {
 	}
 }
 
+func TestDefaultDomainTTLEqualsCeiling(t *testing.T) {
+	if got := DomainTTL(leases.DefaultTTL, authority.DefaultLease); got != 30*time.Second || authority.DefaultCeiling != 30*time.Second {
+		t.Errorf("got %v, want 30s and the default ceiling, %v", got, authority.DefaultCeiling)
+	}
+	if got := DomainTTL(leases.MaxTTL, authority.DefaultLease); got != leases.MaxTTL {
+		t.Errorf("for the longest TTL: got %v, want %v", got, leases.MaxTTL)
+	}
+}
+
 func TestSurvivingTTL(t *testing.T) {
 	for lease, want := range map[time.Duration]time.Duration{
 		time.Second:      10 * time.Second,

@@ -19,7 +19,15 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// sampleOps returns ops of every kind, including extreme field values.
+// allOps returns ops of every kind, including extreme field values.
+func allOps() []Op { return append(sampleOps(), domainOps()...) }
+
+// domainOps returns the ops in v1-domain.ops.
+func domainOps() []Op {
+	return []Op{delegate(alice, 0), delegate(bob, tokens.Max), reserve(alice, 1, 1), reserve(alice, tokens.Max, MaxBlock)}
+}
+
+// sampleOps returns the ops in v1-all.ops.
 func sampleOps() []Op {
 	long := acquire(strings.Repeat("n", leases.MaxName), alice, try1)
 	long.Epoch, long.TTL, long.AcquiredAt = math.MaxUint32, maxOpTTL, time.UnixMilli(maxMillis).UTC()
@@ -65,7 +73,7 @@ func longLease() *leases.Lease {
 
 func TestOpRoundTrip(t *testing.T) {
 	var all []byte
-	for _, want := range sampleOps() {
+	for _, want := range allOps() {
 		b := AppendOp([]byte("before"), want)
 		got, rest, err := DecodeOp(append(b, "after"...)[len("before"):])
 		if err != nil || string(rest) != "after" || !reflect.DeepEqual(got, want) {
@@ -73,7 +81,7 @@ func TestOpRoundTrip(t *testing.T) {
 		}
 		all = AppendOp(all, want)
 	}
-	for _, want := range sampleOps() {
+	for _, want := range allOps() {
 		var got Op
 		var err error
 		if got, all, err = DecodeOp(all); err != nil || !reflect.DeepEqual(got, want) {
@@ -86,7 +94,7 @@ func TestOpRoundTrip(t *testing.T) {
 }
 
 func TestUnusedOpFieldsAreNotEncoded(t *testing.T) {
-	for _, want := range sampleOps() {
+	for _, want := range allOps() {
 		full := acquire("job", bob, try2)
 		full.Token, full.Successor, full.Now, full.Stamp, full.Cluster, full.InitialVoters = 7, bob, true, 9, cluster, 9
 		full.Shards, full.Leases, full.Count = leases.Shards{Count: 7, Bytes: 2048}, sampleLeases(), 9
@@ -97,7 +105,7 @@ func TestUnusedOpFieldsAreNotEncoded(t *testing.T) {
 			}
 		}
 		switch want.Kind {
-		case KindAcquire, KindTransfer, KindReclaim:
+		case KindAcquire, KindTransfer, KindReclaim, KindDelegate:
 			continue // these kinds use even their zero fields
 		case KindBootstrap:
 			full.Shards = want.Shards
@@ -208,7 +216,7 @@ func TestDecodeOpRejectsCorruptInput(t *testing.T) {
 }
 
 func TestDecodeOpReportsUnknownKind(t *testing.T) {
-	for _, in := range [][]byte{{0}, {byte(KindReclaim) + 1}, {255, 1, 2, 3}} {
+	for _, in := range [][]byte{{0}, {byte(KindReserve) + 1}, {255, 1, 2, 3}} {
 		_, _, err := DecodeOp(in)
 		var unreadable *leases.UnreadableError
 		if !errors.As(err, &unreadable) || !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) {
@@ -221,7 +229,7 @@ func TestDecodeOpReportsUnknownKind(t *testing.T) {
 }
 
 func TestDecodeOpRejectsTruncation(t *testing.T) {
-	for _, op := range sampleOps() {
+	for _, op := range allOps() {
 		b := AppendOp(nil, op)
 		for n := range len(b) {
 			if _, _, err := DecodeOp(b[:n]); !errors.Is(err, leases.ErrCorrupt) {
@@ -309,6 +317,8 @@ func TestOpEncodingIsFixed(t *testing.T) {
 		{adopt(1, leases.Shards{Count: 256, Bytes: 65536}), "0b" + "06" + "01" + "8002" + "808004"},
 		{renew("job", alice, token(1)), "0c" + "1a" + "01" + "036a6f62" + "a1" + id + "8180808010"},
 		{reclaim(acquire("job", alice, try1), token(1)), "0d" + "39" + "01" + "036a6f62" + "a1" + id + "8180808010" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
+		{delegate(alice, token(1)), "0e" + "48" + "01" + "024064" + "a1" + id + id + "01" + "8180808010" + "9875" + "0762696c6c696e67" + "03617773" + "05686f737437" + "0c" + "03763d31" + "809494caca33"},
+		{reserve(alice, token(1), 300), "0f" + "1b" + "01" + "024064" + "a1" + id + "8180808010" + "ac02"},
 	} {
 		if got := hex.EncodeToString(AppendOp(nil, c.op)); got != c.want {
 			t.Errorf("%v: got %s, want %s", c.op.Kind, got, c.want)
@@ -317,7 +327,7 @@ func TestOpEncodingIsFixed(t *testing.T) {
 }
 
 func FuzzDecodeOp(f *testing.F) {
-	for _, op := range sampleOps() {
+	for _, op := range allOps() {
 		f.Add(AppendOp(nil, op))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -348,13 +358,18 @@ func FuzzDecodeOp(f *testing.F) {
 func effect(op Op) (*Table, Result) {
 	table := New(rules.Set{})
 	apply(table, bootstrap(1))
-	if op.Kind != KindAcquire {
+	if op.Kind == KindDelegate {
+		op.Token = 0
+	} else if op.Kind != KindAcquire {
 		held := acquire(op.Name, op.Session, op.Attempt)
 		if held.Session.IsZero() {
 			held.Session = alice
 		}
 		if held.Attempt.IsZero() {
 			held.Attempt = try1
+		}
+		if leases.IsDomain(op.Name) {
+			held.Kind = KindDelegate
 		}
 		table.Apply(held)
 		op.Token, op.Stamp = token(1), 0
@@ -378,10 +393,12 @@ func outcomeOf(op Op) Outcome {
 		return Ignored // these apply only to shards
 	}
 	switch {
-	case op.Name[0] == '@':
+	case !appliesToName(op):
 		return Ignored
-	case op.Kind == KindAcquire:
+	case op.Kind == KindAcquire, op.Kind == KindDelegate:
 		return Granted
+	case op.Kind == KindReserve:
+		return Reserved
 	case op.Kind == KindBreak && !op.Now:
 		return Marked
 	case op.Kind == KindTransfer:
@@ -401,7 +418,7 @@ func importOf(op Op) Outcome {
 		return Mismatch // nothing is staged
 	case op.Kind == KindImport:
 		return Imported
-	case slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return l.Name[0] == '@' || l.Token.Epoch() >= op.Epoch }):
+	case slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return reservedName(l.Name) || l.Token.Epoch() >= op.Epoch }):
 		return Ignored
 	default:
 		return Staged

@@ -56,7 +56,7 @@ func TestImportOutcomes(t *testing.T) {
 		{name: "the same part again", before: after(part(2, a, b)), op: part(2, a, b), want: Staged, held: before, epoch: 1, staged: 2},
 		{name: "part of a higher epoch", before: after(part(2, a, b)), op: part(3, b), want: Staged, held: before, epoch: 1, staged: 1},
 		{name: "part of a lower epoch", before: after(part(3, a)), op: part(2, b), want: StaleEpoch, held: before, epoch: 1, staged: 1},
-		{name: "part of a reserved name", before: after(part(2, a)), op: part(2, b, imported("@b", bob, token(2))), want: Ignored, held: before, epoch: 1, staged: 1},
+		{name: "part of a reserved name", before: after(part(2, a)), op: part(2, b, imported("@b/x", bob, token(2))), want: Ignored, held: before, epoch: 1, staged: 1},
 		{name: "part with a future token", before: begun, op: part(2, imported("b", bob, tokens.New(2, 0))), want: Ignored, held: before, epoch: 1},
 		{name: "part with a token of a former fallback", before: begun, op: part(3, imported("b", bob, tokens.New(2, 5))), want: Staged, held: before, epoch: 1, staged: 1},
 

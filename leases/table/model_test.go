@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"math"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -33,7 +34,7 @@ type model struct {
 	staging       uint64 // epoch of the pending import
 	staged        []leases.Lease
 	shard         *modelShard // nil for a Raft table
-	lastToken     uint64      // highest token granted
+	lastToken     uint64      // highest token granted or reserved
 }
 
 type modelShard struct {
@@ -143,6 +144,10 @@ func validOp(op Op) bool {
 		return name && token && terms && op.Session != leases.ID{} && op.Successor != leases.ID{} && op.Attempt != leases.ID{}
 	case KindReclaim:
 		return name && token && terms && op.Session != leases.ID{}
+	case KindDelegate:
+		return name && (token || op.Token == 0) && terms && op.Session != leases.ID{} && op.Attempt != leases.ID{}
+	case KindReserve:
+		return name && token && op.Session != leases.ID{} && op.Count > 0 && op.Count <= 1<<20
 	case KindExpire, KindBreak:
 		return name && token
 	case KindAdopt:
@@ -153,6 +158,19 @@ func validOp(op Op) bool {
 		})
 	}
 	return op.Kind == KindBump || op.Kind == KindImport
+}
+
+var domainPattern = regexp.MustCompile(`^@[\w.-]{1,63}$`)
+
+// reservedName reports whether a name can never be replicated.
+func reservedName(name string) bool { return name[0] == '@' && !domainPattern.MatchString(name) }
+
+// appliesToName reports whether a replicated table accepts op's kind for op's name.
+func appliesToName(op Op) bool {
+	if domainPattern.MatchString(op.Name) {
+		return op.Kind != KindAcquire && op.Kind != KindTransfer
+	}
+	return !reservedName(op.Name) && op.Kind != KindDelegate && op.Kind != KindReserve
 }
 
 // Kinds that apply to only one type of table.
@@ -179,12 +197,14 @@ func (m *model) apply(op Op) Result {
 		return Result{Outcome: StaleEpoch}
 	case op.Kind == KindAdopt:
 		return m.adopt(op)
-	case op.Name[:1] == "@", m.shard != nil && m.shards.Of(op.Name) != m.shard.index:
+	case !appliesToName(op), m.shard != nil && m.shards.Of(op.Name) != m.shard.index:
 		return Result{Outcome: Ignored}
 	case op.Kind == KindAcquire:
 		return m.acquire(op)
 	case op.Kind == KindReclaim:
 		return m.reclaim(op)
+	case op.Kind == KindDelegate:
+		return m.delegate(op)
 	}
 	return m.applyToHeld(op)
 }
@@ -242,7 +262,7 @@ func (m *model) applyEpochOp(op Op) Result {
 
 func (m *model) stage(op Op) Result {
 	for _, l := range op.Leases {
-		if l.Name[:1] == "@" || uint64(l.Token)>>32 >= uint64(op.Epoch) {
+		if reservedName(l.Name) || uint64(l.Token)>>32 >= uint64(op.Epoch) {
 			return Result{Outcome: Ignored}
 		}
 	}
@@ -322,7 +342,7 @@ func (m *model) applyToHeld(op Op) Result {
 		switch op.Kind {
 		case KindWithdraw:
 			ok = l.Session == op.Session && l.Attempt == op.Attempt
-		case KindRelease, KindTransfer, KindRenew:
+		case KindRelease, KindTransfer, KindRenew, KindReserve:
 			ok = l.Session == op.Session && l.Token == op.Token
 		default:
 			ok = l.Token == op.Token
@@ -339,6 +359,13 @@ func (m *model) applyToHeld(op Op) Result {
 	switch {
 	case op.Kind == KindExpire && op.Stamp != 0 && op.Stamp != l.Stamp:
 		return Result{Outcome: Rejected, Lease: &l}
+	case op.Kind == KindReserve:
+		b := m.block(op.Count)
+		if b.Count == 0 {
+			return Result{Outcome: TokensExhausted}
+		}
+		m.revision++
+		return Result{Outcome: Reserved, Block: b}
 	case op.Kind == KindRenew && l.Broken:
 		return Result{Outcome: Absent, End: leases.EndRecord{Name: l.Name, Token: l.Token, Reason: leases.ReasonBroken}}
 	case op.Kind == KindBreak && !op.Now && l.Broken:
@@ -419,6 +446,44 @@ func (m *model) acquire(op Op) Result {
 	return Result{Outcome: Granted, Lease: &l}
 }
 
+func (m *model) delegate(op Op) Result {
+	at, held := m.find(op.Name)
+	if op.Token == 0 || held && m.held[at].Session == op.Session {
+		r := m.acquire(op)
+		if r.Outcome == Granted {
+			r.Block = m.block(4096)
+		}
+		return r
+	}
+	switch {
+	case !held || m.held[at].Token != op.Token || m.held[at].Broken:
+		e, _ := m.known(op.Name, op.Token)
+		return Result{Outcome: Absent, End: e}
+	case op.TTL < m.held[at].TTL:
+		return Result{Outcome: Mismatch, Field: "ttl"}
+	case m.number(m.counter+1) >= 1<<32:
+		return Result{Outcome: TokensExhausted}
+	case !m.fits(op):
+		return Result{Outcome: ShardFull}
+	}
+	m.revision++
+	_, e := m.end(at, op.Kind, true)
+	l := m.grant(op, op.Session)
+	e.Next = l.Token
+	return Result{Outcome: Transferred, Lease: &l, End: e, Block: m.block(4096)}
+}
+
+// block reserves up to n tokens, one at a time, from the first three quarters of the epoch.
+func (m *model) block(n uint32) (b Block) {
+	first := m.number(m.counter + 1)
+	stride := m.number(2) - m.number(1)
+	for b.Count < n && m.number(m.counter+1) < 3<<30 && uint64(b.Count+1)*stride <= 1<<24 {
+		m.counter++
+		b = Block{First: tokens.Token(m.epoch<<32 + first), Count: b.Count + 1, Stride: uint32(stride)}
+	}
+	return b
+}
+
 // grant expects the caller to have incremented the revision.
 func (m *model) grant(op Op, session leases.ID) leases.Lease {
 	m.counter++
@@ -459,21 +524,22 @@ func storedTime(at time.Time) time.Time {
 }
 
 var (
-	someNames  = mostly([]string{"a", "b"}, []string{"c", "d", "", "@", "@a", "a@", "ä", "\x00", "\xff"})
+	someNames  = mostly([]string{"a", "b", "@a"}, []string{"c", "d", "", "@", "@b", "@a/x", "@a b", "a@", "ä", "\x00", "\xff"})
 	someIDs    = mostly([]leases.ID{{1}}, []leases.ID{{2}, {15: 1}, {}})
 	someTTLs   = mostly([]time.Duration{5 * time.Second}, []time.Duration{time.Minute, time.Millisecond, 0, -1, 1})
 	someOwners = mostly([]leases.Owner{{Label: "x"}}, []leases.Owner{{}, {Site: "s", Host: "h", PID: 1}})
 	someBytes  = mostly([][]byte{nil}, [][]byte{{}, {1}, make([]byte, 512), make([]byte, 513)})
 	someTimes  = rapid.SampledFrom([]time.Time{{}, noon, noon.Add(1234567), time.Unix(0, 0), time.Unix(-5, 0)})
 	someKinds  = mostly(
-		[]Kind{KindAcquire, KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindImportPart, KindImport},
-		[]Kind{KindBump, KindAdopt, KindAdopt, KindBootstrap, KindRenew, KindReclaim, 0, KindReclaim + 1})
+		[]Kind{KindAcquire, KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindImportPart, KindImport, KindDelegate, KindDelegate, KindReserve},
+		[]Kind{KindBump, KindAdopt, KindAdopt, KindBootstrap, KindRenew, KindReclaim, 0, KindReserve + 1})
 	someShardKinds = mostly(
 		[]Kind{
 			KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindRenew, KindRenew,
-			KindReclaim, KindReclaim, KindReclaim,
+			KindReclaim, KindReclaim, KindReclaim, KindDelegate, KindDelegate, KindReserve,
 		},
-		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReclaim + 1})
+		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReserve + 1})
+	someLimits      = rapid.SampledFrom([]uint64{1 << 32, 3 << 30}) // of the counter, for grants and blocks
 	someVoterCounts = mostly([]uint32{1, 3}, []uint32{0})
 	someShards      = mostly([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}, []leases.Shards{{Count: 2, Bytes: 1025}, {}, {Count: 0, Bytes: 1024}, {Count: 4097, Bytes: 1024}, {Count: 1, Bytes: 1023}, {Count: 1, Bytes: 256*1024 + 1}})
 )
@@ -515,8 +581,16 @@ func someOp(t *rapid.T, m *model) Op {
 		Shards: someShards.Draw(t, "shards"),
 	}
 	op.Epoch = someEpoch(t, op.Kind, m)
+	if op.Kind == KindDelegate || op.Kind == KindReserve {
+		op.Name = mostly([]string{"@a"}, []string{op.Name}).Draw(t, "domain")
+	}
 	op.Token = someToken(t, m, op)
 	switch op.Kind {
+	case KindDelegate:
+		op.Session = rapid.SampledFrom([]leases.ID{op.Session, {2}}).Draw(t, "delegate")
+		op.Token = rapid.SampledFrom([]tokens.Token{op.Token, 0}).Draw(t, "replaces")
+	case KindReserve:
+		op.Count = mostly([]uint32{1, 5000}, []uint32{0, MaxBlock, MaxBlock + 1}).Draw(t, "count")
 	case KindExpire:
 		op.Stamp = rapid.SampledFrom(stamps(m)).Draw(t, "stamp")
 	case KindImportPart:
@@ -560,7 +634,7 @@ func stamps(m *model) []uint64 {
 
 // someLease draws a lease for an import.
 func someLease(t *rapid.T, m *model, op Op) *leases.Lease {
-	op.Name = mostly([]string{"a", "b", "c", "d", "e", "f"}, []string{"@a", ""}).Draw(t, "name")
+	op.Name = mostly([]string{"a", "b", "c", "d", "e", "f"}, []string{"@a", "@a/x", ""}).Draw(t, "name")
 	op.Kind = KindImportPart
 	return &leases.Lease{
 		Name: op.Name, Session: mostly([]leases.ID{{1}, {2}}, []leases.ID{{}}).Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"), Token: someToken(t, m, op),
@@ -573,7 +647,7 @@ func equalResults(got, want Result) bool {
 	if (got.Lease == nil) != (want.Lease == nil) || got.Lease != nil && !reflect.DeepEqual(*got.Lease, *want.Lease) {
 		return false
 	}
-	return got.Outcome == want.Outcome && got.End == want.End && got.Field == want.Field
+	return got.Outcome == want.Outcome && got.End == want.End && got.Field == want.Field && got.Block == want.Block
 }
 
 func compare(t *rapid.T, table *Table, m *model) {
@@ -591,7 +665,7 @@ func compare(t *rapid.T, table *Table, m *model) {
 	}
 	compareSums(t, table, m)
 	compareFrom(t, table, m)
-	for _, name := range []string{"a", "b", "c", "@a", "a@", "ä", "\x00", "\xff"} {
+	for _, name := range []string{"a", "b", "c", "@a", "@a/x", "a@", "ä", "\x00", "\xff"} {
 		got, ok := table.Last(name)
 		want, wantOK := m.last(name)
 		if got != want || ok != wantOK {
@@ -672,6 +746,12 @@ func step(t *rapid.T, m *model, table, twin *Table) {
 		}
 		m.lastToken = uint64(got.Lease.Token)
 	}
+	if b := got.Block; b.Count > 0 {
+		if uint64(b.First) <= m.lastToken {
+			t.Fatalf("got block %+v after %d", b, m.lastToken)
+		}
+		m.lastToken = uint64(b.First) + uint64(b.Count-1)*uint64(b.Stride)
+	}
 }
 
 // This also round-trips ops and snapshots, and checks that tokens increase.
@@ -686,8 +766,8 @@ func TestTableMatchesModel(t *testing.T) {
 			m.apply(op)
 		}
 		if m.epoch > 0 && rapid.Bool().Draw(t, "late") {
-			const almost = 1<<32 - 3 // start near counter exhaustion
-			m.counter, table.counter, twin.counter = almost, almost, almost
+			almost := uint32(someLimits.Draw(t, "limit") - 3)
+			m.counter, table.counter, twin.counter = uint64(almost), almost, almost
 		}
 		t.Repeat(map[string]func(*rapid.T){
 			"apply": func(t *rapid.T) {
@@ -722,7 +802,7 @@ func TestShardMatchesModel(t *testing.T) {
 		if rapid.Bool().Draw(t, "moved") {
 			m.epoch = 2
 			if rapid.Bool().Draw(t, "late") {
-				m.counter = (1<<32-1)/uint64(shards.Count) - 3
+				m.counter = (someLimits.Draw(t, "limit")-1)/uint64(shards.Count) - 3
 			}
 		}
 		open := func(s Shard) *Table { return OpenShard(rules.Set{}, s, m.shard.index, shards, m.shard.stamp) }

@@ -98,7 +98,7 @@ func TestDecodeShardRejectsCorruptInput(t *testing.T) {
 		"an epoch too high":       {change(`"epoch":2`, `"epoch":2097152`), "epoch 2097152 exceeds the limit of 2097151"},
 		"epoch overflow":          {change(`"epoch":2`, `"epoch":4294967296`), "cannot unmarshal number"},
 		"no name":                 {change(`"job"`, `""`), `invalid name "0 bytes": want 1 to 512 bytes`},
-		"a reserved name":         {change(`"job"`, `"@job"`), `lease "@job" has a reserved name`},
+		"a reserved name":         {change(`"job"`, `"@job/x"`), `lease "@job/x" has a reserved name`},
 		"a name twice":            {two("job"), `lease "job" is out of order after lease "job"`},
 		"names in wrong order":    {two("a"), `lease "a" is out of order after lease "job"`},
 		"no holder":               {change("a1", "00"), `invalid session "none": want 16 bytes that are not all zero`},

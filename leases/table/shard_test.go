@@ -105,7 +105,10 @@ func TestShardOpOutcomes(t *testing.T) {
 		{name: "renew of a reclaimed lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: renew("job", alice, token(5)), want: Renewed, token: token(5), closed: true},
 		{name: "reclaim after a release", before: []Op{five, release("job", alice, token(5))}, op: five, want: Reclaimed, token: token(5)}, // an orphan (V10)
 		{name: "reclaim with no ttl", op: with(five, func(op *Op) { op.TTL = 0 }), want: Ignored},
-		{name: "reclaim of a reserved name", op: reclaim(acquire("@job", alice, try1), token(5)), want: Ignored},
+		{name: "reclaim of a reserved name", op: reclaim(acquire("@job/x", alice, try1), token(5)), want: Ignored},
+		{name: "reclaim of a domain", op: reclaim(delegate(alice, 0), token(5)), want: Reclaimed, token: token(5)},
+		{name: "delegate", op: delegate(alice, 0), want: Granted, token: first, closed: true},
+		{name: "reserve after a reclaim", before: []Op{reclaim(delegate(alice, 0), token(5))}, op: reserve(alice, token(5), 1), want: Reserved},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, oneShard, version)
@@ -126,7 +129,7 @@ func TestShardOpOutcomes(t *testing.T) {
 			if gotToken != c.token || table.Shard().Closed != c.closed {
 				t.Errorf("got a lease of token %v, closed %v, want %v, %v", gotToken, table.Shard().Closed, c.token, c.closed)
 			}
-			if slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Renewed, Reclaimed}, c.want) {
+			if slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Renewed, Reclaimed, Reserved}, c.want) {
 				revision++
 			} else if after := table.Shard(); !reflect.DeepEqual(after, before) {
 				t.Errorf("got %+v, want no change of %+v", after, before)

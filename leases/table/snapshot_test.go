@@ -249,7 +249,7 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		{"staged before bootstrap", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "invalid staged epoch 2 for a table in epoch 0"},
 		{"staged in wrong order", rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)), `staged lease "a" is out of order after staged lease "b"`},
 		{"staged token from the import's epoch", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })), `lease "a" with token 8589934593 cannot be imported in epoch 2`},
-		{"staged under a reserved name", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a" })), `lease "@a" with token 4294967297 cannot be imported in epoch 2`},
+		{"staged under a reserved name", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a/x" })), `lease "@a/x" with token 4294967297 cannot be imported in epoch 2`},
 		{"staged with no session", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
 		{"ended for no reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonUnknown}}), `invalid end reason "0": want 1 to 5`},
 		{"ended for a later release's reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonTransferred + 1}}), `invalid end reason "6": want 1 to 5`},
@@ -356,8 +356,13 @@ func TestEncodingsMatchFixtures(t *testing.T) {
 	for _, op := range sampleOps() {
 		ops = AppendOp(ops, op)
 	}
+	var delegation []byte
+	for _, op := range domainOps() {
+		delegation = AppendOp(delegation, op)
+	}
 	for file, b := range map[string][]byte{
-		"testdata/v1-all.table": encoded(t, sampleTable()), "testdata/v1-all.ops": ops, "testdata/v1-all.shard": EncodeShard(sampleShard()),
+		"testdata/v1-domain.ops": delegation,
+		"testdata/v1-all.table":  encoded(t, sampleTable()), "testdata/v1-all.ops": ops, "testdata/v1-all.shard": EncodeShard(sampleShard()),
 	} {
 		want, err := os.ReadFile(file)
 		if errors.Is(err, os.ErrNotExist) && *writeFixtures {
@@ -374,8 +379,8 @@ func TestEncodingsMatchFixtures(t *testing.T) {
 	if table, err := Read(rules.Set{}, bytes.NewReader(b)); err != nil || table.Len() != sampleTable().Len() || !bytes.Equal(encoded(t, table), b) {
 		t.Errorf("table: got %v, other leases or another encoding", err)
 	}
-	rest := fixture(t, "testdata/v1-all.ops")
-	for n, want := range sampleOps() {
+	rest := append(fixture(t, "testdata/v1-all.ops"), fixture(t, "testdata/v1-domain.ops")...)
+	for n, want := range allOps() {
 		var op Op
 		var err error
 		if op, rest, err = DecodeOp(rest); err != nil || !reflect.DeepEqual(op, want) {

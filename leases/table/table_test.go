@@ -85,6 +85,15 @@ func transfer(session leases.ID, token tokens.Token, successor Op) Op {
 	})
 }
 
+// delegate returns an op that requests the domain "@d". replaces is a delegation's token, or 0.
+func delegate(session leases.ID, replaces tokens.Token) Op {
+	return with(acquire("@d", session, try1), func(op *Op) { op.Kind, op.Token = KindDelegate, replaces })
+}
+
+func reserve(session leases.ID, token tokens.Token, count uint32) Op {
+	return Op{Kind: KindReserve, Epoch: 1, Name: "@d", Session: session, Token: token, Count: count}
+}
+
 // with returns a modified copy of op.
 func with(op Op, change func(*Op)) Op {
 	change(&op)
@@ -114,11 +123,14 @@ func encoded(t testing.TB, table *Table) []byte {
 // Each case checks the effect of op after the ops in before.
 func TestOpOutcomes(t *testing.T) {
 	held, successor := acquire("job", alice, try1), acquire("job", bob, try2)
+	delegated := []Op{bootstrap(1), delegate(alice, 0)}
+	notHeld := leases.EndRecord{Name: "@d", Token: token(1)}
 	for _, c := range []struct {
 		name   string
 		before []Op
 		op     Op
 		want   Outcome
+		block  Block
 		token  tokens.Token // of Result.Lease
 		end    leases.EndRecord
 		field  string
@@ -242,7 +254,7 @@ func TestOpOutcomes(t *testing.T) {
 		{name: "adopt with the bootstrap's shards", before: []Op{with(bootstrap(1), func(op *Op) { op.Shards = leases.Shards{Count: 2, Bytes: 1024} })}, op: adopt(1, leases.Shards{Count: 2, Bytes: 1024}), want: Repeated},
 		{name: "adopt without room", before: []Op{bootstrap(1), acquire("a", alice, try1), acquire("b", alice, try1), acquire("c", alice, try1), acquire("d", alice, try1)}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: ShardFull},
 		{name: "adopt with a non-UTF-8 name", before: []Op{bootstrap(1), acquire("\xff", alice, try1)}, op: adopt(1, leases.Shards{Count: 1, Bytes: 1024}), want: ShardFull},
-		{name: "break of a reserved name", before: []Op{bootstrap(1)}, op: breakNow("@domain", token(1)), want: Ignored},
+		{name: "break of a reserved name", before: []Op{bootstrap(1)}, op: breakNow("@domain/x", token(1)), want: Ignored},
 		{name: "transfer of a reserved name", before: []Op{bootstrap(1)}, op: transfer(alice, token(1), acquire("@domain", bob, try2)), want: Ignored},
 		{name: "transfer with no successor", before: []Op{bootstrap(1), held}, op: with(transfer(alice, token(1), successor), func(op *Op) { op.Successor = leases.ID{} }), want: Ignored},
 		{name: "transfer with no ttl", before: []Op{bootstrap(1), held}, op: with(transfer(alice, token(1), successor), func(op *Op) { op.TTL = 0 }), want: Ignored},
@@ -255,6 +267,26 @@ func TestOpOutcomes(t *testing.T) {
 		{name: "no attempt", before: []Op{bootstrap(1)}, op: acquire("job", alice, leases.ID{}), want: Ignored},
 		{name: "no ttl", before: []Op{bootstrap(1)}, op: with(held, func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "no token", before: []Op{bootstrap(1), held}, op: release("job", alice, 0), want: Ignored},
+
+		{name: "delegate", before: []Op{bootstrap(1)}, op: delegate(alice, 0), want: Granted, token: token(1), block: Block{token(2), FirstBlock, 1}},
+		{name: "delegate an ordinary name", before: []Op{bootstrap(1)}, op: with(held, func(op *Op) { op.Kind = KindDelegate }), want: Ignored},
+		{name: "delegate twice", before: delegated, op: delegate(alice, 0), want: Repeated, token: token(1)},
+		{name: "delegate a held domain", before: delegated, op: delegate(bob, 0), want: Rejected, token: token(1)},
+		{
+			name: "replace", before: delegated, op: delegate(bob, token(1)), want: Transferred, token: token(4098), block: Block{token(4099), FirstBlock, 1},
+			end: leases.EndRecord{Name: "@d", Token: token(1), Reason: leases.ReasonTransferred, Next: token(4098)},
+		},
+		{name: "replace twice", before: append(delegated, delegate(bob, token(1))), op: delegate(bob, token(1)), want: Repeated, token: token(4098)},
+		{name: "replace another token", before: delegated, op: delegate(bob, token(2)), want: Absent, end: leases.EndRecord{Name: "@d", Token: token(2)}},
+		{name: "replace a free domain", before: []Op{bootstrap(1)}, op: delegate(bob, token(1)), want: Absent, end: notHeld},
+		{name: "replace a broken delegation", before: append(delegated, breakOp("@d", token(1))), op: delegate(bob, token(1)), want: Absent, end: notHeld},
+		{name: "replace with a shorter ttl", before: delegated, op: with(delegate(bob, token(1)), func(op *Op) { op.TTL -= time.Millisecond }), want: Mismatch, field: "ttl"},
+		{name: "reserve", before: delegated, op: reserve(alice, token(1), MaxBlock), want: Reserved, block: Block{token(4098), MaxBlock, 1}},
+		{name: "reserve nothing", before: delegated, op: reserve(alice, token(1), 0), want: Ignored},
+		{name: "reserve too much", before: delegated, op: reserve(alice, token(1), MaxBlock+1), want: Ignored},
+		{name: "reserve by another session", before: delegated, op: reserve(bob, token(1), 1), want: Absent, end: notHeld},
+		{name: "break of a domain", before: delegated, op: breakOp("@d", token(1)), want: Marked, token: token(1)},
+		{name: "delegated name", before: delegated, op: acquire("@d/x", alice, try1), want: Ignored},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := New(rules.Set{})
@@ -274,10 +306,13 @@ func TestOpOutcomes(t *testing.T) {
 			if got.End != c.end {
 				t.Errorf("got end record %+v, want %+v", got.End, c.end)
 			}
+			if got.Block != c.block {
+				t.Errorf("got block %+v, want %+v", got.Block, c.block)
+			}
 			if got.Field != c.field {
 				t.Errorf("got field %q, want %q", got.Field, c.field)
 			}
-			changes := slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Adopted}, c.want)
+			changes := slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Bootstrapped, Bumped, Adopted, Reserved}, c.want)
 			if changed := !bytes.Equal(before, encoded(t, table)); changed != changes {
 				t.Errorf("changed the table: got %v, want %v", changed, changes)
 			}
@@ -595,7 +630,7 @@ func TestKindAndOutcomeStrings(t *testing.T) {
 	for k, want := range map[Kind]string{
 		KindBootstrap: "bootstrap", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release", KindExpire: "expire",
 		KindBump: "bump", KindBreak: "break", KindTransfer: "transfer", KindImportPart: "import part", KindImport: "import", KindAdopt: "adopt",
-		KindRenew: "renew", KindReclaim: "reclaim", 0: "kind 0", 99: "kind 99",
+		KindRenew: "renew", KindReclaim: "reclaim", KindDelegate: "delegate", KindReserve: "reserve", 0: "kind 0", 99: "kind 99",
 	} {
 		if got := k.String(); got != want {
 			t.Errorf("kind %d: got %q, want %q", uint8(k), got, want)
@@ -605,13 +640,13 @@ func TestKindAndOutcomeStrings(t *testing.T) {
 		}
 	}
 	seen := map[string]Outcome{}
-	for o := Ignored; o <= Closed; o++ {
+	for o := Ignored; o <= Reserved; o++ {
 		if before, twice := seen[o.String()]; twice || o.String() == "" {
 			t.Errorf("outcomes %d and %d: both are %q", before, o, o)
 		}
 		seen[o.String()] = o
 	}
-	if got := (Closed + 1).String(); got != "outcome 21" {
+	if got := (Reserved + 1).String(); got != "outcome 22" {
 		t.Errorf("unknown outcome: got %q", got)
 	}
 }

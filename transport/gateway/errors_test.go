@@ -159,7 +159,8 @@ func TestErrorsHaveDetails(t *testing.T) {
 			&leases.NotHeldError{Name: "a", Token: tokens.Max, Reason: leases.ReasonBroken}, 404, "NOT_HELD",
 			map[string]any{"name": "a", "token": "9007199254740991", "reason": "END_REASON_BROKEN", "next_token": "0"},
 		},
-		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420"}},
+		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": ""}},
+		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420", Domain: "@a"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": "@a"}},
 		{&leases.InvalidError{Field: "ttl_ms", Value: "1", Want: "more"}, 400, "INVALID", map[string]any{"field": "ttl_ms", "value": "1", "expected": "more"}},
 		{&leases.ExhaustedError{Resource: "waiters", Limit: 7, Flag: "--max-waiters"}, 429, "EXHAUSTED", map[string]any{"resource": "waiters", "limit": "7", "flag": "--max-waiters"}},
 		{

@@ -51,7 +51,7 @@ func (l Limits) Validate() error {
 
 // ValidateKey returns a *leases.InvalidError if either part of k is invalid.
 func ValidateKey(k Key) error {
-	if err := leases.ValidateName(k.Lease); err != nil {
+	if err := leases.ValidateAcquirable(k.Lease); err != nil {
 		return err
 	}
 	return validateName(k.Name)

@@ -161,7 +161,7 @@ func TestBreakRejectsUnknownLease(t *testing.T) {
 			{"a free name", leases.Ref{Name: "y", Token: q.grant.Token}, leases.ErrNotHeld},
 			{"another token", leases.Ref{Name: "x", Token: q.grant.Token + 1}, leases.ErrNotHeld},
 			{"no token", leases.Ref{Name: "x"}, leases.ErrInvalid},
-			{"an invalid name", leases.Ref{Name: "@x", Token: 1}, leases.ErrInvalid},
+			{"an invalid name", leases.Ref{Name: "@x/", Token: 1}, leases.ErrInvalid},
 		} {
 			for _, immediate := range []bool{false, true} {
 				got := goBreak(t.Context(), q.lessor, c.h, immediate)

@@ -244,7 +244,7 @@ func TestInvalidTransfers(t *testing.T) {
 			to leases.ID
 		}{
 			{leases.Ref{Name: "x", Token: q.grant.Token}, leases.ID{}},
-			{leases.Ref{Name: "@x", Token: q.grant.Token}, q.requests[0].Attempt},
+			{leases.Ref{Name: "@x/", Token: q.grant.Token}, q.requests[0].Attempt},
 			{leases.Ref{Name: "x"}, q.requests[0].Attempt},
 		} {
 			if _, err := q.holder.Transfer(t.Context(), c.h, c.to); !errors.Is(err, leases.ErrInvalid) {

@@ -47,7 +47,7 @@ func (h *holderFlags) register(fs *pflag.FlagSet) {
 
 // ref validates the flags and returns a reference to the named lease.
 func (h *holderFlags) ref(name string) (leases.Ref, error) {
-	if err := leases.ValidateName(name); err != nil {
+	if err := leases.ValidateAcquirable(name); err != nil {
 		return leases.Ref{}, err
 	}
 	if h.session.String() == "" {
