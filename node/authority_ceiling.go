@@ -89,9 +89,11 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	return nil
 }
 
-func (a *authorityDriver) ttlAllowed(ttl time.Duration) (ok bool) {
-	a.view(func(m *authority.Machine, _ clock.Instant) { ok = a.ceiling.allows(m, ttl) })
-	return ok
+// ttlAllowed avoids view, because it runs for every acquire and needs no clock.
+func (a *authorityDriver) ttlAllowed(ttl time.Duration) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.ceiling.allows(a.machine, ttl)
 }
 
 // allows must be called with authorityDriver.mu held.

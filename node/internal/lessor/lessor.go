@@ -269,6 +269,7 @@ func (le *Lessor) startRelease(r *request, h leases.Ref) error {
 	le.propose(releaseOp(r.session.id, h), func(result table.Result, err error) {
 		r.reply(leases.Grant{}, releaseError(h, result, err))
 	})
+	le.advanceEarly(r.session.id, h)
 	return nil
 }
 

@@ -362,9 +362,25 @@ func (le *Lessor) advance(name string) {
 			go le.repeatGrant(le.removeAt(q, i), l)
 		}
 	}
-	for q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.find(name) == nil && le.graceError() == nil {
+	for le.maySubmit(q) && le.find(name) == nil {
 		le.submit(q, le.removeAt(q, 0))
 	}
+}
+
+// advanceEarly proposes the first waiter right behind the release of h, so that a handover takes
+// one commit. If the release fails, the table rejects the grant and the waiter regains its position.
+// The caller must hold mu.
+func (le *Lessor) advanceEarly(session leases.ID, h leases.Ref) {
+	if q := le.queues[h.Name]; q != nil && le.maySubmit(q) {
+		if l := le.find(h.Name); l != nil && l.Token == h.Token && l.Session == session {
+			le.submit(q, le.removeAt(q, 0))
+		}
+	}
+}
+
+// maySubmit reports whether q has a waiter that can be proposed. The caller must hold mu.
+func (le *Lessor) maySubmit(q *waitQueue) bool {
+	return q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.graceError() == nil
 }
 
 // submit proposes the request at the head of q. The caller must hold mu.
