@@ -78,6 +78,9 @@ func TestDrillsPass(t *testing.T) {
 	t.Parallel()
 	for _, s := range drill.Scenarios() {
 		t.Run(s.Name, func(t *testing.T) {
+			if s.Name == "delegate-paused" || s.Name == "delegate-partitioned" { // each waits out a domain's TTL
+				tier.Require(t, tier.Soak)
+			}
 			integration(t, light)
 			runLocalDrills(t, s.Name, 1)
 		})
@@ -146,6 +149,8 @@ func checkDrill(t *testing.T, s drill.Summary) {
 		// Too few logs survive to end the grace period early.
 		"partition-arbiter-minority": s.Timings.TTLCeilingMS / 2,
 		"memory-lost":                s.Timings.TTLCeilingMS,
+		"delegate-killed":            s.Timings.DomainTTLMS / 2,
+		"delegate-paused":            s.Timings.DomainTTLMS / 2,
 	}[s.Name]
 	if s.WithoutGrants.MaxMS < minimum {
 		t.Errorf("%s: grants paused for %d ms, want at least %d ms", s.Name, s.WithoutGrants.MaxMS, minimum)

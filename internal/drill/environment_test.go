@@ -37,13 +37,14 @@ func TestMembersAreSplitIntoTwoSites(t *testing.T) {
 }
 
 func TestUnsupportedDrillsAreSkipped(t *testing.T) {
+	const localOnly = "clock-drift delegate-killed delegate-paused delegate-partitioned delegate-restarted delegate-takeover"
 	for _, tt := range []struct {
 		env  Environment
 		skip string
 	}{
 		{localEnvironment(), ""},
-		{Environment{staging: true, inMemory: true, canLoseSite: true}, "clock-drift"},
-		{Environment{staging: true}, "quorum-lost memory-lost clock-drift"},
+		{Environment{staging: true, inMemory: true, canLoseSite: true}, localOnly},
+		{Environment{staging: true}, "quorum-lost memory-lost " + localOnly},
 	} {
 		var skipped []string
 		for _, name := range names() {

@@ -35,7 +35,7 @@ func (r *runner) localMembers() (all []*member) {
 			ElectionTimeout: r.times.election, RebootstrapAfter: r.times.rebootstrap,
 			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster,
 			Authority: node.AuthorityConfig{Lease: r.times.lease, MinGracePeriod: r.times.ceiling},
-			Clock:     clock, Log: r.cfg.Log,
+			Clock:     clock, Log: r.cfg.Log, MaxDelegatedTTL: r.times.ttl,
 		}
 		if !r.cfg.Production {
 			config.Authority.Shards = leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}

@@ -127,8 +127,12 @@ func (r *runner) addresses() (all []string) {
 	return all
 }
 
-// leaseName adds a unique suffix in a staging cluster, which has other users.
+// leaseName adds a unique suffix in a staging cluster, which has other users. In a delegation drill
+// it adds the domain.
 func (r *runner) leaseName(name string) string {
+	if r.times.domainTTL > 0 {
+		return domain + "/" + name
+	}
 	if r.env.staging {
 		return name + "." + r.cfg.Cluster
 	}

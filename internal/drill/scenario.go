@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/coordd/coordd/internal/timing"
 )
 
 // Scenario describes a drill to users.
@@ -26,15 +28,21 @@ type scenario struct {
 	skip  func(Environment) string // optional; returns why the drill cannot run, or ""
 	limit func(timings) *Limit     // optional; its duration is prepended to Scenario.Limit
 	run   func(context.Context, *runner) error
+
+	delegated bool // all leases are in one domain
 }
 
 // localTimings returns the timings of a local cluster.
 func (s scenario) localTimings(production bool) timings {
-	if production {
-		return productionTimings
+	t := productionTimings
+	if !production {
+		t = shortTimings
+		t.ttl, t.ceiling = cmp.Or(s.ttl, t.ttl), cmp.Or(s.ttl, t.ceiling)
 	}
-	t := shortTimings
-	t.ttl, t.ceiling = cmp.Or(s.ttl, t.ttl), cmp.Or(s.ttl, t.ceiling)
+	if s.delegated {
+		t.domainTTL = timing.DomainTTL(t.ttl, t.lease)
+		t.ceiling = max(t.ceiling, t.domainTTL)
+	}
 	return t
 }
 
@@ -72,4 +80,5 @@ func names() (all []string) {
 var scenarios = []scenario{
 	leaderKilled, quorumLost, arbiterMajority, arbiterMinority, arbiterNeither, arbiterOut, arbiterThrottled,
 	memoryLost, zombieWorker, planned, clockDrift,
+	delegateKilled, delegatePaused, delegatePartitioned, delegateRestarted, delegateTakeover,
 }

@@ -91,26 +91,30 @@ var quorumLost = scenario{
 	},
 	run: func(ctx context.Context, r *runner) error {
 		sites := r.losableSites()
-		site := sites[r.cfg.newRand(0).IntN(len(sites))]
-		lost := r.namesAt(site)
-		r.events.phase(r.times.siteLoss(), "site lost")
-		healed := r.events.fault("site %s cut off: %s", site, joinNames(lost))
-		err := steps(func() error { return r.isolate(ctx, lost...) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
-		if err != nil {
-			return err
-		}
-		r.events.phase(handoverLimit, "new Raft group")
-		err = steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.settle(ctx) })
-		if err != nil {
-			return err
-		}
-		r.events.phase(noInterruption, "site restored")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
-		healed("site %s reconnected", site)
-		return r.waitForHealthy(ctx)
+		return r.loseSite(ctx, sites[r.cfg.newRand(0).IntN(len(sites))], r.times.siteLoss())
 	},
+}
+
+// loseSite cuts off a site until the others have taken over and failed back.
+func (r *runner) loseSite(ctx context.Context, site string, limit *Limit) error {
+	lost := r.namesAt(site)
+	r.events.phase(limit, "site lost")
+	healed := r.events.fault("site %s cut off: %s", site, joinNames(lost))
+	err := steps(func() error { return r.isolate(ctx, lost...) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
+	if err != nil {
+		return err
+	}
+	r.events.phase(handoverLimit, "new Raft group")
+	err = steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.settle(ctx) })
+	if err != nil {
+		return err
+	}
+	r.events.phase(noInterruption, "site restored")
+	if err := r.heal(ctx); err != nil {
+		return err
+	}
+	healed("site %s reconnected", site)
+	return r.waitForHealthy(ctx)
 }
 
 var planned = scenario{

@@ -17,6 +17,7 @@ type timings struct {
 	rebootstrap time.Duration
 	ttl         time.Duration // of the workers and the long job
 	ceiling     time.Duration // TTL ceiling
+	domainTTL   time.Duration // 0 unless the drill's leases are delegated
 	unevenSites bool          // losing a site can leave less than half of the voters
 }
 
@@ -41,21 +42,26 @@ type Timings struct {
 	TTLMS              int64 `json:"ttl_ms"` // of the workers and the long job
 	TTLCeilingMS       int64 `json:"ttl_ceiling_ms"`
 	RebootstrapAfterMS int64 `json:"rebootstrap_after_ms"`
+	DomainTTLMS        int64 `json:"domain_ttl_ms,omitempty"` // only in delegation drills
 }
 
 func (t timings) export() Timings {
-	return Timings{t.election.Milliseconds(), t.lease.Milliseconds(), t.ttl.Milliseconds(), t.ceiling.Milliseconds(), t.rebootstrap.Milliseconds()}
+	return Timings{t.election.Milliseconds(), t.lease.Milliseconds(), t.ttl.Milliseconds(), t.ceiling.Milliseconds(), t.rebootstrap.Milliseconds(), t.domainTTL.Milliseconds()}
 }
 
 // String lists the timings and says whether they are the defaults.
 func (t Timings) String() string {
-	label := "Timings (not the defaults)"
-	if t == productionTimings.export() {
+	label, defaults := "Timings (not the defaults)", productionTimings.export()
+	if defaults.DomainTTLMS = t.DomainTTLMS; t == defaults { // it follows from the others
 		label = "Timings (production defaults)"
 	}
 	d := func(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
-	return fmt.Sprintf("%s: election timeout %v, authority lease %v, TTL %v, TTL ceiling %v, rebootstrap after %v",
+	text := fmt.Sprintf("%s: election timeout %v, authority lease %v, TTL %v, TTL ceiling %v, rebootstrap after %v",
 		label, d(t.ElectionTimeoutMS), d(t.AuthorityLeaseMS), d(t.TTLMS), d(t.TTLCeilingMS), d(t.RebootstrapAfterMS))
+	if t.DomainTTLMS > 0 {
+		text += fmt.Sprintf(", domain TTL %v", d(t.DomainTTLMS))
+	}
+	return text
 }
 
 // recoveryTimeout exceeds every limit, to distinguish a slow recovery from a failed one.
@@ -89,6 +95,13 @@ func (t timings) siteLoss() *Limit {
 		return t.takeover()
 	}
 	return newLimit(timing.Takeover(t.lease), fmt.Sprintf("takeover with a %v authority lease", t.lease))
+}
+
+// delegateLoss allows for a delegate that is also the leader. The next leader restarts the domain's
+// TTL and adds an authority lease to it.
+func (t timings) delegateLoss() *Limit {
+	election := time.Duration(t.leaderChange().MaxMS) * time.Millisecond
+	return newLimit(election+leases.AddDrift(t.domainTTL+t.lease), fmt.Sprintf("%v domain TTL after a leader change", t.domainTTL))
 }
 
 func newLimit(limit time.Duration, reason string) *Limit {

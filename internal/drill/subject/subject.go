@@ -37,7 +37,7 @@ const (
 	MaxFault = 5 * time.Minute
 )
 
-// closeTimeout limits the cleanup of a killed node.
+// closeTimeout limits the shutdown of a node.
 const closeTimeout = 10 * time.Second
 
 // Subject is a restartable node with injectable faults. It is safe for concurrent use.
@@ -103,6 +103,18 @@ func (s *Subject) Kill() {
 	s.faulty.SetPlan(cut)
 	s.links.Kill(s.config.Name)
 	s.closing.Go(func() { closeKilled(n) })
+}
+
+// Stop shuts the node down gracefully, as SIGTERM does.
+func (s *Subject) Stop(ctx context.Context) error {
+	n := s.Node()
+	if n == nil {
+		return nil
+	}
+	defer s.Kill()
+	ctx, cancel := context.WithTimeout(ctx, closeTimeout)
+	defer cancel()
+	return n.Close(ctx)
 }
 
 // Wait blocks until all killed nodes have released their ports and file locks.

@@ -36,7 +36,7 @@ func writeTimeline(w io.Writer, r drill.Result) {
 		t.spans(w, laneName(n), n.Spans, kindSymbol)
 	}
 	for _, h := range r.Timeline.Holders {
-		cells := t.fill(h.Spans, func(s drill.Span) byte { return s.Text[0] })
+		cells := t.fill(h.Spans, func(s drill.Span) byte { return s.Text[strings.IndexByte(s.Text, '/')+1] }) // skips a domain
 		for _, m := range h.Marks {
 			cells[t.cell(m.AtMS)] = '*'
 		}
