@@ -98,6 +98,14 @@ ca: /etc/coordd/ca.pem
 # The longest TTL to grant. Use the same value on all members.
 #max-ttl: 5m0s
 
+# Delegation: how many domains this member takes, and the longest TTL of a name such as @jobs/42. A
+# crashed member blocks its domains for about 10s longer than that TTL.
+#max-domains: 64
+#max-delegated-ttl: 20s
+
+# Domains that are pinned to a site. Use the same list on all members. YAML needs the quotes.
+#domain-site: ["@jobs=aws", "@mail=azure"]
+
 # Limits on acquires: in progress, queued, and queued for one lease.
 #max-inflight-acquires: 16384
 #max-waiters: 100000

@@ -320,6 +320,9 @@ func TestRunWarnsAboutShortTTL(t *testing.T) {
 	if got := command(t, "run", "--addr", addr, "-q", "--ttl", "3s", "job", "true"); got != (result{}) {
 		t.Errorf("with -q: got %+v, want no output", got)
 	}
+	if got := command(t, "run", "--addr", addr, "--ttl", "3s", "@jobs/1", "true"); got != (result{}) {
+		t.Errorf("with a delegated name: got %+v, want no output", got)
+	}
 	if got := command(t, "run", "--addr", addr, "--ttl", "4s", "job", "true"); got != (result{}) {
 		t.Errorf("with --ttl 4s: got %+v, want no output", got)
 	}

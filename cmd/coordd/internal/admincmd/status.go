@@ -26,8 +26,8 @@ func NewStatus() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status [NAME]",
 		Short: "Show the cluster's status, or a lease",
-		Long: `Prints a verdict with its cause and the next step, and then the leader, the members
-and the arbiter. The exit code is 0 for HEALTHY, 1 for DEGRADED (leases are still
+		Long: `Prints a verdict with its cause and the next step, and then the leader, members,
+domains and arbiter. The exit code is 0 for HEALTHY, 1 for DEGRADED (leases are still
 granted) and 69 for UNAVAILABLE. With NAME, it acts as coordd lease get.`,
 		Example: `  coordd status
   coordd status nightly
@@ -76,6 +76,7 @@ type ClusterView struct {
 	Waiters           *uint64      `json:"waiters,omitempty"` // known only to a serving node
 	ElectionTimeoutMS uint32       `json:"election_timeout_ms"`
 	Members           []MemberView `json:"members"`
+	Domains           []DomainView `json:"domains,omitempty"`
 	ReportedBy        string       `json:"reported_by"`
 	Release           string       `json:"release"`
 	State             string       `json:"state,omitempty"`
@@ -104,6 +105,15 @@ type MemberView struct {
 	NoArbiter   bool     `json:"no_arbiter,omitempty"`
 	Partitioned bool     `json:"partitioned,omitempty"` // unreachable, but alive at the arbiter
 	Duplicates  []string `json:"duplicates,omitempty"`
+}
+
+// DomainView describes a domain. The counts are nil unless its delegate has reported them.
+type DomainView struct {
+	Name      string  `json:"name"`
+	Delegate  string  `json:"delegate"`
+	Reachable bool    `json:"reachable"`
+	Leases    *uint64 `json:"leases,omitempty"`
+	Waiters   *uint64 `json:"waiters,omitempty"`
 }
 
 func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
@@ -148,6 +158,14 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 		})
 	}
 	slices.SortStableFunc(view.Members, func(a, b MemberView) int { return strings.Compare(a.Name, b.Name) })
+	for _, d := range c.GetDomains() {
+		domain := DomainView{Name: d.GetName(), Delegate: d.GetDelegate()}
+		domain.Reachable = d.GetReported() || slices.ContainsFunc(view.Members, func(m MemberView) bool { return m.Name == domain.Delegate && m.Reachable })
+		if d.GetReported() {
+			domain.Leases, domain.Waiters = new(d.GetLeases()), new(d.GetWaiters())
+		}
+		view.Domains = append(view.Domains, domain)
+	}
 	view.Verdict = verdict(view)
 	return view
 }
@@ -205,7 +223,25 @@ func (v ClusterView) WriteText(w io.Writer) {
 	}
 	cli.WriteFields(w, pairs...)
 	v.writeMembers(w)
+	v.writeDomains(w)
 	v.JobState.WriteText(w)
+}
+
+func (v ClusterView) writeDomains(w io.Writer) {
+	if len(v.Domains) == 0 {
+		return
+	}
+	fmt.Fprintln(w)
+	cli.WriteTable(w, "DOMAIN\tDELEGATE\tLEASES\tWAITERS", len(v.Domains), func(i int) []string {
+		switch d := v.Domains[i]; {
+		case !d.Reachable:
+			return []string{d.Name, d.Delegate + " (unreachable)", "-", "-"}
+		case d.Leases == nil:
+			return []string{d.Name, d.Delegate, "-", "-"}
+		default:
+			return []string{d.Name, d.Delegate, fmt.Sprint(*d.Leases), fmt.Sprint(*d.Waiters)}
+		}
+	})
 }
 
 func (v ClusterView) writeMembers(w io.Writer) {

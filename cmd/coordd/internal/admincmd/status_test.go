@@ -16,6 +16,9 @@ func TestStatusOutput(t *testing.T) {
 		Cluster: "000102030405060708090a0b0c0d0e0f", Node: "n2", Version: "0.1.0",
 		Leader: "n2", LeaderAddress: "10.0.0.2:7420", Serving: true, State: "serving",
 		Term: 3, Epoch: 1, Revision: 1234, Leases: 2, Waiters: 1, ElectionTimeoutMs: 1000,
+		Domains: []*coorddv1.Domain{
+			{Name: "@jobs", Delegate: "n1", Reported: true, Leases: 12}, {Name: "@mail", Delegate: "n4"}, {Name: "@new", Delegate: "n3"},
+		},
 		Members: []*coorddv1.Member{
 			{Name: "n2", ServerId: "n2.0c0d", Address: "10.0.0.2:7420", Site: "aws", Voter: true, Leader: true, Reachable: true},
 			{Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Site: "aws", Voter: true, Reachable: true, RoundTripUs: 412},

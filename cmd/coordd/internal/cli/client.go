@@ -88,13 +88,16 @@ func (c *ClientFlags) Call(ctx context.Context, call func(context.Context, *tran
 }
 
 // CallInSession connects to the cluster and retries call in the given session until --timeout.
-func (c *ClientFlags) CallInSession(ctx context.Context, session leases.ID, call func(context.Context, leases.Session) error) error {
-	return c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error { return inSession(ctx, conn, session, call) })
+// The call must concern only the named lease.
+func (c *ClientFlags) CallInSession(ctx context.Context, session leases.ID, name string, call func(context.Context, leases.Session) error) error {
+	return c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
+		return inSession(ctx, conn, session, name, call)
+	})
 }
 
-// inSession makes one call on a new stream to the serving node. Leases outlive the stream.
-func inSession(ctx context.Context, b leases.Backend, session leases.ID, call func(context.Context, leases.Session) error) error {
-	s, err := b.Open(ctx, session, "", func(leases.Event) {})
+// inSession makes one call on a new stream to the node that serves name. Leases outlive the stream.
+func inSession(ctx context.Context, b leases.Backend, session leases.ID, name string, call func(context.Context, leases.Session) error) error {
+	s, err := b.Open(ctx, session, leases.DomainOf(name), func(leases.Event) {})
 	if err != nil {
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -61,6 +62,9 @@ func heldNames(cmd *cobra.Command, prefix string) (names []string) {
 		page, _ := c.List(ctx, prefix, "", maxCompletions)
 		for _, l := range page.Leases {
 			names = append(names, l.Name)
+			if leases.IsDomain(l.Name) { // leads to the names in the domain
+				names = append(names, l.Name+"/")
+			}
 		}
 	})
 	return names

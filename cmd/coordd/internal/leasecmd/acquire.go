@@ -203,7 +203,7 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 // connect returns the open stream, or opens one.
 func (a *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
 	if a.stream == nil {
-		a.stream, err = a.backend.Open(ctx, a.session, "", a.onEvent)
+		a.stream, err = a.backend.Open(ctx, a.session, leases.DomainOf(a.request.Name), a.onEvent)
 	}
 	return a.stream, err
 }

@@ -1,9 +1,11 @@
 package leasecmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"time"
 
@@ -60,8 +62,11 @@ func newLeaseList() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List held leases",
-		Long: `Lists the held leases whose names start with PREFIX, sorted by name. The last line
-gives the position from which coordd lease watch continues.`,
+		Long: `Lists the held leases whose names start with PREFIX, sorted by name, and the
+position from which coordd lease watch continues.
+
+Each domain, such as @jobs, is followed by the names in it. If its delegate is
+unavailable, they are skipped with a warning. A domain as PREFIX lists only its names.`,
 		Example: `  coordd lease list
   coordd lease list billing/ --limit 10 -o json`,
 		Args: cobra.MaximumNArgs(1),
@@ -79,11 +84,18 @@ gives the position from which coordd lease watch continues.`,
 			defer backend.Close()
 			c := client.New(backend)
 			defer c.Close(cmd.Context())
-			page, err := list(cmd.Context(), c, conn.Timeout, cli.PrefixArg(args), after, limit)
-			if err != nil {
+			var unavailable []string
+			l := lister{client: c, after: after, limit: limit, failed: map[string]error{}}
+			l.warn = func(domain string, err error) {
+				unavailable = append(unavailable, domain)
+				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: skipping the names in %s: %v\n", domain, err)
+			}
+			if err := l.list(cmd.Context(), leasePrefix(args), conn.Timeout); err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), viewPage(page))
+			view := viewPage(l.page)
+			view.Unavailable, view.prefix = unavailable, leasePrefix(args)
+			return out.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
@@ -94,38 +106,91 @@ gives the position from which coordd lease watch continues.`,
 	return cmd
 }
 
-// list returns up to limit leases (0 for all) with names greater than after. The result has the
-// position of the first page. The timeout applies to each page.
-func list(ctx context.Context, c *client.Client, timeout time.Duration, prefix, after string, limit int) (all leases.Page, err error) {
-	ctx, search, end := cli.WithIdleTimeout(ctx, timeout)
+// leasePrefix returns the optional PREFIX argument. A domain stands for the names in it.
+func leasePrefix(args []string) string {
+	prefix := cli.PrefixArg(args)
+	if leases.IsDomain(prefix) {
+		return prefix + "/"
+	}
+	return prefix
+}
+
+// delegateTimeout limits how long one delegate can delay a list of other leases.
+const delegateTimeout = 5 * time.Second
+
+// lister collects one list of leases.
+type lister struct {
+	client *client.Client
+	after  string
+	limit  int // 0 for all
+	// warn reports a domain whose names are missing. If it is nil, domains are not expanded.
+	warn func(domain string, err error)
+
+	page   leases.Page      // has the position of the first page
+	failed map[string]error // by delegate, so that each costs only one timeout
+}
+
+// list appends the leases under prefix to l.page, until the limit is reached. The timeout applies
+// to each page.
+func (l *lister) list(ctx context.Context, prefix string, timeout time.Duration) error {
+	pageCtx, search, end := cli.WithIdleTimeout(ctx, timeout)
 	defer end()
-	for page, err := range c.Pages(ctx, prefix) {
+	for page, err := range l.client.Pages(pageCtx, prefix) {
 		if err != nil {
-			return all, err
+			return err
+		}
+		search.Stop()
+		l.page.At = cmp.Or(l.page.At, page.At)
+		for _, s := range page.Leases {
+			l.add(s)
+			if l.page.Next == "" && l.warn != nil && leases.IsDomain(s.Name) && s.Name >= sortGroup(l.after) {
+				l.expand(ctx, s, timeout)
+			}
+			if l.page.Next != "" {
+				return nil
+			}
 		}
 		search.Reset(timeout)
-		if all.At == (leases.Position{}) {
-			all.At = page.At
-		}
-		for _, s := range page.Leases {
-			if s.Name <= after {
-				continue
-			}
-			if n := len(all.Leases); limit > 0 && n == limit {
-				all.Next = all.Leases[n-1].Name
-				return all, nil
-			}
-			all.Leases = append(all.Leases, s)
-		}
 	}
-	return all, nil
+	return nil
+}
+
+func (l *lister) add(s leases.State) {
+	switch n := len(l.page.Leases); {
+	case cmp.Or(cmp.Compare(sortGroup(s.Name), sortGroup(l.after)), cmp.Compare(s.Name, l.after)) <= 0:
+	case l.limit > 0 && n == l.limit:
+		l.page.Next = l.page.Leases[n-1].Name
+	default:
+		l.page.Leases = append(l.page.Leases, s)
+	}
+}
+
+// sortGroup keeps a domain and its names together: "@a/1" comes before "@a-b".
+func sortGroup(name string) string { return cmp.Or(leases.DomainOf(name), name) }
+
+// expand appends the names in a domain.
+func (l *lister) expand(ctx context.Context, domain leases.State, timeout time.Duration) {
+	delegate := domain.Owner.Label
+	if l.failed[delegate] == nil {
+		err := l.list(ctx, domain.Name+"/", min(timeout, delegateTimeout))
+		if cli.Retryable(err) {
+			err = fmt.Errorf("its delegate %s is unavailable; run coordd status", delegate)
+		}
+		l.failed[delegate] = err
+	}
+	if err := l.failed[delegate]; err != nil {
+		l.warn(domain.Name, err)
+	}
 }
 
 // PageView is the output of lease list.
 type PageView struct {
-	At     string       `json:"at"`
-	Leases []listedView `json:"leases"`
-	Next   string       `json:"next,omitempty"`
+	At          string       `json:"at"`
+	Leases      []listedView `json:"leases"`
+	Next        string       `json:"next,omitempty"`
+	Unavailable []string     `json:"unavailable_domains,omitempty"` // their names are missing
+
+	prefix string
 }
 
 // listedView hides the fields that a list response does not fill in.
@@ -156,7 +221,15 @@ func (v PageView) WriteText(w io.Writer) {
 	if v.Next != "" {
 		fmt.Fprintf(w, "Next page: --after %s\n", cli.ShellQuote(v.Next))
 	}
-	fmt.Fprintf(w, "Follow changes with coordd lease watch --from %s\n", v.At)
+	watch := "coordd lease watch"
+	if v.prefix != "" { // a position in a domain is valid only there
+		watch += " " + cli.ShellQuote(v.prefix)
+	}
+	fmt.Fprintf(w, "Follow changes with %s --from %s\n", watch, v.At)
+	i := slices.IndexFunc(v.Leases, func(l listedView) bool { return leases.IsDomain(sortGroup(l.Name)) })
+	if i >= 0 && leases.DomainOf(v.prefix) == "" {
+		fmt.Fprintf(w, "Each domain needs its own watch, such as coordd lease watch %s --list\n", sortGroup(v.Leases[i].Name))
+	}
 }
 
 func newLeaseQueue() *cobra.Command {

@@ -94,7 +94,7 @@ elapsed since your last successful renewal began.`,
 					return cli.Usagef("--proof (or %s) is required with --reclaim: pass the value that coordd lease acquire printed", cli.EnvName("proof"))
 				}
 			}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), r.call)
+			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, r.call)
 			if notHeld, ok := errors.AsType[*leases.NotHeldError](err); ok && notHeld.Reason == leases.ReasonBroken {
 				err = fmt.Errorf("%w; stop working, then release the lease", err)
 			}
@@ -182,7 +182,7 @@ code, you no longer hold the lease.`,
 			if err != nil {
 				return err
 			}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
+			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, func(ctx context.Context, s leases.Session) error {
 				return s.Release(ctx, held)
 			})
 			if err != nil && endReason(err) != leases.ReasonReleased {
@@ -236,7 +236,7 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return cli.Usagef("--to (or %s) is required: pass an ID from coordd lease queue %s", cli.EnvName("to"), args[0])
 			}
 			view := TransferredView{Ref: held}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), func(ctx context.Context, s leases.Session) error {
+			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, func(ctx context.Context, s leases.Session) error {
 				var err error
 				view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
 				return err

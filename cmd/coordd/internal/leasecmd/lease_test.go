@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -390,7 +391,9 @@ func TestListPaginates(t *testing.T) {
 		}}
 	}
 	read := func(cluster *scripted, timeout time.Duration, after string, limit int) (leases.Page, error) {
-		return list(t.Context(), newTestClient(t, cluster), timeout, "p", after, limit)
+		l := lister{client: newTestClient(t, cluster), after: after, limit: limit}
+		err := l.list(t.Context(), "p", timeout)
+		return l.page, err
 	}
 	all, err := read(pages(), time.Minute, "", 0)
 	if err != nil || len(all.Leases) != 3 || all.At.Revision != 5 || all.Next != "" {
@@ -409,6 +412,75 @@ func TestListPaginates(t *testing.T) {
 	cut.pages = cut.pages[:1]
 	if _, err = read(cut, 100*time.Millisecond, "", 0); cli.ExitCode(err) != cli.ExitUnavailable || !strings.Contains(err.Error(), "no quorum: gave up after 100ms (--timeout)") {
 		t.Errorf("got %v, want no quorum", err)
+	}
+}
+
+// domainCluster lists sorted names. Member n2 holds the domains that start with @down, and is down.
+type domainCluster struct {
+	leases.Backend
+	names []string
+}
+
+func (c domainCluster) List(_ context.Context, prefix, _ string, _ int) (page leases.Page, _ error) {
+	if strings.HasPrefix(prefix, "@down") {
+		return page, leases.ErrUnavailable
+	}
+	page.At = leases.Position{Epoch: 1, Revision: uint64(1 + len(prefix))}
+	for _, name := range c.names {
+		if strings.HasPrefix(name, prefix) && leases.DomainOf(name) == leases.DomainOf(prefix) {
+			s := leases.State{Name: name}
+			if strings.HasPrefix(name, "@down") {
+				s.Owner.Label = "n2"
+			}
+			page.Leases = append(page.Leases, s)
+		}
+	}
+	return page, nil
+}
+
+func TestListExpandsDomains(t *testing.T) {
+	cluster := domainCluster{names: strings.Fields("1 @a @a-b @a-b/1 @a/1 @a/2 @down1 @down1/1 @down2 @z @z/1 z")}
+	const want = "1 @a @a/1 @a/2 @a-b @a-b/1 @down1 @down2 @z @z/1 z"
+	for limit := range 5 {
+		bubble.Test(t, func(t *testing.T) {
+			var names, skipped []string
+			c, start := newTestClient(t, cluster), time.Now()
+			for after := ""; names == nil || after != ""; {
+				l := lister{client: c, after: after, limit: limit, failed: map[string]error{}}
+				l.warn = func(domain string, err error) {
+					if skipped = append(skipped, domain); !strings.Contains(err.Error(), "n2 is unavailable") {
+						t.Errorf("got warning %q, want it to name the delegate", err)
+					}
+				}
+				if err := l.list(t.Context(), "", time.Minute); err != nil || l.page.At.Revision != 1 || limit > 0 && len(l.page.Leases) > limit {
+					t.Fatalf("limit %d after %q: got %+v, %v", limit, after, l.page, err)
+				}
+				for _, s := range l.page.Leases {
+					names = append(names, s.Name)
+				}
+				after = l.page.Next
+			}
+			if got := strings.Join(names, " "); got != want || fmt.Sprint(slices.Compact(skipped)) != "[@down1 @down2]" {
+				t.Errorf("limit %d: got %s without %v, want %s", limit, got, skipped, want)
+			}
+			if took := time.Since(start); limit == 0 && took != delegateTimeout {
+				t.Errorf("took %v, want one timeout for both domains of n2", took)
+			}
+		})
+	}
+}
+
+func TestListHintFitsDomains(t *testing.T) {
+	for prefix, want := range map[string]string{
+		"@jobs": "Follow changes with coordd lease watch " + cli.ShellQuote("@jobs/") + " --from 1/42\n",
+		"":      "watch --from 1/42\nEach domain needs its own watch, such as coordd lease watch @jobs --list\n",
+	} {
+		view := viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{{Name: "@jobs/1", Held: true}}})
+		view.prefix = leasePrefix([]string{prefix})
+		var got strings.Builder
+		if view.WriteText(&got); !strings.HasSuffix(got.String(), want) {
+			t.Errorf("prefix %q: got %q, want it to end with %q", prefix, got.String(), want)
+		}
 	}
 }
 

@@ -28,7 +28,9 @@ func newLeaseWatch() *cobra.Command {
 		Short: "Stream lease changes",
 		Long: `Prints each change to the leases whose names start with PREFIX, in order. It
 resumes after node failures without gaps. If the changes it needs have been
-discarded, it exits with 66. Restart it with --list in that case.`,
+discarded, it exits with 66. Restart it with --list in that case.
+
+Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`,
 		Example: `  coordd lease watch
   coordd lease watch billing/ --list -o json
   coordd lease watch --from 1/1234 -o json`,
@@ -45,7 +47,7 @@ discarded, it exits with 66. Restart it with --list in that case.`,
 			c := client.New(&warningBackend{Backend: backend, stderr: cmd.ErrOrStderr()})
 			defer c.Close(cmd.Context())
 			f := &watcher{
-				timeout: conn.Timeout, prefix: cli.PrefixArg(args), at: leases.Position(from),
+				timeout: conn.Timeout, prefix: leasePrefix(args), at: leases.Position(from),
 				print: cli.PrintLines[ChangeView](cmd.OutOrStdout(), out.JSON()),
 			}
 			return f.run(cmd.Context(), c, listed)
@@ -95,12 +97,12 @@ func (w *watcher) run(ctx context.Context, c *client.Client, listed bool) error 
 
 // list prints the held leases and sets the watch's starting position.
 func (w *watcher) list(ctx context.Context, c *client.Client) error {
-	page, err := list(ctx, c, w.timeout, w.prefix, "", 0)
-	if err != nil {
+	l := lister{client: c}
+	if err := l.list(ctx, w.prefix, w.timeout); err != nil {
 		return err
 	}
-	w.at = page.At
-	for _, s := range page.Leases {
+	w.at = l.page.At
+	for _, s := range l.page.Leases {
 		err := w.print(ChangeView{
 			Kind: "held", Name: s.Name, Token: s.Token, Owner: &s.Owner,
 			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes, AcquiredAt: cli.OptionalTime(s.AcquiredAt),

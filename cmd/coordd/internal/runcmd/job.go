@@ -209,6 +209,9 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	j.connected = true
+	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
+		return nil
+	}
 	if warning := cli.TTLWarning(info, j.ttl, j.limits.Grace); warning != "" {
 		j.infof("%s", warning)
 	} else if safe := safeElections * info.ElectionTimeout; j.ttl < safe {

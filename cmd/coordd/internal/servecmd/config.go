@@ -98,12 +98,16 @@ func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", key.Value, err)
 	}
-	before := f.Value.String()
-	if err := f.Value.Set(text); err != nil {
+	target := f.Value
+	if _, adds := target.(*domainSites); adds && f.Changed { // Set could not undo the addition
+		target = new(domainSites)
+	}
+	before := target.String()
+	if err := target.Set(text); err != nil {
 		return fmt.Errorf("invalid %s %q: %s", key.Value, text, cli.ExpectedValue(f, err))
 	}
 	if f.Changed {
-		return f.Value.Set(before)
+		return target.Set(before)
 	}
 	f.Changed = true
 	f.Annotations[cli.SourceAnnotation] = []string{fmt.Sprintf("%s, line %d", file, key.Line)}
@@ -112,11 +116,11 @@ func setKey(flags *pflag.FlagSet, file string, key, value *yaml.Node) error {
 
 // scalar converts a YAML value to the flag's command-line syntax.
 func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
-	if _, list := f.Value.(*cli.Addresses); list && value.Kind == yaml.SequenceNode {
+	if kind, list := strings.CutSuffix(f.Value.Type(), ",..."); list && value.Kind == yaml.SequenceNode {
 		var items []string
 		for _, item := range value.Content {
 			if item.ShortTag() != "!!str" {
-				return "", fmt.Errorf("want a list of host:port, not %q", item.Value)
+				return "", fmt.Errorf("want a list of %s, not %q", kind, item.Value)
 			}
 			items = append(items, item.Value)
 		}

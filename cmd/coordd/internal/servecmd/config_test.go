@@ -35,6 +35,8 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 		return "10.0.0.9:1234", "10.0.0.9:1234"
 	case "host:port,...":
 		return "[10.0.0.1:1, \"10.0.0.2:2\"]", "10.0.0.1:1,10.0.0.2:2"
+	case "@domain=site,...":
+		return `["@b=azure", "@a=aws"]`, "@a=aws,@b=azure"
 	case "host:port|off":
 		return "off", "off"
 	case "bool":
@@ -102,6 +104,37 @@ func TestConfigPrecedence(t *testing.T) {
 	} {
 		if got := fs.Lookup(name).Value.String(); got != want {
 			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+}
+
+func TestDelegationFlags(t *testing.T) {
+	file := tempFile(t, "name: n1\ndata-dir: d\nbootstrap: true\ndomain-site: [\"@a=file\", \"@f=file\"]\n")
+	for _, c := range []struct{ args, env, want string }{
+		{"", "", "20s map[@a:file @f:file]"},
+		{"", "@a=env,@e=env", "20s map[@a:env @e:env]"},
+		{"--domain-site @a=x --domain-site @b=y", "@e=env", "20s map[@a:x @b:y]"},
+		{"--domain-site @a=x --domain-site @a=y", "", "@a is already pinned to x"},
+		{"--domain-site jobs=aws", "", "as in @jobs=aws"},
+		{"--max-ttl 10s", "", "10s map["},
+		{"--max-ttl 10s --max-delegated-ttl 20s", "", `invalid --max-delegated-ttl "20s"`},
+		{"--max-domains 0", "", "invalid --max-domains 0"},
+	} {
+		t.Setenv("COORDD_DOMAIN_SITE", c.env)
+		var o serveOptions
+		var config node.Config
+		cmd := &cobra.Command{Use: "serve", RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			config, err = o.config(t.Context(), cmd.Flags(), cli.QueueStderr(cmd))
+			return err
+		}}
+		o.register(cmd.Flags())
+		cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, cmd))
+		err := cmd.ParseFlags(append(strings.Fields(c.args), "--config", file))
+		if err == nil {
+			err = errors.Join(cli.ApplyEnv(cmd.Flags()), cmd.RunE(cmd, nil))
+		}
+		if got := fmt.Sprint(config.MaxDelegatedTTL, config.DomainSites, err); !strings.Contains(got, c.want) {
+			t.Errorf("%q with %q: got %s, want %s", c.args, c.env, got, c.want)
 		}
 	}
 }

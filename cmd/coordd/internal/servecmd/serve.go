@@ -114,6 +114,11 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
 	cli.EndFlagSection(fs, "Arbiter and failover")
 
+	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains, "maximum domains, such as @jobs, that this member takes")
+	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL, "longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 10s longer")
+	fs.Var((*domainSites)(&c.DomainSites), "domain-site", "pin a domain to a site; repeatable; use the same on all members")
+	cli.EndFlagSection(fs, "Delegation")
+
 	o.gossip.register(fs, c)
 	cli.EndFlagSection(fs, "Gossip")
 
@@ -136,6 +141,9 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 	setJournalLimits(&c)
 	if err := checkNonZero(c); err != nil {
 		return c, err
+	}
+	if !fs.Changed("max-delegated-ttl") {
+		c.MaxDelegatedTTL = 0 // the node's default follows a lower --max-ttl
 	}
 	if c.TLS, err = o.tls.Load(); err != nil {
 		return c, err
@@ -271,6 +279,8 @@ func checkNonZero(config node.Config) error {
 		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
 		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
 		{"max-ttl", config.MaxTTL == 0, leases.MinTTL},
+		{"max-domains", config.MaxDomains == 0, 1},
+		{"max-delegated-ttl", config.MaxDelegatedTTL == 0, leases.MinTTL},
 		{"max-waiters", config.MaxWaiters == 0, 1},
 		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
 	}, nonZeroLimits(config)...))
