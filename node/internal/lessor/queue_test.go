@@ -111,6 +111,31 @@ func TestWithdrawnAcquireIsNotRequeued(t *testing.T) {
 	})
 }
 
+func TestReleaseAndNextGrantShareAnEntry(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		q := newQueueFixture(t, 2)
+		// An entry in flight makes the proposer collect the ops that follow.
+		busy := func() *logEntry {
+			startRelease(t, q.waiter[1], q.grant.Token) // not the holder, so no grant follows it
+			return q.log.next()
+		}
+		first := busy()
+		q.checkWaiters(0, 1)
+		startRelease(t, q.holder, q.grant.Token)
+		first.commit()
+		q.log.next().fail(raft.ErrEnqueueTimeout)
+		q.checkWaiters(0, 1)
+
+		time.Sleep(2 * retryDelay)
+		first = busy()
+		startRelease(t, q.holder, q.grant.Token)
+		first.commit()
+		q.log.next().commit()
+		q.checkGranted(0)
+		q.checkWaiters(1)
+	})
+}
+
 func TestQueueSurvivesTransientRaftErrors(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q := newQueueFixture(t, 2)

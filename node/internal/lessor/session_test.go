@@ -76,7 +76,7 @@ func TestAsyncCallsCompleteOnce(t *testing.T) {
 		if err := received(t, released); err != nil {
 			t.Errorf("release: %v", err)
 		}
-		log.next().commit()
+		log.commitAll()
 		if b := received(t, second); b.err != nil || b.grant.Token <= a.grant.Token || !b.grant.Waited {
 			t.Errorf("the next waiter: got %+v, %v", b.grant, b.err)
 		}
