@@ -34,6 +34,9 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	})
 	if err == nil || errors.Is(err, leases.ErrNotLeader) && !stopped { // a free domain now has a delegate
 		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", w.addr)}
+		if w.domain != "" {
+			err = &leases.UnavailableError{Reason: "the delegate of " + w.domain + " has changed"}
+		}
 	}
 	if !stopped && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
 		w.avoidNode()

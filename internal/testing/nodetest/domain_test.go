@@ -332,10 +332,12 @@ func TestDomainsAreLimitedAndReleasedWhenIdle(t *testing.T) {
 		ctx, k := c.within(time.Hour), c.Client("k", ClientConfig{Nodes: []int{0}})
 		busy := c.hold(k, "@busy/1")
 		c.hold(k, "@idle/1").Release(ctx)
-		_, err := k.Acquire(ctx, "@third/1")
-		c.expect("a third domain", err, leases.ErrExhausted)
-		c.hold(c.Client("any", ClientConfig{}), "@third/1")
-		c.wantDelegate("@third", 1)
+		for i := range 4 { // the other two members have room
+			c.hold(k, fmt.Sprintf("@more%d/1", i))
+			time.Sleep(time.Second) // until the delegate has reported it
+		}
+		_, err := k.Acquire(ctx, "@seventh/1")
+		c.expect("a seventh domain", err, leases.ErrExhausted)
 		if _, err := k.Acquire(ctx, "@busy/2", client.WithTTL(time.Minute)); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "at most 20s") {
 			c.t.Errorf("a long TTL: got %v, want the limit", err)
 		}

@@ -102,7 +102,8 @@ func (m *Manager) Find(ctx context.Context, name string) (*Domain, error) {
 }
 
 // Take is like Find, but takes a free domain. It redirects to the site that the domain is pinned
-// to, and fails with leases.ErrExhausted if this node has too many domains.
+// to, or to another member if this one has too many domains. If all have, the error is
+// leases.ErrExhausted.
 func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
 	for {
 		if d, err := m.Find(ctx, name); d != nil || err != nil {
@@ -114,6 +115,8 @@ func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
 		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains)
 		if err == nil {
 			err = d.await(ctx)
+		} else if other, ok := m.withRoom(name); ok && errors.Is(err, leases.ErrExhausted) {
+			return nil, m.redirect(name, other.Address)
 		}
 		switch {
 		case err == nil:
@@ -161,6 +164,18 @@ func (m *Manager) pinnedElsewhere(domain string) []Member {
 		return nil
 	}
 	return slices.DeleteFunc(m.successors(domain, self, others), func(o Member) bool { return o.Site != site })
+}
+
+// withRoom returns another member that could take the domain, assuming that it has the same limit.
+func (m *Manager) withRoom(domain string) (Member, bool) {
+	self, others := m.cfg.Cluster.Members()
+	site, pinned := m.cfg.Sites[domain]
+	for _, o := range m.successors(domain, self, others) {
+		if o.Domains < m.cfg.MaxDomains && (!pinned || site != self.Site || o.Site == site) {
+			return o, true
+		}
+	}
+	return Member{}, false
 }
 
 // start begins a delegation. If the node already has one for the domain, it returns that and false.

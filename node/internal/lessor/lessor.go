@@ -162,6 +162,9 @@ func (le *Lessor) ended(l *leases.Lease, e leases.EndRecord) {
 	le.cfg.Metrics.ended[e.Reason].Inc()
 	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
 		le.notifyHolder(l, leases.Ended{Ref: l.Ref(), Err: e.Err()})
+		if leases.IsDomain(l.Name) {
+			le.cfg.Log.Warn("domain ended without a handover and is free again", "domain", l.Name, "delegate", l.Owner.Label, "reason", e.Reason)
+		}
 	}
 	le.advance(l.Name)
 }

@@ -34,7 +34,7 @@ func connect(t *testing.T, roundTrip time.Duration) (*transport, <-chan raft.RPC
 	}{Listener: listener})
 	b.SetHeartbeatHandler(func(rpc raft.RPC) { rpc.Respond(&raft.AppendEntriesResponse{Success: true}, nil) })
 	for range minSamples {
-		must(t, a.AppendEntries("b", "b", &raft.AppendEntriesRequest{Term: 1, Leader: []byte("a")}, &raft.AppendEntriesResponse{}))
+		must(t, a.AppendEntries("b", "b", &raft.AppendEntriesRequest{Term: 1, RPCHeader: raft.RPCHeader{Addr: []byte("a")}}, &raft.AppendEntriesResponse{}))
 	}
 	return a, b.Consumer()
 }

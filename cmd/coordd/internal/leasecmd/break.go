@@ -27,6 +27,7 @@ func newLeaseBreak() *cobra.Command {
 		Short: "Revoke a lease",
 		Long: `Revokes lease NAME if it is held with TOKEN. The holder is notified and cannot
 renew it. The name becomes free when the holder releases it or the lease expires.
+Breaking a domain, such as @jobs, ends all leases in it and blocks it until it expires.
 
 --now frees the name immediately. The old and new holders may then overlap for up
 to the TTL, and only fencing protects your data.`,
@@ -100,4 +101,7 @@ func (v BrokenView) WriteText(w io.Writer) {
 	}
 	fmt.Fprintf(w, "lease %q is broken (token %v); the name will be free within %v\n",
 		v.Name, v.Token, cli.Milliseconds(v.MaxRemainingMS))
+	if leases.IsDomain(v.Name) {
+		fmt.Fprintf(w, "Until then the domain grants and renews nothing, so all leases in %s end.\n", v.Name)
+	}
 }

@@ -221,15 +221,19 @@ func (v PageView) WriteText(w io.Writer) {
 	if v.Next != "" {
 		fmt.Fprintf(w, "Next page: --after %s\n", cli.ShellQuote(v.Next))
 	}
-	watch := "coordd lease watch"
-	if v.prefix != "" { // a position in a domain is valid only there
-		watch += " " + cli.ShellQuote(v.prefix)
-	}
-	fmt.Fprintf(w, "Follow changes with %s --from %s\n", watch, v.At)
+	fmt.Fprintf(w, "Follow changes with %s --from %s\n", watchCommand(v.prefix), v.At)
 	i := slices.IndexFunc(v.Leases, func(l listedView) bool { return leases.IsDomain(sortGroup(l.Name)) })
 	if i >= 0 && leases.DomainOf(v.prefix) == "" {
 		fmt.Fprintf(w, "Each domain needs its own watch, such as coordd lease watch %s --list\n", sortGroup(v.Leases[i].Name))
 	}
+}
+
+// watchCommand includes the prefix, because a position in a domain is valid only there.
+func watchCommand(prefix string) string {
+	if prefix == "" {
+		return "coordd lease watch"
+	}
+	return "coordd lease watch " + cli.ShellQuote(prefix)
 }
 
 func newLeaseQueue() *cobra.Command {

@@ -82,7 +82,7 @@ func (w *watcher) run(ctx context.Context, c *client.Client, listed bool) error 
 	defer end()
 	for batch, err := range c.Watch(ctx, w.prefix, client.From(w.at)) {
 		if errors.Is(err, leases.ErrMissed) {
-			err = fmt.Errorf("%w (coordd lease watch --list)", err)
+			err = fmt.Errorf("%w (%s --list)", err, watchCommand(w.prefix))
 		}
 		if err == nil {
 			search.Stop()

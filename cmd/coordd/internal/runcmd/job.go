@@ -103,7 +103,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	}
 	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
-		lost = connectionError(c)
+		lost = lease.RenewErr()
 	}
 	saveErr := j.saveFinal(s)
 	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
@@ -163,17 +163,6 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 			}
 		}
 	}
-}
-
-// connectionError returns the reason why c has no serving node, or nil if it has one.
-func connectionError(c *client.Client) error {
-	ctx, cancel := context.WithCancel(context.Background())
-	cancel() // do not block
-	_, err := c.Info(ctx)
-	if err == nil {
-		return nil
-	}
-	return cli.SplitErrors(err)[0] // drop the cancellation error
 }
 
 func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease, error) {
