@@ -16,14 +16,18 @@ import (
 const (
 	// maxDelegates limits the cached delegate addresses.
 	maxDelegates = 4096
-	// retryDirectAfter is how long other members forward to a delegate that could not be reached.
-	retryDirectAfter = 30 * time.Second
+	// retryAfterTimeout is how long other members forward to a delegate that did not respond.
+	retryAfterTimeout = 30 * time.Second
+	// retryAfterRefusal is the same for a connection that failed without a timeout. It is short,
+	// because another try is cheap, the member may only be restarting, and a session that is opened
+	// in this time stays forwarded.
+	retryAfterRefusal = time.Second
 )
 
 // unreachable records a failure to reach an address.
 type unreachable struct {
 	err   error
-	since time.Time
+	until time.Time
 }
 
 // visitor makes a call at one node of a search. It returns nil if the search is over.
@@ -94,17 +98,20 @@ func (c *Conn) recordReachability(try context.Context, l *link, err error) (sile
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.unreachable, func(addr string, u unreachable) bool {
-		return addr == l.addr || time.Since(u.since) > retryDirectAfter
+		return addr == l.addr || time.Now().After(u.until)
 	})
-	if silent {
-		c.unreachable[l.addr] = unreachable{err, time.Now()}
+	switch {
+	case silent && contextDone(try):
+		c.unreachable[l.addr] = unreachable{err, time.Now().Add(retryAfterTimeout)}
+	case silent:
+		c.unreachable[l.addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
 	}
 	return silent
 }
 
 // unreachableError returns why addr recently failed, or nil. The caller must hold mu.
 func (c *Conn) unreachableError(addr string) error {
-	if u, ok := c.unreachable[addr]; ok && time.Since(u.since) <= retryDirectAfter {
+	if u, ok := c.unreachable[addr]; ok && !time.Now().After(u.until) {
 		return u.err
 	}
 	return nil
