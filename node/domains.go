@@ -38,7 +38,8 @@ func (n *Node) newDomains() *domains.Manager {
 	})
 }
 
-// domainStatus lists the domains that the members report, and any others in the lease table.
+// domainStatus lists the domains that the members report, and any others in the lease table or
+// the cached shards.
 func (n *Node) domainStatus() (all []Domain) {
 	add := func(member string, held []*peerv1.Domain) {
 		for _, d := range held {
@@ -55,6 +56,10 @@ func (n *Node) domainStatus() (all []Domain) {
 				all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label})
 			}
 		})
+	} else if shards := n.driver.shards.Load(); shards != nil {
+		for _, l := range shards.FindPrefix("@") {
+			all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label})
+		}
 	}
 	slices.SortStableFunc(all, func(a, b Domain) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(all, func(a, b Domain) bool { return a.Name == b.Name })
@@ -72,6 +77,11 @@ type domainCluster struct{ *Node }
 
 func (n domainCluster) Epoch() uint32 { return n.tokens.NewestEpoch() }
 
+func (n domainCluster) InGrace() bool {
+	root, _ := n.authorityRoot()
+	return root.Mode == authority.Fallback && !root.GraceDone
+}
+
 func (n domainCluster) LessorConfig() lessor.Config { return n.lessorConfig(0, n.log) }
 
 func (n domainCluster) Cached(name string) (l *leases.Lease) {
@@ -87,6 +97,17 @@ func (n domainCluster) Members() (self domains.Member, others []domains.Member) 
 		others = append(others, domains.Member{Name: e.name, Site: e.site, Address: e.address, Domains: len(e.domains)})
 	}
 	return domains.Member{Name: n.cfg.Name, Site: n.cfg.Site, Address: n.cfg.Advertise}, others
+}
+
+func (n domainCluster) Silent() (silent []domains.Member) {
+	_, seen := n.Members()
+	for _, e := range n.addresses.reachable(leases.Forever) { // one entry per server ID
+		if !slices.ContainsFunc(seen, func(m domains.Member) bool { return m.Address == e.address }) {
+			m := domains.Member{Name: e.name, Site: e.site, Address: e.address}
+			seen, silent = append(seen, m), append(silent, m)
+		}
+	}
+	return silent
 }
 
 // DomainTTL applies D6. A cluster without an arbiter uses the same TTL as one with the defaults.
@@ -163,12 +184,15 @@ func (p *peerServer) verifyCluster(id []byte) error {
 	return err
 }
 
+// HandOver uses a new connection. If the successor has just restarted, the shared one rejects calls
+// until its backoff ends.
 func (n domainCluster) HandOver(ctx context.Context, address string, h domains.Handover) error {
-	client, err := n.addresses.dial(address, n.cfg.TLS, n.cfg.Network)
+	conn, err := transport.NewClientConn(address, n.cfg.TLS, n.cfg.Network)
 	if err != nil {
 		return err
 	}
-	stream, err := client.TakeDomain(ctx)
+	defer conn.Close()
+	stream, err := peerv1.NewPeerClient(conn).TakeDomain(ctx)
 	if err != nil {
 		return transport.FromGRPC(err)
 	}

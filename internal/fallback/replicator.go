@@ -3,6 +3,7 @@ package fallback
 import (
 	"context"
 	"errors"
+	"strings"
 	"sync"
 	"time"
 
@@ -113,6 +114,21 @@ func (r *Replicator) Find(name string) (l *leases.Lease) {
 	d := r.driverFor(name)
 	d.inspect(func() { l = d.shard.Find(name) })
 	return l
+}
+
+// FindPrefix returns the cached leases whose names start with prefix, in no particular order. The
+// result may be stale.
+func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
+	for _, d := range r.drivers {
+		d.inspect(func() {
+			for _, l := range d.shard.Leases() {
+				if strings.HasPrefix(l.Name, prefix) {
+					found = append(found, l)
+				}
+			}
+		})
+	}
+	return found
 }
 
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match

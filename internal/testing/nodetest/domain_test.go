@@ -370,3 +370,92 @@ func TestPinnedDomainReturnsToItsSite(t *testing.T) {
 		c.expect("the moved lease", h.Err(), nil)
 	})
 }
+
+// The delegate's connection to the restarted member is still in its backoff. A member without a
+// disk has not contacted the delegate either.
+func TestHandoverToMemberThatJustRestarted(t *testing.T) {
+	for name, disks := range map[string]bool{"disks": true, "memory": false} {
+		t.Run(name, func(t *testing.T) {
+			config := TwoSites()
+			config.Disks, config.RebootstrapAfter = disks, time.Hour
+			once(t, config, func(c *Cluster) {
+				c.KillSite("b")
+				c.WaitMode(authority.Fallback)
+				h := c.hold(c.Client("k", ClientConfig{Site: "a", Nodes: []int{0, 1}}), "@jobs/42")
+				c.Stop(0)
+				time.Sleep(10 * time.Second)
+				c.Restart(0)
+				time.Sleep(200 * time.Millisecond)
+				c.Stop(1)
+				c.expect("release", h.Release(c.within(time.Minute)), nil)
+			})
+		})
+	}
+}
+
+func TestEmptyDomainStaysAvailableIfItsReleaseFails(t *testing.T) {
+	once(t, Config{Nodes: 5}, func(c *Cluster) {
+		leader := c.Leader()
+		delegate := (leader + 1) % c.Size()
+		c.hold(c.Client("first", ClientConfig{Nodes: []int{delegate}}), "@jobs/42").Release(context.Background())
+		time.Sleep(time.Second)
+		c.Crash(leader)
+		c.Stop(delegate)
+		_, err := c.Client("second", ClientConfig{}).Acquire(c.within(domainTTL/4), "@jobs/42")
+		c.expect("an acquire after the election", err, nil)
+	})
+}
+
+// A grace period rejects the replacement, and outlasts the domain's leases.
+func TestPinnedDomainDoesNotMoveInGracePeriod(t *testing.T) {
+	once(t, Config{
+		Nodes: 5, Sites: []string{"a", "a", "a", "b", "c"}, Arbiter: &node.AuthorityConfig{}, Disks: true, RebootstrapAfter: time.Hour,
+		Configure: func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "c"} },
+	}, func(c *Cluster) {
+		c.Stop(4)
+		h := c.hold(c.Client("k", ClientConfig{Nodes: []int{3}}), "@jobs/42")
+		time.Sleep(25 * time.Second)
+		c.KillSite("a")
+		c.WaitMode(authority.Fallback)
+		c.Restart(4)
+		time.Sleep(domainTTL + 5*time.Second)
+		c.expect("the lease", h.Err(), nil)
+		c.eventually("the domain moves", func() bool { return c.delegate("@jobs") == 4 })
+	})
+}
+
+func TestStatusShowsCrashedDelegateInFallback(t *testing.T) {
+	config := TwoSites()
+	config.RebootstrapAfter = time.Hour
+	once(t, config, func(c *Cluster) {
+		c.KillSite("b")
+		c.WaitMode(authority.Fallback)
+		c.hold(c.Client("k", ClientConfig{Nodes: []int{0, 1}}), "@jobs/42")
+		i := c.delegate("@jobs")
+		c.Crash(i)
+		time.Sleep(leases.DefaultTTL / 2) // the holder's renewal makes the other node read the shard
+		got, want := c.Node(1-i).Status().Domains, node.Domain{Name: "@jobs", Delegate: c.Host(i)}
+		if mode := c.Root().Mode; mode != authority.Fallback || len(got) != 1 || got[0] != want {
+			c.t.Errorf("got %+v in mode %s, want %+v in fallback mode", got, mode, want)
+		}
+	})
+}
+
+func TestClientReturnsToRestartedDelegateWithoutForwarding(t *testing.T) {
+	once(t, Config{}, func(c *Cluster) {
+		k := c.Client("k", ClientConfig{})
+		c.hold(k, "@jobs/1")
+		for i := range 2 {
+			c.Stop(i)
+			time.Sleep(time.Second)
+			c.hold(k, "@jobs/2").Release(context.Background())
+			c.Restart(i)
+			time.Sleep(3 * time.Second)
+		}
+		c.wantDelegate("@jobs", 0)
+		c.Cut("k", c.Host(1))
+		c.Cut("k", c.Host(2))
+		_, err := k.TryAcquire(c.within(10*time.Millisecond), "@jobs/2")
+		c.expect("an acquire without the other members", err, nil)
+	})
+}

@@ -222,19 +222,19 @@ func (d *Domain) releaseIfIdle() bool {
 	if _, frozen := d.Lessor.Freeze(true); !frozen {
 		return false
 	}
-	d.end(nil)
-	d.release()
+	d.handOver(nil)
 	return true
 }
 
-// release frees a domain that is frozen and has no leases (D4). If that fails, the domain expires.
-func (d *Domain) release() {
+// release frees a domain that is frozen and has no leases (D4), and reports whether it did.
+func (d *Domain) release() bool {
 	var req *delegation.Request
 	d.update(func(m *delegation.Machine, _ clock.Instant) { req = m.Release(0) })
-	d.manager.cfg.Ended.WithLabelValues("released").Inc()
 	if err := d.send(req).Err; err != nil {
-		d.log.Warn("failed to release the domain; it is free after its TTL", "ttl", d.ttl, "err", err)
-		return
+		d.log.Warn("failed to release the domain", "err", err)
+		return false
 	}
 	d.log.Info("released the domain")
+	d.manager.cfg.Ended.WithLabelValues("released").Inc()
+	return true
 }

@@ -35,10 +35,14 @@ type Cluster interface {
 	HandOver(ctx context.Context, address string, h Handover) error
 	// Members returns this node and the members that it reaches.
 	Members() (self Member, others []Member)
+	// Silent returns the members that this node has not heard from recently.
+	Silent() []Member
 	// DomainTTL returns the TTL for a new delegation.
 	DomainTTL() time.Duration
 	// Epoch returns the newest epoch that this node knows of.
 	Epoch() uint32
+	// InGrace reports whether the cluster is in a grace period, as far as this node knows.
+	InGrace() bool
 	// LessorConfig returns the settings for a domain's lessor.
 	LessorConfig() lessor.Config
 }

@@ -65,7 +65,11 @@ func (d *Domain) leave() {
 		d.end(&leases.UnavailableError{Reason: self.Name + " is stopping"})
 		return
 	}
-	d.handOver(d.manager.successors(d.name, self, others))
+	successors := d.manager.successors(d.name, self, others)
+	if d.Lessor.Stats().Leases > 0 { // a silent member may have just restarted
+		successors = append(successors, d.manager.successors(d.name, self, d.manager.cfg.Cluster.Silent())...)
+	}
+	d.handOver(successors)
 }
 
 // moveIfPinned hands the domain over to the site that it is pinned to, and reports whether it did.
@@ -74,7 +78,7 @@ func (d *Domain) moveIfPinned() bool {
 		return false
 	}
 	pinned := d.manager.pinnedElsewhere(d.name)
-	if len(pinned) == 0 {
+	if len(pinned) == 0 || d.manager.cfg.Cluster.InGrace() { // a grace period rejects the replacement (D5)
 		return false
 	}
 	d.handOver(pinned)
@@ -82,7 +86,8 @@ func (d *Domain) moveIfPinned() bool {
 }
 
 // handOver stops serving and passes the leases to the first successor that takes them. Several may
-// try, but only one can replace the delegation.
+// try, but only one can replace the delegation. An unused domain is released instead. If that fails,
+// it is passed on too, because a successor keeps trying until the cluster serves again.
 func (d *Domain) handOver(successors []Member) {
 	m := d.manager
 	h := Handover{TTL: d.ttl}
@@ -94,8 +99,7 @@ func (d *Domain) handOver(successors []Member) {
 		h.Ref = machine.Ref()
 	})
 	d.end(nil)
-	if len(h.Leases) == 0 && !watched {
-		d.release()
+	if len(h.Leases) == 0 && !watched && d.release() {
 		return
 	}
 	err := errors.New("no other member is reachable")
@@ -109,11 +113,12 @@ func (d *Domain) handOver(successors []Member) {
 			return
 		}
 	}
-	if len(h.Leases) == 0 {
-		d.release()
+	switch {
+	case len(h.Leases) > 0:
+		d.log.Warn("no member confirmed the handover; the domain's leases may end", "leases", len(h.Leases), "err", err)
+		m.cfg.Ended.WithLabelValues("lost").Inc()
+	case watched && d.release():
 		return
 	}
-	d.log.Warn("no member confirmed the handover; the domain's leases may end", "leases", len(h.Leases), "err", err)
-	m.cfg.Ended.WithLabelValues("lost").Inc()
 	_, _, _ = m.start(h, 2*m.cfg.MaxDomains) // unless this node is stopping, it can be its own successor
 }
