@@ -28,6 +28,7 @@ type fallbackCluster struct {
 	down        atomic.Bool  // the arbiter is unreachable
 	hangs       atomic.Value // key whose writes time out
 	calls       atomic.Int64
+	latency     atomic.Int64 // of each call, in nanoseconds
 	config      fallback.Config
 	nodes       []*Lessor
 	replicators []*fallback.Replicator
@@ -37,6 +38,7 @@ type fallbackCluster struct {
 // Load implements arbiter.Store.
 func (f *fallbackCluster) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	f.calls.Add(1)
+	time.Sleep(time.Duration(f.latency.Load()))
 	if f.down.Load() {
 		return arbiter.Register{}, arbiter.Unreachable(key, errors.New("it is down"))
 	}
@@ -46,6 +48,7 @@ func (f *fallbackCluster) Load(ctx context.Context, key string) (arbiter.Registe
 // CompareAndSwap implements arbiter.Store.
 func (f *fallbackCluster) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	f.calls.Add(1)
+	time.Sleep(time.Duration(f.latency.Load()))
 	if f.down.Load() {
 		return arbiter.Unreachable(key, errors.New("it is down"))
 	}
@@ -179,6 +182,35 @@ func TestReleaseWakesWaiterOnAnotherNode(t *testing.T) {
 		}
 		for _, le := range f.nodes {
 			checkIdle(t, le)
+		}
+	})
+}
+
+// Each node has its own queue, so a name must be free in the shard between two local holders.
+func TestBusyNameReachesAnotherNode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 2, true)
+		f.latency.Store(int64(10 * time.Millisecond))
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		defer cancel()
+		var grants [2]atomic.Int32
+		var workers sync.WaitGroup
+		for w := range 6 {
+			s := openSession(t, f.nodes[w/3])
+			workers.Go(func() {
+				for ctx.Err() == nil {
+					if g, err := s.Acquire(ctx, newRequest(leases.Forever)); err == nil {
+						grants[w/3].Add(1)
+						time.Sleep(rand.N(40 * time.Millisecond))
+						<-startRelease(t, s, g.Token)
+					}
+				}
+			})
+			time.Sleep(opDelay)
+		}
+		workers.Wait()
+		if a, b := grants[0].Load(), grants[1].Load(); a == 0 || b == 0 {
+			t.Errorf("the nodes made %d and %d grants, want some from each", a, b)
 		}
 	})
 }

@@ -371,6 +371,9 @@ func (le *Lessor) advance(name string) {
 // one commit. If the release fails, the table rejects the grant and the waiter regains its position.
 // The caller must hold mu.
 func (le *Lessor) advanceEarly(session leases.ID, h leases.Ref) {
+	if _, shared := le.replicator.(*fallbackReplicator); shared {
+		return // the waiters at other nodes would never find the name free
+	}
 	if q := le.queues[h.Name]; q != nil && le.maySubmit(q) {
 		if l := le.find(h.Name); l != nil && l.Token == h.Token && l.Session == session {
 			le.submit(q, le.removeAt(q, 0))
