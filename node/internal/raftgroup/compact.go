@@ -43,7 +43,7 @@ func (s *segmenter) add(entry *raft.Log) {
 }
 
 // compactLoop takes a snapshot at the end of each segment. If that fails, Raft logs the error and
-// the log stays longer until the next one.
+// the log stays longer until the next one. Close waits for the loop, so it must not call the stores.
 func (g *Group) compactLoop() {
 	var ends [retainedSegments]uint64 // last indexes of the previous segments, oldest first
 	normal := g.Raft.ReloadableConfig()
@@ -61,8 +61,5 @@ func (g *Group) compactLoop() {
 		_ = g.Raft.ReloadConfig(shorter)
 		_ = await.Future(g.ctx, g.Raft.Snapshot())
 		_ = g.Raft.ReloadConfig(normal)
-		if metas, err := g.cfg.Storage.Snapshots.List(); err == nil && len(metas) > 0 {
-			g.segments.size.Store(max(minSegmentBytes, metas[0].Size))
-		}
 	}
 }

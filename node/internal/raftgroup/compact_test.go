@@ -1,7 +1,10 @@
 package raftgroup
 
 import (
+	"context"
+	"errors"
 	"runtime"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,6 +36,59 @@ func TestLogIsLimitedByBytes(t *testing.T) {
 					t.Fatalf("%s keeps %d of %d entries, want %d to %d", g.cfg.ServerID, kept, i+1, least, most)
 				}
 			}
+		}
+	})
+}
+
+func TestSegmentsGrowWithTheSnapshot(t *testing.T) {
+	s := trackedSnapshots{boltstore.Memory().Snapshots, &configurations{}, newSegmenter()}
+	for _, size := range []int64{2 * minSegmentBytes, 1} {
+		sink, err := s.Create(1, 1, 1, raft.Configuration{}, 1, nil)
+		must(t, err)
+		_, err = sink.Write(make([]byte, size))
+		must(t, errors.Join(err, sink.Close()))
+		if got, want := s.segments.size.Load(), max(size, minSegmentBytes); got != want {
+			t.Errorf("got segments of %d bytes, want %d", got, want)
+		}
+	}
+}
+
+// hungSnapshots blocks like the store on disk, whose List waits for a write in progress.
+type hungSnapshots struct {
+	raft.SnapshotStore
+	writing atomic.Bool
+	resume  chan struct{}
+}
+
+func (s *hungSnapshots) Create(raft.SnapshotVersion, uint64, uint64, raft.Configuration, uint64, raft.Transport) (raft.SnapshotSink, error) {
+	s.writing.Store(true)
+	<-s.resume
+	return nil, errors.New("the disk failed")
+}
+
+func (s *hungSnapshots) List() ([]*raft.SnapshotMeta, error) {
+	if s.writing.Load() {
+		<-s.resume
+	}
+	return s.SnapshotStore.List()
+}
+
+func TestCloseHonorsContextDuringHungSnapshot(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		storage := boltstore.Memory()
+		snapshots := &hungSnapshots{SnapshotStore: storage.Snapshots, resume: make(chan struct{})}
+		storage.Snapshots = snapshots
+		a, _ := startServer(t, "a", storage, nil)
+		time.Sleep(3 * time.Second)
+		must(t, a.Raft.Apply(nil, 0).Error())
+		must(t, a.Raft.Apply(make([]byte, minSegmentBytes), 0).Error())
+		synctest.Wait()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		began := time.Now()
+		time.AfterFunc(time.Minute, func() { close(snapshots.resume) })
+		if err := a.Close(ctx); err == nil || time.Since(began) != time.Second {
+			t.Errorf("got %v after %v, want a timeout after 1s", err, time.Since(began))
 		}
 	})
 }

@@ -166,10 +166,11 @@ func (l trackedLog) DeleteRange(first, last uint64) error {
 	return nil
 }
 
-// trackedSnapshots reports completed snapshots to configs.
+// trackedSnapshots reports completed snapshots to configs and segments.
 type trackedSnapshots struct {
 	raft.SnapshotStore
-	configs *configurations
+	configs  *configurations
+	segments *segmenter
 }
 
 func (s trackedSnapshots) Create(v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
@@ -177,18 +178,28 @@ func (s trackedSnapshots) Create(v raft.SnapshotVersion, index, term uint64, con
 	if err != nil {
 		return nil, err
 	}
-	return trackedSink{sink, func() { s.configs.compact(index, config, configIndex) }}, nil
+	return &trackedSink{SnapshotSink: sink, stored: func(size int64) {
+		s.configs.compact(index, config, configIndex)
+		s.segments.size.Store(max(minSegmentBytes, size))
+	}}, nil
 }
 
 type trackedSink struct {
 	raft.SnapshotSink
-	stored func()
+	size   int64
+	stored func(size int64)
 }
 
-func (s trackedSink) Close() error {
+func (s *trackedSink) Write(p []byte) (int, error) {
+	n, err := s.SnapshotSink.Write(p)
+	s.size += int64(n)
+	return n, err
+}
+
+func (s *trackedSink) Close() error {
 	err := s.SnapshotSink.Close()
 	if err == nil {
-		s.stored()
+		s.stored(s.size)
 	}
 	return err
 }

@@ -86,7 +86,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
 			return err
 		}
-		store := checkedStore{trackedLog{logs, &g.configs, g.segments}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs}, cfg.Fail}
+		store := checkedStore{trackedLog{logs, &g.configs, g.segments}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs, g.segments}, cfg.Fail}
 		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
 		return err
 	})
