@@ -102,6 +102,26 @@ func (c *appendConn) readRequest() (*raft.AppendEntriesRequest, error) {
 	return req, r.Finish()
 }
 
+// checkEntries rejects entries on which Raft would panic after it has stored them.
+func checkEntries(req *raft.AppendEntriesRequest) (err error) {
+	defer func() {
+		if p := recover(); p != nil { // DecodeConfiguration returns no errors
+			err = fmt.Errorf("%w: %v", errMalformed, p)
+		}
+	}()
+	for i, e := range req.Entries {
+		switch want := req.PrevLogEntry + uint64(i) + 1; {
+		case e.Index != want:
+			return fmt.Errorf("%w: entry %d in place of %d", errMalformed, e.Index, want)
+		case e.Type == raft.LogConfiguration:
+			raft.DecodeConfiguration(e.Data)
+		case e.Type != raft.LogCommand && e.Type != raft.LogNoop && e.Type != raft.LogBarrier:
+			return fmt.Errorf("%w: entry %d has unknown type %d", errMalformed, e.Index, e.Type)
+		}
+	}
+	return nil
+}
+
 func (c *appendConn) writeResponse(result raft.RPCResponse) error {
 	return c.writeFrame(func(b []byte) []byte {
 		if result.Error != nil {

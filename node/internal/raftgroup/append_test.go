@@ -10,6 +10,9 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/node/internal/boltstore"
 )
 
 // loopback returns a connection that reads what was written to it.
@@ -79,5 +82,28 @@ func TestMalformedRequestIsRejected(t *testing.T) {
 		if _, err := c.readRequest(); err == nil {
 			t.Errorf("accepted %.40q", input)
 		}
+	}
+}
+
+// Raft would store these entries and then panic.
+func TestInvalidEntriesAreNotStored(t *testing.T) {
+	for name, e := range map[string]*raft.Log{
+		"gap":           {Index: 2, Term: 1},
+		"type":          {Index: 1, Term: 1, Type: 99},
+		"configuration": {Index: 1, Term: 1, Type: raft.LogConfiguration, Data: []byte("garbage")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				b, _ := startServer(t, "b", boltstore.Memory(), nil)
+				c, _ := startServer(t, "c", boltstore.Memory(), b)
+				req := &raft.AppendEntriesRequest{RPCHeader: sampleRequest().RPCHeader, Term: 1, Entries: []*raft.Log{e}, LeaderCommitIndex: e.Index}
+				for _, tr := range []raft.Transport{c.transport, c.transport.NetworkTransport} {
+					err := tr.AppendEntries("b", "b", req, new(raft.AppendEntriesResponse))
+					if err == nil || !strings.Contains(err.Error(), errMalformed.Error()) || b.Raft.LastIndex() != 0 {
+						t.Errorf("%T: got %v and %d entries, want a rejection", tr, err, b.Raft.LastIndex())
+					}
+				}
+			})
+		})
 	}
 }

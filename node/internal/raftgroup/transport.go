@@ -80,6 +80,12 @@ func newTransport(cfg raft.NetworkTransportConfig) *transport {
 func (t *transport) Consumer() <-chan raft.RPC { return t.rpcs }
 
 func (t *transport) deliver(rpc raft.RPC) {
+	if req, ok := rpc.Command.(*raft.AppendEntriesRequest); ok {
+		if err := checkEntries(req); err != nil {
+			rpc.Respond(nil, err)
+			return
+		}
+	}
 	select {
 	case t.rpcs <- rpc:
 	case <-t.closed:
