@@ -25,9 +25,9 @@ import (
 // FuzzPort checks that a node survives arbitrary bytes on its port.
 func FuzzPort(f *testing.F) {
 	const http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	hello := append([]byte("coordd-raft/1\n\x00\x24"), make([]byte, 36)...)
+	hello := append([]byte("coordd-raft/2\n\x00\x24"), make([]byte, 36)...)
 	for _, seed := range []string{
-		"", "P", "GET / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x00\x05hello", "coordd-raft/1\n", "coordd-raft/1\n\xff\xff", "coordd-raft/2\n", string(hello), string(hello[:30]),
+		"", "P", "GET / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x00\x05hello", "coordd-raft/2\n", "coordd-raft/2\n\xff\xff", "coordd-raft/1\n", string(hello), string(hello[:30]),
 		http2, http2[:20], http2 + "\x00\x00\x00\x04\x00\x00\x00\x00\x00", http2 + "\xff\xff\xff\x04\x00\x00\x00\x00\x00",
 		http2 + "\x00\x00\x00\x04\x00\x00\x00\x00\x00" + "\x00\x00\x04\x01\x05\x00\x00\x00\x01\x82\x84\x86\x41",
 	} {

@@ -19,6 +19,8 @@ var (
 	ErrPlaintext   = errors.New("the server uses plaintext, but the client requires TLS")
 )
 
+const sameRelease = "run the same release on all members"
+
 // DialFunc connects to an address.
 type DialFunc func(ctx context.Context, addr string) (net.Conn, error)
 
@@ -94,7 +96,7 @@ func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	}
 	err = readResponse(conn)
 	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("the server closed the connection after the handshake: %w", err)
+		return fmt.Errorf("the server closed the connection after the handshake and may not support %s: %w", ProtoRaft, err)
 	}
 	return err
 }
@@ -156,7 +158,7 @@ func describeAlert(alert string) string {
 	case strings.Contains(alert, "bad certificate"):
 		return "rejected the client certificate"
 	case strings.Contains(alert, "no application protocol"):
-		return "does not support coordd's protocols"
+		return "does not support this release's protocols: " + sameRelease
 	}
 	return "rejected the TLS handshake"
 }

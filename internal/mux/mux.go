@@ -18,10 +18,11 @@ import (
 // ALPN protocol names.
 const (
 	ProtoGRPC = "h2"
-	ProtoRaft = "coordd-raft/1"
+	ProtoRaft = raftFamily + "2" // change the version with any change to the encoding of Raft's RPCs
 )
 
 const (
+	raftFamily = "coordd-raft/"
 	// grpcPreface starts every HTTP/2 connection.
 	grpcPreface = "PRI * HTTP/2.0"
 	// raftPreface starts a plaintext Raft connection.
@@ -39,6 +40,8 @@ const (
 
 // Assert that the prefaces have equal length, so that detection never reads into the Hello.
 var _ = [1]struct{}{}[len(grpcPreface)-len(raftPreface)]
+
+var errRaftVersion = errors.New("this member supports only " + ProtoRaft + ": " + sameRelease)
 
 var (
 	tlsHandshake = []byte{0x16, 0x03}
@@ -255,6 +258,10 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 		m.toGRPC(ctx, conn, &replayConn{Conn: conn, head: head})
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
+	case bytes.HasPrefix(head, []byte(raftFamily)) && !hasPrefix(raftPreface, head):
+		m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
+		writeResponse(conn, errRaftVersion)
+		m.reject(conn)
 	case bytes.HasPrefix(head, tlsHandshake):
 		m.debugLog.print("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
 		conn.Write(plaintextNotice)

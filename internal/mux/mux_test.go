@@ -122,8 +122,8 @@ func TestLongServerIDsAreRejected(t *testing.T) {
 func TestUnknownProtocolsAreClosed(t *testing.T) {
 	m, addr := start(t, func(mux.Hello) error { t.Error("an invalid hello reached AcceptRaft"); return nil })
 	for _, input := range []string{
-		"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "PRI * HTTP/1.0\r\n\r\n", "coordd-raft/2\n", "\x00", "\x16\x04", "PX",
-		"coordd-raft/1\n\xff\xff", "coordd-raft/1\n\x00\x00", "coordd-raft/1\n\x00\x02ab", "coordd-raft/1\n\x00\x23" + strings.Repeat("x", 35),
+		"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "PRI * HTTP/1.0\r\n\r\n", "\x00", "\x16\x04", "PX",
+		"coordd-raft/2\n\xff\xff", "coordd-raft/2\n\x00\x00", "coordd-raft/2\n\x00\x02ab", "coordd-raft/2\n\x00\x23" + strings.Repeat("x", 35),
 	} {
 		conn, err := net.Dial("tcp", addr)
 		if err != nil {
@@ -140,6 +140,36 @@ func TestUnknownProtocolsAreClosed(t *testing.T) {
 	if err := m.Close(); err != nil {
 		t.Error(err)
 	}
+}
+
+// Version 1 has the same heartbeats, so its members would follow a leader that cannot send them entries.
+func TestOtherRaftVersionIsExplained(t *testing.T) {
+	_, addr := start(t, acceptAll)
+	for _, c := range []struct{ preface, want string }{
+		{"coordd-raft/1\n", "this member supports only coordd-raft/2: run the same release on all members"},
+		{"unknown-proto\n", "may not support coordd-raft/2"}, // as a server of version 1 sees version 2
+	} {
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := dialTCP(ctx, addr)
+			return otherPreface{conn, c.preface}, err
+		}
+		conn, err := mux.DialRaft(timeout(t, 10*time.Second), dial, addr, nil, mux.Hello{})
+		if err == nil {
+			conn.Close()
+		}
+		if err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%q: got %v, want %q", c.preface, err, c.want)
+		}
+	}
+}
+
+type otherPreface struct {
+	net.Conn
+	preface string
+}
+
+func (c otherPreface) Write(p []byte) (int, error) {
+	return io.WriteString(c.Conn, c.preface+string(p[len(c.preface):]))
 }
 
 func TestTLSClientGetsPlaintextNotice(t *testing.T) {
@@ -199,7 +229,7 @@ func TestCloseClosesRaftConnections(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer half.Close()
-	io.WriteString(half, "coordd-raft/1\n\x00")
+	io.WriteString(half, "coordd-raft/2\n\x00")
 	closed := make(chan struct{})
 	go func() {
 		m.Close()
@@ -272,7 +302,7 @@ func TestHandshakeTimesOut(t *testing.T) {
 		m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll})
 		m.Start()
 		defer m.Close()
-		for _, input := range []string{"", "PRI", "coordd-raft/1\n", "coordd-raft/1\n\x00\x22half"} {
+		for _, input := range []string{"", "PRI", "coordd-raft/2\n", "coordd-raft/2\n\x00\x22half"} {
 			conn, _ := l.Dial(t.Context(), "")
 			start := time.Now()
 			io.WriteString(conn, input)
