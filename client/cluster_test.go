@@ -20,6 +20,7 @@ import (
 // time, and tests inject network faults into it.
 type cluster struct {
 	network sync.WaitGroup // requests in flight
+	async   bool           // sessions implement asyncSession
 
 	mu        sync.Mutex // guards the fields below
 	held      map[string]*grant
@@ -125,18 +126,23 @@ func newCluster() *cluster {
 	}
 }
 
-// inBubble runs f with a new cluster in virtual time, then waits for requests in flight. f must
-// close its clients.
+// inBubble runs f with a new cluster in virtual time, then waits for requests in flight. It does so
+// with and without asyncSession. f must close its clients.
 func inBubble(t *testing.T, f func(t *testing.T, c *cluster)) {
 	t.Helper()
-	bubble.Test(t, func(t *testing.T) {
-		c := newCluster()
-		f(t, c)
-		c.network.Wait()
-		if n := len(c.sessions); n != 0 {
-			t.Errorf("%d sessions are left open, want none", n)
-		}
-	})
+	for _, kind := range []string{"blocking", "async"} {
+		t.Run(kind, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				c := newCluster()
+				c.async = kind == "async"
+				f(t, c)
+				c.network.Wait()
+				if n := len(c.sessions); n != 0 {
+					t.Errorf("%d sessions are left open, want none", n)
+				}
+			})
+		})
+	}
 }
 
 // client returns a client of c in virtual time. The test must close it.
@@ -158,7 +164,25 @@ func (c *cluster) Open(ctx context.Context, session leases.ID, domain string, on
 	defer c.mu.Unlock()
 	l := &fakeSession{cluster: c, number: try, session: session, on: on, done: make(chan struct{})}
 	c.sessions[l] = true
+	if c.async {
+		return fakeAsyncSession{l}, nil
+	}
 	return l, nil
+}
+
+// fakeAsyncSession adds calls that end only with a response or the session, as real sessions do.
+type fakeAsyncSession struct{ *fakeSession }
+
+var _ asyncSession = fakeAsyncSession{}
+
+func (l fakeAsyncSession) StartAcquire(req leases.AcquireRequest, done func(leases.Grant, error)) bool {
+	l.cluster.network.Go(func() { done(l.Acquire(context.Background(), req)) })
+	return true
+}
+
+func (l fakeAsyncSession) StartRelease(h leases.Ref, done func(error)) bool {
+	l.cluster.network.Go(func() { done(l.Release(context.Background(), h)) })
+	return true
 }
 
 func (l *fakeSession) Info() leases.Info {

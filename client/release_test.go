@@ -199,3 +199,37 @@ func TestReleaseWithdrawsUnresolvedAcquire(t *testing.T) {
 		}
 	})
 }
+
+// A hung node keeps its connections open, so only the timeout moves the release to another node.
+func TestReleaseTimeoutReplacesTheSession(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		defer closeClient(t, a)
+		l := acquire(t, a, "x")
+		c.setFault(first(1, "release", fault{dropRequest: true}))
+		// A timeout of the acquire can still be delivered after its timer was canceled.
+		time.AfterFunc(time.Millisecond, func() { a.timeouts.onDue(l) })
+		release(t, l)
+		calls, timeout := c.callsOf("release"), requestTimeout(DefaultTTL)
+		if len(calls) != 2 || calls[1].conn != 2 {
+			t.Fatalf("got releases %+v, want one retry over a new session", calls)
+		}
+		if d := calls[1].at.Sub(calls[0].at); d < timeout || d > timeout+backoffBase {
+			t.Errorf("the retry came after %v, want %v and a backoff", d, timeout)
+		}
+	})
+}
+
+// The node answers a superseded acquire request while the release is in flight.
+func TestReleaseIgnoresAcquireResponses(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		defer closeClient(t, a)
+		l := acquire(t, a, "x")
+		c.setFault(on("release", fault{requestDelay: time.Second}))
+		time.AfterFunc(time.Millisecond, func() { l.respond(response{seq: 1}) })
+		if release(t, l); c.holder("x") != 0 {
+			t.Error("Release returned before the lease had ended")
+		}
+	})
+}
