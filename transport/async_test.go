@@ -226,10 +226,11 @@ func TestAsyncPanicsBecomeErrors(t *testing.T) {
 	}
 }
 
+type starter interface {
+	StartAcquire(leases.AcquireRequest, func(leases.Grant, error)) bool
+}
+
 func TestStartAcquireCallsBackExactlyOnce(t *testing.T) {
-	type starter interface {
-		StartAcquire(leases.AcquireRequest, func(leases.Grant, error)) bool
-	}
 	b := &backend{}
 	n := serve(t, b)
 	relay := newProxy(t, n.addr)

@@ -93,7 +93,7 @@ func (c *Conn) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, l := range c.links { // only idle links remain
-		l.cc.Close()
+		l.close()
 	}
 	clear(c.links)
 	return nil

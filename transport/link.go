@@ -45,6 +45,7 @@ func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
 type link struct {
 	addr         string
 	cc           *grpc.ClientConn
+	conn         atomic.Pointer[net.Conn] // from the latest dial
 	lastErr      atomic.Pointer[error]
 	dials        atomic.Uint64
 	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
@@ -66,6 +67,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 			l.lastErr.Store(&err)
 			return nil, err
 		}
+		l.conn.Store(&conn)
 		return &firstReadConn{Conn: conn, link: l}, nil
 	}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
@@ -90,6 +92,14 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 	}
 	l.cc = cc
 	return l, nil
+}
+
+// close closes the socket first. If its buffer is full, gRPC would wait 5s to send a GOAWAY.
+func (l *link) close() {
+	if conn := l.conn.Load(); conn != nil {
+		(*conn).Close()
+	}
+	l.cc.Close()
 }
 
 func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -185,7 +195,7 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	var stale *link
 	defer func() { // after unlocking
 		if stale != nil {
-			stale.cc.Close()
+			stale.close()
 		}
 	}()
 	c.mu.Lock()
@@ -219,7 +229,7 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	}
 	c.mu.Unlock()
 	if unused && !current {
-		l.cc.Close()
+		l.close()
 	}
 }
 

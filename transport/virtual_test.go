@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -183,6 +184,32 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 				t.Errorf("got %q, want %q", err, want)
 			}
 			c.Close()
+		}
+	})
+}
+
+// A client closes its session after a timeout, and its renewals then need another node at once.
+func TestFullConnectionBlocksNoCall(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), &backend{})()
+		c, err := transport.Dial(transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.Partition([]string{"client"}, []string{"n1"})
+		start, req := time.Now(), acquireRequest("a")
+		req.Attributes = make([]byte, leases.MaxAttributes)
+		for range 4096 { // twice the flow-control window
+			s.(starter).StartAcquire(req, func(leases.Grant, error) {})
+			synctest.Wait()
+		}
+		if err := errors.Join(s.Close(), c.Close()); err != nil || time.Since(start) > 0 {
+			t.Errorf("got %v after %v, want nil at once", err, time.Since(start))
 		}
 	})
 }
