@@ -154,14 +154,6 @@ func (l *Lease) Err() error {
 	return l.cause
 }
 
-// RenewErr returns why the latest renewal failed, or nil if it succeeded. The client keeps retrying
-// until the deadline, so the lease may still be valid.
-func (l *Lease) RenewErr() error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.holder.RenewErr()
-}
-
 // step feeds an event to the holder and performs the resulting action. Sending renewals and
 // reclaims is left to the caller.
 func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) holder.Action {

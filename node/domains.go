@@ -26,9 +26,12 @@ import (
 type Domain struct {
 	Name, Delegate string
 	// Reported means that the delegate recently confirmed that it serves the domain. Otherwise the
-	// counts are unknown: the delegation is very new, or its delegate has stopped.
+	// counts are unknown: the delegation is very new, or it is blocked.
 	Reported        bool
 	Leases, Waiters int
+	// Blocked means that the delegate does not serve the domain, as far as this node can tell. The
+	// domain then grants nothing until it expires.
+	Blocked bool
 }
 
 func (n *Node) newDomains() *domains.Manager {
@@ -43,22 +46,26 @@ func (n *Node) newDomains() *domains.Manager {
 func (n *Node) domainStatus() (all []Domain) {
 	add := func(member string, held []*peerv1.Domain) {
 		for _, d := range held {
-			all = append(all, Domain{d.GetName(), member, true, int(d.GetLeases()), int(d.GetWaiters())})
+			all = append(all, Domain{Name: d.GetName(), Delegate: member, Reported: true, Leases: int(d.GetLeases()), Waiters: int(d.GetWaiters())})
 		}
 	}
+	recent := 2 * n.cfg.ElectionTimeout
+	unreported := func(l *leases.Lease) {
+		all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label, Blocked: l.Broken || time.Since(l.AcquiredAt) > recent})
+	}
 	add(n.cfg.Name, n.ownDomains())
-	for _, e := range n.addresses.reachable(2 * n.cfg.ElectionTimeout) {
+	for _, e := range n.addresses.reachable(recent) {
 		add(e.name, e.domains)
 	}
 	if root, _ := n.authorityRoot(); root.Mode != authority.Fallback {
 		n.fsm.View(func(t *table.Table) {
 			for l := range t.From("@", "") {
-				all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label})
+				unreported(l)
 			}
 		})
 	} else if shards := n.driver.shards.Load(); shards != nil {
 		for _, l := range shards.FindPrefix("@") {
-			all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label})
+			unreported(l)
 		}
 	}
 	slices.SortStableFunc(all, func(a, b Domain) int { return strings.Compare(a.Name, b.Name) })
@@ -123,8 +130,8 @@ func (n domainCluster) DomainTTL() time.Duration {
 	return ttl
 }
 
-// Send tries this node or the leader. Every second retry goes to another member instead, which in
-// fallback mode may have a better connection to the arbiter.
+// Send tries this node or the leader. Every second retry goes to another member instead, which may
+// have a better connection to the leader or the arbiter.
 func (n domainCluster) Send(ctx context.Context, r *delegation.Request, failures int) delegation.Response {
 	le, err := n.requireLessor()
 	redirect, _ := errors.AsType[*leases.NotLeaderError](err)
@@ -164,7 +171,16 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 		return nil, invalidf("invalid op: %v", err)
 	}
 	le, err := p.node.requireLessor()
-	if err != nil {
+	if redirect, ok := errors.AsType[*leases.NotLeaderError](err); ok && redirect.Leader != "" && !req.GetForwarded() {
+		// The delegate may be cut off from the leader only.
+		leader, err := p.node.addresses.dial(redirect.Leader, p.node.cfg.TLS, p.node.cfg.Network)
+		if err != nil {
+			return nil, err
+		}
+		req.Forwarded = true
+		resp, err := leader.Delegate(ctx, req)
+		return resp, transport.FromGRPC(err)
+	} else if err != nil {
 		return nil, err
 	}
 	var proof leases.Proof

@@ -231,7 +231,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		})
 	}
 	for _, d := range s.Domains {
-		p.Domains = append(p.Domains, &coorddv1.Domain{Name: d.Name, Delegate: d.Delegate, Reported: d.Reported, Leases: uint64(d.Leases), Waiters: uint64(d.Waiters)})
+		p.Domains = append(p.Domains, &coorddv1.Domain{Name: d.Name, Delegate: d.Delegate, Reported: d.Reported, Blocked: d.Blocked, Leases: uint64(d.Leases), Waiters: uint64(d.Waiters)})
 	}
 	return p
 }

@@ -229,7 +229,14 @@ func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {
 		if _, err := k.TryAcquire(c.within(3*time.Second), "@jobs/42"); err == nil || !strings.Contains(err.Error(), "the delegate of @jobs at "+c.Addr(i)) {
 			c.t.Errorf("got %v, want an error that names the delegate", err)
 		}
+		if err := k.ConnectionErr("@jobs/42"); err == nil || !strings.Contains(err.Error(), "the delegate of @jobs") {
+			c.t.Errorf("ConnectionErr: got %v, want an error that names the delegate", err)
+		}
 		c.Restart(i)
+		time.Sleep(5 * time.Second)
+		if got := c.Node(c.Leader()).Status().Domains; len(got) != 1 || !got[0].Blocked {
+			c.t.Errorf("got %+v after the restart, want the domain blocked", got)
+		}
 		c.hold(k, "@jobs/42")
 		if took := time.Since(crashed); old.Err() == nil || took < domainTTL-timing.DomainRenewInterval || took > domainTTL+2*time.Second {
 			c.t.Errorf("granted after %v with the old lease at %v, want about %v", took, old.Err(), domainTTL)
@@ -436,7 +443,7 @@ func TestStatusShowsCrashedDelegateInFallback(t *testing.T) {
 		i := c.delegate("@jobs")
 		c.Crash(i)
 		time.Sleep(leases.DefaultTTL / 2) // the holder's renewal makes the other node read the shard
-		got, want := c.Node(1-i).Status().Domains, node.Domain{Name: "@jobs", Delegate: c.Host(i)}
+		got, want := c.Node(1-i).Status().Domains, node.Domain{Name: "@jobs", Delegate: c.Host(i), Blocked: true}
 		if mode := c.Root().Mode; mode != authority.Fallback || len(got) != 1 || got[0] != want {
 			c.t.Errorf("got %+v in mode %s, want %+v in fallback mode", got, mode, want)
 		}
@@ -460,4 +467,24 @@ func TestClientReturnsToRestartedDelegateWithoutForwarding(t *testing.T) {
 		_, err := k.TryAcquire(c.within(10*time.Millisecond), "@jobs/2")
 		c.expect("an acquire without the other members", err, nil)
 	})
+}
+
+func TestDelegateCutOffFromLeaderKeepsItsDomain(t *testing.T) {
+	once(t, Config{}, func(c *Cluster) {
+		leader := c.Leader()
+		delegate := (leader + 1) % 3
+		h := c.hold(c.Client("k", ClientConfig{Nodes: []int{delegate}}), "@jobs/1")
+		c.Partition([]string{c.Host(leader)}, []string{c.Host(delegate)})
+		time.Sleep(domainTTL + leases.DefaultTTL)
+		c.expect("the lease", h.Err(), nil)
+	})
+}
+
+// The members disagree while a pin is changed by a rolling restart.
+func TestDomainIsTakenDespiteOpposingPins(t *testing.T) {
+	config := TwoSites()
+	config.Configure = func(c *node.Config) {
+		c.DomainSites = map[string]string{"@jobs": map[string]string{"a": "b", "b": "a"}[c.Site]}
+	}
+	once(t, config, func(c *Cluster) { c.hold(c.Client("k", ClientConfig{}), "@jobs/1") })
 }

@@ -71,14 +71,15 @@ type Manager struct {
 	running sync.WaitGroup
 	closing chan struct{}
 
-	mu      sync.Mutex // guards the fields below and the closing of the channel above
-	domains map[string]*Domain
-	closed  bool
+	mu       sync.Mutex // guards the fields below and the closing of the channel above
+	domains  map[string]*Domain
+	referred map[string]clock.Instant // when this node began to refer a pinned domain to its site
+	closed   bool
 }
 
 // New returns a Manager without domains. When ctx ends, it drops them without a handover.
 func New(ctx context.Context, cfg Config) *Manager {
-	return &Manager{cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{}}
+	return &Manager{cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{}, referred: map[string]clock.Instant{}}
 }
 
 // Close hands over or releases all domains, and accepts no more. It waits for that until ctx ends.
@@ -113,7 +114,7 @@ func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
 		if d, err := m.Find(ctx, name); d != nil || err != nil {
 			return d, err
 		}
-		if pinned := m.pinnedElsewhere(name); len(pinned) > 0 {
+		if pinned := m.pinnedElsewhere(name); len(pinned) > 0 && m.awaitsPinnedSite(name) {
 			return nil, m.redirect(name, pinned[0].Address)
 		}
 		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains)
@@ -168,6 +169,18 @@ func (m *Manager) pinnedElsewhere(domain string) []Member {
 		return nil
 	}
 	return slices.DeleteFunc(m.successors(domain, self, others), func(o Member) bool { return o.Site != site })
+}
+
+// awaitsPinnedSite reports whether to leave a free domain to its site. If the site does not take it
+// within requestTimeout, its members may be configured to refer it back.
+func (m *Manager) awaitsPinnedSite(domain string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := m.cfg.Clock.Now()
+	if since, ok := m.referred[domain]; !ok || now.Sub(since) > IdleTimeout { // it was taken and released since
+		m.referred[domain] = now
+	}
+	return now.Sub(m.referred[domain]) < requestTimeout
 }
 
 // withRoom returns another member that could take the domain, assuming that it has the same limit.

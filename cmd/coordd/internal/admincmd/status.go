@@ -112,6 +112,7 @@ type DomainView struct {
 	Name      string  `json:"name"`
 	Delegate  string  `json:"delegate"`
 	Reachable bool    `json:"reachable"`
+	Blocked   bool    `json:"blocked,omitempty"`
 	Leases    *uint64 `json:"leases,omitempty"`
 	Waiters   *uint64 `json:"waiters,omitempty"`
 }
@@ -159,7 +160,7 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 	}
 	slices.SortStableFunc(view.Members, func(a, b MemberView) int { return strings.Compare(a.Name, b.Name) })
 	for _, d := range c.GetDomains() {
-		domain := DomainView{Name: d.GetName(), Delegate: d.GetDelegate()}
+		domain := DomainView{Name: d.GetName(), Delegate: d.GetDelegate(), Blocked: d.GetBlocked()}
 		domain.Reachable = d.GetReported() || slices.ContainsFunc(view.Members, func(m MemberView) bool { return m.Name == domain.Delegate && m.Reachable })
 		if d.GetReported() {
 			domain.Leases, domain.Waiters = new(d.GetLeases()), new(d.GetWaiters())
@@ -236,6 +237,8 @@ func (v ClusterView) writeDomains(w io.Writer) {
 		switch d := v.Domains[i]; {
 		case !d.Reachable:
 			return []string{d.Name, d.Delegate + " (unreachable)", "-", "-"}
+		case d.Blocked:
+			return []string{d.Name, d.Delegate + " (not serving)", "-", "-"}
 		case d.Leases == nil:
 			return []string{d.Name, d.Delegate, "-", "-"}
 		default:

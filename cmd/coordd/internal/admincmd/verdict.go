@@ -82,6 +82,10 @@ func verdict(v ClusterView) Verdict {
 		}
 		add("cannot reach "+names, next)
 	}
+	if blocked := v.blockedDomains(); len(blocked) > 0 && v.Serving {
+		add("no delegate serves "+strings.Join(blocked, ", "),
+			"wait for the delegation to expire; coordd lease get "+blocked[0]+" shows when")
+	}
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {
 			add(fmt.Sprintf(p.Cause, names), p.NextStep)
@@ -98,6 +102,16 @@ func verdict(v ClusterView) Verdict {
 		return Verdict{Healthy, problems}
 	}
 	return Verdict{Degraded, problems}
+}
+
+// blockedDomains omits those beyond a partition, where their delegates may still be serving.
+func (v ClusterView) blockedDomains() (names []string) {
+	for _, d := range v.Domains {
+		if d.Blocked && !slices.ContainsFunc(v.Members, func(m MemberView) bool { return m.Name == d.Delegate && m.Partitioned }) {
+			names = append(names, d.Name)
+		}
+	}
+	return names
 }
 
 // failbackStep says what an unpinned cluster needs to leave fallback mode.

@@ -51,6 +51,10 @@ func TestVerdict(t *testing.T) {
 			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error = "it is gone; restore it" },
 			Degraded, "it is gone", "restore it",
 		},
+		{
+			"restarted delegate", func(c *status) { c.Domains = []*coorddv1.Domain{{Name: "@jobs", Delegate: "n1", Blocked: true}} },
+			Degraded, "no delegate serves @jobs", "lease get @jobs",
+		},
 		{"before a takeover", leaderless, Unavailable, "1 of 2 voters", "wait for an election or a takeover"},
 		{
 			"no quorum and no arbiter", func(c *status) { leaderless(c); c.Authority.Arbiter.Reachable = false },

@@ -103,7 +103,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	}
 	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
-		lost = lease.RenewErr()
+		lost = c.ConnectionErr(j.name)
 	}
 	saveErr := j.saveFinal(s)
 	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
@@ -143,7 +143,7 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 	for failures := 0; ; {
 		select {
 		case <-probe.C:
-			reason := connectionError(c)
+			reason := c.ConnectionErr(j.name)
 			if reason == nil {
 				failures = 0
 			} else if failures++; failures == 2 {

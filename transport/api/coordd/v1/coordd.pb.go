@@ -4460,6 +4460,7 @@ type Domain struct {
 	Reported      bool                   `protobuf:"varint,3,opt,name=reported,proto3" json:"reported,omitempty"` // the delegate recently confirmed that it serves the domain; the counts are valid
 	Leases        uint64                 `protobuf:"varint,4,opt,name=leases,proto3" json:"leases,omitempty"`
 	Waiters       uint64                 `protobuf:"varint,5,opt,name=waiters,proto3" json:"waiters,omitempty"`
+	Blocked       bool                   `protobuf:"varint,6,opt,name=blocked,proto3" json:"blocked,omitempty"` // the delegate does not serve it, so it grants nothing until it expires
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4527,6 +4528,13 @@ func (x *Domain) GetWaiters() uint64 {
 		return x.Waiters
 	}
 	return 0
+}
+
+func (x *Domain) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
+	}
+	return false
 }
 
 // JobState describes this node's replica of the checkpoints and topics.
@@ -5661,13 +5669,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\x12\x1f\n" +
 	"\vrenew_error\x18\x12 \x01(\tR\n" +
 	"renewError\x12+\n" +
-	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\"\x86\x01\n" +
+	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\"\xa0\x01\n" +
 	"\x06Domain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bdelegate\x18\x02 \x01(\tR\bdelegate\x12\x1a\n" +
 	"\breported\x18\x03 \x01(\bR\breported\x12\x16\n" +
 	"\x06leases\x18\x04 \x01(\x04R\x06leases\x12\x18\n" +
-	"\awaiters\x18\x05 \x01(\x04R\awaiters\"\xa3\x03\n" +
+	"\awaiters\x18\x05 \x01(\x04R\awaiters\x12\x18\n" +
+	"\ablocked\x18\x06 \x01(\bR\ablocked\"\xa3\x03\n" +
 	"\bJobState\x12 \n" +
 	"\vcheckpoints\x18\x01 \x01(\x04R\vcheckpoints\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x04R\x0fcheckpointBytes\x12\x16\n" +

@@ -155,9 +155,10 @@ func (x *SurveyResponse) GetLeases() []byte {
 
 type DelegateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes
-	Op            []byte                 `protobuf:"bytes,2,opt,name=op,proto3" json:"op,omitempty"`           // an encoded Delegate, Reserve, Renew, Reclaim or Release op
-	Proof         []byte                 `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`     // for a reclaim
+	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`      // 16 bytes
+	Op            []byte                 `protobuf:"bytes,2,opt,name=op,proto3" json:"op,omitempty"`                // an encoded Delegate, Reserve, Renew, Reclaim or Release op
+	Proof         []byte                 `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`          // for a reclaim
+	Forwarded     bool                   `protobuf:"varint,4,opt,name=forwarded,proto3" json:"forwarded,omitempty"` // by another member, so it must not be forwarded again
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +212,13 @@ func (x *DelegateRequest) GetProof() []byte {
 		return x.Proof
 	}
 	return nil
+}
+
+func (x *DelegateRequest) GetForwarded() bool {
+	if x != nil {
+		return x.Forwarded
+	}
+	return false
 }
 
 type DelegateResponse struct {
@@ -2290,11 +2298,12 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\tlast_term\x18\x01 \x01(\x04R\blastTerm\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x02 \x01(\x04R\tlastIndex\x12\x16\n" +
-	"\x06leases\x18\x03 \x01(\fR\x06leases\"Q\n" +
+	"\x06leases\x18\x03 \x01(\fR\x06leases\"o\n" +
 	"\x0fDelegateRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x0e\n" +
 	"\x02op\x18\x02 \x01(\fR\x02op\x12\x14\n" +
-	"\x05proof\x18\x03 \x01(\fR\x05proof\"\xd2\x01\n" +
+	"\x05proof\x18\x03 \x01(\fR\x05proof\x12\x1c\n" +
+	"\tforwarded\x18\x04 \x01(\bR\tforwarded\"\xd2\x01\n" +
 	"\x10DelegateResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x14\n" +
 	"\x05proof\x18\x02 \x01(\fR\x05proof\x12-\n" +
