@@ -12,7 +12,7 @@ func System() Clock { return system{} }
 
 func (system) Now() Instant {
 	var ts unix.Timespec
-	if err := readBootClock(&ts); err != nil {
+	if err := unix.ClockGettime(bootClock, &ts); err != nil {
 		panic("clock: cannot read the boot clock: " + err.Error())
 	}
 	return Instant(ts.Nano())
