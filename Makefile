@@ -51,7 +51,7 @@ test: ## run the fast tests (needs only Go)
 # Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
 ci: export RAPID_SEED ?= 1
-ci: deps lint test test-integration ## run everything that a change must pass
+ci: deps lint test test-integration test-deploy ## run everything that a change must pass
 
 .PHONY: deps
 deps: ## install the databases and emulators for test-integration
@@ -75,6 +75,10 @@ test-integration: ## test every module with the race detector, real processes an
 	$(STEP) 'real processes' $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'guards' scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
 	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
+
+.PHONY: test-deploy
+test-deploy: build ## test the files under deploy with Terraform, Kubernetes and containers (Linux, as root)
+	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 $(GOTEST) -count=1 -timeout 20m $(ARGS) ./internal/testing/deploytest'
 
 .PHONY: soak
 soak: deps cross generate-check test-full bench-smoke fuzz ## run full seed counts, long drills and fuzzing (hours)
