@@ -64,6 +64,9 @@ func (a *authorityDriver) probeWrites() {
 // checkGrants is like checkLocal, but a follower passes if its leader recently reported that it
 // grants leases. With probe set, a follower asks its leader again before it fails.
 func (n *Node) checkGrants(probe bool) error {
+	if err := n.cfg.TLS.Status().Err; err != nil { // no client can connect
+		return &leases.UnavailableError{Reason: err.Error()}
+	}
 	err := n.checkLocal()
 	redirect, ok := errors.AsType[*leases.NotLeaderError](err)
 	g := n.raftGroup()
@@ -79,6 +82,26 @@ func (n *Node) checkGrants(probe bool) error {
 		return n.checkGrants(false)
 	}
 	return &leases.UnavailableError{Reason: "the leader at " + redirect.Leader + " is not serving"}
+}
+
+// certificatePoll is how often a member looks for a new certificate if it makes no connections.
+const certificatePoll = 5 * time.Second
+
+// watchCertificate logs reloads of the certificate, and each new problem with it.
+func (n *Node) watchCertificate() {
+	for last := n.cfg.TLS.Status(); !last.NotAfter.IsZero() && n.ctx.Err() == nil; {
+		n.pause(certificatePoll)
+		now := n.cfg.TLS.Status()
+		switch {
+		case now.Err != nil && last.Err == nil:
+			n.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
+		case now.ReloadErr != nil && (last.ReloadErr == nil || now.ReloadErr.Error() != last.ReloadErr.Error()):
+			n.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter, "err", now.ReloadErr)
+		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
+			n.log.Info("reloaded the certificate", "expires", now.NotAfter)
+		}
+		last = now
+	}
 }
 
 // ignoreGrace turns a check for grants into a check for renewals.

@@ -181,6 +181,7 @@ func (n *Node) start(ctx context.Context) error {
 		}
 	}
 	n.loops.Go(n.probePeers)
+	n.loops.Go(n.watchCertificate)
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {
 		<-n.ctx.Done()

@@ -23,25 +23,26 @@ import (
 
 // Status is one node's view of its cluster, for monitoring. It may be stale.
 type Status struct {
-	Cluster         leases.ID // zero until the node belongs to a cluster
-	Node            string
-	State           string // human-readable description
-	Serving         bool   // this node handles lease requests itself
-	GrantErr        error  // why no lease can be acquired through this node or its leader, or nil
-	RenewErr        error  // the same for renewals, which also work in a grace period
-	Leader          string // name, if known
-	LeaderAddress   string
-	Term            uint64
-	Epoch           uint32
-	Revision        uint64 // ops applied since bootstrap
-	Leases          int
-	Waiters         int // queued on this node
-	ElectionTimeout time.Duration
-	Members         []Member
-	Domains         []Domain         // sorted by name
-	Authority       *AuthorityStatus // nil without an arbiter
-	Drills          bool             // Config.Drills is set
-	JobState        JobStateStatus
+	Cluster           leases.ID // zero until the node belongs to a cluster
+	Node              string
+	State             string    // human-readable description
+	Serving           bool      // this node handles lease requests itself
+	GrantErr          error     // why no lease can be acquired through this node or its leader, or nil
+	RenewErr          error     // the same for renewals, which also work in a grace period
+	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
+	Leader            string    // name, if known
+	LeaderAddress     string
+	Term              uint64
+	Epoch             uint32
+	Revision          uint64 // ops applied since bootstrap
+	Leases            int
+	Waiters           int // queued on this node
+	ElectionTimeout   time.Duration
+	Members           []Member
+	Domains           []Domain         // sorted by name
+	Authority         *AuthorityStatus // nil without an arbiter
+	Drills            bool             // Config.Drills is set
+	JobState          JobStateStatus
 }
 
 // Member describes a cluster member as seen by this node.
@@ -96,7 +97,7 @@ func (n *Node) Status() Status {
 			s.Epoch, s.Revision, s.Leases = root.Epoch, 0, stats.Leases
 		}
 	}
-	s.GrantErr = n.checkGrants(false)
+	s.GrantErr, s.CertificateExpiry = n.checkGrants(false), n.cfg.TLS.Status().NotAfter
 	s.RenewErr = ignoreGrace(s.GrantErr)
 	if g == nil {
 		s.Members = n.withExcluded(nil)

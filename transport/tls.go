@@ -48,6 +48,25 @@ func (t *TLS) CheckMember(host string) error {
 	return nil
 }
 
+// CertificateStatus describes the certificate from LoadTLS.
+type CertificateStatus struct {
+	NotAfter  time.Time // of the certificate in use
+	Err       error     // why that certificate is invalid, or nil
+	ReloadErr error     // why its files could not replace it, or nil
+}
+
+// Status checks the files for a new certificate, and describes the one in use. It returns the zero
+// value if t is nil or was not made by LoadTLS.
+func (t *TLS) Status() CertificateStatus {
+	if t == nil || t.pair == nil {
+		return CertificateStatus{}
+	}
+	cert, err := t.pair.current()
+	t.pair.mu.Lock()
+	defer t.pair.mu.Unlock()
+	return CertificateStatus{cert.Leaf.NotAfter, err, t.pair.readErr}
+}
+
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.
 func (t *TLS) client() *tls.Config {
 	if t == nil {
@@ -76,10 +95,13 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	return &TLS{
 		pair: pair,
 		Server: &tls.Config{
-			MinVersion:     tls.VersionTLS13,
-			ClientAuth:     tls.RequireAndVerifyClientCert,
-			ClientCAs:      pool,
-			GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return pair.current() },
+			MinVersion: tls.VersionTLS13,
+			ClientAuth: tls.RequireAndVerifyClientCert,
+			ClientCAs:  pool,
+			GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+				cert, _ := pair.current() // even if it has expired, so that the client learns the cause
+				return cert, nil
+			},
 		},
 		Client: &tls.Config{
 			MinVersion: tls.VersionTLS13,
@@ -146,7 +168,8 @@ type keyPair struct {
 	readErr error          // the result of that attempt
 }
 
-// current returns the files' certificate, or the last good one.
+// current returns the files' certificate, or the last good one. If that has expired, it also returns
+// an error.
 func (k *keyPair) current() (*tls.Certificate, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -163,9 +186,9 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	}
 	if err := checkValidity(k.loaded.Leaf); err != nil {
 		if k.readErr != nil {
-			return nil, fmt.Errorf("certificate file %s: %w, and reloading failed: %w", k.certFile, err, k.readErr)
+			return k.loaded, fmt.Errorf("certificate file %s: %w, and reloading failed: %w", k.certFile, err, k.readErr)
 		}
-		return nil, fmt.Errorf("certificate file %s: %w", k.certFile, err)
+		return k.loaded, fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
 	return k.loaded, nil
 }

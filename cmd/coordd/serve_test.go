@@ -209,8 +209,8 @@ func TestStatusWithoutCluster(t *testing.T) {
 
 func TestRejectedCertificateIsNotRetried(t *testing.T) {
 	integration(t, light)
-	addr, own := ports.Loopback(freePorts(t, 1)), newCertAuthority(t).issue("node")
-	launch(t, append([]string{"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d")}, own.flags()...)...)
+	own := newCertAuthority(t).issue("node")
+	_, addr := serveTLS(t, own)
 	foreign := newCertAuthority(t).issue("outsider")
 	for name, value := range map[string]string{"ADDR": addr, "TIMEOUT": "1m", "CERT": foreign.cert, "KEY": foreign.key, "CA": own.ca} {
 		setenv(t, "COORDD_"+name, value)

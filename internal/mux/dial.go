@@ -129,6 +129,7 @@ func explain(err error) error {
 	var (
 		notTLS    tls.RecordHeaderError
 		untrusted x509.UnknownAuthorityError
+		invalid   x509.CertificateInvalidError
 		op        *net.OpError
 	)
 	switch {
@@ -136,6 +137,8 @@ func explain(err error) error {
 		return ErrPlaintext
 	case errors.As(err, &untrusted):
 		return errors.New("the server's certificate was not issued by the configured CA")
+	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
+		return fmt.Errorf("the server's certificate %q expired on %s", invalid.Cert.Subject, invalid.Cert.NotAfter.UTC().Format(time.RFC3339))
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return errors.New("TLS handshake timed out")
 	case errors.Is(err, io.EOF):

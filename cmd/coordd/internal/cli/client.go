@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"path/filepath"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -29,6 +30,17 @@ func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 	fs.Var(&c.Addrs, "addr", "addresses of one or more members")
 	fs.DurationVar(&c.Timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
 	c.tls.Register(fs)
+}
+
+// Env returns the variables that make a child process connect in the same way, from any directory.
+func (c *ClientFlags) Env() []string {
+	env := []string{EnvName("addr") + "=" + c.Addrs.String()}
+	for flag, file := range map[string]string{"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca} {
+		if abs, err := filepath.Abs(file); err == nil && file != "" {
+			env = append(env, EnvName(flag)+"="+abs)
+		}
+	}
+	return env
 }
 
 // Dial returns a connection to the cluster. It connects on first use.

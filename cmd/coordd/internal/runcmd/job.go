@@ -213,11 +213,10 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime clock.Instant, err error) {
 	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
-		Env: append(os.Environ(),
+		Env: append(append(os.Environ(), j.conn.Env()...),
 			"COORDD_LEASE="+j.name,
 			"COORDD_FENCING_TOKEN="+lease.Token().String(),
-			"COORDD_PROOF="+lease.Proof().String(),
-			"COORDD_ADDR="+j.conn.Addrs.String()),
+			"COORDD_PROOF="+lease.Proof().String()),
 		Limits: j.limits, Deadline: lease.Deadline(),
 	})
 	if err != nil {
