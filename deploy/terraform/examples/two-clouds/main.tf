@@ -1,0 +1,44 @@
+# Cloud resources for one coordd cluster across existing EKS and AKS clusters.
+# See docs/guides/terraform.md.
+
+terraform {
+  required_version = ">= 1.11"
+  required_providers {
+    aws     = { source = "hashicorp/aws", version = "~> 6.0" }
+    azurerm = { source = "hashicorp/azurerm", version = "~> 4.74" }
+  }
+}
+
+provider "aws" {
+  region = var.arbiter_region
+}
+
+# The subscription comes from ARM_SUBSCRIPTION_ID.
+provider "azurerm" {
+  features {}
+}
+
+module "aws" {
+  source = "../../aws"
+
+  namespace = var.namespace
+  clusters = {
+    eks = { issuer_url = var.eks_issuer_url, create_oidc_provider = var.create_eks_oidc_provider }
+    aks = { issuer_url = var.aks_issuer_url }
+  }
+}
+
+module "azure" {
+  source = "../../azure"
+
+  name                = var.cosmos_account_name
+  resource_group_name = var.azure_resource_group
+  location            = var.azure_location
+  namespace           = var.namespace
+  issuer_urls         = { eks = var.eks_issuer_url, aks = var.aks_issuer_url }
+
+  # The container that examples/nightly-billing uses.
+  database           = "billing"
+  container          = "nightly-billing"
+  partition_key_path = "/night"
+}
