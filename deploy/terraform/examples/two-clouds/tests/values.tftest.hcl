@@ -1,14 +1,32 @@
-mock_provider "aws" {}
-mock_provider "azurerm" {}
+mock_provider "aws" {
+  override_during = plan
 
-override_module {
-  target  = module.aws
-  outputs = { table_name = "t", region = "eu-central-1", role_arns = { eks = "eks-role", aks = "aks-role" } }
+  mock_resource "aws_dynamodb_table" {
+    defaults = { region = "eu-central-1" }
+  }
+  mock_data "aws_iam_openid_connect_provider" {
+    defaults = { client_id_list = ["sts.amazonaws.com"] }
+  }
+  override_resource {
+    target = module.aws.aws_iam_role.member["eks"]
+    values = { arn = "eks-role" }
+  }
+  override_resource {
+    target = module.aws.aws_iam_role.member["aks"]
+    values = { arn = "aks-role" }
+  }
 }
 
-override_module {
-  target  = module.azure
-  outputs = { client_id = "client" }
+mock_provider "azurerm" {
+  override_resource {
+    override_during = plan
+    target          = module.azure.azurerm_user_assigned_identity.job
+    values = {
+      id           = "/subscriptions/s/resourceGroups/group/providers/Microsoft.ManagedIdentity/userAssignedIdentities/job"
+      principal_id = "11111111-1111-1111-1111-111111111111"
+      client_id    = "client"
+    }
+  }
 }
 
 variables {
@@ -25,13 +43,13 @@ run "values" {
 
   assert {
     condition = yamldecode(output.eks_values) == {
-      site = "aws", arbiter = { table = "t", region = "eu-central-1", roleArn = "eks-role" }
+      site = "aws", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "eks-role" }
     }
     error_message = "Wrong values for EKS."
   }
   assert {
     condition = yamldecode(output.aks_values) == {
-      site = "azure", arbiter = { table = "t", region = "eu-central-1", roleArn = "aks-role" }
+      site = "azure", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "aks-role" }
       job  = { azureClientId = "client" }
     }
     error_message = "Wrong values for AKS."
