@@ -40,6 +40,21 @@ help: ## list the targets
 build: ## build bin/coordd as a static binary
 	CGO_ENABLED=0 go build $(LDFLAGS) -o bin/coordd ./cmd/coordd
 
+IMAGE := coordd
+IMAGE_BUILDER = $(firstword $(shell command -v docker podman buildah) docker) build
+CA_ROOTS = $(firstword $(wildcard /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt) /etc/ssl/cert.pem)
+
+.PHONY: image
+image: bin/ca-certificates.crt ## build the container image IMAGE with Docker, Podman or Buildah
+	CGO_ENABLED=0 GOOS=linux go build $(LDFLAGS) -o bin/image/coordd ./cmd/coordd
+	cp $< bin/image
+	$(IMAGE_BUILDER) -f deploy/image/Containerfile -t $(IMAGE) bin/image
+
+.PHONY: bin/ca-certificates.crt
+bin/ca-certificates.crt:
+	mkdir -p bin
+	install -m 644 $(CA_ROOTS) $@
+
 .PHONY: demo
 demo: ## show a job that survives the loss of a site
 	@go run ./examples/site-loss
