@@ -40,6 +40,9 @@ ca: /etc/coordd/ca.pem
 # authentication.
 #http: 127.0.0.1:7421
 
+# Plaintext address that serves only /metrics and the health checks. It needs no insecure setting.
+#metrics: 10.0.0.1:7423
+
 # gRPC server reflection, for tools such as grpcurl.
 #reflection: false
 

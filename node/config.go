@@ -71,6 +71,9 @@ type Config struct {
 	// HTTP is the optional TCP address for the JSON API, metrics and health checks. It is not
 	// authenticated, so it must be a loopback address unless Insecure is set.
 	HTTP string
+	// MetricsListen is an optional TCP address that serves only the metrics and health checks, in
+	// plaintext. It may be any address.
+	MetricsListen string
 	// Join lists up to 64 member addresses and may include this node's own. They are used to
 	// bootstrap or join a cluster, and to find the members after all addresses have changed.
 	Join []string
@@ -149,7 +152,7 @@ type Config struct {
 	// only in staging clusters.
 	Drills drillv1.DrillServer
 	// Metrics, if set, holds the node's collector from New until Close. If it is also a
-	// prometheus.Gatherer, the HTTP server exposes it at /metrics.
+	// prometheus.Gatherer, the HTTP servers expose it at /metrics.
 	Metrics prometheus.Registerer
 
 	Network transport.Network // default: TCP
@@ -234,6 +237,9 @@ func (c *Config) Validate() error {
 	}
 	if c.TLS == nil && !c.Insecure && c.Network == nil && !loopback(c.Listen) {
 		reject("listen address", c.Listen, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
+	}
+	if _, _, err := net.SplitHostPort(c.MetricsListen); err != nil && c.MetricsListen != "" {
+		reject("metrics", c.MetricsListen, "host:port")
 	}
 	if c.HTTP != "" {
 		if _, _, err := net.SplitHostPort(c.HTTP); err != nil {

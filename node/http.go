@@ -19,30 +19,40 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// listenHTTP starts the HTTP/JSON gateway, if configured. It forwards lease requests to the leader.
-func (n *Node) listenHTTP(ctx context.Context) error {
+// listenHTTP starts the configured HTTP servers. The JSON API forwards lease requests to the leader.
+func (n *Node) listenHTTP(ctx context.Context) (err error) {
+	if n.cfg.MetricsListen != "" {
+		if _, err := n.startGateway(ctx, n.cfg.MetricsListen, gateway.Config{MonitorOnly: true}); err != nil {
+			return err
+		}
+	}
 	if n.cfg.HTTP == "" {
 		return nil
 	}
-	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", n.cfg.HTTP)
-	if err != nil {
-		return fmt.Errorf("listen for HTTP on %s: %w", n.cfg.HTTP, err)
-	}
-	n.httpAddress = listener.Addr().String()
 	n.service = server.NewService(server.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
-	config := gateway.Config{
-		Listener: listener, Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()), Ready: n.ready, Health: n.healthChecks(), Log: n.log,
+	n.httpAddress, err = n.startGateway(ctx, n.cfg.HTTP, gateway.Config{
+		Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()),
+	})
+	return err
+}
+
+// startGateway adds the health checks and metrics to config, serves it, and returns the bound address.
+func (n *Node) startGateway(ctx context.Context, address string, config gateway.Config) (string, error) {
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
+	if err != nil {
+		return "", fmt.Errorf("listen for HTTP on %s: %w", address, err)
 	}
+	config.Listener, config.Ready, config.Health, config.Log = listener, n.ready, n.healthChecks(), n.log
 	if g, ok := n.cfg.Metrics.(prometheus.Gatherer); ok {
 		config.Metrics = promhttp.HandlerFor(g, promhttp.HandlerOpts{})
 	}
 	server, err := gateway.New(config)
 	if err != nil {
-		return errors.Join(err, listener.Close())
+		return "", errors.Join(err, listener.Close())
 	}
-	n.http = server
+	n.gateways = append(n.gateways, server)
 	server.Start()
-	return nil
+	return listener.Addr().String(), nil
 }
 
 // statusAnywhere is like handleStatus, but forwards lease queries to the leader.

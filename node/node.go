@@ -63,7 +63,7 @@ type Node struct {
 	server      *server.Server
 	metrics     *nodeMetrics
 	service     *server.Service // backs the HTTP gateway
-	http        *gateway.Server // nil if disabled
+	gateways    []*gateway.Server
 	httpAddress string
 	admin       *grpc.Server // nil if disabled
 	firstStart  bool         // started without a saved identity, so it may bootstrap
@@ -391,8 +391,8 @@ func (n *Node) release(ctx context.Context) error {
 	for _, c := range forward {
 		errs = append(errs, c.Close())
 	}
-	if n.http != nil {
-		errs = append(errs, n.http.Close(ctx))
+	for _, g := range n.gateways {
+		errs = append(errs, g.Close(ctx))
 	}
 	if n.admin != nil {
 		var stopping sync.WaitGroup

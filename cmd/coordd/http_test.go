@@ -573,7 +573,7 @@ func TestServeHTTPFlag(t *testing.T) {
 	}
 	defer l.Close()
 	got = command(t, line(l.Addr().String())...)
-	if want := l.Addr().String() + " is in use; stop the other process or change --listen or --http"; got.code != cli.ExitInternal || !strings.Contains(got.stderr, want) {
+	if want := l.Addr().String() + " is in use; stop the other process or change --listen, --http or --metrics"; got.code != cli.ExitInternal || !strings.Contains(got.stderr, want) {
 		t.Errorf("got %+v, want %q", got, want)
 	}
 
@@ -588,5 +588,28 @@ func TestServeHTTPFlag(t *testing.T) {
 
 	if got := command(t, line("0.0.0.0:80", "--insecure", "--check")...); got.code != 0 {
 		t.Errorf("with --insecure: got %+v, want success", got)
+	}
+}
+
+func TestMetricsListenerServesNothingElse(t *testing.T) {
+	integration(t, light)
+	port := freePorts(t, 3)
+	args := []string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap"}
+	if got := command(t, append(args, "--metrics", "0.0.0.0:7423", "--check")...); got.code != 0 {
+		t.Errorf("beyond loopback without --insecure: got %+v, want success", got)
+	}
+	launch(t, append(args, "--metrics", ports.Loopback(port+2))...)
+	url := "http://" + ports.Loopback(port+2)
+	for _, path := range []string{"/healthz", "/healthz/renew", "/healthz/grant", "/healthz/ready", "/readyz", "/metrics"} {
+		eventually(t, 20*time.Second, path, func() bool { return curl(t, url+path).status == 200 })
+	}
+	var api struct{ Paths map[string]any }
+	if err := json.Unmarshal([]byte(curl(t, httpURL(ports.Loopback(port))+"/v1/openapi.json").body), &api); err != nil || len(api.Paths) == 0 {
+		t.Fatalf("the HTTP port lists no paths: %v", err)
+	}
+	for _, path := range append(slices.Collect(maps.Keys(api.Paths)), "/", "/v1/openapi.json", "/debug/pprof/") {
+		if a := curl(t, url+path); a.status != 404 {
+			t.Errorf("%s: got %d %s, want 404", path, a.status, a.body)
+		}
 	}
 }

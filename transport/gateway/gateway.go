@@ -40,12 +40,15 @@ const (
 	pipeSize = 256 << 10
 )
 
-// Config configures a Server. Listener, Cluster and Ready are required.
+// Config configures a Server. Listener and Ready are required.
 type Config struct {
 	// Listener belongs to the Server once New succeeds. If it has a loopback address, requests with
 	// any other Host header are rejected.
 	Listener net.Listener
-	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC.
+	// MonitorOnly limits the Server to the health checks and metrics.
+	MonitorOnly bool
+	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC. It
+	// is required unless MonitorOnly is set.
 	Cluster coorddv1.CoorddServer
 	// Checkpoints and Topics are served only if they are not nil.
 	Checkpoints coorddv1.CheckpointsServer
@@ -82,7 +85,7 @@ type Server struct {
 
 // New returns a Server that is ready to Start. A missing field yields a *leases.InvalidError.
 func New(cfg Config) (*Server, error) {
-	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil, "ready": cfg.Ready == nil} {
+	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil && !cfg.MonitorOnly, "ready": cfg.Ready == nil} {
 		if missing {
 			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "a value"}
 		}
@@ -94,7 +97,9 @@ func New(cfg Config) (*Server, error) {
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
 	s.grpc = server.NewGRPC(cfg.Log)
-	coorddv1.RegisterCoorddServer(s.grpc, cfg.Cluster)
+	if cfg.Cluster != nil {
+		coorddv1.RegisterCoorddServer(s.grpc, cfg.Cluster)
+	}
 	if cfg.Checkpoints != nil {
 		coorddv1.RegisterCheckpointsServer(s.grpc, cfg.Checkpoints)
 	}

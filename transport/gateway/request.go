@@ -59,7 +59,11 @@ func (s *Server) checkRequest(w http.ResponseWriter, r *http.Request) (rt route,
 	}
 	rt, ok := s.routes[r.URL.Path]
 	if !ok {
-		return rt, nil, http.StatusNotFound, invalid("path", r.URL.Path, "a path listed in /v1/openapi.json")
+		want := "a path listed in /v1/openapi.json"
+		if s.cfg.MonitorOnly {
+			want = "/metrics, /healthz or /readyz"
+		}
+		return rt, nil, http.StatusNotFound, invalid("path", r.URL.Path, want)
 	}
 	if r.Method != rt.method && !(rt.page && r.Method == http.MethodHead) {
 		w.Header().Set("Allow", rt.method)

@@ -35,6 +35,23 @@ var bodyLimits = map[string]int64{"/v1/checkpoint/put": 2 << 20, "/v1/publish": 
 
 // newRoutes returns the routes by path. It reads the API calls from the OpenAPI file.
 func (s *Server) newRoutes() (map[string]route, error) {
+	page := func(h http.Handler) route {
+		return route{method: http.MethodGet, ctx: s.calls, page: true, handler: h}
+	}
+	routes := map[string]route{
+		"/healthz": page(http.HandlerFunc(s.health)),
+		"/readyz":  page(checkHandler("ready", s.cfg.Ready)),
+	}
+	for name, check := range s.cfg.Health {
+		routes["/healthz/"+name] = page(checkHandler(name, check))
+	}
+	if s.cfg.Metrics != nil {
+		routes["/metrics"] = page(s.cfg.Metrics)
+	}
+	if s.cfg.MonitorOnly {
+		return routes, nil
+	}
+	routes["/v1/openapi.json"] = page(http.HandlerFunc(serveOpenAPI))
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
 		runtime.WithErrorHandler(handleError),
@@ -61,20 +78,6 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	}
 	if err := json.Unmarshal(openAPI, &doc); err != nil {
 		return nil, fmt.Errorf("parse the OpenAPI file: %w", err)
-	}
-	page := func(h http.Handler) route {
-		return route{method: http.MethodGet, ctx: s.calls, page: true, handler: h}
-	}
-	routes := map[string]route{
-		"/healthz":         page(http.HandlerFunc(s.health)),
-		"/readyz":          page(checkHandler("ready", s.cfg.Ready)),
-		"/v1/openapi.json": page(http.HandlerFunc(serveOpenAPI)),
-	}
-	for name, check := range s.cfg.Health {
-		routes["/healthz/"+name] = page(checkHandler(name, check))
-	}
-	if s.cfg.Metrics != nil {
-		routes["/metrics"] = page(s.cfg.Metrics)
 	}
 	for path, ops := range doc.Paths {
 		for method, op := range ops {

@@ -60,7 +60,7 @@ func isLoopback(host string) bool {
 
 // enableMetrics gives a node that serves HTTP a registry with the Go and process collectors.
 func enableMetrics(config *node.Config) {
-	if config.HTTP == "" {
+	if config.HTTP == "" && config.MetricsListen == "" {
 		return
 	}
 	r := prometheus.NewRegistry()

@@ -90,6 +90,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.Var(&o.listen, "listen", "listen address for clients and members")
 	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
 	fs.Var(&o.http, "http", "HTTP address (default: the next port, on loopback)")
+	fs.Var((*cli.Address)(&c.MetricsListen), "metrics", "address that serves only metrics and health checks, in plaintext")
 	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
 	cli.EndFlagSection(fs, "Network")
@@ -233,7 +234,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		if ctx.Err() != nil {
 			return nil // interrupted by a signal
 		}
-		return startError(err, "--listen or --http")
+		return startError(err, "--listen, --http or --metrics")
 	}
 	select {
 	case <-n.Done():
@@ -313,7 +314,7 @@ func describeProblem(problem error) string {
 			"set --cert, --key and --ca, or pass --insecure", invalid.Value)
 	case "http":
 		return fmt.Sprintf("--http %s is not a loopback address and HTTP has no authentication; "+
-			"use a loopback address or pass --insecure", invalid.Value)
+			"use a loopback address or pass --insecure, or use --metrics for probes and metrics", invalid.Value)
 	case "gossip address":
 		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: gossipFlagNames.Replace(invalid.Want)}
 	case "advertised gossip address":
