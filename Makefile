@@ -50,6 +50,10 @@ image: bin/ca-certificates.crt ## build the container image IMAGE with Docker, P
 	cp $< bin/image
 	$(IMAGE_BUILDER) -f deploy/image/Containerfile -t $(IMAGE) bin/image
 
+.PHONY: compose
+compose: image ## run four members and DynamoDB Local with Docker Compose
+	IMAGE=$(IMAGE) docker compose -f deploy/compose/compose.yaml up
+
 .PHONY: bin/ca-certificates.crt
 bin/ca-certificates.crt:
 	mkdir -p bin
@@ -103,6 +107,7 @@ test-full: export COORDD_TIER := soak
 test-full:
 	$(STEP) 'real processes with the race detector' $(GOTEST) -race -count=1 -timeout 24h ./cmd/coordd
 	$(foreach m,$(MODULES),$(STEP) 'full sizes $(m)' sh -c 'cd $(m) && $(GOTEST) -count=1 -p 1 -timeout 24h ./...'$(newline))
+	$(MAKE) test-deploy
 
 .PHONY: sim
 sim: ## run the protocol simulator, for example SEEDS=1-20000

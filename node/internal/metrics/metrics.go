@@ -14,9 +14,14 @@ func (s *Set) Counter(name, help string) prometheus.Counter {
 	return add(s, prometheus.NewCounter(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}))
 }
 
-// CounterVec adds a counter with one label.
-func (s *Set) CounterVec(name, label, help string) *prometheus.CounterVec {
-	return add(s, prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}, []string{label}))
+// CounterVec adds a counter with one label. The series for the initial values start at zero. List
+// those that alerts use, because Prometheus sees no increase in a series that first appears at 1.
+func (s *Set) CounterVec(name, label, help string, initial ...string) *prometheus.CounterVec {
+	c := prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}, []string{label})
+	for _, value := range initial {
+		c.WithLabelValues(value)
+	}
+	return add(s, c)
 }
 
 // Histogram adds a histogram.

@@ -1,0 +1,140 @@
+# Give every member's scrape target a coordd_cluster label, with the same value at both sites.
+# docs/guides/runbook.md has the scrape configuration and explains each alert.
+groups:
+  - name: coordd
+    rules:
+      - alert: CoorddUnavailable
+        expr: |
+          group by (coordd_cluster) (last_over_time(coordd_can_renew[1d]) or up{coordd_cluster!=""})
+          unless on (coordd_cluster) coordd_can_renew == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No member renews leases.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddunavailable
+
+      - alert: CoorddGrantsBlocked
+        expr: max by (coordd_cluster) (coordd_can_grant) == 0 and max by (coordd_cluster) (coordd_can_renew) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Holders keep their leases, but no new leases are granted.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddgrantsblocked
+
+      - alert: CoorddMemberDown
+        expr: |
+          count by (coordd_cluster) (coordd_voters) < max by (coordd_cluster) (max_over_time(coordd_voters[1d]))
+          or count by (coordd_cluster) (up{coordd_cluster!=""} == 0)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: A member is down or is not scraped.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddmemberdown
+
+      - alert: CoorddMemberNotVoting
+        expr: min by (coordd_cluster) (coordd_voters) < clamp_max(count by (coordd_cluster) (coordd_voters), 7)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A running member is not a voter.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddmembernotvoting
+
+      - alert: CoorddFallbackMode
+        expr: max by (coordd_cluster) (coordd_authority_mode) >= 2
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has not returned to Raft and depends on the arbiter.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddfallbackmode
+
+      - alert: CoorddTakeover
+        expr: max by (coordd_cluster) (increase(coordd_authority_changes_total{reason=~"takeover|forced"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A takeover happened in the last hour.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddtakeover
+
+      - alert: CoorddAuthorityRenewalLate
+        expr: |
+          max by (coordd_cluster) (coordd_window_remaining_seconds)
+            < max by (coordd_cluster) (max_over_time(coordd_window_remaining_seconds[1d])) / 2
+          and max by (coordd_cluster) (coordd_authority_mode) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The leader renews its authority lease late.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddauthorityrenewallate
+
+      - alert: CoorddArbiterUnreachable
+        expr: |
+          coordd_arbiter_reachable == 0
+          and on (coordd_cluster) (coordd_authority_mode > 0 or coordd_arbiter_errors_total > 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A member cannot reach the arbiter.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddarbiterunreachable
+
+      - alert: CoorddArbiterSlow
+        expr: histogram_quantile(0.99, rate(coordd_arbiter_duration_seconds_bucket[5m])) > 0.4
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Calls to the arbiter are slow.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddarbiterslow
+
+      - alert: CoorddRaftSlow
+        expr: |
+          histogram_quantile(0.99, rate(coordd_commit_duration_seconds_bucket[5m])) > 0.5
+          or histogram_quantile(0.99, rate(coordd_expiry_lag_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Commits or lease expiries are slow.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddraftslow
+
+      - alert: CoorddShardAlmostFull
+        expr: max by (coordd_cluster) (coordd_fullest_shard_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A shard is over 80% full.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddshardalmostfull
+
+      - alert: CoorddLimitReached
+        expr: sum by (coordd_cluster) (increase(coordd_acquire_failures_total{reason="exhausted"}[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Acquires are rejected because a limit was reached.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddlimitreached
+
+      - alert: CoorddLongTTL
+        expr: max by (coordd_cluster) (coordd_ttl_ceiling_seconds) > 60
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Long TTLs would extend a grace period.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddlongttl
+
+      - alert: CoorddNotSynced
+        expr: coordd_synced == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A member has not caught up with its peers.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddnotsynced
+
+      - alert: CoorddCompactionBlocked
+        expr: max by (coordd_cluster) (coordd_compaction_pending_members) > 0
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: A member blocks checkpoint compaction.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddcompactionblocked
+
+      - alert: CoorddInvalidPeerMessages
+        expr: increase(coordd_streams_failed_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A peer sends invalid messages.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddinvalidpeermessages

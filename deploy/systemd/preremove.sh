@@ -1,0 +1,6 @@
+#!/bin/sh
+# Stop the service on removal (dpkg passes "remove", rpm 0), but not on upgrade. The data stays.
+set -e
+case $1 in
+remove | 0) [ ! -d /run/systemd/system ] || systemctl disable --now coordd.service ;;
+esac

@@ -1,0 +1,119 @@
+package deploytest
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/coordd/coordd/internal/testing/tier"
+)
+
+func readFile(t *testing.T, name string) string {
+	t.Helper()
+	b, err := os.ReadFile(filepath.Join(root, name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(b)
+}
+
+func writeTemp(t *testing.T, name, text string) string {
+	t.Helper()
+	name = filepath.Join(t.TempDir(), name)
+	if err := os.WriteFile(name, []byte(text), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	return name
+}
+
+func TestReleaseConfiguration(t *testing.T) {
+	t.Parallel()
+	require(t, "goreleaser", "git")
+	// GoReleaser needs a repository with a remote, which a checkout may lack.
+	dir := t.TempDir()
+	run(t, nil, "git", "init", dir)
+	run(t, nil, "git", "-C", dir, "remote", "add", "origin", "https://github.com/coordd/coordd")
+	run(t, []string{"GIT_DIR=" + filepath.Join(dir, ".git")}, "goreleaser", "check")
+}
+
+func TestReleaseSnapshot(t *testing.T) {
+	t.Parallel()
+	require(t, "goreleaser", "dpkg-deb")
+	tier.Require(t, tier.Soak)
+	dist := t.TempDir()
+	config := writeTemp(t, "goreleaser.yaml", readFile(t, ".goreleaser.yaml")+"dist: "+dist+"\n")
+	run(t, nil, "goreleaser", "release", "--snapshot", "--skip", "docker", "--config", config)
+	find := func(suffix string) string {
+		names, _ := filepath.Glob(filepath.Join(dist, "coordd_*_linux_"+suffix))
+		if len(names) != 1 {
+			t.Fatalf("got %v, want one %s", names, suffix)
+		}
+		return names[0]
+	}
+	for _, arch := range []string{"amd64", "arm64"} {
+		find(arch + ".tar.gz")
+		find(arch + ".rpm")
+		deb := find(arch + ".deb")
+		contents := run(t, nil, "dpkg-deb", "--contents", deb) + run(t, nil, "dpkg-deb", "--info", deb, "conffiles", "postinst")
+		for _, want := range []string{"./usr/bin/coordd\n", "./usr/lib/systemd/system/coordd.service\n", "\n/etc/coordd/coordd.yaml\n", "useradd --system"} {
+			if !strings.Contains(contents, want) {
+				t.Errorf("%s lacks %q:\n%s", deb, want, contents)
+			}
+		}
+	}
+}
+
+func TestSystemdUnits(t *testing.T) {
+	t.Parallel()
+	require(t, "systemd-analyze")
+	for _, name := range []string{"coordd.service", "nightly-job.service"} {
+		unit := writeTemp(t, name, strings.Replace(readFile(t, "deploy/systemd/"+name), "ExecStart=coordd", "ExecStart="+coordd, 1))
+		// An unknown setting is only a warning, which names the file.
+		if out, err := command(t.Context(), nil, "systemd-analyze", "verify", unit).CombinedOutput(); err != nil || strings.Contains(string(out), name) {
+			t.Errorf("%s: %v\n%s", name, err, out)
+		}
+	}
+}
+
+func TestCompose(t *testing.T) {
+	t.Parallel()
+	require(t, "docker-compose")
+	var config struct {
+		Services map[string]struct {
+			Command     []string
+			Environment map[string]string
+			Ports       []struct {
+				HostIP string `json:"host_ip"`
+			}
+		}
+	}
+	out := run(t, nil, "docker-compose", "-f", "deploy/compose/compose.yaml", "config", "--format", "json")
+	if err := json.Unmarshal([]byte(out), &config); err != nil {
+		t.Fatal(err)
+	}
+	members := 0
+	for name, service := range config.Services {
+		for _, port := range service.Ports {
+			if port.HostIP != "127.0.0.1" {
+				t.Errorf("%s publishes a port on %q", name, port.HostIP)
+			}
+		}
+		var env []string
+		for key, value := range service.Environment {
+			env = append(env, key+"="+value)
+		}
+		args := append([]string{coordd}, service.Command...)
+		switch service.Command[0] {
+		case "serve":
+			members++
+			run(t, env, append(args, "--check")...)
+		case "arbiter":
+			run(t, env, append(args, "--help")...) // parses the flags
+		}
+	}
+	if members != 4 {
+		t.Errorf("got %d members, want 4", members)
+	}
+}
