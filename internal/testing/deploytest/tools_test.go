@@ -70,10 +70,12 @@ func start(t *testing.T, env []string, args ...string) *exec.Cmd {
 func eventually(t *testing.T, check func() error) {
 	t.Helper()
 	deadline := time.Now().Add(2 * time.Minute)
+	tick := time.NewTicker(200 * time.Millisecond)
+	defer tick.Stop()
 	for err := check(); err != nil; err = check() {
 		if time.Now().After(deadline) {
 			t.Fatal(err)
 		}
-		time.Sleep(200 * time.Millisecond)
+		<-tick.C
 	}
 }
