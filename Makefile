@@ -17,7 +17,10 @@ MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 # These packages test with real clocks and processes, so they run one at a time.
 REALTIME := ./examples/site-loss ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./internal/gossip ./bench ./internal/drill/...
 GUARDS := ./tokens/guard/...
-OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS)),$(shell go list ./...))
+SCENARIOS := ./internal/testing/nodetest
+# Scenarios are slow with the race detector, so CI runs those with the most concurrency.
+RACE_SCENARIOS := Safe|EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
+OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS) $(SCENARIOS)),$(shell go list ./...))
 
 # `make build RELEASE=1.2.3` overrides the version in the source.
 RELEASE :=
@@ -91,6 +94,7 @@ RACE := -race -vet=off -count=1 -timeout 30m
 test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
 	$(STEP) 'race detector' $(GOTEST) $(RACE) $(OTHERS)
+	$(STEP) 'scenarios with the race detector' $(GOTEST) $(RACE) -run '$(RACE_SCENARIOS)' $(SCENARIOS)
 	$(STEP) 'real processes' $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'guards' scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
 	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
@@ -105,6 +109,7 @@ soak: deps cross generate-check test-full bench-smoke fuzz ## run full seed coun
 .PHONY: test-full
 test-full: export COORDD_TIER := soak
 test-full:
+	$(STEP) 'all scenarios with the race detector' env COORDD_TIER=integration $(GOTEST) $(RACE) $(SCENARIOS)
 	$(STEP) 'real processes with the race detector' $(GOTEST) -race -count=1 -timeout 24h ./cmd/coordd
 	$(foreach m,$(MODULES),$(STEP) 'full sizes $(m)' sh -c 'cd $(m) && $(GOTEST) -count=1 -p 1 -timeout 24h ./...'$(newline))
 	$(MAKE) test-deploy

@@ -138,3 +138,11 @@ groups:
         annotations:
           summary: A peer sends invalid messages.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddinvalidpeermessages
+
+      - alert: CoorddCertificateExpiring
+        expr: (coordd_certificate_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A member's certificate expires within a week.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddcertificateexpiring

@@ -39,10 +39,11 @@ type series map[string]string
 
 // healthyMember is one of the two members of a healthy cluster.
 var healthyMember = series{
-	`up{}`:                                              "1x200",
-	`coordd_can_renew{}`:                                "1x200",
-	`coordd_can_grant{}`:                                "1x200",
-	`coordd_voters{}`:                                   "2x200",
+	`up{}`:               "1x200",
+	`coordd_can_renew{}`: "1x200",
+	`coordd_can_grant{}`: "1x200",
+	`coordd_voters{}`:    "2x200",
+	`coordd_certificate_expiry_timestamp_seconds{}`: "2592000x200",
 	`coordd_synced{}`:                                   "1x200",
 	`coordd_authority_mode{}`:                           "1x200",
 	`coordd_window_remaining_seconds{}`:                 "4.9 3.5x200",
@@ -96,6 +97,8 @@ func TestAlerts(t *testing.T) {
 		{fire: "ShardAlmostFull", one: series{`coordd_fullest_shard_ratio{}`: "0.9x200"}},
 		{fire: "LimitReached", one: series{`coordd_acquire_failures_total{reason="exhausted"}`: "0x18 1x200"}},
 		{fire: "LongTTL", at: "61m", both: series{`coordd_ttl_ceiling_seconds{}`: "300x200"}},
+		{name: "no TLS", both: series{`coordd_certificate_expiry_timestamp_seconds{}`: "0x200"}},
+		{fire: "CertificateExpiring", one: series{`coordd_certificate_expiry_timestamp_seconds{}`: "86400x200"}},
 		{fire: "NotSynced", one: series{`coordd_synced{}`: "0x200"}},
 		{fire: "CompactionBlocked", at: "181m", one: series{`coordd_compaction_pending_members{}`: "1x200"}},
 		{fire: "InvalidPeerMessages", one: series{`coordd_streams_failed_total{}`: "0x18 1x200"}},
