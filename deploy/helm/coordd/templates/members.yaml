@@ -1,0 +1,124 @@
+{{- $members := include "coordd.members" . }}
+{{- $address := printf "$(POD_NAME).%s:%d" (include "coordd.domain" .) (int .Values.ports.grpc) }}
+{{- if eq (int .Values.ports.grpc) (int .Values.ports.metrics) }}{{ fail "ports.grpc and ports.metrics must differ" }}{{ end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ quote .Values.serviceAccount }}
+  labels: { {{ include "coordd.memberLabels" . }} }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $members }}
+  labels: { {{ include "coordd.memberLabels" . }} }
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ .Release.Name }}-members
+  # A member may need the others to become ready, so they must start together.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: { {{ include "coordd.memberLabels" . }} }
+  template:
+    metadata:
+      labels: { {{ include "coordd.memberLabels" . }} }
+    spec:
+      serviceAccountName: {{ quote .Values.serviceAccount }}
+      {{- include "coordd.pod" . | nindent 6 }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: { {{ include "coordd.memberLabels" . }} }
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { {{ include "coordd.memberLabels" . }} }
+      containers:
+        - name: coordd
+          image: {{ include "coordd.image" . | quote }}
+          args:
+            - serve
+            - --name=$(POD_NAME)
+            - --site={{ .Values.site }}
+            - --listen=[$(POD_IP)]:{{ .Values.ports.grpc }}
+            - --advertise={{ $address }}
+            - --metrics=[$(POD_IP)]:{{ .Values.ports.metrics }}
+            - --http=off
+            - --arbiter=dynamodb
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          # Settings in the environment also apply to commands under kubectl exec.
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: COORDD_ADDR, value: "{{ include "coordd.service" . }}:{{ .Values.ports.grpc }}"}
+            - {name: COORDD_DATA_DIR, value: /var/lib/coordd/data}
+            {{- include "coordd.tlsEnv" . | nindent 12 }}
+            {{- with .Values.arbiter }}
+            - {name: COORDD_ARBITER_TABLE, value: {{ required "arbiter.table is required: set the DynamoDB table's name" .table | quote }}}
+            - {name: COORDD_ARBITER_REGION, value: {{ required "arbiter.region is required: set the table's AWS region" .region | quote }}}
+            - {name: COORDD_ARBITER_NAME, value: {{ quote .name }}}
+            - {name: AWS_REGION, value: {{ quote .region }}}
+            - {name: AWS_ROLE_ARN, value: {{ required "arbiter.roleArn is required: set the members' IAM role" .roleArn | quote }}}
+            {{- end }}
+            - {name: AWS_ROLE_SESSION_NAME, value: $(POD_NAME)}
+            - {name: AWS_WEB_IDENTITY_TOKEN_FILE, value: /var/run/secrets/aws/token}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: {{ .Values.ports.grpc }}}
+            - {name: metrics, containerPort: {{ .Values.ports.metrics }}}
+          # Only /healthz may restart a member: the other checks fail everywhere during a takeover.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # Readiness only paces rolling updates and evictions. The Services ignore it.
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          resources: {{ toJson .Values.resources }}
+          {{- include "coordd.containerSecurity" . | nindent 10 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/coordd}
+            - {name: tls, mountPath: /etc/coordd/tls, readOnly: true}
+            - {name: aws-token, mountPath: /var/run/secrets/aws, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: {{ .Release.Name }}-member-tls, defaultMode: 0440}
+        - name: aws-token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, audience: sts.amazonaws.com, expirationSeconds: 3600}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: { {{ include "coordd.memberLabels" . }} }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { {{ include "coordd.memberLabels" . }} }
