@@ -124,7 +124,7 @@ func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	if conn := n.forward[leader]; conn != nil {
 		return conn, nil
 	}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: []string{leader}, TLS: n.cfg.TLS, Network: n.cfg.Network, Log: n.log})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: []string{leader}, TLS: n.cfg.TLS, Network: n.cfg.Network, Log: n.log, Direct: true})
 	if err != nil {
 		return nil, err
 	}

@@ -193,7 +193,26 @@ func (n *Node) memberStatus(server raft.Server, voters int) Member {
 	return m
 }
 
-// handleStatus serves the Status RPC. Only a serving node can report on a lease (N5).
+// serveStatus serves the Status RPC. It returns the leader's view to a caller that cannot reach the
+// leader itself.
+func (n *Node) serveStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	_, err := n.requireLessor()
+	redirect, ok := err.(*leases.NotLeaderError)
+	if !ok || redirect.Leader == "" || !server.WantsForwarding(ctx) {
+		return n.handleStatus(ctx, req)
+	}
+	conn, err := n.forwardTo(redirect.Leader)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := conn.Status(ctx, req.GetName())
+	if err == nil && req.GetName() != "" && resp.GetLease() == nil {
+		return nil, redirect // that node is not serving either
+	}
+	return resp, err
+}
+
+// handleStatus returns this node's view. Only a serving node can report on a lease (N5).
 func (n *Node) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	resp := &coorddv1.StatusResponse{Cluster: n.Status().proto()}
 	if req.GetName() == "" {

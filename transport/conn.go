@@ -29,6 +29,9 @@ type DialConfig struct {
 	// FailOnTLSError reports a TLS failure at every address as leases.ErrInvalid, which clients do
 	// not retry. It applies only until the cluster has been reached once.
 	FailOnTLSError bool
+	// Direct uses only Addrs and redirects, and never asks a member to forward a call. Members set
+	// it when they forward, so that a call cannot travel in a loop.
+	Direct bool
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
@@ -50,7 +53,7 @@ type Conn struct {
 	watchAvoid   string                 // if set, where the last watch failed
 	anyNodeStart int                    // like start, for calls that any node can serve
 	delegates    map[string]string      // by domain, the address that served it last
-	unreachable  map[string]unreachable // by address; only searches for delegates use it
+	unreachable  map[string]unreachable // by address
 }
 
 var _ leases.Backend = (*Conn)(nil)
@@ -110,11 +113,11 @@ func (c *Conn) enter() bool {
 	return true
 }
 
-// Open opens a session at the serving node. It tries each address at most once, for about a second,
-// and follows redirects to the leader. An address that is slow to connect loses its turn.
+// Open opens a session at the serving node, or at the delegate of a domain. It tries each address
+// for about a second and follows redirects. An address that is slow to connect loses its turn. If
+// the serving node or delegate is unreachable, another member forwards the session.
 //
-// With a domain, the session goes directly to its delegate, or through another member if the
-// delegate is unreachable. The first configured address that responds takes a free domain.
+// The first configured address that responds takes a free domain.
 func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
@@ -149,7 +152,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			best = r
 		}
 	}
-	err := c.search(ctx, func(ctx context.Context, l *link, s *search) error {
+	err := c.searchFor(ctx, "", func(ctx context.Context, l *link, s *search) error {
 		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
 			// A node that cannot read the lease may still describe the cluster.
@@ -165,6 +168,9 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			return nil
 		}
 		consider(r)
+		if view := r.GetCluster(); !view.GetServing() && view.GetLeaderAddress() != "" && (view.GetLeader() == "" || view.GetLeader() != view.GetNode()) {
+			return &leases.NotLeaderError{Node: view.GetNode(), Leader: view.GetLeaderAddress()}
+		}
 		s.hint(r.GetCluster().GetLeaderAddress())
 		for _, m := range r.GetCluster().GetMembers() {
 			if r.GetCluster().GetServing() && m.GetReachable() && !m.GetNoArbiter() {

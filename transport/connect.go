@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -14,41 +15,51 @@ const (
 	// headStart is the number of polls before the next address is dialed. Counting polls keeps a
 	// pause of this process from using it up.
 	headStart = 10
+	// directTimeout is how long a call waits to connect to an address that is not configured.
+	// Behind a load balancer, such addresses may never respond.
+	directTimeout = 500 * time.Millisecond
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
 	redialAfter = 2 * time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
-// queued address that connects first, or with skip if the search should go on without l.
-func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster string, skip bool) {
+// queued address that connects first, or with the timeout that l has exceeded if the search should
+// go on without it.
+func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster string, skip time.Duration) {
 	var others []*link
 	defer func() {
 		for _, o := range others {
 			c.releaseLink(o, false)
 		}
 	}()
+	optional := !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, l.addr)
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again
 		state := l.cc.GetState()
 		pending := state == connectivity.Idle || state == connectivity.Connecting
 		silent := l.silence() >= tryTimeout
 		switch {
-		case !pending || ctx.Err() != nil || l.addr == s.leader:
-			return "", false
+		case !pending || ctx.Err() != nil:
+			return "", 0
+		case optional && l.silence() >= directTimeout && polls > 0:
+			return "", directTimeout
+		case l.addr == s.leader && !optional:
+			return "", 0
+		case l.addr == s.leader:
 		case silent && s.responded && polls > 0:
 			// A node that responds will soon serve or name the leader, so ask it again instead.
-			return "", true
+			return "", tryTimeout
 		case (silent || polls >= headStart) && len(others) < len(s.queue):
 			o, err := c.acquireLink(s.queue[len(others)])
 			if err != nil {
-				return "", false
+				return "", 0
 			}
 			o.cc.Connect()
 			others = append(others, o)
 		}
 		for _, o := range others {
 			if o.cc.GetState() == connectivity.Ready {
-				return o.addr, false
+				return o.addr, 0
 			}
 		}
 		poll, cancel := context.WithTimeout(ctx, connectPoll)

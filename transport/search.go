@@ -8,8 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc/connectivity"
-
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -22,7 +20,13 @@ const (
 	lastTryTimeout = 3 * time.Second
 )
 
-// search is one pass over the candidate addresses. It tries each at most once.
+// maxDelegates limits the cached delegate addresses.
+const maxDelegates = 4096
+
+// visitor makes a call at one node of a search. It returns nil if the search is over.
+type visitor func(context.Context, *link, *search) error
+
+// search is one pass over the candidate addresses. It tries each once, except after retry.
 type search struct {
 	wanted       string        // the kind of node, for the error message
 	domain       string        // set in a search for a delegate
@@ -33,6 +37,8 @@ type search struct {
 	tried        map[string]bool
 	hints        int
 	leader       string // the latest hint
+	referrer     string // a member that can forward the call if leader is unreachable
+	forwarded    bool   // a member has been asked to forward the call
 	responded    bool   // a node has responded that it is not serving
 	failures     []failure
 	timeouts     []string // the causes of the failures that were timeouts
@@ -69,6 +75,12 @@ func (s *search) add(addr string, next bool) {
 		at--
 	}
 	s.queue = slices.Insert(s.queue, at, addr)
+}
+
+// retry queues addr again.
+func (s *search) retry(addr string) {
+	delete(s.tried, addr)
+	s.add(addr, false)
 }
 
 // next returns the next address and its timeout.
@@ -143,7 +155,9 @@ func (s *search) err() error {
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
 		}
-		addrs[cause] = append(addrs[cause], f.addr)
+		if !slices.Contains(addrs[cause], f.addr) {
+			addrs[cause] = append(addrs[cause], f.addr)
+		}
 	}
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
@@ -212,19 +226,22 @@ func relevance(err error) int {
 	return 1
 }
 
-// search finds the serving node by calling visit on each address until it returns nil.
-func (c *Conn) search(ctx context.Context, visit visitor) error {
-	s := c.newSearch()
-	addr, err := c.walk(ctx, s, func(try context.Context, l *link, s *search) error {
-		err := visit(try, l, s)
-		s.responded = s.responded || !contextDone(try) && l.cc.GetState() == connectivity.Ready
-		return err
-	})
+// searchFor finds the node that serves a domain, or the serving node if domain is empty, by calling
+// visit on each address until it returns nil.
+func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) error {
+	addr, err := c.walk(ctx, c.newSearch(domain), c.forwarding(visit))
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	switch {
+	case domain == "" && err == nil:
+		c.first = addr
+	case domain == "":
+		c.start = (c.start + 1) % len(c.cfg.Addrs)
 	case err == nil:
-		c.preferAddr(addr)
-	case c.ctx.Err() == nil:
-		c.rotateAddrs()
+		if len(c.delegates) == maxDelegates {
+			clear(c.delegates)
+		}
+		c.delegates[domain] = addr
 	}
 	return err
 }
@@ -249,7 +266,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			continue
 		}
 		if end, hasDeadline := ctx.Deadline(); hasDeadline && !s.fullDeadline { // leave time for the other addresses
-			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
+			shares := len(s.queue) + 1
+			if shares == 1 && s.referrer != "" {
+				shares++
+			}
+			limit = min(limit, time.Until(end)/time.Duration(shares))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		switch faster, skip := c.awaitConnection(try, s, l); {
@@ -258,8 +279,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			c.releaseLink(l, false)
 			done()
 			continue
-		case skip:
-			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", tryTimeout)}
+		case skip > 0:
+			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", skip)}
+			c.markUnreachable(s, addr, err, retryAfterTimeout)
 			s.timeouts = append(s.timeouts, causeOf(err))
 		default:
 			err = visit(try, l, s)
@@ -280,23 +302,23 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	return "", c.searchError(s)
 }
 
-// newSearch starts at the last known serving node. That hint is used only once.
-func (c *Conn) newSearch() *search {
+// newSearch starts at the last known serving node or delegate. That hint is used only once. A search
+// for a delegate keeps the configured order, because the first member asked takes a free domain.
+func (c *Conn) newSearch(domain string) *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	first := c.first
-	c.first = ""
-	return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
-}
-
-func (c *Conn) preferAddr(addr string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.first = addr
-}
-
-func (c *Conn) rotateAddrs() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.start = (c.start + 1) % len(c.cfg.Addrs)
+	if domain == "" {
+		first := c.first
+		c.first = ""
+		return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
+	}
+	s := newSearch(c.cfg.Addrs, c.delegates[domain], "")
+	s.wanted, s.domain = "delegate for "+domain, domain
+	delete(c.delegates, domain)
+	for _, addr := range c.cfg.Addrs {
+		if c.unreachableError(addr) != nil {
+			s.add(addr, false)
+		}
+	}
+	return s
 }

@@ -176,7 +176,7 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 		}
 		for addrs, want := range map[string]string{
 			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, n6:7420 (no root); run coordd arbiter recover",
-			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 3s)" + advice,
+			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 500ms)" + advice,
 			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
 		} {
 			c := dial(t, transport.DialConfig{Addrs: strings.Fields(addrs), Network: f.Host("client")})

@@ -129,9 +129,15 @@ func (s *Service) untilClosed(ctx context.Context, grace time.Duration) (context
 	return ctx, func() { stop(); cancel(nil) }
 }
 
+// WantsForwarding reports whether the caller cannot reach the serving node and asks this one to
+// forward the call.
+func WantsForwarding(ctx context.Context) bool {
+	return slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), "true")
+}
+
 // backendFor returns the backend for a call.
 func (s *Service) backendFor(ctx context.Context) leases.Backend {
-	if slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), "true") {
+	if WantsForwarding(ctx) {
 		return s.cluster
 	}
 	return s.backend

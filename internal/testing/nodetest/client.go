@@ -17,6 +17,7 @@ import (
 // ClientConfig configures a Client. The zero value is valid.
 type ClientConfig struct {
 	Nodes   []int     // nodes to dial; nil means all
+	Addrs   []string  // if set, dialed instead of Nodes
 	Site    string    // empty means outside every site
 	Session leases.ID // zero means random
 	Owner   string    // owner label; defaults to the client's name
@@ -45,6 +46,9 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 		for _, i := range cfg.Nodes {
 			addrs = append(addrs, c.Addr(i))
 		}
+	}
+	if cfg.Addrs != nil {
+		addrs = cfg.Addrs
 	}
 	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host(name)})
 	if err != nil {

@@ -1,0 +1,100 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"time"
+
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+const (
+	// retryAfterTimeout is how long other members forward to a node that did not respond.
+	retryAfterTimeout = 30 * time.Second
+	// retryAfterRefusal is the same for a connection that failed without a timeout. It is short,
+	// because another try is cheap, the member may only be restarting, and a session that is opened
+	// in this time stays forwarded.
+	retryAfterRefusal = time.Second
+)
+
+// unreachable records a failure to reach an address.
+type unreachable struct {
+	err   error
+	until time.Time
+}
+
+// forwarding returns a visitor that repeats a redirected call at the same member, asking it to
+// forward the call, if the leader or delegate is known to be unreachable.
+func (c *Conn) forwarding(visit visitor) visitor {
+	return func(try context.Context, l *link, s *search) error {
+		err := visit(try, l, s)
+		silent := err != nil && (contextDone(try) || l.cc.GetState() != connectivity.Ready)
+		s.responded = s.responded || !silent && s.domain == ""
+		switch {
+		case silent && contextDone(try):
+			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
+		case silent:
+			c.markUnreachable(s, l.addr, err, retryAfterRefusal)
+		}
+		redirect, ok := errors.AsType[*leases.NotLeaderError](err)
+		c.mu.Lock()
+		if !silent {
+			delete(c.unreachable, l.addr)
+		}
+		var direct error
+		if ok && !c.cfg.Direct {
+			direct = c.unreachableError(redirect.Leader)
+			if direct == nil && !s.forwarded {
+				s.referrer = l.addr
+			}
+		}
+		c.mu.Unlock()
+		if direct == nil {
+			return err
+		}
+		s.referrer, s.forwarded = "", true
+		forwarded := visit(metadata.AppendToOutgoingContext(try, wire.ForwardHeader, "true"), l, s)
+		if !errors.Is(forwarded, leases.ErrUnavailable) {
+			return forwarded
+		}
+		s.failures = append(s.failures, failure{redirect.Leader, direct})
+		return err
+	}
+}
+
+// markUnreachable makes members forward calls to addr for the time d. If a member has just
+// redirected s to addr, s returns to that member.
+func (c *Conn) markUnreachable(s *search, addr string, err error, d time.Duration) {
+	if addr == s.leader && s.referrer != "" {
+		s.retry(s.referrer)
+		s.referrer = ""
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.unreachable, func(_ string, u unreachable) bool { return time.Now().After(u.until) })
+	c.unreachable[addr] = unreachable{err, time.Now().Add(d)}
+}
+
+// unreachableError returns why addr recently failed, or nil. The caller must hold mu.
+func (c *Conn) unreachableError(addr string) error {
+	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready {
+		return nil // a dial has completed since
+	}
+	if u, ok := c.unreachable[addr]; ok && !time.Now().After(u.until) {
+		return u.err
+	}
+	return nil
+}
+
+// withHeaders returns ctx with the outgoing headers of from. A stream outlives the try that opens it.
+func withHeaders(ctx, from context.Context) context.Context {
+	if md, ok := metadata.FromOutgoingContext(from); ok && len(md.Get(wire.ForwardHeader)) > 0 {
+		return metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, "true")
+	}
+	return ctx
+}
