@@ -78,5 +78,9 @@ spec:
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: { {{ include "coordd.memberLabels" . }} }
-  endpoints: [{port: metrics, interval: 15s}]
+  endpoints:
+    - port: metrics
+      interval: 15s
+      # The alerts group members by this label.
+      relabelings: [{action: replace, targetLabel: coordd_cluster, replacement: {{ quote .Values.arbiter.name }}}]
 {{- end }}
