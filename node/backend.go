@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/hashicorp/raft"
 
@@ -49,6 +50,21 @@ func (n *Node) info() leases.Info {
 		Cluster: n.identity().Cluster, Node: n.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: n.cfg.MaxTTL,
 		ElectionTimeout: n.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
 	}
+}
+
+// memberAddresses returns the addresses of this node and the other members, for clients.
+func (n *Node) memberAddresses() []string {
+	addrs := []string{n.cfg.Advertise}
+	if g := n.raftGroup(); g != nil {
+		for _, s := range g.Servers() {
+			addrs = append(addrs, n.addressOf(string(s.ID)))
+		}
+	}
+	for _, e := range n.addresses.reachable(2 * n.cfg.ElectionTimeout) { // some may be outside the group
+		addrs = append(addrs, e.address)
+	}
+	slices.Sort(addrs)
+	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" })
 }
 
 // requireLessor returns the active lessor, or an error that explains why there is none.

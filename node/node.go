@@ -257,7 +257,7 @@ func (n *Node) listen(ctx context.Context) error {
 	n.server = server.New(server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
 		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.serveStatus, Health: n.healthChecks(), Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
-		AddressOf: n.addressOf,
+		AddressOf: n.addressOf, Members: n.memberAddresses,
 	})
 	n.server.Start()
 	return nil

@@ -75,7 +75,8 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 func (c *Conn) newAnyNodeSearch() *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := newSearch(slices.Concat(c.cfg.Addrs[c.anyNodeStart:], c.cfg.Addrs[:c.anyNodeStart]), "", "")
+	s := newSearch(slices.Concat(c.cfg.Addrs[c.anyNodeStart:], c.cfg.Addrs[:c.anyNodeStart]), c.anyNodeFirst, "")
+	c.anyNodeFirst = ""
 	s.wanted = "available node"
 	return s
 }
@@ -85,10 +86,14 @@ func (c *Conn) recordAnyNodeResult(addr string, responded bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	i := slices.Index(c.cfg.Addrs, addr)
-	if !responded {
-		i++
-	}
-	if i >= 0 {
-		c.anyNodeStart = i % len(c.cfg.Addrs)
+	switch {
+	case i < 0 && responded:
+		c.anyNodeFirst = addr
+	case i < 0:
+		c.anyNodeFirst = ""
+	case responded:
+		c.anyNodeStart, c.anyNodeFirst = i, ""
+	default:
+		c.anyNodeStart = (i + 1) % len(c.cfg.Addrs)
 	}
 }

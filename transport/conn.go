@@ -22,7 +22,7 @@ const maxAddrs = 64
 
 // DialConfig describes how to reach a cluster.
 type DialConfig struct {
-	Addrs   []string // "host:port" of 1 to 64 nodes
+	Addrs   []string // "host:port" of 1 to 64 nodes or TCP load balancers
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
@@ -35,6 +35,7 @@ type DialConfig struct {
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
+// It discovers the other members, and tries them after the configured addresses.
 // It pins the ID of the first cluster that it reaches and rejects responses from any other.
 type Conn struct {
 	cfg      DialConfig
@@ -47,11 +48,13 @@ type Conn struct {
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by address
+	members      []string               // discovered addresses; replaced, never modified
 	start        int                    // index in Addrs where the next search starts
 	first        string                 // if set, the address to try first
 	avoid        string                 // if set, where the last session stream failed
 	watchAvoid   string                 // if set, where the last watch failed
 	anyNodeStart int                    // like start, for calls that any node can serve
+	anyNodeFirst string                 // like first, for those calls
 	delegates    map[string]string      // by domain, the address that served it last
 	unreachable  map[string]unreachable // by address
 }

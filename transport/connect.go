@@ -33,6 +33,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		}
 	}()
 	optional := !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, l.addr)
+	spare, rest := s.isSpare(l.addr), slices.Concat(s.queue, s.spare)
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again
 		state := l.cc.GetState()
@@ -41,6 +42,8 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		switch {
 		case !pending || ctx.Err() != nil:
 			return "", 0
+		case spare && s.responded && len(s.queue) == 0:
+			return "", connectPoll // the dial continues, for the next search
 		case optional && l.silence() >= directTimeout && polls > 0:
 			return "", directTimeout
 		case l.addr == s.leader && !optional:
@@ -49,8 +52,10 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		case silent && s.responded && polls > 0:
 			// A node that responds will soon serve or name the leader, so ask it again instead.
 			return "", tryTimeout
-		case (silent || polls >= headStart) && len(others) < len(s.queue):
-			o, err := c.acquireLink(s.queue[len(others)])
+		case polls >= headStart && c.rebalance(l):
+			return l.addr, 0
+		case (silent || polls >= headStart || spare && len(s.queue) == 0) && len(others) < len(rest):
+			o, err := c.acquireLink(rest[len(others)])
 			if err != nil {
 				return "", 0
 			}

@@ -52,6 +52,7 @@ type link struct {
 	created      time.Time
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
 	unansweredSince atomic.Pointer[time.Time]
+	replacement     atomic.Pointer[link] // see Conn.rebalance
 
 	refs int // guarded by Conn.mu
 }
@@ -96,6 +97,9 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 
 // close closes the socket first. If its buffer is full, gRPC would wait 5s to send a GOAWAY.
 func (l *link) close() {
+	if next := l.replacement.Swap(nil); next != nil {
+		next.close()
+	}
 	if conn := l.conn.Load(); conn != nil {
 		(*conn).Close()
 	}
@@ -201,6 +205,17 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.links[addr]
+	if l != nil {
+		if next := l.replacement.Load(); next != nil && next.cc.GetState() == connectivity.Ready {
+			l.replacement.Store(nil)
+			if l.refs == 0 {
+				stale = l
+			}
+			c.links[addr] = next
+			next.refs++
+			return next, nil
+		}
+	}
 	if old := l; old == nil || old.refs == 0 && old.stale() {
 		var err error
 		if l, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
@@ -216,14 +231,14 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 }
 
 // releaseLink drops a reference to l. If discard is true, l is not reused. Otherwise idle links to
-// configured addresses stay open, because all clients search repeatedly during an election and each
+// known addresses stay open, because all clients search repeatedly during an election and each
 // new connection costs a handshake.
 func (c *Conn) releaseLink(l *link, discard bool) {
 	c.mu.Lock()
 	l.refs--
 	unused := l.refs == 0
 	current := c.links[l.addr] == l
-	if current && (discard || unused && !slices.Contains(c.cfg.Addrs, l.addr)) {
+	if current && (discard || unused && !c.knows(l.addr)) {
 		delete(c.links, l.addr)
 		current = false
 	}

@@ -95,6 +95,11 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 		return err
 	}
 	l.verifiedDial.Store(dial)
+	var members []string
+	for _, m := range r.GetCluster().GetMembers() {
+		members = append(members, m.GetAddress())
+	}
+	c.learnMembers(members)
 	return nil
 }
 

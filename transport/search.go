@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc/connectivity"
+
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -33,6 +35,8 @@ type search struct {
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	queue        []string      // addresses still to try, in order
+	discovered   []string      // member addresses that are not configured
+	spare        []string      // those still to try, after the queue
 	avoid        string        // a recently failed address, tried last
 	tried        map[string]bool
 	hints        int
@@ -85,25 +89,35 @@ func (s *search) retry(addr string) {
 
 // next returns the next address and its timeout.
 func (s *search) next() (addr string, limit time.Duration, ok bool) {
-	if len(s.queue) == 0 {
+	switch {
+	case len(s.queue) > 0:
+		addr, s.queue = s.queue[0], s.queue[1:]
+	case len(s.spare) > 0:
+		addr = s.spare[0]
+	default:
 		return "", 0, false
 	}
-	addr, s.queue = s.queue[0], s.queue[1:]
+	s.spare = slices.DeleteFunc(s.spare, func(a string) bool { return a == addr })
 	s.tried[addr] = true
 	if s.timeout > 0 {
 		return addr, s.timeout, true
 	}
-	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) {
+	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) && (len(s.spare) == 0 || !s.isSpare(addr)) {
 		return addr, lastTryTimeout, true
 	}
 	return addr, tryTimeout, true
+}
+
+// isSpare reports whether addr is a candidate only because it was discovered.
+func (s *search) isSpare(addr string) bool {
+	return addr != s.leader && slices.Contains(s.discovered, addr)
 }
 
 // postpone undoes next for addr and puts a faster address ahead of it.
 func (s *search) postpone(addr, faster string) {
 	delete(s.tried, addr)
 	rest := slices.DeleteFunc(s.queue, func(a string) bool { return a == faster })
-	s.queue = append([]string{faster, addr}, rest...)
+	s.queue = append(slices.Compact([]string{faster, addr}), rest...)
 }
 
 func (s *search) recordFailure(addr string, err error) {
@@ -255,6 +269,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
+	s.discovered = c.discovered()
+	s.spare = slices.Clone(s.discovered)
 	for !contextDone(ctx) {
 		addr, limit, ok := s.next()
 		if !ok {
@@ -267,7 +283,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		}
 		if end, hasDeadline := ctx.Deadline(); hasDeadline && !s.fullDeadline { // leave time for the other addresses
 			shares := len(s.queue) + 1
-			if shares == 1 && s.referrer != "" {
+			if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
 				shares++
 			}
 			limit = min(limit, time.Until(end)/time.Duration(shares))
@@ -281,10 +297,16 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			continue
 		case skip > 0:
 			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", skip)}
-			c.markUnreachable(s, addr, err, retryAfterTimeout)
+			if skip >= directTimeout {
+				c.markUnreachable(s, addr, err, retryAfterTimeout)
+			}
 			s.timeouts = append(s.timeouts, causeOf(err))
 		default:
 			err = visit(try, l, s)
+		}
+		connected := l.cc.GetState() == connectivity.Ready
+		if err != nil && connected && !contextDone(try) && time.Since(l.created) > tryTimeout {
+			c.rebalance(l) // this member may be cut off from the others
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
 		if cause := context.Cause(try); err != nil && cause != nil && causeOf(err) == cause.Error() {
@@ -294,7 +316,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		if err == nil {
 			return addr, nil
 		}
-		s.recordFailure(addr, err)
+		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
+			s.recordFailure(addr, err)
+		}
 	}
 	if c.ctx.Err() != nil {
 		return "", errConnClosed

@@ -98,6 +98,7 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, o
 		cancel(nil)
 		return nil, err
 	}
+	c.learnMembers(opened.Members)
 	if !c.startSession(s) {
 		cancel(nil)
 		return nil, errConnClosed

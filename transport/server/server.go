@@ -48,8 +48,9 @@ type Config struct {
 	Log      *slog.Logger   // nil: silent
 	// Sessions serves lease calls. Its Open fails while this node is not serving.
 	Sessions leases.Backend
-	// Cluster is described in ServiceConfig.
+	// Cluster and Members are described in ServiceConfig.
 	Cluster leases.Backend
+	Members func() []string
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
@@ -91,7 +92,7 @@ func New(cfg Config) *Server {
 	auth := authenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{
 		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
-		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Limits: cfg.Limits, Log: cfg.Log}),
+		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits, Log: cfg.Log}),
 		log:     cfg.Log,
 		grpc: NewGRPC(cfg.Log,
 			grpc.Creds(creds),

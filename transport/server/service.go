@@ -35,8 +35,10 @@ type ServiceConfig struct {
 	Cluster leases.Backend
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
-	Limits Limits
-	Log    *slog.Logger // nil: silent
+	// Members returns the members' addresses, which sessions report to clients. It may be nil.
+	Members func() []string
+	Limits  Limits
+	Log     *slog.Logger // nil: silent
 }
 
 // Service implements coordd.v1.Coordd on top of a backend. Register it with a server from NewGRPC.
@@ -46,6 +48,7 @@ type Service struct {
 	backend leases.Backend
 	cluster leases.Backend
 	status  func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
+	members func() []string
 	log     *slog.Logger
 
 	maxAcquires int           // per session stream
@@ -70,7 +73,7 @@ func NewService(cfg ServiceConfig) *Service {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	s := &Service{
-		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, log: cfg.Log,
+		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
 		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
 		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),

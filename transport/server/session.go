@@ -140,11 +140,15 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 
 // run serves the stream until it ends and returns the reason.
 func (ss *serverStream) run() error {
+	opened := wire.ToOpened(ss.session.Info())
+	if ss.members != nil {
+		opened.Members = ss.members()
+	}
 	written := make(chan struct{})
 	ss.sendMu.Lock() // for write, whose first message must precede all replies
 	ss.running.Go(func() {
 		defer close(written)
-		ss.write(&coorddv1.SessionResponse{Opened: wire.ToOpened(ss.session.Info())})
+		ss.write(&coorddv1.SessionResponse{Opened: opened})
 	})
 	close(ss.opened)
 

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"io"
 	"net"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
@@ -52,6 +54,55 @@ func TestOneBalancerIsEnough(t *testing.T) {
 			c.WaitVoters()
 		}
 		c.CheckJobs(job)
+	}})
+}
+
+func TestHolderOutlivesItsOnlyAddress(t *testing.T) {
+	for name, fault := range map[string]func(*Cluster, int){"stopped": (*Cluster).Stop, "frozen": (*Cluster).Pause} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{cost: 3, run: func(c *Cluster) {
+				seed := c.Leader()
+				job := c.StartJob("job", ClientConfig{Nodes: []int{seed}})
+				fault(c, seed)
+				time.Sleep(2 * leases.DefaultTTL)
+				c.CheckJobs(job)
+			}})
+		})
+	}
+}
+
+// The balancer keeps sending half of the connections to the lost site.
+func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		names := strings.Fields("a b c d e f g h")
+		addrs := c.balancer(other, names...)
+		var jobs []*Job
+		for _, name := range names { // at every phase of the renewal interval
+			next := time.After(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+			<-next
+		}
+		time.Sleep(c.between(0, leases.DefaultTTL))
+		c.IsolateSite(lost)
+		time.Sleep(leases.DefaultTTL)
+		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+	}})
+}
+
+func TestClientLeavesIsolatedMemberBehindBalancer(t *testing.T) {
+	explore(t, scenario{cost: 3, run: func(c *Cluster) {
+		names := strings.Fields("a b c") // one for each node
+		addrs := c.balancer("", names...)
+		var jobs []*Job
+		for _, name := range names {
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs}))
+		}
+		i := c.Leader()
+		c.Partition([]string{c.Host(i)}, []string{c.Host((i + 1) % 3), c.Host((i + 2) % 3)})
+		time.Sleep(2 * leases.DefaultTTL)
+		c.CheckJobs(jobs...)
 	}})
 }
 

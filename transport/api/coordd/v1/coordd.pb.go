@@ -1953,6 +1953,7 @@ type Opened struct {
 	MaxTtlMs          uint32                 `protobuf:"varint,4,opt,name=max_ttl_ms,json=maxTtlMs,proto3" json:"max_ttl_ms,omitempty"`
 	ElectionTimeoutMs uint32                 `protobuf:"varint,5,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	AuthorityLeaseMs  uint32                 `protobuf:"varint,6,opt,name=authority_lease_ms,json=authorityLeaseMs,proto3" json:"authority_lease_ms,omitempty"` // 0 without an arbiter
+	Members           []string               `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`                                              // advertised addresses, which the client may be unable to reach
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2027,6 +2028,13 @@ func (x *Opened) GetAuthorityLeaseMs() uint32 {
 		return x.AuthorityLeaseMs
 	}
 	return 0
+}
+
+func (x *Opened) GetMembers() []string {
+	if x != nil {
+		return x.Members
+	}
+	return nil
 }
 
 type Call struct {
@@ -5486,7 +5494,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xda\x01\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xf4\x01\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -5494,7 +5502,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\n" +
 	"max_ttl_ms\x18\x04 \x01(\rR\bmaxTtlMs\x12.\n" +
 	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\x12,\n" +
-	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\"\xbe\x02\n" +
+	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\x12\x18\n" +
+	"\amembers\x18\a \x03(\tR\amembers\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +

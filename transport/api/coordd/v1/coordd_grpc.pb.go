@@ -40,9 +40,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// A name such as "@jobs/42" is served by the delegate of its domain, "@jobs". Any other node returns
-// NotLeader with the delegate's address. It forwards the call instead if the request has the header
-// "coordd-forward: true".
+// The leader serves most names. A name such as "@jobs/42" is served by the delegate of its domain,
+// "@jobs". Any other node returns NotLeader with the address of the leader or delegate. It forwards
+// the call instead if the request has the header "coordd-forward: true".
 type CoorddClient interface {
 	// Session is a client's stream to the serving node. The client sends Open. The node replies
 	// with Opened, or with an error status and the end of the stream. Calls and replies then
@@ -234,9 +234,9 @@ type Coordd_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 // All implementations must embed UnimplementedCoorddServer
 // for forward compatibility.
 //
-// A name such as "@jobs/42" is served by the delegate of its domain, "@jobs". Any other node returns
-// NotLeader with the delegate's address. It forwards the call instead if the request has the header
-// "coordd-forward: true".
+// The leader serves most names. A name such as "@jobs/42" is served by the delegate of its domain,
+// "@jobs". Any other node returns NotLeader with the address of the leader or delegate. It forwards
+// the call instead if the request has the header "coordd-forward: true".
 type CoorddServer interface {
 	// Session is a client's stream to the serving node. The client sends Open. The node replies
 	// with Opened, or with an error status and the end of the stream. Calls and replies then

@@ -1,0 +1,73 @@
+package transport
+
+import (
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/connectivity"
+)
+
+// maxMembers limits the discovered addresses.
+const maxMembers = 16
+
+// learnMembers replaces the discovered addresses with a list from the pinned cluster.
+func (c *Conn) learnMembers(addrs []string) {
+	addrs = slices.DeleteFunc(addrs, func(a string) bool { return a == "" })
+	if len(addrs) == 0 || c.cfg.Direct {
+		return
+	}
+	var dropped []*link
+	c.mu.Lock()
+	c.members = slices.Clone(addrs[:min(len(addrs), maxMembers)])
+	for addr, l := range c.links {
+		if l.refs == 0 && !c.knows(addr) {
+			delete(c.links, addr)
+			dropped = append(dropped, l)
+		}
+	}
+	c.mu.Unlock()
+	for _, l := range dropped {
+		l.close()
+	}
+}
+
+// knows reports whether addr is configured or discovered. The caller must hold mu.
+func (c *Conn) knows(addr string) bool {
+	return slices.Contains(c.cfg.Addrs, addr) || slices.Contains(c.members, addr)
+}
+
+// discovered returns the members' addresses that are not configured.
+func (c *Conn) discovered() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool { return slices.Contains(c.cfg.Addrs, a) })
+}
+
+// mayBalance reports whether a new connection to addr may reach another member. Until the members
+// are known, it assumes so only for a sole address. The caller must hold mu.
+func (c *Conn) mayBalance(addr string) bool {
+	return !c.cfg.Direct && slices.Contains(c.cfg.Addrs, addr) && !slices.Contains(c.members, addr) &&
+		(len(c.members) > 0 || len(c.cfg.Addrs) == 1)
+}
+
+// rebalance dials a replacement for l if it may lead through a load balancer, and reports whether
+// that has connected. l stays in use until then, because the balancer may pick a lost member.
+func (c *Conn) rebalance(l *link) (ready bool) {
+	c.mu.Lock()
+	old := l.replacement.Load()
+	ready = old != nil && old.cc.GetState() == connectivity.Ready
+	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) || old != nil && time.Since(old.created) < directTimeout {
+		c.mu.Unlock()
+		return current && ready
+	}
+	next, err := newLink(l.addr, c.cfg.TLS, c.cfg.Network, idleTimeout)
+	if err == nil {
+		next.cc.Connect()
+	}
+	l.replacement.Store(next)
+	c.mu.Unlock()
+	if old != nil {
+		old.close()
+	}
+	return false
+}
