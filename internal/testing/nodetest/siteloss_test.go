@@ -68,6 +68,9 @@ func (s siteLoss) run(c *Cluster) {
 	}
 
 	fault := time.Now()
+	for _, i := range c.NodesAt(other) { // the holder is lost with its site
+		c.Cut("stranded", c.Host(i))
+	}
 	if s.silent {
 		c.IsolateSite(lost)
 	} else {
