@@ -81,8 +81,9 @@ type Client struct {
 	closeErr error         // valid once closed is closed
 }
 
-// Dial returns a client for the cluster at addrs. One reachable address is enough. Dial does no
-// I/O, so connection errors appear on first use. The caller must Close the client.
+// Dial returns a client for the cluster at addrs. One reachable member or TCP load balancer is
+// enough, and the client discovers the other members. Dial does no I/O, so connection errors appear
+// on first use. The caller must Close the client.
 //
 // It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {

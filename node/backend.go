@@ -148,6 +148,25 @@ func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	return conn, nil
 }
 
+// disconnectSilent ends the calls forwarded to members that have stopped responding, which
+// keepalives would take 15 s to notice. It takes the addresses that it returned last time, so that
+// it disconnects only once per outage.
+func (n *Node) disconnectSilent(leader string, known []string) (silent []string) {
+	for _, m := range (domainCluster{n}).Silent() {
+		if m.Address == leader { // Raft still hears from it
+			continue
+		}
+		silent = append(silent, m.Address)
+		n.mu.Lock()
+		conn := n.forward[m.Address]
+		n.mu.Unlock()
+		if conn != nil && !slices.Contains(known, m.Address) {
+			conn.Disconnect()
+		}
+	}
+	return silent
+}
+
 // reader responds to reads of some names.
 type reader interface {
 	Get(ctx context.Context, name string) (leases.State, error)

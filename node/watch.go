@@ -73,11 +73,14 @@ func (n *Node) watchContext() context.Context {
 	return n.watchCtx
 }
 
-// monitorLeader ends all watches when the node has had no leader for too long.
+// monitorLeader ends all watches when the node has had no leader for too long. It also ends
+// calls that were forwarded to a hung member.
 func (n *Node) monitorLeader(g *group) {
 	var cancel context.CancelCauseFunc
+	var silent []string
 	for misses := 0; g.Context().Err() == nil; n.pause(n.cfg.ElectionTimeout / leaderPolls) {
 		_, leader := g.Raft.LeaderWithID()
+		silent = n.disconnectSilent(n.addressOf(string(leader)), silent)
 		switch {
 		case leader == "":
 			misses++

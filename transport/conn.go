@@ -48,6 +48,7 @@ type Conn struct {
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by address
+	active       map[*link]bool         // links in use, including replaced ones
 	members      []string               // discovered addresses; replaced, never modified
 	start        int                    // index in Addrs where the next search starts
 	first        string                 // if set, the address to try first
@@ -83,7 +84,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
+	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }

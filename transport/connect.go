@@ -2,10 +2,12 @@ package transport
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 )
 
 // A lost site drops packets instead of refusing connections. A search therefore dials further
@@ -18,6 +20,8 @@ const (
 	// directTimeout is how long a call waits to connect to an address that is not configured.
 	// Behind a load balancer, such addresses may never respond.
 	directTimeout = 500 * time.Millisecond
+	// probeAfter is how long a call runs before its node is probed.
+	probeAfter = 250 * time.Millisecond
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
 	redialAfter = 2 * time.Second
 )
@@ -72,6 +76,41 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		cancel()
 	}
 }
+
+// visitWithProbe calls visit, and gives up early if the node fails a health check meanwhile. That
+// tells a frozen node from a slow call, however long the call may take. s returns to such an
+// address last, without a probe, because the network may be slow or a balancer may pick another
+// member. It returns the context of the visit, which ends with try.
+func (c *Conn) visitWithProbe(try context.Context, l *link, s *search, visit visitor) (context.Context, error) {
+	c.mu.Lock()
+	alternative := len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
+	c.mu.Unlock()
+	if !alternative || slices.Contains(s.frozen, l.addr) {
+		return try, visit(try, l, s)
+	}
+	try, abandon := context.WithCancelCause(try)
+	probing, stop := context.WithCancel(try)
+	timer := time.AfterFunc(probeAfter, func() {
+		for probing.Err() == nil {
+			probe, cancel := context.WithTimeout(probing, tryTimeout)
+			_, err := healthv1.NewHealthClient(l.cc).Check(probe, &healthv1.HealthCheckRequest{})
+			<-probe.Done()
+			cancel()
+			if err != nil && !contextDone(probing) {
+				abandon(errFrozen)
+			}
+		}
+	})
+	err := visit(try, l, s)
+	timer.Stop()
+	stop()
+	if err != nil && context.Cause(try) == errFrozen {
+		s.frozen, s.spare = append(s.frozen, l.addr), append(s.spare, l.addr)
+	}
+	return try, err
+}
+
+var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
 
 // silence returns how long l's address has left dials unanswered, or 0.
 func (l *link) silence() time.Duration {

@@ -2,7 +2,9 @@ package transport_test
 
 import (
 	"crypto/x509"
+	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
@@ -10,6 +12,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/transport/server"
+	memberpeers "github.com/coordd/coordd/vclock/peers"
 )
 
 func TestMemberForwardsToUnreachableLeader(t *testing.T) {
@@ -33,4 +36,48 @@ func TestMemberForwardsToUnreachableLeader(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The node freezes after the client has connected, so only a probe can tell.
+func TestCallsLeaveFrozenNode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		for _, name := range []string{"n1", "n2"} {
+			defer serveOn(t, f.Host(name), &backend{}, withCheckpoints(&store{}))()
+		}
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		defer f.Resume("n1")
+		for _, state := range []string{"running", "frozen"} {
+			if _, err := c.Checkpoints().Put(timeout(t, 3*time.Second), somePut(), memberpeers.Local); err != nil {
+				t.Errorf("n1 is %s: %v", state, err)
+			}
+			f.Pause("n1")
+		}
+	})
+}
+
+// A member opens one session for each HTTP call that it forwards.
+func TestSessionsExceedTheStreamLimit(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), &backend{})()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("n2"), Direct: true})
+		defer c.Close()
+		var all []leases.Session
+		for i := range 1100 {
+			s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			if err != nil {
+				t.Fatalf("session %d: %v", i, err)
+			}
+			all = append(all, s)
+		}
+		c.Disconnect()
+		synctest.Wait()
+		for i, s := range all {
+			if !errors.Is(s.Err(), leases.ErrUnavailable) {
+				t.Fatalf("session %d after Disconnect: got %v, want unavailable", i, s.Err())
+			}
+		}
+	})
 }

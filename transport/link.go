@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"slices"
 	"strings"
@@ -28,6 +29,9 @@ import (
 const (
 	backoffLimit = 3 * time.Second
 	idleTimeout  = time.Minute
+	// maxLinkUsers limits the sessions and calls that share a link. It is well below the server's
+	// limit on streams, at which a renewal would queue behind waiting acquires.
+	maxLinkUsers = 512
 )
 
 // NewClientConn returns a gRPC connection to the node at addr, which connects on first use. Unary
@@ -205,29 +209,47 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.links[addr]
-	if l != nil {
-		if next := l.replacement.Load(); next != nil && next.cc.GetState() == connectivity.Ready {
-			l.replacement.Store(nil)
-			if l.refs == 0 {
-				stale = l
+	if next := l.takeReplacement(); next != nil || l == nil || l.refs >= maxLinkUsers || l.refs == 0 && l.stale() {
+		if next == nil {
+			var err error
+			if next, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
+				return nil, &leases.UnavailableError{Reason: err.Error()}
 			}
-			c.links[addr] = next
-			next.refs++
-			return next, nil
+			if l != nil {
+				next.unansweredSince.Store(l.unansweredSince.Load())
+			}
 		}
-	}
-	if old := l; old == nil || old.refs == 0 && old.stale() {
-		var err error
-		if l, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
-			return nil, &leases.UnavailableError{Reason: err.Error()}
+		if l != nil && l.refs == 0 {
+			stale = l
 		}
-		if stale = old; stale != nil {
-			l.unansweredSince.Store(stale.unansweredSince.Load())
-		}
-		c.links[addr] = l
+		l, c.links[addr] = next, next
 	}
 	l.refs++
+	c.active[l] = true
 	return l, nil
+}
+
+// takeReplacement returns l's replacement if that has connected. l may be nil.
+func (l *link) takeReplacement() *link {
+	if l != nil {
+		if next := l.replacement.Load(); next != nil && next.cc.GetState() == connectivity.Ready {
+			return l.replacement.Swap(nil)
+		}
+	}
+	return nil
+}
+
+// Disconnect breaks the connections that are in use, as a network failure would. It is for callers
+// that know that a node is hung. Later calls connect again.
+func (c *Conn) Disconnect() {
+	c.mu.Lock()
+	active := slices.Collect(maps.Keys(c.active))
+	c.mu.Unlock()
+	for _, l := range active {
+		if conn := l.conn.Load(); conn != nil {
+			(*conn).Close()
+		}
+	}
 }
 
 // releaseLink drops a reference to l. If discard is true, l is not reused. Otherwise idle links to
@@ -237,6 +259,9 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	c.mu.Lock()
 	l.refs--
 	unused := l.refs == 0
+	if unused {
+		delete(c.active, l)
+	}
 	current := c.links[l.addr] == l
 	if current && (discard || unused && !c.knows(l.addr)) {
 		delete(c.links, l.addr)

@@ -40,10 +40,11 @@ type search struct {
 	avoid        string        // a recently failed address, tried last
 	tried        map[string]bool
 	hints        int
-	leader       string // the latest hint
-	referrer     string // a member that can forward the call if leader is unreachable
-	forwarded    bool   // a member has been asked to forward the call
-	responded    bool   // a node has responded that it is not serving
+	leader       string   // the latest hint
+	referrer     string   // a member that can forward the call if leader is unreachable
+	forwarded    bool     // a member has been asked to forward the call
+	responded    bool     // a node has responded that it is not serving
+	frozen       []string // addresses that failed a probe
 	failures     []failure
 	timeouts     []string // the causes of the failures that were timeouts
 }
@@ -302,7 +303,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			}
 			s.timeouts = append(s.timeouts, causeOf(err))
 		default:
-			err = visit(try, l, s)
+			try, err = c.visitWithProbe(try, l, s, visit)
 		}
 		connected := l.cc.GetState() == connectivity.Ready
 		if err != nil && connected && !contextDone(try) && time.Since(l.created) > tryTimeout {

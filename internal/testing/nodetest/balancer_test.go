@@ -106,6 +106,23 @@ func TestClientLeavesIsolatedMemberBehindBalancer(t *testing.T) {
 	}})
 }
 
+func TestSessionForwardedToFrozenLeaderEnds(t *testing.T) {
+	explore(t, scenario{cost: 3, run: func(c *Cluster) {
+		leader := c.Leader()
+		s, err := c.Node((leader+1)%c.Size()).Open(c.t.Context(), leases.NewID(), "", nil)
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		defer s.Close()
+		c.Pause(leader)
+		select {
+		case <-s.Done():
+		case <-time.After(4 * time.Second):
+			c.Violationf("the session is still open after 4s")
+		}
+	}})
+}
+
 // balancer starts a round-robin TCP load balancer without health checks and returns its address.
 // The given client hosts cannot reach the nodes in any other way.
 func (c *Cluster) balancer(site string, clients ...string) []string {

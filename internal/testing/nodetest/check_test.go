@@ -113,6 +113,7 @@ var replacedLeader = scenario{
 		if next == nil {
 			return
 		}
+		c.Partition([]string{"checker"}, c.nodes(1, 2)) // or it would find the new leader
 		k.wantUnavailable("by the former leader", name, "", h.Token(), next.Token())
 		c.HealAll()
 		k.wantState("after", name, h.Token(), leases.TokenSuperseded, next.Token())

@@ -361,6 +361,9 @@ func TestPinnedDomainReturnsToItsSite(t *testing.T) {
 	config := TwoSites()
 	config.Configure = func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "b"} }
 	once(t, config, func(c *Cluster) {
+		c.eventually("n1 reaches every member", func() bool {
+			return !slices.ContainsFunc(c.Node(0).Status().Members, func(m node.Member) bool { return !m.Reachable })
+		})
 		atA := ClientConfig{Site: "a", Nodes: []int{0, 1}}
 		job := c.StartJob("@jobs/42", atA)
 		c.wantDelegate("@jobs", 2)
