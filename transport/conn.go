@@ -22,7 +22,7 @@ const maxAddrs = 64
 
 // DialConfig describes how to reach a cluster.
 type DialConfig struct {
-	Addrs   []string // "host:port" of 1 to 64 nodes
+	Addrs   []string // "host:port" of 1 to 64 nodes or TCP load balancers
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
@@ -35,6 +35,7 @@ type DialConfig struct {
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
+// It discovers the other members, and tries them after the configured addresses.
 // It pins the ID of the first cluster that it reaches and rejects responses from any other.
 type Conn struct {
 	cfg      DialConfig
@@ -47,11 +48,14 @@ type Conn struct {
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by address
+	active       map[*link]bool         // links in use, including replaced ones
+	members      []string               // discovered addresses; replaced, never modified
 	start        int                    // index in Addrs where the next search starts
 	first        string                 // if set, the address to try first
 	avoid        string                 // if set, where the last session stream failed
 	watchAvoid   string                 // if set, where the last watch failed
 	anyNodeStart int                    // like start, for calls that any node can serve
+	anyNodeFirst string                 // like first, for those calls
 	delegates    map[string]string      // by domain, the address that served it last
 	unreachable  map[string]unreachable // by address
 }
@@ -80,7 +84,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
+	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }
