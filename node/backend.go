@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/hashicorp/raft"
 
@@ -49,6 +50,21 @@ func (n *Node) info() leases.Info {
 		Cluster: n.identity().Cluster, Node: n.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: n.cfg.MaxTTL,
 		ElectionTimeout: n.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
 	}
+}
+
+// memberAddresses returns the addresses of this node and the other members, for clients.
+func (n *Node) memberAddresses() []string {
+	addrs := []string{n.cfg.Advertise}
+	if g := n.raftGroup(); g != nil {
+		for _, s := range g.Servers() {
+			addrs = append(addrs, n.addressOf(string(s.ID)))
+		}
+	}
+	for _, e := range n.addresses.reachable(2 * n.cfg.ElectionTimeout) { // some may be outside the group
+		addrs = append(addrs, e.address)
+	}
+	slices.Sort(addrs)
+	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" })
 }
 
 // requireLessor returns the active lessor, or an error that explains why there is none.
@@ -124,12 +140,31 @@ func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 	if conn := n.forward[leader]; conn != nil {
 		return conn, nil
 	}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: []string{leader}, TLS: n.cfg.TLS, Network: n.cfg.Network, Log: n.log})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: []string{leader}, TLS: n.cfg.TLS, Network: n.cfg.Network, Log: n.log, Direct: true})
 	if err != nil {
 		return nil, err
 	}
 	n.forward[leader] = conn
 	return conn, nil
+}
+
+// disconnectSilent ends the calls forwarded to members that have stopped responding, which
+// keepalives would take 15 s to notice. It takes the addresses that it returned last time, so that
+// it disconnects only once per outage.
+func (n *Node) disconnectSilent(leader string, known []string) (silent []string) {
+	for _, m := range (domainCluster{n}).Silent() {
+		if m.Address == leader { // Raft still hears from it
+			continue
+		}
+		silent = append(silent, m.Address)
+		n.mu.Lock()
+		conn := n.forward[m.Address]
+		n.mu.Unlock()
+		if conn != nil && !slices.Contains(known, m.Address) {
+			conn.Disconnect()
+		}
+	}
+	return silent
 }
 
 // reader responds to reads of some names.

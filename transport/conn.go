@@ -22,16 +22,20 @@ const maxAddrs = 64
 
 // DialConfig describes how to reach a cluster.
 type DialConfig struct {
-	Addrs   []string // "host:port" of 1 to 64 nodes
+	Addrs   []string // "host:port" of 1 to 64 nodes or TCP load balancers
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
 	// FailOnTLSError reports a TLS failure at every address as leases.ErrInvalid, which clients do
 	// not retry. It applies only until the cluster has been reached once.
 	FailOnTLSError bool
+	// Direct uses only Addrs and redirects, and never asks a member to forward a call. Members set
+	// it when they forward, so that a call cannot travel in a loop.
+	Direct bool
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
+// It discovers the other members, and tries them after the configured addresses.
 // It pins the ID of the first cluster that it reaches and rejects responses from any other.
 type Conn struct {
 	cfg      DialConfig
@@ -44,13 +48,16 @@ type Conn struct {
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by address
+	active       map[*link]bool         // links in use, including replaced ones
+	members      []string               // discovered addresses; replaced, never modified
 	start        int                    // index in Addrs where the next search starts
 	first        string                 // if set, the address to try first
 	avoid        string                 // if set, where the last session stream failed
 	watchAvoid   string                 // if set, where the last watch failed
 	anyNodeStart int                    // like start, for calls that any node can serve
+	anyNodeFirst string                 // like first, for those calls
 	delegates    map[string]string      // by domain, the address that served it last
-	unreachable  map[string]unreachable // by address; only searches for delegates use it
+	unreachable  map[string]unreachable // by address
 }
 
 var _ leases.Backend = (*Conn)(nil)
@@ -77,7 +84,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
+	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }
@@ -110,11 +117,11 @@ func (c *Conn) enter() bool {
 	return true
 }
 
-// Open opens a session at the serving node. It tries each address at most once, for about a second,
-// and follows redirects to the leader. An address that is slow to connect loses its turn.
+// Open opens a session at the serving node, or at the delegate of a domain. It tries each address
+// for about a second and follows redirects. An address that is slow to connect loses its turn. If
+// the serving node or delegate is unreachable, another member forwards the session.
 //
-// With a domain, the session goes directly to its delegate, or through another member if the
-// delegate is unreachable. The first configured address that responds takes a free domain.
+// The first configured address that responds takes a free domain.
 func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
@@ -149,7 +156,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			best = r
 		}
 	}
-	err := c.search(ctx, func(ctx context.Context, l *link, s *search) error {
+	err := c.searchFor(ctx, "", func(ctx context.Context, l *link, s *search) error {
 		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
 			// A node that cannot read the lease may still describe the cluster.
@@ -165,6 +172,9 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			return nil
 		}
 		consider(r)
+		if view := r.GetCluster(); !view.GetServing() && view.GetLeaderAddress() != "" && (view.GetLeader() == "" || view.GetLeader() != view.GetNode()) {
+			return &leases.NotLeaderError{Node: view.GetNode(), Leader: view.GetLeaderAddress()}
+		}
 		s.hint(r.GetCluster().GetLeaderAddress())
 		for _, m := range r.GetCluster().GetMembers() {
 			if r.GetCluster().GetServing() && m.GetReachable() && !m.GetNoArbiter() {

@@ -2,9 +2,12 @@ package transport
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 )
 
 // A lost site drops packets instead of refusing connections. A search therefore dials further
@@ -14,41 +17,58 @@ const (
 	// headStart is the number of polls before the next address is dialed. Counting polls keeps a
 	// pause of this process from using it up.
 	headStart = 10
+	// directTimeout is how long a call waits to connect to an address that is not configured.
+	// Behind a load balancer, such addresses may never respond.
+	directTimeout = 500 * time.Millisecond
+	// probeAfter is how long a call runs before its node is probed.
+	probeAfter = 250 * time.Millisecond
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
 	redialAfter = 2 * time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
-// queued address that connects first, or with skip if the search should go on without l.
-func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster string, skip bool) {
+// queued address that connects first, or with the timeout that l has exceeded if the search should
+// go on without it.
+func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster string, skip time.Duration) {
 	var others []*link
 	defer func() {
 		for _, o := range others {
 			c.releaseLink(o, false)
 		}
 	}()
+	optional := !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, l.addr)
+	spare, rest := s.isSpare(l.addr), slices.Concat(s.queue, s.spare)
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again
 		state := l.cc.GetState()
 		pending := state == connectivity.Idle || state == connectivity.Connecting
 		silent := l.silence() >= tryTimeout
 		switch {
-		case !pending || ctx.Err() != nil || l.addr == s.leader:
-			return "", false
+		case !pending || ctx.Err() != nil:
+			return "", 0
+		case spare && s.responded && len(s.queue) == 0:
+			return "", connectPoll // the dial continues, for the next search
+		case optional && l.silence() >= directTimeout && polls > 0:
+			return "", directTimeout
+		case l.addr == s.leader && !optional:
+			return "", 0
+		case l.addr == s.leader:
 		case silent && s.responded && polls > 0:
 			// A node that responds will soon serve or name the leader, so ask it again instead.
-			return "", true
-		case (silent || polls >= headStart) && len(others) < len(s.queue):
-			o, err := c.acquireLink(s.queue[len(others)])
+			return "", tryTimeout
+		case polls >= headStart && c.rebalance(l):
+			return l.addr, 0
+		case (silent || polls >= headStart || spare && len(s.queue) == 0) && len(others) < len(rest):
+			o, err := c.acquireLink(rest[len(others)])
 			if err != nil {
-				return "", false
+				return "", 0
 			}
 			o.cc.Connect()
 			others = append(others, o)
 		}
 		for _, o := range others {
 			if o.cc.GetState() == connectivity.Ready {
-				return o.addr, false
+				return o.addr, 0
 			}
 		}
 		poll, cancel := context.WithTimeout(ctx, connectPoll)
@@ -56,6 +76,41 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		cancel()
 	}
 }
+
+// visitWithProbe calls visit, and gives up early if the node fails a health check meanwhile. That
+// tells a frozen node from a slow call, however long the call may take. s returns to such an
+// address last, without a probe, because the network may be slow or a balancer may pick another
+// member. It returns the context of the visit, which ends with try.
+func (c *Conn) visitWithProbe(try context.Context, l *link, s *search, visit visitor) (context.Context, error) {
+	c.mu.Lock()
+	alternative := len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
+	c.mu.Unlock()
+	if !alternative || slices.Contains(s.frozen, l.addr) {
+		return try, visit(try, l, s)
+	}
+	try, abandon := context.WithCancelCause(try)
+	probing, stop := context.WithCancel(try)
+	timer := time.AfterFunc(probeAfter, func() {
+		for probing.Err() == nil {
+			probe, cancel := context.WithTimeout(probing, tryTimeout)
+			_, err := healthv1.NewHealthClient(l.cc).Check(probe, &healthv1.HealthCheckRequest{})
+			<-probe.Done()
+			cancel()
+			if err != nil && !contextDone(probing) {
+				abandon(errFrozen)
+			}
+		}
+	})
+	err := visit(try, l, s)
+	timer.Stop()
+	stop()
+	if err != nil && context.Cause(try) == errFrozen {
+		s.frozen, s.spare = append(s.frozen, l.addr), append(s.spare, l.addr)
+	}
+	return try, err
+}
+
+var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
 
 // silence returns how long l's address has left dials unanswered, or 0.
 func (l *link) silence() time.Duration {

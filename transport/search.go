@@ -22,18 +22,29 @@ const (
 	lastTryTimeout = 3 * time.Second
 )
 
-// search is one pass over the candidate addresses. It tries each at most once.
+// maxDelegates limits the cached delegate addresses.
+const maxDelegates = 4096
+
+// visitor makes a call at one node of a search. It returns nil if the search is over.
+type visitor func(context.Context, *link, *search) error
+
+// search is one pass over the candidate addresses. It tries each once, except after retry.
 type search struct {
 	wanted       string        // the kind of node, for the error message
 	domain       string        // set in a search for a delegate
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	queue        []string      // addresses still to try, in order
+	discovered   []string      // member addresses that are not configured
+	spare        []string      // those still to try, after the queue
 	avoid        string        // a recently failed address, tried last
 	tried        map[string]bool
 	hints        int
-	leader       string // the latest hint
-	responded    bool   // a node has responded that it is not serving
+	leader       string   // the latest hint
+	referrer     string   // a member that can forward the call if leader is unreachable
+	forwarded    bool     // a member has been asked to forward the call
+	responded    bool     // a node has responded that it is not serving
+	frozen       []string // addresses that failed a probe
 	failures     []failure
 	timeouts     []string // the causes of the failures that were timeouts
 }
@@ -71,27 +82,43 @@ func (s *search) add(addr string, next bool) {
 	s.queue = slices.Insert(s.queue, at, addr)
 }
 
+// retry queues addr again.
+func (s *search) retry(addr string) {
+	delete(s.tried, addr)
+	s.add(addr, false)
+}
+
 // next returns the next address and its timeout.
 func (s *search) next() (addr string, limit time.Duration, ok bool) {
-	if len(s.queue) == 0 {
+	switch {
+	case len(s.queue) > 0:
+		addr, s.queue = s.queue[0], s.queue[1:]
+	case len(s.spare) > 0:
+		addr = s.spare[0]
+	default:
 		return "", 0, false
 	}
-	addr, s.queue = s.queue[0], s.queue[1:]
+	s.spare = slices.DeleteFunc(s.spare, func(a string) bool { return a == addr })
 	s.tried[addr] = true
 	if s.timeout > 0 {
 		return addr, s.timeout, true
 	}
-	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) {
+	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) && (len(s.spare) == 0 || !s.isSpare(addr)) {
 		return addr, lastTryTimeout, true
 	}
 	return addr, tryTimeout, true
+}
+
+// isSpare reports whether addr is a candidate only because it was discovered.
+func (s *search) isSpare(addr string) bool {
+	return addr != s.leader && slices.Contains(s.discovered, addr)
 }
 
 // postpone undoes next for addr and puts a faster address ahead of it.
 func (s *search) postpone(addr, faster string) {
 	delete(s.tried, addr)
 	rest := slices.DeleteFunc(s.queue, func(a string) bool { return a == faster })
-	s.queue = append([]string{faster, addr}, rest...)
+	s.queue = append(slices.Compact([]string{faster, addr}), rest...)
 }
 
 func (s *search) recordFailure(addr string, err error) {
@@ -143,7 +170,9 @@ func (s *search) err() error {
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
 		}
-		addrs[cause] = append(addrs[cause], f.addr)
+		if !slices.Contains(addrs[cause], f.addr) {
+			addrs[cause] = append(addrs[cause], f.addr)
+		}
 	}
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
@@ -212,19 +241,22 @@ func relevance(err error) int {
 	return 1
 }
 
-// search finds the serving node by calling visit on each address until it returns nil.
-func (c *Conn) search(ctx context.Context, visit visitor) error {
-	s := c.newSearch()
-	addr, err := c.walk(ctx, s, func(try context.Context, l *link, s *search) error {
-		err := visit(try, l, s)
-		s.responded = s.responded || !contextDone(try) && l.cc.GetState() == connectivity.Ready
-		return err
-	})
+// searchFor finds the node that serves a domain, or the serving node if domain is empty, by calling
+// visit on each address until it returns nil.
+func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) error {
+	addr, err := c.walk(ctx, c.newSearch(domain), c.forwarding(visit))
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	switch {
+	case domain == "" && err == nil:
+		c.first = addr
+	case domain == "":
+		c.start = (c.start + 1) % len(c.cfg.Addrs)
 	case err == nil:
-		c.preferAddr(addr)
-	case c.ctx.Err() == nil:
-		c.rotateAddrs()
+		if len(c.delegates) == maxDelegates {
+			clear(c.delegates)
+		}
+		c.delegates[domain] = addr
 	}
 	return err
 }
@@ -238,6 +270,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
+	s.discovered = c.discovered()
+	s.spare = slices.Clone(s.discovered)
 	for !contextDone(ctx) {
 		addr, limit, ok := s.next()
 		if !ok {
@@ -249,7 +283,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			continue
 		}
 		if end, hasDeadline := ctx.Deadline(); hasDeadline && !s.fullDeadline { // leave time for the other addresses
-			limit = min(limit, time.Until(end)/time.Duration(len(s.queue)+1))
+			shares := len(s.queue) + 1
+			if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
+				shares++
+			}
+			limit = min(limit, time.Until(end)/time.Duration(shares))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		switch faster, skip := c.awaitConnection(try, s, l); {
@@ -258,11 +296,18 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			c.releaseLink(l, false)
 			done()
 			continue
-		case skip:
-			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", tryTimeout)}
+		case skip > 0:
+			err = &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", skip)}
+			if skip >= directTimeout {
+				c.markUnreachable(s, addr, err, retryAfterTimeout)
+			}
 			s.timeouts = append(s.timeouts, causeOf(err))
 		default:
-			err = visit(try, l, s)
+			try, err = c.visitWithProbe(try, l, s, visit)
+		}
+		connected := l.cc.GetState() == connectivity.Ready
+		if err != nil && connected && !contextDone(try) && time.Since(l.created) > tryTimeout {
+			c.rebalance(l) // this member may be cut off from the others
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
 		if cause := context.Cause(try); err != nil && cause != nil && causeOf(err) == cause.Error() {
@@ -272,7 +317,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		if err == nil {
 			return addr, nil
 		}
-		s.recordFailure(addr, err)
+		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
+			s.recordFailure(addr, err)
+		}
 	}
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
@@ -280,23 +327,23 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	return "", c.searchError(s)
 }
 
-// newSearch starts at the last known serving node. That hint is used only once.
-func (c *Conn) newSearch() *search {
+// newSearch starts at the last known serving node or delegate. That hint is used only once. A search
+// for a delegate keeps the configured order, because the first member asked takes a free domain.
+func (c *Conn) newSearch(domain string) *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	first := c.first
-	c.first = ""
-	return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
-}
-
-func (c *Conn) preferAddr(addr string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.first = addr
-}
-
-func (c *Conn) rotateAddrs() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.start = (c.start + 1) % len(c.cfg.Addrs)
+	if domain == "" {
+		first := c.first
+		c.first = ""
+		return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
+	}
+	s := newSearch(c.cfg.Addrs, c.delegates[domain], "")
+	s.wanted, s.domain = "delegate for "+domain, domain
+	delete(c.delegates, domain)
+	for _, addr := range c.cfg.Addrs {
+		if c.unreachableError(addr) != nil {
+			s.add(addr, false)
+		}
+	}
+	return s
 }
