@@ -64,8 +64,11 @@ func checkTimeline(t *testing.T, r Result) {
 			}
 		}
 	}
-	if down != 1 || len(r.Timeline.Nodes) != nodeCount || len(r.Timeline.Faults) != 1 || len(r.Timeline.Gaps) == 0 {
+	if down != 1 || len(r.Timeline.Nodes) != nodeCount || len(r.Timeline.Faults) != 1 {
 		t.Errorf("got %+v, want %d nodes, one down span and one fault", r.Timeline, nodeCount)
+	}
+	if gap := time.Duration(r.WithoutGrantsMS) * time.Millisecond; gap > minReportedGap && len(r.Timeline.Gaps) == 0 {
+		t.Errorf("the timeline lacks the gap of %v", gap)
 	}
 	if got, want := len(r.Timeline.Holders), workerCount+1; got != want || r.Timeline.Holders[0].Name != "long-job" {
 		t.Errorf("got %d client lanes, want %d with the long job first", got, want)
