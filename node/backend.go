@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/hashicorp/raft"
@@ -62,6 +63,9 @@ func (n *Node) memberAddresses() []string {
 	}
 	for _, e := range n.addresses.reachable(2 * n.cfg.ElectionTimeout) { // some may be outside the group
 		addrs = append(addrs, e.address)
+	}
+	for _, m := range n.withExcluded(nil) { // a lost site may return while the session lasts
+		addrs = append(addrs, m.Address)
 	}
 	slices.Sort(addrs)
 	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" })
@@ -157,11 +161,14 @@ func (n *Node) disconnectSilent(leader string, known []string) (silent []string)
 			continue
 		}
 		silent = append(silent, m.Address)
+		if slices.Contains(known, m.Address) {
+			continue
+		}
 		n.mu.Lock()
-		conn := n.forward[m.Address]
+		conns := slices.Collect(maps.Values(n.forward)) // any of them may have followed a redirect
 		n.mu.Unlock()
-		if conn != nil && !slices.Contains(known, m.Address) {
-			conn.Disconnect()
+		for _, conn := range conns {
+			conn.Disconnect(m.Address)
 		}
 	}
 	return silent

@@ -36,7 +36,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 			c.releaseLink(o, false)
 		}
 	}()
-	optional := !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, l.addr)
+	optional := c.isAdvertised(l.addr)
 	spare, rest := s.isSpare(l.addr), slices.Concat(s.queue, s.spare)
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again

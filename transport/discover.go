@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -34,6 +35,20 @@ func (c *Conn) learnMembers(addrs []string) {
 // knows reports whether addr is configured or discovered. The caller must hold mu.
 func (c *Conn) knows(addr string) bool {
 	return slices.Contains(c.cfg.Addrs, addr) || slices.Contains(c.members, addr)
+}
+
+// isAdvertised reports whether a client has addr only from a member. In the client's network, such
+// an address may be unreachable or belong to another cluster.
+func (c *Conn) isAdvertised(addr string) bool {
+	return addr != "" && !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, addr)
+}
+
+// verifyAdvertised checks the cluster at an advertised address before a call is sent there.
+func (c *Conn) verifyAdvertised(ctx context.Context, l *link) error {
+	if !c.isAdvertised(l.addr) || c.pinnedCluster() == nil {
+		return nil
+	}
+	return c.verifyCluster(ctx, l)
 }
 
 // discovered returns the members' addresses that are not configured.

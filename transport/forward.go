@@ -32,18 +32,28 @@ type unreachable struct {
 // forward the call, if the leader or delegate is known to be unreachable.
 func (c *Conn) forwarding(visit visitor) visitor {
 	return func(try context.Context, l *link, s *search) error {
-		err := visit(try, l, s)
+		err := c.verifyAdvertised(try, l)
+		if err == nil {
+			err = visit(try, l, s)
+		}
+		if err != nil && try.Err() == context.Canceled && context.Cause(try) != errFrozen {
+			return err // the caller gave up, which says nothing about the node
+		}
 		silent := err != nil && (contextDone(try) || l.cc.GetState() != connectivity.Ready)
 		s.responded = s.responded || !silent && s.domain == ""
+		foreign := errors.Is(err, leases.ErrWrongCluster)
 		switch {
-		case silent && contextDone(try):
+		case foreign, silent && contextDone(try):
 			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
 		case silent:
 			c.markUnreachable(s, l.addr, err, retryAfterRefusal)
 		}
 		redirect, ok := errors.AsType[*leases.NotLeaderError](err)
+		if ok && c.isAdvertised(redirect.Leader) && c.pinnedCluster() == nil {
+			_ = c.verifyCluster(try, l) // pin this cluster, not the one at the leader's address
+		}
 		c.mu.Lock()
-		if !silent {
+		if !silent && !foreign {
 			delete(c.unreachable, l.addr)
 		}
 		var direct error
@@ -82,13 +92,14 @@ func (c *Conn) markUnreachable(s *search, addr string, err error, d time.Duratio
 
 // unreachableError returns why addr recently failed, or nil. The caller must hold mu.
 func (c *Conn) unreachableError(addr string) error {
-	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready {
+	u, ok := c.unreachable[addr]
+	if !ok || time.Now().After(u.until) {
+		return nil
+	}
+	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready && !errors.Is(u.err, leases.ErrWrongCluster) {
 		return nil // a dial has completed since
 	}
-	if u, ok := c.unreachable[addr]; ok && !time.Now().After(u.until) {
-		return u.err
-	}
-	return nil
+	return u.err
 }
 
 // withHeaders returns ctx with the outgoing headers of from. A stream outlives the try that opens it.

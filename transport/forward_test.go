@@ -1,6 +1,7 @@
 package transport_test
 
 import (
+	"context"
 	"crypto/x509"
 	"errors"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/server"
 	memberpeers "github.com/coordd/coordd/vclock/peers"
 )
@@ -72,12 +74,84 @@ func TestSessionsExceedTheStreamLimit(t *testing.T) {
 			}
 			all = append(all, s)
 		}
-		c.Disconnect()
+		c.Disconnect("n1:7420")
 		synctest.Wait()
 		for i, s := range all {
 			if !errors.Is(s.Err(), leases.ErrUnavailable) {
 				t.Fatalf("session %d after Disconnect: got %v, want unavailable", i, s.Err())
 			}
+		}
+	})
+}
+
+// Behind a port forward, the leader's address may belong to another cluster.
+func TestOtherClusterAtAdvertisedAddress(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, leader, other := memnet.New(1), &backend{}, &backend{cluster: leases.ID{9}}
+		other.watch = func(context.Context, string, leases.Position, func(leases.Batch) error) error {
+			return leases.ErrMissed
+		}
+		defer serveOn(t, f.Host("n1"), other, func(cfg *server.Config) {
+			cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+				return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: other.cluster.String()}}, nil
+			}
+		})()
+		defer serveOn(t, f.Host("lb"), follower("n1:7420"), func(cfg *server.Config) {
+			cfg.Cluster, cfg.Members = leader, func() []string { return []string{"n1:7420"} }
+		})()
+		c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		for _, domain := range []string{"", "@jobs"} {
+			if s, err := c.Open(t.Context(), leases.NewID(), domain, nil); err != nil || s.Info().Cluster != cluster {
+				t.Errorf("domain %q: got error %v, want a session with the configured cluster", domain, err)
+			}
+			time.Sleep(time.Minute)
+		}
+		if n := len(other.opened()); n > 0 { // opening a session takes a free domain
+			t.Errorf("the other cluster opened %d sessions", n)
+		}
+		f.Crash("lb")
+		if err := c.Watch(timeout(t, time.Minute), "", leases.Position{}, nil); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("Watch: got %v, want unavailable", err)
+		}
+	})
+}
+
+func TestCanceledCallDoesNotCauseForwarding(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		f, forwarded := memnet.New(1), &backend{}
+		defer serveOn(t, f.Host("n1"), &backend{get: func(ctx context.Context, _ string) (leases.State, error) {
+			cancel()
+			<-ctx.Done()
+			return leases.State{}, ctx.Err()
+		}})()
+		defer serveOn(t, f.Host("n2"), follower("n1:7420"), func(cfg *server.Config) { cfg.Cluster = forwarded })()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		c.Get(ctx, "a")
+		if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil || len(forwarded.opened()) > 0 {
+			t.Errorf("got error %v and %d forwarded sessions, want a direct session", err, len(forwarded.opened()))
+		}
+	})
+}
+
+// A member's connection to the former leader follows the redirect to the new one.
+func TestDisconnectAffectsOneAddress(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), follower("n2:7420"))()
+		defer serveOn(t, f.Host("n2"), &backend{})()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("n3"), Direct: true})
+		defer c.Close()
+		s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.Disconnect("n1:7420")
+		synctest.Wait()
+		if err := s.Err(); err != nil {
+			t.Errorf("the session with n2 ended: %v", err)
 		}
 	})
 }

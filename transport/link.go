@@ -239,14 +239,14 @@ func (l *link) takeReplacement() *link {
 	return nil
 }
 
-// Disconnect breaks the connections that are in use, as a network failure would. It is for callers
-// that know that a node is hung. Later calls connect again.
-func (c *Conn) Disconnect() {
+// Disconnect breaks the connections to addr that are in use, as a network failure would. It is for
+// callers that know that a node is hung. Later calls connect again.
+func (c *Conn) Disconnect(addr string) {
 	c.mu.Lock()
 	active := slices.Collect(maps.Keys(c.active))
 	c.mu.Unlock()
 	for _, l := range active {
-		if conn := l.conn.Load(); conn != nil {
+		if conn := l.conn.Load(); conn != nil && l.addr == addr {
 			(*conn).Close()
 		}
 	}

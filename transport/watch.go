@@ -56,7 +56,10 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 	c := w.conn
 	var rejected error
 	visit := func(try context.Context, l *link, _ *search) error {
-		err := begin(try, l)
+		err := c.verifyAdvertised(try, l)
+		if err == nil {
+			err = begin(try, l)
+		}
 		if err == nil {
 			err = c.verifyCluster(try, l)
 		}

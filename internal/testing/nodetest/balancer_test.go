@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -69,6 +70,26 @@ func TestHolderOutlivesItsOnlyAddress(t *testing.T) {
 			}})
 		})
 	}
+}
+
+// The job connects while one site is outside the Raft group, and later needs that site.
+func TestJobDiscoversExcludedMembers(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
+		first, second := c.LeaderSite()
+		c.KillSite(first)
+		c.WaitMode(authority.Fallback)
+		c.WaitMode(authority.Raft)
+		job := c.StartJob("job", ClientConfig{Nodes: []int{c.Leader()}})
+		for _, i := range c.NodesAt(first) {
+			c.Restart(i)
+		}
+		c.WaitVoters()
+		time.Sleep(leases.DefaultTTL)
+		c.KillSite(second)
+		time.Sleep(leases.DefaultTTL)
+		c.CheckJobs(job)
+	}})
 }
 
 // The balancer keeps sending half of the connections to the lost site.
