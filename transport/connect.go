@@ -22,6 +22,9 @@ const (
 	directTimeout = 500 * time.Millisecond
 	// probeAfter is how long a call runs before its node is probed.
 	probeAfter = 250 * time.Millisecond
+	// rebalanceAfter limits how often a client dials a load balancer again while calls fail. Half of
+	// the dials may reach a site that cannot serve, so a holder needs many before its lease runs out.
+	rebalanceAfter = 250 * time.Millisecond
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
 	redialAfter = 2 * time.Second
 )

@@ -306,7 +306,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			try, err = c.visitWithProbe(try, l, s, visit)
 		}
 		connected := l.cc.GetState() == connectivity.Ready
-		if err != nil && connected && !contextDone(try) && time.Since(l.created) > tryTimeout {
+		if err != nil && connected && !contextDone(try) && time.Since(l.created) > rebalanceAfter {
 			c.rebalance(l) // this member may be cut off from the others
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))

@@ -3,6 +3,7 @@ package nodetest
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"strings"
@@ -107,6 +108,28 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 		}
 		time.Sleep(c.between(0, leases.DefaultTTL))
 		c.IsolateSite(lost)
+		time.Sleep(leases.DefaultTTL)
+		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+	}})
+}
+
+// One site has lost the other and the arbiter, but the balancer still reaches it. With many
+// clients, each new connection is as likely to lead there as to a survivor.
+func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		var names []string
+		for i := range 32 {
+			names = append(names, fmt.Sprint("job", i))
+		}
+		addrs := c.balancer(other, names...)
+		var jobs []*Job
+		for _, name := range names {
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+		}
+		c.Partition(c.nodes(c.NodesAt(lost)...), c.nodes(c.NodesAt(other)...))
+		c.CutArbiter(c.NodesAt(lost)...)
 		time.Sleep(leases.DefaultTTL)
 		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
 	}})
