@@ -22,6 +22,9 @@ const (
 	directTimeout = 500 * time.Millisecond
 	// probeAfter is how long a call runs before its node is probed.
 	probeAfter = 250 * time.Millisecond
+	// rebalanceAfter limits how often a client dials a load balancer again while calls fail. Half of
+	// the dials may reach a site that cannot serve, so a holder needs many before its lease runs out.
+	rebalanceAfter = 250 * time.Millisecond
 	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
 	redialAfter = 2 * time.Second
 )
@@ -36,7 +39,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 			c.releaseLink(o, false)
 		}
 	}()
-	optional := !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, l.addr)
+	optional := c.isAdvertised(l.addr)
 	spare, rest := s.isSpare(l.addr), slices.Concat(s.queue, s.spare)
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again

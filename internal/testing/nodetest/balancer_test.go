@@ -3,12 +3,14 @@ package nodetest
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -71,6 +73,26 @@ func TestHolderOutlivesItsOnlyAddress(t *testing.T) {
 	}
 }
 
+// The job connects while one site is outside the Raft group, and later needs that site.
+func TestJobDiscoversExcludedMembers(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
+		first, second := c.LeaderSite()
+		c.KillSite(first)
+		c.WaitMode(authority.Fallback)
+		c.WaitMode(authority.Raft)
+		job := c.StartJob("job", ClientConfig{Nodes: []int{c.Leader()}})
+		for _, i := range c.NodesAt(first) {
+			c.Restart(i)
+		}
+		c.WaitVoters()
+		time.Sleep(leases.DefaultTTL)
+		c.KillSite(second)
+		time.Sleep(leases.DefaultTTL)
+		c.CheckJobs(job)
+	}})
+}
+
 // The balancer keeps sending half of the connections to the lost site.
 func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	skipUnderRace(t)
@@ -86,6 +108,28 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 		}
 		time.Sleep(c.between(0, leases.DefaultTTL))
 		c.IsolateSite(lost)
+		time.Sleep(leases.DefaultTTL)
+		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+	}})
+}
+
+// One site has lost the other and the arbiter, but the balancer still reaches it. With many
+// clients, each new connection is as likely to lead there as to a survivor.
+func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		var names []string
+		for i := range 32 {
+			names = append(names, fmt.Sprint("job", i))
+		}
+		addrs := c.balancer(other, names...)
+		var jobs []*Job
+		for _, name := range names {
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+		}
+		c.Partition(c.nodes(c.NodesAt(lost)...), c.nodes(c.NodesAt(other)...))
+		c.CutArbiter(c.NodesAt(lost)...)
 		time.Sleep(leases.DefaultTTL)
 		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
 	}})
