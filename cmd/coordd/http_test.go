@@ -426,7 +426,7 @@ func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 type sums map[string]float64
 
 // labels matches the allowed labels. None has a cardinality that grows with the leases.
-var labels = regexp.MustCompile(`^[a-z_]+(\{(outcome|reason|le|version|quantile)="[^"{},]*"\})?$`)
+var labels = regexp.MustCompile(`^[a-z_]+(\{(call|outcome|reason|le|version|quantile)="[^"{},]*"\})?$`)
 
 // metrics reads the metrics of all members.
 func metrics(t *testing.T, addrs []string) sums {
