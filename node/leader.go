@@ -132,7 +132,7 @@ func (n *Node) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 }
 
 func (n *Node) proposer(g *group, term uint64) *fsm.Proposer {
-	p := fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Raft), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
+	p := fsm.NewProposer(measuredLog{n.cfg.hooks.WrapLog(g.Group), n.metrics}, term, n.cfg.ElectionTimeout, func() (uint32, string) { return n.minOpVersion(g) })
 	p.SetRoundTrip(g.QuorumRoundTrip)
 	return p
 }

@@ -114,3 +114,23 @@ func TestLogDoesNotRetainResults(t *testing.T) {
 		}
 	})
 }
+
+type slowFSM struct{ emptyFSM }
+
+func (slowFSM) Apply(*raft.Log) any { <-time.After(time.Second); return nil }
+
+func TestFuturesCompleteAfterClose(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		a, stop := startServer(t, "a", boltstore.Memory(), nil, func(c *Config) { c.FSM = slowFSM{} })
+		time.Sleep(3 * time.Second)
+		var last raft.ApplyFuture
+		for range 50 { // committed one by one, and queued for the FSM
+			last = a.Apply(nil, 0)
+			synctest.Wait()
+		}
+		stop()
+		if err := last.Error(); !errors.Is(err, raft.ErrRaftShutdown) {
+			t.Errorf("got %v, want %v", err, raft.ErrRaftShutdown)
+		}
+	})
+}

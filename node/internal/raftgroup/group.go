@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"reflect"
 	"sync"
 	"time"
 
@@ -50,6 +51,7 @@ type Group struct {
 	closeErr  error
 	ctx       context.Context
 	stop      context.CancelFunc
+	stopped   chan struct{} // closed when ctx ends
 
 	mu      sync.Mutex // guards the fields below
 	changed chan struct{}
@@ -73,6 +75,8 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	}
 	notify := make(chan bool, 1)
 	g.ctx, g.stop = context.WithCancel(ctx)
+	g.stopped = make(chan struct{})
+	context.AfterFunc(g.ctx, func() { close(g.stopped) })
 	g.transport = newTransport(raft.NetworkTransportConfig{
 		Stream: g.streams, MaxPool: 3, Timeout: max(4*cfg.ElectionTimeout, 2*time.Second),
 		Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
@@ -178,6 +182,18 @@ func (g *Group) StepDown(ctx context.Context) {
 	if err := await.Future(ctx, g.Raft.LeadershipTransfer()); err != nil {
 		g.cfg.Log.Warn("failed to transfer leadership", "err", err)
 	}
+}
+
+// Apply is Raft.Apply, but its future fails with raft.ErrRaftShutdown once the group has stopped.
+//
+// After Shutdown, Raft never completes an entry that the FSM has not reached. Its futures have a
+// field for this case, but Raft does not set it here, and their type is not exported.
+func (g *Group) Apply(entry []byte, timeout time.Duration) raft.ApplyFuture {
+	future := g.Raft.Apply(entry, timeout)
+	if f := reflect.Indirect(reflect.ValueOf(future)).FieldByName("ShutdownCh"); f.CanSet() {
+		f.Set(reflect.ValueOf(g.stopped)) // only future.Error reads it
+	}
+	return future
 }
 
 // Barrier waits until all entries in the leader's log have been applied.
