@@ -425,7 +425,9 @@ func TestPinnedDomainDoesNotMoveInGracePeriod(t *testing.T) {
 		Configure: func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "c"} },
 	}, func(c *Cluster) {
 		c.Stop(4)
+		time.Sleep(5 * time.Second) // until the others stop referring the domain to it
 		h := c.hold(c.Client("k", ClientConfig{Nodes: []int{3}}), "@jobs/42")
+		c.wantDelegate("@jobs", 3)
 		time.Sleep(25 * time.Second)
 		c.KillSite("a")
 		c.WaitMode(authority.Fallback)
