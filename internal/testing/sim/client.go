@@ -22,6 +22,7 @@ type client struct {
 	skew     skewedClock
 	session  leases.ID
 	node     int  // preferred node
+	delegate int  // the same for the delegated name, which has its own session
 	pinned   bool // never switches to another node
 	attempts [names]*attempt
 }
@@ -94,7 +95,7 @@ func (a *attempt) send(k kind, epoch uint32) {
 		kind: k, a: a, name: a.name, session: c.session, attempt: a.id, token: a.holder.Token(), ttl: a.ttl, wait: a.wait,
 		proof: a.proof, epoch: epoch, sent: c.clock(),
 	}
-	to := c.node
+	to := *c.preferred(a.name)
 	if c.chance(c.s.p.Misroute) {
 		to = c.rng.IntN(len(c.s.nodes))
 	}
@@ -171,7 +172,7 @@ func (n *node) reply(r *request, a response) {
 	}
 	c.after(c.latency(), func() {
 		if a.err == nil && !c.pinned {
-			c.node = n.id
+			*c.preferred(r.name) = n.id
 		}
 		r.a.receive(r, a)
 		if c.chance(s.p.Duplicate) {
@@ -180,10 +181,18 @@ func (n *node) reply(r *request, a response) {
 	})
 }
 
+// preferred returns the node that gets the requests for a name.
+func (c *client) preferred(name int) *int {
+	if name == delegated && !c.pinned {
+		return &c.delegate
+	}
+	return &c.node
+}
+
 // switchNode picks a random preferred node.
-func (c *client) switchNode() {
-	if !c.pinned {
-		c.node = c.rng.IntN(len(c.s.nodes))
+func (a *attempt) switchNode() {
+	if c := a.c; !c.pinned {
+		*c.preferred(a.name) = c.rng.IntN(len(c.s.nodes))
 	}
 }
 
@@ -200,7 +209,7 @@ func (a *attempt) receive(r *request, resp response) {
 	default:
 		if resp.err != nil && !errors.Is(resp.err, leases.ErrNotHeld) && a.tries < 3 {
 			a.tries++
-			a.c.switchNode()
+			a.switchNode()
 			a.c.after(a.timeout(), func() { a.send(r.kind, 0) }) // retry
 		}
 	}
@@ -225,7 +234,7 @@ func (a *attempt) sendAcquire() {
 	tries := a.tries
 	c.after(3*a.timeout(), func() {
 		if a.tries == tries && a.holder.Stage() == holder.Waiting && !a.ended {
-			c.switchNode()
+			a.switchNode()
 			a.sendAcquire()
 		}
 	})
@@ -245,7 +254,7 @@ func (a *attempt) acquired(resp response, now clock.Instant) {
 	case errors.Is(resp.err, leases.ErrHeld) && !a.wait, errors.Is(resp.err, leases.ErrNotHeld):
 		a.holder.Abandon(resp.err)
 	default:
-		a.c.switchNode()
+		a.switchNode()
 		tries := a.tries
 		a.c.after(a.timeout()/2, func() {
 			if a.tries == tries && !a.ended {
@@ -280,7 +289,7 @@ func (a *attempt) renewed(r *request, resp response, now clock.Instant) {
 	}
 	h.RenewFailed(resp.err)
 	if h.Stage() == holder.Held || h.Stage() == holder.Confirming {
-		a.c.switchNode()
+		a.switchNode()
 		a.renewAt(now.Add(a.timeout() / 2))
 	}
 }
@@ -332,7 +341,7 @@ func (a *attempt) renew() {
 	timerID := a.timerID
 	c.after(a.timeout(), func() {
 		if a.timerID == timerID && !a.ended {
-			c.switchNode()
+			a.switchNode()
 			a.renew()
 		}
 	})
