@@ -156,19 +156,19 @@ func (n *Node) forwardTo(leader string) (*transport.Conn, error) {
 // keepalives would take 15 s to notice. It takes the addresses that it returned last time, so that
 // it disconnects only once per outage.
 func (n *Node) disconnectSilent(leader string, known []string) (silent []string) {
-	for _, m := range (domainCluster{n}).Silent() {
-		if m.Address == leader { // Raft still hears from it
+	for _, e := range n.addresses.silent(2 * n.cfg.ElectionTimeout) {
+		if e.address == leader { // Raft still hears from it
 			continue
 		}
-		silent = append(silent, m.Address)
-		if slices.Contains(known, m.Address) {
+		silent = append(silent, e.address)
+		if slices.Contains(known, e.address) {
 			continue
 		}
 		n.mu.Lock()
 		conns := slices.Collect(maps.Values(n.forward)) // any of them may have followed a redirect
 		n.mu.Unlock()
 		for _, conn := range conns {
-			conn.Disconnect(m.Address)
+			conn.Disconnect(e.address)
 		}
 	}
 	return silent

@@ -107,12 +107,8 @@ func (n domainCluster) Members() (self domains.Member, others []domains.Member) 
 }
 
 func (n domainCluster) Silent() (silent []domains.Member) {
-	_, seen := n.Members()
-	for _, e := range n.addresses.reachable(leases.Forever) { // one entry per server ID
-		if !slices.ContainsFunc(seen, func(m domains.Member) bool { return m.Address == e.address }) {
-			m := domains.Member{Name: e.name, Site: e.site, Address: e.address}
-			seen, silent = append(seen, m), append(silent, m)
-		}
+	for _, e := range n.addresses.silent(2 * n.cfg.ElectionTimeout) {
+		silent = append(silent, domains.Member{Name: e.name, Site: e.site, Address: e.address})
 	}
 	return silent
 }

@@ -207,3 +207,17 @@ func (b *addressBook) close() {
 		delete(b.conns, address)
 	}
 }
+
+// silent returns one entry for each address that has responded before, but not within the limit.
+func (b *addressBook) silent(limit time.Duration) (silent []peerInfo) {
+	seen := map[string]bool{}
+	for _, e := range b.reachable(limit) {
+		seen[e.address] = true
+	}
+	for _, e := range b.reachable(leases.Forever) { // one entry per server ID
+		if !seen[e.address] {
+			seen[e.address], silent = true, append(silent, e)
+		}
+	}
+	return silent
+}
