@@ -2,15 +2,8 @@ package node_test
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
-	"math/big"
 	"net"
 	"os"
 	"path/filepath"
@@ -24,6 +17,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -474,7 +468,7 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for i := range configs {
-		configs[i].TLS = issue(configs[i].Name, net.IPv4(127, 0, 0, 1))
+		configs[i].TLS = issue(configs[i].Name, "127.0.0.1")
 		nodes = append(nodes, start(t, configs[i]))
 	}
 	leader, follower, _ := roles(nodes, waitAllVoters(t, nodes...))
@@ -491,7 +485,7 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 		message string
 	}{
 		{"a client posing as a member", issue("client"), self, "invalid certificate"},
-		{"a member posing as another", issue("n4", net.IPv4(10, 0, 0, 4)), self, "invalid certificate"},
+		{"a member posing as another", issue("n4", "10.0.0.4"), self, "invalid certificate"},
 		{"an unknown member", configs[follower].TLS, "n9.0123456789abcdef", "invalid member"},
 	} {
 		conn, err := transport.NewClientConn(configs[leader].Listen, c.tls, transport.TCP())
@@ -536,57 +530,31 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 	}
 }
 
-// newCA returns a function that issues certificates for IP addresses.
-func newCA(t *testing.T) func(name string, addresses ...net.IP) *transport.TLS {
+// newCA returns a function that issues a member certificate, or without hosts a client certificate.
+func newCA(t *testing.T) func(name string, hosts ...string) *transport.TLS {
 	t.Helper()
 	dir := t.TempDir()
-	write := func(name, kind string, der []byte) string {
-		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return path
+	if _, err := pki.CreateCA(dir, time.Hour); err != nil {
+		t.Fatal(err)
 	}
-	certificate := func(name string) *x509.Certificate {
-		return &x509.Certificate{
-			SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name},
-			NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		}
-	}
-	root, rootKey := certificate("test CA"), key(t)
-	root.IsCA, root.BasicConstraintsValid, root.KeyUsage = true, true, x509.KeyUsageCertSign
-	sign := func(c *x509.Certificate, k *ecdsa.PrivateKey) []byte {
-		der, err := x509.CreateCertificate(rand.Reader, c, root, &k.PublicKey, rootKey)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return der
-	}
-	caFile := write("ca.pem", "CERTIFICATE", sign(root, rootKey))
-	return func(name string, addresses ...net.IP) *transport.TLS {
+	return func(name string, hosts ...string) *transport.TLS {
 		t.Helper()
-		c, k := certificate(name), key(t)
-		c.IPAddresses = addresses
-		c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}
-		der, err := x509.MarshalECPrivateKey(k)
+		var f pki.Files
+		var err error
+		if len(hosts) == 0 {
+			f, err = pki.Client(dir, name, time.Hour)
+		} else {
+			f, err = pki.Member(dir, name, time.Hour, hosts...)
+		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		tls, err := transport.LoadTLS(write(name+".pem", "CERTIFICATE", sign(c, k)), write(name+".key", "EC PRIVATE KEY", der), caFile)
+		tls, err := transport.LoadTLS(f.Cert, f.Key, f.CA)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return tls
 	}
-}
-
-func key(t *testing.T) *ecdsa.PrivateKey {
-	t.Helper()
-	k, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return k
 }
 
 func TestEighthMemberWaitsForVoterSlot(t *testing.T) {

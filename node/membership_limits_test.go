@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -68,7 +67,7 @@ func TestClientCannotImpersonateMember(t *testing.T) {
 	configs := threeConfigs(t)
 	var nodes []*node.Node
 	for i := range configs {
-		configs[i].TLS = issue(configs[i].Name, net.IPv4(127, 0, 0, 1))
+		configs[i].TLS = issue(configs[i].Name, "127.0.0.1")
 		nodes = append(nodes, start(t, configs[i]))
 	}
 	leader, other, _ := roles(nodes, waitAllVoters(t, nodes...))

@@ -2,16 +2,10 @@ package main
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"net"
 	"net/http/httptest"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
@@ -19,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/fakedynamo"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -39,11 +34,18 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	common := []string{"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", arbiter.URL}
 	var tls *transport.TLS
 	if s.tls {
-		cert, key := filepath.Join(b.dir, "cert.pem"), filepath.Join(b.dir, "key.pem")
-		if tls, err = selfSigned(cert, key); err != nil {
+		const lifetime = 365 * 24 * time.Hour
+		if _, err := pki.CreateCA(b.dir, lifetime); err != nil {
 			return err
 		}
-		common = append(common, "--cert", cert, "--key", key, "--ca", cert)
+		f, err := pki.Member(b.dir, "member", lifetime, "127.0.0.1") // for all members and clients
+		if err != nil {
+			return err
+		}
+		if tls, err = transport.LoadTLS(f.Cert, f.Key, f.CA); err != nil {
+			return err
+		}
+		common = append(common, "--cert", f.Cert, "--key", f.Key, "--ca", f.CA)
 	}
 	var embedded *node.Node
 	advertised := slices.Clone(listen)
@@ -150,26 +152,4 @@ func coorddLeader(ctx context.Context, names, addrs []string, tls *transport.TLS
 		return 0, fmt.Errorf("coordd is %s in mode %q with %d of %d voters", c.GetState(), mode, voters, len(names))
 	}
 	return leader, nil
-}
-
-// selfSigned writes one certificate that serves as the CA and for all members and clients.
-func selfSigned(certFile, keyFile string) (*transport.TLS, error) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return nil, err
-	}
-	template := &x509.Certificate{
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(1, 0, 0), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
-	}
-	cert, certErr := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	private, keyErr := x509.MarshalPKCS8PrivateKey(key)
-	if err := errors.Join(certErr, keyErr,
-		os.WriteFile(certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}), 0o600),
-		os.WriteFile(keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), 0o600),
-	); err != nil {
-		return nil, err
-	}
-	return transport.LoadTLS(certFile, keyFile, certFile)
 }

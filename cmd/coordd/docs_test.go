@@ -95,7 +95,7 @@ func writeFlag(b *strings.Builder, f *pflag.Flag) {
 		flag = "-" + f.Shorthand + ", " + flag
 	}
 	defaultValue := ""
-	if f.DefValue != "" && f.DefValue != "false" && (f.DefValue != "0s" || f.Value.Type() != "duration") {
+	if f.DefValue != "" && f.DefValue != "false" && f.DefValue != "[]" && (f.DefValue != "0s" || f.Value.Type() != "duration") {
 		defaultValue = cell.Replace("`" + f.DefValue + "`")
 	}
 	fmt.Fprintf(b, "| `%s` | %s | %s |\n", cell.Replace(flag), defaultValue, cell.Replace(markdown.Replace(usage)))

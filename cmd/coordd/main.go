@@ -36,7 +36,7 @@ func newRoot() *cobra.Command {
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
 	cli.AddSection(root, "Cluster",
 		servecmd.NewDev(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
-		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip())
+		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(), admincmd.NewCert())
 	cli.AddSection(root, "Failover and recovery",
 		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
 		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())

@@ -84,6 +84,8 @@ func TestUsageErrors(t *testing.T) {
 		{name: "incomplete TLS in the environment", env: [2]string{"COORDD_CERT", "c.pem"}, args: "status", want: []string{"(--cert is from COORDD_CERT)"}},
 		{name: "incomplete TLS", args: "status --cert c.pem", want: []string{"--cert, --key and --ca must be used together"}},
 		{name: "certificate missing", args: "status --cert /nowhere/c --key /nowhere/k --ca /nowhere/a", want: []string{"/nowhere/"}},
+		{name: "certificate without a lifetime", args: "cert client a --days 0", want: []string{"invalid --days 0: want 1 to"}},
+		{name: "certificate for a bad host", args: "cert member n1 --host a,b:1", want: []string{`invalid host "b:1"`}},
 		{name: "serve without a name", args: "serve", want: []string{"--name (or COORDD_NAME)", "--data-dir (or COORDD_DATA_DIR)"}},
 		{name: "serve with a zero", args: "serve --name n1 --data-dir d --first-epoch 0", want: []string{"--first-epoch 0: want at least 1"}},
 		{name: "serve without an election timeout", args: "serve --name n1 --data-dir d --election-timeout 0", want: []string{"want at least 100ms"}},

@@ -342,7 +342,7 @@ func testUntrustedClients(t *testing.T, ca *certAuthority, own *transport.TLS, a
 	t.Helper()
 	other := newCertAuthority(t)
 	foreign := other.issue("outsider").load(t)
-	trusting := other.issue("trusting outsider").load(t)
+	trusting := other.issue("trusting-outsider").load(t)
 	trusting.Client.RootCAs = own.Client.RootCAs
 	var all sync.WaitGroup
 	for _, c := range []struct {

@@ -1,8 +1,7 @@
 package main
 
 import (
-	"crypto/x509"
-	"net"
+	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -38,11 +37,7 @@ func TestExpiredCertificateIsReported(t *testing.T) {
 	integration(t, light)
 	binary(t) // before the certificate's time starts
 	ca := newCertAuthority(t)
-	own, clientFiles := ca.issue("n1"), ca.issue("client")
-	short := certificate("n1")
-	short.NotAfter, short.IPAddresses = time.Now().Add(12*time.Second), []net.IP{net.IPv4(127, 0, 0, 1)}
-	short.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}
-	ca.write(short, "n1")
+	own, clientFiles := ca.issueFor("n1", 12*time.Second), ca.issue("client")
 	member, addr := serveTLS(t, own)
 	waitReadiness := func(want int) {
 		t.Helper()
@@ -61,6 +56,9 @@ func TestExpiredCertificateIsReported(t *testing.T) {
 	member.waitOutput("use a PEM certificate", time.Minute)
 	wantFailure(t, command(t, append([]string{"lease", "get", "x", "--addr", addr}, clientFiles.flags()...)...), cli.ExitUsage, `certificate "CN=n1" expired on`)
 
+	if err := errors.Join(os.Remove(own.cert), os.Remove(own.key)); err != nil {
+		t.Fatal(err)
+	}
 	ca.issue("n1")
 	waitReadiness(http.StatusOK)
 }

@@ -38,7 +38,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock transport/api/... internal/memsnapshot", ""},
 	{"tokens/guard/...", "tokens/..."},
 	{"leases/... internal/timing", "tokens leases"},
-	{"internal/proof", "leases"},
+	{"internal/pki internal/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/proof"},
 	{"arbiter/... vclock/... internal/holder internal/gossip internal/locktable", apiTypes},
 	{"internal/delegation", apiTypes + "leases/table internal/holder"},
@@ -52,7 +52,7 @@ var components = []struct{ packages, mayImport patterns }{
 		internal/delegation internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
-		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},
+		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable internal/pki`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.

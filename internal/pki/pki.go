@@ -1,0 +1,206 @@
+// Package pki creates a certificate authority (CA) and its certificates as PEM files in a directory.
+// Unusable arguments or files cause an error that wraps leases.ErrInvalid, and nothing is written.
+package pki
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/leases"
+)
+
+// backdate lets a machine with a slow clock accept a new certificate.
+const backdate = 5 * time.Minute
+
+var (
+	validName = regexp.MustCompile(`^\w[\w.@-]{0,63}$`) // RFC 5280 limits a common name to 64
+	validHost = regexp.MustCompile(`^(\w[\w-]{0,62}\.)*(\w[\w-]*)?[A-Za-z][\w-]*$`)
+)
+
+// Files describes a certificate and its key.
+type Files struct {
+	Cert    string    `json:"cert"`
+	Key     string    `json:"key"`
+	CA      string    `json:"ca"`
+	Hosts   []string  `json:"hosts,omitempty"`
+	Expires time.Time `json:"expires"`
+	Renewed bool      `json:"renewed"` // the key already existed, and only Cert was written
+}
+
+func paths(dir, name string) Files {
+	base := filepath.Join(dir, name)
+	return Files{Cert: base + ".pem", Key: base + ".key", CA: filepath.Join(dir, "ca.pem")}
+}
+
+func (f Files) exist() bool {
+	_, certErr := os.Lstat(f.Cert)
+	_, keyErr := os.Lstat(f.Key)
+	return certErr == nil || keyErr == nil
+}
+
+// CreateCA writes ca.pem and ca.key, and creates dir if needed. It fails if either file exists.
+func CreateCA(dir string, lifetime time.Duration) (Files, error) {
+	f := paths(dir, "ca")
+	if f.exist() {
+		return Files{}, invalidf("%s or %s already exists; use that CA or another directory", f.Cert, f.Key)
+	}
+	if err := os.MkdirAll(filepath.Dir(f.Cert), 0o700); err != nil {
+		return Files{}, invalidf("%v", err)
+	}
+	// The suffix tells the old and the new CA apart while a cluster trusts both.
+	cert := template("coordd CA "+rand.Text()[:8], lifetime)
+	cert.IsCA, cert.MaxPathLenZero, cert.KeyUsage = true, true, x509.KeyUsageCertSign
+	return f.write(cert, nil, nil)
+}
+
+// Member is like Client, but the certificate can also serve at hosts, which are DNS names or IP
+// addresses. A renewal without hosts keeps the previous ones. Loopback is not added, because the
+// hosts decide which members the holder may speak for.
+func Member(dir, name string, lifetime time.Duration, hosts ...string) (Files, error) {
+	return issue(dir, name, lifetime, true, hosts)
+}
+
+// Client writes NAME.pem and NAME.key, with the common name NAME, signed by the CA in dir. The
+// certificate expires no later than the CA. If the files exist, it renews the certificate. It keeps
+// the key, because two files cannot be replaced atomically.
+func Client(dir, name string, lifetime time.Duration) (Files, error) {
+	return issue(dir, name, lifetime, false, nil)
+}
+
+func issue(dir, name string, lifetime time.Duration, member bool, hosts []string) (Files, error) {
+	if !validName.MatchString(name) || strings.EqualFold(name, "ca") {
+		return Files{}, invalidf(`invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
+	}
+	f, cert := paths(dir, name), template(name, lifetime)
+	for _, host := range hosts {
+		switch ip := net.ParseIP(host); {
+		case hostaddr.Wildcard(host) || ip == nil && !validHost.MatchString(host):
+			return Files{}, invalidf("invalid host %q: want a DNS name or IP address without a port or wildcard", host)
+		case ip != nil:
+			cert.IPAddresses = append(cert.IPAddresses, ip)
+		default:
+			cert.DNSNames = append(cert.DNSNames, host)
+		}
+	}
+	ca, err := tls.LoadX509KeyPair(f.CA, paths(dir, "ca").Key)
+	switch {
+	case err != nil:
+		return Files{}, invalidf("cannot load the CA: %v; run coordd cert ca first, or set --dir", err)
+	case !ca.Leaf.IsCA || time.Now().After(ca.Leaf.NotAfter):
+		return Files{}, invalidf("%s has expired or is not a CA; run coordd cert ca in another directory", f.CA)
+	case cert.NotAfter.After(ca.Leaf.NotAfter):
+		cert.NotAfter = ca.Leaf.NotAfter
+	}
+	var key crypto.Signer
+	if f.Renewed = f.exist(); f.Renewed {
+		old, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+		// A renewal must not give a client's key the rights of a member or of another name.
+		if err == nil && (old.Leaf.Subject.CommonName != name || slices.Contains(old.Leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) != member) {
+			err = errors.New("it has another role or name")
+		}
+		if err != nil {
+			return Files{}, invalidf("cannot renew %s: %v; choose another name, or remove it and %s", f.Cert, err, f.Key)
+		}
+		key = old.PrivateKey.(crypto.Signer)
+		if member && len(hosts) == 0 {
+			cert.DNSNames, cert.IPAddresses = old.Leaf.DNSNames, old.Leaf.IPAddresses
+		}
+	}
+	f.Hosts = slices.Clone(cert.DNSNames)
+	for _, ip := range cert.IPAddresses {
+		f.Hosts = append(f.Hosts, ip.String())
+	}
+	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	if member {
+		if len(f.Hosts) == 0 {
+			return Files{}, invalidf("member %q has no host; pass its advertised host with --host", name)
+		}
+		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	}
+	return f.write(cert, key, &ca)
+}
+
+// template leaves the serial number unset, so that crypto/x509 picks a random one.
+func template(name string, lifetime time.Duration) *x509.Certificate {
+	now := time.Now().UTC().Truncate(time.Second)
+	return &x509.Certificate{
+		Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-backdate), NotAfter: now.Add(lifetime),
+		KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
+	}
+}
+
+// write signs and writes cert. If key is nil, it creates one. If ca is nil, cert is self-signed.
+func (f Files) write(cert *x509.Certificate, key crypto.Signer, ca *tls.Certificate) (_ Files, err error) {
+	if key == nil {
+		if key, err = createKey(f.Key); err != nil {
+			return Files{}, err
+		}
+		defer func() {
+			if err != nil { // a key without a certificate would block the next attempt
+				err = errors.Join(err, os.Remove(f.Key))
+			}
+		}()
+	}
+	if ca == nil {
+		ca = &tls.Certificate{Leaf: cert, PrivateKey: key}
+	}
+	der, err := x509.CreateCertificate(rand.Reader, cert, ca.Leaf, key.Public(), ca.PrivateKey)
+	if err != nil {
+		return Files{}, err
+	}
+	temp := f.Cert + "." + rand.Text()
+	if err := createPEM(temp, 0o644, "CERTIFICATE", der); err != nil {
+		return Files{}, err
+	}
+	if err := os.Rename(temp, f.Cert); err != nil {
+		return Files{}, errors.Join(err, os.Remove(temp))
+	}
+	f.Expires = cert.NotAfter
+	return f, nil
+}
+
+func createKey(path string) (crypto.Signer, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return nil, err
+	}
+	return key, createPEM(path, 0o600, "PRIVATE KEY", der)
+}
+
+// createPEM fails if path exists, so concurrent commands cannot overwrite each other's keys.
+func createPEM(path string, mode os.FileMode, kind string, der []byte) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(pem.Encode(f, &pem.Block{Type: kind, Bytes: der}), f.Sync(), f.Close()); err != nil {
+		return errors.Join(err, os.Remove(path))
+	}
+	return nil
+}
+
+type invalidError struct{ error }
+
+func (invalidError) Unwrap() error { return leases.ErrInvalid }
+
+func invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
