@@ -20,7 +20,8 @@ const DefaultTTL = leases.DefaultTTL
 // Option configures a Client.
 type Option func(*clientopt.Options)
 
-// WithTLS makes Dial use mutual TLS. The default, nil, means plaintext. New ignores it.
+// WithTLS makes Dial use TLS, with credentials from transport.LoadTLS or transport.LoadTokenTLS. The
+// default, nil, means plaintext. New ignores it.
 func WithTLS(t *transport.TLS) Option { return func(o *clientopt.Options) { o.TLS = t } }
 
 // WithNetwork makes Dial connect through n instead of TCP. New ignores it.

@@ -25,10 +25,13 @@ join:
 # Create the cluster if it does not exist. This can stay set afterwards.
 bootstrap: true
 
-# Mutual TLS; see docs/guides/tls.md. It does not cover HTTP.
+# Mutual TLS; see docs/guides/tls.md.
 cert: /etc/coordd/node.pem
 key: /etc/coordd/node.key
 ca: /etc/coordd/ca.pem
+
+# OIDC issuers and access rules; see docs/guides/security.md. SIGHUP reloads the file.
+#policy: /etc/coordd/policy.yaml
 
 # The member's failure domain.
 #site: aws
@@ -36,9 +39,9 @@ ca: /etc/coordd/ca.pem
 # Address announced to others. Set it if listen is a wildcard such as 0.0.0.0:7420.
 #advertise: 10.0.0.1:7420
 
-# HTTP address, or off. The default is the port after listen's, on loopback. HTTP has no
-# authentication.
-#http: 127.0.0.1:7421
+# Address of the JSON API and the status page, or off. The default is the port after listen's. With
+# TLS it serves HTTPS, and without TLS it defaults to loopback.
+#http: 10.0.0.1:7421
 
 # Plaintext address that serves only /metrics and the health checks. It needs no insecure setting.
 #metrics: 10.0.0.1:7423
@@ -46,8 +49,7 @@ ca: /etc/coordd/ca.pem
 # gRPC server reflection, for tools such as grpcurl.
 #reflection: false
 
-# Allow plaintext and HTTP on non-loopback addresses. Anyone who can connect can then take any
-# lease.
+# Allow plaintext on non-loopback addresses. Anyone who can connect can then take any lease.
 #insecure: false
 
 # Let coordd drill partition and restart this member. For staging only. Non-loopback addresses need

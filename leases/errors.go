@@ -32,6 +32,11 @@ var (
 	ErrWrongCluster = errors.New("wrong cluster")
 	// ErrInvalid means that an argument is invalid. See InvalidError.
 	ErrInvalid = errors.New("invalid")
+	// ErrUnauthenticated means that the caller's credentials are missing, invalid or expired. It also
+	// matches ErrInvalid, because the request had no effect and would fail again.
+	ErrUnauthenticated = fmt.Errorf("not authenticated%.0w", ErrInvalid)
+	// ErrDenied means that the policy does not allow the request. It matches ErrInvalid too.
+	ErrDenied = fmt.Errorf("permission denied%.0w", ErrInvalid)
 	// ErrExhausted means that a resource limit was reached. See ExhaustedError.
 	ErrExhausted = errors.New("exhausted")
 	// ErrGrace means that new grants are paused while holders reclaim leases. See GraceError.

@@ -59,6 +59,11 @@ func (n *Node) listenAdmin() error {
 	}
 	n.admin = server.NewGRPC(n.log,
 		grpc.MaxRecvMsgSize(1<<16),
+		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			resp, err := handle(ctx, req)
+			server.LogAdmin(n.log, "socket", path, info.FullMethod, req, err)
+			return resp, err
+		}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 	)
 	adminv1.RegisterAdminServer(n.admin, &adminServer{node: n})

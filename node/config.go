@@ -27,6 +27,7 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
@@ -68,8 +69,8 @@ type Config struct {
 	// Listen is the TCP address for clients and members. Advertise is the address given to them
 	// (default: the listen address).
 	Listen, Advertise string
-	// HTTP is the optional TCP address for the JSON API, metrics and health checks. It is not
-	// authenticated, so it must be a loopback address unless Insecure is set.
+	// HTTP is the optional TCP address for the JSON API, the status page, metrics and health checks.
+	// It follows the same rules as Listen: see TLS.
 	HTTP string
 	// MetricsListen is an optional TCP address that serves only the metrics and health checks, in
 	// plaintext. It may be any address.
@@ -87,10 +88,13 @@ type Config struct {
 	// ElectionTimeout is how long a node waits for a leader (default 1 s).
 	ElectionTimeout time.Duration
 
-	// TLS secures client and member connections. If it is nil, Listen must be a loopback address
-	// unless Insecure is set.
+	// TLS secures client and member connections. If it is nil, Listen and HTTP must be loopback
+	// addresses unless Insecure is set.
 	TLS      *transport.TLS
 	Insecure bool
+	// Policy decides which tokens are accepted and what each client may do. It requires TLS, and does
+	// not apply to clients in this process. Without it, any client certificate can use any name.
+	Policy *auth.Policy
 
 	// MaxInflightAcquires limits the acquires being replicated at once. MaxWaiters and
 	// MaxWaitersPerName limit the queued ones. Zero selects the default.
@@ -244,9 +248,12 @@ func (c *Config) Validate() error {
 	if c.HTTP != "" {
 		if _, _, err := net.SplitHostPort(c.HTTP); err != nil {
 			reject("http", c.HTTP, "host:port")
-		} else if !c.Insecure && !loopback(c.HTTP) {
-			reject("http", c.HTTP, "a loopback address or Insecure: anyone who can reach this port can acquire any lease")
+		} else if c.TLS == nil && !c.Insecure && !loopback(c.HTTP) {
+			reject("http", c.HTTP, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
 		}
+	}
+	if c.Policy != nil && c.TLS == nil {
+		reject("policy", "set", "TLS too, because a policy cannot be enforced on plaintext connections")
 	}
 	return errors.Join(problems...)
 }

@@ -1,7 +1,9 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -30,9 +32,11 @@ func (n *Node) listenHTTP(ctx context.Context) (err error) {
 		return nil
 	}
 	n.service = server.NewService(server.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
-	n.httpAddress, err = n.startGateway(ctx, n.cfg.HTTP, gateway.Config{
-		Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()),
-	})
+	config := gateway.Config{Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics())}
+	if n.cfg.TLS != nil {
+		config.TLS, config.Authorizer = cmp.Or(n.cfg.TLS.Server, new(tls.Config)), n.authorizer // never plaintext
+	}
+	n.httpAddress, err = n.startGateway(ctx, n.cfg.HTTP, config)
 	return err
 }
 

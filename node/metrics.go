@@ -81,11 +81,13 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 			help:  "When the member's certificate expires, in Unix time. 0 without TLS.",
 			value: func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) },
 		},
-		"term":           {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
-		"epoch":          {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
-		"revision":       {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},
-		"voters":         {help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) }},
-		"authority_mode": {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", value: func(s Status) float64 { return s.Authority.mode() }},
+		"policy_healthy":      {help: "0 if the policy file was invalid at the last reload, or an issuer's keys cannot be fetched.", value: func(s Status) float64 { return boolValue(s.PolicyHealthy) }},
+		"auth_rejected_total": {help: "Requests that failed authentication or were denied.", value: func(s Status) float64 { return float64(s.RejectedRequests) }, counter: true},
+		"term":                {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
+		"epoch":               {help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) }},
+		"revision":            {help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) }},
+		"voters":              {help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) }},
+		"authority_mode":      {help: "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.", value: func(s Status) float64 { return s.Authority.mode() }},
 		"window_remaining_seconds": {help: "Time left in the leader's authority window.", value: func(s Status) float64 {
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
 		}},

@@ -61,6 +61,7 @@ type Node struct {
 	dirLock     io.Closer  // nil without a data directory
 	saveMu      sync.Mutex // serializes updateIdentity
 	server      *server.Server
+	authorizer  *server.Authorizer // nil without TLS
 	metrics     *nodeMetrics
 	service     *server.Service // backs the HTTP gateway
 	gateways    []*gateway.Server
@@ -111,6 +112,9 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.log, n.flushLog = logqueue.Wrap(cfg.Log)
 	n.log = n.log.With("node", cfg.Name)
+	if cfg.TLS != nil {
+		n.authorizer = server.NewAuthorizer(cfg.Policy, n.log)
+	}
 	n.journal = journal{node: n, lastStale: map[string]clock.Instant{}}
 	n.ctx, n.cancel = context.WithCancelCause(context.Background())
 	n.fsm = fsm.New(cfg.hooks.Rules, n.fail)
@@ -182,6 +186,7 @@ func (n *Node) start(ctx context.Context) error {
 	}
 	n.loops.Go(n.probePeers)
 	n.loops.Go(n.watchCertificate)
+	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {
 		<-n.ctx.Done()
@@ -255,11 +260,16 @@ func (n *Node) listen(ctx context.Context) error {
 			return errors.Join(err, listener.Close())
 		}
 	}
-	n.server = server.New(server.Config{
-		Listener: listener, TLS: n.cfg.TLS, Log: n.log,
-		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Reflection: n.cfg.Reflection, Status: n.serveStatus, Health: n.healthChecks(), Peer: &peerServer{node: n}, Drill: n.drills(), AcceptRaft: n.acceptRaft,
-		AddressOf: n.addressOf, Members: n.memberAddresses,
-	})
+	config := server.Config{
+		Listener: listener, TLS: n.cfg.TLS, Authorizer: n.authorizer, Log: n.log,
+		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(),
+		Status: n.serveStatus, Health: n.healthChecks(), Reflection: n.cfg.Reflection, Drill: n.drills(),
+		Peer: &peerServer{node: n}, AcceptRaft: n.acceptRaft, AddressOf: n.addressOf, Members: n.memberAddresses,
+	}
+	if n.cfg.TLS != nil {
+		config.Admin = &adminServer{node: n}
+	}
+	n.server = server.New(config)
 	n.server.Start()
 	return nil
 }

@@ -30,6 +30,8 @@ type Status struct {
 	GrantErr          error     // why no lease can be acquired through this node or its leader, or nil
 	RenewErr          error     // the same for renewals, which also work in a grace period
 	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
+	PolicyHealthy     bool      // see auth.Policy.Healthy
+	RejectedRequests  uint64    // failed authentication or were denied, since the node started
 	Leader            string    // name, if known
 	LeaderAddress     string
 	Term              uint64
@@ -99,6 +101,7 @@ func (n *Node) Status() Status {
 	}
 	s.GrantErr, s.CertificateExpiry = n.checkGrants(false), n.cfg.TLS.Status().NotAfter
 	s.RenewErr = ignoreGrace(s.GrantErr)
+	s.PolicyHealthy, s.RejectedRequests = n.cfg.Policy.Healthy(), n.authorizer.Rejected()
 	if g == nil {
 		s.Members = n.withExcluded(nil)
 		return s

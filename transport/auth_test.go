@@ -66,7 +66,7 @@ func denied(t *testing.T, conn *grpc.ClientConn, method string, msg any) bool {
 	stream.SendMsg(msg)
 	stream.CloseSend()
 	err = transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
-	return errors.Is(err, leases.ErrInvalid) && strings.Contains(err.Error(), "invalid certificate")
+	return errors.Is(err, leases.ErrDenied)
 }
 
 func TestOnlyMemberCertificatesReachRaftAndInternalMethods(t *testing.T) {

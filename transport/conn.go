@@ -160,7 +160,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
 			// A node that cannot read the lease may still describe the cluster.
-			if name != "" {
+			if name != "" && !isAccessError(err) {
 				if view, err := c.nodeStatus(ctx, l, ""); err == nil {
 					consider(view)
 				}
@@ -183,7 +183,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		}
 		return &leases.UnavailableError{Reason: "node is not serving: " + r.GetCluster().GetState()}
 	})
-	if best != nil {
+	if best != nil && !isAccessError(err) {
 		return best, nil
 	}
 	return nil, err
@@ -231,7 +231,7 @@ func (c *Conn) pinnedCluster() []byte {
 }
 
 // startSession starts the session's goroutines. It returns false if c is closed.
-func (c *Conn) startSession(s *session) bool {
+func (c *Conn) startSession(s *session, token string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ctx.Err() != nil {
@@ -243,6 +243,9 @@ func (c *Conn) startSession(s *session) bool {
 	s.link.refs++
 	c.running.Go(s.send)
 	c.running.Go(s.receive)
+	if token != "" {
+		c.running.Go(func() { s.refreshToken(token) })
+	}
 	c.cfg.Log.Debug("session opened", "node", s.info.Node, "addr", s.link.addr)
 	return true
 }

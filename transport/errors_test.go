@@ -33,7 +33,7 @@ var sentinels = map[string]error{
 	"ErrReleased": leases.ErrReleased, "ErrNotLeader": leases.ErrNotLeader, "ErrNoQuorum": leases.ErrNoQuorum,
 	"ErrUnavailable": leases.ErrUnavailable, "ErrUnknownOutcome": leases.ErrUnknownOutcome, "ErrWrongCluster": leases.ErrWrongCluster,
 	"ErrInvalid": leases.ErrInvalid, "ErrExhausted": leases.ErrExhausted, "ErrClosed": leases.ErrClosed,
-	"ErrMissed": leases.ErrMissed, "ErrGrace": leases.ErrGrace,
+	"ErrMissed": leases.ErrMissed, "ErrGrace": leases.ErrGrace, "ErrUnauthenticated": leases.ErrUnauthenticated, "ErrDenied": leases.ErrDenied,
 	"ErrStale": checkpoints.ErrStale, "ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed, "ErrBehind": memberpeers.ErrBehind,
 }
 
@@ -137,7 +137,7 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 					t.Errorf("%s of %s as %s: got the text %q, want %q", how, name, way, got, err)
 				}
 				for other, s := range sentinels {
-					if other != name && errors.Is(got, s) {
+					if other != name && errors.Is(got, s) && !errors.Is(sentinels[name], s) {
 						t.Errorf("%s of %s as %s: got %q, which is %s too", how, name, way, got, other)
 					}
 				}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -43,7 +44,7 @@ func (c *Conn) forwarding(visit visitor) visitor {
 		s.responded = s.responded || !silent && s.domain == ""
 		foreign := errors.Is(err, leases.ErrWrongCluster)
 		switch {
-		case foreign, silent && contextDone(try):
+		case foreign, lacksKeys(err), silent && contextDone(try):
 			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
 		case silent:
 			c.markUnreachable(s, l.addr, err, retryAfterRefusal)
@@ -53,7 +54,7 @@ func (c *Conn) forwarding(visit visitor) visitor {
 			_ = c.verifyCluster(try, l) // pin this cluster, not the one at the leader's address
 		}
 		c.mu.Lock()
-		if !silent && !foreign {
+		if !silent && !foreign && !lacksKeys(err) {
 			delete(c.unreachable, l.addr)
 		}
 		var direct error
@@ -77,6 +78,10 @@ func (c *Conn) forwarding(visit visitor) visitor {
 	}
 }
 
+// lacksKeys reports whether a member cannot verify this client's token, as after a restart during an
+// outage of the issuer. Another member may still have the keys, and can forward the call.
+func lacksKeys(err error) bool { return err != nil && strings.Contains(err.Error(), wire.NoIssuerKeys) }
+
 // markUnreachable makes members forward calls to addr for the time d. If a member has just
 // redirected s to addr, s returns to that member.
 func (c *Conn) markUnreachable(s *search, addr string, err error, d time.Duration) {
@@ -96,16 +101,16 @@ func (c *Conn) unreachableError(addr string) error {
 	if !ok || time.Now().After(u.until) {
 		return nil
 	}
-	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready && !errors.Is(u.err, leases.ErrWrongCluster) {
+	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready && !errors.Is(u.err, leases.ErrWrongCluster) && !lacksKeys(u.err) {
 		return nil // a dial has completed since
 	}
 	return u.err
 }
 
-// withHeaders returns ctx with the outgoing headers of from. A stream outlives the try that opens it.
+// withHeaders returns ctx with coordd's outgoing headers from from. A stream outlives the try that
+// opens it.
 func withHeaders(ctx, from context.Context) context.Context {
-	if md, ok := metadata.FromOutgoingContext(from); ok && len(md.Get(wire.ForwardHeader)) > 0 {
-		return metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, "true")
-	}
-	return ctx
+	md, _ := metadata.FromOutgoingContext(from)
+	maps.DeleteFunc(md, func(key string, _ []string) bool { return key != wire.ForwardHeader && key != wire.CallerHeader })
+	return metadata.NewOutgoingContext(ctx, md)
 }

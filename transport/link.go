@@ -75,7 +75,11 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 		l.conn.Store(&conn)
 		return &firstReadConn{Conn: conn, link: l}, nil
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr,
+	var opts []grpc.DialOption
+	if t != nil && t.Token != nil {
+		opts = append(opts, grpc.WithPerRPCCredentials(bearerToken(t.Token)))
+	}
+	cc, err := grpc.NewClient("passthrough:///"+addr, append(opts,
 		grpc.WithContextDialer(dial),
 		// The dialer performs the TLS handshake.
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -91,7 +95,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 		grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(wire.MaxResponse), grpc.MaxCallSendMsgSize(wire.MaxRequest)),
 		grpc.WithChainUnaryInterceptor(l.unary),
-	)
+	)...)
 	if err != nil {
 		return nil, fmt.Errorf("address %q: %w", addr, err)
 	}

@@ -212,6 +212,11 @@ func nextStep(err error) string {
 	return ""
 }
 
+// isAccessError reports whether a member rejected the caller, as the others should too.
+func isAccessError(err error) bool {
+	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
+}
+
 // isTLSError matches text, because connection errors arrive as text. A handshake timeout is a
 // network problem.
 func isTLSError(err error) bool {
@@ -314,8 +319,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			s.timeouts = append(s.timeouts, cause.Error())
 		}
 		done()
-		if err == nil {
-			return addr, nil
+		if err == nil || isAccessError(err) {
+			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
 			s.recordFailure(addr, err)

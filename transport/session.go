@@ -42,6 +42,7 @@ type session struct {
 	replies    uint64  // number received
 	sending    bool    // a goroutine is in sendQueued
 	concurrent bool    // the last response had several replies
+	token      string  // a new OIDC token to send
 	unsent     []*call // acquires
 	urgent     []*call // all other calls, which are sent first
 	inFlight   map[uint64]*call
@@ -82,6 +83,7 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, o
 	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
+	token := c.cfg.TLS.token() // at most as new as the one that opens the stream
 	stream, opened, err := c.openStream(withHeaders(streamCtx, ctx), l, id, domain)
 	if !stop() || err != nil {
 		cancel(nil)
@@ -99,7 +101,7 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, o
 		return nil, err
 	}
 	c.learnMembers(opened.Members)
-	if !c.startSession(s) {
+	if !c.startSession(s, token) {
 		cancel(nil)
 		return nil, errConnClosed
 	}
@@ -394,9 +396,9 @@ func (s *session) sendQueued(limit int) {
 		return
 	}
 	s.sending = true
-	for ; limit > 0 && len(s.urgent)+len(s.unsent) > 0; limit-- {
+	for ; limit > 0 && s.hasUnsent(); limit-- {
 		msg := s.nextMessage()
-		if len(msg.Calls) == 0 {
+		if len(msg.Calls) == 0 && msg.AuthToken == "" {
 			continue
 		}
 		s.mu.Unlock()
@@ -406,14 +408,18 @@ func (s *session) sendQueued(limit int) {
 			return // receive gets the error
 		}
 	}
-	if s.sending = false; len(s.urgent)+len(s.unsent) > 0 {
+	if s.sending = false; s.hasUnsent() {
 		s.wakeSender()
 	}
 }
 
+// hasUnsent requires mu to be held.
+func (s *session) hasUnsent() bool { return len(s.urgent)+len(s.unsent) > 0 || s.token != "" }
+
 // nextMessage batches queued calls and marks them in flight. The caller must hold mu.
 func (s *session) nextMessage() *coorddv1.SessionRequest {
 	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(len(s.urgent)+len(s.unsent), wire.MaxCalls))}, 0
+	msg.AuthToken, s.token = s.token, ""
 	for _, queue := range []*[]*call{&s.urgent, &s.unsent} {
 		n := 0
 		for ; n < len(*queue) && len(msg.Calls) < wire.MaxCalls && size < wire.FullMessage; n++ {

@@ -110,7 +110,10 @@ func (s *responseStream[R]) end() {
 }
 
 func (s *responseStream[R]) streamError(err error) error {
-	if remoteErr := wire.FromGRPC(err); !errors.Is(remoteErr, leases.ErrUnknownOutcome) {
+	switch remoteErr := wire.FromGRPC(err); {
+	case errors.Is(remoteErr, leases.ErrUnauthenticated): // the next stream may have a later token
+		return &leases.UnavailableError{Reason: remoteErr.Error()}
+	case !errors.Is(remoteErr, leases.ErrUnknownOutcome):
 		return wire.ReadError(remoteErr)
 	}
 	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", s.link.addr, status.Convert(err).Message())}

@@ -16,11 +16,14 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// TLS configures mutual TLS for a node or a client. A nil *TLS means plaintext.
+// TLS configures TLS and authentication for a node or a client. A nil *TLS means plaintext.
 type TLS struct {
 	Server *tls.Config // for listening; clients may leave it nil
 	// Client is for dialing. Leave ServerName empty to verify each server against the dialed host.
 	Client *tls.Config
+	// Token, if set, returns the OIDC token that identifies a client. It is called concurrently, for
+	// each call and every second for each session, so it must cache the token. Members leave it nil.
+	Token func() (string, error)
 
 	pair *keyPair // set by LoadTLS
 }
@@ -73,6 +76,21 @@ func (t *TLS) client() *tls.Config {
 		return nil
 	}
 	return cmp.Or(t.Client, new(tls.Config))
+}
+
+// LoadTokenTLS is LoadTLS for a client that has an OIDC token instead of a certificate. It reads the
+// token again when its file changes, so rotation needs no restart. While the file is missing or
+// empty, it keeps the previous token.
+func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
+	pool, err := readCA(caFile)
+	if err != nil {
+		return nil, err
+	}
+	file := &rotatingToken{file: tokenFile}
+	if _, err := file.current(); err != nil {
+		return nil, err
+	}
+	return &TLS{Client: &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: pool}, Token: file.current}, nil
 }
 
 // LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the

@@ -153,7 +153,7 @@ func explain(err error) error {
 func describeAlert(alert string) string {
 	switch {
 	case strings.Contains(alert, "certificate required"):
-		return "requires a client certificate issued by its CA"
+		return "requires a client certificate issued by its CA, because it has no policy for tokens"
 	case strings.Contains(alert, "unknown certificate authority"):
 		return "rejected the client certificate because another CA issued it"
 	case strings.Contains(alert, "expired certificate"):

@@ -13,6 +13,8 @@ import (
 	"runtime/debug"
 	"sync"
 	"time"
+
+	"github.com/coordd/coordd/internal/logqueue"
 )
 
 // ALPN protocol names.
@@ -54,8 +56,10 @@ var (
 // Config configures a Mux. Listener and AcceptRaft are required.
 type Config struct {
 	Listener net.Listener // the Mux takes ownership
-	// TLS is nil for plaintext. The Mux always enforces TLS 1.3 and verified client certificates.
+	// TLS is nil for plaintext. The Mux always enforces TLS 1.3 and verifies client certificates.
 	TLS *tls.Config
+	// OptionalCert admits gRPC connections without a client certificate.
+	OptionalCert bool
 	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
 	// called concurrently and must not block.
 	AcceptRaft func(Hello) error
@@ -67,8 +71,8 @@ type Mux struct {
 	cfg        Config
 	grpc, raft *route
 	opening    chan struct{} // semaphore for connections that are not yet delivered
-	debugLog   limitedLog
-	warnLog    limitedLog
+	debugLog   logqueue.Limited
+	warnLog    logqueue.Limited
 	done       chan struct{}
 	running    sync.WaitGroup
 
@@ -86,6 +90,9 @@ func New(cfg Config) *Mux {
 		cfg.TLS = cfg.TLS.Clone()
 		cfg.TLS.MinVersion = tls.VersionTLS13
 		cfg.TLS.ClientAuth = tls.RequireAndVerifyClientCert
+		if cfg.OptionalCert {
+			cfg.TLS.ClientAuth = tls.VerifyClientCertIfGiven
+		}
 		cfg.TLS.NextProtos = []string{ProtoGRPC, ProtoRaft}
 	}
 	return &Mux{
@@ -93,8 +100,8 @@ func New(cfg Config) *Mux {
 		grpc:     newRoute(cfg.Listener.Addr()),
 		raft:     newRoute(cfg.Listener.Addr()),
 		opening:  make(chan struct{}, maxOpening),
-		debugLog: limitedLog{log: cfg.Log, level: slog.LevelDebug},
-		warnLog:  limitedLog{log: cfg.Log, level: slog.LevelWarn},
+		debugLog: logqueue.Limited{Log: cfg.Log, Level: slog.LevelDebug},
+		warnLog:  logqueue.Limited{Log: cfg.Log, Level: slog.LevelWarn},
 		done:     make(chan struct{}),
 		conns:    make(map[net.Conn]struct{}),
 	}
@@ -185,7 +192,7 @@ func (m *Mux) accept() {
 			return
 		}
 		// Assume a temporary error, such as too many open files.
-		m.warnLog.print("cannot accept connections", "err", err, "retry_in", pause)
+		m.warnLog.Print("cannot accept connections", "err", err, "retry_in", pause)
 		select {
 		case <-time.After(pause):
 			pause = min(2*pause, longest)
@@ -224,12 +231,12 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		var notTLS tls.RecordHeaderError
 		switch {
 		case errors.As(err, &notTLS) && notTLS.Conn != nil:
-			m.debugLog.print("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
+			m.debugLog.Print("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
 			conn.Write(tlsAlert)
 		case errors.Is(err, io.EOF):
-			m.debugLog.print("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
+			m.debugLog.Print("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
 		default:
-			m.warnLog.print("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
+			m.warnLog.Print("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
 		}
 		m.reject(conn)
 		return
@@ -239,14 +246,14 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.toGRPC(ctx, conn, tlsConn{tc, conn})
 	case ProtoRaft:
 		if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil {
-			m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "err", err)
+			m.warnLog.Print("raft connection rejected", "remote", conn.RemoteAddr(), "err", err)
 			writeResponse(tc, err)
 			m.reject(conn)
 			return
 		}
 		m.toRaft(ctx, conn, tlsConn{tc, conn})
 	default:
-		m.debugLog.print("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
+		m.debugLog.Print("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
 		m.reject(conn)
 	}
 }
@@ -259,15 +266,15 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
 	case bytes.HasPrefix(head, []byte(raftFamily)) && !hasPrefix(raftPreface, head):
-		m.warnLog.print("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
+		m.warnLog.Print("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
 		writeResponse(conn, errRaftVersion)
 		m.reject(conn)
 	case bytes.HasPrefix(head, tlsHandshake):
-		m.debugLog.print("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
+		m.debugLog.Print("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
 		conn.Write(plaintextNotice)
 		m.reject(conn)
 	default:
-		m.debugLog.print("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
+		m.debugLog.Print("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
 		m.reject(conn)
 	}
 }
@@ -302,12 +309,12 @@ func (m *Mux) toGRPC(ctx context.Context, raw, conn net.Conn) {
 func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 	hello, err := readHello(conn)
 	if err != nil {
-		m.debugLog.print("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
+		m.debugLog.Print("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
 		m.reject(raw)
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.warnLog.print("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
+		m.warnLog.Print("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
 		writeResponse(conn, err)
 		m.reject(raw)
 		return

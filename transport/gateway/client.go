@@ -31,6 +31,9 @@ func newClient(conn *grpc.ClientConn, cfg Config) client {
 func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption) (*coorddv1.AcquireResponse, error) {
 	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: coorddv1.Coordd_Acquire_FullMethodName}
 	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
+		if err := server.Authorize(ctx, r); err != nil {
+			return nil, err
+		}
 		resp, err := c.cluster.Acquire(ctx, r)
 		if err != nil && err == ctx.Err() {
 			err = status.FromContextError(err).Err() // as a gRPC connection would

@@ -19,32 +19,33 @@ import (
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // statuses maps codes to HTTP statuses. HTTP-level errors, such as an unknown path, use
 // CODE_INVALID with a more specific status.
 var statuses = map[coorddv1.Code]int{
-	coorddv1.Code_CODE_HELD:            http.StatusConflict,
-	coorddv1.Code_CODE_NOT_HELD:        http.StatusNotFound,
-	coorddv1.Code_CODE_NOT_LEADER:      http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_NO_QUORUM:       http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_UNAVAILABLE:     http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_UNKNOWN_OUTCOME: http.StatusGatewayTimeout,
-	coorddv1.Code_CODE_WRONG_CLUSTER:   http.StatusConflict,
-	coorddv1.Code_CODE_INVALID:         http.StatusBadRequest,
-	coorddv1.Code_CODE_EXHAUSTED:       http.StatusTooManyRequests,
-	coorddv1.Code_CODE_CLOSED:          http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_LOST:            http.StatusGone,
-	coorddv1.Code_CODE_EXPIRED:         http.StatusGone,
-	coorddv1.Code_CODE_RELEASED:        http.StatusGone,
-	coorddv1.Code_CODE_MISSED:          http.StatusGone,
-	coorddv1.Code_CODE_GRACE:           http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_STALE:           http.StatusConflict,
-	coorddv1.Code_CODE_UNCONFIRMED:     http.StatusGatewayTimeout,
-	coorddv1.Code_CODE_INCOMPLETE:      http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_BEHIND:          http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_INTERNAL:        http.StatusInternalServerError,
+	coorddv1.Code_CODE_HELD:              http.StatusConflict,
+	coorddv1.Code_CODE_NOT_HELD:          http.StatusNotFound,
+	coorddv1.Code_CODE_NOT_LEADER:        http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_NO_QUORUM:         http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_UNAVAILABLE:       http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_UNKNOWN_OUTCOME:   http.StatusGatewayTimeout,
+	coorddv1.Code_CODE_WRONG_CLUSTER:     http.StatusConflict,
+	coorddv1.Code_CODE_INVALID:           http.StatusBadRequest,
+	coorddv1.Code_CODE_EXHAUSTED:         http.StatusTooManyRequests,
+	coorddv1.Code_CODE_CLOSED:            http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_LOST:              http.StatusGone,
+	coorddv1.Code_CODE_EXPIRED:           http.StatusGone,
+	coorddv1.Code_CODE_RELEASED:          http.StatusGone,
+	coorddv1.Code_CODE_MISSED:            http.StatusGone,
+	coorddv1.Code_CODE_GRACE:             http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_STALE:             http.StatusConflict,
+	coorddv1.Code_CODE_UNCONFIRMED:       http.StatusGatewayTimeout,
+	coorddv1.Code_CODE_INCOMPLETE:        http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_BEHIND:            http.StatusServiceUnavailable,
+	coorddv1.Code_CODE_UNAUTHENTICATED:   http.StatusUnauthorized,
+	coorddv1.Code_CODE_PERMISSION_DENIED: http.StatusForbidden,
+	coorddv1.Code_CODE_INTERNAL:          http.StatusInternalServerError,
 }
 
 // errorBody returns the JSON body of an error response.
@@ -90,7 +91,7 @@ func reject(w http.ResponseWriter, status int, err error) {
 
 // handleError responds with an error from a call or from grpc-gateway itself.
 func handleError(ctx context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
-	st := status.Convert(shutdownError(ctx, r.Method, err))
+	st := status.Convert(canceledError(ctx, r.Method, err))
 	s := toStatus(st)
 	if st.Code() == codes.InvalidArgument && len(st.Details()) == 0 { // a parse error from grpc-gateway
 		s = parseErrorStatus(r.Method, st.Message())
@@ -103,6 +104,9 @@ func writeStatus(w http.ResponseWriter, s *coorddv1.Status) {
 	code, ok := statuses[s.Code]
 	if !ok {
 		code = http.StatusInternalServerError
+	}
+	if code == http.StatusUnauthorized {
+		w.Header().Set("WWW-Authenticate", `Bearer realm="coordd"`)
 	}
 	writeJSON(w, code, errorBody(s))
 }
@@ -118,18 +122,20 @@ func retryAfter(ctx context.Context, h http.Header, s *coorddv1.Status) {
 
 // handleStreamError returns the error that becomes a stream's last line.
 func handleStreamError(ctx context.Context, err error) *status.Status {
-	return status.Convert(shutdownError(ctx, http.MethodGet, err))
+	return status.Convert(canceledError(ctx, http.MethodGet, err))
 }
 
-// shutdownError replaces the error of a call that Close canceled. A write's outcome is unknown.
-func shutdownError(ctx context.Context, method string, err error) error {
-	if status.Code(err) != codes.Canceled || !errors.Is(context.Cause(ctx), server.ErrClosing) {
+// canceledError replaces the error of a call that was canceled by Close, or because its caller's
+// credentials ended. A write's outcome is unknown.
+func canceledError(ctx context.Context, method string, err error) error {
+	cause := context.Cause(ctx)
+	if status.Code(err) != codes.Canceled || !errors.Is(cause, leases.ErrUnavailable) && !errors.Is(cause, leases.ErrUnauthenticated) {
 		return err
 	}
 	if method == http.MethodGet {
-		return wire.ToGRPC(server.ErrClosing)
+		return wire.ToGRPC(cause)
 	}
-	return wire.ToGRPC(fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, server.ErrClosing))
+	return wire.ToGRPC(fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, cause))
 }
 
 // toStatus returns the coordd status in st, or derives one from the gRPC code.

@@ -35,7 +35,7 @@ func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	stream, err := e.topics.Subscribe(r.Context(), request)
 	if err != nil {
-		writeStatus(w, toStatus(status.Convert(shutdownError(r.Context(), http.MethodGet, err))))
+		writeStatus(w, toStatus(status.Convert(canceledError(r.Context(), http.MethodGet, err))))
 		return
 	}
 	w.Header().Set("Content-Type", typeEvents)
@@ -47,7 +47,7 @@ func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		case errors.Is(err, io.EOF):
 			return
 		case err != nil:
-			s := toStatus(status.Convert(shutdownError(r.Context(), http.MethodGet, err)))
+			s := toStatus(status.Convert(canceledError(r.Context(), http.MethodGet, err)))
 			fmt.Fprintf(w, "event: error\ndata: %s\n\n", errorBody(s))
 			return
 		}

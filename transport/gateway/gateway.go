@@ -7,12 +7,15 @@ package gateway
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"log"
 	"log/slog"
 	"math"
 	"net"
 	"net/http"
+	"strings"
 	"sync"
 	"time"
 
@@ -20,6 +23,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/server"
@@ -42,9 +46,13 @@ const (
 
 // Config configures a Server. Listener and Ready are required.
 type Config struct {
-	// Listener belongs to the Server once New succeeds. If it has a loopback address, requests with
-	// any other Host header are rejected.
+	// Listener belongs to the Server once New succeeds. If it has a loopback address and there is no
+	// TLS, requests with any other Host header are rejected.
 	Listener net.Listener
+	// TLS is nil for plaintext. With TLS, Authorizer is required and checks every request except the
+	// health checks and static files. Client certificates are optional.
+	TLS        *tls.Config
+	Authorizer *server.Authorizer
 	// MonitorOnly limits the Server to the health checks and metrics.
 	MonitorOnly bool
 	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC. It
@@ -64,7 +72,7 @@ type Config struct {
 // Server serves HTTP on one port.
 type Server struct {
 	cfg    Config
-	local  bool // the listener has a loopback address
+	local  bool // the listener is plaintext and has a loopback address
 	routes map[string]route
 
 	http *http.Server
@@ -85,7 +93,7 @@ type Server struct {
 
 // New returns a Server that is ready to Start. A missing field yields a *leases.InvalidError.
 func New(cfg Config) (*Server, error) {
-	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil && !cfg.MonitorOnly, "ready": cfg.Ready == nil} {
+	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil && !cfg.MonitorOnly, "ready": cfg.Ready == nil, "authorizer": cfg.TLS != nil && cfg.Authorizer == nil} {
 		if missing {
 			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "a value"}
 		}
@@ -93,10 +101,10 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{cfg: cfg, local: onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
+	s := &Server{cfg: cfg, local: cfg.TLS == nil && onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
-	s.grpc = server.NewGRPC(cfg.Log)
+	s.grpc = server.NewGRPC(cfg.Log, cfg.Authorizer.InternalOptions()...)
 	if cfg.Cluster != nil {
 		coorddv1.RegisterCoorddServer(s.grpc, cfg.Cluster)
 	}
@@ -120,9 +128,25 @@ func New(cfg Config) (*Server, error) {
 		ReadHeaderTimeout:            readTimeout,
 		IdleTimeout:                  idleTimeout,
 		MaxHeaderBytes:               maxHeader,
-		ErrorLog:                     slog.NewLogLogger(cfg.Log.Handler(), slog.LevelWarn),
+		ErrorLog:                     log.New(&errorLog{logqueue.Limited{Log: cfg.Log, Level: slog.LevelWarn}}, "", 0),
+	}
+	if cfg.TLS != nil {
+		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
+		t := cfg.TLS.Clone()
+		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
+		s.cfg.Listener = tls.NewListener(cfg.Listener, t)
 	}
 	return s, nil
+}
+
+// errorLog receives the lines of net/http, such as failed TLS handshakes.
+type errorLog struct{ logqueue.Limited }
+
+func (l *errorLog) Write(line []byte) (int, error) {
+	if text := strings.TrimSpace(string(line)); !strings.HasSuffix(text, ": EOF") { // a TCP probe
+		l.Print(text)
+	}
+	return len(line), nil
 }
 
 // dial connects to s.grpc. It sets no size limit, because the service limits its own responses.

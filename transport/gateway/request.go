@@ -15,6 +15,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -32,6 +33,15 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer s.running.Done()
+	if route, known := s.routes[r.URL.Path]; known && !route.public && r.TLS != nil {
+		authenticated, stop, err := s.cfg.Authorizer.AuthenticateHTTP(ctx, r.URL.Path, r.RemoteAddr, r.Header.Get("Authorization"), r.TLS.VerifiedChains)
+		if err != nil {
+			writeStatus(w, wire.ToStatus(err))
+			return
+		}
+		defer stop()
+		ctx = authenticated
+	}
 	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {
 		reject(w, status, err)

@@ -11,9 +11,11 @@ import (
 	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/grpc/metadata"
 
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	gatewayv1 "github.com/coordd/coordd/transport/gateway/internal/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 //go:embed openapi.swagger.json
@@ -26,6 +28,7 @@ type route struct {
 	body    int64           // size limit in bytes
 	ctx     context.Context // cancels its requests at shutdown
 	page    bool            // not a coordd.v1 call
+	public  bool            // needs no credentials
 	handler http.Handler
 	events  http.Handler // optional handler for server-sent events
 }
@@ -36,7 +39,7 @@ var bodyLimits = map[string]int64{"/v1/checkpoint/put": 2 << 20, "/v1/publish": 
 // newRoutes returns the routes by path. It reads the API calls from the OpenAPI file.
 func (s *Server) newRoutes() (map[string]route, error) {
 	page := func(h http.Handler) route {
-		return route{method: http.MethodGet, ctx: s.calls, page: true, handler: h}
+		return route{method: http.MethodGet, ctx: s.calls, page: true, public: true, handler: h}
 	}
 	routes := map[string]route{
 		"/healthz": page(http.HandlerFunc(s.health)),
@@ -46,7 +49,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		routes["/healthz/"+name] = page(checkHandler(name, check))
 	}
 	if s.cfg.Metrics != nil {
-		routes["/metrics"] = page(s.cfg.Metrics)
+		metrics := page(s.cfg.Metrics)
+		metrics.public = false
+		routes["/metrics"] = metrics
 	}
 	if s.cfg.MonitorOnly {
 		return routes, nil
@@ -54,6 +59,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	routes["/v1/openapi.json"] = page(http.HandlerFunc(serveOpenAPI))
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
+		runtime.WithMetadata(func(ctx context.Context, _ *http.Request) metadata.MD { return server.CallerMetadata(ctx) }),
 		runtime.WithErrorHandler(handleError),
 		runtime.WithStreamErrorHandler(handleStreamError),
 		runtime.WithOutgoingHeaderMatcher(dropHeader),

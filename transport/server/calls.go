@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
@@ -17,14 +18,66 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 	if len(msg.Calls) > wire.MaxCalls {
 		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Want: fmt.Sprintf("at most %d calls", wire.MaxCalls)}
 	}
+	if msg.AuthToken != "" {
+		ss.caller.refresh(ss.ctx, msg.AuthToken)
+	}
 	for _, call := range msg.Calls {
 		if call.Id <= ss.lastID {
 			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the previous ID", ss.lastID)}
 		}
 		ss.lastID = call.Id
-		ss.start(call)
+		if err := ss.authorize(call); err != nil {
+			ss.reject(call.Id, err)
+		} else {
+			ss.start(call)
+		}
 	}
 	return nil
+}
+
+// authorize checks a call. Batches are checked per lease, by permitted.
+func (ss *serverStream) authorize(call *coorddv1.Call) error {
+	var name string
+	switch x := call.Call.(type) {
+	case *coorddv1.Call_Renew, *coorddv1.Call_Reclaim, nil:
+		return nil
+	case *coorddv1.Call_Acquire:
+		name = x.Acquire.GetName()
+	case *coorddv1.Call_Withdraw:
+		name = x.Withdraw.GetName()
+	case *coorddv1.Call_Release:
+		name = x.Release.GetLease().GetName()
+	case *coorddv1.Call_Transfer:
+		name = x.Transfer.GetLease().GetName()
+	}
+	return ss.caller.require(auth.Acquire, name)
+}
+
+// permitted calls send with the leases of a batch that c may hold, and returns a result for every
+// lease. A holder that loses the permission for one name must keep its other leases.
+func permitted[T any](c call, batch []T, name func(T) string, send func([]T) ([]error, error)) ([]error, error) {
+	if c.May(auth.Acquire, "") {
+		return send(batch)
+	}
+	results, allowed := make([]error, len(batch)), make([]T, 0, len(batch))
+	for i, lease := range batch {
+		if results[i] = c.require(auth.Acquire, name(lease)); results[i] == nil {
+			allowed = append(allowed, lease)
+		}
+	}
+	if len(allowed) == 0 {
+		return results, nil
+	}
+	sent, err := send(allowed)
+	if err != nil || len(sent) != len(allowed) {
+		return nil, err
+	}
+	for i := range results {
+		if results[i] == nil {
+			results[i], sent = sent[0], sent[1:]
+		}
+	}
+	return results, nil
 }
 
 // start starts one call. It blocks to apply backpressure, but never for an acquire.
@@ -228,7 +281,8 @@ func (ss *serverStream) renew(x *coorddv1.Renew, r *coorddv1.Reply) {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	results, err := ss.session.Renew(ss.ctx, ref)
+	results, err := permitted(ss.caller, ref, func(l leases.Ref) string { return l.Name },
+		func(batch []leases.Ref) ([]error, error) { return ss.session.Renew(ss.ctx, batch) })
 	setResults(r, len(ref), results, err)
 }
 
@@ -238,7 +292,10 @@ func (ss *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
 		r.Status = wire.ToStatus(err)
 		return
 	}
-	results, err := ss.session.Reclaim(ss.ctx, x.Epoch, ref)
+	results, err := permitted(ss.caller, ref, func(l leases.ReclaimRequest) string { return l.Name },
+		func(batch []leases.ReclaimRequest) ([]error, error) {
+			return ss.session.Reclaim(ss.ctx, x.Epoch, batch)
+		})
 	setResults(r, len(ref), results, err)
 }
 

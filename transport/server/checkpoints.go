@@ -114,12 +114,18 @@ func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.Lis
 	err := l.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			page, err := s.backend.List(ctx, l)
-			for _, l := range page.Entries {
-				resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
-			}
-			resp.NextLease, resp.NextKey = page.Next.Lease, page.Next.Name
-			return err
+			return callOf(ctx).readablePages(r.Prefix, r.AfterLease, func(part string, last bool) (bool, error) {
+				l.Prefix = part
+				page, err := s.backend.List(ctx, l)
+				for _, l := range page.Entries {
+					resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
+				}
+				if l.Limit -= len(page.Entries); l.Limit == 0 && !last {
+					page.Next = page.Entries[len(page.Entries)-1].Key
+				}
+				resp.NextLease, resp.NextKey = page.Next.Lease, page.Next.Name
+				return resp.NextLease != "", err
+			})
 		})
 	}
 	return respond(resp, err)

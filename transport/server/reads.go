@@ -45,12 +45,34 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 	err := leases.ValidateList(r.Prefix, r.After, limit)
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			page, err := s.backendFor(ctx).List(ctx, r.Prefix, r.After, limit)
+			page, err := s.listReadable(ctx, r.Prefix, r.After, limit)
 			resp = wire.ToListResponse(page)
 			return err
 		})
 	}
 	return respond(resp, err)
+}
+
+// listReadable lists the names that the caller may read. The page has the position of its first part,
+// so a watch from there misses nothing.
+func (s *Service) listReadable(ctx context.Context, prefix, after string, limit int) (page leases.Page, err error) {
+	listed := false
+	err = callOf(ctx).readablePages(prefix, after, func(part string, last bool) (bool, error) {
+		if leases.DomainOf(part) != leases.DomainOf(prefix) { // a list covers one domain, or none
+			return false, nil
+		}
+		p, err := s.backendFor(ctx).List(ctx, part, after, limit-len(page.Leases))
+		page.At, page.Leases, page.Next, listed = cmp.Or(page.At, p.At), append(page.Leases, p.Leases...), p.Next, true
+		if len(page.Leases) == limit && !last {
+			page.Next = page.Leases[limit-1].Name
+		}
+		return page.Next != "", err
+	})
+	if !listed {
+		p, err := s.backendFor(ctx).List(ctx, prefix, after, 1)
+		return leases.Page{At: p.At}, err
+	}
+	return page, err
 }
 
 // Queue returns the first 8192 waiters for a name.

@@ -27,6 +27,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -46,6 +47,8 @@ type Config struct {
 	Listener net.Listener   // the Server takes ownership
 	TLS      *transport.TLS // nil: plaintext
 	Log      *slog.Logger   // nil: silent
+	// Authorizer checks the calls if TLS is set. The default has no policy.
+	Authorizer *Authorizer
 	// Sessions serves lease calls. Its Open fails while this node is not serving.
 	Sessions leases.Backend
 	// Cluster and Members are described in ServiceConfig.
@@ -54,9 +57,10 @@ type Config struct {
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
-	// Checkpoints, Topics and Drill are registered only if they are not nil.
+	// Checkpoints, Topics, Admin and Drill are registered only if they are not nil.
 	Checkpoints checkpoints.Backend
 	Topics      topics.Backend
+	Admin       adminv1.AdminServer
 	Drill       drillv1.DrillServer
 	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
 	// called concurrently and must not block.
@@ -86,18 +90,20 @@ func New(cfg Config) *Server {
 	}
 	creds := insecure.NewCredentials()
 	var tlsConfig *tls.Config
+	var authorizer *Authorizer
 	if cfg.TLS != nil {
 		creds, tlsConfig = muxCredentials{}, cmp.Or(cfg.TLS.Server, new(tls.Config)) // never plaintext
+		authorizer = cmp.Or(cfg.Authorizer, NewAuthorizer(nil, cfg.Log))
 	}
-	auth := authenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
+	peers := peerAuthenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{
-		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
+		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, OptionalCert: authorizer.hasPolicy(), AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
 		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits, Log: cfg.Log}),
 		log:     cfg.Log,
-		grpc: NewGRPC(cfg.Log,
+		grpc: NewGRPC(cfg.Log, append(authorizer.options(false),
 			grpc.Creds(creds),
-			grpc.ChainUnaryInterceptor(auth.unary),
-			grpc.ChainStreamInterceptor(auth.stream),
+			grpc.ChainUnaryInterceptor(peers.unary),
+			grpc.ChainStreamInterceptor(peers.stream),
 			grpc.ConnectionTimeout(wire.ConnectTimeout),
 			grpc.MaxConcurrentStreams(maxStreams),
 			grpc.MaxRecvMsgSize(wire.MaxPutRequest),
@@ -108,7 +114,7 @@ func New(cfg Config) *Server {
 			grpc.StaticConnWindowSize(wire.ConnWindow),
 			grpc.KeepaliveParams(keepalive.ServerParameters{Time: wire.ServerPing, Timeout: wire.PingTimeout}),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: wire.MinPingInterval, PermitWithoutStream: true}),
-		),
+		)...),
 	}
 	coorddv1.RegisterCoorddServer(s.grpc, s.service)
 	if cfg.Checkpoints != nil {
@@ -118,6 +124,9 @@ func New(cfg Config) *Server {
 		coorddv1.RegisterTopicsServer(s.grpc, s.service.Topics(cfg.Topics))
 	}
 	peerv1.RegisterPeerServer(s.grpc, cfg.Peer)
+	if cfg.Admin != nil {
+		adminv1.RegisterAdminServer(s.grpc, cfg.Admin)
+	}
 	if cfg.Drill != nil {
 		drillv1.RegisterDrillServer(s.grpc, cfg.Drill)
 	}

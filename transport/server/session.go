@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
@@ -29,7 +30,7 @@ var errClientClosed = errors.New("client closed the session")
 func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	c := &serverStream{
-		Service: s, stream: stream, ctx: ctx, end: end,
+		Service: s, stream: stream, caller: callOf(ctx), ctx: ctx, end: end,
 		first: make(chan *coorddv1.SessionRequest, 1), opened: make(chan struct{}),
 		out:      newOutbox(),
 		acquires: make(chan struct{}, s.maxAcquires), renews: make(chan struct{}, wire.MaxRenews), others: make(chan struct{}, maxOtherCalls),
@@ -55,6 +56,7 @@ func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionR
 type serverStream struct {
 	*Service
 	stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
+	caller call
 	ctx    context.Context // canceled when the stream ends
 	end    context.CancelCauseFunc
 
@@ -107,6 +109,11 @@ func (ss *serverStream) open() error {
 	}
 	if err := leases.ValidateDomain(msg.Open.Domain); msg.Open.Domain != "" && err != nil {
 		return err
+	}
+	if msg.Open.Domain != "" { // opening takes a free domain
+		if err := ss.caller.requirePart(auth.Acquire, msg.Open.Domain+"/"); err != nil {
+			return err
+		}
 	}
 	session, err := ss.beginSession(ctx, id, msg.Open.Domain)
 	if err != nil {

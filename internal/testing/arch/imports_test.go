@@ -52,24 +52,26 @@ var components = []struct{ packages, mayImport patterns }{
 		internal/delegation internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
-		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable internal/pki`},
+		transport transport/api/... transport/auth arbiter/dynamodb tokens/... internal/locktable internal/pki`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.
 var libraries = map[patterns]patterns{
 	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook bench",
 
-	"github.com/anishathalye/porcupine":   "internal/history",
-	"github.com/aws/...":                  "arbiter/dynamodb tokens/guard/dynamodb internal/locktable",
-	"github.com/google/btree":             "leases/table",
-	"github.com/grpc-ecosystem/...":       "transport/gateway/...",
-	"github.com/hashicorp/memberlist":     "internal/gossip",
-	"github.com/hashicorp/raft-boltdb/v2": "node/internal/boltstore",
-	"github.com/prometheus/...":           "node/... cmd/...",
-	"github.com/spf13/... go.yaml.in/...": "cmd/...",
-	"go.etcd.io/bbolt/...":                "node/internal/boltfile node/internal/boltstore",
-	"golang.org/x/...":                    "leases/clock internal/identity cmd/...",
-	"google.golang.org/...":               "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
+	"github.com/anishathalye/porcupine":            "internal/history",
+	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb internal/locktable",
+	"github.com/coreos/... github.com/go-jose/...": "transport/auth",
+	"github.com/google/btree":                      "leases/table",
+	"github.com/grpc-ecosystem/...":                "transport/gateway/...",
+	"github.com/hashicorp/memberlist":              "internal/gossip",
+	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/boltstore",
+	"github.com/prometheus/...":                    "node/... cmd/...",
+	"github.com/spf13/...":                         "cmd/...",
+	"go.yaml.in/...":                               "cmd/... transport/auth",
+	"go.etcd.io/bbolt/...":                         "node/internal/boltfile node/internal/boltstore",
+	"golang.org/x/...":                             "leases/clock internal/identity cmd/...",
+	"google.golang.org/...":                        "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
 }
 
 func mayImport(pkg, path string) bool {

@@ -44,6 +44,8 @@ var errorMappings = []errorMapping{
 	{leases.ErrHeld, coorddv1.Code_CODE_HELD, codes.FailedPrecondition, encodeHeld, decodeHeld},
 	{leases.ErrNotHeld, coorddv1.Code_CODE_NOT_HELD, codes.NotFound, encodeNotHeld, decodeNotHeld},
 	{leases.ErrWrongCluster, coorddv1.Code_CODE_WRONG_CLUSTER, codes.FailedPrecondition, encodeWrongCluster, decodeWrongCluster},
+	{leases.ErrUnauthenticated, coorddv1.Code_CODE_UNAUTHENTICATED, codes.Unauthenticated, nil, nil},
+	{leases.ErrDenied, coorddv1.Code_CODE_PERMISSION_DENIED, codes.PermissionDenied, nil, nil},
 	{leases.ErrInvalid, coorddv1.Code_CODE_INVALID, codes.InvalidArgument, encodeInvalid, decodeInvalid},
 	{leases.ErrMissed, coorddv1.Code_CODE_MISSED, codes.OutOfRange, encodeMissed, decodeMissed},
 	{leases.ErrExhausted, coorddv1.Code_CODE_EXHAUSTED, codes.ResourceExhausted, encodeExhausted, decodeExhausted},

@@ -26,6 +26,13 @@ const (
 // ForwardHeader is the gRPC header that asks a node to forward a call instead of redirecting it.
 const ForwardHeader = "coordd-forward"
 
+// CallerHeader is the gRPC header in which a member names the client that it calls for. Its two values
+// are the client's subject and address.
+const CallerHeader = "coordd-caller-bin"
+
+// NoIssuerKeys is in the reason of a member that cannot verify a token, although others might.
+const NoIssuerKeys = "cannot fetch the signing keys"
+
 // Limits of one session stream.
 const (
 	MaxCalls  = 512   // calls per message

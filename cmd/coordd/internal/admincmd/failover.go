@@ -38,7 +38,7 @@ the members. The cluster stays pinned there until you run --to raft. Grants paus
 briefly, and holders keep their leases and tokens.
 
 A partition that leaves no quorum keeps the cluster in fallback mode, so that both
-sides serve. --to raft --force forms a new Raft group on the local member's side.
+sides serve. --to raft --force forms a new Raft group on the called member's side.
 Clients that reach only the other side then lose their leases.`,
 		Example: `  coordd failover --to fallback --data-dir /var/lib/coordd
   coordd failover --to raft --data-dir /var/lib/coordd`,
@@ -50,6 +50,7 @@ Clients that reach only the other side then lose their leases.`,
 			if force && to.Value != ToRaft {
 				return cli.Usagef("--force requires --to %s", ToRaft)
 			}
+			op.OneMember = force
 			view := FailoverView{To: to.Value}
 			what := "switching to fallback mode"
 			if to.Value == ToRaft {
@@ -101,7 +102,7 @@ func NewTakeover() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "takeover --force",
 		Short: "Force a takeover after losing all takeover candidates",
-		Long: `Switches the cluster to fallback mode from the local node. Use it only if every
+		Long: `Switches the cluster to fallback mode from the called member. Use it only if every
 takeover candidate is permanently lost. If they are merely cut off from the
 arbiter, both sides may grant the same lease, and only fencing protects your data.`,
 		Example: `  coordd arbiter show    # lists the candidates
@@ -111,6 +112,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 			if !force {
 				return cli.Usagef("--force is required to confirm that all takeover candidates are permanently lost; coordd arbiter show lists them")
 			}
+			op.OneMember = true
 			var view takeoverView
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.Timeout)()
 			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {

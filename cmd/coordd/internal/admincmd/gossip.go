@@ -101,6 +101,7 @@ func newKeyChange(k keyChange) *cobra.Command {
 				return err
 			}
 			var view KeysView
+			op.OneMember = true
 			err = op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
 				resp, err := c.GossipKeys(ctx, req)
 				view.Keys = resp.GetKeys()

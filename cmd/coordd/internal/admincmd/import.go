@@ -83,7 +83,7 @@ func (i *lockImport) register(fs *pflag.FlagSet) {
 // run scans the table and raises the epoch. If the view has no Table, there is nothing to print.
 func (i *lockImport) run(ctx context.Context) (ImportedView, error) {
 	var view ImportedView
-	if !i.dryRun || i.op.DataDir != "" || i.op.Socket != "" { // fail before a long scan
+	if !i.dryRun || i.op.HasTarget() { // fail before a long scan
 		now, err := raiseEpoch(ctx, &i.op, 0)
 		if err != nil {
 			return view, err

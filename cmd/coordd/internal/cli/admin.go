@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,8 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -18,43 +21,73 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
-// AdminFlags holds the flags of commands that call a local node through its admin socket.
+// AdminFlags holds the flags of admin commands. They call a local member through its admin socket or,
+// without one, a remote member over TLS.
 type AdminFlags struct {
-	DataDir, Socket  string
 	Timeout          time.Duration
 	RetryUnavailable bool // also retry while the leader is not serving yet
+	OneMember        bool // the command acts on the member that it calls
+
+	dataDir, socket string
+	addrs           Addresses
+	tls             CredentialFlags
 }
 
 // AdminTimeout is the default --timeout of most admin commands.
 const AdminTimeout = 15 * time.Second
 
 func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
-	fs.StringVar(&f.DataDir, "data-dir", "", "data `directory` of any member on this machine")
-	fs.StringVar(&f.Socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	fs.StringVar(&f.dataDir, "data-dir", "", "data `directory` of any member on this machine")
+	fs.StringVar(&f.socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	fs.Var(&f.addrs, "addr", "members to call over TLS, if there is no --data-dir or --admin-socket")
+	f.tls.Register(fs)
 	fs.DurationVar(&f.Timeout, "timeout", timeout, "time limit for the operation")
 }
 
-// Run calls the node, and retries until --timeout while the cluster has no leader.
+// HasTarget reports whether the flags name a member.
+func (f *AdminFlags) HasTarget() bool { return f.dataDir != "" || f.socket != "" || len(f.addrs) > 0 }
+
+// dial returns a connection to each member that the flags name.
+func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
+	addrs, network := f.addrs, transport.TCP()
+	var tls *transport.TLS
+	if f.dataDir != "" || f.socket != "" {
+		addrs, network = Addresses{"coordd"}, unixSocket(cmp.Or(f.socket, filepath.Join(f.dataDir, node.AdminSocketName)))
+	} else if tls, err = f.tls.Load(); err != nil {
+		return nil, err
+	} else if tls == nil || len(addrs) == 0 {
+		return nil, Usagef("--data-dir (or %s) is required: for a local member, pass it or --admin-socket; for a remote one, pass --addr and an admin's TLS credentials", EnvName("data-dir"))
+	}
+	if f.OneMember && len(addrs) > 1 {
+		return nil, Usagef("this command acts on one member: pass only its address as --addr")
+	}
+	for _, addr := range addrs {
+		conn, err := transport.NewClientConn(addr, tls, network)
+		if err != nil {
+			return conns, err
+		}
+		conns = append(conns, conn)
+	}
+	return conns, nil
+}
+
+// Run calls the first member that it reaches, and retries until --timeout while there is no leader.
 func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1.AdminClient) error) error {
 	if f.Timeout <= 0 {
 		return Usagef("invalid --timeout %v: want more than 0s", f.Timeout)
 	}
-	path := f.Socket
-	if path == "" {
-		if f.DataDir == "" {
-			return Usagef("--data-dir (or %s) is required: pass the data directory of a local node, or use --admin-socket", EnvName("data-dir"))
-		}
-		path = filepath.Join(f.DataDir, node.AdminSocketName)
+	conns, err := f.dial()
+	for _, conn := range conns {
+		defer conn.Close()
 	}
-	conn, err := transport.NewClientConn("coordd", nil, unixSocket(path))
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	for pause := MinRetryDelay; ; pause = min(2*pause, MaxRetryDelay) {
-		err := call(ctx, adminv1.NewAdminClient(conn))
+		err := call(ctx, adminv1.NewAdminClient(firstReady(ctx, conns)))
+		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
@@ -67,6 +100,23 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 			return err
 		}
 	}
+}
+
+// firstReady returns the first of conns that connects within a second, or else the last.
+func firstReady(ctx context.Context, conns []*grpc.ClientConn) *grpc.ClientConn {
+	for _, conn := range conns[:len(conns)-1] {
+		limited, cancel := context.WithTimeout(ctx, time.Second)
+		conn.Connect()
+		state := conn.GetState()
+		for (state == connectivity.Idle || state == connectivity.Connecting) && conn.WaitForStateChange(limited, state) {
+			state = conn.GetState()
+		}
+		cancel()
+		if state == connectivity.Ready {
+			return conn
+		}
+	}
+	return conns[len(conns)-1]
 }
 
 // unixSocket is a transport.Network that always connects to the socket at this path.

@@ -22,7 +22,7 @@ const DefaultAddr = "127.0.0.1:7420"
 type ClientFlags struct {
 	Addrs   Addresses
 	Timeout time.Duration // limits the search for a serving node
-	tls     TLSFlags
+	tls     CredentialFlags
 }
 
 func (c *ClientFlags) Register(fs *pflag.FlagSet) {
@@ -35,7 +35,7 @@ func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 // Env returns the variables that make a child process connect in the same way, from any directory.
 func (c *ClientFlags) Env() []string {
 	env := []string{EnvName("addr") + "=" + c.Addrs.String()}
-	for flag, file := range map[string]string{"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca} {
+	for flag, file := range map[string]string{"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token} {
 		if abs, err := filepath.Abs(file); err == nil && file != "" {
 			env = append(env, EnvName(flag)+"="+abs)
 		}
@@ -137,6 +137,38 @@ func (f *TLSFlags) Load() (*transport.TLS, error) {
 		return nil, Usagef("--cert, --key and --ca must be used together; omit all three for plaintext")
 	}
 	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
+	if err != nil {
+		return nil, Exit(ExitUsage, err)
+	}
+	return tls, nil
+}
+
+// CredentialFlags holds the flags with which a client authenticates: a certificate or a token.
+type CredentialFlags struct {
+	TLSFlags
+	token string
+}
+
+const tokenFileFlag = "auth-token-file"
+
+func (f *CredentialFlags) Register(fs *pflag.FlagSet) {
+	f.TLSFlags.Register(fs)
+	fs.StringVar(&f.token, tokenFileFlag, "", "`file` with an OIDC token to use instead of --cert and --key")
+}
+
+// Load reads the files. It returns nil, for plaintext, if none of the flags is set.
+func (f *CredentialFlags) Load() (*transport.TLS, error) {
+	switch {
+	case f.token == "" && f.ca != "" && f.cert == "" && f.key == "":
+		return nil, Usagef("--ca needs credentials: add --cert and --key, or --%s", tokenFileFlag)
+	case f.token == "":
+		return f.TLSFlags.Load()
+	case f.cert != "" || f.key != "":
+		return nil, Usagef("--%s and --cert or --key are mutually exclusive; check %s and %s too", tokenFileFlag, EnvName(tokenFileFlag), EnvName("cert"))
+	case f.ca == "":
+		return nil, Usagef("--%s requires --ca, so that the token is sent only to members", tokenFileFlag)
+	}
+	tls, err := transport.LoadTokenTLS(f.token, f.ca)
 	if err != nil {
 		return nil, Exit(ExitUsage, err)
 	}

@@ -25,6 +25,7 @@ const (
 	ExitUnsaved       = 74  // the final state of --checkpoint-dir was not saved
 	ExitHeld          = 75  // another client holds the lease
 	ExitLost          = 76  // the lease is lost or not held, or --at-most elapsed
+	ExitDenied        = 77  // the credentials were rejected, or the policy denies the request
 	ExitNotExecutable = 126 // the command cannot be executed
 	ExitNotFound      = 127 // the command was not found
 )
@@ -50,6 +51,7 @@ const exitCodesHelp = `Exit codes:
          import: locks are still held
      76  the lease is lost or not held, or the token is stale
          run: also when --at-most elapsed
+     77  the token was rejected, or the policy denies the request
     126  run: the command is not executable
     127  run: the command was not found
   128+n  interrupted by signal n
@@ -100,6 +102,7 @@ func ExitCode(err error) int {
 		code int
 		of   []error
 	}{
+		{ExitDenied, []error{leases.ErrUnauthenticated, leases.ErrDenied}},
 		{ExitUsage, []error{leases.ErrInvalid}},
 		{ExitLost, []error{leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, checkpoints.ErrStale}},
 		{ExitHeld, []error{leases.ErrHeld}},

@@ -94,7 +94,7 @@ members must run with coordd serve --enable-drills.`,
 type drillOptions struct {
 	store    cli.ArbiterFlags
 	cluster  cli.Addresses
-	tls      cli.TLSFlags
+	tls      cli.CredentialFlags
 	report   string
 	seed     uint64
 	rounds   int

@@ -190,7 +190,7 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, cluster str
 			Site:             "dev",
 			InMemory:         true,
 			Listen:           addr,
-			HTTP:             defaultHTTPAddr(addr),
+			HTTP:             defaultHTTPAddr(addr, false),
 			ElectionTimeout:  devElectionTimeout,
 			Arbiter:          store,
 			ArbiterName:      cluster,
@@ -289,7 +289,7 @@ func devBanner(self string, members []node.Config, showCmd, state string, took t
 	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
 	fmt.Fprintf(&b, "  %s status\n", self)
 	fmt.Fprintf(&b, "  %s status nightly\n", self)
-	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", defaultHTTPAddr(addrs[0]))
+	fmt.Fprintf(&b, "  curl '%s/v1/lease?name=nightly'\n", defaultHTTPAddr(addrs[0], false))
 	if members[0].Arbiter == nil {
 		return b.String()
 	}

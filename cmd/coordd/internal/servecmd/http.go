@@ -31,23 +31,23 @@ func (h *httpFlag) Set(s string) error {
 }
 
 // address returns the HTTP address of a member that listens on listen, or "" if HTTP is off.
-func (h httpFlag) address(listen string) string {
+func (h httpFlag) address(listen string, tls bool) string {
 	switch h {
 	case httpOff:
 		return ""
 	case "":
-		return defaultHTTPAddr(listen)
+		return defaultHTTPAddr(listen, tls)
 	}
 	return string(h)
 }
 
-// defaultHTTPAddr returns the loopback address with the port after listen's, or "" if none exists.
-func defaultHTTPAddr(listen string) string {
+// defaultHTTPAddr returns listen with the next port, or "" if none exists. Plaintext stays on loopback.
+func defaultHTTPAddr(listen string, tls bool) string {
 	host, port, err := cli.SplitAddress(listen)
 	if err != nil || port == 0 || port == 1<<16-1 {
 		return ""
 	}
-	if !isLoopback(host) {
+	if !tls && !isLoopback(host) {
 		host = "127.0.0.1"
 	}
 	return net.JoinHostPort(host, strconv.FormatUint(port+1, 10))

@@ -24,6 +24,7 @@ import (
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport/auth"
 )
 
 // stopTimeout limits graceful shutdown, so that the process exits within 10s of SIGTERM.
@@ -46,12 +47,15 @@ Flags override environment variables, which override the --config file.`,
     --cert node.pem --key node.key --ca ca.pem`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			// Log rotation and reload scripts send SIGHUP. Certificates are reloaded without it.
-			cli.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
+			hangups := make(chan os.Signal, 1)
+			cli.Notify(hangups, syscall.SIGHUP) // even without a policy, because log rotation sends it
 			config, err := o.config(cmd.Context(), cmd.Flags(), cli.QueueStderr(cmd))
 			defer cli.CloseStore(config.Arbiter)
 			if err != nil || o.check {
 				return err
+			}
+			if config.Policy != nil {
+				go reloadPolicy(cmd.Context(), hangups, config)
 			}
 			return serve(cmd.Context(), config, o.drills)
 		},
@@ -60,10 +64,26 @@ Flags override environment variables, which override the --config file.`,
 	return cmd
 }
 
+// reloadPolicy reloads the policy file at each signal.
+func reloadPolicy(ctx context.Context, signals <-chan os.Signal, config node.Config) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-signals:
+		}
+		if err := config.Policy.Reload(); err != nil {
+			config.Log.Error("cannot reload the policy; the previous one stays in effect", "node", config.Name, "err", err)
+		} else {
+			config.Log.Info("reloaded the policy", "node", config.Name)
+		}
+	}
+}
+
 // serveOptions holds the flags of coordd serve.
 type serveOptions struct {
 	node              node.Config // fields that map directly to flags
-	file              string
+	file, policy      string
 	check             bool
 	drills            bool
 	listen, advertise cli.Address
@@ -79,7 +99,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	c := &o.node
 	o.listen = cli.Address(cli.DefaultAddr)
 	fs.StringVar(&o.file, configFlag, "", "YAML `file` with flag names as keys")
-	fs.BoolVar(&o.check, "check", false, "validate the configuration and certificates, then exit")
+	fs.BoolVar(&o.check, "check", false, "validate the configuration, certificates and policy, then exit")
 	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
 	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
 	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log and checkpoints (required without an arbiter)")
@@ -89,7 +109,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 
 	fs.Var(&o.listen, "listen", "listen address for clients and members")
 	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
-	fs.Var(&o.http, "http", "HTTP address (default: the next port, on loopback)")
+	fs.Var(&o.http, "http", "address of the JSON API and status page (default: the next port; without TLS, on loopback)")
 	fs.Var((*cli.Address)(&c.MetricsListen), "metrics", "address that serves only metrics and health checks, in plaintext")
 	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
@@ -102,6 +122,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	cli.EndFlagSection(fs, "Cluster")
 
 	o.tls.Register(fs)
+	fs.StringVar(&o.policy, "policy", "", "YAML `file` with OIDC issuers and access rules; SIGHUP reloads it")
 	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
 	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
 	cli.EndFlagSection(fs, "Security")
@@ -149,9 +170,14 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 	if c.TLS, err = o.tls.Load(); err != nil {
 		return c, err
 	}
+	if o.policy != "" {
+		if c.Policy, err = auth.LoadPolicy(o.policy); err != nil {
+			return c, cli.Exit(cli.ExitUsage, err)
+		}
+	}
 	c.Listen, c.Advertise, c.Join = string(o.listen), string(o.advertise), o.join
 	o.gossip.apply(&c)
-	c.HTTP = o.http.address(c.Listen)
+	c.HTTP = o.http.address(c.Listen, c.TLS != nil)
 	enableMetrics(&c)
 	c.Log = stderr.Logger(o.log.handler)
 	if err := o.openArbiter(ctx, fs, &c); err != nil {
@@ -212,7 +238,7 @@ func warnInsecure(config node.Config) {
 		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
 			"listen", config.Listen)
 	}
-	if host, _, err := cli.SplitAddress(config.HTTP); err == nil && !isLoopback(host) {
+	if host, _, err := cli.SplitAddress(config.HTTP); err == nil && config.TLS == nil && !isLoopback(host) {
 		config.Log.Warn("INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease", "http", config.HTTP)
 	}
 	if host, _, err := cli.SplitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
@@ -309,12 +335,11 @@ func describeProblem(problem error) string {
 		return problem.Error()
 	}
 	switch invalid.Field {
-	case "listen address":
-		return fmt.Sprintf("--listen %s is not a loopback address and TLS is off; "+
-			"set --cert, --key and --ca, or pass --insecure", invalid.Value)
-	case "http":
-		return fmt.Sprintf("--http %s is not a loopback address and HTTP has no authentication; "+
-			"use a loopback address or pass --insecure, or use --metrics for probes and metrics", invalid.Value)
+	case "listen address", "http":
+		return fmt.Sprintf("--%s %s is not a loopback address and TLS is off; "+
+			"set --cert, --key and --ca, or pass --insecure", strings.TrimSuffix(invalid.Field, " address"), invalid.Value)
+	case "policy":
+		return "--policy requires TLS; set --cert, --key and --ca"
 	case "gossip address":
 		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: gossipFlagNames.Replace(invalid.Want)}
 	case "advertised gossip address":

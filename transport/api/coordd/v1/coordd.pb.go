@@ -142,27 +142,29 @@ func (ChangeKind) EnumDescriptor() ([]byte, []int) {
 type Code int32
 
 const (
-	Code_CODE_UNSPECIFIED     Code = 0 // OK
-	Code_CODE_HELD            Code = 1
-	Code_CODE_NOT_HELD        Code = 2
-	Code_CODE_NOT_LEADER      Code = 3
-	Code_CODE_NO_QUORUM       Code = 4
-	Code_CODE_UNAVAILABLE     Code = 5
-	Code_CODE_UNKNOWN_OUTCOME Code = 6
-	Code_CODE_WRONG_CLUSTER   Code = 7
-	Code_CODE_INVALID         Code = 8
-	Code_CODE_EXHAUSTED       Code = 9
-	Code_CODE_CLOSED          Code = 10
-	Code_CODE_LOST            Code = 11
-	Code_CODE_EXPIRED         Code = 12
-	Code_CODE_RELEASED        Code = 13
-	Code_CODE_INTERNAL        Code = 14
-	Code_CODE_MISSED          Code = 15
-	Code_CODE_GRACE           Code = 16
-	Code_CODE_STALE           Code = 17
-	Code_CODE_UNCONFIRMED     Code = 18
-	Code_CODE_INCOMPLETE      Code = 19
-	Code_CODE_BEHIND          Code = 20
+	Code_CODE_UNSPECIFIED       Code = 0 // OK
+	Code_CODE_HELD              Code = 1
+	Code_CODE_NOT_HELD          Code = 2
+	Code_CODE_NOT_LEADER        Code = 3
+	Code_CODE_NO_QUORUM         Code = 4
+	Code_CODE_UNAVAILABLE       Code = 5
+	Code_CODE_UNKNOWN_OUTCOME   Code = 6
+	Code_CODE_WRONG_CLUSTER     Code = 7
+	Code_CODE_INVALID           Code = 8
+	Code_CODE_EXHAUSTED         Code = 9
+	Code_CODE_CLOSED            Code = 10
+	Code_CODE_LOST              Code = 11
+	Code_CODE_EXPIRED           Code = 12
+	Code_CODE_RELEASED          Code = 13
+	Code_CODE_INTERNAL          Code = 14
+	Code_CODE_MISSED            Code = 15
+	Code_CODE_GRACE             Code = 16
+	Code_CODE_STALE             Code = 17
+	Code_CODE_UNCONFIRMED       Code = 18
+	Code_CODE_INCOMPLETE        Code = 19
+	Code_CODE_BEHIND            Code = 20
+	Code_CODE_UNAUTHENTICATED   Code = 21
+	Code_CODE_PERMISSION_DENIED Code = 22
 )
 
 // Enum value maps for Code.
@@ -189,29 +191,33 @@ var (
 		18: "CODE_UNCONFIRMED",
 		19: "CODE_INCOMPLETE",
 		20: "CODE_BEHIND",
+		21: "CODE_UNAUTHENTICATED",
+		22: "CODE_PERMISSION_DENIED",
 	}
 	Code_value = map[string]int32{
-		"CODE_UNSPECIFIED":     0,
-		"CODE_HELD":            1,
-		"CODE_NOT_HELD":        2,
-		"CODE_NOT_LEADER":      3,
-		"CODE_NO_QUORUM":       4,
-		"CODE_UNAVAILABLE":     5,
-		"CODE_UNKNOWN_OUTCOME": 6,
-		"CODE_WRONG_CLUSTER":   7,
-		"CODE_INVALID":         8,
-		"CODE_EXHAUSTED":       9,
-		"CODE_CLOSED":          10,
-		"CODE_LOST":            11,
-		"CODE_EXPIRED":         12,
-		"CODE_RELEASED":        13,
-		"CODE_INTERNAL":        14,
-		"CODE_MISSED":          15,
-		"CODE_GRACE":           16,
-		"CODE_STALE":           17,
-		"CODE_UNCONFIRMED":     18,
-		"CODE_INCOMPLETE":      19,
-		"CODE_BEHIND":          20,
+		"CODE_UNSPECIFIED":       0,
+		"CODE_HELD":              1,
+		"CODE_NOT_HELD":          2,
+		"CODE_NOT_LEADER":        3,
+		"CODE_NO_QUORUM":         4,
+		"CODE_UNAVAILABLE":       5,
+		"CODE_UNKNOWN_OUTCOME":   6,
+		"CODE_WRONG_CLUSTER":     7,
+		"CODE_INVALID":           8,
+		"CODE_EXHAUSTED":         9,
+		"CODE_CLOSED":            10,
+		"CODE_LOST":              11,
+		"CODE_EXPIRED":           12,
+		"CODE_RELEASED":          13,
+		"CODE_INTERNAL":          14,
+		"CODE_MISSED":            15,
+		"CODE_GRACE":             16,
+		"CODE_STALE":             17,
+		"CODE_UNCONFIRMED":       18,
+		"CODE_INCOMPLETE":        19,
+		"CODE_BEHIND":            20,
+		"CODE_UNAUTHENTICATED":   21,
+		"CODE_PERMISSION_DENIED": 22,
 	}
 )
 
@@ -1766,8 +1772,9 @@ func (x *Change) GetAcquiredAtUnixMs() int64 {
 
 type SessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Open          *Open                  `protobuf:"bytes,1,opt,name=open,proto3" json:"open,omitempty"`   // only in the first message
-	Calls         []*Call                `protobuf:"bytes,2,rep,name=calls,proto3" json:"calls,omitempty"` // at most 512 per message
+	Open          *Open                  `protobuf:"bytes,1,opt,name=open,proto3" json:"open,omitempty"`                            // only in the first message
+	Calls         []*Call                `protobuf:"bytes,2,rep,name=calls,proto3" json:"calls,omitempty"`                          // at most 512 per message
+	AuthToken     string                 `protobuf:"bytes,3,opt,name=auth_token,json=authToken,proto3" json:"auth_token,omitempty"` // a later OIDC token for the same subject; the stream ends when the last one expires
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1814,6 +1821,13 @@ func (x *SessionRequest) GetCalls() []*Call {
 		return x.Calls
 	}
 	return nil
+}
+
+func (x *SessionRequest) GetAuthToken() string {
+	if x != nil {
+		return x.AuthToken
+	}
+	return ""
 }
 
 type SessionResponse struct {
@@ -5482,10 +5496,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"attributes\x18\t \x01(\fR\n" +
 	"attributes\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\n" +
-	" \x01(\x03R\x10acquiredAtUnixMs\"\\\n" +
+	" \x01(\x03R\x10acquiredAtUnixMs\"{\n" +
 	"\x0eSessionRequest\x12#\n" +
 	"\x04open\x18\x01 \x01(\v2\x0f.coordd.v1.OpenR\x04open\x12%\n" +
-	"\x05calls\x18\x02 \x03(\v2\x0f.coordd.v1.CallR\x05calls\"\xbd\x01\n" +
+	"\x05calls\x18\x02 \x03(\v2\x0f.coordd.v1.CallR\x05calls\x12\x1d\n" +
+	"\n" +
+	"auth_token\x18\x03 \x01(\tR\tauthToken\"\xbd\x01\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06status\x18\x01 \x01(\v2\x11.coordd.v1.StatusR\x06status\x12)\n" +
 	"\x06opened\x18\x02 \x01(\v2\x11.coordd.v1.OpenedR\x06opened\x12*\n" +
@@ -5795,7 +5811,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x19\n" +
 	"\x15CHANGE_KIND_WITHDRAWN\x10\x04\x12\x16\n" +
 	"\x12CHANGE_KIND_BROKEN\x10\x05\x12\x1b\n" +
-	"\x17CHANGE_KIND_TRANSFERRED\x10\x06*\x9a\x03\n" +
+	"\x17CHANGE_KIND_TRANSFERRED\x10\x06*\xd0\x03\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tCODE_HELD\x10\x01\x12\x11\n" +
@@ -5820,7 +5836,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"CODE_STALE\x10\x11\x12\x14\n" +
 	"\x10CODE_UNCONFIRMED\x10\x12\x12\x13\n" +
 	"\x0fCODE_INCOMPLETE\x10\x13\x12\x0f\n" +
-	"\vCODE_BEHIND\x10\x14*\xa5\x01\n" +
+	"\vCODE_BEHIND\x10\x14\x12\x18\n" +
+	"\x14CODE_UNAUTHENTICATED\x10\x15\x12\x1a\n" +
+	"\x16CODE_PERMISSION_DENIED\x10\x16*\xa5\x01\n" +
 	"\tEndReason\x12\x1a\n" +
 	"\x16END_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13END_REASON_RELEASED\x10\x01\x12\x16\n" +

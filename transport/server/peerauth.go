@@ -5,7 +5,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -17,28 +16,15 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// clientServices accept any certificate from the CA. All others require a member certificate.
-var clientServices = map[string]bool{
-	"coordd.v1.Coordd":                         true,
-	"coordd.v1.Checkpoints":                    true,
-	"coordd.v1.Topics":                         true,
-	"grpc.health.v1.Health":                    true,
-	"grpc.reflection.v1.ServerReflection":      true,
-	"grpc.reflection.v1alpha.ServerReflection": true,
-}
-
-// authenticator checks the caller of every RPC, so handlers never inspect certificates.
-type authenticator struct {
+// peerAuthenticator restricts the peer service to members, so its handlers never inspect certificates.
+type peerAuthenticator struct {
 	plaintext bool
 	addressOf func(serverID string) string // may be nil
 }
 
-func (a authenticator) exempt(method string) bool {
-	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
-	return a.plaintext || clientServices[service]
-}
+func (a peerAuthenticator) exempt(method string) bool { return a.plaintext || !isPeerMethod(method) }
 
-func (a authenticator) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+func (a peerAuthenticator) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	if !a.exempt(info.FullMethod) {
 		if err := a.verify(ctx, req); err != nil {
 			return nil, err
@@ -47,7 +33,7 @@ func (a authenticator) unary(ctx context.Context, req any, info *grpc.UnaryServe
 	return handle(ctx, req)
 }
 
-func (a authenticator) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+func (a peerAuthenticator) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if !a.exempt(info.FullMethod) {
 		if err := a.verify(stream.Context(), nil); err != nil {
 			return err
@@ -59,7 +45,7 @@ func (a authenticator) stream(srv any, stream grpc.ServerStream, info *grpc.Stre
 
 // verify requires a member certificate. If msg names its sender, the certificate must also be valid
 // for the sender's address.
-func (a authenticator) verify(ctx context.Context, msg any) error {
+func (a peerAuthenticator) verify(ctx context.Context, msg any) error {
 	var chains [][]*x509.Certificate
 	if caller, ok := peer.FromContext(ctx); ok {
 		info, _ := caller.AuthInfo.(credentials.TLSInfo)
@@ -71,13 +57,13 @@ func (a authenticator) verify(ctx context.Context, msg any) error {
 		err = chains[0][0].VerifyHostname(host)
 	}
 	if err != nil {
-		return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", err), leases.ErrInvalid)
+		return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", err), leases.ErrDenied)
 	}
 	return nil
 }
 
 // senderAddress returns "" if msg names no sender, or an unknown one, which the handlers reject.
-func (a authenticator) senderAddress(msg any) string {
+func (a peerAuthenticator) senderAddress(msg any) string {
 	var id string
 	switch m := msg.(type) {
 	case interface{ GetSelf() *peerv1.Node }:
@@ -96,7 +82,7 @@ func (a authenticator) senderAddress(msg any) string {
 // verifiedStream verifies the sender of each message.
 type verifiedStream struct {
 	grpc.ServerStream
-	auth authenticator
+	auth peerAuthenticator
 }
 
 func (s verifiedStream) RecvMsg(msg any) error {

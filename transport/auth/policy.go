@@ -1,0 +1,243 @@
+// Package auth identifies callers by certificate or OIDC token, and decides what they may do. The
+// policy file is described in docs/guides/security.md.
+package auth
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/coordd/coordd/leases"
+)
+
+// Verb is a kind of access to a name.
+type Verb string
+
+// The verbs of a policy. Acquire and Admin include Read.
+const (
+	Read    Verb = "read"    // read, list and watch leases, checkpoints and topics
+	Acquire Verb = "acquire" // hold leases and write their checkpoints
+	Publish Verb = "publish" // publish to topics
+	Admin   Verb = "admin"   // break leases; on the empty prefix, run all admin commands
+)
+
+// Policy is a policy file in use. It is safe for concurrent use. A nil *Policy accepts no tokens,
+// and gives every client certificate all verbs except Admin.
+type Policy struct {
+	file    string
+	current atomic.Pointer[version]
+
+	mu        sync.Mutex // serializes Reload and guards reloadErr
+	reloadErr error
+}
+
+// version is the immutable content of the file at one time.
+type version struct {
+	rules    []rule
+	issuers  map[string]*issuer // by URL
+	replaced chan struct{}      // closed when a later version takes effect
+}
+
+type policyFile struct {
+	Issuers []issuerConfig `yaml:"issuers"`
+	Rules   []rule         `yaml:"rules"`
+}
+
+type rule struct {
+	Subjects []string `yaml:"subjects"`
+	Prefixes []string `yaml:"prefixes"`
+	Verbs    []Verb   `yaml:"verbs"`
+}
+
+// grants lists the prefixes of each verb. They are sorted, and none starts with another.
+type grants map[Verb][]string
+
+var (
+	defaultGrants = grants{Read: {""}, Acquire: {""}, Publish: {""}}
+	memberGrants  = grants{Read: {""}, Acquire: {""}, Publish: {""}, Admin: {""}}
+)
+
+func (g grants) equal(o grants) bool { return maps.EqualFunc(g, o, slices.Equal) }
+
+// LoadPolicy reads a policy file. It does not contact the issuers; see Run.
+func LoadPolicy(file string) (*Policy, error) {
+	p := &Policy{file: file}
+	if err := p.Reload(); err != nil {
+		return nil, err
+	}
+	return p, nil
+}
+
+// Reload reads the file again. If it is invalid, the previous policy stays in effect.
+func (p *Policy) Reload() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	old := p.current.Load()
+	next, err := readVersion(p.file, old)
+	if p.reloadErr = err; err != nil {
+		return fmt.Errorf("policy %s: %w", p.file, err)
+	}
+	if p.current.Store(next); old != nil {
+		close(old.replaced)
+	}
+	return nil
+}
+
+// Healthy reports whether the last Reload succeeded and the last request to each issuer did too.
+func (p *Policy) Healthy() bool {
+	if p == nil {
+		return true
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, i := range p.current.Load().issuers {
+		if i.state.Load().err != nil {
+			return false
+		}
+	}
+	return p.reloadErr == nil
+}
+
+// Run keeps the issuers' signing keys up to date until ctx is done. Tokens cannot be verified without
+// it. A node calls it for its policy.
+func (p *Policy) Run(ctx context.Context, log *slog.Logger) {
+	for p != nil && ctx.Err() == nil {
+		v := p.current.Load()
+		refreshing, stop := context.WithCancel(ctx)
+		var running sync.WaitGroup
+		for _, i := range v.issuers {
+			running.Go(func() { i.refreshKeys(refreshing, log) })
+		}
+		select {
+		case <-v.replaced:
+		case <-ctx.Done():
+		}
+		stop()
+		running.Wait()
+	}
+}
+
+// readVersion parses and validates the file. Unchanged issuers keep their keys from old.
+func readVersion(file string, old *version) (*version, error) {
+	data, err := os.ReadFile(file)
+	if err != nil {
+		return nil, errors.Unwrap(err) // the caller names the file
+	}
+	var f policyFile
+	decoder := yaml.NewDecoder(bytes.NewReader(data))
+	decoder.KnownFields(true)
+	if err := decoder.Decode(&f); err != nil && err != io.EOF {
+		if typed, ok := errors.AsType[*yaml.TypeError](err); ok {
+			return nil, errors.New(yamlTypes.Replace(strings.Join(typed.Errors, "; ")))
+		}
+		return nil, err
+	}
+	if decoder.Decode(new(any)) != io.EOF {
+		return nil, errors.New("more than one YAML document: remove the --- separator")
+	}
+	v := &version{rules: f.Rules, issuers: map[string]*issuer{}, replaced: make(chan struct{})}
+	kinds := []string{certKind}
+	for n, c := range f.Issuers {
+		i, err := newIssuer(c, filepath.Dir(file))
+		switch {
+		case err != nil:
+			return nil, fmt.Errorf("issuer %d: %w", n+1, err)
+		case slices.Contains(kinds, c.Name) || v.issuers[c.URL] != nil:
+			return nil, fmt.Errorf("issuer %d: its name or url is already in use", n+1)
+		case old != nil && old.issuers[c.URL] != nil && old.issuers[c.URL].issuerConfig == i.issuerConfig:
+			i = old.issuers[c.URL]
+		}
+		v.issuers[c.URL], kinds = i, append(kinds, c.Name)
+	}
+	if len(f.Rules) == 0 {
+		return nil, errors.New("no rules, so every client would be denied: add a rule")
+	}
+	for n, r := range f.Rules {
+		if err := r.validate(kinds); err != nil {
+			return nil, fmt.Errorf("rule %d: %w", n+1, err)
+		}
+	}
+	return v, nil
+}
+
+// yamlTypes replaces the Go types in the decoder's errors.
+var yamlTypes = strings.NewReplacer(
+	"not found in type auth.policyFile", "is unknown: want issuers or rules",
+	"not found in type auth.issuerConfig", "is unknown: want name, url, audience or ca",
+	"not found in type auth.rule", "is unknown: want subjects, prefixes or verbs",
+	"into []string", "into a list", "into []auth.Verb", "into a list", "auth.", "",
+)
+
+var validSubject = regexp.MustCompile(`^([^:]+):([^*]+\*?|\*)$`)
+
+func (r rule) validate(kinds []string) error {
+	if len(r.Subjects) == 0 || len(r.Prefixes) == 0 || len(r.Verbs) == 0 {
+		return errors.New(`subjects, prefixes and verbs are required; use prefixes: [""] for all names`)
+	}
+	for _, s := range r.Subjects {
+		if m := validSubject.FindStringSubmatch(s); m == nil || !slices.Contains(kinds, m[1]) {
+			return &leases.InvalidError{Field: "subject", Value: s, Want: strings.Join(kinds, ":NAME or ") + ":NAME, with an optional * at the end"}
+		}
+	}
+	for _, p := range r.Prefixes {
+		if strings.HasSuffix(p, "*") {
+			return &leases.InvalidError{Field: "prefix", Value: p, Want: fmt.Sprintf("%q, because a prefix has no wildcards", strings.TrimRight(p, "*"))}
+		}
+		if err := leases.ValidatePart("prefix", p); err != nil {
+			return err
+		}
+	}
+	for _, verb := range r.Verbs {
+		if memberGrants[verb] == nil {
+			return &leases.InvalidError{Field: "verb", Value: string(verb), Want: "read, acquire, publish or admin"}
+		}
+	}
+	return nil
+}
+
+func (r rule) matches(subject string) bool {
+	return slices.ContainsFunc(r.Subjects, func(pattern string) bool {
+		prefix, wildcard := strings.CutSuffix(pattern, "*")
+		return subject == pattern || wildcard && strings.HasPrefix(subject, prefix)
+	})
+}
+
+// grants merges the rules for a subject.
+func (v *version) grants(subject string) grants {
+	g := grants{}
+	for _, r := range v.rules {
+		if !r.matches(subject) {
+			continue
+		}
+		for _, verb := range r.Verbs {
+			g[verb] = append(g[verb], r.Prefixes...)
+			if verb == Acquire || verb == Admin {
+				g[Read] = append(g[Read], r.Prefixes...)
+			}
+		}
+	}
+	for verb, prefixes := range g {
+		slices.Sort(prefixes)
+		kept := prefixes[:1]
+		for _, p := range prefixes[1:] {
+			if !strings.HasPrefix(p, kept[len(kept)-1]) {
+				kept = append(kept, p)
+			}
+		}
+		g[verb] = kept
+	}
+	return g
+}

@@ -1,0 +1,245 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"crypto/x509"
+	"fmt"
+	"log/slog"
+	"path"
+	"strings"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+
+	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/auth"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// Authorizer applies a policy to the calls of TLS servers, and logs rejections and admin actions. It
+// is safe for concurrent use. A nil *Authorizer, for plaintext, allows everything.
+type Authorizer struct {
+	policy   *auth.Policy
+	log      *slog.Logger
+	rejected atomic.Uint64
+	// Separate limits keep anonymous callers from hiding the denials of known ones.
+	failures, denials logqueue.Limited
+}
+
+// NewAuthorizer returns an Authorizer for policy, which may be nil.
+func NewAuthorizer(policy *auth.Policy, log *slog.Logger) *Authorizer {
+	return &Authorizer{
+		policy: policy, log: log,
+		failures: logqueue.Limited{Log: log, Level: slog.LevelWarn, Extra: 4},
+		denials:  logqueue.Limited{Log: log, Level: slog.LevelWarn, Extra: 49},
+	}
+}
+
+func (a *Authorizer) hasPolicy() bool { return a != nil && a.policy != nil }
+
+// Rejected returns the number of requests that failed authentication or were denied.
+func (a *Authorizer) Rejected() uint64 {
+	if a == nil {
+		return 0
+	}
+	return a.rejected.Load()
+}
+
+// call is an authenticated call.
+type call struct {
+	*auth.Caller
+	authorizer *Authorizer
+	method     string
+	remote     string // the client's address
+}
+
+type callKey struct{}
+
+// callOf returns the call that ctx belongs to. Without an Authorizer its Caller is nil.
+func callOf(ctx context.Context) call {
+	c, _ := ctx.Value(callKey{}).(call)
+	return c
+}
+
+// deny logs and returns a denial.
+func (c call) deny(format string, args ...any) error {
+	reason := fmt.Sprintf(format, args...)
+	c.authorizer.rejected.Add(1)
+	c.authorizer.denials.Print("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method, "reason", reason)
+	return fmt.Errorf("%w: %s %s", leases.ErrDenied, c.Subject, reason)
+}
+
+// context returns ctx with c attached. Calls that are forwarded with it name c's subject, so that
+// the serving node applies its policy too.
+func (c call) context(ctx context.Context) context.Context {
+	ctx = metadata.AppendToOutgoingContext(ctx, wire.CallerHeader, c.Subject, wire.CallerHeader, c.remote)
+	return context.WithValue(ctx, callKey{}, c)
+}
+
+func (a *Authorizer) authenticate(ctx context.Context, method, remote, authorization string, chains [][]*x509.Certificate) (call, error) {
+	caller, err := a.policy.Authenticate(ctx, authorization, chains)
+	if err != nil {
+		a.logFailure(method, remote, err)
+	}
+	return call{caller, a, method, remote}, err
+}
+
+func (a *Authorizer) logFailure(method, remote string, err error) {
+	a.rejected.Add(1)
+	a.failures.Print("authentication failed", "remote", remote, "method", method, "err", err)
+}
+
+// refresh applies a new token to an open stream. After a failure the stream ends with its old token.
+func (c call) refresh(ctx context.Context, token string) {
+	if c.Caller != nil {
+		if err := c.Refresh(ctx, token); err != nil {
+			c.authorizer.logFailure(c.method, c.remote, err)
+		}
+	}
+}
+
+// identify finds the caller of a gRPC method. Only a member, or any caller if trusted is set, may
+// name another subject.
+func (a *Authorizer) identify(ctx context.Context, method string, trusted bool) (c call, err error) {
+	c = call{authorizer: a, method: path.Base(method)}
+	onBehalf := metadata.ValueFromIncomingContext(ctx, wire.CallerHeader)
+	if !trusted || len(onBehalf) != 2 {
+		var chains [][]*x509.Certificate
+		if p, ok := peer.FromContext(ctx); ok {
+			info, _ := p.AuthInfo.(credentials.TLSInfo)
+			c.remote, chains = p.Addr.String(), info.State.VerifiedChains
+		}
+		authorization := strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ",")
+		if c, err = a.authenticate(ctx, c.method, c.remote, authorization, chains); err != nil {
+			return c, err
+		}
+	}
+	if len(onBehalf) == 2 && c.IsMember() {
+		c.Caller, c.remote = a.policy.Assume(onBehalf[0]), onBehalf[1]
+	}
+	return c, c.requireKnown()
+}
+
+func (c call) requireKnown() error {
+	if !c.Known() {
+		return c.deny("matches no rule; add one to the policy")
+	}
+	return nil
+}
+
+// AuthenticateHTTP admits an HTTP request from a subject that the policy knows. The returned context
+// ends with the caller's credentials, and identifies it to a server with InternalOptions and to
+// Authorize. The caller must call stop unless there is an error.
+func (a *Authorizer) AuthenticateHTTP(ctx context.Context, path, remote, authorization string, chains [][]*x509.Certificate) (_ context.Context, stop func(), err error) {
+	if a == nil {
+		return ctx, func() {}, nil
+	}
+	c, err := a.authenticate(ctx, path, remote, authorization, chains)
+	if err == nil {
+		err = c.requireKnown()
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	ctx, stop = c.Limit(c.context(ctx))
+	return ctx, stop, nil
+}
+
+// CallerMetadata returns the headers that identify the caller in a context from AuthenticateHTTP.
+func CallerMetadata(ctx context.Context) metadata.MD {
+	if c := callOf(ctx); c.Caller != nil {
+		return metadata.Pairs(wire.CallerHeader, c.Subject, wire.CallerHeader, c.remote)
+	}
+	return nil
+}
+
+// Authorize checks a request that bypasses gRPC, with a context from AuthenticateHTTP.
+func Authorize(ctx context.Context, req any) error { return callOf(ctx).authorize(req) }
+
+// InternalOptions returns the options of a gRPC server that only this process can reach.
+func (a *Authorizer) InternalOptions() []grpc.ServerOption { return a.options(true) }
+
+func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
+	if a == nil {
+		return nil
+	}
+	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		if isPeerMethod(info.FullMethod) || info.FullMethod == healthv1.Health_Check_FullMethodName {
+			return handle(ctx, req)
+		}
+		c, err := a.identify(ctx, info.FullMethod, trusted)
+		if err != nil {
+			return nil, err
+		}
+		return c.serveUnary(c.context(ctx), info.FullMethod, req, handle)
+	}
+	stream := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		if isPeerMethod(info.FullMethod) {
+			return handle(srv, stream)
+		}
+		c, err := a.identify(stream.Context(), info.FullMethod, trusted)
+		if err != nil {
+			return err
+		}
+		ctx, stop := c.Limit(c.context(stream.Context()))
+		defer stop()
+		err = handle(srv, authorizedStream{stream, ctx, c})
+		if stream.Context().Err() == nil && ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		return err
+	}
+	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
+}
+
+func (c call) serveUnary(ctx context.Context, method string, req any, handle grpc.UnaryHandler) (any, error) {
+	if err := c.authorize(req); err != nil {
+		return nil, err
+	}
+	if mayWait(req) {
+		var stop func()
+		ctx, stop = c.Limit(ctx)
+		defer stop()
+	}
+	resp, err := handle(ctx, req)
+	if isAdminMethod(method) {
+		LogAdmin(c.authorizer.log, c.Subject, c.remote, method, req, err)
+	}
+	c.filter(resp)
+	return resp, err
+}
+
+// LogAdmin logs the result of an admin request.
+func LogAdmin(log *slog.Logger, subject, remote, method string, req any, err error) {
+	log.Info("admin action", "subject", subject, "remote", remote, "method", path.Base(method),
+		"request", describeAdmin(req), "result", cmp.Or[any](err, "ok"))
+}
+
+// authorizedStream checks each request and filters each response.
+type authorizedStream struct {
+	grpc.ServerStream
+	ctx  context.Context
+	call call
+}
+
+func (s authorizedStream) Context() context.Context { return s.ctx }
+
+func (s authorizedStream) RecvMsg(msg any) error {
+	if err := s.ServerStream.RecvMsg(msg); err != nil {
+		return err
+	}
+	return s.call.authorize(msg)
+}
+
+func (s authorizedStream) SendMsg(msg any) error {
+	if !s.call.filter(msg) {
+		return nil
+	}
+	return s.ServerStream.SendMsg(msg)
+}

@@ -1,0 +1,84 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"sync"
+	"time"
+)
+
+// tokenPoll is how often a session looks for a new token.
+const tokenPoll = time.Second
+
+// rotatingToken is a token that is read again when its file changes.
+type rotatingToken struct {
+	file string
+
+	mu    sync.Mutex // guards the fields below
+	token string
+	read  os.FileInfo // the file when token was read
+}
+
+var validToken = regexp.MustCompile(`^[\w-]+\.[\w-]+\.[\w-]*$`)
+
+func (r *rotatingToken) current() (string, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := stat(r.file)
+	if r.token != "" && unchanged(r.read, now) {
+		return r.token, nil
+	}
+	data, err := os.ReadFile(r.file)
+	switch token := strings.TrimSpace(string(data)); {
+	case validToken.MatchString(token):
+		r.token, r.read = token, now
+	case r.token != "": // the file is being replaced
+	case err != nil:
+		return "", fmt.Errorf("token: %w", err)
+	default:
+		return "", fmt.Errorf("token file %s does not contain a JWT", r.file)
+	}
+	return r.token, nil
+}
+
+// bearerToken implements credentials.PerRPCCredentials.
+type bearerToken func() (string, error)
+
+func (b bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	token, err := b()
+	return map[string]string{"authorization": "Bearer " + token}, err
+}
+
+// RequireTransportSecurity returns false, because gRPC does not know that the dialer uses TLS.
+func (bearerToken) RequireTransportSecurity() bool { return false }
+
+// token returns the current token, or "" if there is none.
+func (t *TLS) token() (token string) {
+	if t != nil && t.Token != nil {
+		token, _ = t.Token() // the next call reports the error
+	}
+	return token
+}
+
+// refreshToken sends each new token on the open stream. Reconnecting would also keep the leases, but
+// waiters would lose their places.
+func (s *session) refreshToken(last string) {
+	poll := time.NewTicker(tokenPoll)
+	defer poll.Stop()
+	for {
+		select {
+		case <-s.done:
+			return
+		case <-poll.C:
+		}
+		if token := s.conn.cfg.TLS.token(); token != last && token != "" {
+			s.mu.Lock()
+			s.token, last = token, token
+			s.mu.Unlock()
+			s.wakeSender()
+		}
+	}
+}
