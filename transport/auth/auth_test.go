@@ -1,0 +1,247 @@
+package auth
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/coordd/coordd/internal/testing/oidctest"
+	"github.com/coordd/coordd/leases"
+)
+
+func write(t *testing.T, file, text string) string {
+	t.Helper()
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
+// run loads a policy and refreshes its keys until the test ends.
+func run(t *testing.T, text string) *Policy {
+	t.Helper()
+	p, err := LoadPolicy(write(t, filepath.Join(t.TempDir(), "policy.yaml"), text))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var running sync.WaitGroup
+	running.Go(func() { p.Run(t.Context(), slog.New(slog.DiscardHandler)) })
+	t.Cleanup(running.Wait)
+	return p
+}
+
+// await repeats an authentication until its error matches want, which may be nil.
+func await(t *testing.T, p *Policy, token string, want error) *Caller {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	for tick := time.Tick(10 * time.Millisecond); ; <-tick {
+		c, err := p.Authenticate(ctx, "Bearer "+token, nil)
+		if errors.Is(err, want) {
+			return c
+		}
+		if ctx.Err() != nil {
+			t.Fatalf("got %v, want %v", err, want)
+		}
+	}
+}
+
+const anyRule = "\nrules: [{subjects: ['cert:a'], prefixes: [a], verbs: [read]}]"
+
+func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
+	p := run(t, anyRule)
+	rule := func(subject, prefix, verb string) string {
+		return fmt.Sprintf("rules: [{subjects: [%q], prefixes: [%q], verbs: [%s]}]", subject, prefix, verb)
+	}
+	for text, want := range map[string]string{
+		"":                            "no rules",
+		"rules: [":                    "line 1",
+		"rule: []":                    "field rule is unknown: want issuers or rules",
+		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, prefixes or verbs",
+		"rules: [{subjects: cert:a}]": "into a list",
+		anyRule + "\n---" + anyRule:   "more than one YAML document",
+		"rules: [{subjects: ['cert:a'], verbs: [read]}]":                                `use prefixes: [""]`,
+		"rules: [{subjects: ['cert:a'], prefixes: [~], verbs: [read]}]":                 `use prefixes: [""]`,
+		rule("a", "a", "read"):                                                          `rule 1: invalid subject "a": want cert:NAME`,
+		rule("*", "a", "read"):                                                          "invalid subject",
+		rule("eks:a", "a", "read"):                                                      "invalid subject",
+		rule("member:n1", "a", "read"):                                                  "invalid subject",
+		rule("cert:*:a", "a", "read"):                                                   "invalid subject",
+		rule("cert:a", "jobs/*", "read"):                                                `want "jobs/"`,
+		rule("cert:a", "@ /", "read"):                                                   "invalid prefix",
+		rule("cert:a", "a", "write"):                                                    `invalid verb "write"`,
+		"issuers: [{name: member, url: 'https://a'}]" + anyRule:                         `issuer 1: invalid name "member"`,
+		"issuers: [{name: 'a:b', url: 'https://a'}]" + anyRule:                          "invalid name",
+		"issuers: [{name: a, url: 'http://a'}]" + anyRule:                               "invalid url",
+		"issuers: [{name: a, url: 'https://a', ca: x}]" + anyRule:                       "no such file",
+		"issuers: [{name: a, url: 'https://a', ca: policy.yaml}]" + anyRule:             "PEM certificates",
+		"issuers: [{name: a, url: 'https://a'}, {name: a, url: 'https://b'}]" + anyRule: "issuer 2: its name or url is already in use",
+		"issuers: [{name: a, url: 'https://a'}, {name: b, url: 'https://a'}]" + anyRule: "issuer 2: its name or url is already in use",
+	} {
+		write(t, p.file, text)
+		if err := p.Reload(); err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), p.file) {
+			t.Errorf("%q: got %v, want the file and %q", text, err, want)
+		}
+		if p.Healthy() || !p.Assume("cert:a").May(Read, "a") {
+			t.Fatalf("%q: want the old policy, reported as unhealthy", text)
+		}
+	}
+	if write(t, p.file, anyRule); p.Reload() != nil || !p.Healthy() {
+		t.Error("a valid file did not restore the policy's health")
+	}
+}
+
+func TestRules(t *testing.T) {
+	p := run(t, `rules:
+  - {subjects: ["cert:job", "cert:team-*"], prefixes: [b/, a/x/], verbs: [acquire]}
+  - {subjects: ["cert:job"], prefixes: [a/], verbs: [read]}
+  - {subjects: ["cert:job"], prefixes: [t/], verbs: [publish]}`)
+	for _, c := range []struct {
+		subject string
+		verb    Verb
+		prefix  string
+		want    []string
+	}{
+		{"cert:job", Read, "", []string{"a/", "b/"}},
+		{"cert:job", Acquire, "a", []string{"a/x/"}},
+		{"cert:job", Acquire, "b/1", []string{"b/1"}},
+		{"cert:job", Publish, "", []string{"t/"}},
+		{"cert:job", Admin, "", nil},
+		{"cert:team-1", Read, "", []string{"a/x/", "b/"}},
+		{"cert:job2", Read, "", nil},
+		{"other:job", Read, "", nil},
+		{"member:n1", Admin, "", []string{""}},
+	} {
+		if got := p.Assume(c.subject).Within(c.verb, c.prefix); !slices.Equal(got, c.want) {
+			t.Errorf("%s, %s, %q: got %q, want %q", c.subject, c.verb, c.prefix, got, c.want)
+		}
+	}
+	if c := (*Policy)(nil).Assume("cert:any"); !c.May(Acquire, "") || c.May(Admin, "a") {
+		t.Error("without a policy, want every verb except admin")
+	}
+}
+
+func TestOnlyValidTokensAreAccepted(t *testing.T) {
+	t.Parallel()
+	eks, aks, stranger := oidctest.Start(t), oidctest.Start(t), oidctest.Start(t)
+	p := run(t, "issuers: ["+eks.Config("eks")+", "+aks.Config("aks")+"]"+anyRule)
+	for want, issuer := range map[string]*oidctest.Issuer{"eks:job": eks, "aks:job": aks} {
+		if got := await(t, p, issuer.Token("job", time.Hour), nil).Subject; got != want {
+			t.Errorf("got the subject %q, want %q", got, want)
+		}
+	}
+	with := func(claim string, value any) string { return eks.Token("job", time.Hour, map[string]any{claim: value}) }
+	valid, other := strings.Split(eks.Token("job", time.Hour), "."), strings.Split(eks.Token("ops", time.Hour), ".")
+	signer, _ := jose.NewSigner(jose.SigningKey{Algorithm: jose.HS256, Key: make([]byte, 32)}, nil)
+	symmetric, _ := jwt.Signed(signer).Claims(jwt.Claims{Issuer: eks.URL, Subject: "job"}).Serialize()
+	for token, want := range map[string]string{
+		eks.Token("job", -time.Second): "expired at",
+		base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none"}`)) + "." + valid[1] + ".": "not a JWT signed",
+		symmetric: "not a JWT signed",
+		"garbage": "not a JWT signed",
+		valid[0] + "." + other[1] + "." + valid[2]:                  "signature does not match",
+		aks.Token("job", time.Hour, map[string]any{"iss": eks.URL}): "signature does not match",
+		stranger.Token("job", time.Hour):                            "is not in the policy",
+		with("aud", "sts"):                                          `audience is ["sts"]: want "coordd"`,
+		with("aud", nil):                                            "audience",
+		with("exp", nil):                                            "needs an exp claim",
+		with("sub", ""):                                             "a sub claim",
+		with("nbf", time.Now().Add(time.Hour).Unix()):               "not valid yet",
+	} {
+		for range 2 { // the second try may use the cache
+			_, err := p.Authenticate(t.Context(), "Bearer "+token, nil)
+			if !errors.Is(err, leases.ErrUnauthenticated) || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), token) {
+				t.Errorf("got %v, want %q without the token", err, want)
+			}
+		}
+	}
+}
+
+func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
+	t.Parallel()
+	issuer := oidctest.Start(t)
+	p := run(t, "issuers: ["+issuer.Config("k")+"]"+anyRule)
+	for state := &p.current.Load().issuers[issuer.URL].state; state.Load().keys == nil; { // without a request
+		<-state.Load().next
+	}
+	issuer.Down.Store(true)
+	old, unseen := issuer.Token("a", time.Hour), issuer.Token("b", time.Hour)
+	await(t, p, old, nil)
+
+	issuer.RotateKey()
+	rotated := issuer.Token("a", time.Hour)
+	await(t, p, rotated, leases.ErrUnavailable)
+	if err := p.Reload(); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := p.Authenticate(t.Context(), "Bearer "+unseen, nil); err != nil || p.Healthy() {
+		t.Errorf("after a failed fetch and a reload: got %v and healthy %v, want the cached keys and unhealthy", err, p.Healthy())
+	}
+
+	issuer.Down.Store(false)
+	await(t, p, rotated, nil)
+	start, before := time.Now(), issuer.Fetches.Load()
+	for range 100 {
+		await(t, p, old, leases.ErrUnauthenticated)
+	}
+	if got, limit := issuer.Fetches.Load()-before, 2+int64(time.Since(start)/minInterval); got > limit {
+		t.Errorf("tokens with an unknown key caused %d fetches, want at most %d", got, limit)
+	}
+}
+
+func TestCallsEndWithTheirCredentials(t *testing.T) {
+	t.Parallel()
+	issuer := oidctest.Start(t)
+	const rules = "\nrules: [{subjects: ['k:a', 'cert:a'], prefixes: [a], verbs: [read]}, {subjects: ['cert:b'], prefixes: [%s], verbs: [read]}]"
+	p := run(t, "issuers: ["+issuer.Config("k")+"]"+fmt.Sprintf(rules, "b"))
+	limit := func(c *Caller) context.Context {
+		ctx, stop := c.Limit(t.Context())
+		t.Cleanup(stop)
+		return ctx
+	}
+	wantEnd := func(what string, ctx context.Context, want error) {
+		t.Helper()
+		select {
+		case <-ctx.Done():
+		case <-time.After(30 * time.Second):
+		}
+		if got := context.Cause(ctx); !errors.Is(got, want) {
+			t.Fatalf("%s: got %v, want %v", what, got, want)
+		}
+	}
+	await(t, p, issuer.Token("a", time.Hour), nil)
+	renewed, swapped := await(t, p, issuer.Token("a", 3*time.Second), nil), await(t, p, issuer.Token("a", 4*time.Second), nil)
+	long, short, unchanged, changed := limit(renewed), limit(swapped), limit(p.Assume("cert:a")), limit(p.Assume("cert:b"))
+	if err := renewed.Refresh(t.Context(), issuer.Token("a", time.Hour)); err != nil {
+		t.Fatal(err)
+	}
+	if err := swapped.Refresh(t.Context(), issuer.Token("b", time.Hour)); err == nil {
+		t.Error("a refresh accepted another subject's token")
+	}
+	write(t, p.file, "issuers: ["+issuer.Config("k")+"]"+fmt.Sprintf(rules, "c"))
+	if err := p.Reload(); err != nil {
+		t.Fatal(err)
+	}
+	wantEnd("changed permissions", changed, errPolicyChanged)
+	wantEnd("expired token", short, leases.ErrUnauthenticated)
+	if long.Err() != nil || unchanged.Err() != nil {
+		t.Fatalf("unaffected calls ended: %v, %v", context.Cause(long), context.Cause(unchanged))
+	}
+	write(t, p.file, "issuers: [{name: k, url: 'https://127.0.0.1:1'}]"+fmt.Sprintf(rules, "c"))
+	if err := p.Reload(); err != nil {
+		t.Fatal(err)
+	}
+	wantEnd("replaced issuer", long, errPolicyChanged)
+}
