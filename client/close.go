@@ -14,7 +14,7 @@ import (
 // returns.
 //
 // Close waits until every lease is released and every pending attempt is withdrawn. If ctx ends
-// first, the remaining leases are left to expire, and the error lists them and wraps ctx's cause.
+// first, the remaining leases are left to expire. The error lists up to ten and wraps ctx's cause.
 //
 // All of the client's goroutines have exited when Close returns, except one that is still in the
 // log handler. Later calls wait for the first and return its result.
@@ -52,9 +52,13 @@ func (l *Lease) notifyClosing() {
 	signal(l.wake)
 }
 
+// maxListedLeases limits the size of Close's error, since a client may hold many thousands of leases.
+const maxListedLeases = 10
+
 // drain waits until the leases have settled or ctx ends.
 func drain(ctx context.Context, all []*Lease) error {
 	var unsettled error
+	count := 0
 	for _, l := range all {
 		select {
 		case <-l.whenSettled():
@@ -64,15 +68,18 @@ func drain(ctx context.Context, all []*Lease) error {
 		select {
 		case <-l.whenSettled():
 		case <-ctx.Done():
-			if unsettled == nil {
+			if count++; count == 1 {
 				unsettled = l.unsettledError()
-			} else {
+			} else if count <= maxListedLeases {
 				unsettled = fmt.Errorf("%w; %w", unsettled, l.unsettledError())
 			}
 		}
 	}
 	if unsettled == nil {
 		return nil
+	}
+	if count > maxListedLeases {
+		unsettled = fmt.Errorf("%w; and %d more", unsettled, count-maxListedLeases)
 	}
 	return fmt.Errorf("close: %w: %w", unsettled, context.Cause(ctx))
 }

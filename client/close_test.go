@@ -101,6 +101,19 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 	})
 }
 
+func TestCloseListsOnlySomeOfManyLeases(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		for i := range maxListedLeases + 3 {
+			acquire(t, a, strings.Repeat("x", i+1))
+		}
+		err := a.Close(within(t, time.Second))
+		if err == nil || strings.Count(err.Error(), "expires within") != maxListedLeases || !strings.Contains(err.Error(), "and 3 more") {
+			t.Errorf("Close: got %v, want %d leases and a count of the rest", err, maxListedLeases)
+		}
+	})
+}
+
 func TestCloseReportsUnsettledLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
