@@ -50,7 +50,7 @@ func ValidateList(prefix, after string, limit int) error {
 // start the watch first and buffer its changes.
 type Page struct {
 	At     Position
-	Leases []State // without Waiters and Last
+	Leases []State // without Last
 	Next   string  // cursor for the next page; empty on the last
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
@@ -72,6 +73,9 @@ const (
 	stateServing   = "serving"
 	stateTermEnded = "no longer leading"
 )
+
+// leaderStatusTimeout limits how long a verdict waits for the leader's status.
+const leaderStatusTimeout = 2 * time.Second
 
 // Status returns this node's view.
 func (n *Node) Status() Status {
@@ -216,6 +220,10 @@ func (n *Node) serveStatus(ctx context.Context, req *coorddv1.StatusRequest) (*c
 // handleStatus returns this node's view. Only a serving node can report on a lease (N5).
 func (n *Node) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	resp := &coorddv1.StatusResponse{Cluster: n.Status().proto()}
+	if req.GetVerdict() {
+		resp.Cluster = n.servingView(ctx, resp.Cluster)
+		resp.Verdict = verdictProto(health.Assess(resp.Cluster))
+	}
 	if req.GetName() == "" {
 		return resp, nil
 	}
@@ -229,6 +237,32 @@ func (n *Node) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*
 	}
 	resp.Lease = server.ToLeaseStatus(lease)
 	return resp, nil
+}
+
+// servingView returns the leader's status if this node follows one that responds, and otherwise own.
+func (n *Node) servingView(ctx context.Context, own *coorddv1.ClusterStatus) *coorddv1.ClusterStatus {
+	if own.Serving || own.LeaderAddress == "" || own.Leader == own.Node {
+		return own
+	}
+	conn, err := n.forwardTo(own.LeaderAddress)
+	if err != nil {
+		return own
+	}
+	ctx, cancel := context.WithTimeout(ctx, leaderStatusTimeout)
+	defer cancel()
+	resp, err := conn.Status(ctx, "")
+	if err != nil {
+		return own // the verdict then says that the leader does not respond
+	}
+	return resp.GetCluster()
+}
+
+func verdictProto(v health.Verdict) *coorddv1.Verdict {
+	p := &coorddv1.Verdict{Health: v.Health}
+	for _, problem := range v.Problems {
+		p.Problems = append(p.Problems, &coorddv1.Problem{Cause: problem.Cause, NextStep: problem.NextStep})
+	}
+	return p
 }
 
 func (s Status) proto() *coorddv1.ClusterStatus {

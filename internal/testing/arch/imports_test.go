@@ -44,15 +44,16 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/delegation", apiTypes + "leases/table internal/holder"},
 	{"internal/registers", apiTypes + "leases/table internal/authority internal/proof"},
 	{"fsm" + engines, apiTypes + "internal/proof leases/table"},
+	{"internal/health", "internal/authority transport/api/coordd/v1"},
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/..."},
 	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/holder"},
 	{"node/internal/lessor", apiTypes + "fsm leases/table internal/delegation internal/fallback internal/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/delegation internal/gossip internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
+		internal/delegation internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
-		transport transport/api/... arbiter/dynamodb tokens/... internal/locktable`},
+		transport transport/api/... arbiter/dynamodb tokens/... internal/health internal/locktable`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.

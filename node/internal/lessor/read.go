@@ -25,11 +25,16 @@ func (le *Lessor) Get(ctx context.Context, name string) (leases.State, error) {
 	case le.ctx.Err() != nil: // the table may have been reset
 		return leases.State{}, le.stoppedError()
 	}
-	s.Last = last
-	if q := le.queues[name]; q != nil {
-		s.Waiters = len(q.waiting)
-	}
+	s.Last, s.Waiters = last, le.queueLength(name)
 	return s, nil
+}
+
+// queueLength returns how many requests wait for a name on this node. The caller must hold mu.
+func (le *Lessor) queueLength(name string) int {
+	if q := le.queues[name]; q != nil {
+		return len(q.waiting)
+	}
+	return 0
 }
 
 // state describes a held lease. The caller must hold mu.
@@ -53,7 +58,9 @@ func (le *Lessor) List(ctx context.Context, prefix, after string, limit int) (le
 	defer le.mu.Unlock()
 	p := leases.Page{At: found.at}
 	for _, l := range found.leases {
-		p.Leases = append(p.Leases, le.state(l))
+		s := le.state(l)
+		s.Waiters = le.queueLength(l.Name)
+		p.Leases = append(p.Leases, s)
 	}
 	if found.more {
 		p.Next = found.leases[limit-1].Name

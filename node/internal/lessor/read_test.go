@@ -28,6 +28,9 @@ func TestGet(t *testing.T) {
 		if !s.Held || s.Token != q.grant.Token || s.TTL != time.Minute || s.MaxRemaining != leases.AddDrift(time.Minute)-10*time.Second || s.Waiters != 2 || s.Broken || !s.AcquiredAt.Equal(q.grant.AcquiredAt) {
 			t.Errorf("a held name: got %+v", s)
 		}
+		if p, err := q.lessor.List(t.Context(), "x", "", 1); err != nil || len(p.Leases) != 1 || p.Leases[0].Waiters != 2 {
+			t.Errorf("the same name in a list: got %+v, %v, want 2 waiters", p, err)
+		}
 		release(q.holder, q.grant.Token)
 		q.log.next().commit()
 		entry := q.log.next()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/health"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -146,6 +147,8 @@ type healthView struct {
 	RoundTripUS uint32 `json:"round_trip_us,omitempty"`
 	Errors      uint64 `json:"errors"`
 	Error       string `json:"error,omitempty"`
+
+	text string
 }
 
 type shardsView struct {
@@ -177,7 +180,7 @@ func viewAuthority(a *coorddv1.Authority) *authorityView {
 func viewHealth(h *coorddv1.ArbiterHealth) healthView {
 	return healthView{
 		Store: h.GetStore(), Reachable: h.GetReachable(), RoundTripUS: h.GetRoundTripUs(),
-		Errors: h.GetErrors(), Error: h.GetError(),
+		Errors: h.GetErrors(), Error: h.GetError(), text: health.DescribeArbiter(h),
 	}
 }
 
@@ -194,10 +197,6 @@ func (v *authorityView) modeSuffix() string {
 	return ""
 }
 
-func (v *authorityView) graceText() string {
-	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", cli.Milliseconds(v.GraceRemainingMS))
-}
-
 // fields returns the status output as alternating labels and values.
 func (v *authorityView) fields(isLeader bool) []string {
 	if v == nil {
@@ -209,7 +208,7 @@ func (v *authorityView) fields(isLeader bool) []string {
 	}
 	switch {
 	case v.inGracePeriod():
-		pairs = append(pairs, "grace period", v.graceText())
+		pairs = append(pairs, "grace period", health.DescribeGrace(v.GraceRemainingMS))
 	case v.Mode == authority.Raft && (isLeader || v.WindowRemainingMS > 0):
 		pairs = append(pairs, "window", v.window())
 	}
@@ -257,21 +256,7 @@ func formatOwner(node string, term uint64) string {
 	return fmt.Sprintf("%s in term %d", node, term)
 }
 
-func (v healthView) String() string {
-	s := v.Store + ", reachable"
-	if !v.Reachable {
-		s = v.Store + ", unreachable"
-	} else if v.RoundTripUS != 0 {
-		s += fmt.Sprintf(", round trip %.1fms", float64(v.RoundTripUS)/1000)
-	}
-	if v.Error != "" { // a reachable arbiter can still hold another cluster's data
-		s += ": " + v.Error
-	}
-	if v.Errors > 0 {
-		s += fmt.Sprintf(", %d errors since startup", v.Errors)
-	}
-	return s
-}
+func (v healthView) String() string { return v.text }
 
 func (v shardsView) String() string {
 	s := fmt.Sprintf("%d of %d bytes each", v.Count, v.Bytes)

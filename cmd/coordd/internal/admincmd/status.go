@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/health"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -39,8 +40,8 @@ granted) and 69 for UNAVAILABLE. With NAME, it acts as coordd lease get.`,
 			}
 			resp, err := conn.Status(cmd.Context(), func(*coorddv1.StatusResponse) bool { return true })
 			if cli.ExitCode(err) == cli.ExitUnavailable {
-				problem := Problem{"no member responded at " + conn.Addrs.String(), "check the members, --addr, the network and the certificates"}
-				return cmp.Or(out.Print(cmd.OutOrStdout(), Verdict{Unavailable, []Problem{problem}}), err)
+				problem := health.Problem{Cause: "no member responded at " + conn.Addrs.String(), NextStep: "check the members, --addr, the network and the certificates"}
+				return cmp.Or(out.Print(cmd.OutOrStdout(), Verdict{Health: health.Unavailable, Problems: []health.Problem{problem}}), err)
 			}
 			if err != nil {
 				return err
@@ -84,8 +85,6 @@ type ClusterView struct {
 
 	Authority *authorityView `json:"authority,omitempty"` // nil without an arbiter
 	JobState  *jobStateView  `json:"job_state,omitempty"` // nil until the responding node has joined
-
-	renewError string
 }
 
 type MemberView struct {
@@ -119,7 +118,7 @@ type DomainView struct {
 
 func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 	view := ClusterView{
-		Serving:           c.GetServing(),
+		Verdict:           Verdict(health.Assess(c)),
 		Cluster:           c.GetCluster(),
 		Leader:            c.GetLeader(),
 		LeaderAddress:     c.GetLeaderAddress(),
@@ -135,9 +134,8 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 		Drills:            c.GetDrills(),
 		Authority:         viewAuthority(c.GetAuthority()),
 		JobState:          viewJobState(c.GetJobState()),
-		renewError:        c.GetRenewError(),
 	}
-	view.Serving = view.Serving && view.renewError == "" && !view.Authority.inGracePeriod() // no new grants in a grace period
+	view.Serving = view.Health != health.Unavailable
 	if view.Serving {
 		view.Waiters = new(c.GetWaiters())
 	}
@@ -167,29 +165,11 @@ func viewCluster(c *coorddv1.ClusterStatus) ClusterView {
 		}
 		view.Domains = append(view.Domains, domain)
 	}
-	view.Verdict = verdict(view)
 	return view
 }
 
 // isLeader reports whether the responding node is the leader.
 func (v ClusterView) isLeader() bool { return v.Leader != "" && v.Leader == v.ReportedBy }
-
-// quorum describes a missing quorum. It returns "" if enough voters are reachable.
-func (v ClusterView) quorum() string {
-	voters, reachable := 0, 0
-	for _, m := range v.Members {
-		if m.Voter {
-			voters++
-			if m.Reachable {
-				reachable++
-			}
-		}
-	}
-	if reachable > voters/2 || voters == 0 {
-		return ""
-	}
-	return fmt.Sprintf(", %d of %d voters reachable, %d needed", reachable, voters, voters/2+1)
-}
 
 func (v ClusterView) WriteText(w io.Writer) {
 	v.Verdict.WriteText(w)

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/health"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -27,47 +28,47 @@ func TestVerdict(t *testing.T) {
 		change              func(*status)
 		health, cause, next string
 	}{
-		{"no arbiter", func(c *status) { c.Authority = nil }, Healthy, "", ""},
-		{"permanent non-voter", func(c *status) { c.Members[0].Voter = false }, Healthy, "", ""},
-		{"new member", func(c *status) { c.Members[0].CatchingUp = true }, Degraded, "n1 to catch up", "do not restart"},
+		{"no arbiter", func(c *status) { c.Authority = nil }, health.Healthy, "", ""},
+		{"permanent non-voter", func(c *status) { c.Members[0].Voter = false }, health.Healthy, "", ""},
+		{"new member", func(c *status) { c.Members[0].CatchingUp = true }, health.Degraded, "n1 to catch up", "do not restart"},
 		{
 			"lost before a rebootstrap", func(c *status) { c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true} },
-			Degraded, "cannot reach n1", "coordd remove",
+			health.Degraded, "cannot reach n1", "coordd remove",
 		},
 		{
 			"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },
-			Degraded, "network partition", "repair the network",
+			health.Degraded, "network partition", "repair the network",
 		},
-		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, Degraded, "n1 to join", "log"},
+		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, health.Degraded, "n1 to join", "log"},
 		{
 			"follower without the arbiter", func(c *status) { c.Members[0].NoArbiter = true },
-			Degraded, "n1 cannot use the arbiter", "arbiter check",
+			health.Degraded, "n1 cannot use the arbiter", "arbiter check",
 		},
 		{
 			"duplicate comes first", func(c *status) { c.Members[0].Reachable, c.Members[1].Duplicates = false, []string{"a:1", "b:1"} },
-			Degraded, "runs as n2, at a:1 and b:1", "stop the extra process",
+			health.Degraded, "runs as n2, at a:1 and b:1", "stop the extra process",
 		},
 		{
 			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error = "it is gone; restore it" },
-			Degraded, "it is gone", "restore it",
+			health.Degraded, "it is gone", "restore it",
 		},
 		{
 			"restarted delegate", func(c *status) { c.Domains = []*coorddv1.Domain{{Name: "@jobs", Delegate: "n1", Blocked: true}} },
-			Degraded, "no delegate serves @jobs", "lease get @jobs",
+			health.Degraded, "no delegate serves @jobs", "lease get @jobs",
 		},
-		{"before a takeover", leaderless, Unavailable, "1 of 2 voters", "wait for an election or a takeover"},
+		{"before a takeover", leaderless, health.Unavailable, "1 of 2 voters", "wait for an election or a takeover"},
 		{
 			"no quorum and no arbiter", func(c *status) { leaderless(c); c.Authority.Arbiter.Reachable = false },
-			Unavailable, "cannot use the arbiter", "restore the connection",
+			health.Unavailable, "cannot use the arbiter", "restore the connection",
 		},
-		{"hung leader", func(c *status) { c.Serving, c.Node = false, "n1" }, Unavailable, "does not respond", "check that member"},
+		{"hung leader", func(c *status) { c.Serving, c.Node = false, "n1" }, health.Unavailable, "does not respond", "check that member"},
 		{"fallback without the arbiter", func(c *status) {
 			fallback(c)
 			c.Authority.GraceDone, c.RenewError = true, "cannot reach the arbiter"
-		}, Unavailable, "cannot reach the arbiter", "arbiter check"},
+		}, health.Unavailable, "cannot reach the arbiter", "arbiter check"},
 	} {
 		got := viewCluster(arbiterStatus(c.change).Cluster).Verdict
-		first := append(got.Problems, Problem{})[0]
+		first := append(got.Problems, health.Problem{})[0]
 		if got.Health != c.health || !strings.Contains(first.Cause, c.cause) || !strings.Contains(first.NextStep, c.next) {
 			t.Errorf("%s: got %+v, want %s with %q and %q", c.name, got, c.health, c.cause, c.next)
 		}
@@ -75,19 +76,19 @@ func TestVerdict(t *testing.T) {
 }
 
 func TestNextStepsInFallbackMode(t *testing.T) {
-	for want, change := range map[string]func(*ClusterView){
-		"resume Raft on their own": func(*ClusterView) {},
-		"wait for the automatic":   func(v *ClusterView) { v.Leader = "n1" },
-		"repair the network":       func(v *ClusterView) { v.Members[2].Partitioned = true },
-		"start another member":     func(v *ClusterView) { v.Members[1].Reachable = false },
+	for want, change := range map[string]func(*coorddv1.ClusterStatus){
+		"resume Raft on their own": func(*coorddv1.ClusterStatus) {},
+		"wait for the automatic":   func(v *coorddv1.ClusterStatus) { v.Leader = "n1" },
+		"repair the network":       func(v *coorddv1.ClusterStatus) { v.Authority.Partitioned = []string{"n3"} },
+		"start another member":     func(v *coorddv1.ClusterStatus) { v.Members[1].Reachable = false },
 	} {
-		v := ClusterView{
-			Serving: true, ReportedBy: "n1",
-			Members:   []MemberView{{Name: "n1", Reachable: true}, {Name: "n2", Reachable: true}, {Name: "n3"}, {Name: "n4"}},
-			Authority: &authorityView{Mode: "fallback", GraceDone: true, Arbiter: healthView{Reachable: true}},
+		v := &coorddv1.ClusterStatus{
+			Serving: true, Node: "n1",
+			Members:   []*coorddv1.Member{{Name: "n1", Reachable: true}, {Name: "n2", Reachable: true}, {Name: "n3"}, {Name: "n4"}},
+			Authority: &coorddv1.Authority{Mode: "fallback", GraceDone: true, Arbiter: &coorddv1.ArbiterHealth{Reachable: true}},
 		}
-		change(&v)
-		got := verdict(v).Problems
+		change(v)
+		got := health.Assess(v).Problems
 		if strings.Contains(got[0].NextStep, "remove") || !strings.Contains(got[len(got)-1].NextStep, want) {
 			t.Errorf("got %+v, want %q and no removal", got, want)
 		}

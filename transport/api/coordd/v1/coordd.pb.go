@@ -1188,7 +1188,7 @@ type ListResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"` // epoch and revision give the position to watch from
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	Leases        []*LeaseStatus         `protobuf:"bytes,3,rep,name=leases,proto3" json:"leases,omitempty"` // without waiters and last
+	Leases        []*LeaseStatus         `protobuf:"bytes,3,rep,name=leases,proto3" json:"leases,omitempty"` // without last
 	Next          string                 `protobuf:"bytes,4,opt,name=next,proto3" json:"next,omitempty"`     // empty: this is the last page
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4178,7 +4178,8 @@ func (x *Position) GetRevision() uint64 {
 
 type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // optional lease name
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`        // optional lease name
+	Verdict       bool                   `protobuf:"varint,2,opt,name=verdict,proto3" json:"verdict,omitempty"` // assess the cluster's health; a follower then returns the leader's view if it can
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4220,10 +4221,18 @@ func (x *StatusRequest) GetName() string {
 	return ""
 }
 
+func (x *StatusRequest) GetVerdict() bool {
+	if x != nil {
+		return x.Verdict
+	}
+	return false
+}
+
 type StatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Cluster       *ClusterStatus         `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Lease         *LeaseStatus           `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"` // set if the request had a name
+	Lease         *LeaseStatus           `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`     // set if the request had a name
+	Verdict       *Verdict               `protobuf:"bytes,3,opt,name=verdict,proto3" json:"verdict,omitempty"` // set if the request asked for it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4272,6 +4281,119 @@ func (x *StatusResponse) GetLease() *LeaseStatus {
 	return nil
 }
 
+func (x *StatusResponse) GetVerdict() *Verdict {
+	if x != nil {
+		return x.Verdict
+	}
+	return nil
+}
+
+// Verdict summarizes the cluster's health, as coordd status does.
+type Verdict struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Health        string                 `protobuf:"bytes,1,opt,name=health,proto3" json:"health,omitempty"`     // HEALTHY, DEGRADED or UNAVAILABLE
+	Problems      []*Problem             `protobuf:"bytes,2,rep,name=problems,proto3" json:"problems,omitempty"` // most urgent first; empty if healthy
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Verdict) Reset() {
+	*x = Verdict{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Verdict) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Verdict) ProtoMessage() {}
+
+func (x *Verdict) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
+func (*Verdict) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *Verdict) GetHealth() string {
+	if x != nil {
+		return x.Health
+	}
+	return ""
+}
+
+func (x *Verdict) GetProblems() []*Problem {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
+// Problem is one reason why a cluster is not healthy. Both fields are human-readable.
+type Problem struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cause         string                 `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
+	NextStep      string                 `protobuf:"bytes,2,opt,name=next_step,json=nextStep,proto3" json:"next_step,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Problem) Reset() {
+	*x = Problem{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Problem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Problem) ProtoMessage() {}
+
+func (x *Problem) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Problem.ProtoReflect.Descriptor instead.
+func (*Problem) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *Problem) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Problem) GetNextStep() string {
+	if x != nil {
+		return x.NextStep
+	}
+	return ""
+}
+
 type ClusterStatus struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Cluster           string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // hexadecimal ID; empty if the node has no cluster yet
@@ -4299,7 +4421,7 @@ type ClusterStatus struct {
 
 func (x *ClusterStatus) Reset() {
 	*x = ClusterStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4311,7 +4433,7 @@ func (x *ClusterStatus) String() string {
 func (*ClusterStatus) ProtoMessage() {}
 
 func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[60]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4324,7 +4446,7 @@ func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterStatus.ProtoReflect.Descriptor instead.
 func (*ClusterStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{60}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ClusterStatus) GetCluster() string {
@@ -4475,7 +4597,7 @@ type Domain struct {
 
 func (x *Domain) Reset() {
 	*x = Domain{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4487,7 +4609,7 @@ func (x *Domain) String() string {
 func (*Domain) ProtoMessage() {}
 
 func (x *Domain) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[61]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4500,7 +4622,7 @@ func (x *Domain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Domain.ProtoReflect.Descriptor instead.
 func (*Domain) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{61}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Domain) GetName() string {
@@ -4565,7 +4687,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4577,7 +4699,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[62]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4590,7 +4712,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{62}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -4700,7 +4822,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4712,7 +4834,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[63]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4725,7 +4847,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{63}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Authority) GetMode() string {
@@ -4888,7 +5010,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4900,7 +5022,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4913,7 +5035,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -4963,7 +5085,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4975,7 +5097,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4988,7 +5110,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -5033,7 +5155,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5045,7 +5167,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5058,7 +5180,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -5118,7 +5240,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5130,7 +5252,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5143,7 +5265,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Member) GetName() string {
@@ -5263,7 +5385,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5275,7 +5397,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5288,7 +5410,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -5651,12 +5773,20 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06newest\x18\x03 \x01(\v2\x13.coordd.v1.PositionR\x06newest\"<\n" +
 	"\bPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"#\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"=\n" +
 	"\rStatusRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"r\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\averdict\x18\x02 \x01(\bR\averdict\"\xa0\x01\n" +
 	"\x0eStatusResponse\x122\n" +
 	"\acluster\x18\x01 \x01(\v2\x18.coordd.v1.ClusterStatusR\acluster\x12,\n" +
-	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\"\xe7\x04\n" +
+	"\x05lease\x18\x02 \x01(\v2\x16.coordd.v1.LeaseStatusR\x05lease\x12,\n" +
+	"\averdict\x18\x03 \x01(\v2\x12.coordd.v1.VerdictR\averdict\"Q\n" +
+	"\aVerdict\x12\x16\n" +
+	"\x06health\x18\x01 \x01(\tR\x06health\x12.\n" +
+	"\bproblems\x18\x02 \x03(\v2\x12.coordd.v1.ProblemR\bproblems\"<\n" +
+	"\aProblem\x12\x14\n" +
+	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xe7\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -5856,7 +5986,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_coordd_v1_coordd_proto_goTypes = []any{
 	(TokenState)(0),          // 0: coordd.v1.TokenState
 	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
@@ -5922,21 +6052,23 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*Position)(nil),         // 61: coordd.v1.Position
 	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
 	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
-	(*ClusterStatus)(nil),    // 64: coordd.v1.ClusterStatus
-	(*Domain)(nil),           // 65: coordd.v1.Domain
-	(*JobState)(nil),         // 66: coordd.v1.JobState
-	(*Authority)(nil),        // 67: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 68: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 69: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 70: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 71: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 72: coordd.v1.LeaseStatus
+	(*Verdict)(nil),          // 64: coordd.v1.Verdict
+	(*Problem)(nil),          // 65: coordd.v1.Problem
+	(*ClusterStatus)(nil),    // 66: coordd.v1.ClusterStatus
+	(*Domain)(nil),           // 67: coordd.v1.Domain
+	(*JobState)(nil),         // 68: coordd.v1.JobState
+	(*Authority)(nil),        // 69: coordd.v1.Authority
+	(*ArbiterHealth)(nil),    // 70: coordd.v1.ArbiterHealth
+	(*Shards)(nil),           // 71: coordd.v1.Shards
+	(*AuthorityChange)(nil),  // 72: coordd.v1.AuthorityChange
+	(*Member)(nil),           // 73: coordd.v1.Member
+	(*LeaseStatus)(nil),      // 74: coordd.v1.LeaseStatus
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	72, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	72, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	74, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	74, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -5990,48 +6122,50 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	61, // 54: coordd.v1.Missed.from:type_name -> coordd.v1.Position
 	61, // 55: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	61, // 56: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
-	64, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	72, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
-	71, // 59: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	67, // 60: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	66, // 61: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	65, // 62: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
-	68, // 63: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	69, // 64: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	70, // 65: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	34, // 66: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 67: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 68: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 69: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 70: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 71: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 72: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 73: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 74: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 75: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 76: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 77: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 78: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 79: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 80: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 81: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 82: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 83: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 84: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 85: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 86: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 87: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 88: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 89: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 90: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 91: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 92: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 93: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	81, // [81:94] is the sub-list for method output_type
-	68, // [68:81] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	66, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
+	74, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	64, // 59: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
+	65, // 60: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
+	73, // 61: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	69, // 62: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	68, // 63: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	67, // 64: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	70, // 65: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	71, // 66: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	72, // 67: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	34, // 68: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 69: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 70: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 71: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 72: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 73: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 74: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 75: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 76: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 77: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 78: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 79: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 80: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 81: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 82: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 83: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 84: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 85: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 86: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 87: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 88: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 89: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 90: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 91: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 92: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 93: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 94: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 95: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	83, // [83:96] is the sub-list for method output_type
+	70, // [70:83] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -6067,14 +6201,14 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Behind)(nil),
 		(*Status_Ceiling)(nil),
 	}
-	file_coordd_v1_coordd_proto_msgTypes[62].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[64].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   69,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,263 @@
+// Package health derives a verdict from a cluster's status. coordd status and the Status RPC both
+// use it, so that they agree.
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/internal/authority"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// Values of Verdict.Health.
+const (
+	Healthy     = "HEALTHY"
+	Degraded    = "DEGRADED"    // leases are granted, but something needs attention
+	Unavailable = "UNAVAILABLE" // no new leases are granted
+)
+
+// Verdict summarizes a cluster's health.
+type Verdict struct {
+	Health   string    `json:"health"`
+	Problems []Problem `json:"problems"` // most urgent first; empty if healthy
+}
+
+// Problem is one reason why a cluster is not healthy.
+type Problem struct {
+	Cause    string `json:"cause"`
+	NextStep string `json:"next_step"`
+}
+
+const (
+	checkAgain   = "run coordd status again in a few seconds"
+	checkArbiter = "run coordd arbiter check on the member's machine"
+)
+
+// memberProblems lists the faults of running members. Each cause takes the members' names.
+var memberProblems = []struct {
+	applies func(member) bool
+	Problem
+}{
+	{
+		func(m member) bool { return !m.Reachable && m.partitioned },
+		Problem{"network partition: the arbiter shows %s running but unreachable", "repair the network; in fallback mode, coordd failover --to raft --force gives up the other side"},
+	},
+	{
+		func(m member) bool { return m.Reachable && m.Excluded },
+		Problem{"waiting for %s to join the Raft group", "if this lasts, read the member's log"},
+	},
+	{
+		func(m member) bool { return m.Reachable && (m.CatchingUp || m.Unsynced) },
+		Problem{"waiting for %s to catch up", "do not restart or remove another member yet"},
+	},
+}
+
+// view is a status in the form that the rules need.
+type view struct {
+	*coorddv1.ClusterStatus
+	granting bool     // the reporting member grants new leases
+	members  []member // sorted by name
+}
+
+type member struct {
+	*coorddv1.Member
+	partitioned bool // alive at the arbiter
+}
+
+// Assess returns the verdict for one member's view. That member must be the serving one if any
+// responds, because a follower's view counts as an outage. Assess is a pure function.
+func Assess(c *coorddv1.ClusterStatus) Verdict {
+	v := view{ClusterStatus: cmp.Or(c, &coorddv1.ClusterStatus{})}
+	v.granting = v.GetServing() && v.RenewError == "" && !v.inGracePeriod()
+	for _, m := range v.GetMembers() {
+		v.members = append(v.members, member{m, slices.Contains(v.Authority.GetPartitioned(), m.Name)})
+	}
+	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
+	return v.verdict()
+}
+
+func (v view) verdict() Verdict {
+	problems := []Problem{}
+	add := func(cause, next string) { problems = append(problems, Problem{cause, next}) }
+	if !v.granting {
+		add(v.outage())
+	}
+	for _, m := range v.members {
+		if len(m.Duplicates) > 0 {
+			add(fmt.Sprintf("more than one process runs as %s, at %s", m.Name, strings.Join(m.Duplicates, " and ")),
+				"stop the extra process now, then give it its own --name and an empty data directory")
+		}
+	}
+	a := v.Authority
+	if a != nil && v.granting {
+		if v.arbiterFailing() {
+			add(v.arbiterProblem())
+		} else if names := v.names(func(m member) bool { return m.Reachable && m.NoArbiter }); names != "" {
+			add(names+" cannot use the arbiter", checkArbiter)
+		}
+	}
+	if names := v.names(func(m member) bool { return !m.Reachable && !m.partitioned }); names != "" {
+		next := "restart each member or repair the network"
+		if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
+			next += "; if one is permanently lost, run coordd remove NAME"
+		}
+		add("cannot reach "+names, next)
+	}
+	if blocked := v.blockedDomains(); len(blocked) > 0 && v.granting {
+		add("no delegate serves "+strings.Join(blocked, ", "),
+			"wait for the delegation to expire; coordd lease get "+blocked[0]+" shows when")
+	}
+	for _, p := range memberProblems {
+		if names := v.names(p.applies); names != "" {
+			add(fmt.Sprintf(p.Cause, names), p.NextStep)
+		}
+	}
+	switch {
+	case !v.granting:
+		return Verdict{Unavailable, problems}
+	case a != nil && a.Pinned:
+		add("an operator pinned the cluster in fallback mode", "run coordd failover --to raft when the maintenance is done")
+	case a != nil && v.mode() == authority.Fallback:
+		add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
+	case len(problems) == 0:
+		return Verdict{Healthy, problems}
+	}
+	return Verdict{Degraded, problems}
+}
+
+// blockedDomains omits those beyond a partition, where their delegates may still be serving.
+func (v view) blockedDomains() (names []string) {
+	for _, d := range v.Domains {
+		if d.Blocked && !slices.ContainsFunc(v.members, func(m member) bool { return m.Name == d.Delegate && m.partitioned }) {
+			names = append(names, d.Name)
+		}
+	}
+	return names
+}
+
+// failbackStep says what an unpinned cluster needs to leave fallback mode.
+func (v view) failbackStep() string {
+	alone := !slices.ContainsFunc(v.members, func(m member) bool { return m.Reachable && m.Name != v.Node })
+	switch {
+	case v.Leader != "":
+		return "wait for the automatic failback"
+	case slices.ContainsFunc(v.members, func(m member) bool { return !m.Reachable && m.partitioned }):
+		return "repair the network; failback is then automatic"
+	case alone && !slices.Equal(v.Authority.TakeoverCandidates, []string{v.Node}):
+		return "start another member; failback is then automatic"
+	}
+	return "wait; the reachable members resume Raft on their own (see serve --rebootstrap-after)"
+}
+
+// outage explains why no leases are granted.
+func (v view) outage() (cause, next string) {
+	state := fmt.Sprintf(" (node %s: %s)", v.Node, cmp.Or(v.State, "none"))
+	switch a := v.Authority; {
+	case a == nil:
+	case a.Arbiter.GetReachable() && v.arbiterFailing(), v.mode() != authority.Raft && v.arbiterFailing():
+		return v.arbiterProblem()
+	case v.mode() == "":
+		return "the root register has not been read yet" + state, checkAgain
+	case v.mode() == authority.Importing:
+		return a.Owner + " is importing the leases from the arbiter", checkAgain
+	case v.inGracePeriod() && v.RenewError == "":
+		return "grace period after a takeover: " + DescribeGrace(a.GraceRemainingMs), "wait for the grace period to end"
+	case v.mode() == authority.Fallback:
+		return cmp.Or(v.RenewError, "not serving in fallback mode yet"), checkArbiter
+	case v.isLeader() && a.WindowRemainingMs == 0:
+		return "the leader's authority lease expired; arbiter: " + DescribeArbiter(a.Arbiter),
+			"restore the leader's connection to the arbiter, or to all of " + strings.Join(a.TakeoverCandidates, ", ")
+	case v.Leader == "" && v.arbiterFailing():
+		cause, _ = v.arbiterProblem()
+		return "no leader" + v.quorum() + "; " + cause, "restore the connection to the arbiter; " + checkArbiter
+	case v.Leader == "" && slices.ContainsFunc(v.members, func(m member) bool { return m.Reachable && slices.Contains(a.TakeoverCandidates, m.Name) }):
+		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
+	case v.Leader == "":
+		return "no leader" + v.quorum() + state,
+			"wait for an election or a takeover; if all of " + strings.Join(a.TakeoverCandidates, ", ") + " are permanently lost, see coordd takeover --help"
+	}
+	switch {
+	case v.Cluster == "":
+		return "no cluster yet" + state, "start all members that --join lists"
+	case v.Leader == "":
+		return "no leader" + v.quorum() + state, "check that a majority of the voters is running"
+	case v.isLeader():
+		return "the leader is not serving yet" + state, checkAgain
+	}
+	return v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond", "check that member and this machine's connection to it"
+}
+
+func (v view) arbiterProblem() (cause, next string) {
+	h := v.Authority.Arbiter
+	reason, next := h.GetError(), checkArbiter
+	if i := strings.LastIndex(reason, "; "); i >= 0 { // the error has its own advice
+		reason, next = reason[:i], reason[i+2:]
+	}
+	return fmt.Sprintf("%s cannot use the arbiter (%s): %s", v.Node, h.GetStore(), cmp.Or(reason, "no response")), next
+}
+
+func (v view) arbiterFailing() bool {
+	h := v.Authority.GetArbiter()
+	return !h.GetReachable() || h.GetError() != ""
+}
+
+func (v view) mode() authority.Mode { return authority.Mode(v.Authority.GetMode()) }
+
+func (v view) inGracePeriod() bool { return v.mode() == authority.Fallback && !v.Authority.GraceDone }
+
+func (v view) isLeader() bool { return v.Leader != "" && v.Leader == v.Node }
+
+// names lists the members that match.
+func (v view) names(match func(member) bool) string {
+	var names []string
+	for _, m := range v.members {
+		if match(m) {
+			names = append(names, m.Name)
+		}
+	}
+	return strings.Join(names, ", ")
+}
+
+// quorum describes a missing quorum. It returns "" if enough voters are reachable.
+func (v view) quorum() string {
+	voters, reachable := 0, 0
+	for _, m := range v.members {
+		if m.Voter {
+			voters++
+			if m.Reachable {
+				reachable++
+			}
+		}
+	}
+	if reachable > voters/2 || voters == 0 {
+		return ""
+	}
+	return fmt.Sprintf(", %d of %d voters reachable, %d needed", reachable, voters, voters/2+1)
+}
+
+// DescribeArbiter describes a member's connection to the arbiter.
+func DescribeArbiter(h *coorddv1.ArbiterHealth) string {
+	s := h.GetStore() + ", reachable"
+	if !h.GetReachable() {
+		s = h.GetStore() + ", unreachable"
+	} else if h.GetRoundTripUs() != 0 {
+		s += fmt.Sprintf(", round trip %.1fms", float64(h.GetRoundTripUs())/1000)
+	}
+	if h.GetError() != "" { // a reachable arbiter can still hold another cluster's data
+		s += ": " + h.GetError()
+	}
+	if h.GetErrors() > 0 {
+		s += fmt.Sprintf(", %d errors since startup", h.GetErrors())
+	}
+	return s
+}
+
+// DescribeGrace describes a grace period that ends within remainingMS milliseconds.
+func DescribeGrace(remainingMS uint32) string {
+	remaining := time.Duration(remainingMS) * time.Millisecond
+	return fmt.Sprintf("new grants resume within %v; holders can renew and reclaim their leases", remaining)
+}
