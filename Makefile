@@ -100,7 +100,7 @@ test-integration: ## test every module with the race detector, real processes an
 	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
 
 .PHONY: test-deploy
-test-deploy: build ## test the files under deploy with Terraform, Kubernetes and containers (Linux, as root)
+test-deploy: build ## test the files under deploy with Terraform, Kubernetes and containers, and the status page (Linux, as root)
 	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 $(GOTEST) -count=1 -timeout 20m $(ARGS) ./internal/testing/deploytest'
 
 .PHONY: soak

@@ -200,7 +200,7 @@ func TestBadPathMethodOrContentTypeIsRejected(t *testing.T) {
 		status                   int
 		field, allow             string
 	}{
-		{"GET", "/", "", "", 404, "path", ""},
+		{"GET", "/ui/missing", "", "", 404, "path", ""},
 		{"GET", "/v1", "", "", 404, "path", ""},
 		{"GET", "/v1/", "", "", 404, "path", ""},
 		{"GET", "/v2/lease", "", "", 404, "path", ""},

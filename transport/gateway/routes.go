@@ -14,6 +14,7 @@ import (
 
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	gatewayv1 "github.com/coordd/coordd/transport/gateway/internal/coordd/v1"
+	"github.com/coordd/coordd/transport/gateway/internal/ui"
 )
 
 //go:embed openapi.swagger.json
@@ -52,6 +53,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		return routes, nil
 	}
 	routes["/v1/openapi.json"] = page(http.HandlerFunc(serveOpenAPI))
+	for path, handler := range ui.Routes() {
+		routes[path] = page(handler)
+	}
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
 		runtime.WithErrorHandler(handleError),

@@ -281,6 +281,7 @@ func devBanner(self string, members []node.Config, showCmd, state string, took t
 	} else {
 		fmt.Fprintf(&b, "Only the arbiter's data is kept on exit (Ctrl-C).\n\n")
 	}
+	fmt.Fprintf(&b, "Status page: http://%s/ui/\n\n", defaultHTTPAddr(addrs[0]))
 	fmt.Fprintf(&b, "Type this in two other terminals; the second waits until the first is done:\n\n")
 	if addrs[0] != cli.DefaultAddr {
 		fmt.Fprintf(&b, "  export COORDD_ADDR=%s\n", strings.Join(addrs, ","))

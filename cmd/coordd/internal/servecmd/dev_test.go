@@ -14,6 +14,8 @@ func TestDevBannerMatchesArbiter(t *testing.T) {
 	const plain = `Three members on 127.0.0.1:7420, 127.0.0.1:7430, 127.0.0.1:7440; n1 is the leader, ready after 0.8s.
 All data is in memory and is lost on exit (Ctrl-C).
 
+Status page: http://127.0.0.1:7421/ui/
+
 Type this in two other terminals; the second waits until the first is done:
 
   bin/coordd run nightly --wait forever -- sh -c 'echo "my token is $COORDD_FENCING_TOKEN"; sleep 10'

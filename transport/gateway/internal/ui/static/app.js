@@ -1,0 +1,380 @@
+// The page polls instead of watching. A poll costs the same however many leases change, includes
+// the waiters, and works in fallback mode.
+
+const PAGE_ROWS = 50;
+const POLL_MS = 1000;
+const TIMEOUT_MS = 5000; // for each request
+const MAX_PAGE = 1000; // the API's largest page
+const MAX_INDEX = 100000; // leases that a search reads
+const INDEX_MS = 3000; // pause between the reads of a search, for each page that it needed
+const TOKEN_KEY = `coordd-token:${location.pathname}`; // a proxy may serve several clusters
+
+const $ = id => document.getElementById(id);
+const count = n => Number(n).toLocaleString("en");
+const clock = ms => new Date(ms).toLocaleTimeString();
+const capitalize = s => s.charAt(0).toUpperCase() + s.slice(1);
+const millis = us => `${(us / 1000).toFixed(1)} ms`;
+const join = (...parts) => parts.filter(Boolean).join(" · ");
+
+function duration(ms) {
+  const s = Math.max(0, Math.floor(ms / 1000));
+  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => s >= size) ?? [1, "s"];
+  return `${Math.floor(s / size)} ${unit}`;
+}
+
+// el builds an element from "tag.class.class". Strings become text nodes, never markup.
+function el(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const node = document.createElement(tag);
+  node.className = classes.join(" ");
+  node.append(...children.filter(Boolean));
+  return node;
+}
+
+function keyed(key, node) {
+  node.dataset.key = key;
+  return node;
+}
+
+// patch changes parent's children to match wanted. It keeps existing nodes, so that an update does
+// not disturb the focus, the selection or a screen reader.
+function patch(parent, ...wanted) {
+  wanted = [...el("div", ...wanted).childNodes];
+  const keys = new Set(wanted.map(node => node.dataset?.key));
+  for (const old of [...parent.children]) if (!keys.has(old.dataset.key)) old.remove();
+  wanted.forEach((node, i) => {
+    const old = parent.childNodes[i];
+    if (old?.nodeName !== node.nodeName || old.dataset?.key !== node.dataset?.key) {
+      parent.insertBefore(node, old ?? null);
+    } else if (node instanceof Text) {
+      if (old.data !== node.data) old.data = node.data;
+    } else {
+      old.className = node.className;
+      old.ariaLabel = node.ariaLabel;
+      patch(old, ...node.childNodes);
+    }
+  });
+  while (parent.childNodes[wanted.length]) parent.lastChild.remove();
+}
+
+function notice(id, text) {
+  $(id).hidden = !text;
+  patch($(id), text);
+}
+
+async function get(path, query, signal) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  let response, text;
+  try {
+    response = await fetch(`../v1/${path}?${new URLSearchParams(query)}`, {
+      headers: token ? { Authorization: `Bearer ${token}` } : {},
+      signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]),
+    });
+    text = await response.text();
+  } catch {
+    throw new Error("this member does not respond");
+  }
+  signal.throwIfAborted();
+  if (response.ok) return JSON.parse(text);
+  if (response.status === 401) signOut(token && "The token is invalid or has expired.");
+  let message = `HTTP status ${response.status}`;
+  try {
+    message = JSON.parse(text).error.message ?? message;
+  } catch {} // a proxy's error page
+  throw Object.assign(new Error(message), { denied: response.status === 403 });
+}
+
+// A Poller calls load repeatedly while the page is visible. load returns the data and the pause in
+// milliseconds before the next call. retry returns the pause after an error.
+class Poller {
+  constructor(load, retry = () => POLL_MS) {
+    Object.assign(this, { load, retry });
+  }
+
+  stop() {
+    clearTimeout(this.timer);
+    this.controller?.abort();
+    this.running = false;
+  }
+
+  reset() {
+    this.stop();
+    this.data = this.error = this.updated = undefined;
+  }
+
+  async start() {
+    this.stop();
+    if (document.hidden || !$("sign-in").hidden) return;
+    const { signal } = this.controller = new AbortController();
+    this.running = true;
+    const [data, pause, error] = await this.load(signal).catch(error => [null, this.retry(), error]);
+    if (signal.aborted) return;
+    if (error?.denied) this.data = this.updated = undefined;
+    if (!error) Object.assign(this, { data, pause, updated: Date.now() });
+    this.error = error;
+    this.timer = setTimeout(() => this.start(), error?.denied ? 10 * POLL_MS : pause);
+    render();
+  }
+
+  // stale also covers a slow response, and a page that was hidden or suspended.
+  get stale() {
+    return Boolean(this.data) && (Boolean(this.error) || Date.now() - this.updated > this.pause + 3 * POLL_MS);
+  }
+}
+
+let query = "";
+let cursors = []; // the last name on each earlier page
+let shown = []; // the current page's leases, and the first of the next
+
+const cluster = () => status.data?.cluster;
+const inFallback = () => cluster()?.authority?.mode === "fallback";
+const domainPrefix = () => query.match(/^@[^/]+\//)?.[0] ?? "";
+
+// read lists leases until it has enough. Authorization may shorten a page, so only next ends it.
+async function read(prefix, after, enough, signal) {
+  const leases = [];
+  let pages = 0, next = after;
+  do {
+    const limit = pages++ ? MAX_PAGE : Math.min(enough, MAX_PAGE);
+    const page = await get("leases", { prefix, after: next, limit }, signal);
+    leases.push(...page.leases);
+    next = page.next;
+  } while (next && leases.length < enough);
+  return { leases, after, pages, truncated: Boolean(next) };
+}
+
+const status = new Poller(async signal => {
+  const data = await get("status", { verdict: true }, signal);
+  // After a failover, do not sit out the long pause of fallback mode.
+  if (data.cluster.epoch !== cluster()?.epoch || data.verdict.health !== status.data.verdict.health) list.stop();
+  return [data, POLL_MS];
+});
+
+// In fallback mode, each list reads every lease from the arbiter, which may charge for it. The pause
+// then grows by a millisecond per lease.
+const listPause = () => inFallback() ? 5 * POLL_MS + Number(cluster().leases) : POLL_MS;
+
+// list holds the current page of the names that start with the query.
+const list = new Poller(async signal => {
+  const result = await read(query, cursors.at(-1) ?? "", PAGE_ROWS + 1, signal);
+  return [result, result.pages * listPause()];
+}, listPause);
+
+// index holds all leases during a search, because the API matches only the start of a name.
+const index = new Poller(async signal => {
+  const result = await read(domainPrefix(), "", MAX_INDEX, signal);
+  return [result, result.pages * INDEX_MS];
+}, () => 10 * POLL_MS);
+
+const queue = new Poller(async signal => [await get("queue", { name: queue.name }, signal), 2 * POLL_MS]);
+
+// schedule runs the pollers that the page needs now.
+function schedule() {
+  const needs = [
+    [status, true],
+    [list, status.data || status.error],
+    [index, query !== domainPrefix() && (!inFallback() || domainPrefix())],
+    [queue, $("queue").open],
+  ];
+  for (const [poller, needed] of needs) {
+    if (!needed) poller.reset();
+    else if (document.hidden) poller.stop();
+    else if (!poller.running) poller.start();
+  }
+}
+
+const BACKENDS = { raft: ["Raft", "good"], fallback: ["Arbiter", "warn"], importing: ["Importing", "accent"] };
+const REASONS = {
+  bootstrap: "Cluster created", takeover: "Takeover by the arbiter", forced: "Forced takeover",
+  handover: "Planned switch to the arbiter", failback: "Failback started", imported: "Raft is serving",
+  bump: "New epoch", raised: "Epoch raised", adopted: "Arbiter added", recovery: "Registers recovered",
+};
+
+function renderStatus({ cluster: c, verdict }) {
+  const a = c.authority;
+  $("health").className = `card ${{ HEALTHY: "good", DEGRADED: "warn" }[verdict.health] ?? "bad"}`;
+  patch($("health"), el("h2.dot", capitalize(verdict.health.toLowerCase())),
+    !verdict.problems.length && el("p", "Leases are granted and all members are reachable."),
+    ...verdict.problems.map(p => el("p", p.cause, el("small", `Next step: ${p.next_step}`))));
+
+  const tile = (label, value, detail, tone = "") => el("div.card", el("dt", label), el(`dd.${tone}`, value, el("small", detail)));
+  const [backend, tone] = BACKENDS[a ? a.mode : "raft"] ?? ["Unknown", "bad"];
+  const arbiterOK = a?.arbiter?.reachable && !a.arbiter.error;
+  patch($("summary"),
+    tile("Backend", backend, join(inFallback() && "fallback mode", a?.pinned && "pinned", `epoch ${c.epoch}`), tone === "good" ? "" : tone),
+    tile("Raft leader", c.leader || "None", `term ${c.term}`),
+    inFallback() ? tile("Leases", "–", "not counted in fallback mode") : tile("Leases", count(c.leases), c.serving && `${count(c.waiters)} waiting`),
+    a ? tile("Arbiter", arbiterOK ? "Reachable" : "Failing", a.arbiter?.store, arbiterOK ? "" : "bad") : tile("Arbiter", "None", "Raft only"));
+
+  const sites = Map.groupBy(c.members.toSorted((x, y) => x.site.localeCompare(y.site) || x.name.localeCompare(y.name)), m => m.site);
+  patch($("sites"), ...[...sites].flatMap(([site, members]) => [
+    el("h3.bar", el("span", site || "No site"), el("span", `${members.filter(m => m.reachable).length} of ${members.length} reachable`)),
+    ...members.map(member),
+  ]));
+
+  const changes = (a?.history ?? []).toReversed().map(h => el(`li.dot.${BACKENDS[h.mode]?.[1]}`, REASONS[h.reason] ?? h.reason,
+    el("small", join(new Date(Number(h.at_unix_ms)).toLocaleString(), `epoch ${h.epoch}`, h.node))));
+  patch($("timeline"), ...changes, !changes.length && el("li.muted", a ? "No changes are known yet." : "This cluster has no arbiter to fail over to."));
+
+  patch($("domains"), c.domains.length > 0 && "Delegated leases:",
+    ...c.domains.map(d => keyed(`${d.name}/`, el(`button.badge.${d.blocked ? "bad" : "accent"}`, join(d.name, d.reported && count(d.leases))))));
+}
+
+function member(m) {
+  const notes = join(m.note, m.unsynced && "not synced", m.no_arbiter && "no arbiter", m.duplicates.length > 0 && "runs twice");
+  const role = m.leader ? el("span.badge.accent", "leader") : el("span.badge", m.voter ? "voter" : "non-voter");
+  return el("p.bar", el(`b.dot.${!m.reachable ? "bad" : notes ? "warn" : "good"}`, m.name),
+    m.reachable ? role : el("span.badge.bad", "unreachable"),
+    el("small", join(m.address, m.reachable && join(m.round_trip_us > 0 && millis(m.round_trip_us), notes))));
+}
+
+const ownerName = o => o?.label || o?.host || "unnamed";
+const ownerPlace = o => join(o?.label && o.host, o?.site, o?.pid > 0 && `pid ${o.pid}`);
+
+// compareNames orders by code point, as the API does. The < operator compares UTF-16 units.
+function compareNames(x, y) {
+  let i = 0;
+  while (i < x.length && x[i] === y[i]) i++;
+  return (x.codePointAt(i) ?? -1) - (y.codePointAt(i) ?? -1);
+}
+
+// otherMatches returns the next matches in the index whose names do not start with the query.
+function otherMatches() {
+  const text = query.slice(domainPrefix().length).toLowerCase(), after = list.data.after, found = [];
+  for (const l of index.data?.leases ?? []) {
+    l.text ??= [l.name, l.owner?.label, l.owner?.host, l.owner?.site].join("\n").toLowerCase();
+    const matches = l.text.includes(text) || l.token === text;
+    if (matches && !l.name.startsWith(query) && compareNames(l.name, after) > 0 && found.push(l) > PAGE_ROWS) break;
+  }
+  return found;
+}
+
+function leaseRow(l) {
+  const waiters = l.waiters > 0 && keyed(l.name, el("button.badge.accent", count(l.waiters)));
+  if (waiters) waiters.ariaLabel = `${l.waiters} waiting for ${l.name}`;
+  return keyed(l.name, el("tr",
+    el("td", l.name, l.broken && " ", l.broken && el("span.badge.bad", "broken")),
+    el("td", ownerName(l.owner), " ", el("small", ownerPlace(l.owner))),
+    el("td", el("code", l.token)),
+    el("td", Number(l.acquired_at_unix_ms) > 0 && duration(list.updated - l.acquired_at_unix_ms)),
+    el("td", waiters || el("span.muted", "0"))));
+}
+
+function renderLeases() {
+  shown = list.data ? [...list.data.leases, ...otherMatches()].sort((x, y) => compareNames(x.name, y.name)) : [];
+  patch($("rows"), ...shown.slice(0, PAGE_ROWS).map(leaseRow));
+  $("rows").classList.toggle("stale", list.stale);
+  $("previous").ariaDisabled = !cursors.length; // unlike disabled, this keeps the focus
+  $("next").ariaDisabled = shown.length <= PAGE_ROWS;
+
+  const error = list.error ?? index.error;
+  const problem = join(list.stale && `This list is stale. It was read at ${clock(list.updated)}`, error && `Cannot list leases: ${error.message}`);
+  notice("list-error", !status.stale && problem);
+  const searching = index.running && !index.data;
+  notice("empty", !shown.length && !error && (!list.data || searching ? "Loading…" : query ? "No leases match." : cursors.length ? "No more leases." : "No leases are held."));
+  patch($("list-note"), join(`Page ${cursors.length + 1}`,
+    list.pause > 2 * POLL_MS && `refreshed every ${duration(list.pause)}`,
+    searching && "searching all leases…",
+    index.data?.pages > 1 && `names that start with the search text are live; other matches are from ${clock(index.updated)} (Enter searches again)`,
+    index.data?.truncated && `only the first ${count(MAX_INDEX)} leases were searched for them`,
+    inFallback() && !domainPrefix() && "in fallback mode, search matches only the start of a name, and waiters are those at this member"));
+}
+
+function renderQueue() {
+  const waiters = queue.data?.waiters ?? [];
+  patch($("queue-title"), queue.running && `Waiting for ${queue.name}`);
+  patch($("waiters"), ...waiters.slice(0, PAGE_ROWS).map(w => el("li", ownerName(w.owner), el("small", join(ownerPlace(w.owner), `waiting for ${duration(w.waiting_ms)}`)))));
+  notice("queue-note", queue.error ? `Cannot refresh the queue: ${queue.error.message}`
+    : waiters.length > PAGE_ROWS ? `and ${count(waiters.length - PAGE_ROWS)} more` : queue.data && !waiters.length && "No clients are waiting.");
+}
+
+function render() {
+  schedule();
+  const c = cluster(), signedOut = !$("sign-in").hidden;
+  document.querySelector("main").hidden = !c && !status.error?.denied; // leases may still be readable
+  $("sign-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
+  patch($("cluster"), c && join(`cluster ${c.cluster.slice(0, 8) || "not formed"}`, `reported by ${c.node}`, c.version));
+  const [freshness, tone] = signedOut ? ["Signed out"] : status.stale ? ["Stale", "warn"] : c ? ["Live", "good"] : [status.error ? "No status" : "Connecting"];
+  patch($("freshness"), el(`span.dot.${tone ?? ""}`, freshness));
+  notice("stale", status.stale
+    ? `This data is stale. It was read at ${clock(status.updated)}. ${status.error ? `Cannot update it: ${status.error.message}` : "Waiting for the member"}.`
+    : status.error && `Cannot read the status: ${status.error.message}`);
+  document.title = join(freshness === "Live" ? capitalize(status.data.verdict.health.toLowerCase()) : freshness, "coordd");
+  for (const id of ["health", "summary", "members", "history"]) $(id).hidden = !c;
+  if (c) renderStatus(status.data);
+  else for (const id of ["health", "summary", "sites", "timeline", "domains"]) patch($(id));
+  for (const id of ["health", "summary", "sites", "timeline"]) $(id).classList.toggle("stale", status.stale);
+  renderLeases();
+  renderQueue();
+}
+
+function showPage(newCursors) {
+  cursors = newCursors;
+  list.stop();
+  schedule();
+}
+
+function search() {
+  const scope = domainPrefix();
+  query = $("search").value.trim();
+  if (domainPrefix() !== scope) index.reset();
+  list.reset();
+  showPage([]);
+  render();
+}
+
+function signOut(reason) {
+  sessionStorage.removeItem(TOKEN_KEY);
+  for (const poller of [status, list, index, queue]) poller.reset();
+  $("queue").close();
+  $("sign-in").hidden = false;
+  patch($("sign-in-reason"), reason || "This cluster requires a token. It is kept until you close this tab.");
+  render();
+  $("token").focus();
+}
+
+$("sign-in").onsubmit = event => {
+  event.preventDefault();
+  sessionStorage.setItem(TOKEN_KEY, $("token").value.trim());
+  $("token").value = "";
+  $("sign-in").hidden = true;
+  render();
+};
+$("sign-out").onclick = () => signOut();
+
+let typing;
+$("search").oninput = () => {
+  clearTimeout(typing);
+  typing = setTimeout(search, 250);
+};
+$("search").onkeydown = event => {
+  if (event.key !== "Enter" || event.repeat) return;
+  clearTimeout(typing);
+  index.reset();
+  search();
+};
+$("domains").onclick = ({ target }) => {
+  if (!target.dataset.key) return;
+  $("search").value = target.dataset.key;
+  search();
+};
+$("previous").onclick = () => cursors.length && showPage(cursors.slice(0, -1));
+$("next").onclick = () => {
+  const last = shown.length > PAGE_ROWS && shown[PAGE_ROWS - 1].name;
+  if (last && last !== cursors.at(-1)) showPage([...cursors, last]); // equal while that page loads
+};
+$("rows").onclick = ({ target }) => {
+  if (!target.matches("button")) return;
+  queue.reset();
+  queue.name = target.dataset.key;
+  $("queue").showModal();
+  render();
+};
+document.onkeydown = event => {
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.target.matches("input")) return;
+  event.preventDefault();
+  $("search").focus();
+};
+document.onvisibilitychange = render;
+setInterval(() => document.hidden || render(), POLL_MS); // data turns stale without any event
+render();
