@@ -258,6 +258,9 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 					req.Set(f, protoreflect.ValueOfString("billing/x"))
 				}
 			}
+			if publish, ok := req.Interface().(*coorddv1.PublishRequest); ok {
+				publish.Confirm = coorddv1.Confirmation_CONFIRMATION_LOCAL
+			}
 			ctx, cancel := context.WithCancel(ctx)
 			stream := must(conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, fmt.Sprintf("/%s/%s", rpc.Parent().FullName(), rpc.Name())))
 			stream.SendMsg(req.Interface())
@@ -290,7 +293,7 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 				})
 				field := nameFields[slices.IndexFunc(nameFields, func(f string) bool { return rpcs[i].Input().Fields().ByName(protoreflect.Name(f)) != nil })]
 				if need := requirementOf(t, string(rpcs[i].Parent().Name()), op.OperationID); method == "post" {
-					check(need, "POST", path, fmt.Sprintf(`{%q: "billing/x"}`, field))
+					check(need, "POST", path, fmt.Sprintf(`{%q: "billing/x"%s}`, field, map[string]string{"topic": `, "confirm": "CONFIRMATION_LOCAL"`}[field]))
 				} else {
 					check(need, "GET", path+"?"+url.Values{field: {"billing/x"}}.Encode(), "")
 					check(need, "GET", path+"?"+url.Values{field: {"billing/x"}}.Encode(), "", "Accept", "text/event-stream")

@@ -7,10 +7,13 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -250,3 +253,19 @@ func TestListenerFailureIsLogged(t *testing.T) {
 type brokenListener struct{ net.Listener }
 
 func (brokenListener) Accept() (net.Conn, error) { return nil, errors.New("out of order") }
+
+func TestOnlyHealthChecksAndStaticFilesArePublic(t *testing.T) {
+	s, err := gateway.New(gateway.Config{
+		Listener: bufconn.Listen(1), Cluster: &cluster{}, Ready: func(context.Context) error { return nil }, Metrics: http.NotFoundHandler(),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close(t.Context())
+	public := regexp.MustCompile(`^/(|healthz|readyz|v1/openapi\.json|ui/?|ui/\w+\.(js|css|svg))$`)
+	for _, path := range s.PublicPaths() {
+		if !public.MatchString(path) {
+			t.Errorf("%s needs no credentials", path)
+		}
+	}
+}

@@ -15,6 +15,7 @@ import (
 
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	gatewayv1 "github.com/coordd/coordd/transport/gateway/internal/coordd/v1"
+	"github.com/coordd/coordd/transport/gateway/internal/ui"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -57,6 +58,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		return routes, nil
 	}
 	routes["/v1/openapi.json"] = page(http.HandlerFunc(serveOpenAPI))
+	for path, handler := range ui.Routes() {
+		routes[path] = page(handler)
+	}
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
 		runtime.WithMetadata(func(ctx context.Context, _ *http.Request) metadata.MD { return server.CallerMetadata(ctx) }),

@@ -9,6 +9,7 @@ import (
 	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	reflectionv1alpha "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 
+	verdict "github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/leases"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
@@ -130,6 +131,9 @@ func (c call) filter(resp any) (send bool) {
 	case *coorddv1.StatusResponse:
 		if cluster := r.GetCluster(); cluster != nil {
 			cluster.Domains = slices.DeleteFunc(cluster.Domains, func(d *coorddv1.Domain) bool { return !c.seesDomain(d.Name) })
+			if r.Verdict != nil && hidden("") { // its text names blocked domains
+				r.Verdict = verdict.Assess(cluster).Proto()
+			}
 		}
 	}
 	return true
