@@ -156,7 +156,11 @@ const listPause = () => inFallback() ? 5 * POLL_MS + Number(cluster().leases) : 
 
 // list holds the current page of the names that start with the query.
 const list = new Poller(async signal => {
-  const result = await read(query, cursors.at(-1) ?? "", PAGE_ROWS + 1, signal);
+  const result = await read(query, cursors.at(-1) ?? "", PAGE_ROWS + 1, signal).catch(error => {
+    // A search for part of a name is usually not a prefix that the caller may read.
+    if (error.denied && query !== domainPrefix()) return { leases: [], after: "", pages: 10 };
+    throw error;
+  });
   return [result, result.pages * listPause()];
 }, listPause);
 
