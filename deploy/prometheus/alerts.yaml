@@ -146,3 +146,11 @@ groups:
         annotations:
           summary: A member's certificate expires within a week.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddcertificateexpiring
+
+      - alert: CoorddPolicyUnhealthy
+        expr: coordd_policy_healthy == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A member cannot reload its policy or fetch an issuer's keys.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddpolicyunhealthy

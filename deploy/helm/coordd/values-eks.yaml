@@ -9,3 +9,6 @@ memberService:
     service.beta.kubernetes.io/aws-load-balancer-nlb-target-type: ip
     # Each balancer has one target, which must be reachable through every zone's address.
     service.beta.kubernetes.io/aws-load-balancer-attributes: load_balancing.cross_zone.enabled=true
+policy:
+  # Both are required, because a member may serve the other cloud's clients.
+  clusters: {aws: {url: ""}, azure: {url: ""}}

@@ -23,6 +23,7 @@ serviceAccount: coordd
 
 ports:
   grpc: 7420
+  https: 7421
   metrics: 7423
 
 # Each member has a Service at which the other cloud reaches it.
@@ -32,14 +33,28 @@ memberService:
 
 tls:
   # The cert-manager issuer. It must sign with the same CA in both clouds. With an empty name, create
-  # the Secrets RELEASE-member-tls and RELEASE-job-tls yourself, with tls.crt, tls.key and ca.crt.
+  # the Secret RELEASE-member-tls yourself, with tls.crt, tls.key and ca.crt.
   issuerRef: {name: coordd-ca, kind: Issuer}
+  # Required for the job: the CA's certificate, as from --set-file tls.ca=ca.pem.
+  ca: ""
+
+# The access policy; see docs/guides/security.md. It must be the same in all releases, and a change
+# restarts the members. In every cluster, the chart allows these service accounts of its namespace:
+# RELEASE-admin (admin), RELEASE-viewer (read) and the job's (acquire, with job.lease as the prefix).
+policy:
+  # Required: each Kubernetes cluster's OIDC issuer, by site, as in aws: {url: "https://..."}. For an
+  # issuer with a private CA, add the PEM text as ca.
+  clusters: {}
+  # Other OIDC issuers, by name, with url and optionally audience and ca. They get no default rules.
+  issuers: {}
+  # More rules, each with subjects, prefixes and verbs.
+  rules: []
 
 networkPolicy:
   enabled: true
   # Required if enabled: the node, pod and load balancer networks of both clouds.
   cidrs: []
-  # NetworkPolicy peers that may reach the gRPC port, besides cidrs and this release's pods.
+  # NetworkPolicy peers that may reach the gRPC and HTTPS ports, besides cidrs and this release's pods.
   clients: []
   # NetworkPolicy peers that may reach the metrics port.
   monitoring:

@@ -2,6 +2,7 @@ package deploytest
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -21,6 +22,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 )
@@ -33,6 +35,7 @@ func helmTemplate(cloud string, args ...string) []string {
 		"helm", "template", "coordd", "deploy/helm/coordd", "--namespace", "coordd", "-f", "deploy/helm/coordd/values-" + cloud + ".yaml",
 		"--set", "image=" + imageName + ",domain=" + cloud + ".test,networkPolicy.cidrs={10.0.0.0/8},job.enabled=true",
 		"--set", "arbiter.table=coordd,arbiter.region=eu-central-1,arbiter.roleArn=" + chartRole,
+		"--set", "policy.clusters.aws.url=https://eks.test,policy.clusters.azure.url=https://aks.test/,tls.ca=-----BEGIN CERTIFICATE-----",
 	}, args...)
 }
 
@@ -41,6 +44,7 @@ type manifest struct {
 	raw      []byte // JSON
 	Kind     string
 	Metadata struct{ Name string }
+	Data     map[string]string
 	Spec     struct {
 		Replicas                        int
 		PodManagementPolicy, SecretName string
@@ -91,6 +95,7 @@ func writeReadable(t *testing.T, dir, name string, data []byte) string {
 func TestChartRejectsBadValues(t *testing.T) {
 	t.Parallel()
 	require(t, "helm")
+	const rule = "policy.rules[0].subjects={cert:a},policy.rules[0].prefixes={a/},policy.rules[0].verbs={read},policy.rules[0]."
 	for set, want := range map[string]string{
 		"site=":                     "site is required",
 		"site=AWS_1":                "/site",
@@ -101,6 +106,22 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"ports.metrics=7420":        "must differ",
 		"networkPolicy.cidrs=null":  "networkPolicy.cidrs is required",
 		"job.serviceAccount=coordd": "must differ",
+		"ports.https=7423":          "must differ",
+
+		"site=gcp":                   "policy.clusters.gcp.url is required",
+		"policy.clusters.azure.url=": "policy.clusters.azure.url is required",
+		"policy.clusters.azure.url=https://eks.test":     "must differ",
+		"policy.clusters.aws.url=http://eks.test":        "/policy/clusters/aws/url",
+		"policy.clusters.aws.audience=other":             "audience",
+		"policy.clusters.aws.ca=ca.pem":                  "policy.clusters.aws.ca must contain PEM certificates",
+		"policy.issuers.aws.url=https://a.test":          "reserved or in use",
+		rule + "subjects={eks:a}":                        "unknown issuer",
+		rule + "prefixes={a/*}":                          "/policy/rules/0/prefixes/0",
+		rule + "verbs={write}":                           "/policy/rules/0/verbs/0",
+		"job.lease=@jobs":                                "/job/lease",
+		"job.serviceAccount=coordd-admin":                "is for operators",
+		"tls.ca=":                                        "--set-file tls.ca=ca.pem",
+		"tls.ca=-----BEGIN CERTIFICATE----- PRIVATE KEY": "and no key",
 	} {
 		out, err := command(t.Context(), nil, helmTemplate("eks", "--set", set)...).CombinedOutput()
 		if err == nil || !strings.Contains(string(out), want) {
@@ -109,26 +130,38 @@ func TestChartRejectsBadValues(t *testing.T) {
 	}
 }
 
-func TestChartIsAcceptedByKubernetes(t *testing.T) {
+func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	t.Parallel()
-	require(t, "helm", "etcd", "kube-apiserver", "kubectl", "openssl")
-	dir, etcd, port := t.TempDir(), "http://"+ports.Address(t), ports.Range(t, 1)
-	key := filepath.Join(dir, "sa.key")
-	run(t, nil, "openssl", "genrsa", "-out", key, "2048")
-	start(t, nil, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd, "--listen-peer-urls", "http://"+ports.Address(t))
-	server := start(t, nil, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--secure-port", fmt.Sprint(port),
-		"--bind-address", "127.0.0.1", "--advertise-address", "127.0.0.1", "--endpoint-reconciler-type", "none",
-		"--service-account-issuer", "https://issuer.test", "--service-account-key-file", key, "--service-account-signing-key-file", key,
-		"--token-auth-file", writeReadable(t, dir, "tokens", []byte("admin,admin,1,system:masters\n")), "--authorization-mode", "RBAC")
-	defer server.Process.Kill() // a graceful stop would wait for etcd, which stops at the same time
-	kubectl := func(args ...string) []string {
-		return append([]string{
-			"kubectl", "--kubeconfig", os.DevNull, "--cache-dir", dir + "/cache", "--server", "https://" + ports.Loopback(port),
-			"--insecure-skip-tls-verify", "--token", "admin", "--namespace", "coordd", "--warnings-as-errors",
-		}, args...)
+	require(t, "helm")
+	pod := func(set string) string {
+		return run(t, nil, helmTemplate("eks", "--show-only", "templates/members.yaml", "--set", set)...)
 	}
-	eventually(t, succeeds(t, kubectl("get", "--raw", "/readyz")...))
-	run(t, nil, kubectl("create", "namespace", "coordd")...)
+	before := pod("job.lease=a")
+	if pod("job.lease=b") == before {
+		t.Error("a new rule does not restart the members")
+	}
+	if pod("job.lease=a,job.atLeast=1m") != before {
+		t.Error("an unrelated change restarts the members")
+	}
+}
+
+// The subtests share an API server, because it takes seconds of CPU time to start.
+func TestKubernetes(t *testing.T) {
+	t.Parallel()
+	require(t, "helm", "openssl")
+	api := startAPIServer(t)
+	t.Run("ChartIsAccepted", func(t *testing.T) { testChartIsAccepted(t, api) })
+	for _, m := range renderChart(t, "eks") {
+		if m.Kind == "ServiceAccount" {
+			run(t, nil, api.kubectl("create", "-f", writeTemp(t, "account.json", string(m.raw)))...)
+		}
+	}
+	t.Run("Tokens", func(t *testing.T) { t.Parallel(); testTokens(t, api) })
+	t.Run("JobSurvivesRollingRestart", func(t *testing.T) { t.Parallel(); testJobSurvivesRollingRestart(t, api) })
+}
+
+func testChartIsAccepted(t *testing.T, api *apiServer) {
+	dir, kubectl := t.TempDir(), api.kubectl
 	run(t, nil, kubectl("label", "namespace", "coordd", "pod-security.kubernetes.io/enforce=restricted")...)
 
 	for cloud, set := range map[string]string{"eks": "serviceMonitor.enabled=true", "aks": "job.azureClientId=client-id"} {
@@ -195,30 +228,54 @@ type chartPod struct {
 	name, ip string
 	dirs     map[string]string // by volume name
 	Spec     struct {
+		ServiceAccountName         string
 		InitContainers, Containers []containerSpec
 		Volumes                    []struct {
 			Name      string
 			Secret    struct{ SecretName string }
+			ConfigMap struct{ Name string }
 			Projected struct {
 				Sources []struct {
 					ServiceAccountToken struct{ Path, Audience string }
+					ConfigMap           struct{ Name string }
 				}
 			}
 		}
 	}
 }
 
-// newChartPod creates a pod's volumes. A projected token contains only its audience.
-func newChartPod(t *testing.T, template any, name, ip string, secrets map[string]string) *chartPod {
+// chartRelease holds the sources of one release's volumes.
+type chartRelease struct {
+	objects []manifest
+	secrets map[string]string // directories by Secret name
+	token   func(account, audience string) string
+}
+
+func (r chartRelease) writeConfigMap(t *testing.T, name, dir string) {
+	for _, m := range r.objects {
+		if m.Kind == "ConfigMap" && m.Metadata.Name == name {
+			for file, text := range m.Data {
+				writeReadable(t, dir, file, []byte(text))
+			}
+		}
+	}
+}
+
+// newPod creates a pod's volumes.
+func (r chartRelease) newPod(t *testing.T, template any, name, ip string) *chartPod {
 	p := &chartPod{name: name, ip: ip, dirs: map[string]string{"data": t.TempDir()}}
 	recode(t, template, p)
 	for _, v := range p.Spec.Volumes {
 		p.dirs[v.Name] = t.TempDir()
 		if v.Secret.SecretName != "" {
-			p.dirs[v.Name] = secrets[v.Secret.SecretName]
+			p.dirs[v.Name] = r.secrets[v.Secret.SecretName]
 		}
+		r.writeConfigMap(t, v.ConfigMap.Name, p.dirs[v.Name])
 		for _, s := range v.Projected.Sources {
-			writeReadable(t, p.dirs[v.Name], s.ServiceAccountToken.Path, []byte(s.ServiceAccountToken.Audience))
+			r.writeConfigMap(t, s.ConfigMap.Name, p.dirs[v.Name])
+			if token := s.ServiceAccountToken; token.Path != "" {
+				writeReadable(t, p.dirs[v.Name], token.Path, []byte(r.token(p.Spec.ServiceAccountName, token.Audience)))
+			}
 		}
 	}
 	for _, dir := range p.dirs {
@@ -242,7 +299,8 @@ func (p *chartPod) command(img image, c containerSpec, options ...string) []stri
 	}
 	var args []string
 	for _, arg := range slices.Concat(c.Command, c.Args) {
-		args = append(args, expand(arg))
+		// The pods share the host's network, so each gets its own address instead of a wildcard.
+		args = append(args, strings.Replace(expand(arg), "0.0.0.0", p.ip, 1))
 	}
 	if len(c.Command) > 0 {
 		options, args = append(options, "--entrypoint", args[0]), args[1:]
@@ -329,15 +387,24 @@ func serveRoundRobin(t *testing.T, address string, backends []string) {
 	})
 }
 
-func TestChartJobSurvivesRollingRestart(t *testing.T) {
-	t.Parallel()
-	require(t, "helm", "openssl")
-	img, ca, port := buildImage(t), t.TempDir(), ports.Range(t, 2)
+// The API server issues the first cloud's tokens, and a fake issuer the second's.
+func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
+	require(t, "curl")
+	img, ca, port, aks := buildImage(t), t.TempDir(), ports.Range(t, 3), oidctest.Start(t)
+	tokens := map[string]func(account, audience string) string{
+		"eks": func(account, audience string) string { return api.token(t, account, audience) },
+		"aks": func(account, audience string) string {
+			return aks.Token("system:serviceaccount:coordd:"+account, time.Hour, map[string]any{"aud": []string{audience}})
+		},
+	}
 	writeKeyPair(t, ca, "CA")
 	table := httptest.NewServer(fakedynamo.New("coordd"))
 	t.Cleanup(table.Close)
 	sts := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.FormValue("RoleArn") != chartRole || r.FormValue("WebIdentityToken") != "sts.amazonaws.com" {
+		_, rest, _ := strings.Cut(r.FormValue("WebIdentityToken"), ".")
+		payload, _, _ := strings.Cut(rest, ".")
+		claims, _ := base64.RawURLEncoding.DecodeString(payload)
+		if r.FormValue("RoleArn") != chartRole || !bytes.Contains(claims, []byte(`"aud":["sts.amazonaws.com"]`)) {
 			t.Errorf("unexpected STS request: %v", r.Form)
 		}
 		io.WriteString(w, `<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>
@@ -352,17 +419,20 @@ func TestChartJobSurvivesRollingRestart(t *testing.T) {
 	jobHosts := []string{"--add-host", "coordd.coordd.svc:127.0.0.1"}
 	hosts := slices.Clone(jobHosts)
 	for _, cloud := range []string{"eks", "aks"} {
-		all := renderChart(t, cloud, "--set", fmt.Sprintf("ports.grpc=%d,ports.metrics=%d", port, port+1),
+		all := renderChart(t, cloud, "--set", fmt.Sprintf("ports.grpc=%d,ports.https=%d,ports.metrics=%d", port, port+1, port+2),
+			"--set", "policy.clusters.aws.url="+api.url+",policy.clusters.azure.url="+aks.URL,
+			"--set-file", "policy.clusters.aws.ca="+api.ca+",policy.clusters.azure.ca="+aks.CA+",tls.ca="+ca+"/tls.crt",
+			"--set-json", `policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`,
 			"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL+",extraArgs={--arbiter-endpoint="+table.URL+"}",
 			// This command waits for its input, and then succeeds only with a current token.
 			"--set", "job.atLeast=1s,job.command={/coordd,checkpoint,put,example}")
-		secrets := issueCertificates(t, ca, all)
+		release := chartRelease{all, issueCertificates(t, ca, all), tokens[cloud]}
 		for _, m := range all {
 			if m.Kind == "CronJob" {
-				jobs = append(jobs, newChartPod(t, m.Spec.JobTemplate.Spec.Template, m.Metadata.Name, "", secrets))
+				jobs = append(jobs, release.newPod(t, m.Spec.JobTemplate.Spec.Template, m.Metadata.Name, ""))
 			}
 			for i := range m.Spec.Replicas {
-				p := newChartPod(t, m.Spec.Template, fmt.Sprint(m.Metadata.Name, "-", i), fmt.Sprint("127.0.0.", 11+len(members)), secrets)
+				p := release.newPod(t, m.Spec.Template, fmt.Sprint(m.Metadata.Name, "-", i), fmt.Sprint("127.0.0.", 11+len(members)))
 				members, backends = append(members, p), append(backends, fmt.Sprint(p.ip, ":", port))
 				hosts = append(hosts, "--add-host", p.name+"."+cloud+".test:"+p.ip)
 				jobHosts = append(jobHosts, "--add-host", p.name+"."+cloud+".test:127.0.0.10")
@@ -394,6 +464,11 @@ func TestChartJobSurvivesRollingRestart(t *testing.T) {
 	}
 
 	for _, p := range jobs {
+		for _, v := range p.Spec.Volumes {
+			if v.Secret.SecretName != "" {
+				t.Errorf("the job mounts the Secret %s", v.Secret.SecretName)
+			}
+		}
 		run(t, nil, p.command(img, p.Spec.InitContainers[0])...)
 	}
 	var output bytes.Buffer
@@ -426,6 +501,32 @@ func TestChartJobSurvivesRollingRestart(t *testing.T) {
 	if out := run(t, nil, jobs[1].command(img, jobs[1].Spec.Containers[0], jobHosts...)...); out != "" {
 		t.Errorf("the second cloud also ran the command: %s", out)
 	}
+
+	for _, c := range []struct {
+		account, args string
+		want          int
+	}{
+		{"coordd-job", "run other -- /coordd version", 77},
+		{"coordd-job", "lease list extra/", 0},
+		{"coordd-viewer", "lease list", 0},
+		{"coordd-viewer", "transfer-leadership", 77},
+		{"coordd-admin", "run example -- /coordd version", 77},
+		{"coordd-admin", "transfer-leadership", 0},
+	} {
+		client := jobs[0].Spec.Containers[0]
+		client.Command, client.Args = nil, strings.Fields(c.args)
+		token := writeTemp(t, "token", api.token(t, c.account, "coordd"))
+		options := slices.Concat(jobHosts, []string{"--volume", token + ":/var/run/secrets/coordd/token:ro"})
+		cmd := command(t.Context(), nil, jobs[0].command(img, client, options...)...)
+		if out, err := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() != c.want {
+			t.Errorf("%s as %s: got %v, %s; want exit code %d", c.args, c.account, err, out, c.want)
+		}
+	}
+	// Operators read the status through kubectl port-forward, under this name.
+	forwarded := fmt.Sprint("coordd.localhost:", port+1)
+	run(t, nil, "curl", "-fsS", "--noproxy", "*", "--cacert", ca+"/tls.crt", "--connect-to", "::"+members[0].ip+":",
+		"-H", "Authorization: Bearer "+tokens["aks"]("coordd-viewer", "coordd"), "https://"+forwarded+"/v1/status")
+
 	<-expiry
 	io.WriteString(input, "done")
 	if err := errors.Join(input.Close(), job.Wait()); err != nil {

@@ -43,9 +43,3 @@ securityContext:
 {{- define "coordd.containerSecurity" -}}
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 {{- end }}
-
-{{- define "coordd.tlsEnv" -}}
-- {name: COORDD_CERT, value: /etc/coordd/tls/tls.crt}
-- {name: COORDD_KEY, value: /etc/coordd/tls/tls.key}
-- {name: COORDD_CA, value: /etc/coordd/tls/ca.crt}
-{{- end }}

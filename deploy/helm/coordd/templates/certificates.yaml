@@ -12,22 +12,9 @@ spec:
   usages: [digital signature, server auth, client auth]
   dnsNames:
     - {{ include "coordd.service" . }}
+    # For kubectl port-forward. Browsers resolve this name to loopback, and no member advertises it.
+    - coordd.localhost
     {{- range until (int .Values.replicas) }}
     - {{ include "coordd.members" $ }}-{{ . }}.{{ include "coordd.domain" $ }}
     {{- end }}
-{{- if .Values.job.enabled }}
----
-apiVersion: cert-manager.io/v1
-kind: Certificate
-metadata:
-  name: {{ .Release.Name }}-job
-  labels: { {{ include "coordd.labels" . }} }
-spec:
-  secretName: {{ .Release.Name }}-job-tls
-  issuerRef: {{ toJson .Values.tls.issuerRef }}
-  privateKey: {algorithm: ECDSA, rotationPolicy: Always}
-  commonName: {{ include "coordd.members" . }}-job
-  # Never add server auth, which makes this a member certificate.
-  usages: [digital signature, client auth]
-{{- end }}
 {{- end }}

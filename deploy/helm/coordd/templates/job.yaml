@@ -12,6 +12,15 @@ metadata:
     {{- end }}
     {{- with $job.serviceAccountAnnotations }}{{ toYaml . | nindent 4 }}{{ end }}
 ---
+# The job does not take ca.crt from the members' Secret, because its node could then read their key.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-ca
+  labels: { {{ include "coordd.labels" . }} }
+data:
+  ca.crt: {{ include "coordd.certificates" (list "tls.ca" (.Values.tls.ca | default "")) | quote }}
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -54,7 +63,8 @@ spec:
               args: {{ toJson $job.command }}
               env:
                 - {name: COORDD_ADDR, value: "{{ include "coordd.service" . }}:{{ .Values.ports.grpc }}"}
-                {{- include "coordd.tlsEnv" . | nindent 16 }}
+                - {name: COORDD_CA, value: /var/run/secrets/coordd/ca.crt}
+                - {name: COORDD_AUTH_TOKEN_FILE, value: /var/run/secrets/coordd/token}
                 {{- range $job.env }}
                 - {{ toJson . }}
                 {{- end }}
@@ -62,11 +72,14 @@ spec:
               {{- include "coordd.containerSecurity" . | nindent 14 }}
               volumeMounts:
                 - {name: coordd, mountPath: /opt/coordd, readOnly: true}
-                - {name: tls, mountPath: /etc/coordd/tls, readOnly: true}
+                - {name: credentials, mountPath: /var/run/secrets/coordd, readOnly: true}
                 - {name: tmp, mountPath: /tmp}
           volumes:
             - {name: coordd, emptyDir: {}}
             - {name: tmp, emptyDir: {}}
-            - name: tls
-              secret: {secretName: {{ .Release.Name }}-job-tls, defaultMode: 0440}
+            - name: credentials
+              projected:
+                sources:
+                  - serviceAccountToken: {path: token, audience: coordd, expirationSeconds: 3600}
+                  - configMap: {name: {{ .Release.Name }}-ca}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- $members := include "coordd.members" . }}
 {{- $address := printf "$(POD_NAME).%s:%d" (include "coordd.domain" .) (int .Values.ports.grpc) }}
-{{- if eq (int .Values.ports.grpc) (int .Values.ports.metrics) }}{{ fail "ports.grpc and ports.metrics must differ" }}{{ end }}
+{{- if lt (list (int .Values.ports.grpc) (int .Values.ports.https) (int .Values.ports.metrics) | uniq | len) 3 }}{{ fail "ports.grpc, ports.https and ports.metrics must differ" }}{{ end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -23,6 +23,8 @@ spec:
   template:
     metadata:
       labels: { {{ include "coordd.memberLabels" . }} }
+      # A member does not watch the policy file, so a change must restart it.
+      annotations: {checksum/policy: {{ include "coordd.policyFiles" . | sha256sum | quote }}}
     spec:
       serviceAccountName: {{ quote .Values.serviceAccount }}
       {{- include "coordd.pod" . | nindent 6 }}
@@ -49,7 +51,9 @@ spec:
             - --listen=[$(POD_IP)]:{{ .Values.ports.grpc }}
             - --advertise={{ $address }}
             - --metrics=[$(POD_IP)]:{{ .Values.ports.metrics }}
-            - --http=off
+            # kubectl port-forward connects to the pod's loopback address.
+            - --http=0.0.0.0:{{ .Values.ports.https }}
+            - --policy=/etc/coordd/policy/policy.yaml
             - --arbiter=dynamodb
             {{- range .Values.extraArgs }}
             - {{ quote . }}
@@ -60,7 +64,9 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: COORDD_ADDR, value: "{{ include "coordd.service" . }}:{{ .Values.ports.grpc }}"}
             - {name: COORDD_DATA_DIR, value: /var/lib/coordd/data}
-            {{- include "coordd.tlsEnv" . | nindent 12 }}
+            - {name: COORDD_CERT, value: /etc/coordd/tls/tls.crt}
+            - {name: COORDD_KEY, value: /etc/coordd/tls/tls.key}
+            - {name: COORDD_CA, value: /etc/coordd/tls/ca.crt}
             {{- with .Values.arbiter }}
             - {name: COORDD_ARBITER_TABLE, value: {{ required "arbiter.table is required: set the DynamoDB table's name" .table | quote }}}
             - {name: COORDD_ARBITER_REGION, value: {{ required "arbiter.region is required: set the table's AWS region" .region | quote }}}
@@ -75,6 +81,7 @@ spec:
             {{- end }}
           ports:
             - {name: grpc, containerPort: {{ .Values.ports.grpc }}}
+            - {name: https, containerPort: {{ .Values.ports.https }}}
             - {name: metrics, containerPort: {{ .Values.ports.metrics }}}
           # Only /healthz may restart a member: the other checks fail everywhere during a takeover.
           startupProbe:
@@ -95,10 +102,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/coordd}
             - {name: tls, mountPath: /etc/coordd/tls, readOnly: true}
+            - {name: policy, mountPath: /etc/coordd/policy, readOnly: true}
             - {name: aws-token, mountPath: /var/run/secrets/aws, readOnly: true}
       volumes:
         - name: tls
           secret: {secretName: {{ .Release.Name }}-member-tls, defaultMode: 0440}
+        - name: policy
+          configMap: {name: {{ .Release.Name }}-policy}
         - name: aws-token
           projected:
             sources:

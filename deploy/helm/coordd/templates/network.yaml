@@ -8,7 +8,9 @@ metadata:
 spec:
   publishNotReadyAddresses: true
   selector: { {{ include "coordd.memberLabels" . }} }
-  ports: [{name: grpc, port: {{ .Values.ports.grpc }}, targetPort: grpc}]
+  ports:
+    - {name: grpc, port: {{ .Values.ports.grpc }}, targetPort: grpc}
+    - {name: https, port: {{ .Values.ports.https }}, targetPort: https}
 ---
 apiVersion: v1
 kind: Service
@@ -51,7 +53,7 @@ spec:
     matchLabels: { {{ include "coordd.memberLabels" $ }} }
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: {{ $.Values.ports.grpc }}}]
+    - ports: [{port: {{ $.Values.ports.grpc }}}, {port: {{ $.Values.ports.https }}}]
       from:
         - podSelector:
             matchLabels: { {{ include "coordd.labels" $ }} }

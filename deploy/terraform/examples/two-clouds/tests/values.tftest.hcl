@@ -43,14 +43,16 @@ run "values" {
 
   assert {
     condition = yamldecode(output.eks_values) == {
-      site = "aws", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "eks-role" }
+      site   = "aws", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "eks-role" }
+      policy = { clusters = { aws = { url = var.eks_issuer_url }, azure = { url = var.aks_issuer_url } } }
     }
     error_message = "Wrong values for EKS."
   }
   assert {
     condition = yamldecode(output.aks_values) == {
-      site = "azure", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "aks-role" }
-      job  = { azureClientId = "client" }
+      site   = "azure", arbiter = { table = "coordd", region = "eu-central-1", roleArn = "aks-role" }
+      job    = { azureClientId = "client" }
+      policy = { clusters = { aws = { url = var.eks_issuer_url }, azure = { url = var.aks_issuer_url } } }
     }
     error_message = "Wrong values for AKS."
   }
