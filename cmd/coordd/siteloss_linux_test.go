@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -25,7 +26,9 @@ func startDeployment(t *testing.T) *deployment {
 	t.Helper()
 	ca, q := newCertAuthority(t), newTwoSites(t, arbiterTable(t))
 	q.settings = func(i int) []string { return append(ca.issue(q.nodes[i]).flags(), "--data-dir", t.TempDir()) }
-	return &deployment{twoSites: q.startAll(), client: ca.issue("client")}
+	client := ca.issue("client")
+	q.http.Transport = &http.Transport{DisableKeepAlives: true, TLSClientConfig: client.load(t).Client}
+	return &deployment{twoSites: q.startAll(), client: client}
 }
 
 // run returns the arguments that run a script under a new lease, using the nodes in that order.

@@ -47,7 +47,7 @@ func (q *twoSites) ready(nodes ...int) {
 	q.t.Helper()
 	for _, i := range nodes {
 		eventually(q.t, changeTimeout, q.nodes[i]+" is ready", func() bool {
-			resp, err := q.http.Get(httpURL(q.listen[i]) + "/readyz")
+			resp, err := q.http.Get(q.url(i) + "/readyz")
 			if err != nil {
 				return false
 			}

@@ -7,30 +7,65 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // serveTLS starts a one-member cluster.
-func serveTLS(t *testing.T, own certFiles) (*process, string) {
+func serveTLS(t *testing.T, own certFiles, flags ...string) (*process, string) {
 	addr := ports.Loopback(freePorts(t, 1))
-	return launch(t, append([]string{"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d")}, own.flags()...)...), addr
+	return launch(t, append([]string{"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d")}, append(own.flags(), flags...)...)...), addr
 }
 
-func TestRunPassesTLSSettingsToItsCommand(t *testing.T) {
+func TestPolicyAppliesToCommandsAndReloads(t *testing.T) {
 	integration(t, light)
-	ca := newCertAuthority(t)
-	_, addr := serveTLS(t, ca.issue("n1"))
-	files := ca.issue("client")
-	dir, _ := os.Getwd()
-	files.cert, _ = filepath.Rel(dir, files.cert)
-	nested := []string{"--", "sh", "-c", `cd /dev && "$0" lease get job`, binary(t)}
-	if got := command(t, slices.Concat([]string{"run", "job", "--addr", addr}, files.flags(), nested)...); got.code != 0 {
-		t.Errorf("got %+v, want success", got)
+	ca, issuer := newCertAuthority(t), oidctest.Start(t)
+	policy := func(prefix string) string {
+		return "issuers: [" + issuer.Config("k8s") + `]
+rules:
+  - {subjects: ["k8s:job"], prefixes: [` + prefix + `], verbs: [acquire]}
+  - {subjects: ["cert:ops"], prefixes: [""], verbs: [admin]}`
 	}
+	file, own := tempFile(t, policy("billing/")), ca.issue("n1")
+	member, addr := serveTLS(t, own, "--policy", file)
+	reload := func(text, logged string) {
+		t.Helper()
+		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		member.signal(syscall.SIGHUP)
+		member.waitOutput(logged, time.Minute)
+	}
+	dir, _ := os.Getwd()
+	token, _ := filepath.Rel(dir, tempFile(t, issuer.Token("job", time.Hour)+"\n"))
+	job := []string{"--addr", addr, "--ca", own.ca, "--auth-token-file", token}
+	run := func(name string) result { // the nested command needs the settings, from another directory
+		return command(t, slices.Concat([]string{"run", name}, job, []string{"--", "sh", "-c", `cd /dev && "$0" lease get ` + name, binary(t)})...)
+	}
+	wantFailure(t, run("reports/daily"), cli.ExitDenied, `k8s:job lacks acquire on "reports/daily"`)
+	reload("rules: [", "the previous one stays in effect")
+	if got := run("billing/nightly"); got.code != 0 {
+		t.Errorf("after an invalid policy: got %+v, want success", got)
+	}
+	reload(policy("reports/"), "reloaded the policy")
+	wantFailure(t, run("billing/nightly"), cli.ExitDenied, "lacks acquire")
+
+	wantFailure(t, command(t, append([]string{"transfer-leadership", "n1"}, job...)...), cli.ExitDenied, "lacks admin on all names")
+	ops, err := pki.Client(ca.dir, "ops", time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	dead := ports.Address(t)
+	if got := command(t, "transfer-leadership", "n1", "--addr", dead+","+addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA); got.code != 0 {
+		t.Errorf("remote admin command: got %+v, want success", got)
+	}
+	member.waitOutput("subject=cert:ops", time.Minute)
 }
 
 func TestExpiredCertificateIsReported(t *testing.T) {
@@ -38,13 +73,14 @@ func TestExpiredCertificateIsReported(t *testing.T) {
 	binary(t) // before the certificate's time starts
 	ca := newCertAuthority(t)
 	own, clientFiles := ca.issueFor("n1", 12*time.Second), ca.issue("client")
-	member, addr := serveTLS(t, own)
+	monitor := ports.Address(t)
+	member, addr := serveTLS(t, own, "--metrics", monitor)
 	waitReadiness := func(want int) {
 		t.Helper()
-		eventually(t, time.Minute, "readiness to change", func() bool { return get(t, httpURL(addr)+"/readyz").status == want })
+		eventually(t, time.Minute, "readiness to change", func() bool { return get(t, "http://"+monitor+"/readyz").status == want })
 	}
 	waitReadiness(http.StatusOK)
-	if body := get(t, httpURL(addr)+"/metrics").body; !strings.Contains(body, "coordd_certificate_expiry_timestamp_seconds ") ||
+	if body := get(t, "http://"+monitor+"/metrics").body; !strings.Contains(body, "coordd_certificate_expiry_timestamp_seconds ") ||
 		strings.Contains(body, "coordd_certificate_expiry_timestamp_seconds 0\n") {
 		t.Error("the metrics lack the time of expiry")
 	}

@@ -154,10 +154,18 @@ func (q *twoSites) checkAlive() {
 	}
 }
 
+// url returns the address of a node's JSON API.
+func (q *twoSites) url(i int) string {
+	if q.http.Transport.(*http.Transport).TLSClientConfig != nil {
+		return strings.Replace(httpURL(q.listen[i]), "http", "https", 1)
+	}
+	return httpURL(q.listen[i])
+}
+
 // view returns a node's status, or nil if it does not respond. It bypasses partitions.
 func (q *twoSites) view(i int) *coorddv1.ClusterStatus {
 	q.t.Helper()
-	resp, err := q.http.Get(httpURL(q.listen[i]) + "/v1/status")
+	resp, err := q.http.Get(q.url(i) + "/v1/status")
 	if err != nil {
 		return nil
 	}
