@@ -145,6 +145,14 @@ func (l *Lease) end(cause error) {
 // Done is shorthand for Context().Done().
 func (l *Lease) Done() <-chan struct{} { return l.Context().Done() }
 
+// RenewErr returns why the last renewal failed, or nil if it succeeded. The client keeps retrying, and
+// the lease is valid until Err says otherwise.
+func (l *Lease) RenewErr() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.holder.RenewErr()
+}
+
 // Err returns the cause of Context, or nil if it has not ended. It reads the clock, so it reports
 // expiry even if the timer has not fired yet.
 func (l *Lease) Err() error {

@@ -76,6 +76,9 @@ func startSecured(t *testing.T, size int, rules string) *secured {
 	for _, n := range s.nodes {
 		s.awaitLog(n, "fetched the issuer's keys")
 		eventually(t, "the member is ready", func() bool { st := n.Status(); return st.Leader == leader.Status().Node && st.JobState.Synced })
+		eventually(t, "the member serves watches", func() bool {
+			return n.Watch(t.Context(), "", leases.Position{}, func(leases.Batch) error { return io.EOF }) == io.EOF
+		})
 	}
 	return s
 }
@@ -163,8 +166,7 @@ func timeout(t *testing.T) context.Context {
 
 // requirements lists what each RPC needs. An RPC that is missing here fails the test.
 var requirements = map[string]string{
-	"public":  "Health.Check",
-	"known":   "Coordd.Session Health.List Health.Watch ServerReflection.ServerReflectionInfo",
+	"known":   "Coordd.Session Health.Check Health.List Health.Watch ServerReflection.ServerReflectionInfo",
 	"read":    "Coordd.Status Coordd.Get Coordd.List Coordd.Queue Coordd.Check Coordd.Watch Checkpoints.GetCheckpoint Checkpoints.ListCheckpoints Checkpoints.WatchCheckpoints Topics.Subscribe Topics.ListTopics",
 	"acquire": "Coordd.Acquire Coordd.Withdraw Coordd.Renew Coordd.Reclaim Coordd.Release Coordd.Transfer Checkpoints.PutCheckpoint Checkpoints.ResolveCheckpoint",
 	"publish": "Topics.Publish",
@@ -497,6 +499,11 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 
 	expiring := s.token("expiring", 6*time.Second)
 	lost := must(s.dial(expiring, n).Acquire(ctx, "a2", ttl))
+	late := make(chan error, 1)
+	go func() {
+		_, err := s.dial(expiring, n).Acquire(ctx, "a2")
+		late <- err
+	}()
 	grpcWatch := must(coorddv1.NewCoorddClient(s.grpc(expiring, n)).Watch(ctx, &coorddv1.WatchRequest{Prefix: "ax"}))
 	httpWatch := s.http(expiring, n, "GET", "/v1/watch?prefix=ax", "")
 	if waited := s.http(expiring, n, "POST", "/v1/acquire", `{"name": "a", "wait_ms": 600000}`); waited.StatusCode != http.StatusGatewayTimeout {
@@ -519,6 +526,10 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	if now := must(n.Queue(ctx, "a")); len(now) != 2 || now[0].ID != queue[0].ID {
 		t.Errorf("queue after the rotation: got %v, want %v", now, queue)
 	}
+	s.token("expiring", time.Hour)
+	if err := <-late; err != nil {
+		t.Errorf("a waiter whose token was replaced late: %v", err)
+	}
 	if err := <-changes; err != nil { // the grant of a2
 		t.Errorf("watch after the rotation: %v", err)
 	}
@@ -532,6 +543,19 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	for len(changes) > 0 {
 		if err := <-changes; err != nil {
 			t.Errorf("watch after the reload: %v", err)
+		}
+	}
+}
+
+// Otherwise anonymous callers could fill a member's memory with unfinished requests.
+func TestCallersAreRejectedBeforeTheirRequestIsRead(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], prefixes: [a], verbs: [read]}")
+	conn := s.grpc(&transport.TLS{Client: s.token("x", 0).Client}, s.nodes[0])
+	for _, method := range []string{"/coordd.v1.Checkpoints/PutCheckpoint", "/coordd.peer.v1.Peer/Hello", "/grpc.health.v1.Health/Check"} {
+		stream := must(conn.NewStream(timeout(t), &grpc.StreamDesc{ClientStreams: true}, method))
+		if err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty))); !errors.Is(err, leases.ErrUnauthenticated) && !errors.Is(err, leases.ErrDenied) {
+			t.Errorf("%s: got %v, want a rejection", method, err)
 		}
 	}
 }

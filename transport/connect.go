@@ -99,7 +99,7 @@ func (c *Conn) visitWithProbe(try context.Context, l *link, s *search, visit vis
 			_, err := healthv1.NewHealthClient(l.cc).Check(probe, &healthv1.HealthCheckRequest{})
 			<-probe.Done()
 			cancel()
-			if err != nil && !contextDone(probing) {
+			if err != nil && !isAccessError(err) && !lacksKeys(err) && !contextDone(probing) {
 				abandon(errFrozen)
 			}
 		}

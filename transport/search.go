@@ -201,6 +201,7 @@ func causeOf(err error) string {
 
 func nextStep(err error) string {
 	switch {
+	case lacksKeys(err): // it has its own advice
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
 		return "; check that a majority of the voters is running"
 	case errors.Is(err, leases.ErrUnavailable):
@@ -319,6 +320,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			s.timeouts = append(s.timeouts, cause.Error())
 		}
 		done()
+		if errors.Is(err, leases.ErrUnauthenticated) && c.pinnedCluster() != nil {
+			return "", &leases.UnavailableError{Reason: err.Error()} // a token has worked, and the next may just be late
+		}
 		if err == nil || isAccessError(err) {
 			return addr, err
 		}

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"regexp"
@@ -10,8 +11,10 @@ import (
 	"time"
 )
 
-// tokenPoll is how often a session looks for a new token.
-const tokenPoll = time.Second
+const (
+	tokenPoll   = time.Second // how often a session looks for a new token
+	resendPolls = 5           // a member that lacked the token's key may have it after this many polls
+)
 
 // rotatingToken is a token that is read again when its file changes.
 type rotatingToken struct {
@@ -36,6 +39,8 @@ func (r *rotatingToken) current() (string, error) {
 	case validToken.MatchString(token):
 		r.token, r.read = token, now
 	case r.token != "": // the file is being replaced
+	case strings.Contains(r.file, ".eyJ"): // the start of a JWT's payload, which must stay out of logs
+		return "", errors.New("the token file's name is itself a token: write it to a file and pass that file's name")
 	case err != nil:
 		return "", fmt.Errorf("token: %w", err)
 	default:
@@ -68,13 +73,13 @@ func (t *TLS) token() (token string) {
 func (s *session) refreshToken(last string) {
 	poll := time.NewTicker(tokenPoll)
 	defer poll.Stop()
-	for {
+	for polls, first := 1, last; ; polls++ {
 		select {
 		case <-s.done:
 			return
 		case <-poll.C:
 		}
-		if token := s.conn.cfg.TLS.token(); token != last && token != "" {
+		if token := s.conn.cfg.TLS.token(); token != "" && (token != last || token != first && polls%resendPolls == 0) {
 			s.mu.Lock()
 			s.token, last = token, token
 			s.mu.Unlock()

@@ -53,7 +53,10 @@ rules:
 	if got := run("billing/nightly"); got.code != 0 {
 		t.Errorf("after an invalid policy: got %+v, want success", got)
 	}
+	holder := launch(t, slices.Concat([]string{"run", "billing/long", "--ttl", "6s"}, job, []string{"--", "sh", "-c", "echo started; exec sleep 900"})...)
+	holder.waitOutput("started", time.Minute)
 	reload(policy("reports/"), "reloaded the policy")
+	holder.waitOutput("not renewed in time: permission denied", time.Minute)
 	wantFailure(t, run("billing/nightly"), cli.ExitDenied, "lacks acquire")
 
 	wantFailure(t, command(t, append([]string{"transfer-leadership", "n1"}, job...)...), cli.ExitDenied, "lacks admin on all names")
@@ -61,9 +64,14 @@ rules:
 	if err != nil {
 		t.Fatal(err)
 	}
-	dead := ports.Address(t)
-	if got := command(t, "transfer-leadership", "n1", "--addr", dead+","+addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA); got.code != 0 {
-		t.Errorf("remote admin command: got %+v, want success", got)
+	admin := selfCommand(t, "transfer-leadership", "n1", "--addr", ports.Address(t)+","+addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA)
+	admin.Env = append(admin.Env, "COORDD_AUTH_TOKEN_FILE="+token) // the flags override it
+	if out, err := admin.CombinedOutput(); err != nil {
+		t.Errorf("remote admin command: %v: %s", err, out)
+	}
+	secret := issuer.Token("job", time.Hour)
+	if got := command(t, "status", "--ca", own.ca, "--auth-token-file", secret); got.code != cli.ExitUsage || strings.Contains(got.stderr, secret[:40]) {
+		t.Errorf("a token instead of its file: got %+v, want a usage error without the token", got)
 	}
 	member.waitOutput("subject=cert:ops", time.Minute)
 }

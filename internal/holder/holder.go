@@ -205,6 +205,9 @@ func (h *Holder) settle() Action {
 // RenewFailed records a transient renewal or reclaim error. It never ends the lease.
 func (h *Holder) RenewFailed(err error) { h.renewErr = err }
 
+// RenewErr returns the error of the last renewal, or nil if it succeeded.
+func (h *Holder) RenewErr() error { return h.renewErr }
+
 // CheckExpiry ends the lease if its deadline has passed.
 func (h *Holder) CheckExpiry(now clock.Instant) Action {
 	switch {

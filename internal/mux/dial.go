@@ -161,7 +161,7 @@ func describeAlert(alert string) string {
 	case strings.Contains(alert, "bad certificate"):
 		return "rejected the client certificate"
 	case strings.Contains(alert, "no application protocol"):
-		return "does not support this release's protocols: " + sameRelease
+		return "does not support this release's protocols: use its --listen port, not its HTTPS port, and " + sameRelease
 	}
 	return "rejected the TLS handshake"
 }

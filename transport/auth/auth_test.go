@@ -72,8 +72,8 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, prefixes or verbs",
 		"rules: [{subjects: cert:a}]": "into a list",
 		anyRule + "\n---" + anyRule:   "more than one YAML document",
-		"rules: [{subjects: ['cert:a'], verbs: [read]}]":                `use prefixes: [""]`,
-		"rules: [{subjects: ['cert:a'], prefixes: [~], verbs: [read]}]": `use prefixes: [""]`,
+		"rules: [{subjects: ['cert:a'], verbs: [read]}]":                                `use prefixes: [""]`,
+		"rules: [{subjects: ['cert:a'], prefixes: [~], verbs: [read]}]":                 `use prefixes: [""]`,
 		rule("a", "a", "read"):                                                          `rule 1: invalid subject "a": want cert:NAME`,
 		rule("*", "a", "read"):                                                          "invalid subject",
 		rule("eks:a", "a", "read"):                                                      "invalid subject",
@@ -162,7 +162,9 @@ func TestOnlyValidTokensAreAccepted(t *testing.T) {
 	} {
 		for range 2 { // the second try may use the cache
 			_, err := p.Authenticate(t.Context(), "Bearer "+token, nil)
-			if !errors.Is(err, leases.ErrUnauthenticated) || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), token) {
+			if errors.Is(err, leases.ErrUnavailable) { // a slow fetch
+				await(t, p, token, leases.ErrUnauthenticated)
+			} else if !errors.Is(err, leases.ErrUnauthenticated) || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), token) {
 				t.Errorf("got %v, want %q without the token", err, want)
 			}
 		}
@@ -190,14 +192,30 @@ func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
 		t.Errorf("after a failed fetch and a reload: got %v and healthy %v, want the cached keys and unhealthy", err, p.Healthy())
 	}
 
+	write(t, p.file, fmt.Sprintf("issuers: [{name: renamed, url: %q}]", issuer.URL)+anyRule) // without its CA
+	if err := p.Reload(); err != nil || await(t, p, old, nil).Subject != "renamed:a" {
+		t.Errorf("after a change of the issuer's settings: got %v, want the cached keys and the new name", err)
+	}
+	write(t, p.file, "issuers: ["+issuer.Config("k")+"]"+anyRule)
+	if err := p.Reload(); err != nil {
+		t.Fatal(err)
+	}
+
 	issuer.Down.Store(false)
 	await(t, p, rotated, nil)
 	start, before := time.Now(), issuer.Fetches.Load()
+	var forgers sync.WaitGroup
 	for range 100 {
-		await(t, p, old, leases.ErrUnauthenticated)
+		forgers.Go(func() { p.Authenticate(t.Context(), "Bearer "+old, nil) })
 	}
+	forgers.Wait()
+	await(t, p, old, leases.ErrUnauthenticated)
 	if got, limit := issuer.Fetches.Load()-before, 2+int64(time.Since(start)/minInterval); got > limit {
 		t.Errorf("tokens with an unknown key caused %d fetches, want at most %d", got, limit)
+	}
+	issuer.RotateKey() // just after a fetch
+	if _, err := p.Authenticate(t.Context(), "Bearer "+issuer.Token("a", time.Hour), nil); errors.Is(err, leases.ErrUnauthenticated) {
+		t.Errorf("a token with a new key: got %v, want it accepted or retryable", err)
 	}
 }
 

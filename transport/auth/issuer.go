@@ -32,7 +32,7 @@ import (
 const (
 	refreshInterval = 5 * time.Minute // limits how long a withdrawn key is accepted
 	retryInterval   = 5 * time.Second // after a failed fetch
-	minInterval     = time.Second     // limits the fetches that forged tokens can cause
+	minInterval     = time.Second / 2 // limits the fetches that forged tokens can cause
 	fetchTimeout    = 5 * time.Second
 	keyWait         = 750 * time.Millisecond // less than a client waits for one member
 	maxKeySet       = 1 << 20                // bytes
@@ -60,10 +60,10 @@ type issuer struct {
 
 // keyState is the result of a fetch.
 type keyState struct {
-	keys *keySet       // from the last successful fetch; nil if there was none
-	err  error         // why this fetch failed
-	at   time.Time     // when it ended
-	next chan struct{} // closed when the next one ends
+	keys  *keySet // from the last successful fetch; nil if there was none
+	err   error   // why this fetch failed
+	began time.Time
+	next  chan struct{} // closed when the next one ends
 }
 
 // keySet holds an issuer's keys and the tokens that they have verified.
@@ -111,6 +111,18 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 	return i, nil
 }
 
+// replaceWith returns i if next has the same settings. Otherwise next starts with i's keys, so that a
+// mistake in its CA does not lock out all clients.
+func (i *issuer) replaceWith(next *issuer) *issuer {
+	if i.issuerConfig == next.issuerConfig {
+		return i
+	}
+	if keys := i.state.Load().keys; keys != nil {
+		next.state.Load().keys = &keySet{ids: keys.ids, verifier: keys.verifier, verified: map[[sha256.Size]byte]claims{}}
+	}
+	return next
+}
+
 func isHTTPS(address string) bool {
 	u, err := url.Parse(address)
 	return err == nil && u.Scheme == "https" && u.Host != ""
@@ -126,11 +138,16 @@ func checkRedirect(r *http.Request, via []*http.Request) error {
 // refreshKeys fetches the keys now, periodically and on request, until ctx is done.
 func (i *issuer) refreshKeys(ctx context.Context, log *slog.Logger) {
 	for {
+		select {
+		case <-i.wake: // this fetch serves the request
+		default:
+		}
+		began, earliest := time.Now(), time.After(minInterval)
 		keys, err := i.fetch(ctx)
 		if ctx.Err() != nil {
 			return
 		}
-		last := i.state.Swap(&keyState{cmp.Or(keys, i.state.Load().keys), err, time.Now(), make(chan struct{})})
+		last := i.state.Swap(&keyState{cmp.Or(keys, i.state.Load().keys), err, began, make(chan struct{})})
 		close(last.next)
 		pause := refreshInterval
 		if err != nil {
@@ -143,8 +160,8 @@ func (i *issuer) refreshKeys(ctx context.Context, log *slog.Logger) {
 			log.Info("fetched the issuer's keys", "issuer", i.Name, "keys", len(keys.ids))
 		}
 		select {
-		case <-i.wake: // the fetch that just ended has served this request
-		default:
+		case <-earliest:
+		case <-ctx.Done():
 		}
 		select {
 		case <-i.wake:
@@ -200,24 +217,30 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 	return keys, nil
 }
 
-// keysFor returns the keys to verify a token with. It waits briefly for a fetch if the key ID is new.
+// keysFor returns the keys to verify a token with. If the key ID is new, it waits briefly for a fetch.
+// Only one that began after the request shows that the issuer has no such key.
 func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
-	s := i.state.Load()
-	known := func() bool { return s.keys != nil && (id == "" || slices.Contains(s.keys.ids, id)) }
-	if !known() && time.Since(s.at) >= minInterval {
+	asked, timeout := time.Now(), time.After(keyWait)
+	for waiting := true; waiting; {
+		s := i.state.Load()
+		fresh := s.began.After(asked)
+		if s.keys != nil && (id == "" || slices.Contains(s.keys.ids, id)) || fresh && s.err == nil {
+			return s.keys, nil
+		}
+		if fresh {
+			break
+		}
 		select {
 		case i.wake <- struct{}{}:
 		default:
 		}
 		select {
 		case <-s.next:
-		case <-time.After(keyWait):
+		case <-timeout:
+			waiting = false
 		case <-ctx.Done():
+			waiting = false
 		}
-		s = i.state.Load()
-	}
-	if known() || s.err == nil && time.Since(s.at) < 2*minInterval {
-		return s.keys, nil
 	}
 	return nil, &leases.UnavailableError{Reason: fmt.Sprintf("%s of issuer %q; see the member's log", wire.NoIssuerKeys, i.Name)}
 }

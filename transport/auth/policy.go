@@ -130,7 +130,7 @@ func (p *Policy) Run(ctx context.Context, log *slog.Logger) {
 	}
 }
 
-// readVersion parses and validates the file. Unchanged issuers keep their keys from old.
+// readVersion parses and validates the file. Issuers with the same URL keep their keys from old.
 func readVersion(file string, old *version) (*version, error) {
 	data, err := os.ReadFile(file)
 	if err != nil {
@@ -157,8 +157,8 @@ func readVersion(file string, old *version) (*version, error) {
 			return nil, fmt.Errorf("issuer %d: %w", n+1, err)
 		case slices.Contains(kinds, c.Name) || v.issuers[c.URL] != nil:
 			return nil, fmt.Errorf("issuer %d: its name or url is already in use", n+1)
-		case old != nil && old.issuers[c.URL] != nil && old.issuers[c.URL].issuerConfig == i.issuerConfig:
-			i = old.issuers[c.URL]
+		case old != nil && old.issuers[c.URL] != nil:
+			i = old.issuers[c.URL].replaceWith(i)
 		}
 		v.issuers[c.URL], kinds = i, append(kinds, c.Name)
 	}

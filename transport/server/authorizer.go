@@ -7,16 +7,17 @@ import (
 	"fmt"
 	"log/slog"
 	"path"
+	"slices"
 	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -104,26 +105,41 @@ func (c call) refresh(ctx context.Context, token string) {
 	}
 }
 
-// identify finds the caller of a gRPC method. Only a member, or any caller if trusted is set, may
-// name another subject.
-func (a *Authorizer) identify(ctx context.Context, method string, trusted bool) (c call, err error) {
-	c = call{authorizer: a, method: path.Base(method)}
+// admit identifies the caller of a gRPC method and attaches it to ctx. Only a member, or any caller if
+// trusted is set, may name another subject.
+func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ context.Context, err error) {
+	defer func() {
+		if p := recover(); p != nil { // it may run outside the interceptors
+			err = panicError(a.log, method, p)
+		}
+	}()
+	if callOf(ctx).Caller != nil {
+		return ctx, nil
+	}
+	c := call{authorizer: a, method: path.Base(method)}
+	var chains [][]*x509.Certificate
+	if p, ok := peer.FromContext(ctx); ok {
+		state, _ := p.AuthInfo.(credentials.TLSInfo)
+		c.remote, chains = p.Addr.String(), state.State.VerifiedChains
+	}
+	if isPeerMethod(method) {
+		if err := mux.VerifyMember(chains); err != nil {
+			a.logFailure(c.method, c.remote, err)
+			return nil, notMemberError(err)
+		}
+		return ctx, nil
+	}
 	onBehalf := metadata.ValueFromIncomingContext(ctx, wire.CallerHeader)
 	if !trusted || len(onBehalf) != 2 {
-		var chains [][]*x509.Certificate
-		if p, ok := peer.FromContext(ctx); ok {
-			info, _ := p.AuthInfo.(credentials.TLSInfo)
-			c.remote, chains = p.Addr.String(), info.State.VerifiedChains
-		}
 		authorization := strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ",")
 		if c, err = a.authenticate(ctx, c.method, c.remote, authorization, chains); err != nil {
-			return c, err
+			return nil, err
 		}
 	}
 	if len(onBehalf) == 2 && c.IsMember() {
 		c.Caller, c.remote = a.policy.Assume(onBehalf[0]), onBehalf[1]
 	}
-	return c, c.requireKnown()
+	return c.context(ctx), c.requireKnown()
 }
 
 func (c call) requireKnown() error {
@@ -170,24 +186,25 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		return nil
 	}
 	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-		if isPeerMethod(info.FullMethod) || info.FullMethod == healthv1.Health_Check_FullMethodName {
+		ctx, err := a.admit(ctx, info.FullMethod, trusted)
+		switch {
+		case err != nil:
+			return nil, err
+		case isPeerMethod(info.FullMethod):
 			return handle(ctx, req)
 		}
-		c, err := a.identify(ctx, info.FullMethod, trusted)
-		if err != nil {
-			return nil, err
-		}
-		return c.serveUnary(c.context(ctx), info.FullMethod, req, handle)
+		return callOf(ctx).serveUnary(ctx, info.FullMethod, req, handle)
 	}
 	stream := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-		if isPeerMethod(info.FullMethod) {
+		ctx, err := a.admit(stream.Context(), info.FullMethod, trusted)
+		switch {
+		case err != nil:
+			return err
+		case isPeerMethod(info.FullMethod):
 			return handle(srv, stream)
 		}
-		c, err := a.identify(stream.Context(), info.FullMethod, trusted)
-		if err != nil {
-			return err
-		}
-		ctx, stop := c.Limit(c.context(stream.Context()))
+		c := callOf(ctx)
+		ctx, stop := c.Limit(ctx)
 		defer stop()
 		err = handle(srv, authorizedStream{stream, ctx, c})
 		if stream.Context().Err() == nil && ctx.Err() != nil {
@@ -196,6 +213,30 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		return err
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
+}
+
+// admittingRegistrar admits the caller of a unary method before its request is read. Interceptors run
+// only afterwards, so anonymous callers could fill the memory with unfinished requests.
+type admittingRegistrar struct {
+	*grpc.Server
+	authorizer *Authorizer // may be nil
+}
+
+func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	wrapped := *desc
+	wrapped.Methods = slices.Clone(desc.Methods)
+	for i, m := range desc.Methods {
+		method := "/" + desc.ServiceName + "/" + m.MethodName
+		wrapped.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (_ any, err error) {
+			if r.authorizer != nil {
+				if ctx, err = r.authorizer.admit(ctx, method, false); err != nil {
+					return nil, wire.ToGRPC(err)
+				}
+			}
+			return m.Handler(srv, ctx, decode, next)
+		}
+	}
+	r.Server.RegisterService(&wrapped, impl)
 }
 
 func (c call) serveUnary(ctx context.Context, method string, req any, handle grpc.UnaryHandler) (any, error) {

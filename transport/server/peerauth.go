@@ -16,7 +16,8 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// peerAuthenticator restricts the peer service to members, so its handlers never inspect certificates.
+// peerAuthenticator checks that each peer message comes from the member that it names, so handlers
+// never inspect certificates.
 type peerAuthenticator struct {
 	plaintext bool
 	addressOf func(serverID string) string // may be nil
@@ -35,9 +36,6 @@ func (a peerAuthenticator) unary(ctx context.Context, req any, info *grpc.UnaryS
 
 func (a peerAuthenticator) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if !a.exempt(info.FullMethod) {
-		if err := a.verify(stream.Context(), nil); err != nil {
-			return err
-		}
 		stream = verifiedStream{stream, a}
 	}
 	return handle(srv, stream)
@@ -57,9 +55,13 @@ func (a peerAuthenticator) verify(ctx context.Context, msg any) error {
 		err = chains[0][0].VerifyHostname(host)
 	}
 	if err != nil {
-		return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", err), leases.ErrDenied)
+		return notMemberError(err)
 	}
 	return nil
+}
+
+func notMemberError(cause error) error {
+	return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", cause), leases.ErrDenied)
 }
 
 // senderAddress returns "" if msg names no sender, or an unknown one, which the handlers reject.

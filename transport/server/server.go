@@ -116,21 +116,22 @@ func New(cfg Config) *Server {
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: wire.MinPingInterval, PermitWithoutStream: true}),
 		)...),
 	}
-	coorddv1.RegisterCoorddServer(s.grpc, s.service)
+	registrar := admittingRegistrar{s.grpc, authorizer}
+	coorddv1.RegisterCoorddServer(registrar, s.service)
 	if cfg.Checkpoints != nil {
-		coorddv1.RegisterCheckpointsServer(s.grpc, s.service.Checkpoints(cfg.Checkpoints))
+		coorddv1.RegisterCheckpointsServer(registrar, s.service.Checkpoints(cfg.Checkpoints))
 	}
 	if cfg.Topics != nil {
-		coorddv1.RegisterTopicsServer(s.grpc, s.service.Topics(cfg.Topics))
+		coorddv1.RegisterTopicsServer(registrar, s.service.Topics(cfg.Topics))
 	}
-	peerv1.RegisterPeerServer(s.grpc, cfg.Peer)
+	peerv1.RegisterPeerServer(registrar, cfg.Peer)
 	if cfg.Admin != nil {
-		adminv1.RegisterAdminServer(s.grpc, cfg.Admin)
+		adminv1.RegisterAdminServer(registrar, cfg.Admin)
 	}
 	if cfg.Drill != nil {
-		drillv1.RegisterDrillServer(s.grpc, cfg.Drill)
+		drillv1.RegisterDrillServer(registrar, cfg.Drill)
 	}
-	healthv1.RegisterHealthServer(s.grpc, newHealth(s.service.closing, cfg.Health))
+	healthv1.RegisterHealthServer(registrar, newHealth(s.service.closing, cfg.Health))
 	if cfg.Reflection {
 		reflection.Register(s.grpc)
 	}

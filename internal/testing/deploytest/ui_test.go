@@ -289,7 +289,7 @@ func (p *pageTest) authorization() {
 	}
 	expired.Store(true)
 	p.eval(fmt.Sprintf(setHidden, false, 0))
-	p.waitText("#sign-in", "has expired")
+	p.waitText("#sign-in", "No valid token")
 	p.wait(`sessionStorage.length === 0 && !/shard|aws-1/.test(document.body.textContent)`)
 	p.checkConsole("status of 401", "status of 403")
 }

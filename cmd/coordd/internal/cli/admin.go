@@ -85,14 +85,14 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 	}
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
-	for pause := MinRetryDelay; ; pause = min(2*pause, MaxRetryDelay) {
+	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
 		err := call(ctx, adminv1.NewAdminClient(firstReady(ctx, conns)))
 		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
 			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, f.Timeout))
-		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late):
+		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late || tries < len(conns)):
 			if !Sleep(ctx, pause) {
 				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(f.Timeout, "--timeout")))
 			}

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -38,6 +39,8 @@ func (c *ClientFlags) Env() []string {
 	for flag, file := range map[string]string{"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token} {
 		if abs, err := filepath.Abs(file); err == nil && file != "" {
 			env = append(env, EnvName(flag)+"="+abs)
+		} else if os.Getenv(EnvName(flag)) != "" { // overridden
+			env = append(env, EnvName(flag)+"=")
 		}
 	}
 	return env
@@ -147,24 +150,34 @@ func (f *TLSFlags) Load() (*transport.TLS, error) {
 type CredentialFlags struct {
 	TLSFlags
 	token string
+	fs    *pflag.FlagSet
 }
 
 const tokenFileFlag = "auth-token-file"
 
 func (f *CredentialFlags) Register(fs *pflag.FlagSet) {
+	f.fs = fs
 	f.TLSFlags.Register(fs)
 	fs.StringVar(&f.token, tokenFileFlag, "", "`file` with an OIDC token to use instead of --cert and --key")
 }
 
 // Load reads the files. It returns nil, for plaintext, if none of the flags is set.
 func (f *CredentialFlags) Load() (*transport.TLS, error) {
+	fromEnv := func(flag string) bool { return len(f.fs.Lookup(flag).Annotations[SourceAnnotation]) > 0 }
+	switch { // one kind of credentials on the command line overrides the other in the environment
+	case f.token == "" || f.cert == "" || fromEnv("cert") == fromEnv(tokenFileFlag):
+	case fromEnv("cert"):
+		f.cert, f.key = "", ""
+	default:
+		f.token = ""
+	}
 	switch {
 	case f.token == "" && f.ca != "" && f.cert == "" && f.key == "":
 		return nil, Usagef("--ca needs credentials: add --cert and --key, or --%s", tokenFileFlag)
 	case f.token == "":
 		return f.TLSFlags.Load()
 	case f.cert != "" || f.key != "":
-		return nil, Usagef("--%s and --cert or --key are mutually exclusive; check %s and %s too", tokenFileFlag, EnvName(tokenFileFlag), EnvName("cert"))
+		return nil, Usagef("--%s and --cert or --key are mutually exclusive; unset one", tokenFileFlag)
 	case f.ca == "":
 		return nil, Usagef("--%s requires --ca, so that the token is sent only to members", tokenFileFlag)
 	}

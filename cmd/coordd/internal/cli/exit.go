@@ -102,9 +102,9 @@ func ExitCode(err error) int {
 		code int
 		of   []error
 	}{
+		{ExitLost, []error{leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, checkpoints.ErrStale}},
 		{ExitDenied, []error{leases.ErrUnauthenticated, leases.ErrDenied}},
 		{ExitUsage, []error{leases.ErrInvalid}},
-		{ExitLost, []error{leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, checkpoints.ErrStale}},
 		{ExitHeld, []error{leases.ErrHeld}},
 		{ExitMissed, []error{leases.ErrMissed}},
 		{ExitUnavailable, []error{

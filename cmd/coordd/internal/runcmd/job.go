@@ -1,6 +1,7 @@
 package runcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -103,7 +104,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	}
 	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
-		lost = c.ConnectionErr(j.name)
+		lost = cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
 	}
 	saveErr := j.saveFinal(s)
 	if j.holdUntil(lease, startTime.Add(j.atLeast)) {

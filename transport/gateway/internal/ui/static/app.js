@@ -76,11 +76,11 @@ async function get(path, query, signal) {
   }
   signal.throwIfAborted();
   if (response.ok) return JSON.parse(text);
-  if (response.status === 401) signOut(token && "The token is invalid or has expired.");
   let message = `HTTP status ${response.status}`;
   try {
     message = JSON.parse(text).error.message ?? message;
   } catch {} // a proxy's error page
+  if (response.status === 401) signOut(token && `${capitalize(message.replace(/^not authenticated: /, ""))}.`);
   throw Object.assign(new Error(message), { denied: response.status === 403 });
 }
 
@@ -123,6 +123,7 @@ class Poller {
 }
 
 let query = "";
+let limited = false; // the policy has denied a search
 let cursors = []; // the last name on each earlier page
 let shown = []; // the current page's leases, and the first of the next
 
@@ -156,10 +157,13 @@ const listPause = () => inFallback() ? 5 * POLL_MS + Number(cluster().leases) : 
 
 // list holds the current page of the names that start with the query.
 const list = new Poller(async signal => {
-  const result = await read(query, cursors.at(-1) ?? "", PAGE_ROWS + 1, signal).catch(error => {
-    // A search for part of a name is usually not a prefix that the caller may read.
-    if (error.denied && query !== domainPrefix()) return { leases: [], after: "", pages: 10 };
-    throw error;
+  // Part of a name is usually not a prefix that a limited caller may read, and members log each denial.
+  const none = { leases: [], after: "", pages: 1 }, partial = query !== domainPrefix();
+  const skip = limited && partial && !inFallback() && !index.data?.leases.some(l => l.name.startsWith(query));
+  const result = skip ? none : await read(query, cursors.at(-1) ?? "", PAGE_ROWS + 1, signal).catch(error => {
+    if (!error.denied || !partial) throw error;
+    limited = true;
+    return none;
   });
   return [result, result.pages * listPause()];
 }, listPause);
@@ -277,6 +281,7 @@ function renderLeases() {
   const searching = index.running && !index.data;
   notice("empty", !shown.length && !error && (!list.data || searching ? "Loading…" : query ? "No leases match." : cursors.length ? "No more leases." : "No leases are held."));
   patch($("list-note"), join(`Page ${cursors.length + 1}`,
+    (limited || sessionStorage.getItem(TOKEN_KEY)) && "only names that you may read",
     list.pause > 2 * POLL_MS && `refreshed every ${duration(list.pause)}`,
     searching && "searching all leases…",
     index.data?.pages > 1 && `names that start with the search text are live; other matches are from ${clock(index.updated)} (Enter searches again)`,
@@ -332,7 +337,7 @@ function signOut(reason) {
   for (const poller of [status, list, index, queue]) poller.reset();
   $("queue").close();
   $("sign-in").hidden = false;
-  patch($("sign-in-reason"), reason || "This cluster requires a token. It is kept until you close this tab.");
+  patch($("sign-in-reason"), reason || "This cluster requires a token, or a client certificate in your browser. A token is kept until you close this tab.");
   render();
   $("token").focus();
 }
