@@ -45,7 +45,9 @@ func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
 }
 
 // HasTarget reports whether the flags name a member.
-func (f *AdminFlags) HasTarget() bool { return f.dataDir != "" || f.socket != "" || len(f.addrs) > 0 }
+func (f *AdminFlags) HasTarget() bool {
+	return f.dataDir != "" || f.socket != "" || len(f.addrs) > 0 && f.tls.ca != ""
+}
 
 // dial returns a connection to each member that the flags name.
 func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
