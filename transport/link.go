@@ -77,7 +77,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 	}
 	var opts []grpc.DialOption
 	if t != nil && t.Token != nil {
-		opts = append(opts, grpc.WithPerRPCCredentials(bearerToken(t.Token)))
+		opts = append(opts, grpc.WithPerRPCCredentials(&bearerToken{token: t.Token}))
 	}
 	cc, err := grpc.NewClient("passthrough:///"+addr, append(opts,
 		grpc.WithContextDialer(dial),

@@ -7,19 +7,23 @@ import (
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-// tokenPoll is how often a session looks for a new token.
-const tokenPoll = time.Second
+const (
+	tokenPoll  = time.Second           // how often a session looks for a new token
+	tokenReuse = 10 * time.Millisecond // how long calls use a token without checking its file
+)
 
 // rotatingToken is a token that is read again when its file changes.
 type rotatingToken struct {
 	file string
 
-	mu    sync.Mutex // guards the fields below
-	token string
-	read  os.FileInfo // the file when token was read
+	mu      sync.Mutex // guards the fields below
+	token   string
+	read    os.FileInfo // the file when token was read
+	checked time.Time   // when the file was last compared with read
 }
 
 var validToken = regexp.MustCompile(`^[\w-]+\.[\w-]+\.[\w-]*$`)
@@ -27,6 +31,10 @@ var validToken = regexp.MustCompile(`^[\w-]+\.[\w-]+\.[\w-]*$`)
 func (r *rotatingToken) current() (string, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.token != "" && time.Since(r.checked) < tokenReuse {
+		return r.token, nil
+	}
+	r.checked = time.Now()
 	now := stat(r.file)
 	if r.token != "" && unchanged(r.read, now) {
 		return r.token, nil
@@ -45,15 +53,24 @@ func (r *rotatingToken) current() (string, error) {
 }
 
 // bearerToken implements credentials.PerRPCCredentials.
-type bearerToken func() (string, error)
+type bearerToken struct {
+	token   func() (string, error)
+	headers atomic.Pointer[map[string]string] // for the last token; never modified
+}
 
-func (b bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	token, err := b()
-	return map[string]string{"authorization": "Bearer " + token}, err
+func (b *bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	const key, scheme = "authorization", "Bearer "
+	token, err := b.token()
+	headers := b.headers.Load()
+	if headers == nil || (*headers)[key][len(scheme):] != token {
+		headers = &map[string]string{key: scheme + token}
+		b.headers.Store(headers)
+	}
+	return *headers, err
 }
 
 // RequireTransportSecurity returns false, because gRPC does not know that the dialer uses TLS.
-func (bearerToken) RequireTransportSecurity() bool { return false }
+func (*bearerToken) RequireTransportSecurity() bool { return false }
 
 // token returns the current token, or "" if there is none.
 func (t *TLS) token() (token string) {

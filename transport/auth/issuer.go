@@ -17,7 +17,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -37,7 +36,6 @@ const (
 	keyWait         = 750 * time.Millisecond // less than a client waits for one member
 	maxKeySet       = 1 << 20                // bytes
 	maxToken        = 12 << 10               // bytes
-	maxVerified     = 16384                  // cached tokens per issuer
 )
 
 var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA}
@@ -70,9 +68,7 @@ type keyState struct {
 type keySet struct {
 	ids      []string
 	verifier *oidc.IDTokenVerifier
-
-	mu       sync.Mutex // guards verified
-	verified map[[sha256.Size]byte]claims
+	verified cache[[sha256.Size]byte, claims]
 }
 
 type claims struct {
@@ -182,7 +178,7 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 	if err := json.NewDecoder(io.LimitReader(resp.Body, maxKeySet)).Decode(&set); err != nil || resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s responded with %s and no key set", discovery.Keys, resp.Status)
 	}
-	keys, static := &keySet{verified: map[[sha256.Size]byte]claims{}}, &oidc.StaticKeySet{}
+	keys, static := &keySet{}, &oidc.StaticKeySet{}
 	for _, raw := range set.Keys {
 		var key jose.JSONWebKey
 		if key.UnmarshalJSON(raw) == nil && key.IsPublic() && key.Use != "enc" { // RFC 7517, section 5: skip other types
@@ -224,10 +220,12 @@ func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
 
 // verify returns the claims and issuer of a valid token. Errors never quote the token.
 func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, error) {
-	hash := sha256.Sum256([]byte(raw))
+	hash := hashToken(raw)
 	for _, i := range v.issuers {
-		if c, ok := i.state.Load().keys.cached(hash); ok {
-			return c, i, c.checkExpiry()
+		if keys := i.state.Load().keys; keys != nil {
+			if c, ok := keys.verified.get(hash); ok {
+				return c, i, c.checkExpiry()
+			}
 		}
 	}
 	var unverified jwt.Claims
@@ -255,8 +253,20 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 		return claims{}, nil, unauthenticated("the token is not valid yet; check the clocks")
 	}
 	c := claims{i.Name + ":" + id.Subject, id.Expiry}
-	keys.remember(hash, c)
+	keys.verified.put(hash, c)
 	return c, i, c.checkExpiry()
+}
+
+// hashToken hashes in pieces, because a copy of the token on the heap costs as much as the hash.
+func hashToken(raw string) (sum [sha256.Size]byte) {
+	h := sha256.New()
+	for piece := [256]byte{}; raw != ""; {
+		n := copy(piece[:], raw)
+		h.Write(piece[:n])
+		raw = raw[n:]
+	}
+	h.Sum(sum[:0])
+	return sum
 }
 
 func (c claims) checkExpiry() error {
@@ -264,23 +274,4 @@ func (c claims) checkExpiry() error {
 		return nil
 	}
 	return unauthenticated("the token of %s expired at %s; get a new one", c.subject, c.expires.UTC().Format(time.RFC3339))
-}
-
-// cached returns the claims of a token that k has verified. k may be nil.
-func (k *keySet) cached(hash [sha256.Size]byte) (c claims, ok bool) {
-	if k != nil {
-		k.mu.Lock()
-		defer k.mu.Unlock()
-		c, ok = k.verified[hash]
-	}
-	return c, ok
-}
-
-func (k *keySet) remember(hash [sha256.Size]byte, c claims) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if len(k.verified) == maxVerified {
-		clear(k.verified)
-	}
-	k.verified[hash] = c
 }

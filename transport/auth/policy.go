@@ -47,8 +47,9 @@ type Policy struct {
 // version is the immutable content of the file at one time.
 type version struct {
 	rules    []rule
-	issuers  map[string]*issuer // by URL
-	replaced chan struct{}      // closed when a later version takes effect
+	issuers  map[string]*issuer    // by URL
+	replaced chan struct{}         // closed when a later version takes effect
+	merged   cache[string, grants] // by subject
 }
 
 type policyFile struct {
@@ -215,8 +216,11 @@ func (r rule) matches(subject string) bool {
 	})
 }
 
-// grants merges the rules for a subject.
+// grants merges the rules for a subject. The caller must not modify the result.
 func (v *version) grants(subject string) grants {
+	if g, ok := v.merged.get(subject); ok {
+		return g
+	}
 	g := grants{}
 	for _, r := range v.rules {
 		if !r.matches(subject) {
@@ -239,5 +243,6 @@ func (v *version) grants(subject string) grants {
 		}
 		g[verb] = kept
 	}
+	v.merged.put(subject, g)
 	return g
 }
