@@ -5,6 +5,8 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -20,6 +22,7 @@ import (
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
@@ -164,5 +167,37 @@ func TestCheckMemberNamesWhatIsMissing(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}
+	}
+}
+
+func TestClientReturnsToItsMemberAfterPolicyChange(t *testing.T) {
+	ca, file := newTestCA(t), filepath.Join(t.TempDir(), "policy.yaml")
+	write := func(verbs string) {
+		if err := os.WriteFile(file, []byte(`rules: [{subjects: ["cert:c"], prefixes: [""], verbs: [`+verbs+`]}]`), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write("acquire")
+	policy, err := auth.LoadPolicy(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	withPolicy := func(cfg *server.Config) { cfg.Authorizer = server.NewAuthorizer(policy, cfg.Log) }
+	other := &backend{watch: sendBatches(nil, at(1))}
+	c := dial(t, transport.DialConfig{
+		Addrs: []string{serve(t, &backend{}, withTLS(ca.load("n1")), withPolicy).addr, serve(t, other, withTLS(ca.load("n2")), withPolicy).addr},
+		TLS:   ca.load("c", withUsages(x509.ExtKeyUsageClientAuth)),
+	})
+	ctx := timeout(t, 20*time.Second)
+	for _, verbs := range []string{"acquire, publish", "acquire"} {
+		s, err := c.Open(ctx, leases.NewID(), "", nil)
+		if err != nil || len(other.opened()) > 0 {
+			t.Fatalf("got %v and %d sessions at n2, want a session at n1", err, len(other.opened()))
+		}
+		err = c.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { write(verbs); return policy.Reload() })
+		if !strings.Contains(fmt.Sprint(err), "permissions have changed") {
+			t.Fatalf("got %v, want the policy to end a watch at n1", err)
+		}
+		within(t, "the session ends", s.Done())
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/coordd/coordd/internal/logqueue"
@@ -250,12 +251,23 @@ func (c *Conn) startSession(s *session, token string) bool {
 	return true
 }
 
+// policyChanged reports whether a member ended a stream only to apply a new policy. The client must
+// return to that member. If all clients dialed the others at once, the handshakes could outlast leases.
+func policyChanged(err error) bool {
+	return err != nil && strings.Contains(err.Error(), wire.PolicyChanged)
+}
+
 // sessionEnded releases the session's link and steers the next search away from its node.
 func (c *Conn) sessionEnded(s *session, err error) {
 	c.mu.Lock()
-	if s.domain != "" {
+	switch {
+	case policyChanged(err):
+		if s.domain == "" {
+			c.first = s.link.addr
+		}
+	case s.domain != "":
 		delete(c.delegates, s.domain)
-	} else {
+	default:
 		c.avoid, c.first = s.link.addr, ""
 		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {
 			c.first = other.Leader

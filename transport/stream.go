@@ -48,7 +48,7 @@ func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open strea
 		case errors.Is(err, io.EOF):
 			return nil
 		case err != nil && ctx.Err() == nil:
-			c.recordAnyNodeResult(t.link.addr, false)
+			c.recordAnyNodeResult(t.link.addr, policyChanged(wire.FromGRPC(err)))
 			return t.streamError(err)
 		case err != nil:
 			return streamEndError(ctx, err)

@@ -38,7 +38,7 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 			err = &leases.UnavailableError{Reason: "the delegate of " + w.domain + " has changed"}
 		}
 	}
-	if !stopped && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) {
+	if !stopped && ctx.Err() == nil && !errors.Is(err, leases.ErrMissed) && !policyChanged(err) {
 		w.avoidNode()
 	}
 	return err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // A subject is a kind or an issuer's name, a colon, and a certificate's common name or a token's sub.
@@ -120,7 +121,7 @@ func (c *Caller) Refresh(ctx context.Context, token string) error {
 }
 
 // errPolicyChanged makes clients reconnect, and so authenticate under the new policy.
-var errPolicyChanged = &leases.UnavailableError{Reason: "the caller's permissions have changed; reconnect"}
+var errPolicyChanged = &leases.UnavailableError{Reason: wire.PolicyChanged}
 
 // Limit returns a context for a long call. It is canceled, with a cause for the client, when c's
 // token expires or its permissions change. The caller must call stop.
@@ -129,8 +130,9 @@ func (c *Caller) Limit(ctx context.Context) (_ context.Context, stop func()) {
 		return ctx, func() {}
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	go func() { cancel(c.awaitRevocation(ctx)) }()
-	return ctx, func() { cancel(nil) }
+	// Most HTTP calls end sooner, and then need no goroutine.
+	watch := time.AfterFunc(50*time.Millisecond, func() { cancel(c.awaitRevocation(ctx)) })
+	return ctx, func() { watch.Stop(); cancel(nil) }
 }
 
 func (c *Caller) awaitRevocation(ctx context.Context) error {
