@@ -437,19 +437,25 @@ func metrics(t *testing.T, addrs []string) sums {
 		if a.status != 200 {
 			t.Fatalf("/metrics: got %d %s", a.status, a.body)
 		}
-		for line := range strings.Lines(a.body) {
-			if line = strings.TrimSpace(line); strings.HasPrefix(line, "#") {
-				continue
-			}
-			name, text, _ := strings.Cut(line, " ")
-			value, err := strconv.ParseFloat(text, 64)
-			if err != nil || !labels.MatchString(name) {
-				t.Errorf("/metrics has %q (%v), want a name, at most one allowed label and a number", line, err)
-			}
-			s[name] += value
-		}
+		s.add(t, a.body)
 	}
 	return s
+}
+
+// add adds the metrics of one member.
+func (s sums) add(t *testing.T, page string) {
+	t.Helper()
+	for line := range strings.Lines(page) {
+		if line = strings.TrimSpace(line); strings.HasPrefix(line, "#") {
+			continue
+		}
+		name, text, _ := strings.Cut(line, " ")
+		value, err := strconv.ParseFloat(text, 64)
+		if err != nil || !labels.MatchString(name) {
+			t.Errorf("/metrics has %q (%v), want a name, at most one allowed label and a number", line, err)
+		}
+		s[name] += value
+	}
 }
 
 // since returns the non-zero differences from before.

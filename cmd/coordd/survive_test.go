@@ -237,15 +237,22 @@ type tlsCluster struct {
 	term  uint64          // the last of them
 }
 
-func startTLSCluster(t *testing.T, ca *certAuthority, own *transport.TLS) *tlsCluster {
+func newTLSCluster(t *testing.T, own *transport.TLS) *tlsCluster {
 	t.Helper()
-	s := &tlsCluster{testCluster: newTestCluster(t), tls: ca.issue("node").flags(), terms: map[uint64]bool{}}
+	s := &tlsCluster{testCluster: newTestCluster(t), terms: map[uint64]bool{}}
 	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs, TLS: own})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
 	s.conn = conn
+	return s
+}
+
+func startTLSCluster(t *testing.T, ca *certAuthority, own *transport.TLS) *tlsCluster {
+	t.Helper()
+	s := newTLSCluster(t, own)
+	s.tls = ca.issue("node").flags()
 	for i := range s.members {
 		s.start(i)
 	}
