@@ -132,9 +132,6 @@ func (r *Replica) replicate(k checkpoints.Key, receipt peers.Receipt, want peers
 	r.push(k)
 	r.writes = append(r.writes, c)
 	r.confirm(c)
-	if len(r.peers) == 0 {
-		r.cancelWrite(c) // no peer can confirm it
-	}
 	return func() { r.cancelWrite(c) }
 }
 
@@ -164,7 +161,6 @@ func (r *Replica) updateReceipt(c *pendingWrite) {
 	}
 	switch {
 	case !r.member: // during an ID change, an empty peer list does not mean a single member
-	case len(r.peers) == 0 && c.want == peers.TwoSites: // a single member cannot satisfy TwoSites
 	case len(c.receipt.Missing) == 0:
 		c.receipt.Confirmed = peers.All
 	case r.atTwoSites(c):

@@ -529,3 +529,10 @@ func TestRemovalRequiresResync(t *testing.T) {
 		t.Errorf("Unsynced() = %v, want [d]", got)
 	}
 }
+
+func TestSingleMemberConfirms(t *testing.T) {
+	r := replica("a", replicaRules{}, member("a", 0, "north"))
+	if put := putFor(r, onePut(), peers.TwoSites); !put.done || put.err != nil || put.Confirmed != peers.All {
+		t.Errorf("got %+v, want it confirmed by all", put)
+	}
+}

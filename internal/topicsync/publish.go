@@ -270,5 +270,5 @@ func (r *Replica) confirmed(p *pending) (missing []string, ok bool) {
 	case p.want == peers.All:
 		return missing, len(missing) == 0
 	}
-	return missing, atRemoteSite || atPeer && !multiSite
+	return missing, len(missing) == 0 || atRemoteSite || atPeer && !multiSite
 }

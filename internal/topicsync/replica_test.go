@@ -230,7 +230,7 @@ func TestPublishWaitsForRequestedConfirmation(t *testing.T) {
 		{peers.TwoSites, twoSites, eastern, false},
 		{peers.TwoSites, twoSites, func(n *node) bool { return n.ID == "id3" }, true},
 		{peers.TwoSites, []string{"east", "east"}, nil, true},
-		{peers.TwoSites, []string{"east"}, nil, false},
+		{peers.TwoSites, []string{"east"}, nil, true},
 		{peers.All, twoSites, nil, true},
 		{peers.All, twoSites, func(n *node) bool { return n.ID == "id3" }, false},
 	} {

@@ -22,6 +22,7 @@ type Confirmation uint8
 
 const (
 	// TwoSites waits for a member at another site, or for a second member if there is one site.
+	// The only member of a cluster satisfies it alone.
 	TwoSites Confirmation = iota
 	// Local waits only for the member that received the request.
 	Local
