@@ -95,19 +95,8 @@ func newDiskCluster(t *testing.T, early bool) *diskCluster {
 // start starts all nodes, and waits until they grant leases and are synced.
 func (p *diskCluster) start() {
 	p.t.Helper()
-	for i, c := range p.configs {
-		n, err := New(c)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		n.syncer.SetTestHooks(func(f statesync.File) statesync.File {
-			p.files[i] = &faultyFile{File: f}
-			return p.files[i]
-		}, p.early)
-		if err := n.Start(p.t.Context()); err != nil {
-			p.t.Fatal(err)
-		}
-		p.nodes[i] = n
+	for i := range p.configs {
+		p.startNode(i)
 	}
 	p.client = client.New(p.nodes[0])
 	p.await("leases are granted, and all are synced", func() bool {
@@ -121,6 +110,22 @@ func (p *diskCluster) start() {
 		}
 		return leader
 	})
+}
+
+func (p *diskCluster) startNode(i int) {
+	p.t.Helper()
+	n, err := New(p.configs[i])
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	n.syncer.SetTestHooks(func(f statesync.File) statesync.File {
+		p.files[i] = &faultyFile{File: f}
+		return p.files[i]
+	}, p.early)
+	if err := n.Start(p.t.Context()); err != nil {
+		p.t.Fatal(err)
+	}
+	p.nodes[i] = n
 }
 
 func (p *diskCluster) await(what string, is func() bool) {
@@ -334,5 +339,22 @@ func TestNodeWithoutClusterDropsCheckpoints(t *testing.T) {
 	shutDown(t, n)
 	if _, onDisk := readKeys(t, data); inMemory != 0 || len(onDisk) != 0 {
 		t.Errorf("got %d checkpoints in memory and %v on disk, want none", inMemory, onDisk)
+	}
+}
+
+func TestTwoOfThreeDisksAreReady(t *testing.T) {
+	p := newDiskCluster(t, false)
+	if err := p.put(0, p.acquire(), "saved", peers.All, 10*time.Second); err != nil {
+		t.Fatal(err)
+	}
+	p.powerOff()
+	for _, i := range []int{1, 2} {
+		p.startNode(i)
+	}
+	p.await("both are ready", func() bool {
+		return len(p.nodes[1].syncer.InitialUnsynced())+len(p.nodes[2].syncer.InitialUnsynced()) == 0
+	})
+	if !p.hasValue(1, "saved") || !p.hasValue(2, "saved") {
+		t.Error("the checkpoint is missing")
 	}
 }

@@ -69,6 +69,12 @@ func (n membership) Members() []peers.Member {
 				by[m.Name] = n.asPeer(m.ServerID, m.Site)
 			}
 		}
+	} else if n.identity().HasArbiter { // omitting the root's members would look like their removal
+		for _, m := range n.syncer.RestoredMembers() {
+			if _, in := by[m.Name]; !in {
+				by[m.Name] = n.asPeer(m.ID, m.Site)
+			}
+		}
 	}
 	all := make([]peers.Member, 0, len(by))
 	for _, m := range by {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // disk simulates a node's storage. A process flushes its changes before it sends a message.
@@ -13,6 +14,8 @@ type disk struct {
 	states map[checkpoints.Key]checkpoints.State
 	known  map[checkpoints.Key]set
 	dirty  map[checkpoints.Key]bool // keys that the running process has not flushed
+
+	syncState, nextSyncState string // flushed and not yet flushed
 }
 
 // enableDisks must be called before any process starts.
@@ -30,6 +33,8 @@ func (w *cluster) mount(p *proc, c *ReplicaConfig) {
 	}
 	d.dirty = map[checkpoints.Key]bool{}
 	c.Changed, c.Dropped = func(k checkpoints.Key) { d.dirty[k] = true }, func(k checkpoints.Key) { d.dirty[k] = true }
+	d.nextSyncState = d.syncState
+	c.SyncChanged = func(s string) { d.nextSyncState = s }
 	if w.ignoreDropped {
 		c.Dropped = nil
 	}
@@ -48,14 +53,18 @@ func (w *cluster) load(p *proc) {
 		p.known[k] = slices.Clone(known)
 	}
 	clear(d.dirty)
+	p.Restore(ParseSyncState(d.syncState))
 }
 
 // flush writes the dirty keys.
 func (w *cluster) flush(p *proc) {
-	if w.disks == nil || len(w.disks[p.ID].dirty) == 0 {
+	if w.disks == nil {
 		return
 	}
 	d := w.disks[p.ID]
+	if d.syncState = d.nextSyncState; len(d.dirty) == 0 {
+		return
+	}
 	for k := range d.dirty {
 		if d.states[k] = p.Store().State(k); d.states[k].IsZero() {
 			delete(d.states, k)
@@ -208,5 +217,90 @@ func TestPersistedCompactionFailsWithoutEachRule(t *testing.T) {
 			}
 			t.Error("no seed detected the fault")
 		})
+	}
+}
+
+func TestTwoOfThreeDisksCompleteReads(t *testing.T) {
+	for _, sites := range [][]string{{"north", "north", "north"}, {"north", "south", "west"}} {
+		for down := range 3 {
+			s := newWorkloadWith(t, uint64(down), (*cluster).enableDisks, sites...)
+			s.runClients(30)
+			for _, p := range slices.Clone(s.procs) {
+				s.stop(p)
+			}
+			for i, m := range s.members() {
+				if i != down && !s.start(m, 0).Synced() {
+					t.Errorf("%s is not synced after a restart from its disk", m.ID)
+				}
+			}
+			before := s.reads
+			s.read(s.procs[0], keyOf(0))
+			s.read(s.procs[1], keyOf(1))
+			s.until("both reads to complete", func() bool { return s.reads == before+2 })
+			if s.failed != nil {
+				t.Errorf("%v without member %d: %v", sites, down, s.failed)
+			}
+		}
+	}
+}
+
+// changeMembersWhileDown adds or removes a member while another one is down. Then all members
+// restart, and clients continue under partitions. A removed member's disk is gone.
+func (s *workload) changeMembersWhileDown() {
+	down := s.randomProc()
+	s.stop(down)
+	s.runClients(20)
+	if s.rand.IntN(2) == 0 {
+		added := member("z", 0, down.Site)
+		s.configs = append(s.configs, append(slices.Clone(s.members()), added))
+		s.start(added, 1)
+		s.until("the addition to be applied", func() bool {
+			return !slices.ContainsFunc(s.procs, func(p *proc) bool { return p.applied == 0 })
+		})
+		s.run(DefaultInterval * 2)
+		s.blackout()
+		s.runClients(40)
+	} else {
+		removed := s.randomProc()
+		s.stop(removed)
+		s.configs = append(s.configs, slices.DeleteFunc(slices.Clone(s.members()), func(m peers.Member) bool { return m == removed.Member }))
+		s.runClients(20)
+	}
+	s.start(down.Member, s.rand.IntN(2))
+	s.split(false)
+	s.runClients(40)
+	s.finish()
+}
+
+func TestDisksCountAcrossMembershipChanges(t *testing.T) {
+	skipUnderRace(t)
+	run := func(seed uint64, without replicaRules) error {
+		s := newDurable(t, seed, func(w *cluster) { w.without = without })
+		s.changeMembersWhileDown()
+		return s.failed
+	}
+	for seed := range tier.Seeds(t, 60, 600) {
+		if err := run(seed, replicaRules{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for seed := range uint64(400) {
+		if err := run(seed, replicaRules{savedMembers: true}); err != nil {
+			t.Log(err)
+			return
+		}
+	}
+	t.Error("no seed detected that the member list was not saved")
+}
+
+// An old directory lacks the writes that its replacement confirmed.
+func TestReplacedDiskMustSyncAgain(t *testing.T) {
+	a, b := member("a", 0, "north"), member("b", 0, "south")
+	r := NewReplica(ReplicaConfig{Self: a, SyncChanged: func(string) {}})
+	r.Restore(SyncState{Synced: true, Members: []peers.Member{a, b}})
+	r.SetMembers([]peers.Member{member("a", 1, "north"), b})
+	r.SetMembers([]peers.Member{a, b})
+	if r.Synced() {
+		t.Error("synced without an exchange")
 	}
 }

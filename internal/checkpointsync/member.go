@@ -1,6 +1,7 @@
 package checkpointsync
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/coordd/coordd/vclock/peers"
@@ -29,7 +30,12 @@ func (r *Replica) diffMembers(prev []string, names map[string]string) {
 		if len(prev) > 0 && added(id) && !slices.ContainsFunc(prev, sameName) {
 			r.newMembers[id] = true
 		}
+		// Another incarnation took this member's place, and may have confirmed writes.
+		if !r.member && added(id) && names[id] == r.cfg.Self.Name {
+			r.synced = false
+		}
 	}
+	maps.DeleteFunc(r.durablePeers, func(id string, _ bool) bool { return removed(id) })
 	r.names = names
 }
 
@@ -37,7 +43,7 @@ func (r *Replica) diffMembers(prev []string, names map[string]string) {
 func (r *Replica) memberList() []memberInfo {
 	all := make([]memberInfo, len(r.ids))
 	for i, id := range r.ids {
-		all[i] = memberInfo{id, r.newMembers[id]}
+		all[i] = memberInfo{id, r.newMembers[id], r.durable && id == r.cfg.Self.ID}
 	}
 	return all
 }
@@ -46,6 +52,9 @@ func (r *Replica) memberList() []memberInfo {
 func (r *Replica) recordMembers(p *peer, all []memberInfo) {
 	p.members = all
 	for _, m := range all {
+		if m.ID == p.ID {
+			r.durablePeers[p.ID] = m.Durable
+		}
 		if m.New && slices.Contains(r.ids, m.ID) {
 			r.newMembers[m.ID] = true
 		}
@@ -69,6 +78,17 @@ func (r *Replica) isNew(m peers.Member) bool {
 	return slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
 		return p.ID != m.ID && !slices.ContainsFunc(p.members, func(k memberInfo) bool { return k.ID == m.ID })
 	})
+}
+
+// missesNewMember reports whether p has yet to list a new member. Exchanges with p are then urgent,
+// because a failure of p would keep that member from confirming writes.
+func (r *Replica) missesNewMember(p *peer) bool {
+	for id := range r.newMembers {
+		if p.members != nil && slices.Contains(r.ids, id) && !slices.ContainsFunc(p.members, func(m memberInfo) bool { return m.ID == id }) {
+			return true
+		}
+	}
+	return false
 }
 
 // knows reports whether every listed member is in the local configuration.

@@ -60,9 +60,16 @@ type keyState struct {
 
 // memberInfo is an entry in the sender's member list.
 type memberInfo struct {
-	ID  string
-	New bool // see isNew
+	ID      string
+	New     bool // see isNew
+	Durable bool // the member has a disk; set only in the sender's own entry
 }
+
+// Bits in the encoding of a memberInfo.
+const (
+	flagNew = 1 << iota
+	flagDurable
+)
 
 type begin struct {
 	Gen     hash
@@ -113,7 +120,14 @@ func (s keyState) append(b []byte) []byte {
 func appendMembers(b []byte, all []memberInfo) []byte {
 	b = binary.AppendUvarint(b, uint64(len(all)))
 	for _, m := range all {
-		b = binenc.AppendBool(binenc.AppendBytes(b, m.ID), m.New)
+		var flags byte
+		if m.New {
+			flags |= flagNew
+		}
+		if m.Durable {
+			flags |= flagDurable
+		}
+		b = append(binenc.AppendBytes(b, m.ID), flags)
 	}
 	return b
 }
@@ -177,7 +191,8 @@ func (r *reader) members() (all []memberInfo) {
 		if len(all) > 0 && all[len(all)-1].ID >= id {
 			r.Failf("members are out of order")
 		}
-		all = append(all, memberInfo{id, r.Bool("flag")})
+		flags := r.Uvarint("flags", flagNew|flagDurable)
+		all = append(all, memberInfo{id, flags&flagNew != 0, flags&flagDurable != 0})
 	}
 	return all
 }

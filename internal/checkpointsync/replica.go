@@ -32,6 +32,9 @@ type ReplicaConfig struct {
 	// Dropped, if not nil, is called after compaction shrinks or removes a key. A caller that
 	// persists the store must handle both callbacks.
 	Dropped func(checkpoints.Key)
+	// SyncChanged is required after Restore. It receives the encoded SyncState after each change. The
+	// caller must persist it no earlier than the preceding changes to keys.
+	SyncChanged func(string)
 
 	without replicaRules
 	part    int // overrides maxPart in tests
@@ -43,6 +46,7 @@ type replicaRules struct {
 	synced          bool // only synced members count toward a complete read
 	resync          bool // members must sync again after a removal
 	newMembers      bool // new members do not count toward a confirmation
+	savedMembers    bool // a restarted member compares the configuration with the one it saved
 	unknownDots     bool // a Put replaces only locally known versions
 	twoPhases       bool // garbage is removed only once it is stable at every peer
 	generations     bool // peers must agree on the generation before garbage is removed
@@ -80,6 +84,10 @@ type Replica struct {
 	reads      []*pendingRead
 	lastReadID uint64
 	drain      *drainState
+
+	durable        bool            // the store is on disk
+	durablePeers   map[string]bool // by ID
+	savedSyncState string          // as last given to SyncChanged
 }
 
 // NewReplica returns an empty replica. It is inactive until SetMembers includes it.
@@ -101,6 +109,7 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 	}
 	r := &Replica{
 		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{}, compactable: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
+		durablePeers: map[string]bool{},
 	}
 	for i := range r.buckets {
 		r.buckets[i] = map[checkpoints.Key]*entry{}
@@ -257,7 +266,7 @@ func (r *Replica) due(p *peer) bool {
 	if r.drain != nil {
 		return true
 	}
-	return !r.now.Before(p.due) || p.urgent && !r.now.Before(p.earliest)
+	return !r.now.Before(p.due) || (p.urgent || r.missesNewMember(p)) && !r.now.Before(p.earliest)
 }
 
 var errNotMember = errors.New("sender is not a member of the current configuration")
@@ -318,6 +327,7 @@ func (r *Replica) Next(to string) (message []byte, ok bool) {
 // progress rechecks all pending operations after a change to the members or their streams.
 func (r *Replica) progress() {
 	r.updateSynced()
+	r.saveSyncState()
 	for _, c := range slices.Clone(r.writes) {
 		r.confirm(c)
 	}
@@ -358,7 +368,7 @@ func (r *Replica) updateSynced() {
 
 // Synced reports whether this process has every write that was confirmed before it started or
 // before the last member removal. That requires an exchange with every member at the other sites,
-// or with every peer in a single-site cluster.
+// or with every peer in a single-site cluster. A member that restores its disk stays synced.
 func (r *Replica) Synced() bool { return r.synced }
 
 // Unsynced returns the names of the members that the replica must still sync with.

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/coordd/coordd/internal/checkpointsync"
 	"github.com/coordd/coordd/node/internal/boltfile"
@@ -28,8 +29,18 @@ type Record struct {
 
 // Content is the data in a file.
 type Content struct {
-	Owner   string // server ID of the last writer, if any
-	Records []Record
+	Owner     string // server ID of the last writer, if any
+	SyncState string // see JoinOwner
+	Records   []Record
+}
+
+// JoinOwner returns an owner for File.Write that also stores the replica's sync state. The two
+// share a record, because both describe the checkpoints and must be written after them.
+func JoinOwner(id, syncState string) string {
+	if syncState == "" {
+		return id
+	}
+	return id + "\n" + syncState
 }
 
 // ownerKey cannot be the key of a checkpoint, which contains two lengths.
@@ -54,7 +65,7 @@ func Open(dir string) (*File, Content, error) {
 }
 
 func (c *Content) read(tx *boltfile.Tx) error {
-	c.Owner = string(tx.Get(ownerKey))
+	c.Owner, c.SyncState, _ = strings.Cut(string(tx.Get(ownerKey)), "\n")
 	after := func(key []byte) ([]byte, []byte) { return tx.Seek(append(bytes.Clone(key), 0)) }
 	for key, value := after(ownerKey); key != nil; key, value = after(key) {
 		r, err := decode(key, value)

@@ -29,14 +29,16 @@ import (
 type Syncer struct {
 	ctx   context.Context
 	cfg   Config
-	links *linkSet // its mutex guards checkpoints, flusher, topics, members and self
+	links *linkSet // its mutex guards checkpoints, flusher, topics, members, self and syncState
 
 	checkpoints  *checkpointsync.Replica
 	flusher      *flusher
 	topics       *topicsync.Replica
-	members      []peers.Member // as last given to the replicas
-	self         string         // server ID, as last given to the replicas
-	refreshMu    sync.Mutex     // serializes Refresh
+	members      []peers.Member           // as last given to the replicas
+	self         string                   // server ID, as last given to the replicas
+	syncState    string                   // as last reported by checkpoints
+	restored     checkpointsync.SyncState // set before Run
+	refreshMu    sync.Mutex               // serializes Refresh
 	everSynced   atomic.Bool
 	leaving      atomic.Bool // Drain has been called
 	keyChanges   notifier[checkpoints.Key]
@@ -62,6 +64,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		TokenIssued: func(_ string, t tokens.Token) bool { return cfg.Tokens.Issued(t) },
 		Changed:     func(k checkpoints.Key) { s.keyChanges.changed(k); s.flusher.changed(k) },
 		Dropped:     s.flusher.changed,
+		SyncChanged: func(state string) { s.syncState = state; s.flusher.setOwner(savefile.JoinOwner(s.self, state)) },
 	})
 	s.topics = topicsync.New(topicsync.Config{
 		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics, Total: cfg.MaxTopicBytes,
@@ -98,9 +101,14 @@ func (s *Syncer) Restore(file File, content savefile.Content) {
 			s.checkpoints.Store().Join(r.Key, r.State)
 		}
 		s.self, s.flusher.owner = content.Owner, content.Owner
+		s.syncState, s.restored = content.SyncState, checkpointsync.ParseSyncState(content.SyncState)
+		s.checkpoints.Restore(s.restored)
 	})
 	s.flusher.setFile(file)
 }
+
+// RestoredMembers returns the members that the restored file lists.
+func (s *Syncer) RestoredMembers() []peers.Member { return s.restored.Members }
 
 // Run starts the background goroutines in running.
 func (s *Syncer) Run(running *sync.WaitGroup) {
@@ -165,7 +173,7 @@ func (s *Syncer) setMembers(self string, all []peers.Member) {
 		return
 	}
 	s.members, s.self = all, self
-	s.flusher.setOwner(self)
+	s.flusher.setOwner(savefile.JoinOwner(self, s.syncState))
 	s.checkpoints.SetID(self)
 	s.checkpoints.SetMembers(all)
 	s.topics.SetID(self)
@@ -219,6 +227,9 @@ func (s *Syncer) Drain(ctx context.Context) {
 // that has never been a member is not. The caller must hold linkSet.mu.
 func (s *Syncer) missing() (names []string, synced bool) {
 	topicPeers, ok := s.topics.Synced()
+	if s.restored.Synced && slices.ContainsFunc(s.members, func(m peers.Member) bool { return m.ID == s.self }) {
+		topicPeers, ok = nil, true // the disk has everything that this member confirmed
+	}
 	names = append(s.checkpoints.Unsynced(), topicPeers...)
 	slices.Sort(names)
 	return slices.Compact(names), ok && s.checkpoints.Synced()
