@@ -32,6 +32,7 @@ type Checkpoint struct {
 	mu        sync.Mutex // guards the fields below; held during reads and writes
 	view      checkpoints.View
 	complete  bool   // whether the last read was complete
+	oneSite   bool   // whether the last write was confirmed by only one site
 	data      []byte // from the winning version
 	positions map[string]Position
 }
@@ -51,15 +52,15 @@ const DefaultCheckpoint = "checkpoint"
 // WithKey selects one of several checkpoints of the same lease.
 func WithKey(key string) CheckpointOption { return func(o *checkpointOptions) { o.key = key } }
 
-// WithConfirmation sets which members must store a value before Put returns. The default is a
-// member at another site, or any other member if there is only one site.
+// WithConfirmation sets which members must store a value before Put returns. The default is
+// peers.Auto. Use peers.TwoSites to fail instead of saving at one site while the other is down.
 func WithConfirmation(c peers.Confirmation) CheckpointOption {
 	return func(o *checkpointOptions) { o.confirm = c }
 }
 
 // WithAnyRead accepts an incomplete read if no complete read succeeds before the context ends. The
 // result may miss confirmed writes; see Complete. Such a read uses up its context, so give Put a
-// separate one.
+// separate one. It also accepts a read that would fail with checkpoints.ErrStateLost.
 func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allowIncomplete = true } }
 
 // Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
@@ -80,7 +81,7 @@ func (c *Client) CheckpointOf(ctx context.Context, lease string, token tokens.To
 }
 
 func (c *Client) checkpoint(key checkpoints.Key, token tokens.Token, opts []CheckpointOption) (*Checkpoint, error) {
-	o := checkpointOptions{key: DefaultCheckpoint}
+	o := checkpointOptions{key: DefaultCheckpoint, confirm: peers.Auto}
 	for _, opt := range opts {
 		opt(&o)
 	}
@@ -111,8 +112,8 @@ func (c *Client) Checkpoints() (checkpoints.Backend, error) {
 
 // Read reloads the checkpoint, retrying until the read is complete or ctx ends. The error then
 // wraps ctx's cause and the last failure, such as checkpoints.ErrIncomplete with the missing
-// members. Read also returns leases.ErrClosed, or leases.ErrInvalid if the stored positions are
-// malformed.
+// members. Read also returns checkpoints.ErrStateLost, leases.ErrClosed, or leases.ErrInvalid if
+// the stored positions are malformed.
 func (c *Checkpoint) Read(ctx context.Context) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -123,19 +124,16 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 			return struct{}{}, err
 		}
 		found = f
-		if !f.Complete {
-			err = &checkpoints.IncompleteError{Missing: f.Missing}
-		}
-		return struct{}{}, err
+		return struct{}{}, f.Err()
 	})
-	if c.options.allowIncomplete && !isPermanent(err) && found.View.Key == c.key {
+	if c.options.allowIncomplete && (found.Lost || !isPermanent(err)) && found.View.Key == c.key {
 		err = nil
 	}
 	if err != nil {
 		return err
 	}
 	n := c.view.N // sequence numbers are per token
-	if w := found.View.Winner; w != nil && w.Value.Token == c.token {
+	if w := found.View.Winner; w == nil || w.Value.Token == c.token || !found.Complete {
 		n = max(n, found.View.N)
 	}
 	c.view, c.complete = found.View, found.Complete
@@ -149,6 +147,14 @@ func (c *Checkpoint) Complete() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.complete
+}
+
+// OneSite reports whether the last write was confirmed by only one site, because the other one did
+// not respond. Losing that site before the other returns loses the write.
+func (c *Checkpoint) OneSite() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.oneSite
 }
 
 // decodeWinner updates data and positions from the winning version. The caller must hold mu.
@@ -234,7 +240,11 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if receipt.Dot.IsZero() {
 		return false, err
 	}
-	c.view.Context = receipt.Context
+	oneSite := receipt.Confirmed == peers.OneSite
+	if oneSite && !c.oneSite {
+		c.client.log.Warn("checkpoint is saved at one site only", "lease", c.key.Lease, "key", c.key.Name, "missing", receipt.Missing)
+	}
+	c.view.Context, c.oneSite = receipt.Context, oneSite
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
 	return true, cmp.Or(err, c.decodeWinner())
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -47,6 +48,19 @@ func (n membership) Identity() identity.Identity { return n.identity() }
 func (n membership) AddressOf(id string) string  { return n.addressOf(id) }
 func (n membership) Hint(m identity.Member)      { n.addresses.hint(m) }
 func (n membership) GossipSeeds() []string       { return n.addresses.gossipAddresses() }
+
+// Arbiter returns the raw store, because registers.Store presents a damaged register as empty. The
+// prefix includes the cluster ID, because a new cluster with the same name starts its tokens over.
+func (n membership) Arbiter() (arbiter.Store, string) {
+	if !n.usesArbiter() && (n.cfg.Arbiter == nil || !n.identity().HasArbiter) {
+		return nil, ""
+	}
+	cluster := n.identity().Cluster
+	if root, known := n.authorityRoot(); known {
+		cluster = root.Cluster
+	}
+	return n.cfg.Arbiter, n.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
+}
 
 // Members returns the committed Raft configuration plus any other members in the root register.
 // Those are from a previous group and may still hold data. In fallback mode the root register's

@@ -45,6 +45,11 @@ func (v *tokenVerifier) Verify(ctx context.Context, lease string, token tokens.T
 	if newest := v.syncer.NewestToken(lease); newest > token { // stale without asking the serving node
 		return &checkpoints.StaleError{Lease: lease, Token: token, Known: newest}
 	}
+	return v.VerifyCurrent(ctx, lease, token)
+}
+
+// VerifyCurrent implements statesync.TokenVerifier.
+func (v *tokenVerifier) VerifyCurrent(ctx context.Context, lease string, token tokens.Token) error {
 	c, err := v.checkRemote(ctx, lease, token)
 	switch {
 	case err != nil:

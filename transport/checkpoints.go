@@ -85,8 +85,8 @@ func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, req check
 		if err != nil {
 			return wire.BadResponse(err)
 		}
-		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing}
-		if req.Complete && !resp.Complete {
+		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost}
+		if req.Complete && !resp.Complete && !resp.Lost {
 			return &checkpoints.IncompleteError{Missing: resp.Missing}
 		}
 		return nil

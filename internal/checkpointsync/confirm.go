@@ -2,7 +2,9 @@ package checkpointsync
 
 import (
 	"slices"
+	"time"
 
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -16,7 +18,12 @@ type pendingWrite struct {
 	want    peers.Confirmation
 	acked   map[string]bool // IDs of peers that have stored it
 	done    func(peers.Receipt, error)
+
+	oneSiteAt clock.Instant // when peers.Auto stops waiting for the other site
 }
+
+// otherSiteTimeout is how long peers.Auto waits for a site that is connected but does not respond.
+const otherSiteTimeout = time.Second
 
 // Put stores a write whose token the caller has verified. at is in Unix milliseconds. If the
 // context contains unknown dots, Put first queries the connected peers. Dots that remain unknown
@@ -25,6 +32,9 @@ type pendingWrite struct {
 // done receives the receipt once the write is confirmed, or an error from Store.Put. It may run
 // before Put returns. cancel stops the wait and is safe to call at any time. done then receives a
 // *peers.UnconfirmedError, or peers.ErrBehind if nothing was stored yet.
+//
+// With peers.Auto, the receipt can show peers.OneSite. The caller must then store the write's
+// Watermark before it acknowledges the write.
 func (r *Replica) Put(p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
 	unknown := r.unknownDots(p).Only(func(a vclock.Actor) bool { return !r.gen.retired(a) })
 	if !r.member || unknown.IsEmpty() {
@@ -120,7 +130,7 @@ func (r *Replica) Drop(k checkpoints.Key, dots []vclock.Dot, want peers.Confirma
 
 // replicate pushes a key to the peers and calls done when it is confirmed.
 func (r *Replica) replicate(k checkpoints.Key, receipt peers.Receipt, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
-	c := &pendingWrite{key: k, receipt: receipt, want: want, acked: map[string]bool{}, done: done}
+	c := &pendingWrite{key: k, receipt: receipt, want: want, acked: map[string]bool{}, done: done, oneSiteAt: r.now.Add(otherSiteTimeout)}
 	if e := r.entry(k); e != nil {
 		c.seq = e.changed
 	}
@@ -147,7 +157,7 @@ func (r *Replica) markAcked(p *peer, match func(*pendingWrite) bool) {
 
 // confirm completes c if it has reached the requested confirmation.
 func (r *Replica) confirm(c *pendingWrite) {
-	if r.updateReceipt(c); c.want == peers.Local || c.receipt.Confirmed == peers.All || c.want == peers.TwoSites && c.receipt.Confirmed == peers.TwoSites {
+	if r.updateReceipt(c); c.want == peers.Local || c.receipt.Confirmed == peers.All || c.want != peers.All && c.receipt.Confirmed != peers.Local {
 		r.finishWrite(c, nil)
 	}
 }
@@ -165,6 +175,8 @@ func (r *Replica) updateReceipt(c *pendingWrite) {
 		c.receipt.Confirmed = peers.All
 	case r.atTwoSites(c):
 		c.receipt.Confirmed = peers.TwoSites
+	case r.atOneSite(c):
+		c.receipt.Confirmed = peers.OneSite
 	}
 }
 

@@ -15,6 +15,7 @@ type pendingRead struct {
 	key      checkpoints.Key
 	seen     vclock.Context
 	complete bool
+	record   *Record // nil without an arbiter
 	done     func(checkpoints.ReadResult)
 
 	queries map[string]*peerQuery // by member ID
@@ -47,8 +48,18 @@ func (r *Replica) counts(a *peerQuery) bool {
 // compacted are ignored. That cannot be determined if a member is unreachable and the actor retired
 // before this process started.
 func (r *Replica) Read(k checkpoints.Key, seen vclock.Context, complete bool, done func(checkpoints.ReadResult)) (cancel func()) {
+	return r.read(&pendingRead{key: k, seen: seen, complete: complete, done: done})
+}
+
+// ReadRecorded is a complete read in a cluster with an arbiter. The caller must have loaded record
+// after it received the request.
+func (r *Replica) ReadRecorded(k checkpoints.Key, seen vclock.Context, record Record, done func(checkpoints.ReadResult)) (cancel func()) {
+	return r.read(&pendingRead{key: k, seen: seen, complete: true, record: &record, done: done})
+}
+
+func (r *Replica) read(d *pendingRead) (cancel func()) {
 	r.lastReadID++
-	d := &pendingRead{id: r.lastReadID, key: k, seen: seen, complete: complete, done: done, queries: map[string]*peerQuery{}}
+	d.id, d.queries = r.lastReadID, map[string]*peerQuery{}
 	r.reads = append(r.reads, d)
 	r.tryFinishRead(d)
 	return func() { r.finishRead(d) }
@@ -68,12 +79,17 @@ func (pr *pendingRead) queryFor(p *peer) *peerQuery {
 
 // tryFinishRead completes d if it has enough responses.
 func (r *Replica) tryFinishRead(d *pendingRead) {
-	if d.complete && !r.isComplete(d) {
+	if d.complete && r.outcome(d) == readWaiting {
 		return
 	}
-	if r.state(d).Context.Covers(d.seen) || !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return p.connected && !d.queryFor(p).responded }) {
+	if r.state(d).Context.Covers(d.seen) || r.connectedResponded(d) {
 		r.finishRead(d)
 	}
+}
+
+// connectedResponded reports whether every connected peer has responded to d.
+func (r *Replica) connectedResponded(d *pendingRead) bool {
+	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return p.connected && !d.queryFor(p).responded })
 }
 
 // progressReads rechecks the pending reads of k.
@@ -120,7 +136,8 @@ func (r *Replica) finishRead(d *pendingRead) {
 	}
 	r.reads = slices.Delete(r.reads, i, i+1)
 	s := r.state(d)
-	f := checkpoints.ReadResult{View: checkpoints.NewView(d.key, s), Complete: r.isComplete(d)}
+	outcome := r.outcome(d)
+	f := checkpoints.ReadResult{View: checkpoints.NewView(d.key, s), Complete: outcome == readComplete, Lost: outcome == readLost}
 	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(d, a) }))
 	if d.complete && !f.Complete && !r.countsSelf() {
 		f.Missing = append(f.Missing, r.cfg.Self.Name)
@@ -129,6 +146,14 @@ func (r *Replica) finishRead(d *pendingRead) {
 		a := d.queryFor(p)
 		if d.complete && !f.Complete && !r.counts(a) || !d.complete && behind && !a.responded {
 			f.Missing = append(f.Missing, p.Name)
+		}
+	}
+	if d.record != nil {
+		if d.record.Unavailable && !f.Complete {
+			f.Missing = append(f.Missing, ArbiterName)
+		}
+		if f.View.Winner == nil || !f.Complete { // the next write must pass the watermark
+			f.View.N = max(f.View.N, d.record.N)
 		}
 	}
 	f.Complete = f.Complete && d.complete

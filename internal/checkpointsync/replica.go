@@ -47,6 +47,8 @@ type replicaRules struct {
 	resync          bool // members must sync again after a removal
 	newMembers      bool // new members do not count toward a confirmation
 	savedMembers    bool // a restarted member compares the configuration with the one it saved
+	watermarks      bool // a complete read must reach the watermark
+	eachSite        bool // without the arbiter, a complete read must cover single-site confirmations
 	unknownDots     bool // a Put replaces only locally known versions
 	twoPhases       bool // garbage is removed only once it is stable at every peer
 	generations     bool // peers must agree on the generation before garbage is removed
@@ -256,6 +258,9 @@ func (r *Replica) Tick(now clock.Instant) {
 			d.retry(r, p)
 		}
 	}
+	for _, c := range slices.Clone(r.writes) {
+		r.confirm(c) // the other site may have timed out
+	}
 	if !r.now.Before(r.nextCompaction) {
 		r.nextCompaction = r.now.Add(r.cfg.Interval)
 		r.compact() // the lease table may have caught up
@@ -396,6 +401,11 @@ func (r *Replica) Waiting() (names []string) {
 		}
 	}
 	return names
+}
+
+// AllConnected reports whether every peer has an open stream.
+func (r *Replica) AllConnected() bool {
+	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !p.connected })
 }
 
 // Status returns a summary for operators.

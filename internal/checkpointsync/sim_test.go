@@ -36,6 +36,8 @@ type cluster struct {
 	ops      map[checkpoints.Key][]op
 	failed   error
 
+	unmodeled bool // the test writes directly to the replicas, so ops is empty
+
 	reachableOnly bool // fault: membership includes only reachable members
 	replay        bool // fault: old pushes are delivered again
 	old           []packet
@@ -367,7 +369,7 @@ func alive(s checkpoints.State) (dots []vclock.Dot) {
 
 // checkVersions compares p's versions of k with the model.
 func (w *cluster) checkVersions(p *proc, k checkpoints.Key) {
-	if want, got := w.alive(k, p.known[k]), alive(p.Store().State(k)); !slices.Equal(want, got) {
+	if want, got := w.alive(k, p.known[k]), alive(p.Store().State(k)); !w.unmodeled && !slices.Equal(want, got) {
 		w.fail("%s has versions %v of %v, want %v", p.ID, got, k, want)
 	}
 }

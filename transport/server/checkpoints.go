@@ -98,7 +98,7 @@ func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCh
 			ctx, cancel := withResponseMargin(ctx)
 			defer cancel()
 			f, err := s.backend.Get(ctx, k, checkpoints.ReadRequest{Complete: r.Complete, Seen: seen})
-			resp.Checkpoint, resp.Complete, resp.Missing = wire.ToView(f.View), f.Complete, f.Missing
+			resp.Checkpoint, resp.Complete, resp.Missing, resp.Lost = wire.ToView(f.View), f.Complete, f.Missing, f.Lost
 			return err
 		})
 	}

@@ -16,7 +16,8 @@ type Backend interface {
 	//
 	// After ErrStale, leases.ErrInvalid, leases.ErrExhausted or leases.ErrUnavailable, nothing was
 	// changed. After peers.ErrUnconfirmed, at least one member has stored the value. Put can also
-	// return leases.ErrUnknownOutcome.
+	// return leases.ErrUnknownOutcome. If only the arbiter knows that the token is stale, the value
+	// remains as a losing version despite ErrStale.
 	Put(ctx context.Context, p Put, want peers.Confirmation) (peers.Receipt, error)
 	// Get reads a key. A complete read waits for other members until ctx is done, and then returns
 	// what it has, with Complete false and no error. Get returns peers.ErrBehind if the member is

@@ -113,4 +113,18 @@ type ReadResult struct {
 	View     View
 	Complete bool     // the view reflects every confirmed write
 	Missing  []string // names of members that did not respond or are not synced
+	// Lost means that the arbiter records a save that no member has, or that its record is damaged.
+	// View is then empty or out of date, and Complete is false.
+	Lost bool
+}
+
+// Err returns nil if the read is complete, and otherwise ErrStateLost or an *IncompleteError.
+func (r ReadResult) Err() error {
+	switch {
+	case r.Complete:
+		return nil
+	case r.Lost:
+		return ErrStateLost
+	}
+	return &IncompleteError{Missing: r.Missing}
 }

@@ -14,6 +14,9 @@ var (
 	ErrStale = errors.New("stale token")
 	// ErrIncomplete means that a read may be missing confirmed writes.
 	ErrIncomplete = errors.New("incomplete read")
+	// ErrStateLost means that a checkpoint was saved, but no member is known to have its latest
+	// version. Retrying does not help. The next write under the lease's newest token clears it.
+	ErrStateLost = errors.New("saved state may have been lost")
 )
 
 // StaleError reports that a write was rejected because its token is not the lease's latest.

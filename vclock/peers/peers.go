@@ -28,9 +28,15 @@ const (
 	Local
 	// All waits for every member.
 	All
+	// Auto is the default. It is TwoSites, except that a checkpoint put settles for OneSite if the
+	// cluster has an arbiter and one of its two sites does not respond.
+	Auto
+	// OneSite occurs only in receipts. Two members of one site (or its only member) have the write,
+	// and the arbiter has a record of it. No complete read misses it, but losing the site loses it.
+	OneSite
 )
 
-// String returns "two-sites", "local" or "all".
+// String returns "two-sites", "local", "all", "auto" or "one-site".
 func (c Confirmation) String() string {
 	switch c {
 	case TwoSites:
@@ -39,18 +45,22 @@ func (c Confirmation) String() string {
 		return "local"
 	case All:
 		return "all"
+	case Auto:
+		return "auto"
+	case OneSite:
+		return "one-site"
 	}
 	return "unknown"
 }
 
-// ParseConfirmation is the inverse of Confirmation.String.
+// ParseConfirmation is the inverse of Confirmation.String for the levels that can be requested.
 func ParseConfirmation(s string) (Confirmation, error) {
-	for _, c := range []Confirmation{TwoSites, Local, All} {
+	for _, c := range []Confirmation{TwoSites, Local, All, Auto} {
 		if c.String() == s {
 			return c, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Want: "local, two-sites or all"}
+	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Want: "auto, local, two-sites or all"}
 }
 
 // Receipt describes a stored write.

@@ -37,10 +37,6 @@ type writeResult struct {
 // confirm applies a change to a key and waits until it is confirmed or ctx ends. It reports a
 // change as stored locally only once it is on disk.
 func (s *Syncer) confirm(ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
-	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
-	defer stop()
-	ctx, cancelTimeout := context.WithTimeoutCause(ctx, confirmTimeout, fmt.Errorf("timed out after %v", confirmTimeout))
-	defer cancelTimeout()
 	s.Refresh() // a member that just joined may confirm the change
 	results := make(chan writeResult, 1)
 	var cancel func()
@@ -74,7 +70,7 @@ func (r writeResult) waitStored(ctx context.Context) bool {
 }
 
 // Put implements checkpoints.Backend.
-func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (r peers.Receipt, err error) {
 	if err := checkpoints.ValidateKey(p.Key); err != nil {
 		return peers.Receipt{}, err
 	}
@@ -82,11 +78,36 @@ func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 		s.cfg.Journal.RecordRejected(p, err)
 		return peers.Receipt{}, err
 	}
-	r, err := s.confirm(ctx, p.Key, func(done func(peers.Receipt, error)) func() {
-		return s.checkpoints.Put(p, time.Now().UnixMilli(), want, done)
-	})
+	ctx, stop := s.callContext(ctx)
+	defer stop()
+	if m := s.watermarks(); m != nil {
+		r, err = s.putRecorded(ctx, m, p, want)
+	} else {
+		r, err = s.put(ctx, p, strict(want))
+	}
 	s.cfg.Journal.RecordRejected(p, err)
 	return r, err
+}
+
+func (s *Syncer) put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	return s.confirm(ctx, p.Key, func(done func(peers.Receipt, error)) func() {
+		return s.checkpoints.Put(p, time.Now().UnixMilli(), want, done)
+	})
+}
+
+// strict replaces peers.Auto for a write that is not recorded in the arbiter.
+func strict(want peers.Confirmation) peers.Confirmation {
+	if want == peers.Auto {
+		return peers.TwoSites
+	}
+	return want
+}
+
+// callContext returns a context that also ends after confirmTimeout or when the node stops.
+func (s *Syncer) callContext(ctx context.Context) (context.Context, func()) {
+	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	ctx, cancel := context.WithTimeoutCause(ctx, confirmTimeout, fmt.Errorf("timed out after %v", confirmTimeout))
+	return ctx, func() { cancel(); stop() }
 }
 
 // Drop implements checkpoints.Backend.
@@ -97,7 +118,11 @@ func (s checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want pe
 	if err := s.cfg.Tokens.Verify(ctx, d.Key.Lease, d.Token, d.Proof); err != nil {
 		return peers.Receipt{}, err
 	}
-	return s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() { return s.checkpoints.Drop(d.Key, d.Dots, want, done) })
+	ctx, stop := s.callContext(ctx)
+	defer stop()
+	return s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() {
+		return s.checkpoints.Drop(d.Key, d.Dots, strict(want), done)
+	})
 }
 
 // Get implements checkpoints.Backend.
@@ -105,14 +130,21 @@ func (s checkpointBackend) Get(ctx context.Context, k checkpoints.Key, r checkpo
 	if err := checkpoints.ValidateKey(k); err != nil {
 		return checkpoints.ReadResult{}, err
 	}
-	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
+	ctx, stop := s.callContext(ctx)
 	defer stop()
-	ctx, cancelTimeout := context.WithTimeoutCause(ctx, confirmTimeout, fmt.Errorf("timed out after %v", confirmTimeout))
-	defer cancelTimeout()
+	read := func(done func(checkpoints.ReadResult)) func() { return s.checkpoints.Read(k, r.Seen, r.Complete, done) }
+	if m := s.watermarks(); m != nil && r.Complete {
+		loadCtx, cancel := optionalContext(ctx)
+		record, _, _ := m.load(loadCtx, k) // the record shows a failure
+		cancel()
+		read = func(done func(checkpoints.ReadResult)) func() {
+			return s.checkpoints.ReadRecorded(k, r.Seen, record, done)
+		}
+	}
 	results := make(chan checkpoints.ReadResult, 1)
 	var cancel func()
 	s.links.update(func() {
-		cancel = s.checkpoints.Read(k, r.Seen, r.Complete, func(f checkpoints.ReadResult) { results <- f })
+		cancel = read(func(f checkpoints.ReadResult) { results <- f })
 	})
 	var f checkpoints.ReadResult
 	select {

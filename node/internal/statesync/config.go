@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
@@ -48,6 +49,9 @@ type Membership interface {
 	AddressOf(id string) string // empty if unknown
 	Hint(identity.Member)       // records an address learned through gossip
 	GossipSeeds() []string
+	// Arbiter returns the store and the key prefix for watermarks. The store is nil if the cluster
+	// has no arbiter.
+	Arbiter() (store arbiter.Store, prefix string)
 }
 
 // TokenVerifier checks the fencing tokens of checkpoint writes.
@@ -56,6 +60,8 @@ type TokenVerifier interface {
 	// not, and leases.ErrUnavailable if that cannot be determined now. It returns leases.ErrInvalid
 	// if the token is out of range or the proof is wrong.
 	Verify(ctx context.Context, lease string, token tokens.Token, proof leases.Proof) error
+	// VerifyCurrent is like Verify, but always asks the serving node and needs no proof.
+	VerifyCurrent(ctx context.Context, lease string, token tokens.Token) error
 	// Issued reports whether the local lease table has reached token. It must not call the Syncer.
 	Issued(token tokens.Token) bool
 	// NewestEpoch returns the highest epoch that the node has seen.

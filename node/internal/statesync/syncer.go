@@ -29,9 +29,10 @@ import (
 type Syncer struct {
 	ctx   context.Context
 	cfg   Config
-	links *linkSet // its mutex guards checkpoints, flusher, topics, members, self and syncState
+	links *linkSet // its mutex guards checkpoints, recorder, flusher, topics, members, self and syncState
 
 	checkpoints  *checkpointsync.Replica
+	recorder     checkpointsync.Recorder
 	flusher      *flusher
 	topics       *topicsync.Replica
 	members      []peers.Member           // as last given to the replicas

@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
@@ -135,3 +136,6 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 		})
 	}
 }
+
+func (*fakeNode) Arbiter() (arbiter.Store, string)                          { return nil, "" }
+func (*fakeNode) VerifyCurrent(context.Context, string, tokens.Token) error { return nil }

@@ -21,16 +21,19 @@ var confirmations = map[peers.Confirmation]coorddv1.Confirmation{
 	peers.Local:    coorddv1.Confirmation_CONFIRMATION_LOCAL,
 	peers.TwoSites: coorddv1.Confirmation_CONFIRMATION_TWO_SITES,
 	peers.All:      coorddv1.Confirmation_CONFIRMATION_ALL,
+	peers.Auto:     coorddv1.Confirmation_CONFIRMATION_UNSPECIFIED,
+	peers.OneSite:  coorddv1.Confirmation_CONFIRMATION_ONE_SITE,
 }
 
 func ToConfirmation(c peers.Confirmation) coorddv1.Confirmation { return confirmations[c] }
 
+// FromConfirmation decodes a requested level. The default is peers.TwoSites.
 func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 	if c == coorddv1.Confirmation_CONFIRMATION_UNSPECIFIED {
 		return peers.TwoSites, nil
 	}
 	for level, encoded := range confirmations {
-		if encoded == c {
+		if encoded == c && level != peers.OneSite {
 			return level, nil
 		}
 	}
@@ -152,7 +155,9 @@ func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
 	if r.Context, err = FromContext("context", t.GetContext()); err != nil {
 		return r, err
 	}
-	r.Confirmed, err = FromConfirmation(t.GetConfirmed())
+	if r.Confirmed = peers.OneSite; t.GetConfirmed() != confirmations[peers.OneSite] {
+		r.Confirmed, err = FromConfirmation(t.GetConfirmed())
+	}
 	r.Missing = t.GetMissing()
 	return r, err
 }
@@ -179,6 +184,9 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 	}
 	if p.Context, err = FromContext("context", r.Context); err != nil {
 		return p, want, err
+	}
+	if r.Confirm == confirmations[peers.Auto] {
+		return p, peers.Auto, nil
 	}
 	want, err = FromConfirmation(r.Confirm)
 	return p, want, err

@@ -19,6 +19,7 @@ const (
 	ExitUsage         = 64  // invalid flag, argument, environment variable or configuration file
 	ExitBadData       = 65  // unreadable register or lock table
 	ExitNeverIssued   = 65  // the cluster never issued the token
+	ExitStateLost     = 65  // a checkpoint was saved, but may have been lost
 	ExitMissed        = 66  // the requested changes, checkpoint or register do not exist
 	ExitUnavailable   = 69  // no serving node was reached, or a limit was hit
 	ExitInternal      = 70  // internal error or stalled disk
@@ -39,6 +40,7 @@ const exitCodesHelp = `Exit codes:
      65  arbiter show: unreadable register
          fence check: the token was never issued for the lease
          import: not a lock table, or a token is too large
+         run, checkpoint get: saved state may have been lost
      66  lease watch: changes were missed
          checkpoint get: checkpoint not found
          arbiter show: root register not found
@@ -106,6 +108,7 @@ func ExitCode(err error) int {
 		{ExitDenied, []error{leases.ErrUnauthenticated, leases.ErrDenied}},
 		{ExitUsage, []error{leases.ErrInvalid}},
 		{ExitHeld, []error{leases.ErrHeld}},
+		{ExitStateLost, []error{checkpoints.ErrStateLost}},
 		{ExitMissed, []error{leases.ErrMissed}},
 		{ExitUnavailable, []error{
 			leases.ErrUnavailable, leases.ErrNoQuorum, leases.ErrNotLeader, leases.ErrUnknownOutcome,

@@ -270,7 +270,7 @@ func (k KeyFlag) Key(lease string) (checkpoints.Key, error) {
 type ConfirmFlag struct{ Choice }
 
 func (c *ConfirmFlag) Register(fs *pflag.FlagSet) {
-	c.Choice = NewChoice(peers.TwoSites.String(), peers.Local.String(), peers.All.String())
+	c.Choice = NewChoice(peers.Auto.String(), peers.TwoSites.String(), peers.Local.String(), peers.All.String())
 	fs.Var(&c.Choice, "confirm", "members that must store the write")
 }
 

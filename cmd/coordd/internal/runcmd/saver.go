@@ -35,6 +35,7 @@ type saver struct {
 	clock      clock.Clock
 	checkpoint interface {
 		Put(ctx context.Context, data []byte) error
+		OneSite() bool
 	}
 
 	saved  []byte          // the last confirmed value, or nil if unknown
@@ -43,6 +44,7 @@ type saver struct {
 	seenAt clock.Instant   // when that state was first seen
 
 	reported      saveProblem   // the ongoing problem that was last reported
+	oneSite       bool          // the last save was confirmed by only one site
 	changingSince clock.Instant // start of the continuous changes, or 0
 
 	cancel context.CancelFunc
@@ -118,7 +120,7 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, 
 	defer cancel()
 	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, proof, opts...)
 	switch {
-	case err == nil || ctx.Err() != nil || !cli.Retryable(err):
+	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
 	case f.restore.Value != restoreAny:
 		return nil, fmt.Errorf("%w; use --restore any to accept possibly older state", err)
@@ -206,9 +208,21 @@ func (s *saver) save(ctx context.Context) error {
 			return &putError{err}
 		}
 		_ = s.dir.RecordSaved(files) // on failure, the next restore just keeps extra backups
+		s.reportSites()
 	}
 	s.saved, s.read = data, read
 	return nil
+}
+
+// reportSites reports when saves start or stop being confirmed by only one site.
+func (s *saver) reportSites() {
+	before := s.oneSite
+	switch s.oneSite = s.checkpoint.OneSite(); {
+	case s.oneSite && !before:
+		s.job.warnf("run %s: %s is saved at one site only, because the other site does not respond", s.job.name, s.job.dir.path)
+	case before && !s.oneSite:
+		s.job.infof("run %s: %s is saved at two sites again", s.job.name, s.job.dir.path)
+	}
 }
 
 // report classifies the result of a save and prints each ongoing problem once.

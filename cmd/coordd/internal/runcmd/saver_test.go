@@ -194,6 +194,8 @@ func (k *putRecorder) Put(_ context.Context, data []byte) error {
 	return err
 }
 
+func (*putRecorder) OneSite() bool { return false }
+
 type fakeClock struct{ now clock.Instant }
 
 func (a *fakeClock) Now() clock.Instant { return a.now }

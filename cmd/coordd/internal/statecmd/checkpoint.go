@@ -3,6 +3,7 @@ package statecmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -73,6 +74,7 @@ func putCheckpoint(ctx context.Context, c *cli.ClientFlags, key checkpoints.Key,
 			return err
 		}
 		view = viewCheckpoint(k.View(), k.Complete())
+		view.OneSite = k.OneSite()
 		return nil
 	})
 	return view, err
@@ -133,6 +135,9 @@ fencing token and proof, which coordd run provides in the environment.`,
 			v, err := putCheckpoint(cmd.Context(), &conn, k, grant, confirm.Confirmation(), data)
 			if err != nil {
 				return err
+			}
+			if v.OneSite {
+				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved at one site only, because the other site does not respond")
 			}
 			if !v.Complete {
 				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved after an incomplete read, so an earlier write with the same token may win; verify with coordd checkpoint get --complete")
@@ -224,12 +229,15 @@ func readCheckpoint(ctx context.Context, conn *cli.ClientFlags, k checkpoints.Ke
 		}
 		return cli.Retry(ctx, conn.Timeout, "--timeout", func(ctx context.Context) error {
 			f, err = b.Get(ctx, k, checkpoints.ReadRequest{Complete: complete})
-			if err == nil && complete && !f.Complete {
-				err = &checkpoints.IncompleteError{Missing: f.Missing}
+			if err == nil && complete {
+				err = f.Err()
 			}
 			return err
 		})
 	})
+	if errors.Is(err, checkpoints.ErrStateLost) {
+		err = fmt.Errorf("checkpoint %q of lease %q: %w; put a new value or delete the checkpoint", k.Name, k.Lease, err)
+	}
 	return f, err
 }
 
@@ -288,6 +296,9 @@ func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confi
 		}
 		defer release(ctx, lease)
 		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
+		if errors.Is(err, checkpoints.ErrStateLost) { // the operator is replacing it
+			k, err = c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm), client.WithAnyRead())
+		}
 		if err != nil {
 			return err
 		}

@@ -18,6 +18,7 @@ type CheckpointView struct {
 	Winner   *siblingView  `json:"winner"`
 	Others   []siblingView `json:"others"`
 	Complete bool          `json:"complete"`
+	OneSite  bool          `json:"one_site,omitempty"` // a put was confirmed by only one site
 	Context  string        `json:"context,omitempty"`
 }
 

@@ -27,10 +27,11 @@ const (
 type Confirmation int32
 
 const (
-	Confirmation_CONFIRMATION_UNSPECIFIED Confirmation = 0 // two sites
+	Confirmation_CONFIRMATION_UNSPECIFIED Confirmation = 0 // two sites; a checkpoint put may settle for ONE_SITE
 	Confirmation_CONFIRMATION_LOCAL       Confirmation = 1 // the node that received the request
 	Confirmation_CONFIRMATION_TWO_SITES   Confirmation = 2 // also a member at another site, or any other member if there is one site
 	Confirmation_CONFIRMATION_ALL         Confirmation = 3 // every member
+	Confirmation_CONFIRMATION_ONE_SITE    Confirmation = 4 // in receipts only: the other site is down, and the arbiter records the write
 )
 
 // Enum value maps for Confirmation.
@@ -40,12 +41,14 @@ var (
 		1: "CONFIRMATION_LOCAL",
 		2: "CONFIRMATION_TWO_SITES",
 		3: "CONFIRMATION_ALL",
+		4: "CONFIRMATION_ONE_SITE",
 	}
 	Confirmation_value = map[string]int32{
 		"CONFIRMATION_UNSPECIFIED": 0,
 		"CONFIRMATION_LOCAL":       1,
 		"CONFIRMATION_TWO_SITES":   2,
 		"CONFIRMATION_ALL":         3,
+		"CONFIRMATION_ONE_SITE":    4,
 	}
 )
 
@@ -587,6 +590,7 @@ type GetCheckpointResponse struct {
 	Checkpoint    *Checkpoint            `protobuf:"bytes,1,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	Complete      bool                   `protobuf:"varint,2,opt,name=complete,proto3" json:"complete,omitempty"` // the response includes every confirmed version
 	Missing       []string               `protobuf:"bytes,3,rep,name=missing,proto3" json:"missing,omitempty"`    // members that did not respond or are not synced
+	Lost          bool                   `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`         // the checkpoint was saved, but its latest version may have been lost; complete is false
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -640,6 +644,13 @@ func (x *GetCheckpointResponse) GetMissing() []string {
 		return x.Missing
 	}
 	return nil
+}
+
+func (x *GetCheckpointResponse) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
 }
 
 type ListCheckpointsRequest struct {
@@ -1045,13 +1056,14 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\bcomplete\x18\x03 \x01(\bR\bcomplete\x12\x12\n" +
-	"\x04seen\x18\x04 \x01(\tR\x04seen\"\x84\x01\n" +
+	"\x04seen\x18\x04 \x01(\tR\x04seen\"\x98\x01\n" +
 	"\x15GetCheckpointResponse\x125\n" +
 	"\n" +
 	"checkpoint\x18\x01 \x01(\v2\x15.coordd.v1.CheckpointR\n" +
 	"checkpoint\x12\x1a\n" +
 	"\bcomplete\x18\x02 \x01(\bR\bcomplete\x12\x18\n" +
-	"\amissing\x18\x03 \x03(\tR\amissing\"\x9e\x01\n" +
+	"\amissing\x18\x03 \x03(\tR\amissing\x12\x12\n" +
+	"\x04lost\x18\x04 \x01(\bR\x04lost\"\x9e\x01\n" +
 	"\x16ListCheckpointsRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1f\n" +
 	"\vafter_lease\x18\x02 \x01(\tR\n" +
@@ -1078,12 +1090,13 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x05token\x18\x05 \x01(\x04R\x05token\x12\x14\n" +
 	"\x05proof\x18\x06 \x01(\tR\x05proof\"I\n" +
 	"\x19ResolveCheckpointResponse\x12,\n" +
-	"\areceipt\x18\x01 \x01(\v2\x12.coordd.v1.ReceiptR\areceipt*v\n" +
+	"\areceipt\x18\x01 \x01(\v2\x12.coordd.v1.ReceiptR\areceipt*\x91\x01\n" +
 	"\fConfirmation\x12\x1c\n" +
 	"\x18CONFIRMATION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12CONFIRMATION_LOCAL\x10\x01\x12\x1a\n" +
 	"\x16CONFIRMATION_TWO_SITES\x10\x02\x12\x14\n" +
-	"\x10CONFIRMATION_ALL\x10\x032\xce\x03\n" +
+	"\x10CONFIRMATION_ALL\x10\x03\x12\x19\n" +
+	"\x15CONFIRMATION_ONE_SITE\x10\x042\xce\x03\n" +
 	"\vCheckpoints\x12R\n" +
 	"\rPutCheckpoint\x12\x1f.coordd.v1.PutCheckpointRequest\x1a .coordd.v1.PutCheckpointResponse\x12R\n" +
 	"\rGetCheckpoint\x12\x1f.coordd.v1.GetCheckpointRequest\x1a .coordd.v1.GetCheckpointResponse\x12X\n" +

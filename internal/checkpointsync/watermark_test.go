@@ -1,0 +1,175 @@
+package checkpointsync
+
+import (
+	"maps"
+	"slices"
+	"testing"
+
+	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// recordedJob is a job that saves one key in a simulated cluster with an arbiter. Members fail in
+// any combination. A complete read must return the last acknowledged write or a later one.
+type recordedJob struct {
+	*workload
+	register    Watermark
+	arbiterDown bool
+	recorders   map[*proc]*Recorder
+	sent, acked Watermark
+	counts      map[string]int
+
+	oncePerToken bool // fault: only the first write of a token is recorded
+}
+
+func newRecordedJob(t testing.TB, seed uint64, disks bool, without replicaRules) *recordedJob {
+	s := newWorkloadWith(t, seed, func(w *cluster) {
+		if w.without, w.unmodeled = without, true; disks {
+			w.enableDisks()
+		}
+	}, topologies[seed%4]...)
+	s.run(DefaultInterval * 2)
+	return &recordedJob{workload: s, recorders: map[*proc]*Recorder{}, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{}}
+}
+
+// await runs an operation for a limited number of steps.
+func (j *recordedJob) await(steps int, done *bool, cancel func()) {
+	for ; steps > 0 && !*done; steps-- {
+		j.step()
+	}
+	cancel()
+}
+
+// save follows the steps of a member that serves a put.
+func (j *recordedJob) save(p *proc) {
+	if j.recorders[p] == nil {
+		j.recorders[p] = &Recorder{}
+	}
+	j.sent.N++
+	k, recorder, w := keyOf(0), j.recorders[p], j.sent
+	w.Exact = !p.Durable()
+	put := checkpoints.Put{Key: k, Token: w.Token, Writer: w.Writer, N: w.N, Data: []byte{1}, Context: p.Store().State(k).Context}
+	try := func(want peers.Confirmation, steps int) (o outcome) {
+		j.await(steps, &o.done, p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} }))
+		j.flush(p)
+		return o
+	}
+	o := outcome{err: peers.ErrUnconfirmed}
+	if w.Exact && recorder.Follows(k, w) {
+		o = try(peers.All, 3)
+	}
+	if o.err != nil {
+		o = try(peers.Auto, 15)
+	}
+	need := recorder.Need(k, w, peers.Auto, o.Confirmed)
+	if j.oncePerToken && j.register.Token == w.Token {
+		need = NotNeeded
+	}
+	if o.err != nil || need == Required && j.arbiterDown {
+		return
+	}
+	stored := need != NotNeeded && !j.arbiterDown
+	if stored {
+		j.register = w
+	} else {
+		j.counts["puts without the arbiter"]++
+	}
+	recorder.Finish(k, w, stored)
+	j.acked = w
+	j.counts[o.Confirmed.String()]++
+}
+
+func (j *recordedJob) restore(p *proc) {
+	record, done := Record{Watermark: j.register}, false
+	if j.arbiterDown {
+		record = Record{Unavailable: true}
+	}
+	j.await(15, &done, p.ReadRecorded(keyOf(0), vclock.Context{}, record, func(f checkpoints.ReadResult) {
+		switch done = true; {
+		case f.Complete && !j.acked.reachedBy(f.View):
+			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, j.acked)
+		case f.Lost && j.disks != nil:
+			j.fail("%s: reported a loss although all disks are intact", p.ID)
+		case f.Lost:
+			j.counts["losses"]++
+		case f.Complete && j.arbiterDown:
+			j.counts["reads without the arbiter"]++
+		}
+	}))
+}
+
+func (j *recordedJob) runRandom() error {
+	p := j.randomProc()
+	for range 60 {
+		switch j.rand.IntN(12) {
+		case 0:
+			j.injectFault()
+		case 1: // some members restart together
+			for _, q := range slices.Clone(j.procs) {
+				if j.rand.IntN(3) > 0 {
+					j.stop(q)
+					j.start(q.Member, q.applied)
+				}
+			}
+			p = j.randomProc()
+		case 2:
+			j.arbiterDown = j.rand.IntN(3) == 0
+		case 3:
+			j.sent, p = Watermark{Token: j.sent.Token + 1, Writer: j.sent.Writer}, j.randomProc()
+		case 4:
+			j.split(j.rand.IntN(2) == 0)
+		case 5, 6, 7:
+			j.restore(j.randomProc())
+		default:
+			j.save(j.proc(p.ID))
+		}
+	}
+	return j.failed
+}
+
+func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
+	skipUnderRace(t)
+	total := map[string]int{}
+	for seed := range tier.Seeds(t, 200, 2000) {
+		j := newRecordedJob(t, seed, seed/4%2 == 0, replicaRules{})
+		if err := j.runRandom(); err != nil {
+			t.Fatal(err)
+		}
+		for what, n := range maps.All(j.counts) {
+			total[what] += n
+		}
+	}
+	for _, what := range []string{"one-site", "two-sites", "all", "losses", "puts without the arbiter", "reads without the arbiter"} {
+		if total[what] < 10 {
+			t.Errorf("too few of %q: %v", what, total)
+		}
+	}
+}
+
+func TestWatermarksFailWithoutEachRule(t *testing.T) {
+	skipUnderRace(t)
+	for name, tt := range map[string]struct {
+		disks, oncePerToken bool
+		without             replicaRules
+	}{
+		"watermarks in memory":            {without: replicaRules{watermarks: true}},
+		"watermarks with disks":           {disks: true, without: replicaRules{watermarks: true}},
+		"each site without the arbiter":   {disks: true, without: replicaRules{eachSite: true}},
+		"record puts that a member lacks": {oncePerToken: true},
+		"record each put at one site":     {disks: true, oncePerToken: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for seed := range uint64(400) {
+				j := newRecordedJob(t, seed, tt.disks, tt.without)
+				j.oncePerToken = tt.oncePerToken
+				if err := j.runRandom(); err != nil {
+					t.Log(err)
+					return
+				}
+			}
+			t.Error("no seed detected the fault")
+		})
+	}
+}
