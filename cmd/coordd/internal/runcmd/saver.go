@@ -89,8 +89,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	view, files := saved.View(), savedir.Files{}
 	s.checkpoint = saved
 	if view.Winner != nil && !view.Winner.Value.Deleted {
-		s.saved = view.Winner.Value.Data
-		if files, err = savedir.Decode(s.saved); err != nil {
+		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
+		// value again, even if the command does not change it.
+		if files, err = savedir.Decode(view.Winner.Value.Data); err != nil {
 			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err))
 		}
 	}

@@ -34,6 +34,7 @@ type fakeCheckpoints struct {
 	checkpoints.Backend
 	down    bool     // fail every read
 	missing []string // members that a read does not reach
+	lost    bool
 	values  []checkpoints.Value
 }
 
@@ -45,7 +46,7 @@ func (s fakeCheckpoints) Get(_ context.Context, k checkpoints.Key, _ checkpoints
 	for i, v := range s.values {
 		state.Versions = append(state.Versions, checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
 	}
-	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
+	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil && !s.lost, Missing: s.missing, Lost: s.lost}, nil
 }
 
 // newTestSaver returns a saver for a directory with the given files, and its stderr.
@@ -103,6 +104,8 @@ func TestSaverRestore(t *testing.T) {
 		{name: "in conflict", stored: fakeCheckpoints{values: []checkpoints.Value{one, other}}, left: "a=1", wantText: "1 other versions"},
 		{name: "incomplete", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, code: cli.ExitUnavailable, left: "b=1", wantText: "n2, n3"},
 		{name: "incomplete with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", wantText: "n2, n3"},
+		{name: "lost", stored: fakeCheckpoints{lost: true}, code: cli.ExitStateLost, left: "b=1", wantText: "may have been lost; use --restore any"},
+		{name: "lost with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, lost: true}, any: true, left: "a=1", wantText: "may have been lost"},
 		{name: "silent", stored: fakeCheckpoints{down: true}, code: cli.ExitUnavailable, left: "b=1", wantText: "cluster is down"},
 		{name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable, left: "b=1", wantText: "cluster is down"},
 		{name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}}, code: cli.ExitInternal, left: "b=1", wantText: "malformed"},
@@ -130,6 +133,22 @@ func TestSaverRestore(t *testing.T) {
 				t.Errorf("got %q, want %q", got, c.left)
 			}
 		})
+	}
+}
+
+// The restored value may never have been confirmed, so the final save must not skip it.
+func TestUnchangedRestoredStateMustBeConfirmed(t *testing.T) {
+	s, _ := newTestSaver(t, nil)
+	cl := client.New(fakeCluster{of: fakeCheckpoints{values: []checkpoints.Value{value(t, file("a", "1"))}}})
+	defer cl.Close(t.Context())
+	if err := s.restore(t.Context(), cl, 7, leases.Proof{1}); err != nil {
+		t.Fatal(err)
+	}
+	s.checkpoint = &putRecorder{errs: []error{&peers.UnconfirmedError{}}}
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel() // allows one try
+	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) {
+		t.Errorf("got %v, want an unconfirmed save", err)
 	}
 }
 
