@@ -329,24 +329,64 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q.checkAlive()
 }
 
+// runInEmptyDir runs a script through node i. Its first argument is a new --checkpoint-dir.
+func (q *twoSites) runInEmptyDir(i int, script string, flags ...string) (got result, dir string) {
+	q.t.Helper()
+	dir = filepath.Join(q.t.TempDir(), "state")
+	args := append([]string{"run", nightly, "--addr", q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
+	startTime := time.Now()
+	got = command(q.t, append(args, "--", "sh", "-c", script, "sh", dir)...)
+	q.t.Logf("%5.1f s: run with %q", time.Since(startTime).Seconds(), flags)
+	return got, dir
+}
+
+// A job keeps saving while one site is down. Once the other site has lost its memory too, the job
+// starts only with --restore any.
+func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at)
+	q.start(0, 1, 2, 3)
+	q.waitHealthy("bootstrap")
+	q.ready(0, 1, 2, 3)
+	expect := func(code int, stdout, warning string, flags ...string) {
+		t.Helper()
+		got, _ := q.runInEmptyDir(2, `echo x >> "$1/a"; wc -l < "$1/a"`, flags...)
+		if got.code != code || got.stdout != stdout || warning != "" && strings.Count(got.stderr, warning) != 1 {
+			t.Fatalf("got %+v, want code %d, output %q and %q once", got, code, stdout, warning)
+		}
+	}
+	expect(0, "1\n", "")
+	q.kill(0, 1)
+	expect(0, "2\n", "at one site only")
+	q.kill(2)
+	q.start(2)
+	expect(0, "3\n", "at one site only")
+	q.kill(2, 3)
+	q.start(0, 1, 2, 3)
+	expect(cli.ExitStateLost, "", "may have been lost")
+	if got := command(t, "checkpoint", "get", nightly, "--name", "dir", "--complete", "--addr", q.addrs[0]); got.code != cli.ExitStateLost {
+		t.Errorf("get: got %+v, want code %d", got, cli.ExitStateLost)
+	}
+	expect(0, "1\n", "may have been lost", "--restore", "any")
+	expect(0, "2\n", "")
+}
+
 // With nodes down at both sites, the last confirmed write may be unreadable. The job starts only
 // with --restore any.
 func testRestoreNeedsCompleteRead(t *testing.T) {
 	q := startThreeNodes(t)
-	run := func(script string, flags ...string) (got result, dir string) {
-		t.Helper()
-		dir = filepath.Join(t.TempDir(), "state")
-		args := append([]string{"run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
-		startTime := time.Now()
-		got = command(t, append(args, "--", "sh", "-c", script, "sh", dir)...)
-		t.Logf("%5.1f s: run with %q", time.Since(startTime).Seconds(), flags)
-		return got, dir
-	}
+	run := func(script string, flags ...string) (result, string) { return q.runInEmptyDir(0, script, flags...) }
 	if got, _ := run(`echo 37 > "$1/a"`, "--confirm", "all"); got.code != 0 || got.stdout != "" ||
 		!strings.Contains(got.stderr, "--ttl 3s is short") || strings.Count(got.stderr, "\n") != 1 {
 		t.Fatalf("got %+v, want it saved, with only the TTL warning", got)
 	}
+	q.network.partition([]string{"n1"}, "n2", "n3", theArbiter)
+	q.waitLeader("n1 is cut off", 0)
+	if got, _ := q.runInEmptyDir(1, `echo 38 > "$1/a"`); got.code != 0 {
+		t.Fatalf("got %+v, want it saved without n1", got)
+	}
 	q.kill(1, 2)
+	q.network.heal()
 	got, dir := run(`echo started`, "--restore-wait", "4s")
 	if got.code != cli.ExitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
 		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, cli.ExitUnavailable)
@@ -358,14 +398,14 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 		t.Error("the lease is still held")
 	}
 	got, _ = run(`cat "$1/a"`, "--restore-wait", "2s", "--restore", "any")
-	if got.code != 0 || got.stdout != "37\n" || !strings.Contains(got.stderr, "may be older") {
-		t.Errorf("got %+v, want 37 and a warning", got)
+	if got.code != cli.ExitUnsaved || got.stdout != "37\n" || !strings.Contains(got.stderr, "may be older") {
+		t.Errorf("got %+v, want 37, a warning and code %d, because n1 cannot confirm it alone", got, cli.ExitUnsaved)
 	}
 	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
 		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0], "--confirm", "local", "-o", "json")
 	var put statecmd.CheckpointView
-	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || put.Complete || string(put.Winner.Data) != "38" {
-		t.Errorf("put: got %+v, want success after an incomplete read", got)
+	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || !put.Complete || string(put.Winner.Data) != "38" {
+		t.Errorf("put: got %+v, want success: the arbiter shows that this key was never saved", got)
 	}
 	if left := q.members[0]; left.cmd.ProcessState != nil {
 		t.Errorf("n1 has ended: %v", left.cmd.ProcessState)

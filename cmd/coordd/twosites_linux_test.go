@@ -42,6 +42,7 @@ func TestTwoSites(t *testing.T) {
 		"JobResumesAfterSiteLoss":            testJobResumesAfterSiteLoss,
 		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
 		"RestoreNeedsCompleteRead":           testRestoreNeedsCompleteRead,
+		"JobSavesAtOneSiteUntilStateIsLost":  testJobSavesAtOneSiteUntilStateIsLost,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
 		"HTTPWorkerSurvivesTakeover":         testHTTPWorkerSurvivesTakeover,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
