@@ -340,6 +340,34 @@ func (q *twoSites) runInEmptyDir(i int, script string, flags ...string) (got res
 	return got, dir
 }
 
+// countRun runs a job that counts its runs in its checkpoint, and checks the result.
+func (q *twoSites) countRun(node, code int, stdout, warning string, flags ...string) {
+	q.t.Helper()
+	got, _ := q.runInEmptyDir(node, `echo x >> "$1/a"; wc -l < "$1/a"`, flags...)
+	if got.code != code || got.stdout != stdout || warning != "" && strings.Count(got.stderr, warning) != 1 {
+		q.t.Fatalf("got %+v, want code %d, output %q and %q once", got, code, stdout, warning)
+	}
+}
+
+// The site that was down has intact disks, but must not serve its older copy.
+func testJobSavesAtOneSiteWithDisks(t *testing.T) {
+	at, _ := emptyTable(t)
+	q := newTwoSites(t, at)
+	q.dataDir = t.TempDir()
+	q.startAll().ready(0, 1, 2, 3)
+	q.countRun(2, 0, "1\n", "")
+	q.kill(0, 1)
+	q.countRun(2, 0, "2\n", "at one site only")
+	q.kill(2)
+	q.start(2)
+	q.countRun(2, 0, "3\n", "at one site only")
+	q.kill(2, 3)
+	q.start(0, 1)
+	q.countRun(0, cli.ExitUnavailable, "", "n3, n4", "--restore-wait", "3s")
+	q.start(2, 3)
+	q.countRun(0, 0, "4\n", "")
+}
+
 // A job keeps saving while one site is down. Once the other site has lost its memory too, the job
 // starts only with --restore any.
 func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
@@ -348,27 +376,20 @@ func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
 	q.start(0, 1, 2, 3)
 	q.waitHealthy("bootstrap")
 	q.ready(0, 1, 2, 3)
-	expect := func(code int, stdout, warning string, flags ...string) {
-		t.Helper()
-		got, _ := q.runInEmptyDir(2, `echo x >> "$1/a"; wc -l < "$1/a"`, flags...)
-		if got.code != code || got.stdout != stdout || warning != "" && strings.Count(got.stderr, warning) != 1 {
-			t.Fatalf("got %+v, want code %d, output %q and %q once", got, code, stdout, warning)
-		}
-	}
-	expect(0, "1\n", "")
+	q.countRun(2, 0, "1\n", "")
 	q.kill(0, 1)
-	expect(0, "2\n", "at one site only")
+	q.countRun(2, 0, "2\n", "at one site only")
 	q.kill(2)
 	q.start(2)
-	expect(0, "3\n", "at one site only")
+	q.countRun(2, 0, "3\n", "at one site only")
 	q.kill(2, 3)
 	q.start(0, 1, 2, 3)
-	expect(cli.ExitStateLost, "", "may have been lost")
+	q.countRun(2, cli.ExitStateLost, "", "may have been lost")
 	if got := command(t, "checkpoint", "get", nightly, "--name", "dir", "--complete", "--addr", q.addrs[0]); got.code != cli.ExitStateLost {
 		t.Errorf("get: got %+v, want code %d", got, cli.ExitStateLost)
 	}
-	expect(0, "1\n", "may have been lost", "--restore", "any")
-	expect(0, "2\n", "")
+	q.countRun(2, 0, "1\n", "may have been lost", "--restore", "any")
+	q.countRun(2, 0, "2\n", "")
 }
 
 // With nodes down at both sites, the last confirmed write may be unreadable. The job starts only

@@ -43,6 +43,7 @@ func TestTwoSites(t *testing.T) {
 		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
 		"RestoreNeedsCompleteRead":           testRestoreNeedsCompleteRead,
 		"JobSavesAtOneSiteUntilStateIsLost":  testJobSavesAtOneSiteUntilStateIsLost,
+		"JobSavesAtOneSiteWithDisks":         testJobSavesAtOneSiteWithDisks,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
 		"HTTPWorkerSurvivesTakeover":         testHTTPWorkerSurvivesTakeover,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
@@ -64,6 +65,7 @@ type twoSites struct {
 	electionTimeout  time.Duration
 	raceDetector     bool                 // start the nodes with soakRaceCommand
 	settings         func(i int) []string // if set, replaces the flags that shorten the timings
+	dataDir          string               // if set, the nodes keep their data below it
 	network          *network
 	nodes            []string // names
 	listen           []string // listen addresses
@@ -123,6 +125,9 @@ func (q *twoSites) args(i int) []string {
 		"serve", "--name", q.nodes[i], "--site", site, "--listen", q.listen[i], "--advertise", q.addrs[i],
 		"--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i], "--admin-socket", q.socket(i),
 	}
+	if q.dataDir != "" {
+		args = append(args, "--data-dir", filepath.Join(q.dataDir, q.nodes[i]))
+	}
 	if q.settings != nil {
 		return append(args, q.settings(i)...)
 	}
@@ -157,7 +162,8 @@ func (q *twoSites) checkAlive() {
 
 // url returns the address of a node's JSON API.
 func (q *twoSites) url(i int) string {
-	if q.http.Transport.(*http.Transport).TLSClientConfig != nil {
+	// A Transport without a TLS configuration creates an empty one at its first request.
+	if c := q.http.Transport.(*http.Transport).TLSClientConfig; c != nil && c.RootCAs != nil {
 		return strings.Replace(httpURL(q.listen[i]), "http", "https", 1)
 	}
 	return httpURL(q.listen[i])
