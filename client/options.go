@@ -74,6 +74,7 @@ type leaseOptions struct {
 	owner      leases.Owner
 	onQueued   func(position int)
 	onCeiling  func(error)
+	noRetry    bool
 }
 
 // with applies opts to a copy of o.

@@ -75,6 +75,7 @@ ca: /etc/coordd/ca.pem
 # cluster has adopted the arbiter. data-dir becomes optional.
 #arbiter: none
 #arbiter-table: coordd
+#run-retention: 2160h
 #arbiter-name: coordd
 #arbiter-region: eu-central-1
 #arbiter-endpoint: https://dynamodb.eu-central-1.amazonaws.com

@@ -24,6 +24,7 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
@@ -135,6 +136,9 @@ type Config struct {
 	// RebootstrapAfter is how long the Raft group may be leaderless in fallback mode before the
 	// remaining nodes form a new group (default 30 s).
 	RebootstrapAfter time.Duration
+	// RunRetention is the least time for which the run records that this node writes are kept: 1 hour to
+	// 10 years (default runs.DefaultRetention).
+	RunRetention time.Duration
 	// AdminSocket is the path of the admin Unix socket (default: AdminSocketName in DataDir, or no
 	// socket without DataDir).
 	AdminSocket string
@@ -275,6 +279,9 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
 		reject("min grace period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
+	if c.RunRetention < time.Hour || c.RunRetention > 10*365*24*time.Hour {
+		reject("run retention", c.RunRetention.String(), "1h to 87600h")
+	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
 		reject("rebootstrap after", c.RebootstrapAfter.String(), "1s to 1h")
 	}
@@ -300,6 +307,7 @@ func (c *Config) setDefaults() {
 	c.Authority.Shards.Count = cmp.Or(c.Authority.Shards.Count, leases.DefaultShards)
 	c.Authority.Shards.Bytes = cmp.Or(c.Authority.Shards.Bytes, leases.DefaultShardBytes)
 	c.Authority.MinGracePeriod = cmp.Or(c.Authority.MinGracePeriod, authority.DefaultCeiling)
+	c.RunRetention = cmp.Or(c.RunRetention, runs.DefaultRetention)
 	c.RebootstrapAfter = cmp.Or(c.RebootstrapAfter, DefaultRebootstrapAfter)
 	if c.AdminSocket == "" && c.DataDir != "" {
 		c.AdminSocket = filepath.Join(c.DataDir, AdminSocketName)

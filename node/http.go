@@ -32,7 +32,9 @@ func (n *Node) listenHTTP(ctx context.Context) (err error) {
 		return nil
 	}
 	n.service = server.NewService(server.ServiceConfig{Backend: n, Status: n.statusAnywhere, Log: n.log})
-	config := gateway.Config{Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics())}
+	config := gateway.Config{
+		Cluster: n.service, Checkpoints: n.service.Checkpoints(n.Checkpoints()), Topics: n.service.Topics(n.Topics()), Runs: n.service.Runs(n.runs),
+	}
 	if n.cfg.TLS != nil {
 		config.TLS, config.Authorizer = cmp.Or(n.cfg.TLS.Server, new(tls.Config)), n.authorizer // never plaintext
 	}

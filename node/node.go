@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -72,6 +73,7 @@ type Node struct {
 	started     clock.Instant
 	driver      *authorityDriver // nil without an arbiter
 	syncer      *statesync.Syncer
+	runs        *runstore.Store
 	domains     *domains.Manager
 	tokens      tokenVerifier
 	journal     journal
@@ -121,7 +123,7 @@ func New(cfg Config) (*Node, error) {
 	n.tokens.Node = n
 	n.syncer = n.newSyncer()
 	n.metrics = newMetrics(n.clock, n.log, n.Status)
-	n.domains = n.newDomains()
+	n.domains, n.runs = n.newDomains(), n.newRunStore()
 	if cfg.Metrics != nil {
 		if err := cfg.Metrics.Register(n.metrics); err != nil {
 			return nil, fmt.Errorf("metrics: %w", err)
@@ -262,7 +264,7 @@ func (n *Node) listen(ctx context.Context) error {
 	}
 	config := server.Config{
 		Listener: listener, TLS: n.cfg.TLS, Authorizer: n.authorizer, Log: n.log,
-		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(),
+		Sessions: localBackend{n}, Cluster: n, Checkpoints: n.Checkpoints(), Topics: n.Topics(), Runs: n.runs,
 		Status: n.serveStatus, Health: n.healthChecks(), Reflection: n.cfg.Reflection, Drill: n.drills(),
 		Peer: &peerServer{node: n}, AcceptRaft: n.acceptRaft, AddressOf: n.addressOf, Members: n.memberAddresses,
 	}

@@ -58,9 +58,10 @@ type Config struct {
 	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC. It
 	// is required unless MonitorOnly is set.
 	Cluster coorddv1.CoorddServer
-	// Checkpoints and Topics are served only if they are not nil.
+	// Checkpoints, Topics and Runs are served only if they are not nil.
 	Checkpoints coorddv1.CheckpointsServer
 	Topics      coorddv1.TopicsServer
+	Runs        coorddv1.RunsServer
 	// Ready backs /readyz and returns why the node cannot serve. It is called concurrently, with a
 	// timeout of 5s.
 	Ready   func(context.Context) error
@@ -113,6 +114,9 @@ func New(cfg Config) (*Server, error) {
 	}
 	if cfg.Topics != nil {
 		coorddv1.RegisterTopicsServer(s.grpc, cfg.Topics)
+	}
+	if cfg.Runs != nil {
+		coorddv1.RegisterRunsServer(s.grpc, cfg.Runs)
 	}
 	var err error
 	if s.conn, err = s.dial(); err != nil {

@@ -23,3 +23,7 @@ http:
     - {selector: coordd.v1.Topics.Publish, post: /v1/publish, body: "*"}
     - {selector: coordd.v1.Topics.Subscribe, get: /v1/subscribe}
     - {selector: coordd.v1.Topics.ListTopics, get: /v1/topics}
+    - {selector: coordd.v1.Runs.StartRun, post: /v1/run/start, body: "*"}
+    - {selector: coordd.v1.Runs.FinishRun, post: /v1/run/finish, body: "*"}
+    - {selector: coordd.v1.Runs.ListRuns, get: /v1/runs}
+    - {selector: coordd.v1.Runs.ClearRun, post: /v1/run/clear, body: "*"}

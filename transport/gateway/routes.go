@@ -80,6 +80,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	if err := gatewayv1.RegisterTopicsHandlerClient(context.Background(), mux, topics); err != nil {
 		return nil, err
 	}
+	if err := gatewayv1.RegisterRunsHandlerClient(context.Background(), mux, coorddv1.NewRunsClient(s.conn)); err != nil {
+		return nil, err
+	}
 	var doc struct {
 		Paths map[string]map[string]struct {
 			Produces   []string

@@ -22,7 +22,8 @@ import (
 func isPeerMethod(method string) bool { return strings.HasPrefix(method, "/coordd.peer.") }
 
 func isAdminMethod(method string) bool {
-	return strings.HasPrefix(method, "/coordd.admin.") || strings.HasPrefix(method, "/coordd.drill.") && method != drillv1.Drill_Describe_FullMethodName
+	return strings.HasPrefix(method, "/coordd.admin.") || method == coorddv1.Runs_ClearRun_FullMethodName ||
+		strings.HasPrefix(method, "/coordd.drill.") && method != drillv1.Drill_Describe_FullMethodName
 }
 
 // mayWait reports whether a unary request can outlast its caller's credentials by hours.
@@ -47,12 +48,17 @@ func (c call) authorize(req any) error {
 	case *coorddv1.AcquireRequest, *coorddv1.WithdrawRequest, *coorddv1.RenewRequest, *coorddv1.ReclaimRequest,
 		*coorddv1.ReleaseRequest, *coorddv1.TransferRequest:
 		return c.require(auth.Acquire, r.(named).GetName())
-	case *coorddv1.PutCheckpointRequest, *coorddv1.ResolveCheckpointRequest:
+	case *coorddv1.PutCheckpointRequest, *coorddv1.ResolveCheckpointRequest, *coorddv1.StartRunRequest, *coorddv1.FinishRunRequest:
 		return c.require(auth.Acquire, r.(ofLease).GetLease())
 	case *coorddv1.GetRequest, *coorddv1.QueueRequest, *coorddv1.CheckRequest:
 		return c.requireRead(r.(named).GetName())
-	case *coorddv1.GetCheckpointRequest:
-		return c.require(auth.Read, r.Lease)
+	case *coorddv1.GetCheckpointRequest, *coorddv1.ListRunsRequest:
+		return c.require(auth.Read, r.(ofLease).GetLease())
+	case *coorddv1.ClearRunRequest:
+		if !c.authorizer.hasPolicy() { // no client is an admin then
+			return nil
+		}
+		return c.require(auth.Admin, r.Lease)
 	case *coorddv1.ListRequest, *coorddv1.WatchRequest, *coorddv1.ListCheckpointsRequest,
 		*coorddv1.WatchCheckpointsRequest, *coorddv1.ListTopicsRequest:
 		return c.requirePart(auth.Read, r.(prefixed).GetPrefix())

@@ -26,6 +26,7 @@ import (
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
@@ -57,9 +58,10 @@ type Config struct {
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
-	// Checkpoints, Topics, Admin and Drill are registered only if they are not nil.
+	// Checkpoints, Topics, Runs, Admin and Drill are registered only if they are not nil.
 	Checkpoints checkpoints.Backend
 	Topics      topics.Backend
+	Runs        runs.Backend
 	Admin       adminv1.AdminServer
 	Drill       drillv1.DrillServer
 	// AcceptRaft accepts or rejects a Raft connection. The dialer receives the error's text. It is
@@ -123,6 +125,9 @@ func New(cfg Config) *Server {
 	}
 	if cfg.Topics != nil {
 		coorddv1.RegisterTopicsServer(registrar, s.service.Topics(cfg.Topics))
+	}
+	if cfg.Runs != nil {
+		coorddv1.RegisterRunsServer(registrar, s.service.Runs(cfg.Runs))
 	}
 	peerv1.RegisterPeerServer(registrar, cfg.Peer)
 	if cfg.Admin != nil {

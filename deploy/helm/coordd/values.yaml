@@ -82,9 +82,8 @@ job:
   enabled: false
   schedule: "0 * * * *" # UTC
   lease: example
-  # The lease is held this long, so that the slower cloud does not repeat a short job. Keep it above
-  # the delay between the two pods' starts, and below the schedule's interval.
-  atLeast: 5m
+  # If one cloud's run fails or is interrupted, the other retries it. Set this if that is not safe.
+  noRetry: false
   # The image needs neither coordd nor a shell. Empty selects the coordd image.
   image: ""
   command: [/coordd, version]

@@ -26,7 +26,7 @@ func (p patterns) match(path string) bool {
 
 const (
 	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/rules internal/version"
-	apiTypes  = " tokens leases leases/clock internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
+	apiTypes  = " tokens leases leases/clock leases/runs internal/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/authority internal/fallback internal/registers internal/survey internal/checkpointsync internal/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
 	drills    = " internal/drill/... internal/history internal/faulty "
@@ -40,7 +40,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"leases/... internal/timing", "tokens leases"},
 	{"internal/pki internal/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/proof"},
-	{"arbiter/... vclock/... internal/holder internal/gossip internal/locktable", apiTypes},
+	{"arbiter/... vclock/... internal/holder internal/runstore internal/gossip internal/locktable", apiTypes},
 	{"internal/delegation", apiTypes + "leases/table internal/holder"},
 	{"internal/registers", apiTypes + "leases/table internal/authority internal/proof"},
 	{"fsm" + engines, apiTypes + "internal/proof leases/table"},
@@ -50,7 +50,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/holder"},
 	{"node/internal/lessor", apiTypes + "fsm leases/table internal/delegation internal/fallback internal/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/delegation internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof`},
+		internal/delegation internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/proof internal/runstore`},
 	{drills, apiTypes + drills + "client node transport transport/api/... internal/authority"},
 	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
 		transport transport/api/... transport/auth arbiter/dynamodb tokens/... internal/health internal/locktable internal/pki`},

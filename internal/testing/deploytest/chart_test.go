@@ -140,7 +140,7 @@ func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	if pod("job.lease=b") == before {
 		t.Error("a new rule does not restart the members")
 	}
-	if pod("job.lease=a,job.atLeast=1m") != before {
+	if pod("job.lease=a,job.noRetry=true") != before {
 		t.Error("an unrelated change restarts the members")
 	}
 }
@@ -290,7 +290,7 @@ func (p *chartPod) command(img image, c containerSpec, options ...string) []stri
 	expand := func(s string) string { return strings.NewReplacer(variables...).Replace(s) }
 	options = slices.Clone(options)
 	for _, e := range c.Env {
-		value := expand(e.Value) + map[string]string{"metadata.name": p.name, "status.podIP": p.ip}[e.ValueFrom.FieldRef.FieldPath]
+		value := expand(e.Value) + map[string]string{"metadata.name": p.name, "status.podIP": p.ip, "metadata.labels['batch.kubernetes.io/job-name']": "coordd-job-29970600"}[e.ValueFrom.FieldRef.FieldPath]
 		variables = append(variables, "$("+e.Name+")", value)
 		options = append(options, "--env", e.Name+"="+value)
 	}
@@ -425,7 +425,7 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 			"--set-json", `policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`,
 			"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL+",extraArgs={--arbiter-endpoint="+table.URL+"}",
 			// This command waits for its input, and then succeeds only with a current token.
-			"--set", "job.atLeast=1s,job.command={/coordd,checkpoint,put,example}")
+			"--set", "job.command={/coordd,checkpoint,put,example}")
 		release := chartRelease{all, issueCertificates(t, ca, all), tokens[cloud]}
 		for _, m := range all {
 			if m.Kind == "CronJob" {

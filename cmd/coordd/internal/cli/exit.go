@@ -22,7 +22,8 @@ const (
 	ExitMissed        = 66  // the requested changes, checkpoint or register do not exist
 	ExitUnavailable   = 69  // no serving node was reached, or a limit was hit
 	ExitInternal      = 70  // internal error or stalled disk
-	ExitUnsaved       = 74  // the final state of --checkpoint-dir was not saved
+	ExitNotRetried    = 73  // --no-retry, and an earlier attempt did not complete
+	ExitUnsaved       = 74  // the final state of --checkpoint-dir, or the completion of --once, was not saved
 	ExitHeld          = 75  // another client holds the lease
 	ExitLost          = 76  // the lease is lost or not held, or --at-most elapsed
 	ExitDenied        = 77  // the credentials were rejected, or the policy denies the request
@@ -46,7 +47,9 @@ const exitCodesHelp = `Exit codes:
          cluster, in a grace period or at a limit such as --max-waiters;
          a write may still have taken effect
      70  internal error or stalled disk
-     74  run: the final state of --checkpoint-dir was not saved
+     73  run --no-retry: an earlier attempt failed or was interrupted
+     74  run: the final state of --checkpoint-dir was not saved, or the command
+         succeeded but its --once key is not recorded as completed
      75  another client holds the lease (run: change this with --held-exit)
          import: locks are still held
      76  the lease is lost or not held, or the token is stale

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -21,6 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
 )
 
 const (
@@ -39,6 +41,7 @@ type job struct {
 	stderr  io.Writer
 	path    string // the command's executable
 	signals chan os.Signal
+	attempt runs.Run // with --once
 
 	connected     bool // a serving node has been found
 	stopping      bool // a signal asked the job to stop
@@ -89,16 +92,26 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	if j.elect {
 		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
+	if j.isCompleted(c, lease) {
+		j.release(ctx, lease)
+		return term{}
+	}
 	s, err := j.restore(c, lease)
 	if err != nil {
 		j.release(ctx, lease)
 		return term{err: err, last: !retryRestore(err), failed: true}
+	}
+	if execute, err := j.startRun(c, lease); !execute {
+		s.close()
+		j.release(ctx, lease)
+		return term{err: err}
 	}
 	s.start()
 	result, startTime, err := j.execute(lease)
 	s.stop()
 	if err != nil {
 		s.close()
+		_ = j.recordResult(c, lease, true) // otherwise it counts as interrupted
 		j.release(ctx, lease)
 		return term{err: j.startError(err), last: !errors.Is(err, supervisor.ErrTooLate)}
 	}
@@ -106,7 +119,8 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
 		lost = cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
 	}
-	saveErr := j.saveFinal(s)
+	stopped := j.stopping // a signal during the save does not undo the work
+	saveErr := errors.Join(j.saveFinal(s), j.finishRun(c, lease, result, stopped))
 	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
 		j.release(ctx, lease)
 	}
@@ -214,7 +228,7 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime clock.Instant, err error) {
 	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
-		Env: append(append(os.Environ(), j.conn.Env()...),
+		Env: append(slices.Concat(os.Environ(), j.conn.Env(), j.onceEnv()),
 			"COORDD_LEASE="+j.name,
 			"COORDD_FENCING_TOKEN="+lease.Token().String(),
 			"COORDD_PROOF="+lease.Proof().String()),

@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport/auth"
 )
@@ -134,6 +135,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
 	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "minimum pause in new grants if over half of the voters are lost")
 	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
+	fs.DurationVar(&c.RunRetention, "run-retention", runs.DefaultRetention, "least time to keep the records of run --once")
 	cli.EndFlagSection(fs, "Arbiter and failover")
 
 	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains, "maximum domains, such as @jobs, that this member takes")
@@ -304,6 +306,7 @@ func checkNonZero(config node.Config) error {
 		{"shard-bytes", config.Authority.Shards.Bytes == 0, leases.MinShardBytes},
 		{"min-grace-period", config.Authority.MinGracePeriod == 0, leases.MinTTL},
 		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
+		{"run-retention", config.RunRetention == 0, time.Hour},
 		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
 		{"max-ttl", config.MaxTTL == 0, leases.MinTTL},
 		{"max-domains", config.MaxDomains == 0, 1},

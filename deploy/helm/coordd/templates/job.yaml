@@ -30,8 +30,7 @@ spec:
   schedule: {{ quote $job.schedule }}
   timeZone: Etc/UTC
   concurrencyPolicy: Forbid
-  # A cloud that comes back later must not repeat a run that the other cloud has done.
-  startingDeadlineSeconds: 60
+  startingDeadlineSeconds: 3600
   jobTemplate:
     spec:
       backoffLimit: 0
@@ -56,12 +55,17 @@ spec:
                 - /opt/coordd/coordd
                 - run
                 - {{ quote $job.lease }}
-                # The cloud that finds the lease held has nothing to do, which is not a failure.
-                - --held-exit=0
-                - --at-least={{ $job.atLeast }}
+                # A Job's name ends with its scheduled minute, so both clouds have the same key. The
+                # second waits for the first, and runs the command only if that did not complete.
+                - --once=$(JOB_NAME)
+                - --wait=forever
+                {{- if $job.noRetry }}
+                - --no-retry
+                {{- end }}
                 - --
               args: {{ toJson $job.command }}
               env:
+                - {name: JOB_NAME, valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}}
                 - {name: COORDD_ADDR, value: "{{ include "coordd.service" . }}:{{ .Values.ports.grpc }}"}
                 - {name: COORDD_CA, value: /var/run/secrets/coordd/ca.crt}
                 - {name: COORDD_AUTH_TOKEN_FILE, value: /var/run/secrets/coordd/token}

@@ -1,0 +1,101 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// finishTimeout limits how long RunOnce tries to record a result. It outlasts a takeover.
+const finishTimeout = 30 * time.Second
+
+// NoRetry makes RunOnce fail with runs.ErrNotRetried if the key has an attempt that did not complete.
+func NoRetry() LeaseOption { return func(lo *leaseOptions) { lo.noRetry = true } }
+
+// RunOnce is like Run, but skips f if key is recorded as completed for this lease name. Otherwise it
+// records the start, calls f, and records the result before it releases the lease. It returns the
+// key's run, and whether it called f. The cluster must have an arbiter, or it returns
+// leases.ErrInvalid. While the arbiter is unreachable, it waits and does not call f.
+//
+// The key is completed only if f returns nil before its context ends. A crash between the work and
+// that record leads to another attempt, whose Run.Previous is runs.Interrupted. The work must
+// therefore be idempotent, or use NoRetry.
+func (c *Client) RunOnce(ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts ...LeaseOption) (run runs.Run, ran bool, err error) {
+	if err := runs.ValidateKey(key); err != nil {
+		return run, false, err
+	}
+	err = c.Run(ctx, name, func(ctx context.Context) (err error) {
+		l, _ := FromContext(ctx)
+		if run, ran, err = c.StartRun(ctx, l, key, leaseOptions{}.with(opts).noRetry); !ran {
+			return err
+		}
+		if ran = l.Err() == nil; !ran {
+			return l.Err()
+		}
+		err = f(ctx, run)
+		if l.Err() != nil || ctx.Err() != nil { // f may have stopped early, even if it returned nil
+			return errors.Join(err, fmt.Errorf("key %q is not completed: %w", key, cmp.Or(l.Err(), context.Cause(ctx))))
+		}
+		ctx, cancel := withTimeout(context.WithoutCancel(ctx), finishTimeout)
+		defer cancel()
+		finished, finishErr := c.FinishRun(ctx, l, run, err != nil)
+		if finishErr != nil {
+			return errors.Join(err, finishErr)
+		}
+		run = finished
+		return err
+	}, opts...)
+	if run.Outcome == runs.Completed { // losing the lease afterwards does no harm
+		err = nil
+	}
+	return run, ran, err
+}
+
+// StartRun is the first step of RunOnce, for a held lease. It reports whether the caller must do the
+// work and then call FinishRun. If not, the key is completed or there is an error, which matches
+// runs.ErrNotRetried if noRetry applies. It retries until ctx ends.
+func (c *Client) StartRun(ctx context.Context, l *Lease, key string, noRetry bool) (run runs.Run, started bool, err error) {
+	b, err := c.Runs()
+	if err != nil {
+		return run, false, err
+	}
+	run, err = withRetry(ctx, c, fmt.Sprintf("start key %q", key), func(ctx context.Context) (r runs.Run, err error) {
+		r, started, err = b.Start(ctx, l.holderOf(key), noRetry)
+		return r, err
+	})
+	if err == nil && !started && run.Outcome != runs.Completed {
+		err = fmt.Errorf("%w: %v", runs.ErrNotRetried, run)
+	}
+	return run, started && err == nil, err
+}
+
+// FinishRun records the result of an attempt from StartRun. It retries until ctx ends. It fails with
+// leases.ErrNotHeld if a later attempt has started.
+func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, failed bool) (runs.Run, error) {
+	b, err := c.Runs()
+	if err != nil {
+		return run, err
+	}
+	return withRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key), func(ctx context.Context) (runs.Run, error) {
+		return b.Finish(ctx, l.holderOf(run.Key), run.Attempt, failed)
+	})
+}
+
+func (l *Lease) holderOf(key string) runs.Holder {
+	return runs.Holder{Ref: leases.Ref{Name: l.Name(), Token: l.Token()}, Proof: l.Proof(), Key: key}
+}
+
+// Runs returns the low-level API of run records, which can also list and clear them. It fails if the
+// backend passed to New does not support them.
+func (c *Client) Runs() (runs.Backend, error) {
+	b, ok := c.backend.(interface{ Runs() runs.Backend })
+	if !ok {
+		return nil, &leases.UnavailableError{Reason: "the client's backend does not support run records"}
+	}
+	return b.Runs(), nil
+}

@@ -1,0 +1,134 @@
+package runcmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/transport"
+)
+
+// NewRuns returns the runs command.
+func NewRuns() *cobra.Command {
+	return cli.Group(&cobra.Command{
+		Use:   "runs COMMAND",
+		Short: "List or clear the records of run --once",
+		Long:  "coordd run --once records the latest attempt for each key in the arbiter.",
+		Example: `  coordd runs list billing
+  coordd runs clear billing 2026-12-25`,
+		DisableFlagsInUseLine: true,
+	}, newRunsList(), newRunsClear())
+}
+
+func newRunsList() *cobra.Command {
+	var (
+		conn  cli.ClientFlags
+		out   cli.Output
+		limit int
+	)
+	cmd := &cobra.Command{
+		Use:   "list NAME [KEY]",
+		Short: "List a job's runs",
+		Long:  "Lists the latest attempt for each key of lease NAME, with the latest start first.",
+		Example: `  coordd runs list billing
+  coordd runs list billing 2026-12-25 -o json`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if limit < 0 {
+				return cli.Usagef("invalid --limit %d: want 1 or more, or 0 for all", limit)
+			}
+			req, view := runs.ListRequest{Lease: args[0], Key: cli.PrefixArg(args[1:])}, runsView{Runs: []runs.Run{}}
+			for first := true; first || view.More && len(view.Runs) != limit; first = false {
+				if req.Limit = runs.MaxPage; limit > 0 {
+					req.Limit = min(req.Limit, limit-len(view.Runs))
+				}
+				err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
+					page, err := c.Runs().List(ctx, req)
+					if err == nil {
+						view.Runs, view.More, req.After = append(view.Runs, page.Runs...), page.Next != "", page.Next
+					}
+					return err
+				})
+				if err != nil {
+					return err
+				}
+			}
+			return out.Print(cmd.OutOrStdout(), view)
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of runs, or 0 for all")
+	conn.Register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+type runsView struct {
+	Runs []runs.Run `json:"runs"`
+	More bool       `json:"more"`
+}
+
+func (v runsView) WriteText(w io.Writer) {
+	if len(v.Runs) == 0 {
+		fmt.Fprintln(w, "no runs are recorded")
+		return
+	}
+	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", len(v.Runs), func(i int) []string {
+		r, took := v.Runs[i], "-"
+		if !r.FinishedAt.IsZero() {
+			took = max(r.FinishedAt.Sub(r.StartedAt), 0).Round(100 * time.Millisecond).String()
+		}
+		return []string{r.Key, string(r.Outcome), strconv.Itoa(int(r.Attempt)), r.StartedAt.Format(time.RFC3339), took, r.Token.String(), r.Owner.String()}
+	})
+	if v.More {
+		fmt.Fprintln(w, "there are earlier runs; raise --limit")
+	}
+}
+
+func newRunsClear() *cobra.Command {
+	var (
+		conn cli.ClientFlags
+		out  cli.Output
+	)
+	cmd := &cobra.Command{
+		Use:   "clear NAME KEY",
+		Short: "Let a key run again",
+		Long: `Deletes the record of KEY, so that the next coordd run NAME --once KEY runs its
+command as a first attempt. It fails while the key is running.`,
+		Example: "  coordd runs clear billing 2026-12-25",
+		Args:    cobra.ExactArgs(2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			var view clearedView
+			var unknown error
+			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
+				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
+					unknown, err = fmt.Errorf("%w; check with coordd runs list", err), nil // a retry could clear a later run
+				}
+				return err
+			})
+			if err := cmp.Or(err, unknown); err != nil {
+				return err
+			}
+			return out.Print(cmd.OutOrStdout(), view)
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	}
+	conn.Register(cmd.Flags())
+	out.Register(cmd)
+	return cmd
+}
+
+type clearedView struct {
+	Cleared runs.Run `json:"cleared"`
+}
+
+func (v clearedView) WriteText(w io.Writer) { fmt.Fprintf(w, "cleared: %v\n", v.Cleared) }

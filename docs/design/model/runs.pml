@@ -1,0 +1,63 @@
+/* Run records (protocol section 10): one key, and three holders with increasing tokens. A holder can
+   pause for any time at any step, so a conditional write can land long after its lease has ended.
+   I8: only the latest attempt completes the key, none starts afterwards, and tokens increase. */
+#ifndef ONLY
+#define ONLY 0
+#endif
+#define CHECK(i, ok) assert((ONLY != 0 && ONLY != i) || (ok))
+
+mtype = { none, started, failed, completed };
+mtype outcome = none;
+byte token, version; /* the register */
+byte holder, latest; /* the lease's token, and that of the latest attempt that started */
+bool done;
+
+#ifdef M_BLIND
+#define UNCHANGED true
+#else
+#define UNCHANGED (version == v)
+#endif
+
+active [3] proctype job() {
+  byte me, t, v;
+  mtype o;
+  atomic { holder++; me = holder }; /* the grant, and the read of O1 */
+start:
+  atomic { o = outcome; t = token; v = version };
+  if
+#ifndef M_NOSKIP
+  :: o == completed -> goto end
+#endif
+#ifndef M_STARTFENCE
+  :: o != completed && t > me -> goto end
+#endif
+  :: else
+  fi;
+  atomic {
+    if
+    :: UNCHANGED ->
+       CHECK(8, !done && latest < me);
+       outcome = started; token = me; version++; latest = me
+    :: else -> goto start
+    fi
+  };
+  if :: goto end /* crash */ :: skip fi;
+finish:
+  atomic { o = outcome; t = token; v = version };
+#ifndef M_FINISHFENCE
+  if :: t != me -> goto end :: else fi;
+#endif
+  atomic {
+    if
+    :: UNCHANGED -> outcome = failed; version++
+    :: UNCHANGED ->
+       CHECK(8, latest == me);
+       outcome = completed; version++; done = true;
+#if ONLY == 9
+       assert(me != 3 || version < 4) /* witness: a retry completes */
+#endif
+    :: else -> goto finish
+    fi
+  };
+end:
+}

@@ -1,0 +1,170 @@
+package runstore
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/tokens"
+)
+
+const (
+	// buckets is the number of registers per job, and is part of the stored format. At one run a minute
+	// for 90 days, each has about 500 records.
+	buckets = 256
+	format  = 1
+	// maxOwner limits each part of a stored owner, so that those records fit whatever their size.
+	maxOwner = 64
+	// maxEvicted limits the records that one write removes, and so the harm that a wrong clock can do.
+	maxEvicted = 2
+)
+
+// bucket is the content of one register.
+type bucket struct {
+	Format  int      `json:"format"`
+	Lease   string   `json:"lease"`
+	Records []record `json:"runs"` // in the order of their last change
+
+	key      string
+	register arbiter.Register
+}
+
+// record is the stored form of a run. Its names are short, because a write costs by the kilobyte.
+type record struct {
+	Key      string       `json:"k"`
+	Outcome  runs.Outcome `json:"o"`
+	Token    uint64       `json:"t,string"`
+	Owner    leases.Owner `json:"by"`
+	Attempt  uint32       `json:"n"`
+	Previous runs.Outcome `json:"p,omitempty"`
+	Started  int64        `json:"s"` // Unix milliseconds, like Finished and Expires
+	Finished int64        `json:"f,omitempty"`
+	Expires  int64        `json:"x"` // set by the writer, so that a member with a shorter retention keeps it
+}
+
+func (r record) run() runs.Run {
+	run := runs.Run{
+		Key: r.Key, Outcome: r.Outcome, Token: tokens.Token(r.Token), Owner: r.Owner, Attempt: r.Attempt, Previous: r.Previous,
+		StartedAt: time.UnixMilli(r.Started).UTC(),
+	}
+	if r.Finished != 0 {
+		run.FinishedAt = time.UnixMilli(r.Finished).UTC()
+	}
+	return run
+}
+
+func shorten(o leases.Owner) leases.Owner {
+	for _, s := range []*string{&o.Label, &o.Site, &o.Host} {
+		*s = strings.ToValidUTF8((*s)[:min(len(*s), maxOwner)], "")
+	}
+	return o
+}
+
+func bucketOf(key string) int { return int(sha256.Sum256([]byte(key))[0]) }
+
+// get returns a key's run, which is zero if there is none.
+func (b *bucket) get(key string) runs.Run {
+	if i := slices.IndexFunc(b.Records, func(r record) bool { return r.Key == key }); i >= 0 {
+		return b.Records[i].run()
+	}
+	return runs.Run{}
+}
+
+// set replaces a key's run, or deletes it if r is zero, and evicts expired records.
+func (b *bucket) set(key string, r runs.Run, now time.Time, retention time.Duration) {
+	// A record must have expired by the previous writer's clock too, in case this one is far ahead.
+	cutoff, evicted := now.UnixMilli(), 0
+	if n := len(b.Records); n > 0 {
+		cutoff = min(cutoff, max(b.Records[n-1].Started, b.Records[n-1].Finished))
+	}
+	b.Records = slices.DeleteFunc(b.Records, func(old record) bool {
+		expired := old.Expires < cutoff && evicted < maxEvicted && r.Outcome == runs.Started && old.Key != key
+		if expired {
+			evicted++
+		}
+		return expired || old.Key == key
+	})
+	if r.Attempt > 0 {
+		b.Records = append(b.Records, record{
+			Key: key, Outcome: r.Outcome, Token: uint64(r.Token), Owner: r.Owner, Attempt: r.Attempt, Previous: r.Previous,
+			Started: r.StartedAt.UnixMilli(), Finished: max(r.FinishedAt.UnixMilli(), 0), Expires: now.Add(retention).UnixMilli(),
+		})
+	}
+}
+
+func (b *bucket) encode() []byte {
+	var data bytes.Buffer
+	e := json.NewEncoder(&data)
+	e.SetEscapeHTML(false)
+	_ = e.Encode(b) // it has only strings and numbers
+	return data.Bytes()
+}
+
+func (s *Store) load(ctx context.Context, lease string, index int) (b bucket, err error) {
+	store, err := s.cfg.Arbiter()
+	if err != nil {
+		return b, err
+	}
+	job := sha256.Sum256([]byte(lease)) // a name may be longer than a register's key
+	b = bucket{Format: format, Lease: lease, key: fmt.Sprintf("%s/runs/%x/%d", s.cfg.Cluster, job[:16], index)}
+	b.register, err = store.Load(ctx, b.key)
+	switch {
+	case err != nil && !errors.Is(err, arbiter.ErrDamaged):
+		return b, unreachable(err)
+	case err == nil && b.register.Version == 0:
+		return b, nil
+	}
+	if b.Format = 0; err != nil || json.Unmarshal(b.register.Data, &b) != nil || b.Format != format || b.Lease != lease {
+		return b, &leases.UnavailableError{Reason: fmt.Sprintf(
+			"the run records in register %s are damaged or from a later release; restore that item, or delete it to forget its runs", b.key)}
+	}
+	return b, nil
+}
+
+func unreachable(err error) error {
+	return &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach the run records: %v; run coordd arbiter check on a member's machine", err)}
+}
+
+// update replaces a key's run with the result of change, in one conditional write (O4). It calls
+// change again after a conflict.
+func (s *Store) update(ctx context.Context, lease, key string, change func(runs.Run) (runs.Run, error)) (runs.Run, error) {
+	store, err := s.cfg.Arbiter()
+	for err == nil {
+		var b bucket
+		if b, err = s.load(ctx, lease, bucketOf(key)); err != nil {
+			break
+		}
+		old := b.get(key)
+		next, err := change(old)
+		if err != nil || next == old {
+			return old, err
+		}
+		b.set(key, next, s.now(), s.cfg.Retention)
+		data := b.encode()
+		if next.Outcome == runs.Started && len(data)+finishBytes*len(b.Records) > arbiter.MaxData {
+			return old, &leases.ExhaustedError{Resource: fmt.Sprintf("runs of %q within their retention; run it less often, or lower --run-retention", lease), Limit: uint64(buckets * len(b.Records))}
+		}
+		switch err := store.CompareAndSwap(ctx, b.key, b.register.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: data}); {
+		case err == nil:
+			return next, nil
+		case errors.Is(err, arbiter.ErrUnknown):
+			return old, fmt.Errorf("%w: cannot reach the run records: %v", leases.ErrUnknownOutcome, err)
+		case !errors.Is(err, arbiter.ErrConflict):
+			return old, unreachable(err)
+		}
+	}
+	return runs.Run{}, err
+}
+
+// finishBytes is the most that a result adds to a record. A start reserves it, so that there is always
+// room to record the completion.
+const finishBytes = len(`,"f":1234567890123`) + len(runs.Completed) - len(runs.Started)

@@ -1,0 +1,247 @@
+// Package runstore keeps run records in the arbiter. It implements section 10 of
+// docs/design/protocol.md.
+package runstore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+const (
+	callTimeout = 4 * time.Second // less than a client waits for one member
+	listTimeout = 30 * time.Second
+	listWorkers = 16
+)
+
+// Leases is the cluster's lease service.
+type Leases interface {
+	// Get is linearizable.
+	Get(ctx context.Context, name string) (leases.State, error)
+	VerifyProof(leases.Ref, leases.Proof) error
+}
+
+// Config configures a Store. All fields are required.
+type Config struct {
+	// Arbiter returns the registers, or the reason why there are none.
+	Arbiter   func() (arbiter.Store, error)
+	Cluster   string // the cluster's name in the arbiter
+	Leases    Leases
+	Retention time.Duration
+	Now       func() time.Time // for display and retention only
+}
+
+// Store implements runs.Backend.
+type Store struct {
+	cfg     Config
+	listing chan struct{} // semaphore, because a list holds all of a job's records in memory
+	without mutation      // for tests
+}
+
+var _ runs.Backend = (*Store)(nil)
+
+// mutation disables one rule.
+type mutation int
+
+const (
+	startFence  mutation = iota + 1 // O2
+	finishFence                     // O3
+)
+
+// New returns a Store.
+func New(cfg Config) *Store { return &Store{cfg: cfg, listing: make(chan struct{}, 2)} }
+
+func (s *Store) verify(h runs.Holder) error {
+	if err := h.Validate(); err != nil {
+		return err
+	}
+	if _, err := s.cfg.Arbiter(); err != nil {
+		return err
+	}
+	return s.cfg.Leases.VerifyProof(h.Ref, h.Proof)
+}
+
+// state reads a lease. No failure is final, because the caller's request has had no effect.
+func (s *Store) state(ctx context.Context, name string) (leases.State, error) {
+	state, err := s.cfg.Leases.Get(ctx, name)
+	if err != nil && !errors.Is(err, leases.ErrInvalid) {
+		err = &leases.UnavailableError{Reason: fmt.Sprintf("cannot find the holder of lease %q: %v", name, err)}
+	}
+	return state, err
+}
+
+// Start implements runs.Backend.
+func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.Run, started bool, _ error) {
+	if err := s.verify(h); err != nil {
+		return runs.Run{}, false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	lease, err := s.state(ctx, h.Name) // O1
+	switch {
+	case err != nil:
+		return runs.Run{}, false, err
+	case !lease.Held || lease.Token != h.Token:
+		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: lease.Token}
+	case lease.Broken:
+		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
+	}
+	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
+		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
+		switch {
+		case started, old.Outcome == runs.Completed:
+			return old, nil
+		case old.Token > h.Token && s.without != startFence:
+			return old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
+		case old.Attempt > 0 && noRetry:
+			return old, nil
+		}
+		started = true
+		return runs.Run{
+			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
+			Previous: ended(old).Outcome, StartedAt: s.now(),
+		}, nil
+	})
+	if !started {
+		r = ended(r)
+	}
+	return r, started && err == nil, err
+}
+
+// ended returns r as it is once its holder has lost the lease.
+func ended(r runs.Run) runs.Run {
+	if r.Outcome == runs.Started {
+		r.Outcome = runs.Interrupted
+	}
+	return r
+}
+
+func (s *Store) now() time.Time { return time.UnixMilli(s.cfg.Now().UnixMilli()).UTC() }
+
+// Finish implements runs.Backend.
+func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, failed bool) (runs.Run, error) {
+	if err := s.verify(h); err != nil {
+		return runs.Run{}, err
+	}
+	if attempt == 0 {
+		return runs.Run{}, &leases.InvalidError{Field: "attempt", Value: "0", Want: "the number that the start returned"}
+	}
+	outcome := runs.Completed
+	if failed {
+		outcome = runs.Failed
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	return s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
+		switch {
+		case r.Attempt == 0:
+			return r, fmt.Errorf("%w: key %q was cleared or never started", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key)
+		case (r.Token != h.Token || r.Attempt != attempt) && s.without != finishFence:
+			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
+		case r.Outcome == runs.Started:
+			r.Outcome, r.FinishedAt = outcome, s.now()
+		case r.Outcome != outcome:
+			return r, &leases.InvalidError{Field: "outcome", Value: string(outcome), Want: string(r.Outcome) + ", which this attempt has already recorded"}
+		}
+		return r, nil
+	})
+}
+
+// Clear implements runs.Backend.
+func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run, err error) {
+	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
+		return cleared, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
+		if r.Attempt == 0 {
+			return r, &leases.InvalidError{Field: "key", Value: key, Want: fmt.Sprintf("one with a run of %q; coordd runs list shows them", lease)}
+		}
+		if r.Outcome == runs.Started {
+			if state, err := s.state(ctx, lease); err != nil {
+				return r, err
+			} else if state.Held && state.Token == r.Token {
+				return r, fmt.Errorf("%w: key %q is still running on %v; stop it first", leases.ErrHeld, key, r.Owner)
+			}
+		}
+		cleared = ended(r)
+		return runs.Run{}, nil
+	})
+	return cleared, err
+}
+
+// List implements runs.Backend.
+func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page, err error) {
+	if err := req.Validate(); err != nil {
+		return page, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	if req.Key == "" {
+		page.Runs, err = s.loadAll(ctx, req.Lease)
+	} else if b, loadErr := s.load(ctx, req.Lease, bucketOf(req.Key)); loadErr != nil {
+		err = loadErr
+	} else if r := b.get(req.Key); r.Attempt > 0 {
+		page.Runs = append(page.Runs, r)
+	}
+	if err != nil {
+		return runs.Page{}, err
+	}
+	page.Runs = slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return req.After != "" && cursor(r) >= req.After })
+	slices.SortFunc(page.Runs, func(a, b runs.Run) int {
+		return cmp.Or(b.StartedAt.Compare(a.StartedAt), strings.Compare(b.Key, a.Key))
+	})
+	if len(page.Runs) > req.Limit {
+		page.Runs, page.Next = slices.Clone(page.Runs[:req.Limit]), cursor(page.Runs[req.Limit-1])
+	}
+	if slices.ContainsFunc(page.Runs, func(r runs.Run) bool { return r.Outcome == runs.Started }) {
+		ctx, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
+		defer cancel()
+		state, err := s.state(ctx, req.Lease)
+		for i, r := range page.Runs {
+			if err == nil && (!state.Held || state.Token != r.Token) {
+				page.Runs[i] = ended(r)
+			}
+		}
+	}
+	return page, nil
+}
+
+// cursor returns a string that sorts as r does.
+func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
+
+func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {
+	select {
+	case s.listing <- struct{}{}:
+		defer func() { <-s.listing }()
+	case <-ctx.Done():
+		return nil, &leases.UnavailableError{Reason: "too many lists of runs are in progress"}
+	}
+	var found [buckets]bucket
+	var failures [listWorkers]error
+	var workers sync.WaitGroup
+	for w := range listWorkers {
+		workers.Go(func() {
+			for i := w; i < buckets && failures[w] == nil; i += listWorkers {
+				found[i], failures[w] = s.load(ctx, lease, i)
+			}
+		})
+	}
+	workers.Wait()
+	for _, b := range found {
+		for _, r := range b.Records {
+			all = append(all, r.run())
+		}
+	}
+	return all, cmp.Or(failures[:]...)
+}

@@ -1,0 +1,128 @@
+// Package runs defines the records that let a job run once per key, such as a billing date. Use
+// client.RunOnce to run such a job. See docs/guides/once.md.
+package runs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+)
+
+const (
+	// MaxKey is the maximum length of a key in bytes.
+	MaxKey = 128
+	// MaxPage is the maximum number of runs in a page.
+	MaxPage = 5000
+	// DefaultRetention is the least time for which a record is kept after its last change.
+	DefaultRetention = 90 * 24 * time.Hour
+)
+
+// ErrNotRetried means that an earlier attempt did not complete, and the caller does not allow a retry.
+var ErrNotRetried = errors.New("not retried")
+
+// Outcome is the state of an attempt. The values are part of the stored format.
+type Outcome string
+
+// Outcomes.
+const (
+	Started     Outcome = "started"     // it has reported no result, and may still be running
+	Interrupted Outcome = "interrupted" // it lost its lease without a result; the work may have been done
+	Failed      Outcome = "failed"
+	Completed   Outcome = "completed"
+)
+
+// Run is the latest attempt for a key. Its times are from the members' clocks.
+type Run struct {
+	Key        string       `json:"key"`
+	Outcome    Outcome      `json:"outcome"`
+	Token      tokens.Token `json:"token"`
+	Owner      leases.Owner `json:"owner"`
+	Attempt    uint32       `json:"attempt"`            // from 1
+	Previous   Outcome      `json:"previous,omitempty"` // Failed or Interrupted if Attempt is above 1
+	StartedAt  time.Time    `json:"started_at"`
+	FinishedAt time.Time    `json:"finished_at,omitzero"`
+}
+
+// String describes r, as in `key "2026-12-25" was completed at ... by bill on host7 (token 7)`.
+func (r Run) String() string {
+	what, at := "was "+string(r.Outcome), r.FinishedAt
+	switch r.Outcome {
+	case Failed:
+		what = "failed"
+	case Started, Interrupted:
+		what, at = "has no result from the attempt started", r.StartedAt
+	}
+	return fmt.Sprintf("key %q %s at %s by %v with token %v", r.Key, what, at.UTC().Format(time.RFC3339), r.Owner, r.Token)
+}
+
+// Holder identifies a key and the holder of its job's lease.
+type Holder struct {
+	leases.Ref
+	Proof leases.Proof
+	Key   string
+}
+
+// Validate returns a *leases.InvalidError for the first invalid field.
+func (h Holder) Validate() error {
+	if err := h.Ref.Validate(); err != nil {
+		return err
+	}
+	return ValidateKey(h.Key)
+}
+
+// ValidateKey returns a *leases.InvalidError unless key is 1 to MaxKey bytes of printable ASCII. It
+// may not start or end with a space, which would make two keys look the same.
+func ValidateKey(key string) error {
+	if key == "" || len(key) > MaxKey || key != strings.TrimSpace(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%.40s", key), Want: fmt.Sprintf("1 to %d printable ASCII characters without outer spaces, such as 2026-12-25", MaxKey)}
+	}
+	return nil
+}
+
+// ListRequest selects the runs of one job.
+type ListRequest struct {
+	Lease string
+	Key   string // if set, only this key
+	After string // Next of the previous page
+	Limit int    // 1 to MaxPage
+}
+
+// Validate returns a *leases.InvalidError for the first invalid field.
+func (r ListRequest) Validate() error {
+	if r.Limit < 1 || r.Limit > MaxPage {
+		return &leases.InvalidError{Field: "limit", Value: strconv.Itoa(r.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage)}
+	}
+	if err := ValidateKey(r.Key); r.Key != "" && err != nil {
+		return err
+	}
+	return leases.ValidateName(r.Lease)
+}
+
+// Page is a list of runs, with the latest start first.
+type Page struct {
+	Runs []Run  `json:"runs"`
+	Next string `json:"next,omitempty"` // empty on the last page
+}
+
+// Backend stores the records. It is safe for concurrent use. All calls fail with leases.ErrInvalid if
+// the cluster has no arbiter, and with leases.ErrUnavailable if that is unreachable.
+type Backend interface {
+	// Start records a new attempt, unless the key is completed, or noRetry is set and it has any earlier
+	// attempt. It returns the key's run and whether the caller may do the work. It is idempotent. It
+	// fails with leases.ErrNotHeld unless the token holds the lease.
+	Start(ctx context.Context, h Holder, noRetry bool) (r Run, started bool, err error)
+	// Finish records the result of an attempt, even if the lease has ended. It is idempotent. It fails
+	// with leases.ErrNotHeld if a later attempt has started or the key was cleared.
+	Finish(ctx context.Context, h Holder, attempt uint32, failed bool) (Run, error)
+	// List returns a page of a job's runs.
+	List(ctx context.Context, r ListRequest) (Page, error)
+	// Clear deletes and returns a key's record, so that the key can run again. It fails with
+	// leases.ErrInvalid if there is none, and with leases.ErrHeld while its attempt is running.
+	Clear(ctx context.Context, lease, key string) (Run, error)
+}

@@ -1,0 +1,41 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// Runs returns the cluster's run records. It is valid after Start.
+func (n *Node) Runs() runs.Backend { return n.runs }
+
+func (n *Node) newRunStore() *runstore.Store {
+	return runstore.New(runstore.Config{
+		Arbiter: n.runArbiter, Cluster: n.cfg.ArbiterName, Leases: runLeases{n}, Retention: n.cfg.RunRetention, Now: time.Now,
+	})
+}
+
+func (n *Node) runArbiter() (arbiter.Store, error) {
+	switch _, known := n.authorityRoot(); {
+	case n.cfg.Arbiter == nil:
+		return nil, invalidf("running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
+	case !known:
+		return nil, &leases.UnavailableError{Reason: n.cfg.Name + " does not use its arbiter yet; see coordd status"}
+	}
+	return n.cfg.Arbiter, nil
+}
+
+// runLeases implements runstore.Leases.
+type runLeases struct{ node *Node }
+
+func (l runLeases) Get(ctx context.Context, name string) (leases.State, error) {
+	return l.node.Get(ctx, name)
+}
+
+func (l runLeases) VerifyProof(ref leases.Ref, p leases.Proof) error {
+	return l.node.proofKey().Verify(ref, p)
+}

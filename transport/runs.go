@@ -1,0 +1,72 @@
+package transport
+
+import (
+	"context"
+	"errors"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+type runBackend struct{ *Conn }
+
+// Runs returns a backend for run records that uses any node that reaches the arbiter. It is closed
+// with c.
+func (c *Conn) Runs() runs.Backend { return runBackend{c} }
+
+func isFinalForRun(err error) bool {
+	return isFinalForWrite(err) || errors.Is(err, leases.ErrNotHeld) || errors.Is(err, leases.ErrHeld)
+}
+
+// Start implements runs.Backend.
+func (c runBackend) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
+	req := &coorddv1.StartRunRequest{Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(), NoRetry: noRetry}
+	var resp *coorddv1.StartRunResponse
+	err := c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) (err error) {
+		resp, err = coorddv1.NewRunsClient(l.cc).StartRun(ctx, req)
+		return err
+	}})
+	return wire.FromRun(resp.GetRun()), resp.GetStarted() && err == nil, err
+}
+
+// Finish implements runs.Backend.
+func (c runBackend) Finish(ctx context.Context, h runs.Holder, attempt uint32, failed bool) (r runs.Run, err error) {
+	req := &coorddv1.FinishRunRequest{Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(), Attempt: attempt, Failed: failed}
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewRunsClient(l.cc).FinishRun(ctx, req)
+		r = wire.FromRun(resp.GetRun())
+		return err
+	}})
+	return r, err
+}
+
+// List implements runs.Backend.
+func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Page, err error) {
+	if err := r.Validate(); err != nil {
+		return page, err
+	}
+	req := &coorddv1.ListRunsRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit)}
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewRunsClient(l.cc).ListRuns(ctx, req)
+		page = runs.Page{Next: resp.GetNext()}
+		for _, run := range resp.GetRuns() {
+			page.Runs = append(page.Runs, wire.FromRun(run))
+		}
+		return wire.ReadError(err)
+	}})
+	return page, err
+}
+
+// Clear implements runs.Backend. It does not retry after an unknown outcome, because the key may have
+// run again by then.
+func (c runBackend) Clear(ctx context.Context, lease, key string) (r runs.Run, err error) {
+	final := func(err error) bool { return isFinalForRun(err) || errors.Is(err, leases.ErrUnknownOutcome) }
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: final, call: func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewRunsClient(l.cc).ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
+		r = wire.FromRun(resp.GetRun())
+		return err
+	}})
+	return r, err
+}

@@ -1,0 +1,71 @@
+package server
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/tokens"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+type runService struct {
+	coorddv1.UnimplementedRunsServer
+	*Service
+	backend runs.Backend
+}
+
+// Runs returns the coordd.v1.Runs service for b. Closing s also ends its calls.
+func (s *Service) Runs(b runs.Backend) coorddv1.RunsServer {
+	return &runService{Service: s, backend: b}
+}
+
+// asHolder runs a write by the holder that a request names.
+func (s *runService) asHolder(ctx context.Context, lease, key string, token uint64, proof string, call func(context.Context, runs.Holder) error) (err error) {
+	h := runs.Holder{Ref: leases.Ref{Name: lease, Token: tokens.Token(token)}, Key: key}
+	if h.Proof, err = wire.ParseProof(proof); err != nil {
+		return err
+	}
+	return s.write(ctx, func(ctx context.Context) error { return call(ctx, h) })
+}
+
+func (s *runService) StartRun(ctx context.Context, r *coorddv1.StartRunRequest) (*coorddv1.StartRunResponse, error) {
+	resp := &coorddv1.StartRunResponse{}
+	return respond(resp, s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
+		run, started, err := s.backend.Start(ctx, h, r.NoRetry)
+		resp.Run, resp.Started = wire.ToRun(run), started
+		return err
+	}))
+}
+
+func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest) (*coorddv1.FinishRunResponse, error) {
+	resp := &coorddv1.FinishRunResponse{}
+	return respond(resp, s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
+		run, err := s.backend.Finish(ctx, h, r.Attempt, r.Failed)
+		resp.Run = wire.ToRun(run)
+		return err
+	}))
+}
+
+func (s *runService) ListRuns(ctx context.Context, r *coorddv1.ListRunsRequest) (*coorddv1.ListRunsResponse, error) {
+	resp := &coorddv1.ListRunsResponse{}
+	return respond(resp, s.read(ctx, func(ctx context.Context) error {
+		page, err := s.backend.List(ctx, runs.ListRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage)})
+		for _, run := range page.Runs {
+			resp.Runs = append(resp.Runs, wire.ToRun(run))
+		}
+		resp.Next = page.Next
+		return err
+	}))
+}
+
+func (s *runService) ClearRun(ctx context.Context, r *coorddv1.ClearRunRequest) (*coorddv1.ClearRunResponse, error) {
+	resp := &coorddv1.ClearRunResponse{}
+	return respond(resp, s.write(ctx, func(ctx context.Context) error {
+		run, err := s.backend.Clear(ctx, r.Lease, r.Key)
+		resp.Run = wire.ToRun(run)
+		return err
+	}))
+}
