@@ -43,6 +43,9 @@ func TestRunUsage(t *testing.T) {
 	for _, c := range []struct{ args, want string }{
 		{"run", "NAME"},
 		{"run job", "COMMAND"},
+		{"run job --once= true", `invalid key ""`},
+		{"run job --no-retry true", "--no-retry requires --once"},
+		{"run job --once a --elect true", "mutually exclusive"},
 		{"run job --tll 5s true", "did you mean --ttl?"},
 		{"run @job true", `invalid name "@job"`},
 		{"run --ttl 2s job true", "invalid --ttl 2s: want from 3s to 5m0s"},

@@ -498,9 +498,13 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 		}
 		startMembers(p)
 	}
-	if out := run(t, nil, jobs[1].command(img, jobs[1].Spec.Containers[0], jobHosts...)...); out != "" {
-		t.Errorf("the second cloud also ran the command: %s", out)
+	var secondOutput bytes.Buffer
+	second := command(t.Context(), nil, jobs[1].command(img, jobs[1].Spec.Containers[0], jobHosts...)...)
+	second.Stdout, second.Stderr = &secondOutput, &secondOutput
+	if err := second.Start(); err != nil {
+		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = second.Wait() })
 
 	for _, c := range []struct {
 		account, args string
@@ -531,6 +535,9 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 	io.WriteString(input, "done")
 	if err := errors.Join(input.Close(), job.Wait()); err != nil {
 		t.Fatalf("the job failed: %v", err)
+	}
+	if err := second.Wait(); err != nil || !strings.Contains(secondOutput.String(), `skipped: key "coordd-job-29970600" was completed`) {
+		t.Errorf("the second cloud: got %v, %s, want it to skip the run", err, &secondOutput)
 	}
 	if got := run(t, nil, inMember("checkpoint", "get", "example")...); got != "done" {
 		t.Errorf("the job saved %q, want done", got)

@@ -1,0 +1,54 @@
+package main
+
+import (
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/ports"
+)
+
+func TestRunOnce(t *testing.T) {
+	integration(t, light)
+	addr := devCluster(t)
+	args := func(key, script string, flags ...string) []string {
+		return slices.Concat([]string{"run", "billing", "--addr", addr, "--once", key}, flags,
+			[]string{"--", "sh", "-c", `echo "$COORDD_RUN_KEY $COORDD_RUN_ATTEMPT $COORDD_RUN_PREVIOUS."; ` + script})
+	}
+	want := func(got result, code int, stdout, stderr string) {
+		t.Helper()
+		if got.code != code || strings.TrimSpace(got.stdout) != stdout || !strings.Contains(got.stderr, stderr) {
+			t.Errorf("got %+v, want code %d, %q and %q", got, code, stdout, stderr)
+		}
+	}
+	want(command(t, args("a", "exit 3")...), 3, "a 1 .", "")
+	want(command(t, args("a", "true", "--no-retry")...), cli.ExitNotRetried, "", "run coordd runs clear 'billing' 'a'")
+	want(command(t, args("a", "kill -9 $$")...), 137, "a 2 failed.", "retrying")
+	want(command(t, args("a", "true")...), 0, "a 3 interrupted.", "retrying")
+	want(command(t, args("a", "false")...), 0, "", `skipped: key "a" was completed at 20`)
+	want(command(t, args("a", "false", "--checkpoint-dir", filepath.Join(t.TempDir(), "state"))...), 0, "", "skipped")
+
+	// A graceful stop exits with 0 although the work is not done.
+	job := launch(t, args("b", "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done")...)
+	job.waitOutput("ready", time.Minute)
+	wantFailure(t, command(t, "runs", "clear", "billing", "b", "--addr", addr), cli.ExitHeld, "still running")
+	job.signal(syscall.SIGTERM)
+	if code := job.wait(time.Minute); code != cli.ExitUnsaved {
+		t.Errorf("after SIGTERM: got code %d, want %d", code, cli.ExitUnsaved)
+	}
+
+	if got := command(t, "runs", "list", "billing", "--addr", addr); !regexp.MustCompile(`\nb +interrupted +1 .*\na +completed +3 .* sh on `).MatchString(got.stdout) {
+		t.Errorf("runs list: got %+v", got)
+	}
+	command(t, "runs", "clear", "billing", "a", "--addr", addr)
+	want(command(t, args("a", "true", "--no-retry")...), 0, "a 1 .", "")
+
+	addr = ports.Loopback(freePorts(t, devSize))
+	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
+	want(command(t, args("a", "true")...), cli.ExitUsage, "", "needs an arbiter")
+}
