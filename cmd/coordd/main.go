@@ -27,8 +27,7 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:  "coordd COMMAND",
 		Long: "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
-		Example: `  coordd dev                           # start a local cluster
-  coordd run nightly -- ./backup.sh    # run a job on one machine at a time`,
+		Example: `  coordd run nightly -- ./backup.sh    # one machine at a time; start coordd dev first`,
 		Version: version.String(),
 	}
 	cli.AddSection(root, "Jobs and leases",
