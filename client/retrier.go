@@ -113,7 +113,7 @@ func withRetry[T any](ctx context.Context, c *Client, op string, call func(conte
 		limited, cancel := withTimeout(ctx, limit)
 		defer cancel()
 		result, err = call(limited)
-		return err == nil || isPermanent(err, leases.ErrExhausted), err
+		return err == nil || isPermanent(err, leases.ErrExhausted, ErrGap), err
 	})
 	return result, err
 }

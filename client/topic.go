@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -30,8 +31,11 @@ type Message struct {
 	At       time.Time // by the publishing node's clock; informational
 
 	// Missed is the set of unread messages that every reachable node has discarded. Position
-	// includes them.
+	// includes them, unless Lost is set.
 	Missed Position
+	// Lost means that the cluster lost messages in a crash. Missed then holds those that were already
+	// read, and Position no longer includes them. An unknown number of unread ones may be lost too.
+	Lost bool
 
 	message *topics.Message
 }
@@ -52,7 +56,25 @@ type Publisher struct {
 	mu   sync.Mutex // guards the fields below; held during Publish
 	id   topics.ID  // idempotency key of the last message
 	last vclock.Dot // last message published, or zero
+	gap  Position   // messages reported in a GapError
 }
+
+// ErrGap means that a message could not be ordered after earlier ones. See GapError.
+var ErrGap = errors.New("earlier messages are lost or unreachable")
+
+// GapError reports that no reachable member has the messages that a new one must follow. The
+// Publisher no longer orders its messages after them, so publishing again can succeed.
+type GapError struct {
+	Missing Position // if the members could not be asked in time, all that the message had to follow
+}
+
+func (e *GapError) Error() string { return ErrGap.Error() + "; publish again to continue without them" }
+
+// Is matches ErrGap.
+func (e *GapError) Is(target error) bool { return target == ErrGap }
+
+// gapTimeout is how long Publish waits for a member that has the earlier messages.
+const gapTimeout = 5 * time.Second
 
 // PublishOption configures a Publish.
 type PublishOption func(*publishOptions)
@@ -107,6 +129,9 @@ func (c *Client) Publish(ctx context.Context, topic string, payload []byte, opts
 // If the message was stored but not confirmed, Publish returns both the position and
 // peers.ErrUnconfirmed. It can also return leases.ErrInvalid or leases.ErrExhausted. If ctx ends,
 // the error wraps its cause and the last failure, and the outcome is unknown.
+//
+// If the earlier messages stay unreachable for 5 s or until ctx ends, Publish returns a *GapError,
+// once. The message was then not published, unless the error also matches leases.ErrUnknownOutcome.
 func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...PublishOption) (Position, error) {
 	var o publishOptions
 	for _, opt := range opts {
@@ -122,9 +147,8 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if !p.last.IsZero() {
 		message.After = message.After.Union(vclock.Dots(p.last))
 	}
-	receipt, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic), func(try context.Context) (peers.Receipt, error) {
-		return p.backend.Publish(try, message, o.confirm)
-	})
+	message.After = message.After.Minus(p.gap)
+	receipt, err := p.send(ctx, message, o.confirm)
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) {
 		receipt = stored.Receipt
@@ -134,7 +158,51 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 		return Position{}, err
 	}
 	p.last = receipt.Dot
-	return receipt.Context, err
+	return receipt.Context.Union(o.after), err
+}
+
+// send publishes m with retries, and records a gap. The caller must hold p.mu.
+func (p *Publisher) send(ctx context.Context, m topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
+	var (
+		behindSince clock.Instant
+		gap         Position // empty unless the members are behind
+		unknown     error    // set if a try may have published m
+	)
+	r, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic), func(try context.Context) (peers.Receipt, error) {
+		r, err := p.backend.Publish(try, m, want)
+		if errors.Is(err, leases.ErrUnknownOutcome) {
+			unknown = leases.ErrUnknownOutcome
+		}
+		if !errors.Is(err, peers.ErrBehind) {
+			return r, err
+		}
+		if gap.IsEmpty() {
+			behindSince = p.client.clock.Now()
+		}
+		if gap = p.unreachable(try, m.After); !gap.IsEmpty() && p.client.clock.Now().Sub(behindSince) >= gapTimeout {
+			return r, ErrGap
+		}
+		return r, err
+	})
+	switch {
+	case err == ErrGap:
+		err = nil
+	case gap.IsEmpty() || !errors.Is(err, peers.ErrBehind):
+		return r, err
+	}
+	p.gap = p.gap.Union(gap)
+	return r, errors.Join(&GapError{gap}, unknown, err)
+}
+
+// unreachable returns the messages in after that a member lacks, or all of them if none responds.
+func (p *Publisher) unreachable(ctx context.Context, after Position) Position {
+	all, _ := p.backend.Topics(ctx, p.topic)
+	for _, t := range all {
+		if t.Name == p.topic {
+			return after.Minus(t.Has)
+		}
+	}
+	return after
 }
 
 // SubscribeOption configures a Subscribe.
@@ -151,7 +219,8 @@ type subscription struct {
 // message.
 func FromPosition(p Position) SubscribeOption { return func(s *subscription) { s.at = p } }
 
-// UntilNewest ends the subscription once it has delivered all existing messages.
+// UntilNewest ends the subscription once it has delivered all existing messages. A member that is
+// still catching up does not end it: the subscription retries until ctx ends.
 func UntilNewest() SubscribeOption { return func(s *subscription) { s.once = true } }
 
 // Subscribe yields each message of a topic once, in causal order. Concurrent messages arrive in any
@@ -191,7 +260,7 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 }
 
 func messageOf(e topics.Event) Message {
-	m := Message{Position: e.Position, Missed: e.Missed, message: e.Message}
+	m := Message{Position: e.Position, Missed: e.Missed, Lost: e.Lost(), message: e.Message}
 	if e.Message != nil {
 		m.ID, m.Payload, m.Node, m.Site, m.At = e.Message.Dot, e.Message.Payload, e.Message.Node, e.Message.Site, time.UnixMilli(e.Message.At)
 	}

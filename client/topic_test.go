@@ -251,3 +251,36 @@ func TestSubscribeEndsOnErrorBreakOrClose(t *testing.T) {
 		mustBe(t, "afterwards", ends(a, t.Context(), "stock"), leases.ErrClosed)
 	})
 }
+
+// A publisher whose earlier messages are gone reports that once, even if ctx ends first.
+func TestPublisherReportsGapOnce(t *testing.T) {
+	for _, limit := range []time.Duration{time.Second, time.Hour} {
+		inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
+			p := a.Publisher("stock")
+			publish(t, p, "one")
+			read := vclock.UpTo(vclock.Actor{9}, 4)
+			s.setFault(on("publish", fault{err: &peers.BehindError{Missing: []string{"n3"}}}))
+			began := time.Now()
+			_, err := p.Publish(within(t, limit), []byte("two"), After(read))
+			gap, ok := errors.AsType[*GapError](err)
+			if !ok || !gap.Missing.Equal(read.Union(vclock.UpTo(s.actor, 1))) || time.Since(began) > 2*gapTimeout {
+				t.Fatalf("got %v after %v, want a gap of both dependencies", err, time.Since(began))
+			}
+			s.setFault(nil)
+			position, err := p.Publish(t.Context(), []byte("two"), After(read))
+			if after := s.arrived[len(s.arrived)-1].After; err != nil || !after.IsEmpty() || !position.Covers(read) {
+				t.Errorf("got %v, dependencies %v and position %v, want no dependencies and a position that covers %v", err, after, position, read)
+			}
+		})
+	}
+}
+
+func TestPublisherWaitsBrieflyForEarlierMessages(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
+		s.setFault(first(2, "publish", fault{err: &peers.BehindError{}}))
+		read := vclock.UpTo(vclock.Actor{9}, 4)
+		if _, err := a.Publish(t.Context(), "stock", nil, After(read)); err != nil || !s.arrived[0].After.Equal(read) {
+			t.Errorf("got %v and %v, want a message after %v", err, s.arrived, read)
+		}
+	})
+}

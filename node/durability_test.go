@@ -17,12 +17,14 @@ import (
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/stalltest"
 	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
+	"github.com/coordd/coordd/vclock/topics"
 )
 
 // faultyFile is a checkpoint file whose writes can be blocked or failed.
@@ -32,12 +34,12 @@ type faultyFile struct {
 	err  atomic.Pointer[error]
 }
 
-func (f *faultyFile) Write(owner string, records []savefile.Record) error {
+func (f *faultyFile) Write(owner string, records []savefile.Record, entries ...topicsync.Entry) error {
 	f.gate.Wait()
 	if err := f.err.Load(); err != nil {
 		return *err
 	}
-	return f.File.Write(owner, records)
+	return f.File.Write(owner, records, entries...)
 }
 
 func (f *faultyFile) failWrites(err error) {
@@ -252,6 +254,25 @@ func (p *diskCluster) delete(held *client.Lease, name string) error {
 		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: f.View.N + 1, Delete: true, Context: f.View.Context, Read: held.Token(),
 	}, peers.TwoSites)
 	return err
+}
+
+func TestPublishWaitsForDisks(t *testing.T) {
+	t.Parallel()
+	p := newDiskCluster(t, false)
+	publish := func(want peers.Confirmation) error {
+		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
+		defer cancel()
+		_, err := p.nodes[0].Topics().Publish(ctx, topics.Publish{Topic: "t"}, want)
+		return err
+	}
+	p.files[2].gate.Close()
+	if err := publish(peers.TwoSites); !errors.Is(err, peers.ErrUnconfirmed) && !errors.Is(err, leases.ErrUnknownOutcome) {
+		t.Errorf("the other site's disk hangs: got %v, want no confirmation", err)
+	}
+	p.files[0].gate.Close()
+	if err := publish(peers.Local); !errors.Is(err, leases.ErrUnknownOutcome) {
+		t.Errorf("the local disk hangs: got %v, want ErrUnknownOutcome", err)
+	}
 }
 
 // A node with a hung disk confirms nothing, for clients or for peers. With the rule disabled, a

@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // Limits of one search for the serving node.
@@ -241,7 +242,7 @@ func relevance(err error) int {
 		return 0
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrExhausted):
 		return 3
-	case errors.Is(err, leases.ErrNotLeader):
+	case errors.Is(err, leases.ErrNotLeader), errors.Is(err, peers.ErrBehind):
 		return 2
 	}
 	return 1

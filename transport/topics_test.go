@@ -109,6 +109,10 @@ func TestOnlyTransientPublishErrorsAreRetried(t *testing.T) {
 	if _, err := dialTopicStores(t, failing(&memberpeers.BehindError{Missing: []string{"n2"}}), other).Topics().Publish(ctx, p, memberpeers.All); err != nil || other.takeCalls() != 1 {
 		t.Errorf("behind: got %v, want the other node's response", err)
 	}
+	down, behind := failing(&leases.UnavailableError{Reason: "down"}), failing(&memberpeers.BehindError{})
+	if _, err := dialTopicStores(t, down, behind).Topics().Publish(ctx, p, memberpeers.All); !errors.Is(err, memberpeers.ErrBehind) {
+		t.Errorf("down and behind: got %v, want ErrBehind", err)
+	}
 }
 
 func TestOnlyMessagesWithAnIDAreRetried(t *testing.T) {

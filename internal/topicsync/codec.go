@@ -28,6 +28,7 @@ const (
 	kindDigest byte = iota + 1
 	kindRecords
 	kindInitDone
+	kindInitDoneIntact
 )
 
 // digest summarizes a member's copy of a topic.
@@ -53,7 +54,9 @@ type agedMessage struct {
 }
 
 // initDone follows the digests of all topics at the start of a stream.
-type initDone struct{}
+type initDone struct {
+	intact bool // see Replica.intact
+}
 
 const (
 	flagWant byte = 1 << iota
@@ -80,15 +83,20 @@ func (s *records) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(len(s.messages)))
 	for _, a := range s.messages {
 		b = binary.AppendUvarint(b, uint64(a.age.Milliseconds()))
-		b = appendMessage(b, a.Message)
+		b = AppendMessage(b, a.Message)
 	}
 	return b
 }
 
-func (initDone) append(b []byte) []byte { return append(b, kindInitDone) }
+func (i initDone) append(b []byte) []byte {
+	if i.intact {
+		return append(b, kindInitDoneIntact)
+	}
+	return append(b, kindInitDone)
+}
 
-// appendMessage omits the topic, which is in the frame.
-func appendMessage(b []byte, m *topics.Message) []byte {
+// AppendMessage appends the encoding of m, which omits the topic.
+func AppendMessage(b []byte, m *topics.Message) []byte {
 	b = m.After.AppendBinary(m.Dot.AppendBinary(b))
 	b = binary.AppendUvarint(b, m.ID.Count)
 	if m.ID.Count > 0 {
@@ -117,8 +125,8 @@ func decode(b []byte) ([]frame, error) {
 			all = append(all, d.digest())
 		case kindRecords:
 			all = append(all, d.records())
-		case kindInitDone:
-			all = append(all, initDone{})
+		case kindInitDone, kindInitDoneIntact:
+			all = append(all, initDone{intact: kind == kindInitDoneIntact})
 		default:
 			d.Failf("unknown frame kind %d", kind)
 		}

@@ -84,7 +84,7 @@ func TestFramesAreCanonical(t *testing.T) {
 		if g := got[1].(*records).messages[0].Message; fmt.Sprint(*g) != fmt.Sprint(*m) {
 			t.Fatalf("got %v, want %v", *g, *m)
 		}
-		if n := len(appendMessage(nil, m)); n > maxEncodedSize(m) {
+		if n := len(AppendMessage(nil, m)); n > maxEncodedSize(m) {
 			t.Fatalf("a message takes %d bytes, want at most %d", n, maxEncodedSize(m))
 		}
 	})

@@ -15,6 +15,7 @@ type log struct {
 	limits  topics.Limits
 	records []record
 	base    uint64         // index of records[0]
+	saved   uint64         // index after the last record that TakeUnsaved returned
 	has     vclock.Context // all dots appended or marked as seen; causally closed
 	floor   vclock.Context // dots in has that are not in records
 	counter uint64         // counter of the last local dot

@@ -15,8 +15,10 @@ type peer struct {
 	views        map[string]*view  // the non-empty topics that this actor has reported
 	responded    map[string]uint64 // latest query that this actor responded to
 	synced       bool              // this process has caught up with the peer at least once
+	intact       bool              // the peer reported that it had every message that it ever confirmed
 	connected    bool              // the fields below belong to the current stream
 	initDone     bool              // the peer has sent its initial digests
+	caughtUp     bool              // this member has since had everything that the peer reported
 	sentVersion  map[string]uint64 // log version in the last digest sent
 	emptyPull    map[string]uint64 // log version of the last empty pull, plus 1
 	unresponsive map[string]bool   // the peer timed out and has sent no digest since
@@ -39,7 +41,7 @@ func (p *peer) open(actor vclock.Actor) {
 	if actor != p.actor {
 		p.actor, p.views, p.responded = actor, map[string]*view{}, map[string]uint64{}
 	}
-	p.connected, p.initDone = true, false
+	p.connected, p.initDone, p.caughtUp, p.intact = true, false, false, false
 	p.sentVersion, p.emptyPull, p.unresponsive = map[string]uint64{}, map[string]uint64{}, map[string]bool{}
 	p.out = outbox{digests: map[string]*digest{}, sendInitDone: true}
 }
@@ -157,7 +159,7 @@ func (r *Replica) Next(to string) (b []byte, ok bool) {
 	b = r.sendDigests(p, b)
 	if len(p.out.queue) == 0 && p.out.sendInitDone && len(b) < maxBatch {
 		p.out.sendInitDone = false
-		b = initDone{}.append(b)
+		b = initDone{intact: r.intact()}.append(b)
 	}
 	if len(p.out.pushes) == 0 && len(p.out.queue) == 0 {
 		b = r.sendPulls(p, b)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
@@ -43,7 +44,7 @@ type Batch struct {
 // delivered once, except that a retried message can repeat, with the same ID, if its first copy was
 // discarded.
 //
-// Delivery is in causal order even if from has dots that this member lacks. Call Await first, so
+// Delivery is in causal order even if from has dots that this member lacks. Call Verify first, so
 // that duplicates of those messages are recognized.
 func (r *Replica) Reader(topic string, from vclock.Context) *Reader {
 	return &Reader{replica: r, topic: topic, position: from}
@@ -51,6 +52,26 @@ func (r *Replica) Reader(topic string, from vclock.Context) *Reader {
 
 // Position returns the dots read so far.
 func (rd *Reader) Position() vclock.Context { return rd.position }
+
+// Verify is like Await for the reader's position. If every member lacks some of its messages, they
+// were lost in a crash, possibly with unread ones. Verify then removes them from the position and
+// passes them to done. After an error, a later call can still find such messages.
+func (rd *Reader) Verify(deadline clock.Instant, done func(lost vclock.Context, err error)) {
+	r := rd.replica
+	r.Await(rd.topic, rd.position, deadline, func(err error) {
+		if err != nil && !r.broken.lostIfBehind {
+			done(vclock.Context{}, err)
+			return
+		}
+		lost := rd.position.Minus(r.log(rd.topic).has)
+		if !lost.IsEmpty() && !r.member { // the peer list may be incomplete
+			done(vclock.Context{}, &peers.BehindError{})
+			return
+		}
+		rd.position = rd.position.Minus(lost)
+		done(lost, nil)
+	})
+}
 
 // Read returns up to limit messages and about 256 KiB. It fetches locally discarded messages from
 // peers, and reports them as missed only if no reachable peer retains them.

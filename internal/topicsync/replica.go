@@ -22,6 +22,7 @@ type Config struct {
 	Topics  int           // limit on topics with retained messages, checked on publish
 	Total   uint64        // limit on bytes in unreserved topics, checked on publish
 	Changed func(topic string)
+	Unsaved func(topic string) // TakeUnsaved has new entries; may be nil
 }
 
 const (
@@ -36,7 +37,11 @@ type Replica struct {
 	cfg         Config
 	now         clock.Instant
 	member      bool // this node is in the configuration
-	synced      bool // see Synced; never reset
+	synced      bool // see Synced; reset only by Discard
+	complete    bool // see isComplete; reset only by Discard
+	restored    bool // the messages of earlier runs were loaded from disk
+	ticked      bool
+	started     clock.Instant // time of the first Tick
 	logs        map[string]*log
 	bytes       uint64           // total size of the unreserved logs
 	peers       map[string]*peer // other members by ID
@@ -133,6 +138,9 @@ func (r *Replica) Disconnected(id string) {
 // Tick advances the clock. Call it at least once a second; it sets the resolution of all timeouts.
 func (r *Replica) Tick(now clock.Instant) {
 	r.now = now
+	if !r.ticked {
+		r.ticked, r.started = true, now
+	}
 	for _, name := range r.names() {
 		l := r.logs[name]
 		r.trim(l)
@@ -185,6 +193,9 @@ func (r *Replica) updateBytes(l *log, before uint64) {
 func (r *Replica) changed(l *log) {
 	r.dirty[l.topic] = true
 	r.cfg.Changed(l.topic)
+	if r.cfg.Unsaved != nil {
+		r.cfg.Unsaved(l.topic)
+	}
 }
 
 func (r *Replica) touchAll() {
@@ -218,7 +229,7 @@ func (r *Replica) advance() {
 // memory. Other topics remain, because their floors and counters must be preserved.
 func (r *Replica) removeIfUnused(topic string) {
 	l := r.logs[topic]
-	if l == nil || !l.has.IsEmpty() || l.source != nil || l.lostQuery > 0 || l.waiters > 0 {
+	if l == nil || !l.has.IsEmpty() || l.end() > 0 || l.source != nil || l.lostQuery > 0 || l.waiters > 0 {
 		return
 	}
 	delete(r.logs, topic)
@@ -281,7 +292,7 @@ func (r *Replica) Receive(from string, b []byte) error {
 		case *records:
 			r.handleRecords(p, f)
 		case initDone:
-			p.initDone = true
+			p.initDone, p.intact = true, f.intact
 			r.touchAll()
 		}
 	}

@@ -144,7 +144,7 @@ func TestAwaitCatchesUpOrTimesOut(t *testing.T) {
 	d.Await("t", unknown, w.now.Add(time.Second), func(err error) { got = err })
 	want(t, "await", got, "not called")
 	d.Tick(w.now.Add(time.Second))
-	want(t, "await", got, `member is behind: cannot fetch previously read data from m0, m1, m2, m4; retry or use another member`)
+	want(t, "await", got, `member is behind: cannot fetch missing data from m0, m1, m2, m4; retry or use another member`)
 	got = nil
 	d.Await("t", vclock.UpTo(d.actor, 1), w.now, func(err error) { got = err })
 	if !errors.Is(got, leases.ErrInvalid) {

@@ -11,6 +11,10 @@ type brokenRules struct {
 	noBackfill bool // readers miss locally discarded messages even if a peer has them
 	noDedup    bool // retried messages are not deduplicated
 	nonMembers bool // non-members accept and confirm messages
+
+	noSavedFloor bool // a restart forgets the floor
+	alwaysIntact bool // a member that restarted empty counts toward CaughtUp
+	lostIfBehind bool // messages are reported as lost although a member did not respond
 }
 
 // vector fills the gaps in c if b.vectors is set.

@@ -2,6 +2,7 @@ package topicsync
 
 import (
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -31,6 +32,7 @@ type node struct {
 	cfg     Config
 	actor   vclock.Actor
 	cluster *cluster
+	disk    *disk // nil without a data directory
 }
 
 // maxInFlight limits the batches in flight on one stream.
@@ -53,7 +55,7 @@ func newCluster(seed uint64, broken brokenRules, b topics.Limits, sites ...strin
 	return w
 }
 
-// start gives n a new, empty replica.
+// start gives n a new replica, which is empty unless n has a disk.
 func (w *cluster) start(n *node, broken brokenRules) {
 	w.actors++
 	n.actor = vclock.Actor{w.actors}
@@ -64,8 +66,9 @@ func (w *cluster) start(n *node, broken brokenRules) {
 	for _, o := range w.nodes {
 		all = append(all, o.Member)
 	}
-	n.SetMembers(all)
 	n.Tick(w.now)
+	n.disk.load(n)
+	n.SetMembers(all)
 	for _, o := range w.nodes {
 		if o != n && o.Replica != nil {
 			o.SetMembers(all)
@@ -149,6 +152,7 @@ func (w *cluster) deliver(a, b *node) bool {
 	moved := false
 	if len(w.queues[k]) < maxInFlight {
 		if m, ok := a.Next(b.ID); ok {
+			a.disk.flush(a, math.MaxInt)
 			if len(m) > maxBatch {
 				w.fail("%s sends %d bytes, more than %d", a.Name, len(m), maxBatch)
 			}

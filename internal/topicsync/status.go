@@ -36,6 +36,46 @@ func (r *Replica) Synced() (missing []string, ok bool) {
 	return missing, false
 }
 
+// CaughtUp reports whether a read that stops at the newest message can be trusted. If not, it names
+// the peers that this member is waiting for.
+//
+// The member must be complete, and have fetched what each connected peer had when its stream opened.
+// After it starts, it also gives all other peers peerTimeout to connect, because they may have
+// messages that were only confirmed locally.
+func (r *Replica) CaughtUp() (missing []string, ok bool) {
+	starting := r.now.Sub(r.started) < peerTimeout
+	for _, p := range r.sortedPeers {
+		if p.connected && !p.caughtUp || !p.synced && (starting || !r.complete) {
+			missing = append(missing, p.Name)
+		}
+	}
+	return missing, r.complete && len(missing) == 0
+}
+
+// isComplete reports whether this member has every surviving message that was confirmed before it
+// started. It must have fetched from all peers, or from so many intact members that the rest cannot
+// have confirmed a message on their own.
+func (r *Replica) isComplete() bool {
+	var rest []string // sites
+	if !r.intact() {
+		rest = append(rest, r.cfg.Self.Site)
+	}
+	all, multiSite := true, false
+	for _, p := range r.sortedPeers {
+		all, multiSite = all && p.synced, multiSite || p.Site != r.cfg.Self.Site
+		if !p.caughtUp || !p.intact {
+			rest = append(rest, p.Site)
+		}
+	}
+	if multiSite {
+		rest = slices.Compact(rest)
+	}
+	return r.member && (all || len(rest) < 2)
+}
+
+// intact reports whether this member has every surviving message that its earlier runs confirmed.
+func (r *Replica) intact() bool { return r.restored || r.complete || r.broken.alwaysIntact }
+
 // remotePeers returns the peers at other sites, or all peers in a single-site cluster.
 func (r *Replica) remotePeers() (all []*peer) {
 	for _, p := range r.sortedPeers {
@@ -51,12 +91,13 @@ func (r *Replica) remotePeers() (all []*peer) {
 
 func (r *Replica) updateSynced() {
 	for _, p := range r.sortedPeers {
-		if p.initDone && !p.synced {
-			p.synced = r.hasAll(p)
+		if p.initDone && !p.caughtUp && r.hasAll(p) {
+			p.caughtUp, p.synced = true, true
 		}
 	}
 	unsynced := func(p *peer) bool { return !p.synced }
 	r.synced = r.synced || r.member && !slices.ContainsFunc(r.remotePeers(), unsynced)
+	r.complete = r.complete || r.isComplete()
 }
 
 func (r *Replica) hasAll(p *peer) bool {

@@ -317,6 +317,9 @@ func TestSimulationDetectsEachBrokenRule(t *testing.T) {
 		{"no deduplication", brokenRules{noDedup: true}, runWorkload},
 		{"digests omit the floor", brokenRules{noFloors: true}, chaos},
 		{"no backfill", brokenRules{noBackfill: true}, chaos},
+		{"restarts forget the floor", brokenRules{noSavedFloor: true}, crashes},
+		{"empty members count as intact", brokenRules{alwaysIntact: true}, crashes},
+		{"unreachable messages count as lost", brokenRules{lostIfBehind: true}, crashes},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(20) {

@@ -64,8 +64,8 @@ var (
 	// ErrUnconfirmed means that a write was stored but did not reach the requested confirmation. It
 	// can be retried at any member. See UnconfirmedError.
 	ErrUnconfirmed = errors.New("stored but not confirmed")
-	// ErrBehind means that the member is missing data that the caller has seen, and cannot reach
-	// all members that might have it. Nothing was changed. See BehindError.
+	// ErrBehind means that the member is missing data that the caller has seen or that a read must
+	// include, and cannot reach all members that might have it. Nothing was changed. See BehindError.
 	ErrBehind = errors.New("member is behind")
 )
 
@@ -86,7 +86,7 @@ func (e *UnconfirmedError) Is(target error) bool { return target == ErrUnconfirm
 type BehindError struct{ Missing []string }
 
 func (e *BehindError) Error() string {
-	return fmt.Sprintf("%v: cannot fetch previously read data from %s; retry or use another member", ErrBehind, Names(e.Missing))
+	return fmt.Sprintf("%v: cannot fetch missing data from %s; retry or use another member", ErrBehind, Names(e.Missing))
 }
 
 // Is matches ErrBehind.

@@ -20,8 +20,10 @@ type Backend interface {
 	// Subscribe calls on once for each message that is not in from, in causal order. If follow is
 	// set, it runs until ctx is done or on returns an error. Otherwise it returns nil after the
 	// newest message. After leases.ErrUnavailable, resume from the last position at another member.
+	// Without follow, it returns peers.ErrBehind if the member has not caught up with its peers.
 	Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(Event) error) error
-	// Topics lists one member's topics whose names start with prefix.
+	// Topics lists one member's topics whose names start with prefix. It returns peers.ErrBehind if
+	// the member has not caught up with its peers.
 	Topics(ctx context.Context, prefix string) ([]Topic, error)
 }
 
@@ -29,8 +31,13 @@ type Backend interface {
 type Event struct {
 	Position vclock.Context // position after this event
 	Message  *Message       // nil if Missed is set
-	Missed   vclock.Context // unread messages that no reachable member retains
+	Missed   vclock.Context // unread messages that no reachable member retains; see also Lost
 }
+
+// Lost reports whether e is a notice that the cluster lost messages in a crash. Missed then holds the
+// lost messages that the subscriber had already read, and Position no longer includes them. An
+// unknown number of unread messages may be lost too.
+func (e Event) Lost() bool { return !e.Position.Covers(e.Missed) }
 
 // Publish is a request to publish one message.
 type Publish struct {

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -204,6 +205,62 @@ func TestSubscriberCannotSuppressMessages(t *testing.T) {
 		var r reader
 		if err := errors.Join(setupErr, err, victim.publish(0, peers.Local), r.read(c, 0, 10)); err != nil || r.sum != 1+2 {
 			t.Errorf("got sum %d (%v), want both of the victim's messages", r.sum, err)
+		}
+	})
+}
+
+func TestRestartedMemberReadsAllMessagesOrFails(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, Config{})
+		c.waitSynced()
+		p := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
+		for range 100 {
+			c.expect("publish", p.publish(0, peers.All), nil)
+		}
+		c.Crash(2)
+		c.Partition([]string{"n1", "n2"}, []string{"n3"})
+		c.Start(2)
+		var r reader
+		c.expect("read", r.read(c, 2, 1000), peers.ErrBehind)
+		_, err := c.Node(2).Topics().Topics(t.Context(), "")
+		c.expect("topic list", err, peers.ErrBehind)
+		_, err = c.Node(2).Checkpoints().List(t.Context(), checkpoints.ListRequest{Limit: 1})
+		c.expect("checkpoint list", err, peers.ErrBehind)
+		c.HealAll()
+		c.eventually("a read succeeds", func() bool { return r.read(c, 2, 1000) == nil })
+		if r.sum != 5050 {
+			t.Errorf("got the sum %d, want 5050", r.sum)
+		}
+	})
+}
+
+// The loss can only be known once the last member is back, which is after the subscription opened.
+func TestSubscriberLearnsOfLostMessages(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, Config{})
+		c.waitSynced()
+		p := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
+		c.expect("publish", p.publish(0, peers.All), nil)
+		for i := range c.Size() {
+			c.Crash(i) // simulated disks hold no topics
+		}
+		c.Start(0)
+		c.Start(1)
+		events, ended := make(chan topics.Event, 10), make(chan error)
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() {
+			ended <- c.Node(0).Topics().Subscribe(ctx, "stock", p.after, true, func(e topics.Event) error { events <- e; return nil })
+		}()
+		defer func() { cancel(); <-ended }()
+		time.Sleep(10 * time.Second)
+		if len(events) > 0 {
+			t.Fatalf("got %+v while a member that may have the message is down", <-events)
+		}
+		c.Start(2)
+		c.eventually("the subscriber gets a notice", func() bool { return len(events) > 0 })
+		time.Sleep(10 * time.Second)
+		if e := <-events; !e.Lost() || !e.Missed.Equal(p.after) || !e.Position.IsEmpty() || len(events) > 0 {
+			t.Errorf("got %+v and %d more events, want one notice that %v was lost", e, len(events), p.after)
 		}
 	})
 }

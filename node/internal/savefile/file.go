@@ -1,4 +1,4 @@
-// Package savefile stores checkpoints in a file in the node's data directory.
+// Package savefile stores checkpoints and topics in a file in the node's data directory.
 package savefile
 
 import (
@@ -8,8 +8,10 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/node/internal/boltfile"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -30,9 +32,11 @@ type Record struct {
 type Content struct {
 	Owner   string // server ID of the last writer, if any
 	Records []Record
+	Topics  []topicsync.Entry
 }
 
-// ownerKey cannot be the key of a checkpoint, which contains two lengths.
+// ownerKey is also the prefix of all topic keys. A checkpoint's key starts with the length of its
+// lease name, which is never 0.
 var ownerKey = []byte{0}
 
 // File is an open checkpoint file. It is safe for concurrent use; writes are serialized.
@@ -55,8 +59,16 @@ func Open(dir string) (*File, Content, error) {
 
 func (c *Content) read(tx *boltfile.Tx) error {
 	c.Owner = string(tx.Get(ownerKey))
-	after := func(key []byte) ([]byte, []byte) { return tx.Seek(append(bytes.Clone(key), 0)) }
-	for key, value := after(ownerKey); key != nil; key, value = after(key) {
+	now := time.Now()
+	for key, value := after(tx, ownerKey); key != nil; key, value = after(tx, key) {
+		if bytes.HasPrefix(key, ownerKey) {
+			e, err := decodeEntry(key, value, now)
+			if err != nil {
+				return err
+			}
+			c.Topics = append(c.Topics, e)
+			continue
+		}
 		r, err := decode(key, value)
 		if err != nil {
 			return err
@@ -66,9 +78,21 @@ func (c *Content) read(tx *boltfile.Tx) error {
 	return nil
 }
 
-// Write stores the records atomically and durably. It also sets the owner, unless owner is empty.
-func (f *File) Write(owner string, records []Record) error {
+// after returns the record that follows key.
+func after(tx *boltfile.Tx, key []byte) (next, value []byte) {
+	return tx.Seek(append(bytes.Clone(key), 0))
+}
+
+// Write stores the records and entries atomically and durably. It also sets the owner, unless owner
+// is empty.
+func (f *File) Write(owner string, records []Record, entries ...topicsync.Entry) error {
+	now := time.Now()
 	return f.db.Update(func(tx *boltfile.Tx) (err error) {
+		for _, e := range entries {
+			if err := writeEntry(tx, e, now); err != nil {
+				return fmt.Errorf("topic %q: %w", e.Topic, err)
+			}
+		}
 		for _, r := range records {
 			key := checkpointsync.AppendKey(nil, r.Key)
 			if r.State.IsZero() {

@@ -17,18 +17,23 @@ var unlimited = checkpointsync.DecodeLimits{Value: checkpoints.MaxValue, Version
 
 func encode(s checkpoints.State) []byte { return checkpointsync.AppendState([]byte{version}, s) }
 
+func checkVersion(key, value []byte) error {
+	switch {
+	case len(value) == 0 || value[0] == 0:
+		return fmt.Errorf("record %.200q: missing version", key)
+	case value[0] > version:
+		return fmt.Errorf("%w: record %.200q has version %d, but this release supports up to %d; upgrade coordd", ErrVersion, key, value[0], version)
+	}
+	return nil
+}
+
 // decode parses a record. The result does not alias the input.
 func decode(key, value []byte) (Record, error) {
 	fail := func(what string) (Record, error) {
 		return Record{}, fmt.Errorf("record %.200q: %s", key, what)
 	}
-	switch {
-	case len(value) == 0:
-		return fail("too short")
-	case value[0] > version:
-		return Record{}, fmt.Errorf("%w: record %.200q has version %d, but this release supports up to %d; upgrade coordd", ErrVersion, key, value[0], version)
-	case value[0] == 0:
-		return fail("missing version")
+	if err := checkVersion(key, value); err != nil {
+		return Record{}, err
 	}
 	k, rest, err := checkpointsync.ReadKey(key)
 	if err != nil || len(rest) > 0 {

@@ -4,19 +4,21 @@ import (
 	"context"
 	"sync"
 
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/node/internal/stall"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// flusher writes checkpoints to disk with group commit. A change must be on disk before it is
-// acknowledged to a client or peer. Otherwise a crash could lose confirmed writes, or resurrect
+// flusher writes checkpoints and topics to disk with group commit. A change must be on disk before
+// it is acknowledged to a client or peer. Otherwise a crash could lose confirmed writes, or resurrect
 // checkpoints that all other members have deleted and compacted.
 //
 // Writes do not hold linkSet.mu. A write that fails or exceeds stallTimeout stops the node, because
 // the state of the disk is then unknown.
 type flusher struct {
 	state  func(checkpoints.Key) checkpoints.State // called within lock
+	topic  func(name string) []topicsync.Entry     // takes unsaved entries; called within lock
 	lock   func(func())                            // runs a function with linkSet.mu held
 	fail   func(error)                             // must not block
 	file   File                                    // nil in memory-only mode; set before run starts
@@ -33,17 +35,18 @@ type flusher struct {
 	writing *flushBatch // the batch being written, or nil
 }
 
-// File stores checkpoints durably. *savefile.File implements it.
+// File stores checkpoints and topics durably. *savefile.File implements it.
 type File interface {
 	// Write stores records. A zero State deletes a key. An empty owner keeps the previous owner.
-	Write(owner string, records []savefile.Record) error
+	Write(owner string, records []savefile.Record, entries ...topicsync.Entry) error
 	// Close blocks while a write is in progress.
 	Close() error
 }
 
 type flushBatch struct {
-	keys map[checkpoints.Key]struct{}
-	done chan struct{} // closed when the batch is on disk
+	keys   map[checkpoints.Key]struct{}
+	topics map[string]struct{}
+	done   chan struct{} // closed when the batch is on disk
 }
 
 func newFlusher(fail func(error)) *flusher {
@@ -72,6 +75,13 @@ func (f *flusher) changed(k checkpoints.Key) {
 	}
 }
 
+// topicChanged marks a topic as dirty. It must be called within lock.
+func (f *flusher) topicChanged(name string) {
+	if f.file != nil {
+		f.nextBatch().topics[name] = struct{}{}
+	}
+}
+
 // setOwner records the node's server ID. It must be called within lock.
 func (f *flusher) setOwner(id string) {
 	if f.owner != id {
@@ -84,7 +94,7 @@ func (f *flusher) setOwner(id string) {
 
 func (f *flusher) nextBatch() *flushBatch {
 	if f.next == nil {
-		f.next = &flushBatch{keys: map[checkpoints.Key]struct{}{}, done: make(chan struct{})}
+		f.next = &flushBatch{keys: map[checkpoints.Key]struct{}{}, topics: map[string]struct{}{}, done: make(chan struct{})}
 		f.wake <- struct{}{} // never blocks: the receiver also takes next
 	}
 	return f.next
@@ -135,14 +145,20 @@ func (f *flusher) run(ctx context.Context) {
 // flush writes the pending batch. The owner is written last, so that after a crash the file still
 // shows that it may hold the previous owner's records.
 func (f *flusher) flush() error {
-	owner, records := f.takeBatch()
+	owner, records, entries := f.takeBatch()
+	for n := entryChunkLen(entries); n < len(entries); n = entryChunkLen(entries) {
+		if err := f.write("", nil, entries[:n]...); err != nil {
+			return err
+		}
+		entries = entries[n:]
+	}
 	for n := chunkLen(records); n < len(records); n = chunkLen(records) {
 		if err := f.write("", records[:n]); err != nil {
 			return err
 		}
 		records = records[n:]
 	}
-	if err := f.write(owner, records); err != nil {
+	if err := f.write(owner, records, entries...); err != nil {
 		return err
 	}
 	f.lock(func() {
@@ -152,15 +168,18 @@ func (f *flusher) flush() error {
 	return nil
 }
 
-func (f *flusher) takeBatch() (owner string, records []savefile.Record) {
+func (f *flusher) takeBatch() (owner string, records []savefile.Record, entries []topicsync.Entry) {
 	f.lock(func() {
 		f.writing, f.next = f.next, nil
 		for k := range f.writing.keys {
 			records = append(records, savefile.Record{Key: k, State: f.state(k)})
 		}
+		for name := range f.writing.topics {
+			entries = append(entries, f.topic(name)...)
+		}
 		owner = f.owner
 	})
-	return owner, records
+	return owner, records, entries
 }
 
 // chunkLen returns how many leading records go into one write.
@@ -174,12 +193,23 @@ func chunkLen(records []savefile.Record) (n int) {
 	return n
 }
 
+// entryChunkLen is like chunkLen for topics.
+func entryChunkLen(entries []topicsync.Entry) (n int) {
+	for size := 0; n < len(entries) && size < flushBytes; n++ {
+		if m := entries[n].Message; m != nil {
+			size += len(m.Payload)
+		}
+		size += 100
+	}
+	return n
+}
+
 // write returns within stallTimeout even if the disk hangs. Its error is fatal.
-func (f *flusher) write(owner string, records []savefile.Record) error {
+func (f *flusher) write(owner string, records []savefile.Record, entries ...topicsync.Entry) error {
 	done := make(chan error, 1)
 	go func() {
 		f.fileMu.Lock()
-		err := f.file.Write(owner, records)
+		err := f.file.Write(owner, records, entries...)
 		f.fileMu.Unlock()
 		done <- err
 	}()

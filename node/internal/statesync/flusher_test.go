@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/node/internal/stall"
 	"github.com/coordd/coordd/transport/server"
@@ -53,7 +54,7 @@ func (s *slowFile) open(err error) {
 	}
 }
 
-func (s *slowFile) Write(owner string, records []savefile.Record) error {
+func (s *slowFile) Write(owner string, records []savefile.Record, _ ...topicsync.Entry) error {
 	s.mu.Lock()
 	gate := s.gate
 	s.mu.Unlock()

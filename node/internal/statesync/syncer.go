@@ -29,6 +29,7 @@ import (
 type Syncer struct {
 	ctx   context.Context
 	cfg   Config
+	actor vclock.Actor
 	links *linkSet // its mutex guards checkpoints, flusher, topics, members and self
 
 	checkpoints  *checkpointsync.Replica
@@ -65,8 +66,9 @@ func New(ctx context.Context, cfg Config) *Syncer {
 	})
 	s.topics = topicsync.New(topicsync.Config{
 		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics, Total: cfg.MaxTopicBytes,
-		Changed: s.topicChanges.changed,
+		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
+	s.actor, s.flusher.topic = actor, s.topics.TakeUnsaved
 	if cfg.Gossip != nil {
 		s.gossip = &gossiper{syncer: s, actor: actor}
 	}
@@ -78,7 +80,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 			return transport.NewClientConn(address, cfg.TLS, cfg.Network)
 		},
 		onEpoch: cfg.Tokens.ObserveEpoch,
-		stored:  map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored},
+		stored:  map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored, server.Topics: s.flusher.stored},
 	})
 	s.flusher.lock, s.flusher.state = s.links.locked, s.checkpoints.Store().State
 	return s
@@ -90,13 +92,16 @@ func (s *Syncer) SetTestHooks(wrapFile func(File) File, ackEarly bool) {
 	s.flusher.wrapFile, s.flusher.ackEarly = wrapFile, ackEarly
 }
 
-// Restore loads saved checkpoints and persists later changes to file. Call it before serving
-// requests. If another server ID wrote the file, the next membership update decides what to keep.
+// Restore loads saved checkpoints and topics, and persists later changes to file. Call it before
+// serving requests. If another server ID wrote the file, the next membership update decides what to
+// keep.
 func (s *Syncer) Restore(file File, content savefile.Content) {
 	s.links.locked(func() {
 		for _, r := range content.Records {
 			s.checkpoints.Store().Join(r.Key, r.State)
 		}
+		s.topics.Tick(s.cfg.Clock.Now())
+		s.topics.Restore(content.Topics, content.Owner != "") // a new file has no owner
 		s.self, s.flusher.owner = content.Owner, content.Owner
 	})
 	s.flusher.setFile(file)
@@ -168,6 +173,9 @@ func (s *Syncer) setMembers(self string, all []peers.Member) {
 	s.flusher.setOwner(self)
 	s.checkpoints.SetID(self)
 	s.checkpoints.SetMembers(all)
+	if !listed {
+		s.topics.Discard()
+	}
 	s.topics.SetID(self)
 	s.topics.SetMembers(all)
 }

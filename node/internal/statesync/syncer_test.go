@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/savefile"
@@ -70,7 +71,8 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// restored returns n1's Syncer, restored from a file with one checkpoint that owner wrote.
+// restored returns n1's Syncer, restored from a file with one checkpoint and one message that
+// owner wrote.
 func restored(t *testing.T, dir, owner string) *Syncer {
 	t.Helper()
 	dot := vclock.Dot{Actor: vclock.NewActor(), Counter: 1}
@@ -78,14 +80,15 @@ func restored(t *testing.T, dir, owner string) *Syncer {
 	records := []savefile.Record{{Key: jobKey("old"), State: checkpoints.State{}.Write(vclock.Context{}, dot, value)}}
 	f, _, err := savefile.Open(dir)
 	must(t, err)
-	must(t, f.Write(owner, records))
+	entries := []topicsync.Entry{{Topic: "t", Message: &topics.Message{Topic: "t", Dot: dot}}}
+	must(t, f.Write(owner, records, entries...))
 	s := newSyncer(t, &fakeNode{name: "n1"})
-	s.Restore(f, savefile.Content{Owner: owner, Records: records})
+	s.Restore(f, savefile.Content{Owner: owner, Records: records, Topics: entries})
 	return s
 }
 
-// Restored checkpoints are dropped if the member was removed, even if it stopped before it learned
-// of the removal.
+// Restored checkpoints and topics are dropped if the member was removed, even if it stopped before it
+// learned of the removal.
 func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 	const self, before = "n1.1", "n1.0"
 	other := peers.Member{ID: "n2.1", Name: "n2"}
@@ -124,6 +127,12 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 			}
 			if err := s.flusher.close(); err != nil {
 				t.Fatal(err)
+			}
+			f, content, err := savefile.Open(dir)
+			must(t, err)
+			must(t, f.Close())
+			if inMemory, onDisk := s.Status().Messages > 0, len(content.Topics) > 0; inMemory != c.keeps || onDisk != c.keeps {
+				t.Errorf("messages in memory: %v, on disk: %v, want %v", inMemory, onDisk, c.keeps)
 			}
 			owner, names := readKeys(t, dir)
 			if has := len(names) > 0; has != c.keeps {

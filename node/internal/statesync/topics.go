@@ -55,14 +55,25 @@ func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 	}
 	until := s.confirmDeadline(ctx)
 	s.links.update(func() {
-		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) { results <- writeResult{receipt: r, err: err} })
+		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) { results <- writeResult{r, err, s.storedMessage(r)} })
 	})
 	select {
 	case a := <-results:
-		return a.receipt, a.err
+		if a.waitStored(ctx) {
+			return a.receipt, a.err
+		}
 	case <-ctx.Done():
-		return peers.Receipt{}, await.Unknown(ctx)
 	}
+	return peers.Receipt{}, await.Unknown(ctx)
+}
+
+// storedMessage is like flusher.stored for a published message. The caller must hold linkSet.mu.
+func (s *Syncer) storedMessage(r peers.Receipt) <-chan struct{} {
+	// A peer can have this process's message only if it is already on disk here.
+	if atPeer := len(r.Missing) < len(s.members)-1; r.Dot.IsZero() || r.Dot.Actor == s.actor && atPeer {
+		return nil
+	}
+	return s.flusher.stored()
 }
 
 // batchSize is the number of messages or keys read per lock acquisition.
@@ -74,12 +85,25 @@ func (s topicBackend) Subscribe(ctx context.Context, topic string, from vclock.C
 	defer stop()
 	f, unsubscribe := s.topicChanges.subscribe(func(t string) bool { return t == topic })
 	defer unsubscribe()
-	if err := s.catchUp(ctx, topic, from); err != nil {
-		return err
+	if !follow {
+		if err := s.awaitCaughtUp(ctx, s.topicsCaughtUp); err != nil {
+			return err
+		}
 	}
 	var reader *topicsync.Reader
 	s.links.locked(func() { reader = s.topics.Reader(topic, from) })
+	verified, verifyAt := false, s.cfg.Clock.Now()
 	for {
+		if !verified && s.cfg.Clock.Now() >= verifyAt {
+			var err error
+			if verified, err = s.verify(ctx, reader, on); err != nil {
+				return err
+			}
+			verifyAt = s.cfg.Clock.Now().Add(verifyInterval)
+			if !verified { // wake up for the next attempt
+				clock.AfterFunc(s.cfg.Clock, verifyAt, func() { s.topicChanges.changed(topic) })
+			}
+		}
 		b, err := s.sendBatch(reader, on)
 		switch {
 		case err != nil:
@@ -98,20 +122,33 @@ func (s topicBackend) Subscribe(ctx context.Context, topic string, from vclock.C
 	}
 }
 
-// catchUp waits briefly for the messages that the subscriber read on other members, so that
-// duplicate publishes are not delivered again. Delivery stays in causal order if it times out.
-func (s topicBackend) catchUp(ctx context.Context, topic string, from vclock.Context) error {
+// verifyInterval is the time between attempts to verify a subscriber's position.
+const verifyInterval = 2 * time.Second
+
+// verify waits briefly for the messages that the subscriber read on other members, so that duplicate
+// publishes are not delivered again. It tells the subscriber if they were lost. It returns false if
+// a member that might have them did not respond; delivery then still stays in causal order.
+func (s topicBackend) verify(ctx context.Context, reader *topicsync.Reader, on func(topics.Event) error) (bool, error) {
 	results := make(chan error, 1)
-	until := s.cfg.Clock.Now().Add(2 * time.Second)
-	s.links.update(func() { s.topics.Await(topic, from, until, func(err error) { results <- err }) })
+	var loss topics.Event
+	until := s.cfg.Clock.Now().Add(catchUpTimeout)
+	s.links.update(func() {
+		reader.Verify(until, func(lost vclock.Context, err error) {
+			loss = topics.Event{Position: reader.Position(), Missed: lost}
+			results <- err
+		})
+	})
 	select {
 	case err := <-results:
 		if errors.Is(err, peers.ErrBehind) {
-			return nil
+			return false, nil
 		}
-		return err
+		if loss.Lost() {
+			err = on(loss)
+		}
+		return true, err
 	case <-ctx.Done():
-		return context.Cause(ctx)
+		return false, context.Cause(ctx)
 	}
 }
 
@@ -135,7 +172,10 @@ func (s topicBackend) sendBatch(reader *topicsync.Reader, on func(topics.Event) 
 }
 
 // Topics implements topics.Backend.
-func (s topicBackend) Topics(_ context.Context, prefix string) (all []topics.Topic, err error) {
+func (s topicBackend) Topics(ctx context.Context, prefix string) (all []topics.Topic, err error) {
+	if err := s.awaitCaughtUp(ctx, s.topicsCaughtUp); err != nil {
+		return nil, err
+	}
 	s.links.locked(func() {
 		for _, t := range s.topics.Topics() {
 			if strings.HasPrefix(t.Name, prefix) {

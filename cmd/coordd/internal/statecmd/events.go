@@ -92,7 +92,7 @@ func (e *eventPrinter) history(ctx context.Context) error {
 	if err != nil {
 		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", cli.OneLine(err))
 	}
-	for _, v := range mergeByTime(sortCausally(journal), changes, conflicts) {
+	for _, v := range insertChanges(mergeByTime(sortCausally(journal), conflicts), changes) {
 		if err := e.emit(v); err != nil {
 			return err
 		}
@@ -162,7 +162,7 @@ func (e *eventPrinter) changes(ctx context.Context) (all []EventView, err error)
 func (e *eventPrinter) changesBetween(ctx context.Context, first, last leases.Position) (all []EventView, err error) {
 	err = e.conn.Watch(ctx, "", first, func(b leases.Batch) error {
 		for _, c := range b.Changes {
-			all = append(all, viewLease(c))
+			all = append(all, viewLease(c, first.Epoch))
 		}
 		if before(b.At, last) {
 			return nil
@@ -215,7 +215,7 @@ func (e *eventPrinter) followChanges(ctx context.Context) error {
 		var err error
 		for b, failed := range c.Watch(ctx, "") {
 			for _, change := range b.Changes {
-				failed = errors.Join(failed, e.emit(viewLease(change)))
+				failed = errors.Join(failed, e.emit(viewLease(change, 0)))
 			}
 			if err = failed; err != nil {
 				break

@@ -79,6 +79,40 @@ func mergeByTime(sources ...[]EventView) (all []EventView) {
 	return all
 }
 
+// insertChanges merges the lease table's changes into events and preserves the order of both. Only
+// grants have a time, and clocks differ, so epochs decide first: a change follows the fallback grants
+// and authority changes up to its epoch, and precedes those of later epochs.
+func insertChanges(events, changes []EventView) (all []EventView) {
+	type transition struct {
+		epoch uint32
+		mode  string
+	}
+	seen := map[transition]bool{}
+	end := map[uint32]int{} // by epoch, the index after the last event that changes must follow
+	for i, v := range events {
+		// Every member records a transition, some much later. Only the first record counts.
+		if t := (transition{v.epoch, v.mode}); v.epoch > 0 && (v.mode == "" || !seen[t]) {
+			seen[t], end[v.epoch] = true, i+1
+		}
+	}
+	next := 0
+	for _, c := range changes {
+		until := next
+		for epoch, i := range end {
+			if epoch <= c.epoch {
+				until = max(until, i)
+			}
+		}
+		for ; until < len(events); until++ {
+			if v := events[until]; v.epoch > c.epoch || v.At != nil && (c.At == nil || v.At.After(*c.At)) {
+				break
+			}
+		}
+		all, next = append(append(all, events[next:until]...), c), until
+	}
+	return append(all, events[next:]...)
+}
+
 // printedSpans records the printed journal messages by publisher. A message that depends on another
 // also depends on that publisher's earlier ones, so the messages concurrent with a new one always
 // form a suffix.

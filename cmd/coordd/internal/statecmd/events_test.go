@@ -82,6 +82,49 @@ func TestCausalOrderOverridesClocks(t *testing.T) {
 	}
 }
 
+// The lease table's history restarts at a failback, so it can begin with a release, which has no time.
+func TestLeaseChangesFollowEpochs(t *testing.T) {
+	a, late := newPublisher("n1", "aws"), newPublisher("n2", "azure")
+	token := func(epoch, n uint64) tokens.Token { return tokens.Token(epoch<<32 | n) }
+	fallback := node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback"}
+	journal := sortCausally([]EventView{
+		a.record(t, time.Minute, fallback),
+		a.record(t, 2*time.Minute, node.Event{Kind: node.EventGrant, Lease: "job", Token: uint64(token(2, 1)), Epoch: 2}),
+		a.record(t, 3*time.Minute, node.Event{Kind: node.EventAuthority, Epoch: 3, Mode: "raft"}),
+		late.record(t, time.Hour, fallback),
+	})
+	release := leases.Change{Kind: leases.ChangeReleased, Name: "job", Token: token(2, 1)}
+	grant := func(epoch uint64, at time.Duration) leases.Change {
+		return leases.Change{Kind: leases.ChangeGranted, Name: "job", Token: token(epoch, 2), AcquiredAt: noon.Add(at)}
+	}
+	for _, c := range []struct {
+		name    string
+		epoch   uint32
+		changes []leases.Change
+		want    string
+	}{
+		{"release after a failback", 3, []leases.Change{release, grant(3, 2*time.Hour)}, "n1:1 n1:2 n1:3 released n2:1 granted"},
+		{"slow clock after a failback", 3, []leases.Change{grant(3, 0)}, "n1:1 n1:2 n1:3 granted n2:1"},
+		{"fast clock before a takeover", 1, []leases.Change{grant(1, 2*time.Hour)}, "granted n1:1 n1:2 n1:3 n2:1"},
+	} {
+		var changes []EventView
+		for _, change := range c.changes {
+			changes = append(changes, viewLease(change, c.epoch))
+		}
+		var got []string
+		for _, v := range insertChanges(journal, changes) {
+			if v.message == nil {
+				got = append(got, v.Kind)
+			} else {
+				got = append(got, ids([]EventView{v})...)
+			}
+		}
+		if strings.Join(got, " ") != c.want {
+			t.Errorf("%s: got %q, want %q", c.name, got, c.want)
+		}
+	}
+}
+
 func TestConcurrentEventsAreMarked(t *testing.T) {
 	a, b, c := newPublisher("n1", "aws"), newPublisher("n2", "azure"), newPublisher("n3", "aws")
 	a1 := a.record(t, 0, node.Event{Kind: "x"})
@@ -141,7 +184,7 @@ func TestEventsOutput(t *testing.T) {
 	}
 	winner := version(a, 9, 80*time.Second)
 	conflict := checkpoints.View{Key: checkpoints.Key{Lease: "nightly", Name: "checkpoint"}, Winner: &winner, Others: []checkpoints.Version{version(b, 8, 75*time.Second)}}
-	all := mergeByTime(sortCausally(journal), []EventView{viewLease(granted), viewLease(released)}, []EventView{viewConflict(conflict, 2)})
+	all := insertChanges(mergeByTime(sortCausally(journal), []EventView{viewConflict(conflict, 2)}), []EventView{viewLease(granted, 2), viewLease(released, 2)})
 	for _, format := range []string{"text", "json"} {
 		var b strings.Builder
 		e := eventPrinter{print: cli.PrintLines[EventView](&b, format == "json"), seen: printedSpans{}}

@@ -39,6 +39,8 @@ type EventView struct {
 	Concurrent []rangeView          `json:"concurrent,omitempty"`
 
 	message *topics.Message // nil unless the event is a journal message
+	epoch   uint32          // of an authority change or grant, or the lowest possible one of a lease change
+	mode    string          // of an authority change
 }
 
 // rangeView is a range of versions, or of one publisher's messages.
@@ -60,14 +62,17 @@ func viewEntry(e topics.Event) EventView {
 	var entry node.Event
 	if json.Unmarshal(m.Payload, &entry) == nil {
 		v.Kind, v.Entry = entry.Kind, m.Payload
+		v.epoch, v.mode = entry.Epoch, entry.Mode
 	}
 	return v
 }
 
-func viewLease(c leases.Change) EventView {
+// viewLease returns the event for a change that happened in epoch or later.
+func viewLease(c leases.Change, epoch uint32) EventView {
 	change := leasecmd.ViewChange(c, leases.Position{})
 	change.At = ""
 	v := EventView{Source: fromLeases, Kind: change.Kind, ID: strconv.FormatUint(c.Revision, 10), Change: &change}
+	v.epoch = max(epoch, c.Token.Epoch(), c.Next.Epoch())
 	if c.Kind == leases.ChangeGranted || c.Kind == leases.ChangeTransferred {
 		v.At = change.AcquiredAt
 	}

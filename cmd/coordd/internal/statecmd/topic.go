@@ -145,6 +145,10 @@ payload. JSON output includes the position to resume from.`,
 			s := subscriber{topic: args[0], at: vclock.Context(from), follow: follow, timeout: conn.Timeout, stderr: cmd.ErrOrStderr()}
 			print := cli.PrintLines[MessageView](cmd.OutOrStdout(), out.JSON())
 			return s.run(cmd.Context(), c, func(e topics.Event) error {
+				if e.Lost() && !out.JSON() {
+					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: the cluster lost %d messages that were already read, and possibly later ones\n", e.Missed.Count())
+					return nil
+				}
 				if e.Message == nil && !out.JSON() {
 					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed because no reachable node retains them\n", e.Missed.Count())
 					return nil

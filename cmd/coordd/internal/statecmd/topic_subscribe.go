@@ -2,6 +2,7 @@ package statecmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock"
+	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
@@ -27,6 +29,9 @@ func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topi
 	if s.follow { // the topic may be idle, so --timeout only covers reaching a node
 		err := cli.Retry(ctx, s.timeout, "--timeout", func(ctx context.Context) error {
 			_, err := conn.Topics().Topics(ctx, s.topic)
+			if errors.Is(err, peers.ErrBehind) { // it can still stream
+				return nil
+			}
 			return err
 		})
 		if err != nil {

@@ -25,13 +25,14 @@ type MessageView struct {
 type missedView struct {
 	Messages uint64 `json:"messages"`
 	Range    string `json:"range"`
+	Lost     bool   `json:"lost,omitempty"` // see topics.Event.Lost
 }
 
 func viewMessage(e topics.Event) MessageView {
 	v := MessageView{Position: e.Position.String()}
 	m := e.Message
 	if m == nil {
-		v.Missed = &missedView{Messages: e.Missed.Count(), Range: e.Missed.String()}
+		v.Missed = &missedView{Messages: e.Missed.Count(), Range: e.Missed.String(), Lost: e.Lost()}
 		return v
 	}
 	payload := append([]byte{}, m.Payload...)
