@@ -34,6 +34,8 @@ func openLeases(l Load, node leases.Backend) (harness.Target, error) {
 			}
 		}
 		return c, nil
+	case "publish":
+		return publishers{newClients(b, false)}, nil
 	case "session", "renew":
 		s, err := openSessions(b, l.Leases)
 		if err != nil {
@@ -153,6 +155,18 @@ func (c *clients) Close() error {
 		errs = append(errs, one.Close(ctx))
 	}
 	return errors.Join(append(errs, c.backends.Close())...)
+}
+
+// publishers is a target whose workers publish 100-byte messages to one topic.
+type publishers struct{ *clients }
+
+func (p publishers) Worker(_ context.Context, i int) (harness.Worker, error) {
+	one, payload := p.all[i%len(p.all)].Publisher("bench"), make([]byte, 100)
+	return func(ctx context.Context) (time.Duration, error) {
+		began := time.Now()
+		_, err := one.Publish(ctx, payload)
+		return time.Since(began), err
+	}, nil
 }
 
 // sessions is a target that bypasses package client. Each worker acquires and releases its own

@@ -42,6 +42,8 @@ var rows = []row{
 	{name: "baseline/stream", description: "echo over gRPC streams, one message per request", testbed: "stream", kind: "stream"},
 	{name: "baseline/coalesced", description: "the same, with pending requests batched into one message", testbed: "stream", kind: "coalesced"},
 	{name: "remote/memory/session", description: "a transport.Dial session, without package client", testbed: "memory", kind: "session"},
+	{name: "publish/memory", description: "client.Publisher, 100-byte messages confirmed by a second member", testbed: "memory", kind: "publish"},
+	{name: "publish/disk", description: "the same with data directories", testbed: "disk", kind: "publish"},
 }
 
 // workerCounts are applied to every row. A quick run uses only the first and the last.

@@ -61,7 +61,7 @@ type Config struct {
 	Name string
 	// Site is the node's failure domain, such as "aws" or "azure-west".
 	Site string
-	// DataDir stores the log and the checkpoints. It is created with mode 0700 if missing.
+	// DataDir stores the log, checkpoints and topics. It is created with mode 0700 if missing.
 	DataDir string
 	// InMemory keeps all state in memory. The node forgets its vote when it stops, so it rejoins as
 	// a new incarnation.

@@ -14,7 +14,7 @@ const (
 	MaxPayload = 64 << 10 // bytes
 	MaxContext = 2048     // intervals in a position
 	// MaxTopicNames limits the topics that have ever had a message. Members keep the floor of each
-	// one for as long as they run.
+	// one, even across restarts if they have a data directory.
 	MaxTopicNames = 1 << 15
 )
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/node"
@@ -262,5 +263,29 @@ func TestSubscriberLearnsOfLostMessages(t *testing.T) {
 		if e := <-events; !e.Lost() || !e.Missed.Equal(p.after) || !e.Position.IsEmpty() || len(events) > 0 {
 			t.Errorf("got %+v and %d more events, want one notice that %v was lost", e, len(events), p.after)
 		}
+	})
+}
+
+// The stopped member might have the publisher's previous message, so the others cannot order after it.
+func TestPublisherContinuesAfterClusterCrash(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, Config{})
+		c.waitSynced()
+		p := c.Client("worker", ClientConfig{}).Publisher("stock")
+		publish := func() error {
+			_, err := p.Publish(c.within(time.Minute), []byte("1"))
+			return err
+		}
+		c.expect("before the crash", publish(), nil)
+		for i := range c.Size() {
+			c.Crash(i) // simulated disks hold no topics
+		}
+		for i := range c.Size() {
+			c.Start(i)
+		}
+		c.waitSynced()
+		c.Stop(0)
+		c.expect("after the crash", publish(), client.ErrGap)
+		c.expect("after the gap", publish(), nil)
 	})
 }

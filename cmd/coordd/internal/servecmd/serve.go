@@ -102,7 +102,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.check, "check", false, "validate the configuration, certificates and policy, then exit")
 	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
 	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
-	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log and checkpoints (required without an arbiter)")
+	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log, checkpoints and topics (required without an arbiter)")
 	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
 	o.log.register(fs)
 	cli.EndFlagSection(fs, "Member")
