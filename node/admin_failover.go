@@ -114,7 +114,7 @@ func (a *authorityDriver) pin(ctx context.Context) (AuthorityChange, error) {
 	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		root, _, _ = m.Root()
 		grace = m.GraceRemaining(now)
-		return root.Pinned || root.Mode != authority.Fallback
+		return !m.Pinning()
 	})
 	switch {
 	case err != nil:

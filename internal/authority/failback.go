@@ -44,7 +44,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		next.Pinned = false
 		return m.writeAction(now, forUnpin, next)
 	}
-	if m.wantPin && !root.Pinned {
+	if m.wantPin {
 		next := root.clone()
 		next.Pinned = true
 		return m.writeAction(now, forPin, next)
@@ -122,6 +122,10 @@ func (m *Machine) Unpin() bool {
 }
 
 // Pin keeps the cluster in fallback mode until Unpin. It has no effect in other modes.
-func (m *Machine) Pin() {
-	m.wantPin, m.wantUnpin = m.r.root.Mode == Fallback && !m.r.root.Pinned, false
-}
+//
+// It writes the root register even if the cluster is pinned. An earlier unpin whose response was
+// lost can take effect until the register's version changes.
+func (m *Machine) Pin() { m.wantPin, m.wantUnpin = m.r.root.Mode == Fallback, false }
+
+// Pinning reports whether a Pin is still in progress.
+func (m *Machine) Pinning() bool { return m.wantPin }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -95,6 +96,33 @@ func TestUnpinAllowsFailback(t *testing.T) {
 	a := w.node("a").asLeader(2)
 	a.run()
 	w.wantMode(Importing, 5)
+}
+
+func TestPinOutlastsDelayedUnpin(t *testing.T) {
+	for _, arrivesFirst := range []bool{false, true} {
+		w := newHarness(t)
+		w.fallbackRoot()
+		w.put(func(r *Root) { r.Pinned = true })
+		b := w.node("b").asFollower()
+		b.state.HasLeader = true
+		b.run()
+		b.swap = func(*Swap, func() error) error { return &arbiter.UnknownError{Err: errDisconnected} }
+		b.Unpin()
+		b.run()
+		unpin := b.swaps[len(b.swaps)-1]
+		b.swap = nil
+		if b.Pin(); !b.Pinning() {
+			t.Fatal("Pin finished while the unpin could still take effect")
+		}
+		if arrivesFirst {
+			_ = w.cas(unpin)
+		}
+		w.advance(time.Second)
+		b.run()
+		if err := w.cas(unpin); err == nil || b.Pinning() || !w.root().Pinned {
+			t.Errorf("arrivesFirst = %v: late unpin returned %v, Pinning = %v, Pinned = %v", arrivesFirst, err, b.Pinning(), w.root().Pinned)
+		}
+	}
 }
 
 func TestFailbackSurvivesLostResponses(t *testing.T) {
