@@ -3,6 +3,7 @@ package sqlguard
 import (
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/coordd/coordd/tokens/guard"
 )
@@ -55,6 +56,8 @@ type statements struct {
 	// save sets a savepoint after share, and release fails if the transaction has ended since. They
 	// are empty in PostgreSQL, where insertMarker compares the transaction ID.
 	save, release string
+	// setTimeouts and restoreTimeouts enclose a transaction in MySQL. They are empty elsewhere.
+	setTimeouts, restoreTimeouts string
 	// raise increases the fence. insertFence creates it, and is empty if raise is an upsert.
 	raise, insertFence, readFence string
 	// These access commit markers. deleteMarkers removes those of lower tokens.
@@ -64,7 +67,7 @@ type statements struct {
 	load, insert, replace, replaceLegacy string
 }
 
-func (d Dialect) statements(t table) statements {
+func (d Dialect) statements(t settings) statements {
 	name := strings.NewReplacer("{table}", t.name, "{token}", t.token, "{scope}", t.scope, "{write}", t.write)
 	const replace = `UPDATE {table} SET data = ?, {token} = ?, {scope} = ?, {write} = ? WHERE id = ?`
 	s := statements{
@@ -84,11 +87,12 @@ func (d Dialect) statements(t table) statements {
 			` SELECT ?::text, ?::bigint, ?::text, ?::text WHERE txid_current_if_assigned() = ?::bigint`
 		s.useOnConflict()
 		s.numberParams()
-		s.useAdvisoryLock()
+		s.useAdvisoryLock(t.idle)
 	case MySQL:
 		s.share = s.readFence + ` LOCK IN SHARE MODE`
 		s.exclusive = s.readFence + ` FOR UPDATE`
 		s.useSavepoint()
+		s.useSessionTimeouts(t.idle)
 		// The claim avoids ON DUPLICATE KEY UPDATE, whose affected-row count is ambiguous with
 		// either setting of clientFoundRows. The marker does not depend on the count.
 		s.raise = `UPDATE coordd_fence SET token = ? WHERE scope = ? AND token < ?`
@@ -117,11 +121,29 @@ func (s *statements) useSavepoint() {
 	s.save, s.release = `SAVEPOINT coordd_fence`, `RELEASE SAVEPOINT coordd_fence`
 }
 
+// useSessionTimeouts limits how long MySQL waits for the next statement, and for the client to read
+// a result. The previous values are kept in user variables to save a round trip.
+func (s *statements) useSessionTimeouts(idle time.Duration) {
+	if idle == 0 {
+		return
+	}
+	s.setTimeouts = fmt.Sprintf(`SET @coordd_wait = @@SESSION.wait_timeout, @coordd_write = @@SESSION.net_write_timeout,`+
+		` SESSION wait_timeout = %d, SESSION net_write_timeout = %[1]d`, idle/time.Second)
+	s.restoreTimeouts = `SET SESSION wait_timeout = @coordd_wait, SESSION net_write_timeout = @coordd_write, @coordd_wait = NULL, @coordd_write = NULL`
+}
+
 // useAdvisoryLock sets PostgreSQL's fence statements. PostgreSQL grants shared row locks while an
 // exclusive request waits, which can starve a claim, so each statement first takes a fair advisory
 // lock. Safety depends only on the row lock.
-func (s *statements) useAdvisoryLock() {
-	const gate = `WITH gate AS MATERIALIZED (SELECT %s(hashtextextended('coordd_fence ' || $1::text, 0))) `
+//
+// The statements also set timeouts that last until the transaction ends. A server that is blocked
+// on sending a result is not idle, so that case needs tcp_user_timeout.
+func (s *statements) useAdvisoryLock(idle time.Duration) {
+	timeouts := ""
+	if idle != 0 {
+		timeouts = fmt.Sprintf(`set_config('idle_in_transaction_session_timeout', '%d', true), set_config('tcp_user_timeout', '%[1]d', true), `, idle.Milliseconds())
+	}
+	gate := `WITH gate AS MATERIALIZED (SELECT ` + timeouts + `%s(hashtextextended('coordd_fence ' || $1::text, 0))) `
 	const locked = ` FROM coordd_fence f, gate WHERE f.scope = $1::text `
 	exclusive := fmt.Sprintf(gate, "pg_advisory_xact_lock")
 	s.share = fmt.Sprintf(gate, "pg_advisory_xact_lock_shared") + `SELECT f.token, txid_current()` + locked + `FOR SHARE OF f`

@@ -6,13 +6,14 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )
 
 func TestStatementsMatchDialect(t *testing.T) {
-	_, documents := configure(nil)
+	_, documents := configure([]Option{IdleTimeout(0)})
 	for _, c := range []struct {
 		dialect Dialect
 		want    map[string]string
@@ -80,6 +81,7 @@ func TestSchemaUsesConfiguredNames(t *testing.T) {
 func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	for _, g := range []*Guard{
 		New(nil, 0, "s"), New(nil, 4, "s"), New(nil, SQLite, ""), New(nil, SQLite, "s", Table("a b")), New(nil, SQLite, "s", Table("")), New(nil, SQLite, "s", Field("1")),
+		New(nil, MySQL, "s", IdleTimeout(-time.Second)), New(nil, MySQL, "s", IdleTimeout(time.Millisecond)), New(nil, MySQL, "s", IdleTimeout(25*time.Hour)),
 	} {
 		ctx := guard.With(t.Context(), guard.Fence{Scope: g.Scope(), Token: tokens.New(1, 1)})
 		_, err := g.Exec(ctx, "DELETE FROM x")

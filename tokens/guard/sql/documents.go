@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strings"
 
 	"github.com/coordd/coordd/tokens/guard/items"
 )
@@ -62,7 +63,7 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 		return "", s.dialect.uncommitted(context.Cause(ctx))
 	}
 	err = tx.Commit()
-	if s.dialect.classify(err) == busy {
+	if s.dialect.classify(err) == busy || strings.HasPrefix(sqlState(err), "23") { // a deferred constraint
 		err = s.dialect.wrap(err)
 	}
 	return "", err

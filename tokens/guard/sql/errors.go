@@ -62,6 +62,7 @@ func classifyPostgres(state string) outcome {
 	case state == "57P03": // not accepting connections yet
 		return unsent
 	case state == "40003", // statement completion unknown
+		state == "25P03",                // disconnected after the idle timeout
 		state == "57014",                // timed out or canceled
 		strings.HasPrefix(state, "08"),  // connection failure
 		strings.HasPrefix(state, "57P"), // server closed the connection, possibly after a commit
@@ -85,7 +86,8 @@ func classifyMySQL(number int64) outcome {
 		1180, // an error during COMMIT
 		1317, // the statement was interrupted
 		1927, // the connection was killed
-		1969: // max_statement_time expired
+		1969, // max_statement_time expired
+		4031: // disconnected after wait_timeout
 		return uncertain
 	}
 	return rejected

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"time"
 
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -19,17 +20,23 @@ type Guard struct {
 	sql     statements
 	schema  string
 	slots   slots
+	idle    time.Duration // 0 if the guard sets no timeout
 }
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option configures the guard's document table. Options do not affect WithinTx.
-type Option func(*items.Config, *table)
+// Option configures a Guard. Only IdleTimeout affects WithinTx.
+type Option func(*items.Config, *settings)
+
+type settings struct {
+	table
+	idle time.Duration
+}
 
 // Table sets the document table (default coordd_document). All scopes in a table share one key
 // space. An existing table works if it has the columns in Schema.
 func Table(name string) Option {
-	return func(c *items.Config, t *table) {
+	return func(c *items.Config, t *settings) {
 		t.name = name
 		c.Err = cmp.Or(c.Err, items.ValidateField(name))
 	}
@@ -38,7 +45,7 @@ func Table(name string) Option {
 // Field sets the token column of the document table (default last_fencing_token). With Field("x"),
 // the scope and write ID are stored in x_scope and x_write.
 func Field(name string) Option {
-	return func(c *items.Config, t *table) {
+	return func(c *items.Config, t *settings) {
 		c.Field, t.token = name, name
 		t.scope, t.write = items.MetaFields(name)
 		c.Err = cmp.Or(c.Err, items.ValidateField(name))
@@ -46,14 +53,14 @@ func Field(name string) Option {
 }
 
 // WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
-func WriteOnce() Option { return func(c *items.Config, _ *table) { c.WriteOnce = true } }
+func WriteOnce() Option { return func(c *items.Config, _ *settings) { c.WriteOnce = true } }
 
 // RejectUnfenced rejects documents without a token with guard.ErrCorruptToken. By default the first
 // write adds the token.
-func RejectUnfenced() Option { return func(c *items.Config, _ *table) { c.RejectUnfenced = true } }
+func RejectUnfenced() Option { return func(c *items.Config, _ *settings) { c.RejectUnfenced = true } }
 
-func configure(opts []Option) (c items.Config, t table) {
-	t.name = "coordd_document"
+func configure(opts []Option) (c items.Config, t settings) {
+	t.name, t.idle = "coordd_document", defaultIdleTimeout
 	Field(items.DefaultField)(&c, &t)
 	for _, o := range opts {
 		o(&c, &t)
@@ -66,6 +73,9 @@ func configure(opts []Option) (c items.Config, t table) {
 func New(db *sql.DB, dialect Dialect, scope string, opts ...Option) *Guard {
 	c, t := configure(opts)
 	g := &Guard{db: db, dialect: dialect, sql: dialect.statements(t), schema: Schema(dialect, opts...)}
+	if dialect != SQLite {
+		g.idle = t.idle
+	}
 	c.Scope, c.Store, c.Fence = scope, documents{g}, fence{g}
 	c.Err = cmp.Or(c.Err, dialect.validate())
 	g.Documents = items.New(c)

@@ -127,7 +127,7 @@ func (g *Guard) findMarker(ctx context.Context, m marker) (current tokens.Token,
 		// The read must not use a snapshot from before the lock was granted.
 		opts.Isolation = sql.LevelReadCommitted
 	}
-	tx, err := g.db.BeginTx(ctx, opts)
+	tx, err := g.beginTx(ctx, opts)
 	if err != nil {
 		return 0, false, err
 	}

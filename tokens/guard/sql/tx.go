@@ -1,11 +1,13 @@
 package sqlguard
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"database/sql"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
@@ -15,6 +17,9 @@ import (
 // WithinTx claims the fence and runs f in a transaction that commits only if the fence equals the
 // token in ctx. A newer holder's claim waits for the transaction to end. One holder's transactions
 // can run concurrently. opts is passed to sql.DB.BeginTx and must not be read-only.
+//
+// The server rolls the transaction back if f leaves it idle for 30s, so that a stopped holder does
+// not block its successor. See IdleTimeout.
 //
 // f runs up to 100 times. It is retried after a serialization failure, deadlock, lock timeout or
 // SQLITE_BUSY, and after a lost COMMIT that did not take effect. It must therefore return (or wrap)
@@ -102,20 +107,13 @@ func (e *movedError) Unwrap() error {
 	return &guard.FenceLostError{Scope: e.scope, Claimed: e.offered, Found: e.current}
 }
 
-// transaction holds a shared lock on the fence.
-type transaction struct {
-	*sql.Tx
-	id int64 // PostgreSQL only
-}
-
 // begin starts a transaction and locks the fence. If the fence is not t, it rolls back and returns
 // a *movedError.
 func (g *Guard) begin(ctx context.Context, opts *sql.TxOptions, t tokens.Token) (*transaction, error) {
-	sqlTx, err := g.db.BeginTx(ctx, opts)
+	tx, err := g.beginTx(ctx, opts)
 	if err != nil {
 		return nil, err
 	}
-	tx := &transaction{Tx: sqlTx}
 	var extra []any
 	if g.dialect == PostgreSQL {
 		extra = []any{&tx.id}
@@ -143,6 +141,7 @@ func (g *Guard) attempt(ctx context.Context, opts *sql.TxOptions, t tokens.Token
 	if err := g.setSavepoint(ctx, tx); err != nil {
 		return g.dialect.classify(err) == busy, g.dialect.uncommitted(err)
 	}
+	start := time.Now()
 	fnErr := f(context.WithValue(ctx, txKey{g.db, g.Scope()}, true), tx.Tx)
 	if g.dialect.mayRollBack(fnErr) {
 		return true, fnErr
@@ -157,6 +156,9 @@ func (g *Guard) attempt(ctx context.Context, opts *sql.TxOptions, t tokens.Token
 	switch {
 	case errors.Is(err, guard.ErrUnknown):
 		return false, errors.Join(err, fnErr)
+	case err != nil && g.dialect.classify(err) == uncertain && ctx.Err() == nil && g.idle != 0 && time.Since(start) >= g.idle:
+		_ = tx.Rollback() // idleError needs a connection
+		return false, g.idleError(ctx, t, cmp.Or(fnErr, g.dialect.uncommitted(err)))
 	case fnErr != nil:
 		return g.dialect.classify(fnErr) == busy, fnErr
 	case err != nil:

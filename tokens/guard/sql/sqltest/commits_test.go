@@ -128,3 +128,17 @@ func TestCancelDuringDelayedCommitIsErrUnknown(t *testing.T) {
 		}
 	})
 }
+
+func TestDeferredConstraintIsNotUnknown(t *testing.T) {
+	forEachDatabase(t, func(t *testing.T, b *fixture) {
+		if b.dialect != sqlguard.PostgreSQL {
+			t.Skip("the constraint is specific to PostgreSQL")
+		}
+		exec(t, b.db, "ALTER TABLE coordd_document ADD UNIQUE (data) DEFERRABLE INITIALLY DEFERRED")
+		g, ctx := b.guard(t), b.withToken(t.Context(), base+1)
+		first, second := g.Put(ctx, "a", []byte("same")), g.Put(ctx, "b", []byte("same"))
+		if first != nil || second == nil || errors.Is(second, guard.ErrUnknown) {
+			t.Errorf("got %v and %v, want success and a definite rejection", first, second)
+		}
+	})
+}
