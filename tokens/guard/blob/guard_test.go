@@ -221,3 +221,16 @@ func withoutLength(base http.RoundTripper) http.RoundTripper {
 type roundTrip func(*http.Request) (*http.Response, error)
 
 func (f roundTrip) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
+
+func TestOnlyTrueIsTombstone(t *testing.T) {
+	g := New(connect(t, someRetries, nil), "scope")
+	ctx := withToken(t, "scope", 7)
+	for deleted, want := range map[string]string{"false": "data!", "False": "data!", "null": "data!", "0": "data!", "true": "!", "True": "!"} {
+		key := uniqueName("document")
+		g.store.seed(t, key, "data", metadata{"last_fencing_deleted": &deleted})
+		err := g.Update(ctx, key, func(old []byte) ([]byte, error) { return append(old, '!'), nil })
+		if got, _ := g.Get(ctx, key); string(got) != want || err != nil {
+			t.Errorf("deleted = %s: got %q, %v, want %q", deleted, got, err, want)
+		}
+	}
+}

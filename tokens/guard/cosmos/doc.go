@@ -33,6 +33,6 @@
 // digit, does not end with a dot, and has no "fence-" or "key-" prefix. Otherwise the ID is "key-"
 // plus the key in base64url.
 //
-// Delete leaves a tombstone with last_fencing_deleted set, which your own queries must exclude. A
+// Delete leaves a tombstone with last_fencing_deleted true, which your own queries must exclude. A
 // document without a token counts as token 0.
 package cosmos

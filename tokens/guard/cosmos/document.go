@@ -131,13 +131,13 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	if it.Deleted = string(doc[s.fields.deleted]) == "true"; it.Deleted {
 		return it, nil
 	}
-	if data, ok := doc[s.fields.data]; ok {
+	if data, ok := doc[s.fields.data]; ok && string(data) != "null" {
 		if err := json.Unmarshal(data, &it.Data); err != nil {
 			return items.Item{}, corruptField(key, s.fields.data, data)
 		}
 		return it, nil
 	}
-	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted}, systemFields...) {
+	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted, s.fields.data}, systemFields...) {
 		delete(doc, f)
 	}
 	if s.perDocument {

@@ -236,3 +236,12 @@ func TestSessionTokenOnlyAdvances(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyTrueIsTombstone(t *testing.T) {
+	for _, field := range []string{`"last_fencing_deleted":false`, `"last_fencing_deleted":null`, `"last_fencing_data":null`} {
+		got, err := testStore(false).decode("k", []byte(`{"id":"k",`+field+`}`), "")
+		if err != nil || got.Deleted || string(got.Data) != `{"id":"k"}` {
+			t.Errorf("%s: got %+v, %v, want the document", field, got, err)
+		}
+	}
+}

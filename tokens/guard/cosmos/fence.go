@@ -9,7 +9,9 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
+	"unicode/utf16"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/data/azcosmos"
 
@@ -90,10 +92,26 @@ func (f *fence) patch(ctx context.Context, t tokens.Token) error {
 	return err
 }
 
-// notAbove returns the condition that the fence is an integer from 1 to t, so that corrupt values
-// are not overwritten.
+// notAbove returns the condition that the fence is an integer from 1 to t and has no other scope,
+// so that corrupt values and other leases' documents are not overwritten.
 func (f *fence) notAbove(t tokens.Token) string {
-	return fmt.Sprintf("FROM c WHERE c.%s <= %d AND c.%[1]s >= 1 AND FLOOR(c.%[1]s) = c.%[1]s", f.store.fields.token, uint64(t))
+	s := f.store
+	return fmt.Sprintf("FROM c WHERE c.%s <= %d AND c.%[1]s >= 1 AND FLOOR(c.%[1]s) = c.%[1]s", s.fields.token, uint64(t)) +
+		fmt.Sprintf(" AND (NOT IS_DEFINED(c.%s) OR IS_NULL(c.%[1]s) OR c.%[1]s = '' OR c.%[1]s = '%s')", s.fields.scope, escape(s.scope))
+}
+
+// escape encodes text for a string literal in a condition. The backslashes are doubled because the
+// SDK copies the condition into JSON unchanged.
+func escape(text string) string {
+	var b strings.Builder
+	for _, c := range utf16.Encode([]rune(text)) {
+		if c < ' ' || c > '~' || strings.ContainsRune(`'"\`, rune(c)) {
+			fmt.Fprintf(&b, `\\u%04x`, c)
+		} else {
+			b.WriteByte(byte(c))
+		}
+	}
+	return b.String()
 }
 
 func (f *fence) create(ctx context.Context, path []string, t tokens.Token) error {

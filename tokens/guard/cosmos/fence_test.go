@@ -133,3 +133,26 @@ func (r *fixture) fence() string {
 }
 
 func (g *Guard) fenceState(t *testing.T) (state, error) { return g.store.fence.fetch(t.Context()) }
+
+func TestClaimKeepsForeignScope(t *testing.T) {
+	for _, suffix := range []string{"", ` ' OR '1' = '1`, ` "\u0041 é 😀`} {
+		for _, stored := range []any{"other", "", nil, "own"} {
+			r, doc := newFixture(t), document{}
+			r.scope += suffix
+			if stored == "own" {
+				stored = r.scope
+			}
+			doc.set("last_fencing_token", 5)
+			doc.set("last_fencing_scope", stored)
+			r.raw.upsert(t, fenceID(r.scope), doc)
+			before := r.fence()
+			_, readErr := r.guard(nil, false).HighestToken(t.Context())
+			err := r.guard(nil, false).Claim(r.withToken(7))
+			if stored != "other" {
+				r.check(errors.Join(readErr, err), "Claim")
+			} else if after := r.fence(); !errors.Is(err, guard.ErrScope) || !errors.Is(readErr, guard.ErrScope) || after != before {
+				t.Errorf("got %v, %v and the fence %s, want ErrScope and %s", err, readErr, after, before)
+			}
+		}
+	}
+}

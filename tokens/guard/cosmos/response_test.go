@@ -295,3 +295,40 @@ func TestConsecutiveWritesNeedNoRead(t *testing.T) {
 		}
 	}
 }
+
+// The service reports an invalid or oversized document as a failed operation in a batch.
+func TestRejectedOperationIsNotUnknown(t *testing.T) {
+	for _, code := range []int{http.StatusBadRequest, http.StatusRequestEntityTooLarge} {
+		rejecting := &rejectBatches{code: code}
+		g := New(connect(t, byMonth, noRetries, func(base http.RoundTripper) http.RoundTripper {
+			rejecting.base = base
+			return rejecting
+		}), uniqueName("scope"), Partition(onePartition))
+		err := g.Put(withToken(t, g.Scope(), 5), uniqueName("key"), nil)
+		if !errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrUnknown) || rejecting.sent != 1 {
+			t.Errorf("status %d: got %v after %d requests, want ErrRejected after one", code, err, rejecting.sent)
+		}
+	}
+}
+
+// rejectBatches fails the second operation of every batch.
+type rejectBatches struct {
+	base       http.RoundTripper
+	code, sent int
+}
+
+func (b *rejectBatches) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Header.Get("x-ms-cosmos-is-batch-request") == "" {
+		return b.base.RoundTrip(r)
+	}
+	b.sent++
+	empty := r.Clone(r.Context()) // is traced like the batch, but changes nothing
+	empty.Body, empty.ContentLength = io.NopCloser(strings.NewReader("[]")), 2
+	resp, err := b.base.RoundTrip(empty)
+	if err != nil {
+		return nil, err
+	}
+	resp.Body.Close()
+	body := fmt.Sprintf(`[{"statusCode": 424}, {"statusCode": %d}]`, b.code)
+	return &http.Response{StatusCode: http.StatusMultiStatus, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body)), Request: r}, nil
+}

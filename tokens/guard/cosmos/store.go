@@ -180,11 +180,17 @@ func (s *store) Raise(ctx context.Context, key string, current items.Item, next 
 	return string(r.ETag), swapError(status(err), err)
 }
 
-// swapError converts a failed version check to an *items.ConflictError.
+// swapError converts a failed version check to an *items.ConflictError, and any other failed batch
+// operation to items.ErrRejected.
 func swapError(status int, err error) error {
 	versions := []int{http.StatusNotFound, http.StatusConflict, http.StatusPreconditionFailed}
-	if err == nil || !slices.Contains(versions, status) || errors.Is(err, items.ErrRejected) {
-		return err
+	_, rolledBack := errors.AsType[*OperationError](err)
+	switch {
+	case err == nil || errors.Is(err, items.ErrRejected):
+	case slices.Contains(versions, status):
+		return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
+	case rolledBack:
+		return fmt.Errorf("%w: %w", items.ErrRejected, err)
 	}
-	return fmt.Errorf("%w (%w)", &items.ConflictError{}, err)
+	return err
 }

@@ -77,8 +77,8 @@ func (a *attempts) watch(stack *middleware.Stack) error {
 	return stack.Deserialize.Add(sending, middleware.After)
 }
 
-// classify returns the outcome of an attempt. Only a 4xx response with a DynamoDB error code proves
-// that a sent request had no effect. Other errors, including 5xx, can follow the write.
+// classify returns the outcome of an attempt. Only a 413, or a 4xx response with a DynamoDB error
+// code, proves that a sent request had no effect. Other errors, including 5xx, can follow the write.
 func classify(err error, sent bool) outcome {
 	switch {
 	case err == nil:
@@ -92,6 +92,9 @@ func classify(err error, sent bool) outcome {
 	}](err)
 	if !ok || response.HTTPStatusCode()/100 != 4 || response.HTTPStatusCode() == http.StatusRequestTimeout {
 		return lost
+	}
+	if response.HTTPStatusCode() == http.StatusRequestEntityTooLarge {
+		return rejected
 	}
 	apiErr, ok := errors.AsType[smithy.APIError](err)
 	if !ok || apiErr.ErrorCode() == "" || apiErr.ErrorCode() == "UnknownError" {

@@ -58,6 +58,7 @@ func TestSwapClassifiesErrors(t *testing.T) {
 		{"transaction on the item", []roundTrip{resp("TransactionConflictException", none)}, guard.ErrBusy, false},
 		{"no permission", []roundTrip{resp("AccessDeniedException", none)}, items.ErrRejected, false},
 		{"too large", []roundTrip{resp("ValidationException", none)}, items.ErrRejected, false},
+		{"request too large", []roundTrip{func(r *http.Request) (*http.Response, error) { return respond(r, 413, object{}) }}, items.ErrRejected, false},
 		{"disconnected, then no permission", []roundTrip{disconnect, resp("AccessDeniedException", none)}, items.ErrRejected, true},
 		{"no connection", []roundTrip{dial, dial, dial}, guard.ErrNotSent, false},
 		{"disconnected, then no connection", []roundTrip{disconnect, dial, dial}, guard.ErrNotSent, true},

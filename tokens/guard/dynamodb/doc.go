@@ -35,5 +35,5 @@
 // A document is stored in the binary attribute data (at most 400,000 bytes), together with
 // last_fencing_token (a number), last_fencing_scope and last_fencing_write. Put replaces all of an
 // item's attributes, while a claim preserves the others. Delete leaves a tombstone with
-// last_fencing_deleted set (see ExpireTombstones).
+// last_fencing_deleted true (see ExpireTombstones).
 package dynamodb

@@ -350,3 +350,12 @@ func TestRescopeKeepsData(t *testing.T) {
 		}
 	}
 }
+
+func TestClaimKeepsForeignScope(t *testing.T) {
+	l := newLocal(t)
+	l.put(attributes{"id": text(fencePrefix + scope), defaultNames.token: number(5), defaultNames.scope: text("other")})
+	err := l.guard(scope).Claim(withToken(t, scope, 7))
+	if got, _ := defaultNames.decode("", l.get(fencePrefix+scope)); !errors.Is(err, guard.ErrScope) || got.Scope != "other" || got.Token != 5 {
+		t.Errorf("got %v and the fence %+v, want ErrScope and no change", err, got)
+	}
+}

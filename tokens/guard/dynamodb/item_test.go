@@ -56,3 +56,12 @@ func TestItemEncodingRoundTrips(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyTrueIsTombstone(t *testing.T) {
+	for _, deleted := range []types.AttributeValue{&types.AttributeValueMemberBOOL{}, &types.AttributeValueMemberNULL{Value: true}} {
+		got, err := defaultNames.decode("k", attributes{defaultNames.deleted: deleted, defaultNames.data: text("data")})
+		if err != nil || got.Deleted || string(got.Data) != "data" {
+			t.Errorf("%T: got %+v, %v, want the data", deleted, got, err)
+		}
+	}
+}

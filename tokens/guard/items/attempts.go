@@ -19,7 +19,10 @@ import (
 var ErrRetried = errors.New("retried by the client library")
 
 // Attempts counts the requests that a net/http client sends, to detect an SDK's silent retries.
-type Attempts struct{ n atomic.Int64 }
+type Attempts struct {
+	n          atomic.Int64
+	connecting atomic.Bool // the last request that was traced did not get a connection
+}
 
 // CountAttempts returns a context for one SDK call and a counter of the requests sent with it. It
 // counts only requests with one of the given headers, which excludes credential and discovery
@@ -27,6 +30,8 @@ type Attempts struct{ n atomic.Int64 }
 func CountAttempts(ctx context.Context, headers ...string) (context.Context, *Attempts) {
 	a := new(Attempts)
 	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GetConn: func(string) { a.connecting.Store(true) },
+		GotConn: func(httptrace.GotConnInfo) { a.connecting.Store(false) },
 		WroteHeaderField: func(name string, _ []string) {
 			if slices.ContainsFunc(headers, func(h string) bool { return strings.EqualFold(h, name) }) {
 				a.n.Add(1)
@@ -36,13 +41,15 @@ func CountAttempts(ctx context.Context, headers ...string) (context.Context, *At
 }
 
 // Mark adds ErrRetried to a non-nil err unless it certainly describes the only attempt. With a
-// custom transport that ignores httptrace, a request that was sent counts as retried.
+// custom transport that ignores httptrace, every network error or response counts as retried.
 func (a *Attempts) Mark(err error) error {
 	sent, expected := a.n.Load(), int64(1)
 	if errors.Is(err, guard.ErrNotSent) {
 		expected = 0
 	}
-	if err == nil || sent == expected {
+	// A trace that missed the failed connection may also have missed an earlier request.
+	hidden := IsConnectError(err) && !a.connecting.Load()
+	if err == nil || sent == expected && !hidden {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", err, ErrRetried)

@@ -82,3 +82,21 @@ func TestMetaFieldNames(t *testing.T) {
 		}
 	}
 }
+
+func TestConnectErrorIsCertainOnlyIfTraced(t *testing.T) {
+	server := httptest.NewServer(nil)
+	server.Close()
+	for _, traced := range []bool{true, false} {
+		ctx, attempts := items.CountAttempts(t.Context(), "X-Condition")
+		if !traced {
+			ctx = t.Context()
+		}
+		_, err := server.Client().Transport.RoundTrip(httptest.NewRequestWithContext(ctx, http.MethodPut, server.URL, nil))
+		if !items.IsConnectError(err) {
+			t.Fatalf("got %v, want a refused connection", err)
+		}
+		if err = attempts.Mark(errors.Join(guard.ErrNotSent, err)); errors.Is(err, items.ErrRetried) == traced {
+			t.Errorf("traced = %v: got %v", traced, err)
+		}
+	}
+}

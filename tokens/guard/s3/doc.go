@@ -26,7 +26,7 @@
 //
 // A simple key such as "2026-11/invoices.csv" is used as the name. Other keys are stored as "key-"
 // plus their base64url encoding; the reference has the exact rule. Delete leaves a manifest with
-// last_fencing_deleted set.
+// last_fencing_deleted true.
 //
 // An object from another program counts as token 0, unless it is a JSON object with a
 // last_fencing_token field. The first claim or Get replaces it with a manifest and moves its data.

@@ -2,16 +2,20 @@ package s3guard
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
 
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/objects"
@@ -302,3 +306,64 @@ func TestOversizedObjectsAreRejected(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyTrueIsTombstone(t *testing.T) {
+	g := New(newClient(serve(t), newTransport(t), true), bucket, "scope")
+	r, ctx := &raw{g.store}, withToken(t, "scope", 7)
+	r.put(t, "content", []byte("data"))
+	for _, deleted := range []string{"false", "null", "0", `"true"`} {
+		plain, withData := uniqueName("plain"), uniqueName("manifest")
+		text := `{"last_fencing_deleted": ` + deleted + `, "day": 2}`
+		r.put(t, plain, []byte(text))
+		m := manifest{"last_fencing_deleted": []byte(deleted), "last_fencing_files": []byte("null")}
+		m.set("last_fencing_data", newDataRef("content", []byte("data")))
+		r.putManifest(t, withData, m)
+		for key, want := range map[string]string{plain: text, withData: "data"} {
+			if got, err := g.Get(ctx, key); string(got) != want || err != nil {
+				t.Errorf("deleted = %s: Get: got %q, %v, want %q", deleted, got, err, want)
+			}
+			err := g.Update(ctx, key, func(old []byte) ([]byte, error) { return append(old, '!'), nil })
+			if got, _ := g.Get(ctx, key); string(got) != want+"!" || err != nil {
+				t.Errorf("deleted = %s: Update: got %q, %v, want %q", deleted, got, err, want+"!")
+			}
+		}
+	}
+}
+
+// The first attempt is applied but its response is lost. The SDK's retries then fail before they
+// send anything, and httptrace sees none of this.
+func TestLostResponseIsUnknownWithoutTrace(t *testing.T) {
+	endpoint := serve(t)
+	for _, credentialsFail := range []bool{false, true} {
+		base := newTransport(t)
+		var lost atomic.Bool
+		o := newClient(endpoint, roundTripFunc(func(r *http.Request) (*http.Response, error) {
+			if lost.Load() {
+				return nil, &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+			}
+			resp, err := base.RoundTrip(r.WithContext(t.Context()))
+			if err != nil || !writesManifest(r) {
+				return resp, err
+			}
+			lost.Store(true)
+			return nil, errors.Join(resp.Body.Close(), &net.OpError{Op: "read", Err: syscall.ECONNRESET})
+		}), true).Options()
+		valid := o.Credentials
+		o.Credentials = aws.CredentialsProviderFunc(func(ctx context.Context) (aws.Credentials, error) {
+			if credentialsFail && lost.Load() {
+				return aws.Credentials{}, &smithyhttp.ResponseError{
+					Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusForbidden}}, Err: errors.New("expired"),
+				}
+			}
+			return valid.Retrieve(ctx)
+		})
+		err := New(s3.New(o), bucket, "scope").Delete(withToken(t, "scope", 7), uniqueName("key"))
+		if !lost.Load() || !errors.Is(err, guard.ErrUnknown) {
+			t.Errorf("credentialsFail = %v: got %v, want ErrUnknown", credentialsFail, err)
+		}
+	}
+}
+
+type roundTripFunc func(*http.Request) (*http.Response, error)
+
+func (f roundTripFunc) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }

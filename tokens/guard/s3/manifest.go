@@ -45,8 +45,10 @@ func (f fields) parse(text []byte) (m manifest, legacy bool) {
 	if json.Unmarshal(text, &m) != nil || m == nil {
 		return manifest{}, true
 	}
-	return m, m[f.deleted] == nil && m[f.data] == nil && m[f.files] == nil
+	return m, !f.isTombstone(m) && m[f.data] == nil && m[f.files] == nil
 }
+
+func (f fields) isTombstone(m manifest) bool { return string(m[f.deleted]) == "true" }
 
 func (m manifest) set(field string, value any) {
 	text, err := json.Marshal(value)

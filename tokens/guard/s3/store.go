@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/smithy-go/middleware"
 
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -99,9 +101,9 @@ func (s *store) decode(key string, text []byte, etag string) (current items.Item
 	switch {
 	case legacy:
 		current.Data = text
-	case m[s.fields.deleted] != nil:
+	case s.fields.isTombstone(m):
 		current.Deleted = true
-	case m[s.fields.files] != nil:
+	case m[s.fields.files] != nil && m[s.fields.data] == nil:
 		current.Data = m[s.fields.files]
 	default:
 		if d, err = s.fields.dataOf(key, m); err != nil {
@@ -191,11 +193,27 @@ func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Ite
 		in.IfMatch = &prevETag
 	}
 	ctx, attempts := items.CountAttempts(ctx, "If-Match", "If-None-Match")
-	out, err := s.client.PutObject(ctx, in)
-	if err != nil {
-		return "", attempts.Mark(swapError(err))
+	sent := false
+	out, err := s.client.PutObject(ctx, in, onSent(func() { sent = true }))
+	if err == nil {
+		return aws.ToString(out.ETag), nil
 	}
-	return aws.ToString(out.ETag), nil
+	if err = swapError(err); sent && errors.Is(err, guard.ErrNotSent) {
+		return "", fmt.Errorf("%w (%w)", err, items.ErrRetried)
+	}
+	return "", attempts.Mark(err)
+}
+
+// onSent calls f after each attempt that may have reached the server. It does not need httptrace.
+func onSent(f func()) func(*s3.Options) {
+	watch := middleware.DeserializeMiddlewareFunc("coorddSent", func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
+		out, meta, err := next.HandleDeserialize(ctx, in)
+		if !items.IsConnectError(err) {
+			f()
+		}
+		return out, meta, err
+	})
+	return s3.WithAPIOptions(func(stack *middleware.Stack) error { return stack.Deserialize.Add(watch, middleware.After) })
 }
 
 // create writes an object with a unique name. It is idempotent.
