@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
@@ -55,6 +56,11 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 	return c.acquire(ctx, name, false, opts)
 }
 
+// acquireForWork acquires a lease that the caller releases with releaseAfterWork.
+func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
+	return c.Acquire(ctx, name, append(slices.Clip(opts), WithManualRelease())...)
+}
+
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
 	o := leaseOptions{ttl: DefaultTTL, owner: c.owner}
 	if len(opts) > 0 {
@@ -72,9 +78,15 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 			return nil, err
 		}
 		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
+		a.lease.manualRelease = o.manualRelease
 		err := a.run()
 		switch {
 		case err == nil:
+			a.lease.releaseOnClose.Store(!o.manualRelease)
+			if c.callsCtx.Err() != nil { // Close may have missed the flag
+				_ = a.lease.Release(c.callsCtx)
+				return nil, errClosed
+			}
 			return a.lease, nil
 		case !errors.Is(err, errAttemptFailed):
 			return nil, err

@@ -84,7 +84,7 @@ func TestBrokenLeaseReleaseRetriesUntilExpiry(t *testing.T) {
 func TestUnreleasedBrokenLeaseExpires(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		l := acquire(t, a, "x", WithTTL(10*time.Second))
+		l := acquire(t, a, "x", WithManualRelease(), WithTTL(10*time.Second))
 		c.breakLease("x", true)
 		<-l.Done()
 		start := time.Now()
@@ -102,7 +102,7 @@ func TestUnreleasedBrokenLeaseExpires(t *testing.T) {
 func TestCloseNamesABrokenLease(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		l := acquire(t, a, "x", WithTTL(time.Minute))
+		l := acquire(t, a, "x", WithManualRelease(), WithTTL(time.Minute))
 		c.breakLease("x", true)
 		<-l.Done()
 		err := a.Close(within(t, time.Second))

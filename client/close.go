@@ -3,21 +3,31 @@ package client
 import (
 	"context"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/coordd/coordd/internal/holder"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Close shuts the client down. It cancels pending calls and all lease contexts with
-// leases.ErrClosed. Held leases are still renewed until Release is called or Run's function
-// returns.
+// closeTimeout limits Close if its context has no deadline.
+const closeTimeout = 10 * time.Second
+
+// Close releases the client's leases and shuts it down. It cancels pending calls and all lease
+// contexts with leases.ErrClosed.
 //
-// Close waits until every lease is released and every pending attempt is withdrawn. If ctx ends
-// first, the remaining leases are left to expire. The error lists up to ten and wraps ctx's cause.
+// A lease from Acquire or TryAcquire is released at once, so stop its work first, or acquire it
+// with WithManualRelease. A lease under Run or Elect is renewed until the function or loop body
+// returns, and released then.
 //
-// All of the client's goroutines have exited when Close returns, except one that is still in the
-// log handler. Later calls wait for the first and return its result.
+// Close waits for the releases until ctx ends, or for 10s if ctx has no deadline. It starts none if
+// ctx has already ended. The error lists up to ten remaining leases and wraps the cause of the
+// timeout. Those leases expire, unless work is still running under one: then the client keeps
+// renewing, and finishes closing in the background when the work has stopped.
+//
+// In all other cases the client's goroutines have exited when Close returns, except one that is
+// still in the log handler. Later calls wait for the first and return its result.
 func (c *Client) Close(ctx context.Context) error {
 	c.mu.Lock()
 	first := !c.closing
@@ -32,24 +42,44 @@ func (c *Client) Close(ctx context.Context) error {
 		}
 	}
 	defer close(c.closed)
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, closeTimeout, fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout))
+		defer cancel()
+	}
 	c.cancelCalls(errClosed)
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
 		l.notifyClosing()
+		if l.releaseOnClose.Load() && ctx.Err() == nil {
+			_ = l.Release(c.callsCtx) // continues in the background, because callsCtx has ended
+		}
 	}
 	c.closeErr = drain(ctx, all)
-	c.shutdown()
+	if slices.ContainsFunc(all, (*Lease).inUse) {
+		go func() {
+			_ = drain(context.Background(), all)
+			c.shutdown()
+		}()
+	} else {
+		c.shutdown()
+	}
 	c.flushLog(ctx)
 	return c.closeErr
 }
 
-// notifyClosing wakes a pending acquire, and cancels the lease's context so that the application
-// releases it.
+// notifyClosing wakes a pending acquire, and cancels the lease's context so that the work stops.
 func (l *Lease) notifyClosing() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.end(fmt.Errorf("%w: release the lease", errClosed))
+	l.end(errClosed)
 	signal(l.wake)
+}
+
+// inUse reports whether Close must keep renewing the lease, because its work may be running.
+func (l *Lease) inUse() bool {
+	stage, _ := l.stage()
+	return l.manualRelease && stage == holder.Held
 }
 
 // maxListedLeases limits the size of Close's error, since a client may hold many thousands of leases.
@@ -84,8 +114,11 @@ func drain(ctx context.Context, all []*Lease) error {
 	return fmt.Errorf("close: %w: %w", unsettled, context.Cause(ctx))
 }
 
-// unsettledError describes a lease that Close leaves to expire.
+// unsettledError describes a lease that Close could not release.
 func (l *Lease) unsettledError() error {
+	if l.inUse() {
+		return fmt.Errorf("lease %q (token %v) is held until its work stops", l.Name(), l.Token())
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	reason := "no response to its release"

@@ -61,6 +61,63 @@ func TestCloseCancelsPendingAcquires(t *testing.T) {
 	})
 }
 
+func TestCloseReleasesLeases(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		l, start := acquire(t, a, "x"), time.Now()
+		if err := a.Close(context.Background()); err != nil || time.Since(start) != 0 || c.holder("x") != 0 {
+			t.Errorf("Close: got %v after %v with the holder %v, want an immediate release", err, time.Since(start), c.holder("x"))
+		}
+		mustBe(t, "Err", l.Err(), leases.ErrClosed)
+		release(t, l)
+	})
+}
+
+func TestCloseWithEndedContextReleasesNothing(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		l := acquire(t, a, "x")
+		mustBe(t, "Close", a.Close(within(t, 0)), context.DeadlineExceeded)
+		mustBe(t, "Release", l.Release(t.Context()), leases.ErrClosed)
+		if n := len(c.callsOf("release")); n != 0 {
+			t.Errorf("%d releases, want none", n)
+		}
+	})
+}
+
+// The work calls Close itself, so Close cannot outlast it.
+func TestCloseTimesOutButKeepsLeaseOfRunningWork(t *testing.T) {
+	for name, run := range map[string]func(*Client, func()){
+		"Run": func(a *Client, work func()) {
+			_ = a.Run(context.Background(), "x", func(context.Context) error { work(); return nil })
+		},
+		"Elect": func(a *Client, work func()) {
+			for range a.Elect(context.Background(), "x").Terms() {
+				work()
+			}
+		},
+	} {
+		inBubble(t, func(t *testing.T, c *cluster) {
+			a := c.client()
+			run(a, func() {
+				start, token := time.Now(), c.holder("x")
+				mustBe(t, name+": Close", a.Close(context.Background()), context.DeadlineExceeded)
+				if d := time.Since(start); d != closeTimeout {
+					t.Errorf("%s: Close took %v, want %v", name, d, closeTimeout)
+				}
+				time.Sleep(5 * DefaultTTL)
+				if got := c.holder("x"); got != token || c.expired != 0 {
+					t.Errorf("%s: the holder is %v while the work runs, want %v", name, got, token)
+				}
+			})
+			if c.holder("x") != 0 {
+				t.Errorf("%s: the lease was not released", name)
+			}
+			<-a.ctx.Done() // the client finishes closing
+		})
+	}
+}
+
 // Close cancels the contexts, and keeps renewing until every lease is released.
 func TestCloseWaitsForTheWork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
@@ -77,7 +134,7 @@ func TestCloseWaitsForTheWork(t *testing.T) {
 			})
 		}()
 		<-started
-		l := acquire(t, a, "y")
+		l := acquire(t, a, "y", WithManualRelease())
 		go func() {
 			defer close(manual)
 			<-l.Done()
@@ -107,6 +164,7 @@ func TestCloseListsOnlySomeOfManyLeases(t *testing.T) {
 		for i := range maxListedLeases + 3 {
 			acquire(t, a, strings.Repeat("x", i+1))
 		}
+		c.setFault(everything(fault{dropRequest: true}))
 		err := a.Close(within(t, time.Second))
 		if err == nil || strings.Count(err.Error(), "expires within") != maxListedLeases || !strings.Contains(err.Error(), "and 3 more") {
 			t.Errorf("Close: got %v, want %d leases and a count of the rest", err, maxListedLeases)
@@ -131,7 +189,7 @@ func TestCloseReportsUnsettledLeases(t *testing.T) {
 		}
 		mustBe(t, "Close", err, context.DeadlineExceeded)
 		for _, want := range []string{
-			`lease "endless" (token 4294967297) expires within 20.2s: the application has not released it`,
+			`lease "endless" (token 4294967297) expires within 20.2s: no response to its release`,
 			`lease "releasing" (token 4294967298) expires within 20.2s: no response to its release`,
 			`lease "waiting" (token 0) expires within 20.2s: no response to its withdrawal`,
 		} {
@@ -146,7 +204,7 @@ func TestCloseReportsUnsettledLeases(t *testing.T) {
 			t.Error("the abandoned lease has not ended")
 		}
 		before := len(c.calls)
-		mustBe(t, "Release", endless.Release(t.Context()), leases.ErrClosed)
+		mustBe(t, "Release", endless.Release(t.Context()), leases.ErrUnknownOutcome)
 		time.Sleep(time.Minute)
 		if n := len(c.calls) - before; n != 0 {
 			t.Errorf("%d requests after Close, want none", n)
@@ -178,7 +236,7 @@ func TestCloseWaitsForWithdrawals(t *testing.T) {
 func TestConcurrentCloseWaitsForFirst(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		l := acquire(t, a, "x")
+		l := acquire(t, a, "x", WithManualRelease())
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			if err := a.Close(within(t, time.Minute)); err != nil {

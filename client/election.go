@@ -45,7 +45,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 		e.err = nil
 		for shortTerms := 0; e.ctx.Err() == nil; shortTerms++ {
 			sleep(e.ctx, c.clock, backoff(shortTerms, backoffCap))
-			l, err := c.Acquire(e.ctx, e.name, e.opts...)
+			l, err := c.acquireForWork(e.ctx, e.name, e.opts)
 			switch {
 			case err == nil:
 				start := c.clock.Now()

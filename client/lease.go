@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
@@ -20,6 +21,9 @@ type Lease struct {
 	req      leases.AcquireRequest
 	values   context.Context // supplies the values of ctx
 	wake     chan struct{}   // signaled when the inbox or stage may have changed, or the client closes
+
+	manualRelease  bool        // see WithManualRelease
+	releaseOnClose atomic.Bool // the attempt has succeeded, and manualRelease is not set
 
 	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
 	settled     bool          // no more requests need to be sent
@@ -110,13 +114,12 @@ func (l *Lease) Renewed() <-chan struct{} {
 // Context returns a context that is canceled when the holder must stop working. It carries the
 // values of the context passed to Acquire, and the lease's fence (see guard.From).
 //
-// The cause matches leases.ErrLost if the cluster ended the lease, ErrReleased after Release, and
-// ErrExpired if the deadline passed. Expiry needs no network, and is detected within 500ms of
-// resuming from suspend.
+// The cause matches leases.ErrReleased after Release, ErrClosed after Client.Close, and otherwise
+// ErrLost. It also matches ErrExpired if the deadline passed. Expiry needs no network, and is
+// detected within 500ms of resuming from suspend.
 //
-// In two cases the name is still reserved, so call Release once the work has stopped: the client is
-// closing (ErrClosed), or an operator broke the lease (ErrLost, wrapping a *leases.NotHeldError
-// with ReasonBroken).
+// If an operator broke the lease (a *leases.NotHeldError with ReasonBroken), the name is still
+// reserved, so call Release once the work has stopped.
 func (l *Lease) Context() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()

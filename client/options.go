@@ -74,6 +74,8 @@ type leaseOptions struct {
 	owner      leases.Owner
 	onQueued   func(position int)
 	onCeiling  func(error)
+
+	manualRelease bool
 }
 
 // with applies opts to a copy of o.
@@ -100,6 +102,10 @@ func WithLeaseOwner(o leases.Owner) LeaseOption { return func(lo *leaseOptions) 
 
 // WithLabel overrides only the owner's label for this lease.
 func WithLabel(s string) LeaseOption { return func(lo *leaseOptions) { lo.owner.Label = s } }
+
+// WithManualRelease makes Client.Close wait for Release instead of releasing the lease itself. Use
+// it if the lease's work runs concurrently with Close. Run and Elect always use it.
+func WithManualRelease() LeaseOption { return func(lo *leaseOptions) { lo.manualRelease = true } }
 
 // OnQueued calls f with the queue position, starting at 1, whenever it changes. f runs on the
 // goroutine that called Acquire.

@@ -16,9 +16,9 @@ import (
 // response: the client keeps retrying in the background until the lease would have expired. Do not
 // pass the lease's own context. Repeated calls wait for the same result.
 //
-// If the lease had already ended, the error matches leases.ErrNotHeld and either ErrLost or
-// ErrExpired. If ctx ends first, it matches ErrUnknownOutcome and ctx's cause. A broken lease is
-// released normally, but the error still matches ErrLost.
+// If the lease had already ended, the error matches leases.ErrLost. If ctx ends first, it matches
+// ErrUnknownOutcome and ctx's cause. A broken lease is released normally, but the error still
+// matches ErrLost.
 func (l *Lease) Release(ctx context.Context) error {
 	_, err := l.releaseAndWait(ctx, leases.ID{})
 	return err

@@ -20,7 +20,7 @@ const releaseTimeout = 10 * time.Second
 // matches leases.ErrLost, because f may have overlapped with the next holder. Run waits up to 10s
 // for the release. If that fails, it logs a warning and leaves the lease to expire.
 func (c *Client) Run(ctx context.Context, name string, f func(context.Context) error, opts ...LeaseOption) (err error) {
-	l, err := c.Acquire(ctx, name, opts...)
+	l, err := c.acquireForWork(ctx, name, opts)
 	if err != nil {
 		return err
 	}

@@ -13,12 +13,13 @@ var (
 	// ErrHeld means that the lease already has a holder. See HeldError.
 	ErrHeld = errors.New("lease is held")
 	// ErrNotHeld means that the given token or attempt does not hold the lease. See NotHeldError.
-	ErrNotHeld = errors.New("lease is not held")
-	// ErrLost means that the lease ended while its holder was using it.
-	ErrLost = errors.New("lease lost")
+	ErrNotHeld = fmt.Errorf("lease is not held%.0w", ErrLost)
+	// ErrLost means that the caller is no longer the holder and must stop working. It is also
+	// matched by the more specific ErrNotHeld, ErrExpired, guard.ErrStale and checkpoints.ErrStale.
+	ErrLost = tokens.ErrLost
 	// ErrExpired means that the deadline passed on the holder's clock.
-	ErrExpired = errors.New("lease expired")
-	// ErrReleased means that the holder released the lease.
+	ErrExpired = fmt.Errorf("lease expired%.0w", ErrLost)
+	// ErrReleased means that the holder released the lease. It does not match ErrLost.
 	ErrReleased = errors.New("lease released")
 	// ErrNotLeader means that this node is not serving leases. See NotLeaderError.
 	ErrNotLeader = errors.New("not the leader")
@@ -135,8 +136,8 @@ func (e *NotHeldError) Error() string {
 	return s
 }
 
-// Is matches ErrNotHeld.
-func (e *NotHeldError) Is(target error) bool { return target == ErrNotHeld }
+// Is matches ErrNotHeld and ErrLost.
+func (e *NotHeldError) Is(target error) bool { return errors.Is(ErrNotHeld, target) }
 
 // NotLeaderError redirects a request to the leader, or to a domain's delegate. It matches
 // ErrNotLeader.

@@ -59,7 +59,7 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 			ErrHeld, ErrNotHeld, ErrLost, ErrExpired, ErrReleased, ErrNotLeader, ErrNoQuorum, ErrUnavailable, ErrUnknownOutcome,
 			ErrWrongCluster, ErrInvalid, ErrExhausted, ErrGrace, ErrMissed, ErrClosed, ErrUnreadable, ErrCorrupt,
 		} {
-			if got, want := errors.Is(wrapped, sentinel), sentinel == c.is; got != want {
+			if got, want := errors.Is(wrapped, sentinel), sentinel == c.is || sentinel == ErrLost && c.is == ErrNotHeld; got != want {
 				t.Errorf("%T is %v: got %v, want %v", c.err, sentinel, got, want)
 			}
 		}

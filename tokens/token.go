@@ -26,6 +26,10 @@ const (
 // ErrInvalid is matched by every error that Parse and the unmarshalers return.
 var ErrInvalid = errors.New("invalid fencing token")
 
+// ErrLost is leases.ErrLost, which means that the caller is no longer the holder. It is defined
+// here so that guards can match it.
+var ErrLost = errors.New("lease lost")
+
 // New returns the token for an epoch and counter. It panics if epoch exceeds MaxEpoch.
 func New(epoch, counter uint32) Token {
 	if epoch > MaxEpoch {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/coordd/coordd/internal/topicsync"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens/guard"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -322,5 +323,20 @@ func TestRelayedSearchErrorKeepsItsType(t *testing.T) {
 	got := wire.FromStatus(wire.ToStatus(sent))
 	if _, ok := errors.AsType[*leases.UnavailableError](got); !ok || got.Error() != sent.Error() {
 		t.Errorf("got %#v, want an UnavailableError with the text %q", got, sent)
+	}
+}
+
+func TestErrLostCoversEveryLoss(t *testing.T) {
+	for _, err := range []error{
+		leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, &leases.NotHeldError{Name: "job"},
+		checkpoints.ErrStale, &checkpoints.StaleError{Lease: "job"}, guard.ErrStale, &guard.StaleError{Scope: "job"},
+	} {
+		all := roundTrip(t, err)
+		all["local"] = err
+		for how, got := range all {
+			if !errors.Is(got, leases.ErrLost) {
+				t.Errorf("%v (%s) does not match ErrLost", err, how)
+			}
+		}
 	}
 }

@@ -60,7 +60,8 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 	if err := l.releasePrevious(limited); err != nil {
 		return err
 	}
-	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity), client.WithAttributes(attributesOf(r)))
+	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity), client.WithAttributes(attributesOf(r)),
+		client.WithManualRelease()) // the leader may still be working when the client closes
 	switch {
 	case errors.Is(err, leases.ErrHeld):
 		return conflict{apierrors.NewConflict(resource, l.name, err), err}

@@ -34,7 +34,7 @@ func work(ctx context.Context, o *options) error {
 	if err != nil {
 		return fmt.Errorf("--addr: %w", err)
 	}
-	defer closeClient(c)
+	defer c.Close(context.Background())
 	w := &worker{l, o.name, os.Stdin, os.Stdout, o.pause}
 	w.printf("is waiting for lease %q", o.lease)
 	return c.Run(ctx, o.lease, w.bill, client.WithTTL(o.ttl), client.WithLabel(o.name))
@@ -95,10 +95,4 @@ func sleep(ctx context.Context, d time.Duration) {
 	case <-ctx.Done():
 	case <-time.After(d):
 	}
-}
-
-func closeClient(c *client.Client) {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	_ = c.Close(ctx) // unreleased leases expire
 }

@@ -88,8 +88,8 @@ func run(out io.Writer) error {
 		return err
 	}
 	report("data store", "accepted a write with token %d", second.Token())
-	if err := write(first); !errors.Is(err, guard.ErrStale) {
-		return fmt.Errorf("delayed write returned %v, want %v", err, guard.ErrStale)
+	if err := write(first); !errors.Is(err, leases.ErrLost) {
+		return fmt.Errorf("delayed write returned %v, want %v", err, leases.ErrLost)
 	}
 	report("data store", "rejected the delayed write: token %d is stale", first.Token())
 	return second.Release(ctx)

@@ -16,7 +16,8 @@
 //   - The store checks the token and writes in one atomic step.
 //   - The first call with a token, even a read, claims the fence. After that, no lower token can
 //     change the data that the fence covers.
-//   - A lower token fails with a *StaleError. An equal token is the same holder.
+//   - A lower token fails with a *StaleError, which matches leases.ErrLost. An equal token is the
+//     same holder.
 //   - Each write has a random write ID and is conditional on the version that it replaces, so a
 //     delayed duplicate cannot undo a later write.
 //   - After a lost response the guard resends the same request, and at most one copy takes effect.

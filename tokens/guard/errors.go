@@ -11,8 +11,9 @@ import (
 // Errors returned by guards; test for them with errors.Is. An error can match several. A failed
 // write changed no data unless its error matches ErrUnknown, so test for that one first.
 var (
-	// ErrStale means that the store has seen a higher token.
-	ErrStale = errors.New("stale fencing token")
+	// ErrStale means that the store has seen a higher token. It also matches leases.ErrLost, which
+	// covers every way to lose a lease.
+	ErrStale = fmt.Errorf("stale fencing token%.0w", tokens.ErrLost)
 	// ErrUnknown means that the call may have taken effect, or still may. Any other error that it
 	// wraps describes only the last attempt.
 	ErrUnknown = errors.New("unknown outcome")
@@ -70,9 +71,9 @@ func (e *StaleError) Error() string {
 	return b.String()
 }
 
-// Is matches ErrStale, and also ErrUnknown if e.Unknown is set.
+// Is matches ErrStale and leases.ErrLost, and also ErrUnknown if e.Unknown is set.
 func (e *StaleError) Is(target error) bool {
-	return target == ErrStale || e.Unknown && target == ErrUnknown
+	return errors.Is(ErrStale, target) || e.Unknown && target == ErrUnknown
 }
 
 // CorruptTokenError reports a stored token field that does not hold a valid token.

@@ -10,8 +10,9 @@ import (
 
 // Checkpoint errors. A Backend also returns errors from packages leases and peers.
 var (
-	// ErrStale means that the lease has a higher token, or that the token was never granted.
-	ErrStale = errors.New("stale token")
+	// ErrStale means that the lease has a higher token, or that the token was never granted. It
+	// also matches leases.ErrLost.
+	ErrStale = fmt.Errorf("stale token%.0w", tokens.ErrLost)
 	// ErrIncomplete means that a read may be missing confirmed writes.
 	ErrIncomplete = errors.New("incomplete read")
 )
@@ -30,8 +31,8 @@ func (e *StaleError) Error() string {
 	return fmt.Sprintf("%v %v for lease %q: the latest token is %v", ErrStale, e.Token, e.Lease, e.Known)
 }
 
-// Is matches ErrStale.
-func (e *StaleError) Is(target error) bool { return target == ErrStale }
+// Is matches ErrStale and leases.ErrLost.
+func (e *StaleError) Is(target error) bool { return errors.Is(ErrStale, target) }
 
 // IncompleteError names the members that prevented a complete read.
 type IncompleteError struct{ Missing []string }

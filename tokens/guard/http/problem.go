@@ -71,7 +71,7 @@ func (p *Problem) Error() string {
 
 // Is matches guard.ErrNoToken (TypeMissing), ErrInvalid (TypeMalformed), ErrScope
 // (TypeScope) and ErrStale (TypeStale).
-func (p *Problem) Is(target error) bool { return target != nil && kinds[p.Type].is == target }
+func (p *Problem) Is(target error) bool { return target != nil && errors.Is(kinds[p.Type].is, target) }
 
 // problemOf converts err to a response. It hides internal errors of the State and Scope.
 func problemOf(f guard.Fence, err error) *Problem {

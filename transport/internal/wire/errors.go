@@ -34,6 +34,7 @@ type errorMapping struct {
 }
 
 // errorMappings is searched in order, so the errors with the weakest guarantees come first.
+// An error also comes before the more general one that it matches, such as ErrLost or ErrInvalid.
 var errorMappings = []errorMapping{
 	{leases.ErrUnknownOutcome, coorddv1.Code_CODE_UNKNOWN_OUTCOME, codes.DeadlineExceeded, nil, nil},
 	{peers.ErrUnconfirmed, coorddv1.Code_CODE_UNCONFIRMED, codes.DeadlineExceeded, encodeUnconfirmed, decodeUnconfirmed},

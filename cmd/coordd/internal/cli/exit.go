@@ -102,7 +102,7 @@ func ExitCode(err error) int {
 		code int
 		of   []error
 	}{
-		{ExitLost, []error{leases.ErrLost, leases.ErrExpired, leases.ErrNotHeld, checkpoints.ErrStale}},
+		{ExitLost, []error{leases.ErrLost}},
 		{ExitDenied, []error{leases.ErrUnauthenticated, leases.ErrDenied}},
 		{ExitUsage, []error{leases.ErrInvalid}},
 		{ExitHeld, []error{leases.ErrHeld}},
