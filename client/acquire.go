@@ -58,7 +58,7 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 
 // acquireForWork acquires a lease that the caller releases with releaseAfterWork.
 func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
-	return c.Acquire(ctx, name, append(slices.Clip(opts), WithManualRelease())...)
+	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) { o.manualRelease, o.forWork = true, true })...)
 }
 
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
@@ -78,7 +78,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 			return nil, err
 		}
 		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
-		a.lease.manualRelease = o.manualRelease
+		a.lease.forWork = o.forWork
 		err := a.run()
 		switch {
 		case err == nil:

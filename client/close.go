@@ -23,8 +23,8 @@ const closeTimeout = 10 * time.Second
 //
 // Close waits for the releases until ctx ends, or for 10s if ctx has no deadline. It starts none if
 // ctx has already ended. The error lists up to ten remaining leases and wraps the cause of the
-// timeout. Those leases expire, unless work is still running under one: then the client keeps
-// renewing, and finishes closing in the background when the work has stopped.
+// timeout. Those leases expire, unless work is still running under Run or Elect: then the client
+// keeps renewing, and finishes closing in the background when the work has stopped.
 //
 // In all other cases the client's goroutines have exited when Close returns, except one that is
 // still in the log handler. Later calls wait for the first and return its result.
@@ -58,7 +58,7 @@ func (c *Client) Close(ctx context.Context) error {
 	c.closeErr = drain(ctx, all)
 	if slices.ContainsFunc(all, (*Lease).inUse) {
 		go func() {
-			_ = drain(context.Background(), all)
+			_ = drain(context.Background(), slices.DeleteFunc(all, func(l *Lease) bool { return !l.forWork }))
 			c.shutdown()
 		}()
 	} else {
@@ -79,7 +79,7 @@ func (l *Lease) notifyClosing() {
 // inUse reports whether Close must keep renewing the lease, because its work may be running.
 func (l *Lease) inUse() bool {
 	stage, _ := l.stage()
-	return l.manualRelease && stage == holder.Held
+	return l.forWork && stage == holder.Held
 }
 
 // maxListedLeases limits the size of Close's error, since a client may hold many thousands of leases.

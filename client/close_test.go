@@ -175,7 +175,7 @@ func TestCloseListsOnlySomeOfManyLeases(t *testing.T) {
 func TestCloseReportsUnsettledLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
-		endless, releasing := acquire(t, a, "endless"), acquire(t, a, "releasing")
+		endless, releasing := acquire(t, a, "endless", WithManualRelease()), acquire(t, a, "releasing")
 		c.setFault(func(k call) fault {
 			return fault{dropRequest: k.op == "release" || k.op == "withdraw" || k.name == "waiting"}
 		})
@@ -189,7 +189,7 @@ func TestCloseReportsUnsettledLeases(t *testing.T) {
 		}
 		mustBe(t, "Close", err, context.DeadlineExceeded)
 		for _, want := range []string{
-			`lease "endless" (token 4294967297) expires within 20.2s: no response to its release`,
+			`lease "endless" (token 4294967297) expires within 20.2s: the application has not released it`,
 			`lease "releasing" (token 4294967298) expires within 20.2s: no response to its release`,
 			`lease "waiting" (token 0) expires within 20.2s: no response to its withdrawal`,
 		} {
@@ -204,7 +204,7 @@ func TestCloseReportsUnsettledLeases(t *testing.T) {
 			t.Error("the abandoned lease has not ended")
 		}
 		before := len(c.calls)
-		mustBe(t, "Release", endless.Release(t.Context()), leases.ErrUnknownOutcome)
+		mustBe(t, "Release", endless.Release(t.Context()), leases.ErrClosed)
 		time.Sleep(time.Minute)
 		if n := len(c.calls) - before; n != 0 {
 			t.Errorf("%d requests after Close, want none", n)

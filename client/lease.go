@@ -22,8 +22,8 @@ type Lease struct {
 	values   context.Context // supplies the values of ctx
 	wake     chan struct{}   // signaled when the inbox or stage may have changed, or the client closes
 
-	manualRelease  bool        // see WithManualRelease
-	releaseOnClose atomic.Bool // the attempt has succeeded, and manualRelease is not set
+	forWork        bool        // acquired by Run or Elect
+	releaseOnClose atomic.Bool // Acquire has returned it, without WithManualRelease
 
 	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
 	settled     bool          // no more requests need to be sent

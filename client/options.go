@@ -76,6 +76,7 @@ type leaseOptions struct {
 	onCeiling  func(error)
 
 	manualRelease bool
+	forWork       bool // set by acquireForWork
 }
 
 // with applies opts to a copy of o.
@@ -104,7 +105,7 @@ func WithLeaseOwner(o leases.Owner) LeaseOption { return func(lo *leaseOptions) 
 func WithLabel(s string) LeaseOption { return func(lo *leaseOptions) { lo.owner.Label = s } }
 
 // WithManualRelease makes Client.Close wait for Release instead of releasing the lease itself. Use
-// it if the lease's work runs concurrently with Close. Run and Elect always use it.
+// it if the lease's work runs concurrently with Close. If Close times out, the lease expires.
 func WithManualRelease() LeaseOption { return func(lo *leaseOptions) { lo.manualRelease = true } }
 
 // OnQueued calls f with the queue position, starting at 1, whenever it changes. f runs on the

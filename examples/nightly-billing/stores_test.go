@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -193,6 +194,7 @@ func rejectedBySQL(trace string, newer tokens.Token) error {
 		return err
 	}
 	lines := strings.Split(strings.TrimSpace(string(content)), "\n")
+	lines = slices.DeleteFunc(lines, func(l string) bool { return strings.HasPrefix(l, "SET ") }) // session timeouts
 	got := lines[max(len(lines)-3, 0):]
 	query, _, _ := strings.Cut(got[min(1, len(got)-1)], ": ")
 	found := regexp.MustCompile(fmt.Sprintf(`: \[%v[ \]]`, newer)) // PostgreSQL also returns a transaction ID
