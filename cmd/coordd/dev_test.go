@@ -122,6 +122,9 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable, "in fallback mode", "at most 30s")
 	standby := launch(t, "run", "long", "--ttl", "5m", "--wait", "forever", "--", "echo", "started")
 	standby.waitOutput("TTL ceiling", 30*time.Second)
+	if got := command(t, "failover", "--to", "fallback"); got.code != 0 {
+		t.Errorf("a repeated failover: got %+v, want success", got)
+	}
 	failover("raft")
 	standby.waitOutput("started", 30*time.Second)
 	if got := waitHealthyStatus(t); strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
