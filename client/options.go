@@ -75,6 +75,9 @@ type leaseOptions struct {
 	onQueued   func(position int)
 	onCeiling  func(error)
 	noRetry    bool
+
+	manualRelease bool
+	forWork       bool // set by acquireForWork
 }
 
 // with applies opts to a copy of o.
@@ -101,6 +104,10 @@ func WithLeaseOwner(o leases.Owner) LeaseOption { return func(lo *leaseOptions) 
 
 // WithLabel overrides only the owner's label for this lease.
 func WithLabel(s string) LeaseOption { return func(lo *leaseOptions) { lo.owner.Label = s } }
+
+// WithManualRelease makes Client.Close wait for Release instead of releasing the lease itself. Use
+// it if the lease's work runs concurrently with Close. If Close times out, the lease expires.
+func WithManualRelease() LeaseOption { return func(lo *leaseOptions) { lo.manualRelease = true } }
 
 // OnQueued calls f with the queue position, starting at 1, whenever it changes. f runs on the
 // goroutine that called Acquire.
