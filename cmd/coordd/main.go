@@ -27,12 +27,11 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:  "coordd COMMAND",
 		Long: "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
-		Example: `  coordd dev                           # start a local cluster
-  coordd run nightly -- ./backup.sh    # run a job on one machine at a time`,
+		Example: `  coordd run nightly -- ./backup.sh    # one machine at a time; start coordd dev first`,
 		Version: version.String(),
 	}
 	cli.AddSection(root, "Jobs and leases",
-		runcmd.NewRun(), leasecmd.NewLease(), leasecmd.NewFence(),
+		runcmd.NewRun(), runcmd.NewRuns(), leasecmd.NewLease(), leasecmd.NewFence(),
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
 	cli.AddSection(root, "Cluster",
 		servecmd.NewDev(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),

@@ -140,7 +140,7 @@ func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	if pod("job.lease=b") == before {
 		t.Error("a new rule does not restart the members")
 	}
-	if pod("job.lease=a,job.atLeast=1m") != before {
+	if pod("job.lease=a,job.noRetry=true") != before {
 		t.Error("an unrelated change restarts the members")
 	}
 }
@@ -290,7 +290,7 @@ func (p *chartPod) command(img image, c containerSpec, options ...string) []stri
 	expand := func(s string) string { return strings.NewReplacer(variables...).Replace(s) }
 	options = slices.Clone(options)
 	for _, e := range c.Env {
-		value := expand(e.Value) + map[string]string{"metadata.name": p.name, "status.podIP": p.ip}[e.ValueFrom.FieldRef.FieldPath]
+		value := expand(e.Value) + map[string]string{"metadata.name": p.name, "status.podIP": p.ip, "metadata.labels['batch.kubernetes.io/job-name']": "coordd-job-29970600"}[e.ValueFrom.FieldRef.FieldPath]
 		variables = append(variables, "$("+e.Name+")", value)
 		options = append(options, "--env", e.Name+"="+value)
 	}
@@ -425,7 +425,7 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 			"--set-json", `policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`,
 			"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL+",extraArgs={--arbiter-endpoint="+table.URL+"}",
 			// This command waits for its input, and then succeeds only with a current token.
-			"--set", "job.atLeast=1s,job.command={/coordd,checkpoint,put,example}")
+			"--set", "job.command={/coordd,checkpoint,put,example}")
 		release := chartRelease{all, issueCertificates(t, ca, all), tokens[cloud]}
 		for _, m := range all {
 			if m.Kind == "CronJob" {
@@ -498,9 +498,13 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 		}
 		startMembers(p)
 	}
-	if out := run(t, nil, jobs[1].command(img, jobs[1].Spec.Containers[0], jobHosts...)...); out != "" {
-		t.Errorf("the second cloud also ran the command: %s", out)
+	var secondOutput bytes.Buffer
+	second := command(t.Context(), nil, jobs[1].command(img, jobs[1].Spec.Containers[0], jobHosts...)...)
+	second.Stdout, second.Stderr = &secondOutput, &secondOutput
+	if err := second.Start(); err != nil {
+		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = second.Wait() })
 
 	for _, c := range []struct {
 		account, args string
@@ -531,6 +535,9 @@ func testJobSurvivesRollingRestart(t *testing.T, api *apiServer) {
 	io.WriteString(input, "done")
 	if err := errors.Join(input.Close(), job.Wait()); err != nil {
 		t.Fatalf("the job failed: %v", err)
+	}
+	if err := second.Wait(); err != nil || !strings.Contains(secondOutput.String(), `skipped: key "coordd-job-29970600" was completed`) {
+		t.Errorf("the second cloud: got %v, %s, want it to skip the run", err, &secondOutput)
 	}
 	if got := run(t, nil, inMember("checkpoint", "get", "example")...); got != "done" {
 		t.Errorf("the job saved %q, want done", got)
