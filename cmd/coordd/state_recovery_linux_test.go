@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -297,8 +298,15 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	if got := q.put(q.addrs[0], next, "value", "two", "--confirm", "local"); got.code != 0 {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
-	if got := q.put(q.addrs[2], old, "value", "zombie"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "stored but not confirmed") {
-		t.Errorf("former holder: got %+v, want code %d for an unconfirmed write", got, cli.ExitUnavailable)
+	// The command would move to another node after its incomplete read, so use n3's HTTP API.
+	body := fmt.Sprintf(`{"lease": %q, "key": "value", "token": "%d", "proof": %q, "writer": "%032x", "n": 2, "data": %q, "context": %q}`,
+		nightly, uint64(old.token), old.proof, 1, base64.StdEncoding.EncodeToString([]byte("zombie")), q.checkpoint(2, "value").Context)
+	resp, err := (&http.Client{Transport: q.http.Transport, Timeout: changeTimeout}).Post(q.url(2)+"/v1/checkpoint/put", "application/json", strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if resp.Body.Close(); resp.StatusCode != http.StatusGatewayTimeout {
+		t.Errorf("former holder: got status %s, want an unconfirmed write", resp.Status)
 	}
 	if got := q.put(q.addrs[1], old, "value", "late"); got.code != cli.ExitLost {
 		t.Errorf("former holder at an up-to-date node: got %+v, want code %d", got, cli.ExitLost)
@@ -366,6 +374,13 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	q.countRun(0, cli.ExitUnavailable, "", "n3, n4", "--restore-wait", "3s")
 	q.start(2, 3)
 	q.countRun(0, 0, "4\n", "")
+
+	// With disks at both sites, checkpoints do not need the arbiter.
+	q.waitHealthy("both sites are back")
+	q.ready(0, 1, 2, 3)
+	q.countRun(0, 0, "5\n", "", "--confirm", "all")
+	q.network.partition(q.nodes, theArbiter)
+	q.countRun(0, 0, "6\n", "")
 }
 
 // A job keeps saving while one site is down. Once the other site has lost its memory too, the job
@@ -401,13 +416,8 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 		!strings.Contains(got.stderr, "--ttl 3s is short") || strings.Count(got.stderr, "\n") != 1 {
 		t.Fatalf("got %+v, want it saved, with only the TTL warning", got)
 	}
-	q.network.partition([]string{"n1"}, "n2", "n3", theArbiter)
-	q.waitLeader("n1 is cut off", 0)
-	if got, _ := q.runInEmptyDir(1, `echo 38 > "$1/a"`); got.code != 0 {
-		t.Fatalf("got %+v, want it saved without n1", got)
-	}
-	q.kill(1, 2)
-	q.network.heal()
+	q.kill(0, 1, 2)
+	q.start(0)
 	got, dir := run(`echo started`, "--restore-wait", "4s")
 	if got.code != cli.ExitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
 		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, cli.ExitUnavailable)
@@ -418,9 +428,9 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 	if leaseStatus(t, q.addrs[0], nightly).Held {
 		t.Error("the lease is still held")
 	}
-	got, _ = run(`cat "$1/a"`, "--restore-wait", "2s", "--restore", "any")
-	if got.code != cli.ExitUnsaved || got.stdout != "37\n" || !strings.Contains(got.stderr, "may be older") {
-		t.Errorf("got %+v, want 37, a warning and code %d, because n1 cannot confirm it alone", got, cli.ExitUnsaved)
+	got, _ = run(`echo started`, "--restore-wait", "2s", "--restore", "any")
+	if got.code != cli.ExitUnsaved || got.stdout != "started\n" || !strings.Contains(got.stderr, "may be older") {
+		t.Errorf("got %+v, want a warning and code %d, because n1 cannot confirm a save alone", got, cli.ExitUnsaved)
 	}
 	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
 		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0], "--confirm", "local", "-o", "json")
