@@ -73,10 +73,10 @@ test: ## run the fast tests (needs only Go)
 # Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
 ci: export RAPID_SEED ?= 1
-ci: deps lint test test-integration test-deploy ## run everything that a change must pass
+ci: deps lint test test-python test-integration test-deploy ## run everything that a change must pass
 
 .PHONY: deps
-deps: ## install the databases and emulators for test-integration
+deps: ## install the databases, emulators and Python tools for the tests
 	$(STEP) 'test dependencies' scripts/deps
 
 .PHONY: fmt
@@ -98,6 +98,11 @@ test-integration: ## test every module with the race detector, real processes an
 	$(STEP) 'real processes' $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'guards' scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
 	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
+
+.PHONY: test-python
+test-python: build ## check the Python package with mypy, and test it against bin/coordd
+	$(STEP) mypy sh -c 'cd client/python && ../../scripts/python -m mypy --cache-dir ../../bin/mypy'
+	$(STEP) pytest sh -c 'cd client/python && ../../scripts/python -m pytest -q -p no:cacheprovider $(ARGS)'
 
 .PHONY: test-deploy
 test-deploy: build ## test the files under deploy with Terraform, Kubernetes and containers, and the status page (Linux, as root)

@@ -43,7 +43,7 @@ func TestTwoSites(t *testing.T) {
 		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
 		"RestoreNeedsCompleteRead":           testRestoreNeedsCompleteRead,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
-		"HTTPWorkerSurvivesTakeover":         testHTTPWorkerSurvivesTakeover,
+		"PythonWorkerBillsEachDateOnce":      testPythonWorkerBillsEachDateOnce,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )
@@ -62,16 +61,6 @@ func TestWriteOvertakenAfterAdmissionIsStale(t *testing.T) {
 	err = l.bill(ctx, 1, "A")
 	if stale, ok := errors.AsType[*guard.StaleError](err); !ok || *stale != (guard.StaleError{Scope: o.lease, Offered: 5, Seen: tokens.Max}) {
 		t.Errorf("got %v, want a StaleError", err)
-	}
-}
-
-func TestPythonReportsOvertakenWrite(t *testing.T) {
-	gatewaytest.RequireTools(t, "python3")
-	o := newOptions(t, stores[0])
-	o.store, o.at = "http", overtaking(t, o)
-	code, output := runPython(t, o)
-	if want := "was REJECTED by the service at " + o.at; code != 76 || !strings.Contains(output, want) || !strings.Contains(output, "(fence is at "+tokens.Max.String()+")") {
-		t.Errorf("got exit code %d and %q, want 76 and %q", code, output, want)
 	}
 }
 

@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strconv"
@@ -34,8 +33,6 @@ type store struct {
 	intercept func(t *testing.T, o *options, f writeState) interceptor
 	// beforeResume, if set, runs after worker B has finished and while A is still suspended.
 	beforeResume func()
-	// worker returns a worker's command. The default is workerCommand.
-	worker func(options) (*exec.Cmd, error)
 }
 
 // interceptor delays and observes a worker's requests to a store.

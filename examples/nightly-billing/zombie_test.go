@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/exec"
 	"strings"
 	"testing"
 	"time"
@@ -65,7 +64,6 @@ func newOptions(t *testing.T, s store) *options {
 type scenario struct {
 	t      *testing.T
 	ctx    context.Context
-	worker func(options) (*exec.Cmd, error)
 	output *log
 	a, b   *child
 }
@@ -75,10 +73,7 @@ type scenario struct {
 func runScenario(t *testing.T, o *options, s store, f writeState, env ...string) error {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
-	st := &scenario{t: t, ctx: ctx, output: newLog(t), worker: s.worker}
-	if st.worker == nil {
-		st.worker = workerCommand
-	}
+	st := &scenario{t: t, ctx: ctx, output: newLog(t)}
 	first, second := *o, *o
 	first.name, first.pause, second.name = "A", pausedAt, "B"
 	link := s.intercept(t, &first, f)
@@ -114,7 +109,7 @@ func runScenario(t *testing.T, o *options, s store, f writeState, env ...string)
 
 func (s *scenario) start(o options, env ...string) *child {
 	s.t.Helper()
-	cmd, err := s.worker(o)
+	cmd, err := workerCommand(o)
 	s.must(err)
 	cmd.Env = append(cmd.Environ(), env...)
 	cmd.Stderr = s.output

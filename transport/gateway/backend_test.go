@@ -25,13 +25,6 @@ type memBackend struct {
 	waiting  []*waiter // FIFO, for all names
 	changes  []leases.Change
 	changed  chan struct{} // closed at the next change
-	renewed  int
-	renewErr error // if set, renewals fail with it
-
-	// grace, if set, simulates the grace period after a takeover.
-	grace     *leases.GraceError
-	rejected  int                     // acquires rejected in a grace period
-	reclaimed []leases.ReclaimRequest // in the current grace period
 }
 
 type waiter struct {
@@ -201,11 +194,6 @@ type memSession struct {
 
 func (s *memSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
-	if g := s.grace; g != nil {
-		s.rejected++
-		s.mu.Unlock()
-		return leases.Grant{}, g
-	}
 	r := s.apply(acquisition(s.id, c))
 	switch r.Outcome {
 	case table.Granted, table.Repeated:
@@ -251,12 +239,6 @@ func (s *memSession) Withdraw(_ context.Context, name string, attempt leases.ID)
 func (s *memSession) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch {
-	case s.renewErr != nil:
-		return []error{s.renewErr}, nil
-	case s.grace != nil && len(s.reclaimed) == 0:
-		return []error{s.grace}, nil
-	}
 	return []error{s.renew(held[0])}, nil
 }
 
@@ -268,7 +250,6 @@ func (s *memSession) renew(held leases.Ref) error {
 		ending.Name, ending.Token = held.Name, held.Token
 		return ending.Err()
 	}
-	s.renewed++
 	return nil
 }
 

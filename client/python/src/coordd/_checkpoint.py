@@ -1,0 +1,91 @@
+import base64
+import secrets
+import threading
+import time
+import urllib.parse
+from typing import TYPE_CHECKING, Literal, get_args
+
+from ._errors import Error, Unavailable
+from ._transport import TICK, Json, now
+
+if TYPE_CHECKING:
+    from ._lease import Lease
+
+Confirm = Literal["two-sites", "local", "all"]
+
+# The Go client stores topic positions in a line before the value.
+HEADER = b"coordd-positions/"
+
+
+class Checkpoint:
+    """A job's saved progress, from Lease.checkpoint. It is safe for concurrent use."""
+
+    def __init__(self, lease: "Lease", key: str, confirm: Confirm | None) -> None:
+        if confirm is not None and confirm not in get_args(Confirm):
+            raise ValueError(f"invalid confirm {confirm!r}: want two-sites, local or all")
+        self._lease, self._key = lease, key
+        self._confirm = "CONFIRMATION_" + (confirm or "unspecified").upper().replace("-", "_")
+        self._writer = secrets.token_hex(16)
+        found = self._read()
+        winner = found["winner"]
+        self._lock = threading.Lock()  # guards the fields below; held during a write
+        self._context, self._n = found["context"], int(found["n"])
+        self._read_token = int(winner["token"]) if winner else 0
+        self._data = decode(winner["data"]) if winner and not winner["deleted"] else None
+
+    @property
+    def data(self) -> bytes | None:
+        """The value last read or written. It is None only if never saved, or deleted."""
+        return self._data
+
+    def put(self, data: bytes) -> None:
+        """Replace the value with up to 1 MiB, and wait for the confirmation.
+
+        Raises LeaseLost or Unavailable. In both cases the value may have been stored.
+        """
+        value = HEADER + b"1 {}\n" + data if data.startswith(HEADER) else data
+        self._write({"data": base64.b64encode(value).decode()}, bytes(data))
+
+    def delete(self) -> None:
+        """Remove the value. It raises the same exceptions as put."""
+        self._write({"delete": True}, None)
+
+    def _read(self) -> Json:
+        query = {"lease": self._lease.name, "key": self._key, "complete": "true"}
+        path = "/v1/checkpoint?" + urllib.parse.urlencode(query)
+        deadline = now() + self._lease._transport.timeout
+        missing = None
+        while now() < deadline:
+            try:
+                found = self._lease._call(path, None, timeout=deadline - now())
+            except Unavailable:
+                if missing is None:
+                    raise
+                break
+            if found["complete"]:
+                return dict(found["checkpoint"])
+            missing = found["missing"]
+            time.sleep(TICK)
+        message = f"cannot read checkpoint {self._key!r} completely: missing members {missing}"
+        raise Unavailable(message, "INCOMPLETE", {"missing": missing})
+
+    def _write(self, change: Json, data: bytes | None) -> None:
+        self._lease.check()  # before the lock, which a forked child may find held
+        with self._lock:
+            self._n += 1
+            body = self._lease._proof(self._key) | change
+            body |= {"writer": self._writer, "n": self._n, "confirm": self._confirm}
+            body |= {"context": self._context, "read_token": self._read_token}
+            receipt = self._lease._call("/v1/checkpoint/put", body)["receipt"]
+            self._context, self._read_token = receipt["context"], self._lease.token
+            self._data = data
+
+
+def decode(text: str) -> bytes:
+    value = base64.b64decode(text)
+    if not value.startswith(HEADER):
+        return value
+    line, newline, data = value.partition(b"\n")
+    if not newline or not line.startswith(HEADER + b"1 {"):
+        raise Error(f"the checkpoint has an unsupported header: {line[:60]!r}")
+    return data

@@ -1,0 +1,38 @@
+from typing import Any
+
+
+class Error(Exception):
+    """The base of this package's exceptions.
+
+    code and details are those of the HTTP API, such as "INVALID". They are empty if the error did
+    not come from a member.
+    """
+
+    def __init__(self, message: str, code: str = "", details: dict[str, Any] | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+        self.details = details or {}
+
+
+class Held(Error):
+    """Another client holds the lease."""
+
+
+class LeaseLost(Error):
+    """The caller is no longer the holder, for any reason, and must stop working."""
+
+
+class Unavailable(Error):
+    """The cluster did not complete the request in time. A write may still take effect."""
+
+
+class AccessDenied(Error):
+    """TLS failed at every member, the credentials were rejected, or the policy denies the call."""
+
+
+class RetryRefused(Error):
+    """An earlier run of the key did not complete, and retries are disabled."""
+
+
+class StateLost(Error):
+    """The cluster may have lost a checkpoint that was saved earlier."""

@@ -1,0 +1,79 @@
+import base64
+from collections.abc import Callable
+
+import pytest
+from harness import Cluster, Json, Proxy, Reply, error, lose_response, request
+
+import coordd
+
+
+def test_next_holder_resumes(client: coordd.Client, cluster: Cluster, name: str) -> None:
+    previous = None
+    for value in b"row 1", b"", b"coordd-positions/ is data", bytes(1 << 20), None, b"again":
+        with client.lease(name) as lease:
+            checkpoint = lease.checkpoint(confirm="all")
+            assert checkpoint.data == previous
+            checkpoint.put(b"draft")
+            checkpoint.delete() if value is None else checkpoint.put(value)
+            assert checkpoint.data == value
+        previous = value
+    assert not cluster.get(f"/v1/checkpoint?lease={name}&key=checkpoint")["checkpoint"]["others"]
+    pytest.raises(coordd.LeaseLost, checkpoint.put, b"late")
+
+
+def test_retried_put_leaves_no_conflict(proxy: Proxy, cluster: Cluster, name: str) -> None:
+    with coordd.Client([proxy.url, *cluster.addr.split(",")[1:]]).lease(name) as lease:
+        checkpoint = lease.checkpoint("k")
+        proxy.once("checkpoint/put", lose_response)
+        checkpoint.put(b"1")
+        checkpoint.put(b"2")
+        assert lease.checkpoint("k").data == b"2"
+    assert not cluster.get(f"/v1/checkpoint?lease={name}&key=k&complete=true")["checkpoint"]["others"]
+
+
+def test_positions_of_the_go_client_are_not_data(proxy: Proxy, name: str) -> None:
+    with coordd.Client(proxy.url).lease(name) as lease:
+        value = base64.b64encode(b'coordd-positions/1 {"stock":""}\nrow 7').decode()
+
+        def add_header(body: Json, forward: Callable[[], Reply]) -> Reply:
+            body["data"] = value
+            return forward()
+
+        proxy.once("checkpoint/put", add_header)
+        lease.checkpoint().put(b"")
+        assert lease.checkpoint().data == b"row 7"
+
+
+def test_incomplete_read_is_not_empty(proxy: Proxy, name: str) -> None:
+    def incomplete(body: Json, forward: Callable[[], Reply]) -> Reply:
+        return 200, forward()[1] | {"complete": False, "missing": ["n3"]}
+
+    with coordd.Client(proxy.url, timeout=2).lease(name) as lease:
+        proxy.once("checkpoint", incomplete)
+        assert lease.checkpoint().data is None
+        proxy.rules["checkpoint"] = incomplete
+        with pytest.raises(coordd.Unavailable, match="n3"):
+            lease.checkpoint()
+
+
+def test_stale_put_ends_the_lease(
+    client: coordd.Client, proxy: Proxy, cluster: Cluster, name: str
+) -> None:
+    with pytest.raises(coordd.LeaseLost), coordd.Client(proxy.url).lease(name, ttl=100) as old:
+        checkpoint = old.checkpoint()
+        body = {"name": name, "session": proxy.sent("acquire")[0]["session"], "token": old.token}
+        request(cluster.port, "/v1/release", body)
+        with client.lease(name) as new:
+            new.checkpoint(confirm="all").put(b"new")
+        with pytest.raises(coordd.LeaseLost, match="stale"):
+            checkpoint.put(b"old")
+        assert old.lost.is_set()
+
+
+def test_put_in_a_grace_period_reclaims_at_once(proxy: Proxy, name: str) -> None:
+    with coordd.Client(proxy.url).lease(name, ttl=100) as lease:
+        grace = error(503, "GRACE", epoch=(lease.token >> 32) + 1)
+        proxy.rules["reclaim"] = lambda *_: (200, Json())
+        for path in "renew", "checkpoint/put":
+            proxy.rules[path] = lambda _, forward: forward() if proxy.sent("reclaim") else grace
+        lease.checkpoint().put(b"x")

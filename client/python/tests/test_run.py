@@ -1,0 +1,94 @@
+from collections.abc import Callable
+
+import pytest
+from harness import Cluster, Proxy, error, lose_response, request
+
+import coordd
+
+
+def never(run: coordd.Run) -> None:
+    pytest.fail("the work ran")
+
+
+def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:
+    client, calls = coordd.Client(proxy.url), list[coordd.Run]()
+    proxy.once("run/start", lose_response)
+    proxy.once("run/finish", lose_response)
+    with client.lease(name) as first:
+        done = first.run_once("day 1", calls.append)
+    assert [(r.attempt, r.previous) for r in calls] == [(1, None)]
+    assert (done.outcome, done.skipped) == ("completed", False)
+    with client.lease(name) as second:
+        run = second.run_once("day 1", never, retry=False)
+        assert (run.skipped, run.token) == (True, first.token)
+        assert run.owner and run.finished_at
+        assert not second.run_once("day 2", calls.append).skipped
+    assert sorted(r.key for r in client.runs(name)) == ["day 1", "day 2"]
+
+
+@pytest.mark.parametrize(
+    "exception, previous",
+    [(OSError(), "failed"), (KeyboardInterrupt(), "interrupted"), (coordd.LeaseLost(""), "interrupted")],
+)
+def test_retry(client: coordd.Client, name: str, exception: BaseException, previous: str) -> None:
+    def work(run: coordd.Run) -> None:
+        raise exception
+
+    with pytest.raises(type(exception)), client.lease(name) as lease:
+        lease.run_once("day", work)
+    calls = list[coordd.Run]()
+    with client.lease(name) as lease:
+        with pytest.raises(coordd.RetryRefused):
+            lease.run_once("day", never, retry=False)
+        lease.run_once("day", calls.append)
+    assert [(r.attempt, r.previous) for r in calls] == [(2, previous)]
+
+
+def test_retry_under_the_same_lease(client: coordd.Client, name: str) -> None:
+    with client.lease(name) as lease:
+        with pytest.raises(ZeroDivisionError):
+            lease.run_once("day", lambda _: 1 / 0)
+        run = lease.run_once("day", lambda _: None)
+    assert (run.outcome, run.attempt, run.previous) == ("completed", 2, "failed")
+
+
+def test_success_is_recorded_after_expiry(
+    client: coordd.Client, name: str, advance: Callable[[float], None]
+) -> None:
+    with pytest.raises(coordd.LeaseLost), client.lease(name) as lease:
+        lease.run_once("day", lambda _: advance(20))
+    assert [r.outcome for r in client.runs(name)] == ["completed"]
+
+
+def test_failure_is_not_recorded_after_expiry(
+    proxy: Proxy, name: str, advance: Callable[[float], None]
+) -> None:
+    def work(run: coordd.Run) -> None:
+        advance(20)
+        raise OSError("the store rejected a write")
+
+    with pytest.raises(OSError), coordd.Client(proxy.url).lease(name) as lease:
+        lease.run_once("day", work)
+    assert not proxy.sent("run/finish")
+
+
+def test_overtaken_run_is_lost(
+    client: coordd.Client, proxy: Proxy, cluster: Cluster, name: str
+) -> None:
+    def overtake(run: coordd.Run) -> None:
+        body = {"name": name, "session": proxy.sent("acquire")[0]["session"], "token": run.token}
+        request(cluster.port, "/v1/release", body)
+        with client.lease(name) as successor, pytest.raises(ZeroDivisionError):
+            successor.run_once("day", lambda _: 1 / 0)
+
+    with pytest.raises(coordd.LeaseLost), coordd.Client(proxy.url).lease(name, ttl=100) as lease:
+        lease.run_once("day", overtake)
+    assert [(r.attempt, r.outcome) for r in client.runs(name)] == [(2, "failed")]
+
+
+def test_does_not_run_without_the_arbiter(
+    proxy: Proxy, name: str, advance: Callable[[float], None]
+) -> None:
+    proxy.rules["run/start"] = lambda *_: advance(5) or error(503, "UNAVAILABLE")
+    with coordd.Client(proxy.url).lease(name, ttl=100) as lease:
+        pytest.raises(coordd.Unavailable, lease.run_once, "day", never)
