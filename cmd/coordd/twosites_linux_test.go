@@ -156,7 +156,8 @@ func (q *twoSites) checkAlive() {
 
 // url returns the address of a node's JSON API.
 func (q *twoSites) url(i int) string {
-	if q.http.Transport.(*http.Transport).TLSClientConfig != nil {
+	// A Transport without a TLS configuration creates an empty one at its first request.
+	if c := q.http.Transport.(*http.Transport).TLSClientConfig; c != nil && c.RootCAs != nil {
 		return strings.Replace(httpURL(q.listen[i]), "http", "https", 1)
 	}
 	return httpURL(q.listen[i])
