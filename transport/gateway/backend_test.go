@@ -20,11 +20,11 @@ import (
 
 // memBackend is a single-node leases.Backend on a real lease table. Its leases never expire.
 type memBackend struct {
-	mu       sync.Mutex // guards the fields below
-	table    *table.Table
-	waiting  []*waiter // FIFO, for all names
-	changes  []leases.Change
-	changed  chan struct{} // closed at the next change
+	mu      sync.Mutex // guards the fields below
+	table   *table.Table
+	waiting []*waiter // FIFO, for all names
+	changes []leases.Change
+	changed chan struct{} // closed at the next change
 }
 
 type waiter struct {
@@ -253,17 +253,8 @@ func (s *memSession) renew(held leases.Ref) error {
 	return nil
 }
 
-func (s *memSession) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if g := s.grace; g == nil || g.Epoch != epoch {
-		return []error{fmt.Errorf("reclaim in epoch %d, but the grace period is %v", epoch, g)}, nil
-	}
-	err := s.renew(held[0].Ref)
-	if err == nil {
-		s.reclaimed = append(s.reclaimed, held[0])
-	}
-	return []error{err}, nil
+func (s *memSession) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
+	return nil, leases.ErrUnavailable // there is never a takeover
 }
 
 func (s *memSession) Release(_ context.Context, h leases.Ref) error {
