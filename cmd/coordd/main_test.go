@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/cosmoslocal"
 	"github.com/coordd/coordd/internal/testing/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
@@ -39,7 +40,7 @@ func TestMain(m *testing.M) {
 	os.Setenv("AWS_CONFIG_FILE", os.DevNull)
 	os.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
 	tier.SetParallelism(128) // the pools below set the real limits
-	code := dynamolocal.Main(m).Run()
+	code := cosmoslocal.Main(dynamolocal.Main(m)).Run()
 	if built.dir != "" {
 		os.RemoveAll(built.dir)
 	}

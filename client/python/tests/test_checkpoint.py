@@ -28,7 +28,8 @@ def test_retried_put_leaves_no_conflict(proxy: Proxy, cluster: Cluster, name: st
         checkpoint.put(b"1")
         checkpoint.put(b"2")
         assert lease.checkpoint("k").data == b"2"
-    assert not cluster.get(f"/v1/checkpoint?lease={name}&key=k&complete=true")["checkpoint"]["others"]
+    found = cluster.get(f"/v1/checkpoint?lease={name}&key=k&complete=true")
+    assert not found["checkpoint"]["others"]
 
 
 def test_positions_of_the_go_client_are_not_data(proxy: Proxy, name: str) -> None:
@@ -54,6 +55,19 @@ def test_incomplete_read_is_not_empty(proxy: Proxy, name: str) -> None:
         proxy.rules["checkpoint"] = incomplete
         with pytest.raises(coordd.Unavailable, match="n3"):
             lease.checkpoint()
+
+
+def test_lost_state_is_not_empty(proxy: Proxy, name: str) -> None:
+    def lost(body: Json, forward: Callable[[], Reply]) -> Reply:
+        found = forward()[1]
+        found["checkpoint"]["n"] = "7"
+        return 200, found | {"complete": False, "lost": True}
+
+    proxy.rules["checkpoint"] = lost
+    with coordd.Client(proxy.url).lease(name) as lease:
+        pytest.raises(coordd.StateLost, lease.checkpoint)
+        lease.checkpoint(accept_loss=True).put(b"x")
+    assert proxy.sent("checkpoint/put")[0]["n"] == 8
 
 
 def test_stale_put_ends_the_lease(

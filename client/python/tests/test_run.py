@@ -23,12 +23,23 @@ def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:
         assert (run.skipped, run.token) == (True, first.token)
         assert run.owner and run.finished_at
         assert not second.run_once("day 2", calls.append).skipped
-    assert sorted(r.key for r in client.runs(name)) == ["day 1", "day 2"]
+
+
+def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:
+    keys = [f"day {i}" for i in range(101)]
+    with client.lease(name) as lease:
+        for key in keys:
+            lease.run_once(key, lambda _: None)
+    assert sorted(r.key for r in client.runs(name)) == sorted(keys)
 
 
 @pytest.mark.parametrize(
     "exception, previous",
-    [(OSError(), "failed"), (KeyboardInterrupt(), "interrupted"), (coordd.LeaseLost(""), "interrupted")],
+    [
+        (OSError(), "failed"),
+        (KeyboardInterrupt(), "interrupted"),
+        (coordd.LeaseLost(""), "interrupted"),
+    ],
 )
 def test_retry(client: coordd.Client, name: str, exception: BaseException, previous: str) -> None:
     def work(run: coordd.Run) -> None:

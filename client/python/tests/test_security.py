@@ -46,7 +46,8 @@ class Issuer(http.server.ThreadingHTTPServer):
         self.socket = context.wrap_socket(self.socket, server_side=True)
 
     def token(self, lifetime: int) -> str:
-        claims = {"iss": self.url, "sub": "job", "aud": "coordd", "exp": int(time.time()) + lifetime}
+        expiry = int(time.time()) + lifetime
+        claims = {"iss": self.url, "sub": "job", "aud": "coordd", "exp": expiry}
         text = ".".join(b64(json.dumps(x).encode()) for x in ({"alg": "RS256", "kid": "1"}, claims))
         return text + "." + b64(self.key.sign(text.encode(), padding.PKCS1v15(), hashes.SHA256()))
 
@@ -104,8 +105,10 @@ def test_settings_come_from_the_environment(
     member: Member, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     settings = member.pair("job") | {"ca": member.certs / "ca.pem"}
-    for name, value in [*settings.items(), ("addr", f"127.0.0.1:{member.port}"), ("ttl", "1m30s")]:
+    for name, value in settings.items():
         monkeypatch.setenv(f"COORDD_{name.upper()}", str(value))
+    monkeypatch.setenv("COORDD_ADDR", f"127.0.0.1:{member.port}")
+    monkeypatch.setenv("COORDD_TTL", "1m30s")
     with coordd.Client().lease("jobs/env") as lease:
         assert 60 < lease.remaining() < 90
     (tmp_path / "token").write_text(member.issuer.token(600))

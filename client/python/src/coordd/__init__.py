@@ -25,3 +25,6 @@ __all__ = [
     "StateLost",
     "Unavailable",
 ]
+
+for _name in __all__:  # keep the private modules out of tracebacks
+    globals()[_name].__module__ = __name__

@@ -5,8 +5,8 @@ import time
 import urllib.parse
 from typing import TYPE_CHECKING, Literal, get_args
 
-from ._errors import Error, Unavailable
-from ._transport import TICK, Json, now
+from ._errors import Error, StateLost, Unavailable
+from ._transport import TICK, Json, log, now
 
 if TYPE_CHECKING:
     from ._lease import Lease
@@ -20,22 +20,23 @@ HEADER = b"coordd-positions/"
 class Checkpoint:
     """A job's saved progress, from Lease.checkpoint. It is safe for concurrent use."""
 
-    def __init__(self, lease: "Lease", key: str, confirm: Confirm | None) -> None:
+    def __init__(self, lease: "Lease", key: str, confirm: Confirm | None, accept_loss: bool) -> None:
         if confirm is not None and confirm not in get_args(Confirm):
             raise ValueError(f"invalid confirm {confirm!r}: want two-sites, local or all")
         self._lease, self._key = lease, key
         self._confirm = "CONFIRMATION_" + (confirm or "unspecified").upper().replace("-", "_")
         self._writer = secrets.token_hex(16)
-        found = self._read()
+        found = self._read(accept_loss)
         winner = found["winner"]
         self._lock = threading.Lock()  # guards the fields below; held during a write
         self._context, self._n = found["context"], int(found["n"])
         self._read_token = int(winner["token"]) if winner else 0
+        self._one_site = False
         self._data = decode(winner["data"]) if winner and not winner["deleted"] else None
 
     @property
     def data(self) -> bytes | None:
-        """The value last read or written. It is None only if never saved, or deleted."""
+        """The value last read or written. None if it was never saved, or was deleted."""
         return self._data
 
     def put(self, data: bytes) -> None:
@@ -50,7 +51,7 @@ class Checkpoint:
         """Remove the value. It raises the same exceptions as put."""
         self._write({"delete": True}, None)
 
-    def _read(self) -> Json:
+    def _read(self, accept_loss: bool) -> Json:
         query = {"lease": self._lease.name, "key": self._key, "complete": "true"}
         path = "/v1/checkpoint?" + urllib.parse.urlencode(query)
         deadline = now() + self._lease._transport.timeout
@@ -62,7 +63,12 @@ class Checkpoint:
                 if missing is None:
                     raise
                 break
-            if found["complete"]:
+            if found.get("lost"):
+                message = f"checkpoint {self._key!r} of {self._lease.name!r} may have been lost"
+                if not accept_loss:
+                    raise StateLost(f"{message}: pass accept_loss=True to use what is left")
+                log.warning("%s", message)
+            if found["complete"] or found.get("lost"):
                 return dict(found["checkpoint"])
             missing = found["missing"]
             time.sleep(TICK)
@@ -78,7 +84,10 @@ class Checkpoint:
             body |= {"context": self._context, "read_token": self._read_token}
             receipt = self._lease._call("/v1/checkpoint/put", body)["receipt"]
             self._context, self._read_token = receipt["context"], self._lease.token
-            self._data = data
+            one_site = receipt["confirmed"] == "CONFIRMATION_ONE_SITE"
+            if one_site and not self._one_site:
+                log.warning("checkpoint %r is saved at one site only", self._key)
+            self._data, self._one_site = data, one_site
 
 
 def decode(text: str) -> bytes:

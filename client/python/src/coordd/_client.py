@@ -98,7 +98,7 @@ class Client:
             lease.check()
 
     def runs(self, name: str) -> Iterator[Run]:
-        """Yield the recorded runs of a lease."""
+        """Yield the recorded runs of a lease, with the latest start first."""
         query = {"lease": name}
         while True:
             page = self._transport.call("/v1/runs?" + urllib.parse.urlencode(query)).body

@@ -1,6 +1,5 @@
 """The holder's side of the protocol: section 3 of docs/design/protocol.md."""
 
-import logging
 import math
 import os
 import secrets
@@ -10,9 +9,7 @@ from collections.abc import Callable
 from ._checkpoint import Checkpoint, Confirm
 from ._errors import Error, LeaseLost, RetryRefused, Unavailable
 from ._run import Run, decode_run
-from ._transport import TICK, Json, Transport, now
-
-log = logging.getLogger("coordd")
+from ._transport import TICK, Json, Transport, log, now
 
 MAX_CLOCK_DRIFT = 0.01
 WAIT_FOREVER_MS = 2**32 - 1
@@ -110,13 +107,16 @@ class Lease:
             if held and not isinstance(err, LeaseLost):
                 log.warning("cannot release lease %r, so it will expire: %s", self.name, err)
 
-    def checkpoint(self, key: str = "checkpoint", *, confirm: Confirm | None = None) -> Checkpoint:
+    def checkpoint(
+        self, key: str = "checkpoint", *, confirm: Confirm | None = None, accept_loss: bool = False
+    ) -> Checkpoint:
         """Read a checkpoint, including every confirmed write of earlier holders.
 
-        confirm selects the members that must store each put, as --confirm does. Raises Unavailable
-        if too few members respond, and LeaseLost.
+        confirm selects the members that must store each put. The default is two sites, or one
+        while the other is down. Raises LeaseLost, Unavailable if too few members respond, and
+        StateLost. With accept_loss, it returns what is left of lost state instead.
         """
-        return Checkpoint(self, key, confirm)
+        return Checkpoint(self, key, confirm, accept_loss)
 
     def run_once(self, key: str, work: Callable[[Run], object], *, retry: bool = True) -> Run:
         """Call work, unless key is recorded as completed, and record the outcome.

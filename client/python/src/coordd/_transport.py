@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import json
+import logging
 import queue
 import socket
 import ssl
@@ -16,11 +17,14 @@ from typing import Any, NamedTuple
 
 from ._errors import AccessDenied, Error, Held, LeaseLost, Unavailable
 
+log = logging.getLogger("coordd")
+
 Json = dict[str, Any]
 
 # Timers stop while the machine is suspended, so no wait lasts longer than this.
 TICK = 0.25
 MAX_OPEN_REQUESTS = 8  # per call
+WARN_AFTER_ROUNDS = 10  # of failures at every member; about two seconds
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
 
 ERRORS: dict[str, type[Error]] = {
@@ -237,6 +241,8 @@ class Transport:
                     failures += 1
                     rounds, rest = divmod(failures, len(self._members))
                     send_at = now() + (0 if rest else min(0.05 * rounds, resend_after))
+                    if (rounds, rest) == (WARN_AFTER_ROUNDS, 0):
+                        log.warning("still retrying %s: %s", path, last)
         finally:
             for request in pending:
                 request.cancel()
