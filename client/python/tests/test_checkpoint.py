@@ -87,7 +87,8 @@ def test_stale_put_ends_the_lease(
 def test_put_in_a_grace_period_reclaims_at_once(proxy: Proxy, name: str) -> None:
     with coordd.Client(proxy.url).lease(name, ttl=100) as lease:
         grace = error(503, "GRACE", epoch=(lease.token >> 32) + 1)
-        proxy.rules["reclaim"] = lambda *_: (200, Json())
+        accepted: Reply = 200, {}
+        proxy.rules["reclaim"] = lambda *_: accepted
         for path in "renew", "checkpoint/put":
             proxy.rules[path] = lambda _, forward: forward() if proxy.sent("reclaim") else grace
         lease.checkpoint().put(b"x")

@@ -20,7 +20,9 @@ HEADER = b"coordd-positions/"
 class Checkpoint:
     """A job's saved progress, from Lease.checkpoint. It is safe for concurrent use."""
 
-    def __init__(self, lease: "Lease", key: str, confirm: Confirm | None, accept_loss: bool) -> None:
+    def __init__(
+        self, lease: "Lease", key: str, confirm: Confirm | None, accept_loss: bool
+    ) -> None:
         if confirm is not None and confirm not in get_args(Confirm):
             raise ValueError(f"invalid confirm {confirm!r}: want two-sites, local or all")
         self._lease, self._key = lease, key
