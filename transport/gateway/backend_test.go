@@ -292,3 +292,37 @@ func (s *memSession) Close() error          { return nil }
 
 // someProof accompanies every grant.
 var someProof = leases.Proof{8}
+
+// holder acquires the lease in-process.
+func (b *memBackend) holder(t *testing.T) (leases.Session, leases.Ref) {
+	t.Helper()
+	s, err := b.Open(t.Context(), leases.NewID(), "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s, leases.Ref{Name: "nightly", Token: g.Token}
+}
+
+// await waits until f, called with b.mu held, is true.
+func (b *memBackend) await(t *testing.T, what string, f func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(20 * time.Second); ; {
+		b.mu.Lock()
+		ok, changed := f(), b.changed
+		b.mu.Unlock()
+		if ok {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out waiting until %s", what)
+		}
+		select {
+		case <-changed:
+		case <-time.After(10 * time.Millisecond): // not every change is signaled
+		}
+	}
+}
