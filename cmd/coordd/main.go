@@ -25,8 +25,8 @@ func main() {
 
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
-		Use:  "coordd COMMAND",
-		Long: "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
+		Use:     "coordd COMMAND",
+		Long:    "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
 		Example: `  coordd run nightly -- ./backup.sh    # one machine at a time; start coordd dev first`,
 		Version: version.String(),
 	}
