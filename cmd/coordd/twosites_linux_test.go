@@ -45,7 +45,7 @@ func TestTwoSites(t *testing.T) {
 		"JobSavesAtOneSiteUntilStateIsLost":  testJobSavesAtOneSiteUntilStateIsLost,
 		"JobSavesAtOneSiteWithDisks":         testJobSavesAtOneSiteWithDisks,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
-		"HTTPWorkerSurvivesTakeover":         testHTTPWorkerSurvivesTakeover,
+		"PythonWorkerBillsEachDateOnce":      testPythonWorkerBillsEachDateOnce,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -20,18 +20,11 @@ import (
 
 // memBackend is a single-node leases.Backend on a real lease table. Its leases never expire.
 type memBackend struct {
-	mu       sync.Mutex // guards the fields below
-	table    *table.Table
-	waiting  []*waiter // FIFO, for all names
-	changes  []leases.Change
-	changed  chan struct{} // closed at the next change
-	renewed  int
-	renewErr error // if set, renewals fail with it
-
-	// grace, if set, simulates the grace period after a takeover.
-	grace     *leases.GraceError
-	rejected  int                     // acquires rejected in a grace period
-	reclaimed []leases.ReclaimRequest // in the current grace period
+	mu      sync.Mutex // guards the fields below
+	table   *table.Table
+	waiting []*waiter // FIFO, for all names
+	changes []leases.Change
+	changed chan struct{} // closed at the next change
 }
 
 type waiter struct {
@@ -201,11 +194,6 @@ type memSession struct {
 
 func (s *memSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
 	s.mu.Lock()
-	if g := s.grace; g != nil {
-		s.rejected++
-		s.mu.Unlock()
-		return leases.Grant{}, g
-	}
 	r := s.apply(acquisition(s.id, c))
 	switch r.Outcome {
 	case table.Granted, table.Repeated:
@@ -251,12 +239,6 @@ func (s *memSession) Withdraw(_ context.Context, name string, attempt leases.ID)
 func (s *memSession) Renew(_ context.Context, held []leases.Ref) ([]error, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch {
-	case s.renewErr != nil:
-		return []error{s.renewErr}, nil
-	case s.grace != nil && len(s.reclaimed) == 0:
-		return []error{s.grace}, nil
-	}
 	return []error{s.renew(held[0])}, nil
 }
 
@@ -268,21 +250,11 @@ func (s *memSession) renew(held leases.Ref) error {
 		ending.Name, ending.Token = held.Name, held.Token
 		return ending.Err()
 	}
-	s.renewed++
 	return nil
 }
 
-func (s *memSession) Reclaim(_ context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if g := s.grace; g == nil || g.Epoch != epoch {
-		return []error{fmt.Errorf("reclaim in epoch %d, but the grace period is %v", epoch, g)}, nil
-	}
-	err := s.renew(held[0].Ref)
-	if err == nil {
-		s.reclaimed = append(s.reclaimed, held[0])
-	}
-	return []error{err}, nil
+func (s *memSession) Reclaim(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) {
+	return nil, leases.ErrUnavailable // there is never a takeover
 }
 
 func (s *memSession) Release(_ context.Context, h leases.Ref) error {
@@ -320,3 +292,37 @@ func (s *memSession) Close() error          { return nil }
 
 // someProof accompanies every grant.
 var someProof = leases.Proof{8}
+
+// holder acquires the lease in-process.
+func (b *memBackend) holder(t *testing.T) (leases.Session, leases.Ref) {
+	t.Helper()
+	s, err := b.Open(t.Context(), leases.NewID(), "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s, leases.Ref{Name: "nightly", Token: g.Token}
+}
+
+// await waits until f, called with b.mu held, is true.
+func (b *memBackend) await(t *testing.T, what string, f func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(20 * time.Second); ; {
+		b.mu.Lock()
+		ok, changed := f(), b.changed
+		b.mu.Unlock()
+		if ok {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out waiting until %s", what)
+		}
+		select {
+		case <-changed:
+		case <-time.After(10 * time.Millisecond): // not every change is signaled
+		}
+	}
+}
