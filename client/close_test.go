@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coordd/coordd/internal/holder"
@@ -114,6 +115,7 @@ func TestCloseTimesOutButKeepsLeaseOfRunningWork(t *testing.T) {
 				t.Errorf("%s: the lease was not released", name)
 			}
 			<-a.ctx.Done() // the client finishes closing
+			synctest.Wait()
 		})
 	}
 }

@@ -29,17 +29,19 @@ func (c *Client) RunOnce(ctx context.Context, name, key string, f func(context.C
 	if err := runs.ValidateKey(key); err != nil {
 		return run, false, err
 	}
-	err = c.Run(ctx, name, func(ctx context.Context) (err error) {
-		l, _ := FromContext(ctx)
-		if run, ran, err = c.StartRun(ctx, l, key, leaseOptions{}.with(opts).noRetry); !ran {
+	err = c.Run(ctx, name, func(work context.Context) (err error) {
+		l, _ := FromContext(work)
+		if run, ran, err = c.StartRun(work, l, key, leaseOptions{}.with(opts).noRetry); !ran {
 			return err
 		}
-		if ran = l.Err() == nil; !ran {
-			return l.Err()
+		stopped := func() error { return cmp.Or(l.Err(), context.Cause(ctx)) } // work ends only after these
+		if err := stopped(); err != nil {
+			ran = false
+			return err
 		}
-		err = f(ctx, run)
-		if l.Err() != nil || ctx.Err() != nil { // f may have stopped early, even if it returned nil
-			return errors.Join(err, fmt.Errorf("key %q is not completed: %w", key, cmp.Or(l.Err(), context.Cause(ctx))))
+		err = f(work, run)
+		if cause := stopped(); cause != nil { // f may have stopped early, even if it returned nil
+			return errors.Join(err, fmt.Errorf("key %q is not completed: %w", key, cause))
 		}
 		ctx, cancel := withTimeout(context.WithoutCancel(ctx), finishTimeout)
 		defer cancel()

@@ -38,10 +38,11 @@ var sentinels = map[string]error{
 	"ErrStale": checkpoints.ErrStale, "ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed, "ErrBehind": memberpeers.ErrBehind,
 }
 
-// local lists the sentinels that never reach a client.
+// local lists the sentinels that are never sent as errors.
 var local = map[string]error{
 	"ErrUnreadable": leases.ErrUnreadable, "ErrCorrupt": leases.ErrCorrupt,
-	"ErrMalformed": topicsync.ErrMalformed, // only between members
+	"ErrStateLost": checkpoints.ErrStateLost, // a field of the response
+	"ErrMalformed": topicsync.ErrMalformed,   // only between members
 }
 
 // unavailable lists the sentinels that are sent as leases.ErrUnavailable.

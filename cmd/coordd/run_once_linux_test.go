@@ -34,15 +34,17 @@ func TestRunOnce(t *testing.T) {
 	want(command(t, args("a", "false", "--checkpoint-dir", filepath.Join(t.TempDir(), "state"))...), 0, "", "skipped")
 
 	// A graceful stop exits with 0 although the work is not done.
-	job := launch(t, args("b", "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done")...)
-	job.waitOutput("ready", time.Minute)
-	wantFailure(t, command(t, "runs", "clear", "billing", "b", "--addr", addr), cli.ExitHeld, "still running")
-	job.signal(syscall.SIGTERM)
-	if code := job.wait(time.Minute); code != cli.ExitUnsaved {
-		t.Errorf("after SIGTERM: got code %d, want %d", code, cli.ExitUnsaved)
+	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGHUP} {
+		job := launch(t, args("b", "trap 'exit 0' TERM HUP; echo ready; while :; do sleep 0.05; done")...)
+		job.waitOutput("ready", time.Minute)
+		wantFailure(t, command(t, "runs", "clear", "billing", "b", "--addr", addr), cli.ExitHeld, "still running")
+		job.signal(sig)
+		if code := job.wait(time.Minute); code != cli.ExitUnsaved {
+			t.Errorf("after %v: got code %d, want %d", sig, code, cli.ExitUnsaved)
+		}
 	}
 
-	if got := command(t, "runs", "list", "billing", "--addr", addr); !regexp.MustCompile(`\nb +interrupted +1 .*\na +completed +3 .* sh on `).MatchString(got.stdout) {
+	if got := command(t, "runs", "list", "billing", "--addr", addr); !regexp.MustCompile(`\nb +interrupted +2 .*\na +completed +3 .* sh on `).MatchString(got.stdout) {
 		t.Errorf("runs list: got %+v", got)
 	}
 	command(t, "runs", "clear", "billing", "a", "--addr", addr)

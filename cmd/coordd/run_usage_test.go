@@ -44,6 +44,7 @@ func TestRunUsage(t *testing.T) {
 		{"run", "NAME"},
 		{"run job", "COMMAND"},
 		{"run job --once= true", `invalid key ""`},
+		{"run job --once -- true", `invalid --once "--"`},
 		{"run job --no-retry true", "--no-retry requires --once"},
 		{"run job --once a --elect true", "mutually exclusive"},
 		{"run job --tll 5s true", "did you mean --ttl?"},

@@ -429,7 +429,7 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 		t.Error("the lease is still held")
 	}
 	got, _ = run(`echo started`, "--restore-wait", "2s", "--restore", "any")
-	if got.code != cli.ExitUnsaved || got.stdout != "started\n" || !strings.Contains(got.stderr, "may be older") {
+	if got.code != cli.ExitUnsaved || got.stdout != "started\n" || !strings.Contains(got.stderr, "starts empty") {
 		t.Errorf("got %+v, want a warning and code %d, because n1 cannot confirm a save alone", got, cli.ExitUnsaved)
 	}
 	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",

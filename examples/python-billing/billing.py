@@ -38,6 +38,8 @@ def bill(run):
         lease.check()
         charge(run.token, run.key, customer)
 
+if len(sys.argv) < 3:
+    sys.exit(__doc__)
 with coordd.Client().lease("billing", wait=600) as lease:
     run = lease.run_once(sys.argv[1], bill)
     print(f"{run.key} was already billed by {run.owner}" if run.skipped else f"billed {run.key}")

@@ -168,6 +168,9 @@ func (c *Recorder) Need(k checkpoints.Key, w Watermark, want, confirmed peers.Co
 	return NotNeeded
 }
 
+// Forget makes the next write of a key count as its first.
+func (c *Recorder) Forget(k checkpoints.Key) { delete(c.last, k) }
+
 // Finish notes an acknowledged write, and whether its watermark was stored.
 func (c *Recorder) Finish(k checkpoints.Key, w Watermark, stored bool) {
 	next := lastWrite{w, stored || c.Follows(k, w)}

@@ -165,7 +165,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	defer cancel()
 	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
 		if r.Attempt == 0 {
-			return r, &leases.InvalidError{Field: "key", Value: key, Want: fmt.Sprintf("one with a run of %q; coordd runs list shows them", lease)}
+			return r, fmt.Errorf("no run of %q is recorded for key %q; coordd runs list shows the keys%.0w", lease, key, leases.ErrInvalid)
 		}
 		if r.Outcome == runs.Started {
 			if state, err := s.state(ctx, lease); err != nil {

@@ -63,12 +63,12 @@ def test_retry_under_the_same_lease(client: coordd.Client, name: str) -> None:
     assert (run.outcome, run.attempt, run.previous) == ("completed", 2, "failed")
 
 
-def test_success_is_recorded_after_expiry(
+def test_return_after_expiry_is_not_a_success(
     client: coordd.Client, name: str, advance: Callable[[float], None]
 ) -> None:
     with pytest.raises(coordd.LeaseLost), client.lease(name) as lease:
         lease.run_once("day", lambda _: advance(20))
-    assert [r.outcome for r in client.runs(name)] == ["completed"]
+    assert [r.finished_at for r in client.runs(name)] == [None]
 
 
 def test_failure_is_not_recorded_after_expiry(
@@ -103,3 +103,30 @@ def test_does_not_run_without_the_arbiter(
     proxy.rules["run/start"] = lambda *_: advance(5) or error(503, "UNAVAILABLE")
     with coordd.Client(proxy.url).lease(name, ttl=100) as lease:
         pytest.raises(coordd.Unavailable, lease.run_once, "day", never)
+
+
+def test_work_that_has_not_finished_is_not_completed(client: coordd.Client, name: str) -> None:
+    async def later(run: coordd.Run) -> None:
+        pass
+
+    works: list[Callable[[coordd.Run], object]] = [later, lambda _: (x for x in "ab")]
+    with client.lease(name) as lease:
+        for work in works:
+            with pytest.raises(TypeError, match="asyncio.run"):
+                lease.run_once("k", work)
+        with pytest.raises(TypeError, match="key must be a str"):
+            lease.run_once(20261225, never)  # type: ignore[arg-type]
+        with pytest.raises(coordd.LeaseLost):
+            lease.run_once("k", lambda _: lease.release())
+    assert [r.outcome for r in client.runs(name)] == ["interrupted"]
+
+
+def test_second_call_under_one_lease_is_a_retry(client: coordd.Client, name: str) -> None:
+    def stop(run: coordd.Run) -> None:
+        raise SystemExit
+
+    with client.lease(name) as lease:
+        with pytest.raises(SystemExit):
+            lease.run_once("k", stop, retry=False)
+        with pytest.raises(coordd.RetryRefused):
+            lease.run_once("k", never, retry=False)

@@ -24,8 +24,10 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 		defer conn.Close()
 		worker := client.New(conn)
 		defer worker.Close(c.within(time.Minute))
+		var cancel context.CancelFunc // of the latest call
 		once := func(key string, limit time.Duration, wantRan bool, wantErr error, work func(), opts ...client.LeaseOption) {
-			ctx, cancel := context.WithTimeout(context.Background(), limit)
+			var ctx context.Context
+			ctx, cancel = context.WithTimeout(context.Background(), limit)
 			defer cancel()
 			run, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { work(); return nil }, opts...)
 			if ran != wantRan || !errors.Is(err, wantErr) || err == nil && run.Outcome != runs.Completed {
@@ -41,7 +43,7 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 		c.CutArbiter(0)
 		once("monday", time.Minute, true, nil, nothing)
 		c.HealArbiter()
-		once("canceled", 5*time.Second, true, context.DeadlineExceeded, func() { time.Sleep(6 * time.Second) })
+		once("canceled", time.Minute, true, context.Canceled, func() { cancel() })
 		time.Sleep(2 * authority.DefaultLease)
 
 		once("tuesday", time.Minute, true, nil, func() { c.KillSite(lost) })

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -187,6 +188,81 @@ func TestFormerHolderCannotSaveAtOneSite(t *testing.T) {
 		}
 		if got, err := c.writer(2).readAt(0); err != nil || got != "old" {
 			c.Violationf("the successor read %q, %v", got, err)
+		}
+	}})
+}
+
+func (c *Cluster) wantComplete(desc string, at int, want string) {
+	if f, err := c.get(at, true, 10*time.Second); err != nil || !f.Complete || formatView(f.View) != want {
+		c.Violationf("%s: got %s complete=%v lost=%v missing=%v err=%v, want %s", desc, formatView(f.View), f.Complete, f.Lost, f.Missing, err, want)
+	}
+}
+
+func TestFormerHoldersDeleteDoesNotBlockItsSuccessor(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoSites()), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h, w := c.acquireJob("first", 3*time.Second), c.writer(1)
+		c.expect("before", w.put(2, h.Token(), "old", peers.All, 5*time.Second), nil)
+		c.waitSameTables()
+		c.Partition([]string{"n1", "n2", "first"}, []string{"n3"})
+		c.Partition([]string{"n1", "n2", "n3"}, []string{"first"})
+		c.acquireJob("second", 3*time.Second)
+		if w.delete(2, h.Token(), peers.Auto) == nil {
+			c.Violationf("delete confirmed")
+		}
+		c.wantComplete("successor", 0, `"old"`)
+		c.Crash(2)
+		time.Sleep(time.Minute)
+		c.HealAll()
+		c.Restart(2)
+		c.WaitVoters()
+		c.waitSynced()
+		c.wantComplete("after restart", 0, `"old"`)
+	}})
+}
+
+func TestRemovedMemberServesNoStaleCheckpoint(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h, w := c.acquireJob("first", 20*time.Second), c.writer(1)
+		c.expect("old", w.put(0, h.Token(), "old", peers.Auto, 5*time.Second), nil)
+		c.waitConverged(`"old"`)
+		c.Partition([]string{"n4"}, []string{"n1", "n2", "n3"})
+		time.Sleep(3 * time.Second)
+		c.remove("n4")
+		time.Sleep(10 * time.Second)
+		c.expect("new", w.put(0, h.Token(), "new", peers.Auto, 5*time.Second), nil)
+		for range 2 {
+			if f, _ := c.get(3, true, 5*time.Second); f.Complete && formatView(f.View) != `"new"` {
+				c.Violationf("n4 returned %s as complete", formatView(f.View))
+			}
+			time.Sleep(time.Minute)
+		}
+	}})
+}
+
+func TestPutBelowACompactedDeleteIsRejected(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("first", 20*time.Second)
+		ctx := c.within(5 * time.Minute)
+		direct := client.New(c.Client("w", ClientConfig{}).conn.(*transport.Conn))
+		defer direct.Close(ctx)
+		a, _ := direct.CheckpointOf(ctx, job.Lease, h.Token(), h.Proof())
+		c.expect("a1", a.Put(ctx, []byte("a1")), nil)
+		b, _ := direct.CheckpointOf(ctx, job.Lease, h.Token(), h.Proof())
+		c.expect("b", b.Put(ctx, []byte("b")), nil)
+		c.expect("delete", b.Delete(ctx), nil)
+		c.waitConverged("nothing")
+		c.expect("before reading again", a.Put(ctx, []byte("a2")), leases.ErrInvalid)
+		c.expect("read", a.Read(ctx), nil)
+		c.expect("a2", a.Put(ctx, []byte("a2")), nil)
+		c.wantComplete("healthy cluster", 0, `"a2"`)
+		c.restartTogether(0, 1, 2, 3)
+		c.WaitVoters()
+		c.waitSynced()
+		if f, _ := c.get(0, true, 10*time.Second); f.Complete {
+			c.Violationf("after losing all members: %s is complete", formatView(f.View))
 		}
 	}})
 }

@@ -91,6 +91,17 @@ func (m *watermarks) raise(ctx context.Context, k checkpoints.Key, w checkpoints
 	}
 }
 
+// checkNotBelow rejects a write that ranks below a recorded delete, for a key of which this member has
+// no version. With the tombstone compacted, that write would win but never reach the watermark.
+func (m *watermarks) checkNotBelow(ctx context.Context, k checkpoints.Key, w checkpointsync.Watermark) error {
+	ctx, cancel := context.WithTimeout(ctx, optionalTimeout/4)
+	defer cancel()
+	if found, _, _ := m.load(ctx, k); found.Deleted && found.Token == w.Token && found.Compare(w) > 0 {
+		return &leases.InvalidError{Field: "n", Value: fmt.Sprint(w.N), Want: fmt.Sprintf("more than %d, because the checkpoint was deleted since; read it again", found.N)}
+	}
+	return nil
+}
+
 // optionalContext leaves at least half of ctx's remaining time for the rest of the request.
 func optionalContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	limit := optionalTimeout
@@ -103,12 +114,24 @@ func optionalContext(ctx context.Context) (context.Context, context.CancelFunc) 
 // putRecorded stores and confirms p, and then raises its watermark if that is needed.
 func (s *Syncer) putRecorded(ctx context.Context, m *watermarks, p checkpoints.Put, want peers.Confirmation) (r peers.Receipt, err error) {
 	w := checkpointsync.Watermark{Token: p.Token, N: p.N, Writer: p.Writer, Deleted: p.Delete}
-	tryAll := false
+	var recorder *checkpointsync.Recorder
+	var tryAll, absent bool
 	s.links.locked(func() {
-		w.Exact = !s.checkpoints.Durable()
-		tryAll = w.Exact && want != peers.Local && s.recorder.Follows(p.Key, w) && s.checkpoints.AllConnected()
+		recorder, w.Exact = s.recorder, !s.checkpoints.Durable()
+		if absent = checkpoints.NewView(p.Key, s.checkpoints.Store().State(p.Key)).Winner == nil; absent {
+			recorder.Forget(p.Key)
+		}
+		tryAll = w.Exact && want != peers.Local && recorder.Follows(p.Key, w) && s.checkpoints.AllConnected()
 	})
+	if absent {
+		if err := m.checkNotBelow(ctx, p.Key, w); err != nil {
+			return r, err
+		}
+	}
 	if p.Delete { // even an unconfirmed tombstone can be compacted, which must not look like a loss
+		if err := s.cfg.Tokens.VerifyCurrent(ctx, p.Key.Lease, w.Token); err != nil {
+			return r, err // a former holder must not block its successor's reads
+		}
 		if r, err = s.put(ctx, p, peers.Local); err == nil {
 			err = unrecorded(r, m.raise(ctx, p.Key, w))
 		}
@@ -141,7 +164,7 @@ func (s *Syncer) putRecorded(ctx context.Context, m *watermarks, p checkpoints.P
 		cancel()
 	}
 	if err == nil {
-		s.links.locked(func() { s.recorder.Finish(p.Key, w, stored) })
+		s.links.locked(func() { recorder.Finish(p.Key, w, stored) })
 	}
 	return r, unrecorded(r, err)
 }

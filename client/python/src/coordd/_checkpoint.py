@@ -46,6 +46,8 @@ class Checkpoint:
 
         Raises LeaseLost or Unavailable. In both cases the value may have been stored.
         """
+        if not isinstance(data, bytes):
+            raise TypeError(f"data must be bytes, not {type(data).__name__}")
         value = HEADER + b"1 {}\n" + data if data.startswith(HEADER) else data
         self._write({"data": base64.b64encode(value).decode()}, bytes(data))
 

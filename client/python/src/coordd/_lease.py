@@ -1,5 +1,6 @@
 """The holder's side of the protocol: section 3 of docs/design/protocol.md."""
 
+import inspect
 import math
 import os
 import secrets
@@ -14,6 +15,7 @@ from ._transport import TICK, Json, Transport, log, now
 MAX_CLOCK_DRIFT = 0.01
 WAIT_FOREVER_MS = 2**32 - 1
 RELEASE_TIMEOUT = 5.0
+NOT_SYNCHRONOUS = "work must be a function that finishes before it returns; for async code, use asyncio.run"
 
 
 class LossEvent(threading.Event):
@@ -57,6 +59,7 @@ class Lease:
         self._epoch = 0  # the lowest epoch in which a reclaim is still useful
         self._renew_now = threading.Event()
         self._renew_error: Error | None = None
+        self._unrecorded: dict[str, tuple[Run, bool]] = {}  # by key: an attempt, and whether it failed
 
         self._lock = threading.RLock()  # guards the fields below; signal handlers may reenter
         self._deadline = 0.0  # zero until the grant may be used
@@ -125,8 +128,15 @@ class Lease:
         the process dies before the outcome is recorded, so work must be idempotent. With
         retry=False, a key that was started but not completed raises RetryRefused instead.
 
-        Also raises LeaseLost and Unavailable. Do not run one key in two threads at once.
+        The key is completed only if the lease is still held when work returns. Otherwise this raises
+        LeaseLost. It also raises Unavailable. Do not run one key in two threads at once.
         """
+        if not isinstance(key, str):
+            raise TypeError(f"key must be a str, such as date.isoformat(), not {type(key).__name__}")
+        if not callable(work) or inspect.iscoroutinefunction(work) or inspect.isgeneratorfunction(work):
+            raise TypeError(NOT_SYNCHRONOUS)
+        if key in self._unrecorded:  # the start would look like a repeat of that attempt's
+            self._finish(*self._unrecorded[key])
         found = self._call("/v1/run/start", self._proof(key) | {"no_retry": not retry})
         run = decode_run(found["run"], skipped=not found["started"])
         if run.skipped:
@@ -137,8 +147,12 @@ class Lease:
                 "check its effects, then clear the key or allow retries"
             )
         self.check()
+        self._unrecorded[key] = run, True
         try:
-            work(run)
+            result = work(run)
+            if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+                raise TypeError(NOT_SYNCHRONOUS)
+            self.check()  # work may have returned early because the lease was lost
         except Exception as err:
             if self.remaining() and not isinstance(err, LeaseLost):
                 try:
@@ -146,6 +160,7 @@ class Lease:
                 except Error as cause:
                     log.warning("cannot record the failure of %r: %s", key, cause)
             raise
+        self._unrecorded[key] = run, False
         try:
             return self._finish(run, failed=False)
         except Error as err:
@@ -156,7 +171,9 @@ class Lease:
         if os.getpid() != self._pid:
             self.check()
         body = self._proof(run.key) | {"attempt": run.attempt, "failed": failed}
-        return decode_run(self._call("/v1/run/finish", body, after_expiry=True)["run"])
+        finished = decode_run(self._call("/v1/run/finish", body, after_expiry=True)["run"])
+        self._unrecorded.pop(run.key, None)
+        return finished
 
     def _proof(self, key: str) -> Json:
         return {"lease": self.name, "key": key, "token": self.token, "proof": self._grant["proof"]}

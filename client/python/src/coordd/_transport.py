@@ -119,7 +119,7 @@ class Request:
             with contextlib.suppress(OSError):
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)  # below TLS, which is in use
 
-    def send(self, path: str, body: Json | None, credentials: Credentials | None) -> Json | Error:
+    def send(self, path: str, body: bytes | None, credentials: Credentials | None) -> Json | Error:
         where = f"{self.member.host}:{self.member.port}"
         try:
             status, text = self._exchange(path, body, credentials)
@@ -139,7 +139,7 @@ class Request:
             return Unavailable(f"{where}: HTTP {status}: {text[:200].decode(errors='replace')!r}")
 
     def _exchange(
-        self, path: str, body: Json | None, credentials: Credentials | None
+        self, path: str, body: bytes | None, credentials: Credentials | None
     ) -> tuple[int, bytes]:
         conn: http.client.HTTPConnection
         headers = {"Content-Type": "application/json"}
@@ -158,7 +158,7 @@ class Request:
             if body is None:
                 conn.request("GET", path, headers=headers)
             else:
-                conn.request("POST", path, json.dumps(body).encode(), headers)
+                conn.request("POST", path, body, headers)
             with conn.getresponse() as response:
                 return response.status, response.read(MAX_RESPONSE_BYTES)
 
@@ -199,7 +199,7 @@ class Transport:
         newest: Request | None = None
         last: Error = Unavailable("no member responded")
 
-        def send(request: Request, body: Json | None) -> None:
+        def send(request: Request, body: bytes | None) -> None:
             results.put((request, request.send(path, body, self._credentials)))
 
         try:
@@ -213,7 +213,8 @@ class Transport:
                         pending.pop(0).cancel()
                     newest = Request(index, self._members[index], self.timeout)
                     pending.append(newest)
-                    args = newest, body() if callable(body) else body
+                    fields = body() if callable(body) else body
+                    args = newest, None if fields is None else json.dumps(fields).encode()
                     threading.Thread(target=send, args=args, name="coordd", daemon=True).start()
                     index, send_at = (index + 1) % len(self._members), now() + resend_after
                 try:

@@ -45,6 +45,7 @@ type job struct {
 
 	connected     bool // a serving node has been found
 	stopping      bool // a signal asked the job to stop
+	signaled      bool // the last command got a signal that may have made it stop early
 	interrupted   bool // by Ctrl-C
 	leaveToExpire bool // the lease is left to expire instead of being released
 }
@@ -119,8 +120,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
 		lost = cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
 	}
-	stopped := j.stopping // a signal during the save does not undo the work
-	saveErr := errors.Join(j.saveFinal(s), j.finishRun(c, lease, result, stopped))
+	saveErr := errors.Join(j.saveFinal(s), j.finishRun(c, lease, result))
 	if j.holdUntil(lease, startTime.Add(j.atLeast)) {
 		j.release(ctx, lease)
 	}
@@ -266,6 +266,7 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 			typed := tty.close(tree.Group(), result, forwarded)
 			j.interrupted = typed == unix.SIGINT
 			j.stopping = typed != 0 || endsJob(forwarded, result.Status)
+			j.signaled = j.stopping || forwarded[unix.SIGHUP]
 			return result, startTime, nil
 		}
 	}

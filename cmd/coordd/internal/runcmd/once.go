@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/pflag"
 	"golang.org/x/sys/unix"
@@ -32,6 +33,8 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 		return cli.Usagef("--no-retry requires --once")
 	case !given("once"):
 		return nil
+	case strings.HasPrefix(f.key, "-"): // as in --once $UNSET -- COMMAND
+		return cli.Usagef("invalid --once %q: want a key that does not start with -; check that its variable is set", f.key)
 	case elect:
 		return cli.Usagef("--once and --elect are mutually exclusive; use --wait forever to wait for the holder")
 	}
@@ -99,14 +102,14 @@ func (j *job) onceEnv() []string {
 // finishRun records the command's result. A command that was stopped or killed has none, even if it
 // exited with 0, because it may have done any part of its work. It returns an error if the command
 // succeeded but the key is not recorded as completed.
-func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result, stopped bool) error {
+func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result) error {
 	code, _ := j.classify(r)
 	switch {
 	case j.once.key == "":
 		return nil
-	case stopped && code == 0:
+	case j.signaled && code == 0:
 		return fmt.Errorf("run %s: key %q is not completed, because a signal asked the command to stop; run it again", j.name, j.once.key)
-	case stopped || r.Lost || r.TimedOut || r.SupervisorKilled || r.Status.Signaled():
+	case j.signaled || r.Lost || r.TimedOut || r.SupervisorKilled || r.Status.Signaled():
 		return nil
 	}
 	return j.recordResult(c, lease, code != 0)

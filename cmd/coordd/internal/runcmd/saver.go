@@ -123,8 +123,10 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, 
 	switch {
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
+	case f.restore.Value != restoreAny && cli.Retryable(err):
+		return nil, fmt.Errorf("%w; start those members, or use --restore any to accept possibly older state", err)
 	case f.restore.Value != restoreAny:
-		return nil, fmt.Errorf("%w; use --restore any to accept possibly older state", err)
+		return nil, fmt.Errorf("%w; use --restore any to start from what is left, which may be nothing", err)
 	}
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
@@ -132,7 +134,11 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, 
 	if incomplete != nil { // no node responded
 		return nil, err
 	}
-	s.job.warnf("run %s: restored %s, but it may be older than the last save: %s", s.job.name, f.path, cli.OneLine(err))
+	found := "restored %s, but it may be older than the last save"
+	if saved.View().Winner == nil {
+		found = "found no saved state, so %s starts empty"
+	}
+	s.job.warnf("run %s: "+found+": %s", s.job.name, f.path, cli.OneLine(err))
 	return saved, nil
 }
 
