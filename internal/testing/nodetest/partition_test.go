@@ -157,7 +157,7 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				c.Crash(dead)
 				load.grantUntil("the follower is dropped", time.Second, func() bool { return !listed() })
 				time.Sleep(time.Second) // the leader must receive the response to that write
-				if disks { // the next leader must not list the dead follower again
+				if disks {              // the next leader must not list the dead follower again
 					leader := c.Leader()
 					c.Stop(leader)
 					c.Restart(leader)
