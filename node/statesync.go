@@ -15,7 +15,7 @@ import (
 
 // Checkpoints returns this node's checkpoint backend. It is valid until the node is closed.
 func (n *Node) Checkpoints() checkpoints.Backend {
-	return n.syncer.ListWhenSynced(n.syncer.Checkpoints())
+	return n.syncer.Checkpoints()
 }
 
 // Topics returns this node's topic backend. It is valid until the node is closed.

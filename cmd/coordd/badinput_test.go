@@ -173,7 +173,7 @@ var (
 		"epoch":               {"1 to 2097151", []any{uint32(0), tokens.MaxEpoch + 1, uint32(1<<32 - 1)}},
 	}
 	// uncheckedFields have no invalid values.
-	uncheckedFields = []string{"wait_ms", "owner.pid", "revision"}
+	uncheckedFields = []string{"wait_ms", "owner.pid", "revision", "verdict"}
 )
 
 // eachField calls f for each scalar field of m, recursively.

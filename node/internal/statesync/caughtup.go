@@ -6,7 +6,6 @@ import (
 
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
-	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -39,27 +38,4 @@ func (s *Syncer) awaitCaughtUp(ctx context.Context, check func() (missing []stri
 func (s *Syncer) topicsCaughtUp() (missing []string, ok bool) {
 	s.links.locked(func() { missing, ok = s.topics.CaughtUp() })
 	return missing, ok
-}
-
-// ListWhenSynced returns b with a List that waits for this node's initial sync. An earlier list
-// could silently omit keys.
-func (s *Syncer) ListWhenSynced(b checkpoints.Backend) checkpoints.Backend { return syncedLister{b, s} }
-
-type syncedLister struct {
-	checkpoints.Backend
-	syncer *Syncer
-}
-
-func (s syncedLister) List(ctx context.Context, l checkpoints.ListRequest) (checkpoints.Page, error) {
-	err := l.Validate()
-	if err == nil {
-		err = s.syncer.awaitCaughtUp(ctx, func() ([]string, bool) {
-			missing := s.syncer.InitialUnsynced()
-			return missing, len(missing) == 0
-		})
-	}
-	if err != nil {
-		return checkpoints.Page{}, err
-	}
-	return s.Backend.List(ctx, l)
 }

@@ -160,8 +160,15 @@ func (s checkpointBackend) Get(ctx context.Context, k checkpoints.Key, r checkpo
 }
 
 // List implements checkpoints.Backend.
-func (s checkpointBackend) List(_ context.Context, l checkpoints.ListRequest) (page checkpoints.Page, err error) {
+func (s checkpointBackend) List(ctx context.Context, l checkpoints.ListRequest) (page checkpoints.Page, err error) {
 	if err := l.Validate(); err != nil {
+		return page, err
+	}
+	synced := func() ([]string, bool) { // an earlier list could silently omit keys
+		missing := s.InitialUnsynced()
+		return missing, len(missing) == 0
+	}
+	if err := s.awaitCaughtUp(ctx, synced); err != nil {
 		return page, err
 	}
 	keys := s.keys(l.Prefix, l.After, l.Deleted, l.Limit+1)
