@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
@@ -117,11 +116,10 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		return ctx, nil
 	}
 	c := call{authorizer: a, method: path.Base(method)}
-	var chains [][]*x509.Certificate
 	if p, ok := peer.FromContext(ctx); ok {
-		state, _ := p.AuthInfo.(credentials.TLSInfo)
-		c.remote, chains = p.Addr.String(), state.State.VerifiedChains
+		c.remote = p.Addr.String()
 	}
+	chains := verifiedChains(ctx)
 	if isPeerMethod(method) {
 		if err := mux.VerifyMember(chains); err != nil {
 			a.logFailure(c.method, c.remote, err)

@@ -44,11 +44,7 @@ func (a peerAuthenticator) stream(srv any, stream grpc.ServerStream, info *grpc.
 // verify requires a member certificate. If msg names its sender, the certificate must also be valid
 // for the sender's address.
 func (a peerAuthenticator) verify(ctx context.Context, msg any) error {
-	var chains [][]*x509.Certificate
-	if caller, ok := peer.FromContext(ctx); ok {
-		info, _ := caller.AuthInfo.(credentials.TLSInfo)
-		chains = info.State.VerifiedChains
-	}
+	chains := verifiedChains(ctx)
 	err := mux.VerifyMember(chains)
 	if address := a.senderAddress(msg); err == nil && address != "" {
 		host, _, _ := net.SplitHostPort(address) // a malformed address matches no certificate
@@ -58,6 +54,16 @@ func (a peerAuthenticator) verify(ctx context.Context, msg any) error {
 		return notMemberError(err)
 	}
 	return nil
+}
+
+// verifiedChains returns nil if the caller sent no certificate.
+func verifiedChains(ctx context.Context) [][]*x509.Certificate {
+	caller, ok := peer.FromContext(ctx)
+	if !ok {
+		return nil
+	}
+	info, _ := caller.AuthInfo.(credentials.TLSInfo)
+	return info.State.VerifiedChains
 }
 
 func notMemberError(cause error) error {

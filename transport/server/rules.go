@@ -18,7 +18,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// isPeerMethod reports whether peerAuthenticator checks the method instead of an Authorizer.
+// isPeerMethod reports whether the method requires a member certificate instead of a policy rule.
 func isPeerMethod(method string) bool { return strings.HasPrefix(method, "/coordd.peer.") }
 
 func isAdminMethod(method string) bool {

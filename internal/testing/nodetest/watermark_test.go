@@ -172,17 +172,24 @@ func TestSingleSiteSaveBlocksReadsAcrossPartition(t *testing.T) {
 	}})
 }
 
+// replaceHolderWithoutN3 saves "old" and moves the lease to a successor while n3 is partitioned. It
+// returns the former holder's lease and writer.
+func (c *Cluster) replaceHolderWithoutN3() (*Hold, *writer) {
+	c.waitSynced()
+	h, w := c.acquireJob("first", 3*time.Second), c.writer(1)
+	c.expect("before", w.put(2, h.Token(), "old", peers.All, 5*time.Second), nil)
+	c.waitSameTables()
+	c.Partition([]string{"n1", "n2", "first"}, []string{"n3"})
+	c.Partition([]string{"n1", "n2", "n3"}, []string{"first"})
+	c.acquireJob("second", 3*time.Second)
+	return h, w
+}
+
 // A former holder's site has not seen the next grant. Its put must neither be confirmed nor block
 // the successor.
 func TestFormerHolderCannotSaveAtOneSite(t *testing.T) {
 	explore(t, scenario{config: withArbiter(twoSites()), cost: 30, run: func(c *Cluster) {
-		c.waitSynced()
-		h, w := c.acquireJob("first", 3*time.Second), c.writer(1)
-		c.expect("before", w.put(2, h.Token(), "old", peers.All, 5*time.Second), nil)
-		c.waitSameTables()
-		c.Partition([]string{"n1", "n2", "first"}, []string{"n3"})
-		c.Partition([]string{"n1", "n2", "n3"}, []string{"first"})
-		c.acquireJob("second", 3*time.Second)
+		h, w := c.replaceHolderWithoutN3()
 		if err := w.put(2, h.Token(), "late", peers.Auto, 5*time.Second); err == nil {
 			c.Violationf("the former holder's put was confirmed")
 		}
@@ -200,13 +207,7 @@ func (c *Cluster) wantComplete(desc string, at int, want string) {
 
 func TestFormerHoldersDeleteDoesNotBlockItsSuccessor(t *testing.T) {
 	explore(t, scenario{config: withArbiter(twoSites()), cost: 30, run: func(c *Cluster) {
-		c.waitSynced()
-		h, w := c.acquireJob("first", 3*time.Second), c.writer(1)
-		c.expect("before", w.put(2, h.Token(), "old", peers.All, 5*time.Second), nil)
-		c.waitSameTables()
-		c.Partition([]string{"n1", "n2", "first"}, []string{"n3"})
-		c.Partition([]string{"n1", "n2", "n3"}, []string{"first"})
-		c.acquireJob("second", 3*time.Second)
+		h, w := c.replaceHolderWithoutN3()
 		if w.delete(2, h.Token(), peers.Auto) == nil {
 			c.Violationf("delete confirmed")
 		}

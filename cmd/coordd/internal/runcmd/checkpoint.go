@@ -87,12 +87,17 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 	switch {
 	case sig != 0:
 		s.close()
-		j.interrupted = sig == unix.SIGINT
-		return nil, j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
+		return nil, j.interruptedBeforeStart(sig)
 	case err != nil:
 		return nil, cli.Exit(cli.ExitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err))
 	}
 	return s, nil
+}
+
+// interruptedBeforeStart records a signal that arrived between the grant and the command's start.
+func (j *job) interruptedBeforeStart(sig unix.Signal) error {
+	j.interrupted = sig == unix.SIGINT
+	return j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
 }
 
 func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lease) (*saver, error) {

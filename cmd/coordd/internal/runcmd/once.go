@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
-	"golang.org/x/sys/unix"
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
@@ -72,8 +71,7 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	})
 	switch {
 	case sig != 0:
-		j.interrupted = sig == unix.SIGINT
-		return false, j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
+		return false, j.interruptedBeforeStart(sig)
 	case errors.Is(err, runs.ErrNotRetried):
 		return false, cli.Exit(cli.ExitNotRetried, fmt.Errorf("run %s: %w; check its effects, then run coordd runs clear %s %s",
 			j.name, err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
