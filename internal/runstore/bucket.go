@@ -79,9 +79,11 @@ func shorten(o leases.Owner) leases.Owner {
 func bucketOf(key string) int { return int(sha256.Sum256([]byte(key))[0]) }
 
 // get returns a key's run, which is zero if there is none.
-func (b *bucket) get(key string) runs.Run {
-	if i := slices.IndexFunc(b.Records, func(r record) bool { return r.Key == key }); i >= 0 {
-		return b.Records[i].run()
+func (b *bucket) get(key string) runs.Run { return findRun(b.Records, key) }
+
+func findRun(records []record, key string) runs.Run {
+	if i := slices.IndexFunc(records, func(r record) bool { return r.Key == key }); i >= 0 {
+		return records[i].run()
 	}
 	return runs.Run{}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// job is the stored summary of a lease's runs. Whether a key is completed never depends on it.
+// job is the stored summary of a lease's runs. A completed record never depends on it.
 type job struct {
 	// Times are in Unix milliseconds.
 	Schedule      string   `json:"schedule,omitempty"`
@@ -21,9 +21,18 @@ type job struct {
 	LastSuccess   int64    `json:"success,omitempty"`
 	LastCompleted int64    `json:"completed,omitempty"` // a scheduled time, which manual runs may push out of Recent
 	Recent        []record `json:"runs,omitempty"`      // with the latest first
-
-	removed bool
+	Hidden        bool     `json:"hidden,omitempty"`    // it was removed, and has not run since
+	Removed       string   `json:"removed,omitempty"`   // its schedule then
 }
+
+func (j *job) listed() bool { return !j.Hidden && (j.Schedule != "" || len(j.Recent) > 0) }
+
+// remove takes the job off the list. It keeps what a later schedule needs to not repeat the last run,
+// until the shard needs the room.
+func (j *job) remove() { j.Hidden, j.Removed, j.Schedule = true, cmp.Or(j.Schedule, j.Removed), "" }
+
+// get returns a key's run, which is zero if it is not recent.
+func (j *job) get(key string) runs.Run { return findRun(j.Recent, key) }
 
 // due returns the time that orders a run: its scheduled time if it has one, or else its start.
 func due(r runs.Run) time.Time { return cmp.Or(runs.ScheduledTime(r.Key), r.StartedAt) }
@@ -35,6 +44,7 @@ func latestFirst(a, b runs.Run) int {
 // add merges a run into the summary. The order of calls does not matter, because they come from any member.
 func (j *job) add(r runs.Run) {
 	added := recordOf(r)
+	j.Hidden = false
 	if i := slices.IndexFunc(j.Recent, func(old record) bool { return old.Key == r.Key }); i < 0 {
 		j.Recent = append(j.Recent, added)
 	} else if old := j.Recent[i]; cmp.Or(cmp.Compare(added.Token, old.Token), cmp.Compare(added.Finished, old.Finished)) >= 0 {
@@ -64,36 +74,73 @@ func (j *job) latestToken() (token uint64) {
 	return token
 }
 
-// forget removes a run that was cleared, but not a later one with its key.
+// forget removes a run that was cleared, under any key, but not a later one with its key.
 func (j *job) forget(cleared runs.Run) {
 	if runs.ScheduledTime(cleared.Key).UnixMilli() == j.LastCompleted {
 		j.LastCompleted = 0
 	}
-	j.Recent = slices.DeleteFunc(j.Recent, func(r record) bool { return r.Key == cleared.Key && r.Token <= uint64(cleared.Token) })
+	j.Recent = slices.DeleteFunc(j.Recent, func(r record) bool {
+		original := r.Token == uint64(cleared.Token) && r.Started == cleared.StartedAt.UnixMilli() // see doneBeforeSchedule
+		return original || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
+	})
 }
 
 // setSchedule keeps the schedule if the new one only spells it differently.
 func (j *job) setSchedule(s *runs.Schedule, now time.Time) {
-	old := parse(j.Schedule)
-	if old == nil {
+	j.Hidden = false
+	switch old := parse(j.Schedule); {
+	case old == nil && parse(j.Removed) != nil:
+		j.restore(s, now)
+	case old == nil:
 		j.Schedule, j.Since = s.String(), now.UnixMilli()
+	case j.Schedule != s.String() && !old.Equal(s, now):
+		j.edit(old, s, now)
 	}
-	if old == nil || j.Schedule == s.String() || old.Equal(s, now) {
-		return
+}
+
+// restore schedules a removed job again. It missed nothing while it was removed.
+func (j *job) restore(s *runs.Schedule, now time.Time) {
+	j.Schedule, j.Removed = j.Removed, ""
+	j.setSchedule(s, now)
+	due := j.due(s, now)
+	if due.Equal(s.Due(now)) || j.get(runs.ScheduledKey(due)).Attempt == 0 {
+		j.DueAtChange, j.Since = 0, 0 // no run of the old schedule stands for the time that is due
 	}
-	last := runs.Job{Since: toTime(j.Since), DueAtChange: toTime(j.DueAtChange)}.Due(old, now)
+	j.Since, j.Replaced, j.Other = max(j.Since, now.UnixMilli()), "", ""
+}
+
+func (j *job) due(s *runs.Schedule, now time.Time) time.Time {
+	return runs.Job{Since: toTime(j.Since), DueAtChange: toTime(j.DueAtChange)}.Due(s, now)
+}
+
+// next returns the first time after now that is to run.
+func (j *job) next(s *runs.Schedule, now time.Time) time.Time {
+	if j.DueAtChange != 0 && j.Since > now.UnixMilli() {
+		now = toTime(j.Since)
+	}
+	return s.Next(now)
+}
+
+// edit replaces the schedule, so that the work of each period runs once.
+func (j *job) edit(old, s *runs.Schedule, now time.Time) {
+	last, canceled := j.due(old, now), j.next(old, now)
 	if j.Replaced == "" || last.UnixMilli() > j.Since { // otherwise the old schedule has no times to report
 		j.Replaced, j.ReplacedSince = j.Schedule, j.Since
 	}
 	j.Other, j.Schedule, j.DueAtChange = j.Schedule, s.String(), last.UnixMilli()
 
-	// The time that is due on the new schedule stands for the old one's last time, and does not run.
-	// It is owed if it stands for the old one's next time, or if nothing was due for a whole period.
-	due, canceled := s.Due(now), old.Next(now)
-	j.Since = max(now.UnixMilli(), due.UnixMilli())
-	replaces := canceled.Sub(due) < min(due.Sub(last), s.Next(due).Sub(canceled))
-	if replaces || !last.After(s.Latest(due.Add(-time.Second))) {
+	due := s.Due(now)
+	next := s.Next(due)
+	period := min(old.Next(canceled).Sub(canceled), next.Sub(due), s.Next(next).Sub(next))
+	replaces := canceled.Sub(due) < min(due.Sub(last), next.Sub(canceled))
+	switch {
+	case replaces || !last.After(s.Latest(due.Add(-time.Second))):
+		// The due time stands for the old schedule's next time, or nothing was due for a whole period.
 		j.Since = due.UnixMilli() - 1
+	case next.Sub(last) < period/2:
+		j.Since = next.UnixMilli() // the last time moved to later in its period, and has had its run
+	default:
+		j.Since = max(now.UnixMilli(), due.UnixMilli()) // the due time stands for the last one
 	}
 }
 
@@ -177,7 +224,7 @@ func (j *job) view(lease string, now time.Time) runs.Job {
 	if s == nil {
 		return v
 	}
-	v.NextDue, v.Overdue = s.Next(now), j.overdue(s, now)
+	v.NextDue, v.Overdue = j.next(s, now), j.overdue(s, now)
 	// A scheduler that still has the other schedule restores it at its next time.
 	if other := parse(j.Other); other != nil && !other.LatestLate(now).After(other.Next(v.Since)) {
 		v.OtherSchedule = j.Other

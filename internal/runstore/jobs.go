@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -25,8 +26,6 @@ const (
 	jobShards = 32
 	// maxShardJobs lets a shard hold scheduled jobs with typical names.
 	maxShardJobs = 128
-	// maxSkew is how far a scheduler's clock may be ahead of a member's.
-	maxSkew = time.Minute
 	// listPatience is how long a job waits for the list, if the rest of the arbiter works.
 	listPatience = 15 * time.Second
 )
@@ -69,7 +68,7 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 // encode returns the shard's data. To make it fit, it drops the unscheduled jobs that ran longest ago,
 // and then the oldest runs.
 func (shard *jobShard) encode() []byte {
-	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j.Schedule == "" && len(j.Recent) == 0 })
+	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j.Schedule == "" && j.Removed == "" && len(j.Recent) == 0 })
 	byAge := slices.SortedFunc(maps.Keys(shard.Jobs), func(a, b string) int {
 		return cmp.Compare(shard.Jobs[a].latestToken(), shard.Jobs[b].latestToken())
 	})
@@ -190,9 +189,6 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 				j.Schedule, c.err = "", &leases.ExhaustedError{Resource: "scheduled jobs; remove old ones with coordd runs remove", Limit: jobShards * maxShardJobs}
 			}
 			shard.Jobs[c.lease], c.job = j, *j
-			if j.removed {
-				delete(shard.Jobs, c.lease)
-			}
 		}
 		data := shard.encode()
 		if bytes.Equal(data, shard.register.Data) {
@@ -251,19 +247,6 @@ func (s *Store) onlyListFails(ctx context.Context, lease string) bool {
 	return time.Since(w.failingSince) > listPatience
 }
 
-// checkDue refuses a scheduled time that is well in the future. If a host with a wrong clock completed
-// it, the job would be skipped when that time comes. The error is transient, since this clock may be wrong.
-func (s *Store) checkDue(ctx context.Context, h runs.Holder) error {
-	if runs.ScheduledTime(h.Key).Sub(s.now()) <= maxSkew {
-		return nil
-	}
-	shard, err := s.loadShard(ctx, shardOf(h.Name))
-	if j := shard.Jobs[h.Name]; err != nil || j == nil || j.Schedule == "" {
-		return err
-	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("key %q is not due, because a member's time is %s; check the clocks", h.Key, runs.ScheduledKey(s.now()))}
-}
-
 // RemoveJob implements runs.Backend.
 func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 	if err := leases.ValidateName(lease); err != nil {
@@ -271,8 +254,12 @@ func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	j, err := s.changeJob(ctx, lease, func(j *job) { j.removed = true })
-	return j.Schedule != "" || len(j.Recent) > 0, err
+	var listed atomic.Bool
+	_, err := s.changeJob(ctx, lease, func(j *job) {
+		listed.Store(listed.Load() || j.listed())
+		j.remove()
+	})
+	return listed.Load(), err
 }
 
 // Jobs implements runs.Backend. It reads each shard once.
@@ -304,7 +291,7 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, e
 	for _, shard := range shards {
 		maps.Copy(all, shard.Jobs)
 	}
-	maps.DeleteFunc(all, func(name string, _ *job) bool { return !strings.HasPrefix(name, prefix) })
+	maps.DeleteFunc(all, func(name string, j *job) bool { return !j.listed() || !strings.HasPrefix(name, prefix) })
 
 	ctx, cancel = context.WithTimeout(ctx, time.Second) // the summaries are useful without a serving node
 	defer cancel()
@@ -332,7 +319,7 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 	}
 	if j.add(ended(r)); err == nil {
 		_, _ = s.changeJob(ctx, lease, func(j *job) {
-			if len(j.Recent) > 0 { // otherwise the job was just removed
+			if j.listed() { // otherwise the job was just removed
 				j.add(ended(r))
 			}
 		})

@@ -148,6 +148,17 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 		"earlier, and called late": {"1 03:00 0 3 * * *; 2 02:11 0 2 * * *; 2 03:00 0 2 * * *", "1 03:00, 2 02:00"},
 		"later, on the same night": {"1 02:00 0 2 * * *; 1 02:39 30 2 * * *; 2 02:30 30 2 * * *", "1 02:00, 2 02:30"},
 		"later, on the next night": {"1 02:00 0 2 * * *; 2 03:00 0 3 * * *; 3 03:00 0 3 * * *", "1 02:00, 2 02:00, 3 03:00"},
+		"later, before that time":  {"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
+		"later, twice":             {"1 02:00 0 2 * * *; 1 02:10 0 3 * * *; 1 02:45 40 2 * * *; 1 02:50 0 5 * * *; 1 05:00 0 5 * * *; 2 05:00 0 5 * * *", "1 02:00, 2 05:00"},
+		"later, past midnight":     {"1 23:00 0 23 * * *; 1 23:30 0 1 * * *; 2 01:00 0 1 * * *; 3 01:00 0 1 * * *", "1 23:00, 3 01:00"},
+		"an added time":            {"1 02:00 0 2 * * *; 1 03:00 0 2,4 * * *; 1 04:00 0 2,4 * * *", "1 02:00, 1 04:00"},
+		"less often":               {"3 02:00 0 2 * * *; 3 03:00 0 2 * * 0; 4 02:00 0 2 * * 0", "3 02:00, 4 02:00"},
+		"removed and moved":        {"1 02:00 0 2 * * *; 1 03:00 remove; 1 05:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
+		"moved and removed":        {"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 03:30 remove; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
+		"removed for days":         {"1 02:00 0 2 * * *; 1 03:00 remove; 5 05:00 0 4 * * *; 6 04:00 0 4 * * *", "1 02:00, 5 04:00, 6 04:00"},
+		"after a date key":         {"1 02:00 once; 1 12:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
+		"after an early date key":  {"1 00:00 once; 1 01:00 0 2 * * *; 1 02:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
+		"after a late date key":    {"1 22:00 once; 1 22:10 remove; 1 23:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
 		"another day":              {"2 02:00 0 2 * * *; 2 02:00 0 2 * * 1-5; 3 02:11 0 2 * * *", "2 02:00, 3 02:00"},
 		"schedulers disagree": {
 			"1 01:00 0 1 * * *; 1 02:00 0 2 * * *; 2 01:00 0 1 * * *; 2 02:00 0 2 * * *; 3 02:00 0 2 * * *", "1 01:00, 2 01:00, 3 02:00",
@@ -157,10 +168,15 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 		var ran []string
 		for call := range strings.SplitSeq(tt.calls, "; ") {
 			f.now, _ = time.Parse("2006-01-2 15:04", "2026-01-"+call[:7])
-			s, _ := runs.ParseSchedule(call[8:])
-			if due := f.schedule(t, call[8:]).Due(s, f.now); !f.has(t, runs.ScheduledKey(due)) {
-				f.complete(t, runs.ScheduledKey(due))
-				ran = append(ran, due.Format("2 15:04"))
+			switch s, _ := runs.ParseSchedule(call[8:]); call[8:] {
+			case "remove":
+				f.RemoveJob(t.Context(), "job")
+			case "once":
+				f.complete(t, f.now.Format(time.DateOnly))
+			default:
+				if due := f.schedule(t, call[8:]).Due(s, f.now); f.complete(t, runs.ScheduledKey(due)) {
+					ran = append(ran, due.Format("2 15:04"))
+				}
 			}
 		}
 		if f.now = f.now.Add(20 * time.Hour); strings.Join(ran, ", ") != tt.want || strings.Contains(f.summary(t), "missed") {
@@ -173,12 +189,17 @@ func TestManualRunsDoNotCountForTheSchedule(t *testing.T) {
 	f := newFixture()
 	f.schedule(t, "0 2 * * *")
 	f.now = f.now.Add(3 * time.Hour)
-	if f.complete(t, runs.ScheduledKey(f.now)); f.summary(t) != "last overdue, 3 completed, 2 missed" {
+	for _, key := range []string{"2026-01-01", "20260101", runs.ScheduledKey(f.now)} {
+		if _, _, err := f.Start(t.Context(), f.grant(key), false); !errors.Is(err, leases.ErrInvalid) {
+			t.Errorf("key %q: got %v, want a refusal", key, err)
+		}
+	}
+	if f.complete(t, "manual-fix"); f.summary(t) != "last overdue, 0 completed, 2 missed" {
 		t.Errorf("got %q", f.summary(t))
 	}
 	f.complete(t, "2026-01-01T02:00:00Z")
 	for i := range runs.MaxRecent {
-		f.complete(t, fmt.Sprint(i))
+		f.complete(t, fmt.Sprint(runs.ManualPrefix, i))
 	}
 	if got := f.summary(t); strings.Contains(got, "overdue") || strings.Contains(got, "missed") {
 		t.Errorf("got %q", got)
@@ -207,6 +228,9 @@ func TestFailingListOnlyDelaysAJob(t *testing.T) {
 				t.Errorf("%s fails: got %q and %v", failing, j.Unlisted, finishErr)
 			}
 		}
+		if _, started, err := f.Start(ctx, f.grant("next"), false); !started {
+			t.Errorf("a start still waits for the list: %v", err)
+		}
 		f.now = f.now.Add(time.Hour)
 		if _, err := f.SetSchedule(ctx, "job", daily); err == nil {
 			t.Error("a late call did not wait for the list")
@@ -220,13 +244,11 @@ func TestFailingListOnlyDelaysAJob(t *testing.T) {
 
 func TestResultIsRetriedUntilItIsListed(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
+	h := f.grant("k")
+	f.Start(ctx, h, false)
 	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
 		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.Contains(c.Key, "/jobs/")]}
 	})
-	h := f.grant("k")
-	if _, started, err := f.Start(ctx, h, false); !started {
-		t.Fatalf("the start needs the list: %v", err)
-	}
 	if _, err := f.Finish(ctx, h, 1, runs.Result{}); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("got %v, want an unknown outcome", err)
 	}
@@ -317,4 +339,33 @@ func TestListOfALaterReleaseStopsNoJob(t *testing.T) {
 		t.Errorf("got %+v and %v, want only a warning", j, err)
 	}
 	f.complete(t, "k")
+}
+
+func TestSummaryRestoresALostRecord(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	rollBack := func() {
+		b, _ := f.load(ctx, "job", bucketOf("k"))
+		f.memory.CompareAndSwap(ctx, b.key, b.register.Version, arbiter.Write{Data: encode(bucket{Format: format, Lease: "job"})})
+	}
+	f.complete(t, "k")
+	if rollBack(); f.complete(t, "k") || !f.has(t, "k") {
+		t.Error("the key ran again, or has no record")
+	}
+	rollBack()
+	if _, err := f.Clear(ctx, "job", "k"); err != nil || !f.complete(t, "k") {
+		t.Errorf("a cleared key did not run: %v", err)
+	}
+}
+
+func TestClearedTimeRunsAlthoughAnEarlierKeyCoveredIt(t *testing.T) {
+	f := newFixture()
+	f.complete(t, "2026-01-01")
+	f.schedule(t, "@daily")
+	key := runs.ScheduledKey(f.now)
+	if f.complete(t, key) {
+		t.Fatal("the day ran twice")
+	}
+	if _, err := f.Clear(t.Context(), "job", key); err != nil || !f.complete(t, key) {
+		t.Errorf("the cleared key did not run: %v", err)
+	}
 }

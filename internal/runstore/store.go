@@ -91,9 +91,6 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	if err := s.checkDue(ctx, h); err != nil {
-		return runs.Run{}, false, err
-	}
 	lease, err := s.state(ctx, h.Name) // O1
 	switch {
 	case err != nil:
@@ -115,6 +112,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		}
 		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
 			return old, err
+		}
+		if done, err := s.admit(ctx, h); err != nil || done.Outcome == runs.Completed {
+			return done, err
 		}
 		started = true
 		return runs.Run{
@@ -191,9 +191,6 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
-		if r.Attempt == 0 {
-			return r, fmt.Errorf("no run of %q is recorded for key %q; coordd runs list shows the keys%.0w", lease, key, leases.ErrInvalid)
-		}
 		if r.Outcome == runs.Started {
 			if state, err := s.state(ctx, lease); err != nil {
 				return r, err
@@ -201,12 +198,19 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 				return r, fmt.Errorf("%w: key %q is still running on %v; stop it first", leases.ErrHeld, key, r.Owner)
 			}
 		}
-		cleared = ended(r)
+		if cleared = ended(r); r.Attempt == 0 {
+			shard, err := s.loadShard(ctx, shardOf(lease))
+			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 {
+				return r, cmp.Or(err, fmt.Errorf("no run of %q is recorded for key %q; coordd runs list shows the keys%.0w", lease, key, leases.ErrInvalid))
+			}
+		}
+		// The summary goes first, because a start would restore the record from it (O7).
+		forgotten := cleared
+		if _, err := s.changeJob(ctx, lease, func(j *job) { j.forget(forgotten) }); err != nil {
+			return r, err
+		}
 		return runs.Run{}, nil
 	})
-	if err == nil {
-		_, _ = s.changeJob(ctx, lease, func(j *job) { j.forget(cleared) }) // the key's next run also corrects it
-	}
 	return cleared, err
 }
 

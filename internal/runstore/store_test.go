@@ -62,16 +62,18 @@ func (f *fixture) grant(key string) runs.Holder {
 	return runs.Holder{Ref: leases.Ref{Name: "job", Token: f.state.Token}, Proof: leases.Proof{byte(f.state.Token)}, Key: key}
 }
 
-func (f *fixture) complete(t *testing.T, key string) {
+// complete runs a key unless it is completed, and reports whether it ran.
+func (f *fixture) complete(t *testing.T, key string) bool {
 	t.Helper()
 	h := f.grant(key)
-	r, _, err := f.Start(t.Context(), h, false)
-	if err == nil {
+	r, started, err := f.Start(t.Context(), h, false)
+	if started {
 		_, err = f.Finish(t.Context(), h, r.Attempt, runs.Result{})
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
+	return started
 }
 
 func (f *fixture) has(t *testing.T, key string) bool {
@@ -170,7 +172,8 @@ func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
 				t.Fatalf("%q: accepting returned %v, %v, want %v", data, got, err, want)
 			}
 		}
-		if _, started, err := f.Start(ctx, f.grant("k"), false); started == later || !f.has(t, "intact") {
+		// The list of jobs still has the key.
+		if _, started, err := f.Start(ctx, f.grant("k"), false); started || (err != nil) != later || !f.has(t, "intact") {
 			t.Errorf("%q: got %v, %v after accepting", data, started, err)
 		}
 	}

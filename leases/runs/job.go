@@ -12,9 +12,9 @@ const MaxRecent = 14
 type Job struct {
 	Lease    string `json:"lease"`
 	Schedule string `json:"schedule,omitempty"` // empty if its keys are not scheduled times
-	// Since is when it got that schedule. No earlier time is missed.
+	// Since is when that schedule takes effect. No earlier time is missed.
 	Since time.Time `json:"since,omitzero"`
-	// OtherSchedule is a different schedule that was in use lately, until Since.
+	// OtherSchedule is a different schedule that was in use lately.
 	OtherSchedule string `json:"other_schedule,omitempty"`
 	// DueAtChange is the time that was due when the schedule last changed. It is zero if it never did.
 	DueAtChange time.Time `json:"due_at_change,omitzero"`
@@ -58,6 +58,6 @@ func (j Job) Warning() string {
 	case j.OtherSchedule == "":
 		return ""
 	}
-	return fmt.Sprintf("job %q has the schedule %q, but had %q until %s; give all of its schedulers the same one, or it may run at the times of both",
-		j.Lease, j.Schedule, j.OtherSchedule, ScheduledKey(j.Since))
+	return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers the same one, or it may run at the times of both",
+		j.Lease, j.Schedule, j.OtherSchedule)
 }

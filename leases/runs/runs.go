@@ -17,6 +17,9 @@ import (
 const (
 	// MaxKey is the maximum length of a key in bytes.
 	MaxKey = 128
+	// ManualPrefix starts the key of an extra run of a scheduled job. Such a job refuses any other key
+	// that is not one of its times.
+	ManualPrefix = "manual-"
 	// MaxPage is the maximum number of runs in a page.
 	MaxPage = 5000
 	// DefaultRetention is the least time for which a record is kept after its last change.

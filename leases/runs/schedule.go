@@ -159,6 +159,15 @@ func (s *Schedule) LatestLate(now time.Time) time.Time {
 	return latest
 }
 
+// Covers reports whether a run that started at start, without a schedule, did the work of the scheduled
+// time at. A run covers the latest time before its start. It also covers the next time, if that is nearer
+// and on the same day in the schedule's zone.
+func (s *Schedule) Covers(start, at time.Time) bool {
+	latest := s.Latest(start)
+	sameDay := start.In(s.zone).YearDay() == at.In(s.zone).YearDay()
+	return at.Equal(latest) || at.Equal(s.Next(start)) && sameDay && at.Sub(start) < start.Sub(latest)
+}
+
 // Equal reports whether both schedules have the same 400 times after now.
 func (s *Schedule) Equal(other *Schedule, now time.Time) bool {
 	for range 400 {

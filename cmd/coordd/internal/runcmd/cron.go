@@ -91,7 +91,7 @@ func (j *job) cron(ctx context.Context, c *client.Client) error {
 		}
 		if at.After(now) {
 			j.sleepUntil(at)
-		} else if err := j.runDue(ctx, c, due); err != nil {
+		} else if err := j.runDue(ctx, c, due, listed.Due(j.schedule.Schedule, due)); err != nil {
 			return err
 		}
 	}
@@ -106,11 +106,12 @@ func (j *job) sleepUntil(at time.Time) {
 	}
 }
 
-// runDue makes one attempt at a scheduled time. It returns an error if the loop must end with it.
-func (j *job) runDue(ctx context.Context, c *client.Client, due time.Time) error {
+// runDue makes one attempt at a scheduled time. The key is that time, or the time of another schedule that
+// it stands for. runDue returns an error if the loop must end with it.
+func (j *job) runDue(ctx context.Context, c *client.Client, due, key time.Time) error {
 	// The wait ends at the next time, so that the plan can drop this one.
 	wait := max(time.Until(j.schedule.Next(time.Now())).Round(time.Second), j.conn.Timeout)
-	j.once.key, j.attempt, j.wait = runs.ScheduledKey(due), runs.Run{}, cli.WaitFlag(wait)
+	j.once.key, j.attempt, j.wait = runs.ScheduledKey(key), runs.Run{}, cli.WaitFlag(wait)
 	j.staleAt = clock.System().Now().Add(wait + minRetention)
 	t := j.term(ctx, c)
 	switch code := cli.ExitCode(t.err); {

@@ -1,0 +1,68 @@
+package runstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// maxSkew is how far a scheduler's clock may be ahead of a member's.
+const maxSkew = time.Minute
+
+// admit compares a key that is about to start with its job's summary (O7). It returns a completed run
+// if the summary shows that the key's work is done, and otherwise the zero Run.
+func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
+	limited, cancel := context.WithTimeout(ctx, callTimeout/2)
+	defer cancel()
+	shard, err := s.loadShard(limited, shardOf(h.Name))
+	if err != nil && !errors.Is(err, leases.ErrUnreadable) && !s.onlyListFails(ctx, h.Name) {
+		return runs.Run{}, err
+	}
+	j, now := shard.Jobs[h.Name], s.now()
+	if j == nil {
+		return runs.Run{}, nil
+	}
+	if r := j.get(h.Key); r.Outcome == runs.Completed && now.Sub(r.FinishedAt) < s.cfg.Retention {
+		return r, nil // its bucket was deleted, or restored from a backup
+	}
+	schedule, at := parse(j.Schedule), runs.ScheduledTime(h.Key)
+	switch {
+	case schedule == nil || strings.HasPrefix(h.Key, runs.ManualPrefix):
+		return runs.Run{}, nil
+	case at.Sub(now) > maxSkew:
+		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
+		return runs.Run{}, &leases.UnavailableError{Reason: fmt.Sprintf("key %q is not due, because a member's time is %s; check the clocks", h.Key, runs.ScheduledKey(now))}
+	case !j.hasTime(at):
+		return runs.Run{}, fmt.Errorf("key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
+			"or start the key of an extra run with %q%.0w", h.Key, h.Name, j.Schedule, runs.ScheduledKey(schedule.Latest(now)), runs.ManualPrefix, leases.ErrInvalid)
+	}
+	return j.doneBeforeSchedule(schedule, at), nil
+}
+
+// hasTime reports whether at is a time of the job's schedule, or of a recent one.
+func (j *job) hasTime(at time.Time) bool {
+	return at.UnixMilli() == j.DueAtChange || slices.ContainsFunc([]string{j.Schedule, j.Other, j.Replaced}, func(expr string) bool {
+		s := parse(expr)
+		return s != nil && s.Has(at)
+	})
+}
+
+// doneBeforeSchedule returns the run that did the work of a scheduled time under a key of its own, such as
+// a date, before the job had a schedule. The result has the scheduled key, or is zero.
+func (j *job) doneBeforeSchedule(s *runs.Schedule, at time.Time) runs.Run {
+	for _, recent := range j.Recent {
+		r := recent.run()
+		ownKey := !j.hasTime(runs.ScheduledTime(r.Key)) && !strings.HasPrefix(r.Key, runs.ManualPrefix)
+		if ownKey && r.Outcome == runs.Completed && s.Covers(due(r), at) {
+			r.Key = runs.ScheduledKey(at)
+			return r
+		}
+	}
+	return runs.Run{}
+}
