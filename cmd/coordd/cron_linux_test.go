@@ -302,3 +302,28 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 		t.Errorf("without an arbiter: got %+v, want code %d", got, cli.ExitUsage)
 	}
 }
+
+func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
+	integration(t, light)
+	addr, log := devCluster(t), filepath.Join(t.TempDir(), "log")
+	var schedulers []*process
+	for _, schedule := range []string{"0/4 * * * * *", "1/4 * * * * *"} {
+		schedulers = append(schedulers,
+			launch(t, "cron", "billing", schedule, "--addr", addr, "--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log))
+	}
+	var keys []string
+	for deadline := time.Now().Add(time.Minute); len(keys) < 3; time.Sleep(100 * time.Millisecond) {
+		data, _ := os.ReadFile(log)
+		if keys = strings.Fields(string(data)); time.Now().After(deadline) {
+			t.Fatalf("got only %v", keys)
+		}
+	}
+	periods := map[int64]bool{}
+	for _, key := range keys {
+		periods[runs.ScheduledTime(key).Unix()/4] = true
+	}
+	if len(periods) != len(keys) {
+		t.Errorf("got %v, want one run in each period", keys)
+	}
+	schedulers[0].waitOutput("give all of its schedulers the same one", time.Minute)
+}
