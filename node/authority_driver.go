@@ -360,6 +360,11 @@ func (a *authorityDriver) unreachableError() error {
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {
+	// An empty plain table may have been wiped. Its cluster's members need up to two polls to leave evidence there.
+	r, ok := a.node.cfg.Arbiter.(interface{ Replicated() bool })
+	if ok && !r.Replicated() && s.From == 0 && a.node.identity().Cluster.IsZero() {
+		a.node.pause(2 * a.lease() / 5)
+	}
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.node.clock.Now()

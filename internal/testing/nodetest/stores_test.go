@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
 )
 
 // startJobs starts jobs at a site, at every phase of the renewal interval.
@@ -235,4 +236,53 @@ func TestTakeoverThroughADistantStore(t *testing.T) {
 		c.loseProvider(lost)
 		c.checkSurvivors(jobs)
 	}})
+}
+
+// A member without data has only the first store, as a plain arbiter, and starts just as that store is wiped.
+func TestWipedTableStartsNoSecondCluster(t *testing.T) {
+	for name, tt := range map[string]struct {
+		oneTable, cutOff bool
+		want             string
+	}{
+		"one of three stores":     {want: "pass the URLs of all its stores"},
+		"the members are cut off": {cutOff: true, want: "pass the URLs of all its stores"},
+		"the only table":          {oneTable: true, want: "run coordd arbiter recover"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := ThreeClouds()
+			if cfg.Spare, cfg.Sites = 1, append(cfg.Sites, "stray"); tt.oneTable {
+				cfg.Stores = nil
+			}
+			explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
+				time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
+				table, stray := replicated.Replica{Store: c.arbiter}, c.Size()-1
+				if tt.oneTable {
+					keys, _ := c.arbiter.Keys(c.t.Context())
+					for _, key := range keys {
+						c.arbiter.Delete(key)
+					}
+				} else {
+					table = c.Replicas("stray")[0]
+					c.Store(0).SetFault(func(site string) faulty.Kind {
+						return map[bool]faulty.Kind{true: faulty.LostRequest}[tt.cutOff && site != "stray"]
+					})
+					c.Store(0).Wipe()
+				}
+				table.Plain = true
+				plain := replicated.New([]replicated.Replica{table}, nil)
+				c.members[stray].replicated.all = append(c.members[stray].replicated.all, plain)
+				c.cfg.Configure = func(cfg *node.Config) { cfg.Arbiter = plain }
+				c.Start(stray)
+				if tt.cutOff {
+					c.eventually("the second cluster serves", func() bool { return c.Node(stray).Status().Serving })
+					c.Store(0).SetFault(nil)
+				}
+				time.Sleep(2 * authority.DefaultLease)
+				s := c.Node(stray).Status()
+				if s.Serving || !tt.cutOff && !s.Cluster.IsZero() || !strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
+					c.Violationf("the stray member has cluster %v and state %q, and serves: %v", s.Cluster, s.State, s.Serving)
+				}
+			}})
+		})
+	}
 }
