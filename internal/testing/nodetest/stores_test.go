@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/registers"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
@@ -281,6 +282,10 @@ func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 				s := c.Node(stray).Status()
 				if s.Serving || !tt.cutOff && !s.Cluster.IsZero() || !strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
 					c.Violationf("the stray member has cluster %v and state %q, and serves: %v", s.Cluster, s.State, s.Serving)
+				}
+				recovery := registers.Recovery{Store: plain, Name: "coordd"}
+				if _, err := recovery.Plan(c.t.Context(), time.Now()); !tt.oneTable && !strings.Contains(fmt.Sprint(err), tt.want) {
+					c.Violationf("a recovery with only the table returned %v", err)
 				}
 			}})
 		})
