@@ -32,8 +32,12 @@ func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
 		return r, nil // its bucket was deleted, or restored from a backup
 	}
 	schedule, at := parse(j.Schedule), runs.ScheduledTime(h.Key)
+	manual := strings.HasPrefix(h.Key, runs.ManualPrefix)
 	switch {
-	case schedule == nil || strings.HasPrefix(h.Key, runs.ManualPrefix):
+	case !manual && at.IsZero() && j.doneBeforeRemoval(now):
+		return runs.Run{}, fmt.Errorf("key %q could repeat the work of key %q, which job %q completed before it was removed; "+
+			"start the key of an extra run with %q%.0w", h.Key, runs.ScheduledKey(toTime(j.LastCompleted)), h.Name, runs.ManualPrefix, leases.ErrInvalid)
+	case schedule == nil || manual:
 		return runs.Run{}, nil
 	case at.Sub(now) > maxSkew:
 		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
@@ -42,24 +46,34 @@ func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
 		return runs.Run{}, fmt.Errorf("key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
 			"or start the key of an extra run with %q%.0w", h.Key, h.Name, j.Schedule, runs.ScheduledKey(schedule.Latest(now)), runs.ManualPrefix, leases.ErrInvalid)
 	}
-	return j.doneBeforeSchedule(schedule, at), nil
+	return j.doneBeforeSchedule(at), nil
 }
 
 // hasTime reports whether at is a time of the job's schedule, or of a recent one.
 func (j *job) hasTime(at time.Time) bool {
-	return at.UnixMilli() == j.DueAtChange || slices.ContainsFunc([]string{j.Schedule, j.Other, j.Replaced}, func(expr string) bool {
+	return at.UnixMilli() == j.DueAtChange || j.anySchedule(func(s *runs.Schedule) bool { return s.Has(at) })
+}
+
+func (j *job) anySchedule(match func(*runs.Schedule) bool) bool {
+	return slices.ContainsFunc([]string{j.Schedule, j.Other, j.Replaced}, func(expr string) bool {
 		s := parse(expr)
-		return s != nil && s.Has(at)
+		return s != nil && match(s)
 	})
+}
+
+// doneBeforeRemoval reports whether a run at now would only repeat the last time of a removed schedule.
+func (j *job) doneBeforeRemoval(now time.Time) bool {
+	s := parse(j.Removed)
+	return s != nil && j.LastCompleted != 0 && s.Covers(toTime(j.LastCompleted), s.Latest(now)) && !s.Covers(now, s.Next(now))
 }
 
 // doneBeforeSchedule returns the run that did the work of a scheduled time under a key of its own, such as
 // a date, before the job had a schedule. The result has the scheduled key, or is zero.
-func (j *job) doneBeforeSchedule(s *runs.Schedule, at time.Time) runs.Run {
+func (j *job) doneBeforeSchedule(at time.Time) runs.Run {
 	for _, recent := range j.Recent {
 		r := recent.run()
 		ownKey := !j.hasTime(runs.ScheduledTime(r.Key)) && !strings.HasPrefix(r.Key, runs.ManualPrefix)
-		if ownKey && r.Outcome == runs.Completed && s.Covers(due(r), at) {
+		if ownKey && r.Outcome == runs.Completed && j.anySchedule(func(s *runs.Schedule) bool { return s.Covers(due(r), at) }) {
 			r.Key = runs.ScheduledKey(at)
 			return r
 		}

@@ -2,6 +2,7 @@ package runstore
 
 import (
 	"cmp"
+	"fmt"
 	"iter"
 	"slices"
 	"time"
@@ -17,12 +18,14 @@ type job struct {
 	Replaced      string   `json:"replaced,omitempty"` // the last earlier schedule that had a time
 	Other         string   `json:"other,omitempty"`    // the schedule before
 	ReplacedSince int64    `json:"replaced_since,omitempty"`
+	ReplacedUntil int64    `json:"replaced_until,omitempty"`
 	DueAtChange   int64    `json:"due_at_change,omitempty"`
 	LastSuccess   int64    `json:"success,omitempty"`
 	LastCompleted int64    `json:"completed,omitempty"` // a scheduled time, which manual runs may push out of Recent
 	Recent        []record `json:"runs,omitempty"`      // with the latest first
 	Hidden        bool     `json:"hidden,omitempty"`    // it was removed, and has not run since
 	Removed       string   `json:"removed,omitempty"`   // its schedule then
+	Cleared       string   `json:"cleared,omitempty"`   // the attemptID of the run that was cleared last
 }
 
 func (j *job) listed() bool { return !j.Hidden && (j.Schedule != "" || len(j.Recent) > 0) }
@@ -43,6 +46,9 @@ func latestFirst(a, b runs.Run) int {
 
 // add merges a run into the summary. The order of calls does not matter, because they come from any member.
 func (j *job) add(r runs.Run) {
+	if attemptID(r) == j.Cleared {
+		return // a start read the record before it was cleared, and must not restore it
+	}
 	added := recordOf(r)
 	j.Hidden = false
 	if i := slices.IndexFunc(j.Recent, func(old record) bool { return old.Key == r.Key }); i < 0 {
@@ -74,14 +80,17 @@ func (j *job) latestToken() (token uint64) {
 	return token
 }
 
+// attemptID identifies an attempt under any key; see doneBeforeSchedule.
+func attemptID(r runs.Run) string { return fmt.Sprint(uint64(r.Token), "/", r.StartedAt.UnixMilli()) }
+
 // forget removes a run that was cleared, under any key, but not a later one with its key.
 func (j *job) forget(cleared runs.Run) {
 	if runs.ScheduledTime(cleared.Key).UnixMilli() == j.LastCompleted {
 		j.LastCompleted = 0
 	}
+	j.Cleared = attemptID(cleared)
 	j.Recent = slices.DeleteFunc(j.Recent, func(r record) bool {
-		original := r.Token == uint64(cleared.Token) && r.Started == cleared.StartedAt.UnixMilli() // see doneBeforeSchedule
-		return original || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
+		return attemptID(r.run()) == j.Cleared || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
 	})
 }
 
@@ -125,7 +134,7 @@ func (j *job) next(s *runs.Schedule, now time.Time) time.Time {
 func (j *job) edit(old, s *runs.Schedule, now time.Time) {
 	last, canceled := j.due(old, now), j.next(old, now)
 	if j.Replaced == "" || last.UnixMilli() > j.Since { // otherwise the old schedule has no times to report
-		j.Replaced, j.ReplacedSince = j.Schedule, j.Since
+		j.Replaced, j.ReplacedSince, j.ReplacedUntil = j.Schedule, j.Since, now.UnixMilli()
 	}
 	j.Other, j.Schedule, j.DueAtChange = j.Schedule, s.String(), last.UnixMilli()
 
@@ -175,7 +184,7 @@ func (j *job) lateTimes(now, before time.Time) iter.Seq[time.Time] {
 					return
 				}
 			}
-			before = time.UnixMilli(min(before.UnixMilli(), since))
+			before = time.UnixMilli(min(before.UnixMilli(), since, cmp.Or(j.ReplacedUntil, since)))
 		}
 	}
 }

@@ -68,7 +68,7 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 // encode returns the shard's data. To make it fit, it drops the unscheduled jobs that ran longest ago,
 // and then the oldest runs.
 func (shard *jobShard) encode() []byte {
-	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j.Schedule == "" && j.Removed == "" && len(j.Recent) == 0 })
+	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j.Schedule+j.Removed+j.Cleared == "" && len(j.Recent) == 0 })
 	byAge := slices.SortedFunc(maps.Keys(shard.Jobs), func(a, b string) int {
 		return cmp.Compare(shard.Jobs[a].latestToken(), shard.Jobs[b].latestToken())
 	})
@@ -103,6 +103,7 @@ type shardWriter struct {
 	written chan struct{} // closed when the write in progress ends; nil if there is none
 
 	failingSince time.Time // see onlyListFails; zero after a successful write
+	lastFailure  time.Time
 }
 
 // jobChange is one caller's change. The writer sets its results before it closes done.
@@ -241,9 +242,10 @@ func (s *Store) onlyListFails(ctx context.Context, lease string) bool {
 	w := &s.shards[shardOf(lease)]
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if err != nil || w.failingSince.IsZero() {
-		w.failingSince = time.Now()
+	if err != nil || w.failingSince.IsZero() || time.Since(w.lastFailure) > time.Minute {
+		w.failingSince = time.Now() // an old failure may have ended with a retry at another member
 	}
+	w.lastFailure = time.Now()
 	return time.Since(w.failingSince) > listPatience
 }
 

@@ -159,6 +159,8 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 		"after a date key":         {"1 02:00 once; 1 12:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
 		"after an early date key":  {"1 00:00 once; 1 01:00 0 2 * * *; 1 02:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
 		"after a late date key":    {"1 22:00 once; 1 22:10 remove; 1 23:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
+		"after a date key, moved":  {"1 00:00 once; 1 00:30 0 2 * * *; 1 08:00 0 1 * * *; 2 01:00 0 1 * * *", "2 01:00"},
+		"later, and then earlier":  {"1 02:00 0 2 * * *; 1 19:00 0 5 * * *; 2 04:00 0 3 * * *", "1 02:00, 2 03:00"},
 		"another day":              {"2 02:00 0 2 * * *; 2 02:00 0 2 * * 1-5; 3 02:11 0 2 * * *", "2 02:00, 3 02:00"},
 		"schedulers disagree": {
 			"1 01:00 0 1 * * *; 1 02:00 0 2 * * *; 2 01:00 0 1 * * *; 2 02:00 0 2 * * *; 3 02:00 0 2 * * *", "1 01:00, 2 01:00, 3 02:00",
@@ -367,5 +369,53 @@ func TestClearedTimeRunsAlthoughAnEarlierKeyCoveredIt(t *testing.T) {
 	}
 	if _, err := f.Clear(t.Context(), "job", key); err != nil || !f.complete(t, key) {
 		t.Errorf("the cleared key did not run: %v", err)
+	}
+}
+
+func TestSkippedStartDoesNotUndoAClear(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.complete(t, "k")
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		if shard, _ := f.memory.Load(ctx, fmt.Sprint("c/jobs/", shardOf("job"))); strings.Contains(string(shard.Data), `"k":"k"`) {
+			return faulty.Fault{}
+		}
+		return faulty.Fault{Before: func(context.Context) { // the summary has changed, but not yet the record
+			f.arbiter.SetPlan(nil)
+			if f.complete(t, "k") {
+				t.Error("the start came after the clear")
+			}
+		}}
+	})
+	if _, err := f.Clear(ctx, "job", "k"); err != nil || !f.complete(t, "k") {
+		t.Errorf("the cleared key did not run: %v", err)
+	}
+}
+
+func TestEachFailureOfTheListDelaysAStart(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFixture()
+		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+			return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.Contains(c.Key, "/jobs/")]}
+		})
+		for night := range 2 { // another member serves the retry
+			if _, _, err := f.Start(t.Context(), f.grant("k"), false); !errors.Is(err, leases.ErrUnavailable) {
+				t.Errorf("night %d: got %v, want a wait for the list", night, err)
+			}
+			time.Sleep(24 * time.Hour)
+		}
+	})
+}
+
+func TestDateKeyDoesNotRepeatTheNightOfARemovedJob(t *testing.T) {
+	f := newFixture()
+	f.schedule(t, "0 2 * * *")
+	f.now = f.now.Add(3 * time.Hour)
+	f.complete(t, "2026-01-01T02:00:00Z")
+	f.RemoveJob(t.Context(), "job")
+	if _, _, err := f.Start(t.Context(), f.grant("2026-01-01"), false); !errors.Is(err, leases.ErrInvalid) {
+		t.Errorf("got %v, want a refusal", err)
+	}
+	if f.now = f.now.Add(22 * time.Hour); !f.complete(t, "2026-01-02") {
+		t.Error("the next night did not run")
 	}
 }
