@@ -15,9 +15,9 @@ import (
 // maxSkew is how far a scheduler's clock may be ahead of a member's.
 const maxSkew = time.Minute
 
-// admit compares a key that is about to start with its job's summary (O7). It returns a completed run
-// if the summary shows that the key's work is done, and otherwise the zero Run.
-func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
+// admit compares a key that is about to start with its job's summary (O7). It returns the run that
+// prevents the start, as a record would, and otherwise the zero Run.
+func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, error) {
 	limited, cancel := context.WithTimeout(ctx, callTimeout/2)
 	defer cancel()
 	shard, err := s.loadShard(limited, shardOf(h.Name))
@@ -28,7 +28,8 @@ func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
 	if j == nil {
 		return runs.Run{}, nil
 	}
-	if r := j.get(h.Key); r.Outcome == runs.Completed && now.Sub(r.FinishedAt) < s.cfg.Retention {
+	r := j.get(h.Key)
+	if (r.Outcome == runs.Completed || noRetry && r.Attempt > 0) && now.Sub(r.StartedAt) < s.cfg.Retention {
 		return r, nil // its bucket was deleted, or restored from a backup
 	}
 	schedule, at := parse(j.Schedule), runs.ScheduledTime(h.Key)
@@ -42,11 +43,26 @@ func (s *Store) admit(ctx context.Context, h runs.Holder) (runs.Run, error) {
 	case at.Sub(now) > maxSkew:
 		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
 		return runs.Run{}, &leases.UnavailableError{Reason: fmt.Sprintf("key %q is not due, because a member's time is %s; check the clocks", h.Key, runs.ScheduledKey(now))}
-	case !j.hasTime(at):
+	case !j.isOwed(at):
 		return runs.Run{}, fmt.Errorf("key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
-			"or start the key of an extra run with %q%.0w", h.Key, h.Name, j.Schedule, runs.ScheduledKey(schedule.Latest(now)), runs.ManualPrefix, leases.ErrInvalid)
+			"or start the key of an extra run with %q%.0w", h.Key, h.Name, j.Schedule, runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix, leases.ErrInvalid)
 	}
 	return j.doneBeforeSchedule(at), nil
+}
+
+// isOwed reports whether at was a time of the schedule that was then in effect. A time of any other
+// schedule stands for one of those.
+func (j *job) isOwed(at time.Time) bool {
+	switch ms := at.UnixMilli(); {
+	case j.DueAtChange == 0 || ms > max(j.Since, j.DueAtChange):
+		return parse(j.Schedule).Has(at)
+	case ms >= j.DueAtChange:
+		return ms == j.DueAtChange
+	case ms <= j.ReplacedSince: // the schedule of that time is forgotten, and its scheduler may still be waiting
+		return j.hasTime(at)
+	}
+	old := parse(j.Replaced)
+	return old != nil && old.Has(at) || j.get(runs.ScheduledKey(at)).Attempt > 0
 }
 
 // hasTime reports whether at is a time of the job's schedule, or of a recent one.

@@ -357,6 +357,12 @@ func TestSummaryRestoresALostRecord(t *testing.T) {
 	if _, err := f.Clear(ctx, "job", "k"); err != nil || !f.complete(t, "k") {
 		t.Errorf("a cleared key did not run: %v", err)
 	}
+	f.Clear(ctx, "job", "k")
+	f.Start(ctx, f.grant("k"), true)
+	rollBack()
+	if _, started, err := f.Start(ctx, f.grant("k"), true); started || err != nil {
+		t.Errorf("an interrupted key that allows no retry: got %v, %v", started, err)
+	}
 }
 
 func TestClearedTimeRunsAlthoughAnEarlierKeyCoveredIt(t *testing.T) {
@@ -417,5 +423,18 @@ func TestDateKeyDoesNotRepeatTheNightOfARemovedJob(t *testing.T) {
 	}
 	if f.now = f.now.Add(22 * time.Hour); !f.complete(t, "2026-01-02") {
 		t.Error("the next night did not run")
+	}
+}
+
+func TestEditedJobRefusesTimesThatStandForOthers(t *testing.T) {
+	f := newFixture()
+	f.schedule(t, "0 2 * * *")
+	f.now = f.now.Add(27 * time.Hour)
+	f.schedule(t, "0 4 * * *")
+	f.now = f.now.Add(30 * time.Hour)
+	for key, owed := range map[string]bool{"01T02": true, "01T04": false, "02T02": true, "02T04": false, "03T02": false, "03T04": true} {
+		if _, started, err := f.Start(t.Context(), f.grant("2026-01-"+key+":00:00Z"), false); started != owed {
+			t.Errorf("%s: got %v, %v, want %v", key, started, err, owed)
+		}
 	}
 }

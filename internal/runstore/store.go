@@ -113,7 +113,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
 			return old, err
 		}
-		if done, err := s.admit(ctx, h); err != nil || done.Outcome == runs.Completed {
+		if done, err := s.admit(ctx, h, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
 		started = true
