@@ -23,6 +23,12 @@ const (
 	// all other nodes start a standby install before the owner's has finished.
 	maxConcurrentInstalls = 16
 	maxStandbyInstalls    = 4
+	// For yieldPeriod after its start, an install leaves a slow arbiter to the holders, whose first
+	// renewals are overdue. A worker then pauses for yieldFactor times as long as its last shard took
+	// beyond slowInstall, which allows for four round trips to another region.
+	yieldPeriod = 6 * time.Second
+	yieldFactor = 4
+	slowInstall = 500 * time.Millisecond
 )
 
 // SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
@@ -99,7 +105,7 @@ func (c *Config) writeFiller(ctx context.Context, i uint32, held []*leases.Lease
 }
 
 // InstallAll copies the held leases to their shards and closes every shard (see NewInstall).
-// Retries and errors are as for SealAll.
+// Retries and errors are as for SealAll. Renewals do not need it, so it yields to them (V19).
 func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held []*leases.Lease) error {
 	cfg = cfg.withDefaults()
 	byShard := make([][]*leases.Lease, cfg.Shards.Count)
@@ -111,8 +117,27 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 	if cfg.Standby {
 		limit = maxStandbyInstalls
 	}
-	return forEach(ctx, len(byShard), limit, func(ctx context.Context, k int) error {
-		_, err := cfg.rewrite(ctx, NewInstall(uint32(k), cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
+	// Shards with leases go last, because an install and a reclaim would refuse each other's writes.
+	order := make([]uint32, len(byShard))
+	for k := range order {
+		order[k] = uint32(k)
+	}
+	slices.SortStableFunc(order, func(a, b uint32) int { return cmp.Compare(len(byShard[a]), len(byShard[b])) })
+
+	// Most workers wait for the first shard, which shows how fast the arbiter is.
+	probing, endProbe := context.WithCancel(ctx)
+	defer endProbe()
+	yieldUntil := cfg.Clock.Now().Add(yieldPeriod)
+	return forEach(ctx, len(order), limit, func(ctx context.Context, i int) error {
+		defer endProbe()
+		if i >= limit/4 {
+			_ = clock.Wait(probing, cfg.Clock, yieldUntil)
+		}
+		k, began := order[i], cfg.Clock.Now()
+		_, err := cfg.rewrite(ctx, NewInstall(k, cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
+		if now := cfg.Clock.Now(); err == nil && i+limit < len(order) { // the last shards delay no others
+			_ = clock.Wait(ctx, cfg.Clock, min(now.Add(yieldFactor*(now.Sub(began)-slowInstall)), yieldUntil))
+		}
 		return err
 	})
 }

@@ -4,10 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
@@ -195,15 +199,54 @@ func TestLoadMonitorDetectsOnlyOverload(t *testing.T) {
 	}
 }
 
-// Each shard takes a read and a write. The 64 shards are installed 16 at a time and sealed 32 at a time.
+// Each shard takes a read and a write. After the first 4, the 64 shards are installed 16 at a time.
+// They are sealed 32 at a time.
 func TestInstallAndSealRunConcurrently(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := config(newTestStore(arbiterLatency), leases.DefaultShards)
 		began := time.Now()
 		installErr := InstallAll(t.Context(), cfg, 2, 1, nil)
 		_, sealErr := SealAll(t.Context(), cfg, 3, 1, nil)
-		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > (8+4)*arbiterLatency {
+		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > (10+4)*arbiterLatency {
 			t.Errorf("took %v: %v", took, err)
+		}
+	})
+}
+
+// loadRecorder reports each read as it starts.
+type loadRecorder struct {
+	arbiter.Store
+	record func(key string)
+}
+
+func (r loadRecorder) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	r.record(key)
+	return r.Store.Load(ctx, key)
+}
+
+func TestInstallYieldsASlowArbiterToHolders(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const latency = 500 * time.Millisecond
+		cfg, held := config(newTestStore(latency), leases.DefaultShards), raftLease(alice, try1, 1)
+		var mu sync.Mutex // guards starts
+		starts, began := map[string]time.Duration{}, time.Now()
+		cfg.Store = loadRecorder{cfg.Store, func(key string) {
+			mu.Lock()
+			defer mu.Unlock()
+			starts[key] = time.Since(began)
+		}}
+		if err := InstallAll(t.Context(), cfg, 2, 1, []*leases.Lease{held}); err != nil {
+			t.Fatal(err)
+		}
+		times := slices.Sorted(maps.Values(starts))
+		if times[4] <= 2*latency {
+			t.Errorf("the fifth shard started after %v, want a pause after the first four", times[4])
+		}
+		if got, last := starts[cfg.Key(cfg.Shards.Of(held.Name))], times[len(times)-1]; got != last {
+			t.Errorf("the shard with a lease started after %v, want it last, after %v", got, last)
+		}
+		if took, limit := time.Since(began), yieldPeriod+8*latency; took > limit {
+			t.Errorf("took %v, want at most %v", took, limit)
 		}
 	})
 }

@@ -1,10 +1,14 @@
 package nodetest
 
 import (
+	"math/rand/v2"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/rules"
 	"github.com/coordd/coordd/internal/timing"
 	"github.com/coordd/coordd/leases"
@@ -130,4 +134,38 @@ func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
 
 func TestFullWindowAfterAnInterruptionEndsJobs(t *testing.T) {
 	requireViolation(t, flap((*Cluster).loseProvider), rules.WindowShort, 0)
+}
+
+// limitRate makes a store serve one call at a time, and perSecond calls per second on average.
+func (s *Store) limitRate(perSecond time.Duration) {
+	var mu sync.Mutex // guards idle
+	var idle time.Time
+	queue := func(arbiter.Store, faulty.Call) {
+		mu.Lock()
+		wait := max(time.Until(idle), 0) + (time.Second/2+rand.N(time.Second))/perSecond
+		idle = time.Now().Add(wait)
+		mu.Unlock()
+		time.Sleep(wait)
+	}
+	s.Observe.Store(&queue)
+}
+
+// The survey takes about 8 s here. The first renewals must not queue behind its writes.
+func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: ThreeClouds(), run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		jobs := c.startJobs(other, 20)
+		time.Sleep(c.between(0, authority.DefaultLease))
+		for i := range c.stores {
+			c.Store(i).limitRate(60)
+		}
+		c.loseProvider(lost)
+		c.checkSurvivors(jobs)
+		c.pollRoot(func(r authority.Root) bool { return r.GraceDone })
+		for i := range c.stores {
+			c.Store(i).Observe.Store(nil)
+		}
+		time.Sleep(5 * time.Second) // the queues drain
+	}})
 }
