@@ -142,13 +142,16 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 	if l.closedSince == 0 || now.Before(l.closedSince.Add(timeout)) || now.Before(l.lastTransfer.Add(timeout)) || now < l.readyAt.Add(timeout) || !m.cfg.Rules.On(rules.TransferLeadership) {
 		return nil
 	}
-	l.lastTransfer = now
 	var targets []string
 	for n, nonce := range l.arbiterSeen {
 		if nonce+1 >= l.polls { // the current poll may have only just started
 			targets = append(targets, n)
 		}
 	}
+	if len(targets) == 0 {
+		return nil
+	}
+	l.lastTransfer = now
 	slices.Sort(targets)
 	return TransferLeadership{Targets: targets}
 }

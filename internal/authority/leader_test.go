@@ -37,6 +37,25 @@ func TestLeaderWithoutWindowTransfersLeadership(t *testing.T) {
 	}
 }
 
+// A short window closes while the followers' last contact with the arbiter is still recent.
+func TestArbiterOutageCausesNoTransfer(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	a := w.node("a").asLeader(2)
+	a.run()
+	a.disconnected = true
+	for ; w.now < start.Add(2*lease); w.now = a.wake {
+		for _, action := range a.run() {
+			switch action := action.(type) {
+			case RequestPromises:
+				a.Promised(w.now, action.Promise, "b", true, w.now.Sub(start) <= lease/2)
+			case TransferLeadership:
+				t.Fatalf("got a transfer to %q after %v", action.Targets, w.now.Sub(start))
+			}
+		}
+	}
+}
+
 // A bump writes the root register and then the table, with no other write in between.
 func TestBumpWritesRootBeforeTable(t *testing.T) {
 	w := newHarness(t)

@@ -206,13 +206,16 @@ func (m *Machine) IsCandidate(name string) bool {
 
 func (m *Machine) requestPromises(now clock.Instant) Action {
 	l := m.leader
-	if l.lastWrite == 0 && m.cfg.Rules.On(rules.CandidatesWritten) || now.Before(l.nextPoll) {
+	// A leader that cannot make its first write polls only to learn who reaches the arbiter (V26).
+	// Its sequence number is 0, for which no node promises (S3, S4).
+	probe := l.lastWrite == 0 && m.cfg.Rules.On(rules.CandidatesWritten)
+	if probe && (now.Sub(l.readyAt) < m.lease()/2 || !m.cfg.Rules.On(rules.TransferProbe)) || now.Before(l.nextPoll) {
 		return nil
 	}
 	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 {
 		return nil // a promise delays a takeover by a whole authority lease (W10)
 	}
-	if l.candidates == nil {
+	if l.candidates == nil && !probe {
 		l.candidates = map[string]struct{}{}
 		for _, n := range m.r.root.Candidates {
 			l.candidates[n] = struct{}{}
@@ -222,7 +225,7 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	l.polls++
 	l.poll = &promisePoll{nonce: l.polls, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
 	seq := l.lastWrite
-	if seq == 0 {
+	if seq == 0 && !probe {
 		seq = m.r.version // reached only if CandidatesWritten is disabled
 	}
 	a := RequestPromises{Promise: Promise{
@@ -244,10 +247,11 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 	if l == nil || l.term != p.Term || l.group != p.Group || l.poll == nil || m.r.root.Mode != Raft || l.poll.nonce != p.Nonce && m.cfg.Rules.On(rules.PromiseNonce) {
 		return
 	}
+	delete(l.arbiterSeen, name) // an earlier response may predate an outage that affects all nodes
 	if arbiterReachable && name != m.cfg.Name {
 		l.arbiterSeen[name] = p.Nonce
 	}
-	if !promised {
+	if !promised || l.candidates == nil {
 		return
 	}
 	l.poll.promised[name] = true

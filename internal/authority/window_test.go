@@ -264,7 +264,14 @@ func TestUnanimityNeedsWrite(t *testing.T) {
 	a := w.node("a").asLeader(2)
 	a.swap = func(*Swap, func() error) error { return errDisconnected }
 	for range 30 {
-		none[RequestPromises](t, a.run())
+		for _, action := range a.run() {
+			if req, ok := action.(RequestPromises); ok {
+				a.respond(req, req.Names...)
+				if req.Promise.Seq != 0 || a.remaining() != 0 {
+					t.Fatalf("got sequence number %d and a window of %v, want neither", req.Promise.Seq, a.remaining())
+				}
+			}
+		}
 		w.now = a.wake
 	}
 }

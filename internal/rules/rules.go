@@ -111,6 +111,8 @@ const (
 	CeilingLowered
 	// TransferLeadership: a leader without a window transfers leadership (V2).
 	TransferLeadership
+	// TransferProbe: a leader that cannot make its first write also looks for a successor (V26).
+	TransferProbe
 	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
 	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).

@@ -118,6 +118,26 @@ var returnDuringTakeover = scenario{config: distantClouds(), cost: 3, run: func(
 	c.checkSurvivors(jobs)
 }}
 
+// outageAfterCrash kills the leader and silences the whole arbiter, at once or just after the next
+// leader's first write, whose window may be short (W10). The operations guide gives the duration.
+func outageAfterCrash(afterElection bool) scenario {
+	return scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		jobs, before := append(c.startJobs("a", 5), c.startJobs("b", 5)...), c.Root().Owner
+		time.Sleep(c.between(0, authority.DefaultLease))
+		c.Crash(c.Leader())
+		if afterElection {
+			c.pollRoot(func(r authority.Root) bool { return r.Owner != before })
+		}
+		if !c.inRaftMode() {
+			return // a takeover came first, and fallback mode cannot renew without the arbiter
+		}
+		c.delayArbiter(slowBy(time.Hour))
+		time.Sleep(8 * time.Second)
+		c.HealArbiter()
+		c.checkSurvivors(jobs)
+	}}
+}
+
 func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
 	skipUnderRace(t)
 	for name, s := range map[string]scenario{
@@ -127,6 +147,8 @@ func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
 		"rapid flaps, three sites":   rapidFlaps("a", "a", "b", "b", "c"),
 		"loss after a slow failback": lossAfterSlowFailback,
 		"return during a takeover":   returnDuringTakeover,
+		"arbiter lost with a leader": outageAfterCrash(false),
+		"arbiter lost after a crash": outageAfterCrash(true),
 	} {
 		t.Run(name, func(t *testing.T) { explore(t, s) })
 	}

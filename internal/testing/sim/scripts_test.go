@@ -274,7 +274,7 @@ func (s *Sim) replacesLeader(delay time.Duration, before ...stage) []stage {
 		before,
 		do("n0 is cut off", func() {
 			cutOff(0)
-			s.nodes[1].arbiterCut = forever
+			s.nodes[1].arbiterCut, s.nodes[2].arbiterCut = forever, forever
 			s.lead(1)
 		}),
 		s.wait(delay),
@@ -321,8 +321,8 @@ func windowCandidates(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.wait(s.lease),
-		do("n0 and n1 lose the arbiter, and n1 leads", func() {
-			s.nodes[0].arbiterCut, n1.arbiterCut = forever, forever
+		do("n0, n1 and n2 lose the arbiter, and n1 leads", func() {
+			s.nodes[0].arbiterCut, n1.arbiterCut, s.nodes[2].arbiterCut = forever, forever, forever
 			s.lead(1)
 		}),
 		do("n3 starts in isolation", func() {
@@ -805,6 +805,22 @@ func transferLeadership(s *Sim) {
 		}),
 		s.wait(s.lease),
 		stage{desc: "n1 serves", when: func() bool { return s.serving(1) }, timeout: 3 * s.lease, invariant: "live"},
+	)...)
+}
+
+// n1 is elected during an arbiter outage, which ends only for n2, too late for a takeover (V26).
+func transferProbe(s *Sim) {
+	s.script(stages(
+		s.settled(0),
+		do("all nodes lose the arbiter, and n1 is elected", func() {
+			for _, n := range s.nodes {
+				n.arbiterCut = forever
+			}
+			s.lead(1)
+		}),
+		s.wait(3*s.lease),
+		do("n2 reaches the arbiter", func() { s.nodes[2].arbiterCut = 0 }),
+		stage{desc: "n2 serves", when: func() bool { return s.serving(2) }, timeout: 2 * s.lease, invariant: "live"},
 	)...)
 }
 
