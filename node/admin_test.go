@@ -498,19 +498,19 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 		peer := peerv1.NewPeerClient(conn)
 		for call, try := range map[string]func() error{
 			"remove": func() error {
-				_, err := peer.Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: c.by, Name: configs[follower].Name, Force: true})
+				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, Remove: &adminv1.RemoveRequest{Name: configs[follower].Name, Force: true}})
 				return err
 			},
 			"transfer": func() error {
-				_, err := peer.TransferLeadership(ctx, &peerv1.TransferLeadershipRequest{ForwardedBy: c.by})
+				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, TransferLeadership: &adminv1.TransferLeadershipRequest{}})
 				return err
 			},
 			"break": func() error {
-				_, err := peer.Break(ctx, &peerv1.BreakRequest{ForwardedBy: c.by, Name: "x", Token: 1})
+				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, Break: &adminv1.BreakRequest{Name: "x", Token: 1}})
 				return err
 			},
 			"raise": func() error {
-				_, err := peer.RaiseEpoch(ctx, &peerv1.RaiseEpochRequest{ForwardedBy: c.by, To: 7})
+				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, RaiseEpoch: &adminv1.RaiseEpochRequest{To: 7}})
 				return err
 			},
 		} {

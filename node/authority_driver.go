@@ -5,13 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/fallback"
 	"github.com/coordd/coordd/internal/identity"
@@ -19,21 +17,29 @@ import (
 	"github.com/coordd/coordd/internal/registers"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/node/internal/lessor"
+	"github.com/coordd/coordd/node/internal/directory"
 )
 
 // authorityDriver runs the authority state machine. It feeds it events and executes its actions.
 type authorityDriver struct {
-	node   *Node
+	*env
+	dir     *directory.Directory
+	local   *localMember
+	removed *removedSet
+	joiner  *joiner
+	lessors *lessorManager
+
 	store  *registers.Store
 	writes *registers.WriteMonitor // underlies store
 	key    string                  // of the root register
+
+	otherLoops []func() // of other parts, which run once the driver is enabled
 
 	wake        chan struct{} // capacity 1
 	probed      atomic.Int64  // time of the last successful probe before adoption
 	unreachable atomic.Bool   // the last read of the root register failed
 	runsBlocked atomic.Bool   // see AuthorityStatus.RunsBlocked
-	active      atomic.Bool   // see Node.usesArbiter
+	active      atomic.Bool   // see inUse
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
@@ -44,7 +50,7 @@ type authorityDriver struct {
 	changed   chan struct{} // closed and replaced when the authority state machine may have changed
 	formatErr error         // set if the last read found something other than a register
 
-	changingVoters bool // see Node.changeVoters; guarded by mu
+	changingVoters bool // see membership.changeVoters; guarded by mu
 
 	logged   string               // last logged state; owned by run
 	failures uint32               // failed failbacks at the last report; owned by run
@@ -58,22 +64,13 @@ type authorityDriver struct {
 	ceiling ceiling
 }
 
-// leaderTerm is a term in which this node is the Raft leader, starting after its first barrier.
-type leaderTerm struct {
-	ctx      context.Context // ends with the term
-	group    *group
-	term     uint64
-	proposer *fsm.Proposer  // for internal ops, which need no window
-	lessor   *lessor.Lessor // nil outside a window; guarded by authorityDriver.termMu
-}
-
 // lease returns the authority lease from the root register, or the configured one until the
 // register has been read.
 func (a *authorityDriver) lease() time.Duration {
 	if root, known := a.root(); known {
 		return root.Params.Lease()
 	}
-	return a.node.cfg.Authority.Lease
+	return a.cfg.Authority.Lease
 }
 
 // timeout is the time limit for one promise request, or one arbiter call in Raft mode.
@@ -86,7 +83,7 @@ func (a *authorityDriver) fallbackTimeout() time.Duration { return 3 * a.timeout
 // callTimeout is the time limit for one arbiter call in the current mode. A call to a replicated arbiter may take
 // several round trips, so it always gets the longer one.
 func (a *authorityDriver) callTimeout() time.Duration {
-	r, ok := a.node.cfg.Arbiter.(interface{ Replicated() bool })
+	r, ok := a.cfg.Arbiter.(interface{ Replicated() bool })
 	if root, known := a.root(); known && root.Mode != authority.Raft || ok && r.Replicated() {
 		return a.fallbackTimeout()
 	}
@@ -96,56 +93,25 @@ func (a *authorityDriver) callTimeout() time.Duration {
 // callContext returns the context for one arbiter call.
 func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 	limit := a.callTimeout()
-	return context.WithTimeoutCause(a.node.ctx, limit, fmt.Errorf("the arbiter did not respond within %v", limit))
+	return context.WithTimeoutCause(a.ctx, limit, fmt.Errorf("the arbiter did not respond within %v", limit))
 }
 
-func newAuthorityDriver(n *Node) *authorityDriver {
-	cfg := n.cfg
-	a := &authorityDriver{
-		node: n, key: authority.RootKey(cfg.ArbiterName), wake: make(chan struct{}, 1), changed: make(chan struct{}),
-		raising: make(chan struct{}, 1),
-		machine: n.newMachine(),
-	}
-	a.writes = &registers.WriteMonitor{Store: cfg.Arbiter, Clock: n.clock, Tolerance: cfg.Authority.Lease / 2}
-	a.store = registers.NewStore(n.ctx, registers.Config{
-		Store: a.writes, Name: cfg.ArbiterName, Timeout: a.callTimeout, Rules: cfg.hooks.Rules,
-		Cluster: func() (leases.ID, bool) { self := n.identity(); return self.Cluster, self.HasArbiter },
+// init completes a driver whose references to the other parts are set.
+func (a *authorityDriver) init() {
+	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
+	a.wake, a.changed, a.raising = make(chan struct{}, 1), make(chan struct{}), make(chan struct{}, 1)
+	a.writes = &registers.WriteMonitor{Store: a.cfg.Arbiter, Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2}
+	a.store = registers.NewStore(a.ctx, registers.Config{
+		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,
+		Cluster: func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
 	})
-	return a
 }
 
-// createShards ensures that the shards exist. One node is enough, so only the owner does it.
-func (a *authorityDriver) createShards() {
-	for n := a.node; n.ctx.Err() == nil; n.pause(n.cfg.ElectionTimeout) {
-		if root, _ := a.root(); root.Owner.Node == n.cfg.Name && a.err() == nil && a.store.CreateShards(root) == nil {
-			return
-		}
-	}
-}
-
-// scanShards reads one shard per authority lease, so that status reports a lost one before a takeover
-// needs it. Only the owner does so.
-func (a *authorityDriver) scanShards() {
-	for n, next := a.node, rand.Uint32(); n.ctx.Err() == nil; n.pause(a.lease()) {
-		root, known := a.root()
-		if !known || root.Owner.Node != n.cfg.Name || a.err() != nil || a.store.Err() != nil {
-			continue
-		}
-		next++
-		ctx, cancel := a.callContext()
-		_, err := a.store.Load(ctx, authority.ShardKey(n.cfg.ArbiterName, root.Cluster, next%root.Params.Shards.Count))
-		cancel()
-		if errors.Is(err, arbiter.ErrDamaged) {
-			n.log.Error("a shard is lost; a takeover would end its leases", "err", err)
-		}
-	}
-}
-
-func (n *Node) newMachine() *authority.Machine {
+func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
-		Name: n.cfg.Name, Cluster: n.identity().Cluster, RebootstrapAfter: n.cfg.RebootstrapAfter, Rules: n.cfg.hooks.Rules,
-		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: n.cfg.Authority.params(n.cfg.Authority.Shards),
-		ProofKey: cmp.Or(n.identity().ProofKey, proof.NewKey()),
+		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter, Rules: a.cfg.hooks.Rules,
+		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: a.cfg.Authority.params(a.cfg.Authority.Shards),
+		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
 }
 
@@ -157,20 +123,19 @@ func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 
 // run steps the authority state machine until the node stops.
 func (a *authorityDriver) run() {
-	n := a.node
-	for n.ctx.Err() == nil {
+	for a.ctx.Err() == nil {
 		state := a.nodeState()
-		self, g := n.identityAndGroup()
+		self, g := a.local.identityAndGroup()
 		a.mu.Lock()
 		if state.Leading && g != nil && self.Group == state.Group {
 			state.Voters, state.ChangingVoters = g.voters(state.Term), a.changingVoters
 		}
-		todo, next := a.machine.Next(n.clock.Now(), state)
+		todo, next := a.machine.Next(a.clock.Now(), state)
 		a.broadcast()
 		a.mu.Unlock()
 		a.report()
 		for _, action := range todo {
-			n.loops.Go(func() {
+			a.loops.Go(func() {
 				a.execute(action)
 				a.notify()
 			})
@@ -181,9 +146,9 @@ func (a *authorityDriver) run() {
 
 // sleep waits until next or until notify is called.
 func (a *authorityDriver) sleep(next clock.Instant) {
-	ctx, cancel := context.WithCancel(a.node.ctx)
+	ctx, cancel := context.WithCancel(a.ctx)
 	defer cancel()
-	defer clock.AfterFunc(a.node.clock, next, cancel).Stop()
+	defer clock.AfterFunc(a.clock, next, cancel).Stop()
 	select {
 	case <-ctx.Done():
 	case <-a.wake:
@@ -209,13 +174,13 @@ func (a *authorityDriver) broadcast() {
 func (a *authorityDriver) view(f func(m *authority.Machine, now clock.Instant)) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	f(a.machine, a.node.clock.Now())
+	f(a.machine, a.clock.Now())
 }
 
 // update calls f with mu held, then wakes run and all waiters.
 func (a *authorityDriver) update(f func(m *authority.Machine, now clock.Instant)) {
 	a.mu.Lock()
-	f(a.machine, a.node.clock.Now())
+	f(a.machine, a.clock.Now())
 	a.broadcast()
 	a.mu.Unlock()
 	a.notify()
@@ -225,7 +190,7 @@ func (a *authorityDriver) update(f func(m *authority.Machine, now clock.Instant)
 func (a *authorityDriver) waitUntil(ctx context.Context, f func(m *authority.Machine, now clock.Instant) bool) error {
 	for {
 		a.mu.Lock()
-		done, changed := f(a.machine, a.node.clock.Now()), a.changed
+		done, changed := f(a.machine, a.clock.Now()), a.changed
 		a.mu.Unlock()
 		if done {
 			return nil
@@ -238,8 +203,15 @@ func (a *authorityDriver) waitUntil(ctx context.Context, f func(m *authority.Mac
 	}
 }
 
-// root returns the cached root register, or false if it does not exist or has not been read.
+// inUse reports whether the node takes part in the authority protocol. A node ignores its configured
+// arbiter if its cluster has not adopted it. a may be nil.
+func (a *authorityDriver) inUse() bool { return a != nil && a.active.Load() }
+
+// root returns the cached root register, or false if it does not exist or has not been read. a may be nil.
 func (a *authorityDriver) root() (root authority.Root, known bool) {
+	if a == nil {
+		return root, false
+	}
 	a.view(func(m *authority.Machine, _ clock.Instant) {
 		var version arbiter.Version
 		root, version, known = m.Root()
@@ -266,13 +238,13 @@ func (a *authorityDriver) report() {
 	case known:
 		line = fmt.Sprintf("authority: %s, epoch %d, by %s", root.Mode, root.Epoch, root.Owner.Node)
 	}
-	if self := a.node.identity(); known && (!self.HasArbiter || self.ProofKey != root.ProofKey) {
-		if err := a.node.updateIdentity(func(self *identity.Identity) { self.HasArbiter, self.ProofKey = true, root.ProofKey }); err != nil {
-			a.node.log.Error("failed to record the arbiter in the node identity", "err", err)
+	if self := a.local.identity(); known && (!self.HasArbiter || self.ProofKey != root.ProofKey) {
+		if err := a.local.updateIdentity(func(self *identity.Identity) { self.HasArbiter, self.ProofKey = true, root.ProofKey }); err != nil {
+			a.log.Error("failed to record the arbiter in the node identity", "err", err)
 		}
 	}
 	if f := root.Failback; f.Cause != "" && f.Failures != a.failures {
-		a.node.log.Warn("failback is postponed; serving in fallback mode", "cause", f.Cause, "failures", f.Failures)
+		a.log.Warn("failback is postponed; serving in fallback mode", "cause", f.Cause, "failures", f.Failures)
 	}
 	a.failures = root.Failback.Failures
 	if line == "" || line == a.logged {
@@ -281,11 +253,11 @@ func (a *authorityDriver) report() {
 	a.logged = line
 	a.countTransitions(root)
 	if err != nil {
-		a.node.setState("waiting: " + line)
-		a.node.log.Error(line)
+		a.setState("waiting: " + line)
+		a.log.Error(line)
 		return
 	}
-	a.node.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
+	a.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
 }
 
 // countTransitions adds new authority transitions to the metrics.
@@ -293,7 +265,7 @@ func (a *authorityDriver) countTransitions(root authority.Root) {
 	h := root.History
 	for i := len(h) - 1; i >= 0 && a.counted != h[i]; i-- {
 		if a.counted != (authority.Transition{}) {
-			a.node.metrics.changes.WithLabelValues(string(h[i].Reason)).Inc()
+			a.metrics.changes.WithLabelValues(string(h[i].Reason)).Inc()
 		}
 	}
 	if len(h) > 0 {
@@ -318,13 +290,13 @@ func (a *authorityDriver) execute(action authority.Action) {
 		a.transferLeadership(action)
 	case authority.Verify:
 		root, _ := a.root()
-		a.done(action, fallback.VerifyAll(a.node.ctx, a.fallbackConfig(root), a.scratchKey, action.Epoch, action.Limit))
+		a.done(action, fallback.VerifyAll(a.ctx, a.fallbackConfig(root), a.scratchKey, action.Epoch, action.Limit))
 	case authority.Survey:
 		a.done(action, a.survey(action))
 	case authority.FormGroup:
-		a.groupChanged(action, a.node.rebootstrap(action.Cluster, action.Group, true))
+		a.groupChanged(action, a.joiner.rebootstrap(action.Cluster, action.Group, true))
 	case authority.JoinGroup:
-		a.groupChanged(action, a.node.rebootstrap(action.Cluster, action.Group, false))
+		a.groupChanged(action, a.joiner.rebootstrap(action.Cluster, action.Group, false))
 	default:
 		a.done(action, a.executeAsLeader(action))
 	}
@@ -334,14 +306,14 @@ func (a *authorityDriver) execute(action authority.Action) {
 func (a *authorityDriver) load() (fresh bool) {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	sent := a.node.clock.Now()
+	sent := a.clock.Now()
 	reg, err := a.store.Load(ctx, a.key)
-	a.node.metrics.observeArbiterCall("load", sent, err)
+	a.metrics.observeArbiterCall("load", sent, err)
 	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if failed {
-			a.node.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
+			a.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
 		} else {
-			a.node.log.Info("arbiter is reachable again")
+			a.log.Info("arbiter is reachable again")
 		}
 	}
 	a.update(func(m *authority.Machine, now clock.Instant) {
@@ -356,35 +328,35 @@ func (a *authorityDriver) load() (fresh bool) {
 
 // unreachableError rejects an admin request that needs a fresh read of the root register.
 func (a *authorityDriver) unreachableError() error {
-	return &leases.UnavailableError{Reason: a.node.cfg.Name + " cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check"}
+	return &leases.UnavailableError{Reason: a.cfg.Name + " cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check"}
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {
 	// An empty plain table may have been wiped. Its cluster's members need up to two polls to leave evidence there.
-	r, ok := a.node.cfg.Arbiter.(interface{ Replicated() bool })
-	if ok && !r.Replicated() && s.From == 0 && a.node.identity().Cluster.IsZero() {
-		a.node.pause(2 * a.lease() / 5)
+	r, ok := a.cfg.Arbiter.(interface{ Replicated() bool })
+	if ok && !r.Replicated() && s.From == 0 && a.local.identity().Cluster.IsZero() {
+		a.pause(2 * a.lease() / 5)
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	sent := a.node.clock.Now()
+	sent := a.clock.Now()
 	err := a.store.CompareAndSwap(ctx, a.key, s.From, s.Write)
-	a.node.metrics.observeArbiterCall("swap", sent, err)
+	a.metrics.observeArbiterCall("swap", sent, err)
 	a.update(func(m *authority.Machine, now clock.Instant) { m.Swapped(s, now, err) })
 }
 
 func (a *authorityDriver) groupChanged(action authority.Action, err error) {
-	if err != nil && a.node.ctx.Err() == nil {
-		a.node.log.Error("failed to switch Raft group", "err", err)
-		a.node.pause(a.node.cfg.ElectionTimeout)
+	if err != nil && a.ctx.Err() == nil {
+		a.log.Error("failed to switch Raft group", "err", err)
+		a.pause(a.cfg.ElectionTimeout)
 	}
 	a.update(func(m *authority.Machine, now clock.Instant) { m.GroupChanged(now, action, err) })
 }
 
 func (a *authorityDriver) done(action authority.Action, err error) {
-	if err != nil && !errors.Is(err, errGraceEnded) && a.node.ctx.Err() == nil {
-		a.node.log.Warn("authority change step failed", "step", fmt.Sprintf("%T", action), "err", err)
-		a.node.pause(a.node.cfg.ElectionTimeout / 4)
+	if err != nil && !errors.Is(err, errGraceEnded) && a.ctx.Err() == nil {
+		a.log.Warn("authority change step failed", "step", fmt.Sprintf("%T", action), "err", err)
+		a.pause(a.cfg.ElectionTimeout / 4)
 	}
 	a.update(func(m *authority.Machine, now clock.Instant) { m.Done(now, action, err) })
 }
@@ -393,8 +365,6 @@ func (a *authorityDriver) done(action authority.Action, err error) {
 func (a *authorityDriver) reread() {
 	a.update(func(m *authority.Machine, now clock.Instant) { m.Reread(now) })
 }
-
-var errTermEnded = errors.New("this node is no longer the leader")
 
 // executeAsLeader performs an action that belongs to the current leader term.
 func (a *authorityDriver) executeAsLeader(action authority.Action) error {
@@ -436,12 +406,4 @@ func (a *authorityDriver) beginTerm(r *leaderTerm) (end func()) {
 		a.termMu.Unlock()
 		a.notify()
 	}
-}
-
-// authorityRoot returns the cached root register, or false if there is none.
-func (n *Node) authorityRoot() (authority.Root, bool) {
-	if !n.usesArbiter() {
-		return authority.Root{}, false
-	}
-	return n.driver.root()
 }

@@ -1,26 +1,24 @@
 package node
 
 import (
-	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/proof"
-	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/clock"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // AuthorityStatus is a node's view of the root register and of its own authority.
 type AuthorityStatus struct {
-	Root            authority.Root
-	Sequence        uint64        // version of the root register; 0 until it is read
-	WindowRemaining time.Duration // 0 unless this node is a leader with an open window
-	WindowSource    authority.WindowSource
+	Mode            Mode // empty until the root register is read
+	Epoch           uint32
+	Owner           string         // the member that last changed the root register
+	GraceDone       bool           // in fallback mode, new leases are granted
+	History         []Transition   // the latest changes, oldest first
+	Sequence        uint64         // version of the root register; 0 until it is read
+	WindowRemaining time.Duration  // 0 unless this node is a leader with an open window
 	GraceRemaining  time.Duration  // by this node's clock; 0 outside a grace period
 	Partitioned     []string       // unreachable members whose heartbeats at the arbiter advance
 	RebootstrapWait string         // why no new Raft group forms; set in fallback mode without a leader
@@ -29,46 +27,9 @@ type AuthorityStatus struct {
 	Arbiter         arbiter.Health // lists at least one store
 	ShardUsage      []uint32       // bytes of leases in each shard
 	Err             error          // set if the root register is unusable or a shard is lost
-}
 
-// notRaftError returns an error unless the root register is known and in Raft mode.
-func (a *authorityDriver) notRaftError() error {
-	root, known := a.root()
-	name := a.node.cfg.Name
-	switch {
-	case a.err() != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot use the arbiter: %v", a.err())} // no name, so that clients merge equal causes
-	case !known:
-		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
-	case root.Mode == authority.Importing:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d", root.Owner.Node, root.Epoch)}
-	case root.Mode == authority.Fallback:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is starting to serve in fallback mode (epoch %d)", name, root.Epoch)}
-	}
-	return nil
-}
-
-func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
-	s := &AuthorityStatus{ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(), Err: cmp.Or(a.err(), a.store.Err())}
-	a.view(func(m *authority.Machine, now clock.Instant) {
-		root, version, _ := m.Root()
-		root.ProofKey = proof.Key{} // status is public
-		s.Root, s.Sequence = root, uint64(version)
-		s.WindowRemaining, s.WindowSource = m.Window(now, term)
-		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
-		s.GraceRemaining = m.GraceRemaining(now)
-		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
-	})
-	if h, ok := a.node.cfg.Arbiter.(interface{ Health() arbiter.Health }); ok {
-		s.Arbiter = h.Health()
-	}
-	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
-		s.Arbiter.Reachable, s.Arbiter.Err = false, err
-	}
-	if len(s.Arbiter.Stores) == 0 {
-		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
-	}
-	return s
+	root         authority.Root
+	windowSource authority.WindowSource
 }
 
 // failedStores returns the names and errors of the stores of a replicated arbiter that do not work.
@@ -101,11 +62,11 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	if s == nil {
 		return nil
 	}
-	r := &s.Root
+	r := &s.root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
 		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
-		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift, WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.WindowSource),
+		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift, WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
 		Arbiter: healthProto(s.Arbiter), RunsBlocked: s.RunsBlocked,
 		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
@@ -132,7 +93,7 @@ func (s *AuthorityStatus) mode() float64 {
 	if s == nil || s.Sequence == 0 {
 		return 0
 	}
-	return map[authority.Mode]float64{authority.Raft: 1, authority.Fallback: 2, authority.Importing: 3}[s.Root.Mode]
+	return map[authority.Mode]float64{authority.Raft: 1, authority.Fallback: 2, authority.Importing: 3}[s.root.Mode]
 }
 
 // seconds returns a duration from s in seconds, or 0 without an arbiter.
@@ -145,8 +106,8 @@ func (s *AuthorityStatus) seconds(of func(*AuthorityStatus) time.Duration) float
 
 // fullest returns the utilization of the fullest shard, from 0 to 1.
 func (s *AuthorityStatus) fullest() float64 {
-	if s == nil || len(s.ShardUsage) == 0 || s.Root.Params.Shards.Bytes == 0 {
+	if s == nil || len(s.ShardUsage) == 0 || s.root.Params.Shards.Bytes == 0 {
 		return 0
 	}
-	return float64(slices.Max(s.ShardUsage)) / float64(s.Root.Params.Shards.Bytes)
+	return float64(slices.Max(s.ShardUsage)) / float64(s.root.Params.Shards.Bytes)
 }

@@ -147,7 +147,7 @@ func (p *diskCluster) powerOff() {
 	for i, n := range p.nodes {
 		if n != nil {
 			p.files[i].failWrites(power)
-			n.fail(power)
+			n.local.fail(power)
 		}
 	}
 	gone, cancel := context.WithCancel(context.Background())
@@ -353,7 +353,7 @@ func TestNodeWithoutClusterDropsCheckpoints(t *testing.T) {
 		t.Fatal(err)
 	}
 	n := newNode(t, data)
-	if err := errors.Join(n.loadIdentity(), n.restoreCheckpoints()); err != nil {
+	if err := errors.Join(n.local.loadIdentity(), n.local.restoreCheckpoints(n.syncer)); err != nil {
 		t.Fatal(err)
 	}
 	inMemory := n.CheckpointStatus().Keys

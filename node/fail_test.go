@@ -50,14 +50,14 @@ func TestFailedNodeClosesStorageAfterRaft(t *testing.T) {
 			t.Fatal("the node does not serve")
 		}
 	}
-	g := n.raftGroup()
+	g := n.local.raftGroup()
 	g.Raft.Snapshot() // blocks Raft's shutdown
 	select {
 	case <-snapshots.reached:
 	case <-ctx.Done():
 		t.Fatal("no snapshot started")
 	}
-	n.fail(errors.New("injected failure"))
+	n.local.fail(errors.New("injected failure"))
 	short, stop := context.WithTimeout(ctx, 500*time.Millisecond)
 	defer stop()
 	if err := n.Close(short); err == nil || !strings.Contains(err.Error(), "waiting for Raft to shut down") {

@@ -35,7 +35,7 @@ func startSingle(t *testing.T, data string) *Node {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	for c := n.clock; !n.Status().Serving || n.watchContext() == nil; {
+	for c := n.clock; !n.Status().Serving || n.watches.context() == nil; {
 		if err := clock.Wait(ctx, c, c.Now().Add(5*time.Millisecond)); err != nil {
 			t.Fatalf("the node does not serve: %v", err)
 		}
@@ -80,7 +80,7 @@ func populate(t *testing.T, n *Node) {
 	take("kept")
 	take("kept too")
 	release(take("released"))
-	if err := n.group.Raft.Snapshot().Error(); err != nil {
+	if err := n.local.group.Raft.Snapshot().Error(); err != nil {
 		t.Fatal(err)
 	}
 	take("after the snapshot")

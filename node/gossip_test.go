@@ -60,7 +60,7 @@ func waitConnected(t *testing.T, nodes ...*Node) {
 // hasHint reports whether the hints include a node's current ID and address.
 func hasHint(hints []gossip.Hint, n *Node) bool {
 	return slices.ContainsFunc(hints, func(h gossip.Hint) bool {
-		return h.Name == n.cfg.Name && h.ServerID == n.identity().ServerID() && h.Address == n.Address()
+		return h.Name == n.cfg.Name && h.ServerID == n.local.identity().ServerID() && h.Address == n.Address()
 	})
 }
 
@@ -95,15 +95,15 @@ func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
 	nodes := []*Node{begin("n1"), begin("n2"), begin("n3")}
 	waitConnected(t, nodes...)
 	waitFor(t, "all nodes are takeover candidates", func() bool {
-		root, _ := nodes[0].authorityRoot()
+		root, _ := nodes[0].driver.root()
 		return len(root.Candidates) == 3
 	})
-	was := nodes[0].identity().ServerID()
+	was := nodes[0].local.identity().ServerID()
 	shutDown(t, nodes[1])
 	shutDown(t, nodes[2]) // the group permanently loses its quorum
 	nodes[1], nodes[2] = begin("n2"), begin("n3")
 	waitConnected(t, nodes...)
-	waitFor(t, "n1 is in another group", func() bool { return nodes[0].identity().ServerID() != was })
+	waitFor(t, "n1 is in another group", func() bool { return nodes[0].local.identity().ServerID() != was })
 	waitConnected(t, nodes...)
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -49,7 +50,9 @@ const (
 
 // journal records this node's events for operators, on a best-effort basis.
 type journal struct {
-	node *Node
+	*env
+	driver *authorityDriver
+	syncer *statesync.Syncer
 
 	mu           sync.Mutex // guards the fields below
 	lastStale    map[string]clock.Instant
@@ -89,28 +92,27 @@ func journalLimits(b topics.Limits) topics.Limits {
 	return b
 }
 
-func (n *Node) recordEvent(e Event) {
-	e.Node = n.cfg.Name
+func (j *journal) record(e Event) {
+	e.Node = j.cfg.Name
 	payload, err := json.Marshal(e)
 	if err != nil {
-		n.log.Error("failed to encode event", "err", err)
+		j.log.Error("failed to encode event", "err", err)
 		return
 	}
-	if err := n.syncer.PublishJournal(payload); err != nil {
-		n.log.Warn("failed to record event in the journal", "kind", e.Kind, "err", err)
+	if err := j.syncer.PublishJournal(payload); err != nil {
+		j.log.Warn("failed to record event in the journal", "kind", e.Kind, "err", err)
 	}
 }
 
 // RecordRejected implements statesync.Journal.
 func (j *journal) RecordRejected(p checkpoints.Put, err error) {
-	n := j.node
 	stale, ok := errors.AsType[*checkpoints.StaleError](err)
 	if !ok {
 		return
 	}
-	n.metrics.stalePuts.Inc()
-	if j.allowStale(p.Key.Lease, n.clock.Now()) {
-		n.recordEvent(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
+	j.metrics.stalePuts.Inc()
+	if j.allowStale(p.Key.Lease, j.clock.Now()) {
+		j.record(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
 	}
 }
 
@@ -131,7 +133,7 @@ func (j *journal) allowStale(lease string, now clock.Instant) bool {
 }
 
 // recordGrant buffers a grant until the next Flush, because its caller holds the lessor's mutex.
-func (j *journal) recordGrant(l *leases.Lease) { j.recordGrantAt(l, j.node.clock.Now()) }
+func (j *journal) recordGrant(l *leases.Lease) { j.recordGrantAt(l, j.clock.Now()) }
 
 func (j *journal) recordGrantAt(l *leases.Lease, now clock.Instant) {
 	j.mu.Lock()
@@ -161,12 +163,12 @@ func (g *grantEvents) take(now clock.Instant) []Event {
 // Flush publishes buffered grants and new authority changes. It reads the changes from the root
 // register's history, so it also sees those that happened between two calls.
 func (j *journal) Flush() {
-	root, _ := j.node.authorityRoot()
+	root, _ := j.driver.root()
 	j.mu.Lock()
-	events := append(j.changes(root.History), j.granted.take(j.node.clock.Now())...)
+	events := append(j.changes(root.History), j.granted.take(j.clock.Now())...)
 	j.mu.Unlock()
 	for _, e := range events {
-		j.node.recordEvent(e)
+		j.record(e)
 	}
 }
 

@@ -53,7 +53,7 @@ func populatedDir(t *testing.T) (data string, self identity.Identity) {
 	data = filepath.Join(t.TempDir(), "data")
 	n := startSingle(t, data)
 	populate(t, n)
-	self = n.identity()
+	self = n.local.identity()
 	shutDown(t, n)
 	f, _, err := savefile.Open(data)
 	if err != nil {
@@ -82,16 +82,15 @@ func newNode(t *testing.T, data string) *Node {
 func recordRebootstrap(t *testing.T, data string, form bool) (next identity.Identity, copies []string) {
 	t.Helper()
 	n := newNode(t, data)
-	if err := errors.Join(n.loadIdentity(), n.restoreCheckpoints()); err != nil {
+	if err := errors.Join(n.local.loadIdentity(), n.local.restoreCheckpoints(n.syncer)); err != nil {
 		t.Fatal(err)
 	}
-	n.driver = newAuthorityDriver(n)
-	c := &crashRecorder{IdentityStore: n.identities, t: t, data: data}
-	n.identities = c
-	if err := n.rebootstrap(n.identity().Cluster, leases.NewID(), form); err != nil {
+	c := &crashRecorder{IdentityStore: n.local.identities, t: t, data: data}
+	n.local.identities = c
+	if err := n.joiner.rebootstrap(n.local.identity().Cluster, leases.NewID(), form); err != nil {
 		t.Fatal(err)
 	}
-	next = n.identity()
+	next = n.local.identity()
 	shutDown(t, n)
 	if len(c.copies) < 4 {
 		t.Fatalf("the identity changed %d times, want 2", len(c.copies)/2)
@@ -164,14 +163,14 @@ func checkRestart(t *testing.T, data string, want identity.Identity, old bool, t
 		t.Fatal(err)
 	}
 	defer shutDown(t, n)
-	got := n.identity()
+	got := n.local.identity()
 	if got.ServerID() != want.ServerID() || got.Cluster != want.Cluster || got.Group != want.Group {
 		t.Errorf("got %s in cluster %v and group %v, want %s, %v and %v", got.ServerID(), got.Cluster, got.Group, want.ServerID(), want.Cluster, want.Group)
 	}
 	if keys := n.CheckpointStatus().Keys; keys != 1 {
 		t.Errorf("got %d checkpoints, want 1", keys)
 	}
-	g := n.raftGroup()
+	g := n.local.raftGroup()
 	if g == nil {
 		t.Fatal("the node has no Raft group")
 	}

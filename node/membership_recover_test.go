@@ -176,7 +176,7 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 	n = start(t, configs[0])
 	eventually(t, "the node serves in the recovery epoch", func() bool {
 		s := n.Status()
-		return s.Serving && s.Epoch >= r.NewEpoch && s.Authority.Root.Epoch == s.Epoch
+		return s.Serving && s.Epoch >= r.NewEpoch && s.Authority.Epoch == s.Epoch
 	})
 	if after := acquire(t, dial(t, configs[0].Listen), "job"); after <= before {
 		t.Errorf("the next token is %v, after %v", after, before)

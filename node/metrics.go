@@ -97,7 +97,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
 		}},
 		"ttl_ceiling_seconds": {help: "The TTL ceiling, which determines the length of a grace period.", value: func(s Status) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.Root.Ceiling() })
+			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.root.Ceiling() })
 		}},
 		"arbiter_reachable": {help: "1 if this node can reach the arbiter.", value: func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.Arbiter.Reachable) }},
 		"runs_blocked": {help: "1 if run --once starts no key until an operator accepts the loss of run records.", value: func(s Status) float64 {

@@ -18,7 +18,7 @@ func TestHelloIsConsistentDuringBootstrap(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer n.Close(t.Context())
-	if err := n.loadIdentity(); err != nil {
+	if err := n.local.loadIdentity(); err != nil {
 		t.Fatal(err)
 	}
 	var wg sync.WaitGroup
@@ -27,13 +27,13 @@ func TestHelloIsConsistentDuringBootstrap(t *testing.T) {
 	defer cancel()
 	wg.Go(func() { // repeat the transition
 		for i := 0; ctx.Err() == nil; i++ {
-			if err := n.updateIdentity(func(self *identity.Identity) { self.Cluster = leases.ID{byte(i % 2)} }); err != nil {
+			if err := n.local.updateIdentity(func(self *identity.Identity) { self.Cluster = leases.ID{byte(i % 2)} }); err != nil {
 				t.Error(err)
 				return
 			}
 		}
 	})
-	srv, req := &peerServer{node: n}, &peerv1.HelloRequest{Self: n.nodeInfo()}
+	srv, req := n.peers, &peerv1.HelloRequest{Self: n.prober.nodeInfo()}
 	for range 50_000 {
 		resp, err := srv.Hello(ctx, req)
 		if err != nil {

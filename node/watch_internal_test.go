@@ -24,7 +24,7 @@ func TestWatchFailsBeforeBootstrap(t *testing.T) {
 	if err := n.Watch(t.Context(), "", leases.Position{}, events); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("a member of no cluster: got %v, want %v", err, leases.ErrUnavailable)
 	}
-	n.watchCtx = t.Context()
+	n.watches.watchCtx = t.Context()
 	if err := n.Watch(t.Context(), "", leases.Position{}, events); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("a member without a table: got %v, want %v", err, leases.ErrUnavailable)
 	}

@@ -135,7 +135,7 @@ func TestCertificateMustMatchTheNamedSender(t *testing.T) {
 		for method, msg := range map[string]any{
 			"Hello":  &peerv1.HelloRequest{Self: &peerv1.Node{Address: address}},
 			"Join":   &peerv1.JoinRequest{Self: &peerv1.Node{Address: address}},
-			"Break":  &peerv1.BreakRequest{ForwardedBy: id},
+			"Admin":  &peerv1.AdminRequest{ForwardedBy: id},
 			"Stream": &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{From: id}}},
 		} {
 			if got, want := denied(t, conn, "/coordd.peer.v1.Peer/"+method, msg), id != "n2"; got != want {

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
@@ -63,7 +62,7 @@ func (c *cluster) killSite(site string) {
 func (c *cluster) waitForTakeover(ctx context.Context, site string) error {
 	return waitFor(ctx, "the takeover", func() bool {
 		return slices.ContainsFunc(c.sites[site], func(s *subject.Subject) bool {
-			return s.Node().Status().Authority.Root.Mode == authority.Fallback
+			return s.Node().Status().Authority.Mode == node.ModeFallback
 		})
 	})
 }

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/node"
 )
 
 // splitWorkers divides the workers between the two sides of a partition.
@@ -110,7 +110,7 @@ func (r *runner) setRate(name string, rate float64) {
 }
 
 // waitForMode waits until new leases are granted in the given mode.
-func (r *runner) waitForMode(ctx context.Context, mode authority.Mode) error {
+func (r *runner) waitForMode(ctx context.Context, mode node.Mode) error {
 	if err := r.waitFor(ctx, r.times.recoveryTimeout(), "grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) }); err != nil {
 		return err
 	}
@@ -136,7 +136,7 @@ func steps(all ...func() error) error {
 }
 
 // handOver switches the mode as an operator would, retrying until the recovery timeout.
-func (r *runner) handOver(ctx context.Context, to authority.Mode) error {
+func (r *runner) handOver(ctx context.Context, to node.Mode) error {
 	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
 	defer cancel()
 	for {
@@ -149,11 +149,11 @@ func (r *runner) handOver(ctx context.Context, to authority.Mode) error {
 	}
 }
 
-func (r *runner) tryHandover(ctx context.Context, to authority.Mode) error {
+func (r *runner) tryHandover(ctx context.Context, to node.Mode) error {
 	r.pinned = true
 	change, err := r.anyMember(ctx).handOver(ctx, string(to))
 	if err == nil {
-		r.pinned = to != authority.Raft
+		r.pinned = to != node.ModeRaft
 		r.events.record(AuthorityEvent, "handover to %s complete, epoch %d", to, change.Epoch)
 	}
 	return err

@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -174,9 +173,7 @@ func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 	}
 	if a := c.GetAuthority(); a != nil {
 		s.Authority = &node.AuthorityStatus{
-			Root: authority.Root{
-				Mode: authority.Mode(a.GetMode()), Epoch: a.GetEpoch(), GraceDone: a.GetGraceDone(), Owner: authority.Owner{Node: a.GetOwner(), Term: a.GetOwnerTerm()},
-			},
+			Mode: node.Mode(a.GetMode()), Epoch: a.GetEpoch(), GraceDone: a.GetGraceDone(), Owner: a.GetOwner(),
 			Sequence: a.GetSequence(), WindowRemaining: time.Duration(a.GetWindowRemainingMs()) * time.Millisecond,
 		}
 	}

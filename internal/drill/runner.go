@@ -8,12 +8,12 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node"
 )
 
 // runner holds the cluster, the clients and the recorded data for one run of a drill. Unless noted
@@ -222,7 +222,7 @@ func (r *runner) stopClients() {
 func (r *runner) close() {
 	r.stopClients()
 	if r.pinned && r.env.staging {
-		_ = r.handOver(context.Background(), authority.Raft) // a failure shows in coordd status
+		_ = r.handOver(context.Background(), node.ModeRaft) // a failure shows in coordd status
 	}
 	_ = r.forEach(r.names(), func(m *member) error {
 		m.close()

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node"
 )
 
 // Intervals between status samples.
@@ -144,14 +144,14 @@ func (s *sampler) logChanges(v view) {
 }
 
 // describeRoot returns the span kind and event text for a root register.
-func describeRoot(root authority.Root) (SpanKind, string) {
+func describeRoot(root node.AuthorityStatus) (SpanKind, string) {
 	switch {
-	case root.Mode == authority.Raft:
+	case root.Mode == node.ModeRaft:
 		return SpanRaft, fmt.Sprintf("Raft mode, epoch %d: the leader grants leases", root.Epoch)
-	case root.Mode == authority.Importing:
-		return SpanImporting, fmt.Sprintf("importing, epoch %d: %s imports the leases from the arbiter", root.Epoch, root.Owner.Node)
+	case root.Mode == node.ModeImporting:
+		return SpanImporting, fmt.Sprintf("importing, epoch %d: %s imports the leases from the arbiter", root.Epoch, root.Owner)
 	case !root.GraceDone:
-		return SpanGrace, fmt.Sprintf("fallback mode, epoch %d, started by %s: grace period, renewals and reclaims only", root.Epoch, root.Owner.Node)
+		return SpanGrace, fmt.Sprintf("fallback mode, epoch %d, started by %s: grace period, renewals and reclaims only", root.Epoch, root.Owner)
 	default:
 		return SpanFallback, fmt.Sprintf("fallback mode, epoch %d: nodes grant leases through the arbiter", root.Epoch)
 	}

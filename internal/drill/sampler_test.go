@@ -5,17 +5,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 )
 
 // sampleAt returns a sample that starts at the given second and takes 100 ms.
-func sampleAt(name string, at float64, mode authority.Mode, epoch uint32, window time.Duration, serving bool) sample {
+func sampleAt(name string, at float64, mode node.Mode, epoch uint32, window time.Duration, serving bool) sample {
 	t := seconds(at, at+0.1)
 	return newSample(name, t[0], t[1], node.Status{
 		Node: name, Serving: serving, Term: 3, Leader: "n1",
-		Authority: &node.AuthorityStatus{Root: authority.Root{Mode: mode, Epoch: epoch, GraceDone: true}, Sequence: uint64(epoch), WindowRemaining: window},
+		Authority: &node.AuthorityStatus{Mode: mode, Epoch: epoch, GraceDone: true, Sequence: uint64(epoch), WindowRemaining: window},
 	})
 }
 
@@ -27,27 +26,27 @@ func TestAuthorityCheckDetectsOverlap(t *testing.T) {
 		violations int
 	}{
 		{"window, then fallback", []sample{
-			sampleAt("n1", 1, authority.Raft, 1, open, true),
-			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
-			sampleAt("n1", 3, authority.Raft, 1, 0, false),
+			sampleAt("n1", 1, node.ModeRaft, 1, open, true),
+			sampleAt("n2", 2, node.ModeFallback, 2, 0, true),
+			sampleAt("n1", 3, node.ModeRaft, 1, 0, false),
 		}, 0},
 		{"window in an older epoch after fallback", []sample{
-			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
-			sampleAt("n1", 3, authority.Raft, 1, open, true),
-			sampleAt("n1", 4, authority.Raft, 1, open, true), // reported only once
+			sampleAt("n2", 2, node.ModeFallback, 2, 0, true),
+			sampleAt("n1", 3, node.ModeRaft, 1, open, true),
+			sampleAt("n1", 4, node.ModeRaft, 1, open, true), // reported only once
 		}, 1},
 		{"window in the next epoch", []sample{
-			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
-			sampleAt("n1", 3, authority.Raft, 3, open, true),
-			sampleAt("n2", 4, authority.Fallback, 2, 0, true), // n2 has not seen epoch 3 yet
+			sampleAt("n2", 2, node.ModeFallback, 2, 0, true),
+			sampleAt("n1", 3, node.ModeRaft, 3, open, true),
+			sampleAt("n2", 4, node.ModeFallback, 2, 0, true), // n2 has not seen epoch 3 yet
 		}, 0},
 		{"node in fallback mode is not serving", []sample{
-			sampleAt("n2", 2, authority.Fallback, 2, 0, false),
-			sampleAt("n1", 3, authority.Raft, 1, open, true),
+			sampleAt("n2", 2, node.ModeFallback, 2, 0, false),
+			sampleAt("n1", 3, node.ModeRaft, 1, open, true),
 		}, 0},
 		{"overlapping samples", []sample{
-			sampleAt("n2", 2, authority.Fallback, 2, 0, true),
-			sampleAt("n1", 2.05, authority.Raft, 1, open, true),
+			sampleAt("n2", 2, node.ModeFallback, 2, 0, true),
+			sampleAt("n1", 2.05, node.ModeRaft, 1, open, true),
 		}, 0},
 	} {
 		var c authorityCheck
@@ -62,12 +61,12 @@ func TestAuthorityCheckDetectsOverlap(t *testing.T) {
 
 func TestViewUsesNewestRoot(t *testing.T) {
 	down := sample{node: "n4"}
-	fallback := view{sampleAt("n1", 1, authority.Raft, 1, time.Second, true), sampleAt("n2", 1, authority.Fallback, 2, 0, true), down}
-	if !fallback.grantsIn(authority.Fallback) || fallback.grantsIn(authority.Raft) || fallback.newest().Epoch != 2 {
+	fallback := view{sampleAt("n1", 1, node.ModeRaft, 1, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down}
+	if !fallback.grantsIn(node.ModeFallback) || fallback.grantsIn(node.ModeRaft) || fallback.newest().Epoch != 2 {
 		t.Errorf("got %v, want the newest root register's mode", fallback)
 	}
-	raft := view{sampleAt("n1", 1, authority.Raft, 3, time.Second, true), sampleAt("n2", 1, authority.Fallback, 2, 0, true), down}
-	if !raft.grantsIn(authority.Raft) || raft.leader() != "n1" || raft.healthy() {
+	raft := view{sampleAt("n1", 1, node.ModeRaft, 3, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down}
+	if !raft.grantsIn(node.ModeRaft) || raft.leader() != "n1" || raft.healthy() {
 		t.Errorf("got %v, want leader n1 and an unhealthy cluster", raft)
 	}
 	if !strings.Contains(raft.String(), "n4: down") {

@@ -3,8 +3,8 @@ package drill
 import (
 	"context"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/node"
 )
 
 var arbiterMajority = scenario{
@@ -64,7 +64,7 @@ var arbiterMinority = scenario{
 		healed := r.events.fault("%s and half of the workers cut off; the other nodes lose the arbiter", one)
 		err = steps(
 			func() error { return r.partitionMinority(ctx, one) },
-			func() error { return r.waitForMode(ctx, authority.Fallback) },
+			func() error { return r.waitForMode(ctx, node.ModeFallback) },
 			func() error { r.sleep(ctx, r.times.lease); return ctx.Err() },
 		)
 		if err != nil {
@@ -75,7 +75,7 @@ var arbiterMinority = scenario{
 			return err
 		}
 		healed("connectivity restored")
-		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 

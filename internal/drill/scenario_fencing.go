@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/node"
 )
 
 // ledger is the name of the contested lease in the fencing drills.
@@ -141,7 +141,7 @@ var clockDrift = scenario{
 			return err
 		}
 		next.write()
-		err = steps(func() error { return r.waitForLoss(ctx, held) }, func() error { return r.waitForMode(ctx, authority.Fallback) })
+		err = steps(func() error { return r.waitForLoss(ctx, held) }, func() error { return r.waitForMode(ctx, node.ModeFallback) })
 		if err != nil {
 			return err
 		}
@@ -152,7 +152,7 @@ var clockDrift = scenario{
 			return err
 		}
 		healed("clock of %s reset to the normal rate; connectivity restored", fast)
-		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/node"
 )
 
 var leaderKilled = scenario{
@@ -70,11 +70,11 @@ var memoryLost = scenario{
 		}
 		r.events.phase(r.times.takeover(), "cluster restarted")
 		healed("all nodes restarted with no data")
-		if err := r.waitForMode(ctx, authority.Fallback); err != nil {
+		if err := r.waitForMode(ctx, node.ModeFallback); err != nil {
 			return err
 		}
 		r.events.phase(handoverLimit, "new Raft group")
-		return steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.waitForHealthy(ctx) })
+		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
 	},
 }
 
@@ -142,13 +142,13 @@ func (r *runner) loseSite(ctx context.Context, site string, limit *Limit, checks
 	err := steps(
 		func() error { return r.isolate(ctx, lost...) },
 		func() error { return steps(checks...) },
-		func() error { return r.waitForMode(ctx, authority.Fallback) },
+		func() error { return r.waitForMode(ctx, node.ModeFallback) },
 	)
 	if err != nil {
 		return err
 	}
 	r.events.phase(handoverLimit, "new Raft group")
-	err = steps(func() error { return r.waitForMode(ctx, authority.Raft) }, func() error { return r.settle(ctx) })
+	err = steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.settle(ctx) })
 	if err != nil {
 		return err
 	}
@@ -170,8 +170,8 @@ var planned = scenario{
 	run: func(ctx context.Context, r *runner) error {
 		r.events.phase(handoverLimit, "handover to fallback")
 		err := steps(
-			func() error { return r.handOver(ctx, authority.Fallback) },
-			func() error { return r.waitForMode(ctx, authority.Fallback) },
+			func() error { return r.handOver(ctx, node.ModeFallback) },
+			func() error { return r.waitForMode(ctx, node.ModeFallback) },
 			func() error { return r.settle(ctx) },
 		)
 		if err != nil {
@@ -179,8 +179,8 @@ var planned = scenario{
 		}
 		r.events.phase(handoverLimit, "failback to Raft")
 		return steps(
-			func() error { return r.handOver(ctx, authority.Raft) },
-			func() error { return r.waitForMode(ctx, authority.Raft) },
+			func() error { return r.handOver(ctx, node.ModeRaft) },
+			func() error { return r.waitForMode(ctx, node.ModeRaft) },
 			func() error { return r.waitForHealthy(ctx) },
 		)
 	},

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 )
@@ -16,7 +15,7 @@ type sample struct {
 	after             clock.Instant
 	up                bool
 	node.Status       // zero if the node is down
-	root              authority.Root
+	root              node.AuthorityStatus
 	sequence          uint64 // version of root; 0 if the node has not read it yet
 	window            bool   // the node is a leader with an open window
 	inFallback        bool   // the node serves in root's fallback epoch
@@ -27,9 +26,9 @@ type sample struct {
 func newSample(name string, before, after clock.Instant, s node.Status) sample {
 	l := sample{node: name, before: before, after: after, up: true, Status: s}
 	if a := s.Authority; a != nil {
-		l.root, l.sequence = a.Root, a.Sequence
+		l.root, l.sequence = *a, a.Sequence
 		l.window = a.WindowRemaining > 0
-		l.inFallback = s.Serving && a.Sequence > 0 && a.Root.Mode == authority.Fallback
+		l.inFallback = s.Serving && a.Sequence > 0 && a.Mode == node.ModeFallback
 		for _, store := range a.Arbiter.Stores {
 			if !store.Reachable {
 				l.failedStores++
@@ -71,7 +70,7 @@ func (s sample) kind() SpanKind {
 type view []sample
 
 // newest returns the newest root register that any node has read, or the zero value.
-func (v view) newest() (root authority.Root) {
+func (v view) newest() (root node.AuthorityStatus) {
 	var sequence uint64
 	for _, l := range v {
 		if l.sequence > sequence {
@@ -93,12 +92,12 @@ func (v view) leader() (name string) {
 }
 
 // grantsIn reports whether the cluster is in the given mode and some node can grant new leases.
-func (v view) grantsIn(mode authority.Mode) bool {
+func (v view) grantsIn(mode node.Mode) bool {
 	root := v.newest()
 	switch {
 	case root.Mode != mode:
 		return false
-	case mode == authority.Raft:
+	case mode == node.ModeRaft:
 		return v.leader() != ""
 	}
 	for _, l := range v {

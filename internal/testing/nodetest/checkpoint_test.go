@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -402,7 +403,7 @@ func (c *Cluster) forwardRemove(leader, by int, name string) error {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, err = peerv1.NewPeerClient(conn).Remove(ctx, &peerv1.RemoveRequest{ForwardedBy: c.serverID(by), Name: name})
+	_, err = peerv1.NewPeerClient(conn).Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.serverID(by), Remove: &adminv1.RemoveRequest{Name: name}})
 	return err
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -75,8 +76,8 @@ func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (
 		return leases.BreakResult{}, err
 	}
 	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // the member to impersonate
-	r, err := peerv1.NewPeerClient(conn).Break(ctx, &peerv1.BreakRequest{ForwardedBy: by, Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.BreakResult{Ended: r.GetEnded(), MaxRemaining: time.Duration(r.GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
+	r, err := peerv1.NewPeerClient(conn).Admin(ctx, &peerv1.AdminRequest{ForwardedBy: by, Break: &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now}})
+	return leases.BreakResult{Ended: r.GetBreak().GetEnded(), MaxRemaining: time.Duration(r.GetBreak().GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
 }
 
 func (o *Operator) dial(address string) (*grpc.ClientConn, error) {

@@ -40,10 +40,7 @@ func (c *Cluster) impersonate(at int, h *Hold, former leases.Proof) {
 	defer s.Close()
 	epoch, store := c.Node(at).Status().Epoch, c.Node(at).Checkpoints()
 	if a := c.Node(at).Status().Authority; a != nil {
-		epoch = a.Root.Epoch
-		if !a.Root.ProofKey.IsZero() {
-			c.Violationf("the status contains the proof key")
-		}
+		epoch = a.Epoch
 	}
 	for _, ref := range []leases.Ref{{Name: h.Name(), Token: h.Token()}, {Name: h.Name(), Token: h.Token() + 1000}} {
 		for _, p := range []leases.Proof{{}, former} {

@@ -156,7 +156,7 @@ func (c *cluster) state() string {
 			s := n.Status()
 			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.State, s.Serving, s.Leader, len(s.Members))
 			if a := s.Authority; a != nil {
-				fmt.Fprintf(&b, ", %s, epoch %d, grace remaining %v", a.Root.Mode, a.Root.Epoch, a.GraceRemaining)
+				fmt.Fprintf(&b, ", %s, epoch %d, grace remaining %v", a.Mode, a.Epoch, a.GraceRemaining)
 			}
 			b.WriteByte('\n')
 		}

@@ -9,6 +9,7 @@
 package peerv1
 
 import (
+	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -985,28 +986,35 @@ func (x *ForwardRenewalsResponse) GetRenewed() []bool {
 	return nil
 }
 
-type HandoverRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
-	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // fallback or raft
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+// Node describes the sender or a member that it knows.
+// AdminRequest has exactly one request.
+type AdminRequest struct {
+	state              protoimpl.MessageState        `protogen:"open.v1"`
+	Remove             *v1.RemoveRequest             `protobuf:"bytes,1,opt,name=remove,proto3" json:"remove,omitempty"`
+	TransferLeadership *v1.TransferLeadershipRequest `protobuf:"bytes,2,opt,name=transfer_leadership,json=transferLeadership,proto3" json:"transfer_leadership,omitempty"`
+	Break              *v1.BreakRequest              `protobuf:"bytes,3,opt,name=break,proto3" json:"break,omitempty"`
+	Handover           *v1.HandoverRequest           `protobuf:"bytes,4,opt,name=handover,proto3" json:"handover,omitempty"`
+	Adopt              *v1.AdoptRequest              `protobuf:"bytes,5,opt,name=adopt,proto3" json:"adopt,omitempty"`
+	RaiseEpoch         *v1.RaiseEpochRequest         `protobuf:"bytes,6,opt,name=raise_epoch,json=raiseEpoch,proto3" json:"raise_epoch,omitempty"`
+	ForwardedBy        string                        `protobuf:"bytes,15,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"` // the caller's server ID
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
-func (x *HandoverRequest) Reset() {
-	*x = HandoverRequest{}
+func (x *AdminRequest) Reset() {
+	*x = AdminRequest{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandoverRequest) String() string {
+func (x *AdminRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandoverRequest) ProtoMessage() {}
+func (*AdminRequest) ProtoMessage() {}
 
-func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
+func (x *AdminRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1018,47 +1026,87 @@ func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
-func (*HandoverRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use AdminRequest.ProtoReflect.Descriptor instead.
+func (*AdminRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *HandoverRequest) GetForwardedBy() string {
+func (x *AdminRequest) GetRemove() *v1.RemoveRequest {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetTransferLeadership() *v1.TransferLeadershipRequest {
+	if x != nil {
+		return x.TransferLeadership
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetBreak() *v1.BreakRequest {
+	if x != nil {
+		return x.Break
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetHandover() *v1.HandoverRequest {
+	if x != nil {
+		return x.Handover
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetAdopt() *v1.AdoptRequest {
+	if x != nil {
+		return x.Adopt
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetRaiseEpoch() *v1.RaiseEpochRequest {
+	if x != nil {
+		return x.RaiseEpoch
+	}
+	return nil
+}
+
+func (x *AdminRequest) GetForwardedBy() string {
 	if x != nil {
 		return x.ForwardedBy
 	}
 	return ""
 }
 
-func (x *HandoverRequest) GetTo() string {
-	if x != nil {
-		return x.To
-	}
-	return ""
+// AdminResponse has the response to that request.
+type AdminResponse struct {
+	state              protoimpl.MessageState         `protogen:"open.v1"`
+	Remove             *v1.RemoveResponse             `protobuf:"bytes,1,opt,name=remove,proto3" json:"remove,omitempty"`
+	TransferLeadership *v1.TransferLeadershipResponse `protobuf:"bytes,2,opt,name=transfer_leadership,json=transferLeadership,proto3" json:"transfer_leadership,omitempty"`
+	Break              *v1.BreakResponse              `protobuf:"bytes,3,opt,name=break,proto3" json:"break,omitempty"`
+	Handover           *v1.HandoverResponse           `protobuf:"bytes,4,opt,name=handover,proto3" json:"handover,omitempty"`
+	Adopt              *v1.AdoptResponse              `protobuf:"bytes,5,opt,name=adopt,proto3" json:"adopt,omitempty"`
+	RaiseEpoch         *v1.RaiseEpochResponse         `protobuf:"bytes,6,opt,name=raise_epoch,json=raiseEpoch,proto3" json:"raise_epoch,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
-type HandoverResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                    // the new epoch
-	PauseMs       uint32                 `protobuf:"varint,2,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"` // how long grants were paused
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *HandoverResponse) Reset() {
-	*x = HandoverResponse{}
+func (x *AdminResponse) Reset() {
+	*x = AdminResponse{}
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HandoverResponse) String() string {
+func (x *AdminResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HandoverResponse) ProtoMessage() {}
+func (*AdminResponse) ProtoMessage() {}
 
-func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
+func (x *AdminResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1070,570 +1118,53 @@ func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
-func (*HandoverResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use AdminResponse.ProtoReflect.Descriptor instead.
+func (*AdminResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *HandoverResponse) GetEpoch() uint32 {
+func (x *AdminResponse) GetRemove() *v1.RemoveResponse {
 	if x != nil {
-		return x.Epoch
+		return x.Remove
 	}
-	return 0
+	return nil
 }
 
-func (x *HandoverResponse) GetPauseMs() uint32 {
+func (x *AdminResponse) GetTransferLeadership() *v1.TransferLeadershipResponse {
 	if x != nil {
-		return x.PauseMs
+		return x.TransferLeadership
 	}
-	return 0
+	return nil
 }
 
-type AdoptRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
-	Shards        uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
-	ShardBytes    uint32                 `protobuf:"varint,3,opt,name=shard_bytes,json=shardBytes,proto3" json:"shard_bytes,omitempty"`
-	LeaseMs       uint32                 `protobuf:"varint,4,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptRequest) Reset() {
-	*x = AdoptRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptRequest) ProtoMessage() {}
-
-func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+func (x *AdminResponse) GetBreak() *v1.BreakResponse {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.Break
 	}
-	return mi.MessageOf(x)
+	return nil
 }
 
-// Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
-func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
-}
-
-func (x *AdoptRequest) GetForwardedBy() string {
+func (x *AdminResponse) GetHandover() *v1.HandoverResponse {
 	if x != nil {
-		return x.ForwardedBy
+		return x.Handover
 	}
-	return ""
+	return nil
 }
 
-func (x *AdoptRequest) GetShards() uint32 {
+func (x *AdminResponse) GetAdopt() *v1.AdoptResponse {
 	if x != nil {
-		return x.Shards
+		return x.Adopt
 	}
-	return 0
+	return nil
 }
 
-func (x *AdoptRequest) GetShardBytes() uint32 {
+func (x *AdminResponse) GetRaiseEpoch() *v1.RaiseEpochResponse {
 	if x != nil {
-		return x.ShardBytes
+		return x.RaiseEpoch
 	}
-	return 0
+	return nil
 }
 
-func (x *AdoptRequest) GetLeaseMs() uint32 {
-	if x != nil {
-		return x.LeaseMs
-	}
-	return 0
-}
-
-type AdoptResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"` // the new epoch
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptResponse) Reset() {
-	*x = AdoptResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptResponse) ProtoMessage() {}
-
-func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
-func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
-}
-
-func (x *AdoptResponse) GetEpoch() uint32 {
-	if x != nil {
-		return x.Epoch
-	}
-	return 0
-}
-
-type RaiseEpochRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
-	To            uint32                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"` // 0 only reads the epoch
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RaiseEpochRequest) Reset() {
-	*x = RaiseEpochRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RaiseEpochRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RaiseEpochRequest) ProtoMessage() {}
-
-func (x *RaiseEpochRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RaiseEpochRequest.ProtoReflect.Descriptor instead.
-func (*RaiseEpochRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *RaiseEpochRequest) GetForwardedBy() string {
-	if x != nil {
-		return x.ForwardedBy
-	}
-	return ""
-}
-
-func (x *RaiseEpochRequest) GetTo() uint32 {
-	if x != nil {
-		return x.To
-	}
-	return 0
-}
-
-type RaiseEpochResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint32                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`                                      // the current epoch, at least the requested one
-	PreviousEpoch uint32                 `protobuf:"varint,2,opt,name=previous_epoch,json=previousEpoch,proto3" json:"previous_epoch,omitempty"` // the epoch before the call
-	NextToken     uint64                 `protobuf:"varint,3,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`             // the lowest token that a new grant can receive
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RaiseEpochResponse) Reset() {
-	*x = RaiseEpochResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RaiseEpochResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RaiseEpochResponse) ProtoMessage() {}
-
-func (x *RaiseEpochResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RaiseEpochResponse.ProtoReflect.Descriptor instead.
-func (*RaiseEpochResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
-}
-
-func (x *RaiseEpochResponse) GetEpoch() uint32 {
-	if x != nil {
-		return x.Epoch
-	}
-	return 0
-}
-
-func (x *RaiseEpochResponse) GetPreviousEpoch() uint32 {
-	if x != nil {
-		return x.PreviousEpoch
-	}
-	return 0
-}
-
-func (x *RaiseEpochResponse) GetNextToken() uint64 {
-	if x != nil {
-		return x.NextToken
-	}
-	return 0
-}
-
-type BreakRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
-	Now           bool                   `protobuf:"varint,4,opt,name=now,proto3" json:"now,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *BreakRequest) Reset() {
-	*x = BreakRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BreakRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BreakRequest) ProtoMessage() {}
-
-func (x *BreakRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BreakRequest.ProtoReflect.Descriptor instead.
-func (*BreakRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
-}
-
-func (x *BreakRequest) GetForwardedBy() string {
-	if x != nil {
-		return x.ForwardedBy
-	}
-	return ""
-}
-
-func (x *BreakRequest) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *BreakRequest) GetToken() uint64 {
-	if x != nil {
-		return x.Token
-	}
-	return 0
-}
-
-func (x *BreakRequest) GetNow() bool {
-	if x != nil {
-		return x.Now
-	}
-	return false
-}
-
-type BreakResponse struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Ended          bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	MaxRemainingMs uint32                 `protobuf:"varint,2,opt,name=max_remaining_ms,json=maxRemainingMs,proto3" json:"max_remaining_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *BreakResponse) Reset() {
-	*x = BreakResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BreakResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BreakResponse) ProtoMessage() {}
-
-func (x *BreakResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BreakResponse.ProtoReflect.Descriptor instead.
-func (*BreakResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
-}
-
-func (x *BreakResponse) GetEnded() bool {
-	if x != nil {
-		return x.Ended
-	}
-	return false
-}
-
-func (x *BreakResponse) GetMaxRemainingMs() uint32 {
-	if x != nil {
-		return x.MaxRemainingMs
-	}
-	return 0
-}
-
-type RemoveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"` // the sender's server ID
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                                  // the member to remove
-	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`                               // remove it even if it is alive
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RemoveRequest) Reset() {
-	*x = RemoveRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RemoveRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RemoveRequest) ProtoMessage() {}
-
-func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
-func (*RemoveRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
-}
-
-func (x *RemoveRequest) GetForwardedBy() string {
-	if x != nil {
-		return x.ForwardedBy
-	}
-	return ""
-}
-
-func (x *RemoveRequest) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *RemoveRequest) GetForce() bool {
-	if x != nil {
-		return x.Force
-	}
-	return false
-}
-
-type RemoveResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ServerId      string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RemoveResponse) Reset() {
-	*x = RemoveResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RemoveResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RemoveResponse) ProtoMessage() {}
-
-func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RemoveResponse.ProtoReflect.Descriptor instead.
-func (*RemoveResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *RemoveResponse) GetServerId() string {
-	if x != nil {
-		return x.ServerId
-	}
-	return ""
-}
-
-type TransferLeadershipRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ForwardedBy   string                 `protobuf:"bytes,1,opt,name=forwarded_by,json=forwardedBy,proto3" json:"forwarded_by,omitempty"`
-	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"` // the node's name; empty selects the most up-to-date voter
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TransferLeadershipRequest) Reset() {
-	*x = TransferLeadershipRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TransferLeadershipRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TransferLeadershipRequest) ProtoMessage() {}
-
-func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
-func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *TransferLeadershipRequest) GetForwardedBy() string {
-	if x != nil {
-		return x.ForwardedBy
-	}
-	return ""
-}
-
-func (x *TransferLeadershipRequest) GetTo() string {
-	if x != nil {
-		return x.To
-	}
-	return ""
-}
-
-type TransferLeadershipResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Leader        string                 `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"` // name of the new leader
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TransferLeadershipResponse) Reset() {
-	*x = TransferLeadershipResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TransferLeadershipResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TransferLeadershipResponse) ProtoMessage() {}
-
-func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
-func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *TransferLeadershipResponse) GetLeader() string {
-	if x != nil {
-		return x.Leader
-	}
-	return ""
-}
-
-// Node describes the sender or a member that it knows.
 type Node struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1650,7 +1181,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1193,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +1206,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Node) GetName() string {
@@ -1746,7 +1277,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1289,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1302,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1830,7 +1361,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1842,7 +1373,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1855,7 +1386,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -2010,7 +1541,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2022,7 +1553,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2035,7 +1566,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -2076,7 +1607,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2088,7 +1619,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2101,7 +1632,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -2130,7 +1661,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[31]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2142,7 +1673,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[31]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2155,7 +1686,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -2197,7 +1728,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[32]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2209,7 +1740,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[32]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2222,7 +1753,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -2256,7 +1787,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[33]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +1799,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[33]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2302,7 +1833,7 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\"\x86\x01\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"\x86\x01\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x1d\n" +
@@ -2377,48 +1908,24 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\"3\n" +
 	"\x17ForwardRenewalsResponse\x12\x18\n" +
-	"\arenewed\x18\x01 \x03(\bR\arenewed\"D\n" +
-	"\x0fHandoverRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\tR\x02to\"C\n" +
-	"\x10HandoverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12\x19\n" +
-	"\bpause_ms\x18\x02 \x01(\rR\apauseMs\"\x85\x01\n" +
-	"\fAdoptRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x16\n" +
-	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x1f\n" +
-	"\vshard_bytes\x18\x03 \x01(\rR\n" +
-	"shardBytes\x12\x19\n" +
-	"\blease_ms\x18\x04 \x01(\rR\aleaseMs\"%\n" +
-	"\rAdoptResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"F\n" +
-	"\x11RaiseEpochRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\rR\x02to\"p\n" +
-	"\x12RaiseEpochResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\x12%\n" +
-	"\x0eprevious_epoch\x18\x02 \x01(\rR\rpreviousEpoch\x12\x1d\n" +
-	"\n" +
-	"next_token\x18\x03 \x01(\x04R\tnextToken\"m\n" +
-	"\fBreakRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x10\n" +
-	"\x03now\x18\x04 \x01(\bR\x03now\"O\n" +
-	"\rBreakResponse\x12\x14\n" +
-	"\x05ended\x18\x01 \x01(\bR\x05ended\x12(\n" +
-	"\x10max_remaining_ms\x18\x02 \x01(\rR\x0emaxRemainingMs\"\\\n" +
-	"\rRemoveRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\"-\n" +
-	"\x0eRemoveResponse\x12\x1b\n" +
-	"\tserver_id\x18\x01 \x01(\tR\bserverId\"N\n" +
-	"\x19TransferLeadershipRequest\x12!\n" +
-	"\fforwarded_by\x18\x01 \x01(\tR\vforwardedBy\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\tR\x02to\"4\n" +
-	"\x1aTransferLeadershipResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"\xdc\x01\n" +
+	"\arenewed\x18\x01 \x03(\bR\arenewed\"\xb3\x03\n" +
+	"\fAdminRequest\x126\n" +
+	"\x06remove\x18\x01 \x01(\v2\x1e.coordd.admin.v1.RemoveRequestR\x06remove\x12[\n" +
+	"\x13transfer_leadership\x18\x02 \x01(\v2*.coordd.admin.v1.TransferLeadershipRequestR\x12transferLeadership\x123\n" +
+	"\x05break\x18\x03 \x01(\v2\x1d.coordd.admin.v1.BreakRequestR\x05break\x12<\n" +
+	"\bhandover\x18\x04 \x01(\v2 .coordd.admin.v1.HandoverRequestR\bhandover\x123\n" +
+	"\x05adopt\x18\x05 \x01(\v2\x1d.coordd.admin.v1.AdoptRequestR\x05adopt\x12C\n" +
+	"\vraise_epoch\x18\x06 \x01(\v2\".coordd.admin.v1.RaiseEpochRequestR\n" +
+	"raiseEpoch\x12!\n" +
+	"\fforwarded_by\x18\x0f \x01(\tR\vforwardedBy\"\x97\x03\n" +
+	"\rAdminResponse\x127\n" +
+	"\x06remove\x18\x01 \x01(\v2\x1f.coordd.admin.v1.RemoveResponseR\x06remove\x12\\\n" +
+	"\x13transfer_leadership\x18\x02 \x01(\v2+.coordd.admin.v1.TransferLeadershipResponseR\x12transferLeadership\x124\n" +
+	"\x05break\x18\x03 \x01(\v2\x1e.coordd.admin.v1.BreakResponseR\x05break\x12=\n" +
+	"\bhandover\x18\x04 \x01(\v2!.coordd.admin.v1.HandoverResponseR\bhandover\x124\n" +
+	"\x05adopt\x18\x05 \x01(\v2\x1e.coordd.admin.v1.AdoptResponseR\x05adopt\x12D\n" +
+	"\vraise_epoch\x18\x06 \x01(\v2#.coordd.admin.v1.RaiseEpochResponseR\n" +
+	"raiseEpoch\"\xdc\x01\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -2477,7 +1984,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fConfirmResponse\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\xaa\t\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\x8a\x06\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
@@ -2487,14 +1994,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fForwardRenewals\x12&.coordd.peer.v1.ForwardRenewalsRequest\x1a'.coordd.peer.v1.ForwardRenewalsResponse\x12M\n" +
 	"\bDelegate\x12\x1f.coordd.peer.v1.DelegateRequest\x1a .coordd.peer.v1.DelegateResponse\x12U\n" +
 	"\n" +
-	"TakeDomain\x12!.coordd.peer.v1.TakeDomainRequest\x1a\".coordd.peer.v1.TakeDomainResponse(\x01\x12G\n" +
-	"\x06Remove\x12\x1d.coordd.peer.v1.RemoveRequest\x1a\x1e.coordd.peer.v1.RemoveResponse\x12k\n" +
-	"\x12TransferLeadership\x12).coordd.peer.v1.TransferLeadershipRequest\x1a*.coordd.peer.v1.TransferLeadershipResponse\x12D\n" +
-	"\x05Break\x12\x1c.coordd.peer.v1.BreakRequest\x1a\x1d.coordd.peer.v1.BreakResponse\x12M\n" +
-	"\bHandover\x12\x1f.coordd.peer.v1.HandoverRequest\x1a .coordd.peer.v1.HandoverResponse\x12D\n" +
-	"\x05Adopt\x12\x1c.coordd.peer.v1.AdoptRequest\x1a\x1d.coordd.peer.v1.AdoptResponse\x12S\n" +
-	"\n" +
-	"RaiseEpoch\x12!.coordd.peer.v1.RaiseEpochRequest\x1a\".coordd.peer.v1.RaiseEpochResponse\x12F\n" +
+	"TakeDomain\x12!.coordd.peer.v1.TakeDomainRequest\x1a\".coordd.peer.v1.TakeDomainResponse(\x01\x12D\n" +
+	"\x05Admin\x12\x1c.coordd.peer.v1.AdminRequest\x1a\x1d.coordd.peer.v1.AdminResponse\x12F\n" +
 	"\x06Stream\x12\x1b.coordd.peer.v1.StreamFrame\x1a\x1b.coordd.peer.v1.StreamFrame(\x010\x01B>Z<github.com/coordd/coordd/transport/api/coordd/peer/v1;peerv1b\x06proto3"
 
 var (
@@ -2509,7 +2010,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*SurveyRequest)(nil),                  // 0: coordd.peer.v1.SurveyRequest
 	(*SurveyResponse)(nil),                 // 1: coordd.peer.v1.SurveyResponse
@@ -2525,72 +2026,76 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*PromiseResponse)(nil),                // 11: coordd.peer.v1.PromiseResponse
 	(*ForwardRenewalsRequest)(nil),         // 12: coordd.peer.v1.ForwardRenewalsRequest
 	(*ForwardRenewalsResponse)(nil),        // 13: coordd.peer.v1.ForwardRenewalsResponse
-	(*HandoverRequest)(nil),                // 14: coordd.peer.v1.HandoverRequest
-	(*HandoverResponse)(nil),               // 15: coordd.peer.v1.HandoverResponse
-	(*AdoptRequest)(nil),                   // 16: coordd.peer.v1.AdoptRequest
-	(*AdoptResponse)(nil),                  // 17: coordd.peer.v1.AdoptResponse
-	(*RaiseEpochRequest)(nil),              // 18: coordd.peer.v1.RaiseEpochRequest
-	(*RaiseEpochResponse)(nil),             // 19: coordd.peer.v1.RaiseEpochResponse
-	(*BreakRequest)(nil),                   // 20: coordd.peer.v1.BreakRequest
-	(*BreakResponse)(nil),                  // 21: coordd.peer.v1.BreakResponse
-	(*RemoveRequest)(nil),                  // 22: coordd.peer.v1.RemoveRequest
-	(*RemoveResponse)(nil),                 // 23: coordd.peer.v1.RemoveResponse
-	(*TransferLeadershipRequest)(nil),      // 24: coordd.peer.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),     // 25: coordd.peer.v1.TransferLeadershipResponse
-	(*Node)(nil),                           // 26: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 27: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 28: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                    // 29: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 30: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 31: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 32: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 33: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	(*AdminRequest)(nil),                   // 14: coordd.peer.v1.AdminRequest
+	(*AdminResponse)(nil),                  // 15: coordd.peer.v1.AdminResponse
+	(*Node)(nil),                           // 16: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 17: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 18: coordd.peer.v1.HelloResponse
+	(*JoinRequest)(nil),                    // 19: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 20: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 21: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 22: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 23: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	(*v1.RemoveRequest)(nil),               // 24: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 25: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 26: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 27: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 28: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 29: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 30: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 31: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 32: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 33: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 34: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 35: coordd.admin.v1.RaiseEpochResponse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	8,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	9,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	33, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	26, // 3: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	26, // 4: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	26, // 5: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	26, // 6: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	6,  // 7: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	26, // 8: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	27, // 9: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	29, // 10: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	31, // 11: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	10, // 12: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	0,  // 13: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	12, // 14: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	2,  // 15: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	4,  // 16: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	22, // 17: coordd.peer.v1.Peer.Remove:input_type -> coordd.peer.v1.RemoveRequest
-	24, // 18: coordd.peer.v1.Peer.TransferLeadership:input_type -> coordd.peer.v1.TransferLeadershipRequest
-	20, // 19: coordd.peer.v1.Peer.Break:input_type -> coordd.peer.v1.BreakRequest
-	14, // 20: coordd.peer.v1.Peer.Handover:input_type -> coordd.peer.v1.HandoverRequest
-	16, // 21: coordd.peer.v1.Peer.Adopt:input_type -> coordd.peer.v1.AdoptRequest
-	18, // 22: coordd.peer.v1.Peer.RaiseEpoch:input_type -> coordd.peer.v1.RaiseEpochRequest
-	7,  // 23: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	28, // 24: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	30, // 25: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	32, // 26: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	11, // 27: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	1,  // 28: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	13, // 29: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	3,  // 30: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	5,  // 31: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	23, // 32: coordd.peer.v1.Peer.Remove:output_type -> coordd.peer.v1.RemoveResponse
-	25, // 33: coordd.peer.v1.Peer.TransferLeadership:output_type -> coordd.peer.v1.TransferLeadershipResponse
-	21, // 34: coordd.peer.v1.Peer.Break:output_type -> coordd.peer.v1.BreakResponse
-	15, // 35: coordd.peer.v1.Peer.Handover:output_type -> coordd.peer.v1.HandoverResponse
-	17, // 36: coordd.peer.v1.Peer.Adopt:output_type -> coordd.peer.v1.AdoptResponse
-	19, // 37: coordd.peer.v1.Peer.RaiseEpoch:output_type -> coordd.peer.v1.RaiseEpochResponse
-	7,  // 38: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	24, // [24:39] is the sub-list for method output_type
-	9,  // [9:24] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	23, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	24, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	25, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	26, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	27, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	28, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	29, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	30, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	31, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	32, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	33, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	34, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	35, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	16, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	16, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	16, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	16, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	6,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
+	16, // 20: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	17, // 21: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	19, // 22: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	21, // 23: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	10, // 24: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	0,  // 25: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	12, // 26: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	2,  // 27: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	4,  // 28: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	14, // 29: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	7,  // 30: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	18, // 31: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	20, // 32: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	22, // 33: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	11, // 34: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	1,  // 35: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	13, // 36: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	3,  // 37: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	5,  // 38: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	15, // 39: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	7,  // 40: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	31, // [31:41] is the sub-list for method output_type
+	21, // [21:31] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2609,7 +2114,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,21 +21,16 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peer_Hello_FullMethodName              = "/coordd.peer.v1.Peer/Hello"
-	Peer_Join_FullMethodName               = "/coordd.peer.v1.Peer/Join"
-	Peer_Confirm_FullMethodName            = "/coordd.peer.v1.Peer/Confirm"
-	Peer_Promise_FullMethodName            = "/coordd.peer.v1.Peer/Promise"
-	Peer_Survey_FullMethodName             = "/coordd.peer.v1.Peer/Survey"
-	Peer_ForwardRenewals_FullMethodName    = "/coordd.peer.v1.Peer/ForwardRenewals"
-	Peer_Delegate_FullMethodName           = "/coordd.peer.v1.Peer/Delegate"
-	Peer_TakeDomain_FullMethodName         = "/coordd.peer.v1.Peer/TakeDomain"
-	Peer_Remove_FullMethodName             = "/coordd.peer.v1.Peer/Remove"
-	Peer_TransferLeadership_FullMethodName = "/coordd.peer.v1.Peer/TransferLeadership"
-	Peer_Break_FullMethodName              = "/coordd.peer.v1.Peer/Break"
-	Peer_Handover_FullMethodName           = "/coordd.peer.v1.Peer/Handover"
-	Peer_Adopt_FullMethodName              = "/coordd.peer.v1.Peer/Adopt"
-	Peer_RaiseEpoch_FullMethodName         = "/coordd.peer.v1.Peer/RaiseEpoch"
-	Peer_Stream_FullMethodName             = "/coordd.peer.v1.Peer/Stream"
+	Peer_Hello_FullMethodName           = "/coordd.peer.v1.Peer/Hello"
+	Peer_Join_FullMethodName            = "/coordd.peer.v1.Peer/Join"
+	Peer_Confirm_FullMethodName         = "/coordd.peer.v1.Peer/Confirm"
+	Peer_Promise_FullMethodName         = "/coordd.peer.v1.Peer/Promise"
+	Peer_Survey_FullMethodName          = "/coordd.peer.v1.Peer/Survey"
+	Peer_ForwardRenewals_FullMethodName = "/coordd.peer.v1.Peer/ForwardRenewals"
+	Peer_Delegate_FullMethodName        = "/coordd.peer.v1.Peer/Delegate"
+	Peer_TakeDomain_FullMethodName      = "/coordd.peer.v1.Peer/TakeDomain"
+	Peer_Admin_FullMethodName           = "/coordd.peer.v1.Peer/Admin"
+	Peer_Stream_FullMethodName          = "/coordd.peer.v1.Peer/Stream"
 )
 
 // PeerClient is the client API for Peer service.
@@ -59,13 +54,8 @@ type PeerClient interface {
 	Delegate(ctx context.Context, in *DelegateRequest, opts ...grpc.CallOption) (*DelegateResponse, error)
 	// TakeDomain hands a domain over to the recipient, which responds once it serves it (D5).
 	TakeDomain(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse], error)
-	// Remove and the next five calls are admin requests that a member forwards to the leader.
-	Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error)
-	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
-	Break(ctx context.Context, in *BreakRequest, opts ...grpc.CallOption) (*BreakResponse, error)
-	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
-	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
-	RaiseEpoch(ctx context.Context, in *RaiseEpochRequest, opts ...grpc.CallOption) (*RaiseEpochResponse, error)
+	// Admin carries an admin request that a member forwards to the leader or a delegate.
+	Admin(ctx context.Context, in *AdminRequest, opts ...grpc.CallOption) (*AdminResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
@@ -174,60 +164,10 @@ func (c *peerClient) TakeDomain(ctx context.Context, opts ...grpc.CallOption) (g
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_TakeDomainClient = grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse]
 
-func (c *peerClient) Remove(ctx context.Context, in *RemoveRequest, opts ...grpc.CallOption) (*RemoveResponse, error) {
+func (c *peerClient) Admin(ctx context.Context, in *AdminRequest, opts ...grpc.CallOption) (*AdminResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RemoveResponse)
-	err := c.cc.Invoke(ctx, Peer_Remove_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(TransferLeadershipResponse)
-	err := c.cc.Invoke(ctx, Peer_TransferLeadership_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Break(ctx context.Context, in *BreakRequest, opts ...grpc.CallOption) (*BreakResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(BreakResponse)
-	err := c.cc.Invoke(ctx, Peer_Break_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HandoverResponse)
-	err := c.cc.Invoke(ctx, Peer_Handover_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AdoptResponse)
-	err := c.cc.Invoke(ctx, Peer_Adopt_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerClient) RaiseEpoch(ctx context.Context, in *RaiseEpochRequest, opts ...grpc.CallOption) (*RaiseEpochResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RaiseEpochResponse)
-	err := c.cc.Invoke(ctx, Peer_RaiseEpoch_FullMethodName, in, out, cOpts...)
+	out := new(AdminResponse)
+	err := c.cc.Invoke(ctx, Peer_Admin_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -268,13 +208,8 @@ type PeerServer interface {
 	Delegate(context.Context, *DelegateRequest) (*DelegateResponse, error)
 	// TakeDomain hands a domain over to the recipient, which responds once it serves it (D5).
 	TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error
-	// Remove and the next five calls are admin requests that a member forwards to the leader.
-	Remove(context.Context, *RemoveRequest) (*RemoveResponse, error)
-	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
-	Break(context.Context, *BreakRequest) (*BreakResponse, error)
-	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
-	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
-	RaiseEpoch(context.Context, *RaiseEpochRequest) (*RaiseEpochResponse, error)
+	// Admin carries an admin request that a member forwards to the leader or a delegate.
+	Admin(context.Context, *AdminRequest) (*AdminResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
@@ -315,23 +250,8 @@ func (UnimplementedPeerServer) Delegate(context.Context, *DelegateRequest) (*Del
 func (UnimplementedPeerServer) TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error {
 	return status.Error(codes.Unimplemented, "method TakeDomain not implemented")
 }
-func (UnimplementedPeerServer) Remove(context.Context, *RemoveRequest) (*RemoveResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
-}
-func (UnimplementedPeerServer) TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method TransferLeadership not implemented")
-}
-func (UnimplementedPeerServer) Break(context.Context, *BreakRequest) (*BreakResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Break not implemented")
-}
-func (UnimplementedPeerServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
-}
-func (UnimplementedPeerServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
-}
-func (UnimplementedPeerServer) RaiseEpoch(context.Context, *RaiseEpochRequest) (*RaiseEpochResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RaiseEpoch not implemented")
+func (UnimplementedPeerServer) Admin(context.Context, *AdminRequest) (*AdminResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Admin not implemented")
 }
 func (UnimplementedPeerServer) Stream(grpc.BidiStreamingServer[StreamFrame, StreamFrame]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
@@ -483,110 +403,20 @@ func _Peer_TakeDomain_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_TakeDomainServer = grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]
 
-func _Peer_Remove_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RemoveRequest)
+func _Peer_Admin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdminRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(PeerServer).Remove(ctx, in)
+		return srv.(PeerServer).Admin(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Peer_Remove_FullMethodName,
+		FullMethod: Peer_Admin_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Remove(ctx, req.(*RemoveRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_TransferLeadership_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(TransferLeadershipRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).TransferLeadership(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_TransferLeadership_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).TransferLeadership(ctx, req.(*TransferLeadershipRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Break_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(BreakRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Break(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Break_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Break(ctx, req.(*BreakRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Handover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HandoverRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Handover(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Handover_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Handover(ctx, req.(*HandoverRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_Adopt_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AdoptRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).Adopt(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_Adopt_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Adopt(ctx, req.(*AdoptRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Peer_RaiseEpoch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RaiseEpochRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServer).RaiseEpoch(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Peer_RaiseEpoch_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).RaiseEpoch(ctx, req.(*RaiseEpochRequest))
+		return srv.(PeerServer).Admin(ctx, req.(*AdminRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -630,28 +460,8 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peer_Delegate_Handler,
 		},
 		{
-			MethodName: "Remove",
-			Handler:    _Peer_Remove_Handler,
-		},
-		{
-			MethodName: "TransferLeadership",
-			Handler:    _Peer_TransferLeadership_Handler,
-		},
-		{
-			MethodName: "Break",
-			Handler:    _Peer_Break_Handler,
-		},
-		{
-			MethodName: "Handover",
-			Handler:    _Peer_Handover_Handler,
-		},
-		{
-			MethodName: "Adopt",
-			Handler:    _Peer_Adopt_Handler,
-		},
-		{
-			MethodName: "RaiseEpoch",
-			Handler:    _Peer_RaiseEpoch_Handler,
+			MethodName: "Admin",
+			Handler:    _Peer_Admin_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -1,0 +1,120 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/await"
+)
+
+// Adopt implements Node.Adopt.
+func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
+	began, a, g := ad.clock.Now(), ad.driver, ad.local.leadingGroup()
+	if a == nil {
+		return AuthorityChange{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter to adopt"}
+	}
+	if g == nil {
+		return AuthorityChange{}, ad.lessors.notServing()
+	}
+	if root, known := a.root(); known && ad.local.identity().HasArbiter { // already adopted
+		return AuthorityChange{Epoch: root.Epoch}, nil
+	}
+	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
+	defer stop()
+	if err := ad.checkAdoption(ctx, g); err != nil {
+		return AuthorityChange{}, err
+	}
+	term := g.Raft.CurrentTerm()
+	own, run := ad.lessors.proposer(g, term), make(chan struct{})
+	proposing, end := context.WithCancel(ctx)
+	go func() { defer close(run); own.Run(proposing) }()
+	var epoch uint32
+	ad.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
+	r, err := await.Propose(ctx, own, table.Op{Kind: table.KindAdopt, Epoch: epoch, Shards: shards})
+	end()
+	<-run
+	switch {
+	case err != nil:
+		return AuthorityChange{}, err
+	case r.Outcome == table.ShardFull:
+		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes per shard (the current leases do not fit in %d shards; use more or larger shards)", shards.Count), Limit: uint64(shards.Bytes)}
+	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
+		return AuthorityChange{}, &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
+	}
+	ad.log.Info("adopted the arbiter", "shards", shards.Count)
+	ad.driver.enableAndRestart()
+	var root authority.Root
+	var rootErr error
+	err = a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
+		root, _, _ = m.Root()
+		rootErr = m.Err()
+		_, open := m.Window(now, g.Raft.CurrentTerm()) // opens once the table reaches the root epoch
+		return open != "" || root.Owner.Node != "" && root.Owner.Node != ad.cfg.Name || rootErr != nil
+	})
+	switch {
+	case err != nil:
+		return AuthorityChange{}, await.Unknown(ctx)
+	case rootErr != nil:
+		return AuthorityChange{}, &leases.UnavailableError{Reason: rootErr.Error()}
+	}
+	return AuthorityChange{Epoch: root.Epoch, Took: ad.clock.Now().Sub(began)}, nil
+}
+
+// checkAdoption checks the preconditions of Adopt.
+func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
+	reg, err := ad.driver.store.Load(ctx, ad.driver.key)
+	switch {
+	case err != nil:
+		return &leases.UnavailableError{Reason: err.Error()}
+	case reg.Version != 0:
+		root, err := authority.DecodeRoot(reg.Data)
+		if err == nil {
+			err = fmt.Errorf("%w: it belongs to cluster %v", authority.ErrForeign, root.Cluster)
+		}
+		return &leases.InvalidError{Field: "arbiter name", Value: ad.cfg.ArbiterName, Want: "a name that no cluster uses in this arbiter: " + err.Error()}
+	}
+	var unreachable []string
+	for _, s := range g.Servers() {
+		if s.Suffrage != raft.Voter || string(s.ID) == ad.local.identity().ServerID() {
+			continue
+		}
+		e, ok := ad.dir.Get(string(s.ID))
+		if ok {
+			resp, err := ad.prober.hello(e.Address)
+			ok = err == nil && resp.GetReachesArbiter()
+		}
+		if !ok {
+			unreachable = append(unreachable, identity.NameOf(string(s.ID)))
+		}
+	}
+	if !ad.driver.arbiterReachable() {
+		unreachable = append(unreachable, ad.cfg.Name)
+	}
+	if len(unreachable) > 0 {
+		return &leases.UnavailableError{Reason: "these voters have not reported a successful write to the arbiter: " + strings.Join(unreachable, ", ") + "; start each with the same --arbiter flags"}
+	}
+	return nil
+}
+
+// adoptionShards validates a requested shard layout. Zero values select the node's configuration.
+func (ad *authorityAdmin) adoptionShards(count, bytes, lease uint32) (leases.Shards, error) {
+	s := leases.Shards{Count: cmp.Or(count, ad.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, ad.cfg.Authority.Shards.Bytes)}
+	switch own := uint32(ad.cfg.Authority.Lease.Milliseconds()); {
+	case s.Count > leases.MaxShards:
+		return s, &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards)}
+	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
+		return s, &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
+	case lease != 0 && lease != own:
+		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Want: fmt.Sprintf("%d ms, as configured on the nodes", own)}
+	}
+	return s, nil
+}

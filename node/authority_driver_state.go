@@ -1,0 +1,230 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/fallback"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/proof"
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/tokens"
+)
+
+// formerMember looks up a member of a previous Raft group in the root register.
+func (a *authorityDriver) formerMember(name string) (string, bool) {
+	root, _ := a.root()
+	for _, m := range root.Members {
+		if m.Name == name {
+			return m.ServerID, true
+		}
+	}
+	return "", false
+}
+
+// mayVote reports whether a member is a takeover candidate, which it must be before it votes (W6).
+func (a *authorityDriver) mayVote(name string) (candidate bool) {
+	if !a.inUse() || !a.cfg.hooks.Rules.On(rules.CandidatesVoters) {
+		return true
+	}
+	a.view(func(m *authority.Machine, _ clock.Instant) { candidate = m.IsCandidate(name) })
+	return candidate
+}
+
+func (a *authorityDriver) arbiterReachable() (ok bool) {
+	if !a.active.Load() {
+		last := clock.Instant(a.probed.Load())
+		return last != 0 && a.clock.Now().Sub(last) < 5*a.cfg.ElectionTimeout
+	}
+	a.view(func(m *authority.Machine, now clock.Instant) { ok = m.ArbiterReachable(now) })
+	return ok
+}
+
+// adoptionParams returns the parameters for the new root register while an adoption is pending.
+func (a *authorityDriver) adoptionParams() *authority.Params {
+	shards, ok := a.local.adopted()
+	if !ok || a.local.identity().HasArbiter {
+		return nil
+	}
+	return new(a.cfg.Authority.params(shards))
+}
+
+// epochConfig returns the current settings of a fallback epoch, or false if it has ended.
+func (a *authorityDriver) epochConfig(epoch uint32) (r fallback.EpochConfig, ok bool) {
+	a.view(func(m *authority.Machine, now clock.Instant) {
+		root, _, _ := m.Root()
+		var present uint32
+		if present, ok = m.FallbackEpoch(); present != epoch {
+			ok = false
+			return
+		}
+		r = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, GraceEnd: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling()}
+	})
+	return r, ok
+}
+
+// nodeState collects the authority state machine's inputs.
+func (a *authorityDriver) nodeState() authority.NodeState {
+	self, g := a.local.identityAndGroup()
+	root, known := a.root()
+	f := authority.NodeState{Self: a.local.asMember(), Now: time.Now()}
+	var counter uint32
+	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
+	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)
+	if g == nil {
+		return f
+	}
+	f.Group = self.Group
+	if _, id := g.Raft.LeaderWithID(); id != "" && self.Group == root.Group {
+		f.HasLeader = true
+	}
+	f.Leading, f.Term = g.Raft.State() == raft.Leader, g.Raft.CurrentTerm()
+	if !f.Leading {
+		return f
+	}
+	r := a.currentTerm()
+	f.Ready = r != nil && r.group == g && r.term == f.Term
+	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
+	for _, s := range g.Servers() {
+		if s.Suffrage == raft.Voter {
+			f.VoterNames = append(f.VoterNames, identity.NameOf(string(s.ID)))
+		}
+	}
+	f.Members = a.rootMembers(g, root)
+	f.Candidates = takeoverCandidates(g, f.Members)
+	if known {
+		f.Ceiling = a.ceilingFor(root, r)
+	} else if f.Adoption = a.adoptionParams(); f.Adoption != nil {
+		f.Ceiling = a.local.longestTTL()
+	}
+	return f
+}
+
+// rootMembers returns the members that the root register should list. It keeps members of previous
+// groups until they are removed, because they may hold checkpoints and topic messages.
+func (a *authorityDriver) rootMembers(g *group, root authority.Root) []authority.Member {
+	members := []authority.Member{a.local.asMember()}
+	for _, s := range g.Servers() {
+		if e, ok := a.dir.Get(string(s.ID)); ok && e.Address != "" {
+			members = append(members, authority.Member{Name: identity.NameOf(string(s.ID)), ServerID: string(s.ID), Address: e.Address, Site: e.Site})
+		}
+	}
+	for _, m := range root.Members {
+		if len(members) < MaxMembers && !a.removed.has(m.ServerID) {
+			members = append(members, m)
+		}
+	}
+	slices.SortStableFunc(members, func(a, b authority.Member) int { return strings.Compare(a.Name, b.Name) })
+	return slices.CompactFunc(members, func(a, b authority.Member) bool { return a.Name == b.Name })
+}
+
+// Mode says where the cluster keeps its leases.
+type Mode = authority.Mode
+
+// Modes.
+const (
+	ModeRaft      = authority.Raft      // in the Raft log, which is the normal case
+	ModeFallback  = authority.Fallback  // in the arbiter, after a takeover or a handover
+	ModeImporting = authority.Importing // moving from the arbiter to the Raft log
+)
+
+// Transition is one change of the epoch or mode.
+type Transition = authority.Transition
+
+// notRaftError returns an error unless the root register is known and in Raft mode.
+func (a *authorityDriver) notRaftError() error {
+	root, known := a.root()
+	name := a.cfg.Name
+	switch {
+	case a.err() != nil:
+		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot use the arbiter: %v", a.err())} // no name, so that clients merge equal causes
+	case !known:
+		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
+	case root.Mode == authority.Importing:
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d", root.Owner.Node, root.Epoch)}
+	case root.Mode == authority.Fallback:
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is starting to serve in fallback mode (epoch %d)", name, root.Epoch)}
+	}
+	return nil
+}
+
+func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
+	s := &AuthorityStatus{ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(), Err: cmp.Or(a.err(), a.store.Err())}
+	a.view(func(m *authority.Machine, now clock.Instant) {
+		root, version, _ := m.Root()
+		root.ProofKey = proof.Key{} // status is public
+		s.root, s.Sequence = root, uint64(version)
+		s.Mode, s.Epoch, s.Owner, s.GraceDone, s.History = root.Mode, root.Epoch, root.Owner.Node, root.GraceDone, slices.Clone(root.History)
+		s.WindowRemaining, s.windowSource = m.Window(now, term)
+		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
+		s.GraceRemaining = m.GraceRemaining(now)
+		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
+	})
+	if h, ok := a.cfg.Arbiter.(interface{ Health() arbiter.Health }); ok {
+		s.Arbiter = h.Health()
+	}
+	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
+		s.Arbiter.Reachable, s.Arbiter.Err = false, err
+	}
+	if len(s.Arbiter.Stores) == 0 {
+		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
+	}
+	return s
+}
+
+// checkRestartable fails during an outage of the arbiter, when the leader's window needs a promise from
+// every member (W1). A short interruption does not count.
+func (a *authorityDriver) checkRestartable() error {
+	var down bool
+	a.view(func(m *authority.Machine, now clock.Instant) { down = m.ArbiterDown(now) })
+	if down || a.writes.ErrAfter(a.lease()) != nil {
+		return &leases.UnavailableError{Reason: a.cfg.Name + " cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check"}
+	}
+	return nil
+}
+
+// peerAddresses returns the addresses of the other members in the root register.
+func (a *authorityDriver) peerAddresses() (addresses []string) {
+	root, _ := a.root()
+	for _, m := range root.Members {
+		if m.Name != a.cfg.Name {
+			addresses = append(addresses, m.Address)
+		}
+	}
+	return addresses
+}
+
+// runArbiter returns the registers for run records. a may be nil.
+func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
+	switch _, known := a.root(); {
+	case a == nil:
+		return nil, invalidf("running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
+	case !known:
+		return nil, &leases.UnavailableError{Reason: a.cfg.Name + " does not use its arbiter yet; see coordd status"}
+	}
+	return a.cfg.Arbiter, nil
+}
+
+// runsLostIn reads the root register, because the cached one may be from a table that was just replaced.
+func (a *authorityDriver) runsLostIn(ctx context.Context) (uint32, error) {
+	reg, err := a.store.Load(ctx, a.key)
+	if err != nil {
+		return 0, err
+	}
+	root, err := authority.DecodeRoot(reg.Data)
+	if known, _ := a.root(); err == nil && root.Cluster != known.Cluster {
+		err = authority.ErrForeign
+	}
+	return root.RunsLost, err
+}

@@ -1,0 +1,82 @@
+package node
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// env holds what all parts of a node share.
+type env struct {
+	cfg     Config
+	log     *slog.Logger // never blocks
+	clock   clock.Clock
+	metrics *nodeMetrics
+	fsm     *fsm.FSM
+	started clock.Instant
+
+	ctx    context.Context // ends when the node stops
+	cancel context.CancelCauseFunc
+	loops  sync.WaitGroup
+	fatal  chan struct{} // closed when fatalCause is set
+
+	stateMu    sync.Mutex // guards the fields below
+	state      string     // see Status.State
+	fatalCause error
+}
+
+// These states record past events, so Status replaces them with the node's current role.
+const (
+	stateNew       = "not started"
+	stateJoined    = "joined the Raft group"
+	stateServing   = "serving"
+	stateTermEnded = "no longer leading"
+)
+
+func (e *env) currentState() string {
+	e.stateMu.Lock()
+	defer e.stateMu.Unlock()
+	return e.state
+}
+
+// setState sets Status.State and logs changes.
+func (e *env) setState(state string) {
+	if e.storeState(state) {
+		e.log.Info(state)
+	}
+}
+
+func (e *env) storeState(state string) (changed bool) {
+	e.stateMu.Lock()
+	defer e.stateMu.Unlock()
+	changed, e.state = e.state != state, state
+	return changed
+}
+
+func (e *env) fatalErr() error {
+	e.stateMu.Lock()
+	defer e.stateMu.Unlock()
+	return e.fatalCause
+}
+
+// recordFatal ends ctx, and reports whether err is the first fatal error.
+func (e *env) recordFatal(err error) bool {
+	e.stateMu.Lock()
+	defer e.stateMu.Unlock()
+	if e.fatalCause != nil {
+		return false
+	}
+	e.fatalCause = err
+	close(e.fatal)
+	e.cancel(err)
+	return true
+}
+
+// pause sleeps for d or until the node stops.
+func (e *env) pause(d time.Duration) {
+	_ = clock.Wait(e.ctx, e.clock, e.clock.Now().Add(d))
+}

@@ -1,0 +1,124 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/raftgroup"
+	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/transport/server"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// healthChecker answers the health and readiness checks.
+type healthChecker struct {
+	*env
+	dir     *directory.Directory
+	local   *localMember
+	driver  *authorityDriver
+	prober  *prober
+	lessors *lessorManager
+	syncer  *statesync.Syncer
+}
+
+// checkGrants is like checkLocal, but a follower passes if its leader recently reported that it
+// grants leases. With probe set, a follower asks its leader again before it fails.
+func (h *healthChecker) checkGrants(probe bool) error {
+	if err := h.cfg.TLS.Status().Err; err != nil { // no client can connect
+		return &leases.UnavailableError{Reason: err.Error()}
+	}
+	err := h.lessors.checkLocal()
+	redirect, ok := errors.AsType[*leases.NotLeaderError](err)
+	g := h.local.raftGroup()
+	if !ok || redirect.Leader == "" || g == nil {
+		return err
+	}
+	_, id := g.Raft.LeaderWithID()
+	if e, _ := h.dir.Get(string(id)); h.dir.Recent(e.GrantingAt) {
+		return nil
+	}
+	if probe {
+		_, _ = h.prober.hello(redirect.Leader) // updates grantingAt
+		return h.checkGrants(false)
+	}
+	return &leases.UnavailableError{Reason: "the leader at " + redirect.Leader + " is not serving"}
+}
+
+// certificatePoll is how often a member looks for a new certificate if it makes no connections.
+const certificatePoll = 5 * time.Second
+
+// watchCertificate logs reloads of the certificate, and each new problem with it.
+func (h *healthChecker) watchCertificate() {
+	for last := h.cfg.TLS.Status(); !last.NotAfter.IsZero() && h.ctx.Err() == nil; {
+		h.pause(certificatePoll)
+		now := h.cfg.TLS.Status()
+		switch {
+		case now.Err != nil && last.Err == nil:
+			h.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
+		case now.ReloadErr != nil && (last.ReloadErr == nil || now.ReloadErr.Error() != last.ReloadErr.Error()):
+			h.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter, "err", now.ReloadErr)
+		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
+			h.log.Info("reloaded the certificate", "expires", now.NotAfter)
+		}
+		last = now
+	}
+}
+
+// ignoreGrace turns a check for grants into a check for renewals.
+func ignoreGrace(err error) error {
+	if errors.Is(err, leases.ErrGrace) {
+		return nil
+	}
+	return err
+}
+
+func (h *healthChecker) checks() server.HealthChecks {
+	return server.HealthChecks{
+		"grant": func(context.Context) error { return h.checkGrants(true) },
+		"renew": func(context.Context) error { return ignoreGrace(h.checkGrants(true)) },
+		"ready": h.ready,
+	}
+}
+
+// ready returns nil if the node is usable, and the arbiter would let the cluster continue without it.
+func (h *healthChecker) ready(context.Context) error {
+	if err := ignoreGrace(h.checkUsable()); err != nil || !h.driver.inUse() {
+		return err
+	}
+	return h.driver.checkRestartable()
+}
+
+// checkUsable returns nil if the node is synced and leases can be acquired through it.
+func (h *healthChecker) checkUsable() error {
+	switch names := h.syncer.InitialUnsynced(); {
+	case len(names) == 1 && names[0] == h.cfg.Name:
+		return &leases.UnavailableError{Reason: h.cfg.Name + " is not a member yet: " + h.lessors.notServing().Error()}
+	case len(names) > 0:
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", h.cfg.Name, peers.Names(names))}
+	}
+	if err := h.checkPromoted(); err != nil {
+		return err
+	}
+	return h.checkGrants(true)
+}
+
+// checkPromoted fails while this node waits to become a voter, because the group tolerates fewer
+// failures until then. This does not matter in fallback mode.
+func (h *healthChecker) checkPromoted() error {
+	g := h.local.raftGroup()
+	if root, known := h.driver.root(); g == nil || known && root.Mode == authority.Fallback {
+		return nil
+	}
+	server, in := g.Server(h.local.identity().ServerID())
+	if in && server.Suffrage != raft.Voter && raftgroup.Voters(g.Servers()) < MaxVoters {
+		return &leases.UnavailableError{Reason: h.cfg.Name + " is catching up and is not a voter yet"}
+	}
+	return nil
+}

@@ -1,0 +1,244 @@
+// Package directory tracks the other members of a cluster: their addresses, their liveness and the
+// connections to them.
+package directory
+
+import (
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/transport"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+)
+
+// Config configures a Directory. Only TLS is optional.
+type Config struct {
+	// ProbeInterval is how often the members contact each other. A member is alive for two intervals
+	// after a contact.
+	ProbeInterval time.Duration
+	TLS           *transport.TLS
+	Network       transport.Network
+	Clock         clock.Clock
+	Log           *slog.Logger
+}
+
+// Directory holds the members by server ID. Its entries are hints: an address from a later start of a
+// server replaces an earlier one. It is safe for concurrent use.
+type Directory struct {
+	cfg        Config
+	duplicates *duplicateDetector
+
+	mu      sync.Mutex // guards the fields below
+	self    string     // this node's server ID
+	entries map[string]Peer
+	conns   map[string]*grpc.ClientConn // for the peer service, by address
+	forward map[string]*transport.Conn  // for client requests, by address; nil after StopForwarding
+}
+
+// Peer is what this node knows about another member.
+type Peer struct {
+	Name, ID, Address, Site string
+	SiteKnown               bool
+	Gossip                  string // IP:port, if known
+	StartCount              uint64
+	LastContact             clock.Instant    // last direct contact, or 0
+	RoundTrip               time.Duration    // 0 until measured
+	SlowProbes              int              // consecutive slow round trips
+	MaxOpVersion            uint32           // 0 if unknown
+	Applied                 uint64           // Raft index
+	Group                   leases.ID        // its Raft group
+	HasLeader               bool             // it knows a leader of that group
+	Unsynced                bool             // as reported by the peer
+	NoArbiter               bool             // as reported by the peer
+	Duplicates              []*peerv1.Node   // as reported by the peer; read-only
+	FailedStores            []string         // likewise
+	StoreErrors             []string         // likewise
+	Domains                 []*peerv1.Domain // likewise
+	GrantingAt              clock.Instant    // time of its last response if it was a serving leader, or 0
+}
+
+// New returns an empty Directory.
+func New(cfg Config) *Directory {
+	return &Directory{
+		cfg: cfg, duplicates: newDuplicateDetector(cfg.ProbeInterval),
+		entries: map[string]Peer{}, conns: map[string]*grpc.ClientConn{}, forward: map[string]*transport.Conn{},
+	}
+}
+
+// Recent reports whether t is within the time for which a contact shows that a member is alive.
+func (d *Directory) Recent(t clock.Instant) bool {
+	return t != 0 && d.cfg.Clock.Now().Sub(t) <= 2*d.cfg.ProbeInterval
+}
+
+// Hint records an address learned from a third party or from the data directory.
+func (d *Directory) Hint(m identity.Member) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	e, known := d.entries[m.ServerID]
+	if m.ServerID == d.self || m.ServerID == "" || m.Address == "" || known && e.StartCount >= m.StartCount {
+		return
+	}
+	before := e.Address
+	e.ID, e.Name, e.Address, e.StartCount = m.ServerID, identity.NameOf(m.ServerID), m.Address, m.StartCount
+	if m.SiteKnown {
+		e.Site, e.SiteKnown = m.Site, true
+	}
+	d.entries[m.ServerID] = e
+	d.closeUnused(before)
+}
+
+// RecordContact records what a server reported about itself, and applies change to its entry.
+func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if n.GetServerId() == "" || n.GetServerId() == d.self {
+		return
+	}
+	e := d.entries[n.GetServerId()]
+	before := e.Address
+	if n.GetStartCount() >= e.StartCount {
+		e.ID, e.Name, e.Address, e.Site, e.SiteKnown, e.StartCount = n.GetServerId(), n.GetName(), n.GetAddress(), n.GetSite(), true, n.GetStartCount()
+		e.Gossip = n.GetGossip()
+	}
+	e.LastContact = d.cfg.Clock.Now()
+	change(&e)
+	d.entries[e.ID] = e
+	d.closeUnused(before)
+}
+
+// Get returns a server's entry, or false if it is unknown.
+func (d *Directory) Get(id string) (Peer, bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	e, ok := d.entries[id]
+	return e, ok
+}
+
+// Forget deletes the entries that match.
+func (d *Directory) Forget(match func(Peer) bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for id, e := range d.entries {
+		if match(e) {
+			delete(d.entries, id)
+			d.closeUnused(e.Address)
+		}
+	}
+}
+
+// closeUnused closes the connection to an address that no entry uses. The caller must hold mu.
+func (d *Directory) closeUnused(address string) {
+	for _, e := range d.entries {
+		if e.Address == address {
+			return
+		}
+	}
+	if conn := d.conns[address]; conn != nil {
+		_ = conn.Close()
+		delete(d.conns, address)
+	}
+}
+
+// Alive returns a server's entry, and whether it was in contact recently.
+func (d *Directory) Alive(id string) (Peer, bool) {
+	e, _ := d.Get(id)
+	return e, d.Recent(e.LastContact)
+}
+
+// Reachable returns the servers that were in contact recently, sorted by name.
+func (d *Directory) Reachable() []Peer {
+	return slices.DeleteFunc(d.contacted(), func(e Peer) bool { return !d.Recent(e.LastContact) })
+}
+
+// contacted returns the servers that have ever been in contact, sorted by name.
+func (d *Directory) contacted() (all []Peer) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, e := range d.entries {
+		if e.LastContact != 0 && e.Name != identity.NameOf(d.self) {
+			all = append(all, e)
+		}
+	}
+	slices.SortFunc(all, func(a, b Peer) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}
+
+// Silent returns one entry for each address that has responded before, but not recently.
+func (d *Directory) Silent() (silent []Peer) {
+	seen := map[string]bool{}
+	for _, e := range d.Reachable() {
+		seen[e.Address] = true
+	}
+	for _, e := range d.contacted() { // one entry per server ID
+		if !seen[e.Address] {
+			seen[e.Address], silent = true, append(silent, e)
+		}
+	}
+	return silent
+}
+
+// SetSelf records this node's server ID.
+func (d *Directory) SetSelf(self string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.self = self
+	delete(d.entries, self)
+}
+
+// LiveNames returns own and the names of recently contacted nodes. It also reports whether one of
+// those nodes knows a leader of the group.
+func (d *Directory) LiveNames(own string, group leases.ID) (names []string, hasLeader bool) {
+	names = append(names, own)
+	for _, e := range d.Reachable() {
+		names = append(names, e.Name)
+		hasLeader = hasLeader || e.HasLeader && e.Group == group
+	}
+	slices.Sort(names)
+	return slices.Compact(names), hasLeader
+}
+
+// Members returns the entries in the form that is persisted and sent to peers.
+func (d *Directory) Members() []identity.Member {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	members := make([]identity.Member, 0, len(d.entries))
+	for _, e := range d.entries {
+		members = append(members, identity.Member{ServerID: e.ID, Address: e.Address, StartCount: e.StartCount, Site: e.Site, SiteKnown: e.SiteKnown})
+	}
+	identity.SortMembers(members)
+	return members
+}
+
+// GossipAddresses returns the known gossip addresses.
+func (d *Directory) GossipAddresses() (addresses []string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, e := range d.entries {
+		if e.Gossip != "" {
+			addresses = append(addresses, e.Gossip)
+		}
+	}
+	return addresses
+}
+
+// ObserveProcesses records that processes are running. They may have this node's own name.
+func (d *Directory) ObserveProcesses(nodes ...*peerv1.Node) {
+	for _, n := range nodes {
+		d.duplicates.Observe(d.cfg.Clock.Now(), process{Name: n.GetName(), Address: n.GetAddress(), ID: n.GetProcessId()})
+	}
+}
+
+// Duplicates returns the observed processes that share a name with another one.
+func (d *Directory) Duplicates() (found []*peerv1.Node) {
+	for _, p := range d.duplicates.Duplicates(d.cfg.Clock.Now()) {
+		found = append(found, &peerv1.Node{Name: p.Name, Address: p.Address})
+	}
+	return found
+}

@@ -1,0 +1,107 @@
+package directory
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+)
+
+// Dial returns a client for the peer service at an address. Its connection is shared.
+func (d *Directory) Dial(address string) (peerv1.PeerClient, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	conn := d.conns[address]
+	if conn == nil {
+		var err error
+		if conn, err = d.NewConn(address); err != nil {
+			return nil, err
+		}
+		d.conns[address] = conn
+	}
+	return peerv1.NewPeerClient(conn), nil
+}
+
+// DialID is like Dial, for a server ID.
+func (d *Directory) DialID(id string) (peerv1.PeerClient, error) {
+	e, ok := d.Get(id)
+	if !ok {
+		return nil, fmt.Errorf("the address of %s is not known yet", id)
+	}
+	return d.Dial(e.Address)
+}
+
+// NewConn returns a connection that the caller must close.
+func (d *Directory) NewConn(address string) (*grpc.ClientConn, error) {
+	return transport.NewClientConn(address, d.cfg.TLS, d.cfg.Network)
+}
+
+// Forward returns a shared connection for client requests to a leader or delegate.
+func (d *Directory) Forward(address string) (*transport.Conn, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.forward == nil {
+		return nil, leases.ErrClosed
+	}
+	if conn := d.forward[address]; conn != nil {
+		return conn, nil
+	}
+	conn, err := transport.Dial(transport.DialConfig{
+		Addrs: []string{address}, TLS: d.cfg.TLS, Network: d.cfg.Network, Log: d.cfg.Log, Direct: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	d.forward[address] = conn
+	return conn, nil
+}
+
+// DisconnectSilent ends the calls forwarded to members that have stopped responding, which keepalives
+// would take 15 s to notice. It takes the addresses that it returned last time, so that it disconnects
+// only once per outage.
+func (d *Directory) DisconnectSilent(leader string, known []string) (silent []string) {
+	for _, e := range d.Silent() {
+		if e.Address == leader { // Raft still hears from it
+			continue
+		}
+		silent = append(silent, e.Address)
+		if slices.Contains(known, e.Address) {
+			continue
+		}
+		d.mu.Lock()
+		conns := slices.Collect(maps.Values(d.forward)) // any of them may have followed a redirect
+		d.mu.Unlock()
+		for _, conn := range conns {
+			conn.Disconnect(e.Address)
+		}
+	}
+	return silent
+}
+
+// StopForwarding closes the connections from Forward, and makes later calls fail.
+func (d *Directory) StopForwarding() (err error) {
+	d.mu.Lock()
+	conns := d.forward
+	d.forward = nil
+	d.mu.Unlock()
+	for _, conn := range conns {
+		err = errors.Join(err, conn.Close())
+	}
+	return err
+}
+
+// Close closes the connections from Dial.
+func (d *Directory) Close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for address, conn := range d.conns {
+		_ = conn.Close()
+		delete(d.conns, address)
+	}
+}

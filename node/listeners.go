@@ -1,0 +1,190 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
+
+	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/node/internal/await"
+	"github.com/coordd/coordd/node/internal/statesync"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	"github.com/coordd/coordd/transport/gateway"
+	"github.com/coordd/coordd/transport/server"
+)
+
+// listeners holds the node's servers. They are set by open.
+type listeners struct {
+	*env
+	local      *localMember
+	backend    *localBackend
+	router     *router
+	syncer     *statesync.Syncer
+	runs       *runstore.Store
+	health     *healthChecker
+	reporter   *reporter
+	admin      *adminServer
+	peers      *peerServer
+	authorizer *server.Authorizer
+
+	server      *server.Server  // for clients and members
+	service     *server.Service // backs the HTTP gateway
+	gateways    []*gateway.Server
+	httpAddress string
+	socket      *grpc.Server // the admin socket; nil if disabled
+}
+
+// open starts all listeners.
+func (ls *listeners) open(ctx context.Context) error {
+	if err := ls.listen(ctx); err != nil {
+		return err
+	}
+	if err := ls.listenAdmin(); err != nil {
+		return err
+	}
+	return ls.listenHTTP(ctx)
+}
+
+// closeService must run first, because it needs a running node to withdraw abandoned acquires.
+func (ls *listeners) closeService(ctx context.Context) error {
+	if ls.service == nil {
+		return nil
+	}
+	return ls.service.Close(ctx)
+}
+
+// closeOperatorListeners closes the HTTP servers and the admin socket.
+func (ls *listeners) closeOperatorListeners(ctx context.Context) (err error) {
+	for _, g := range ls.gateways {
+		err = errors.Join(err, g.Close(ctx))
+	}
+	if ls.socket != nil {
+		var stopping sync.WaitGroup
+		stopping.Go(ls.socket.Stop)
+		err = errors.Join(err, await.Group(ctx, &stopping, "admin requests"))
+	}
+	return err
+}
+
+func (ls *listeners) listen(ctx context.Context) error {
+	listener, err := ls.cfg.Network.Listen(ctx, ls.cfg.Listen)
+	if err != nil {
+		return fmt.Errorf("listen on %s: %w", ls.cfg.Listen, err)
+	}
+	if ls.cfg.Advertise == "" {
+		ls.cfg.Advertise = listener.Addr().String()
+		if err := ls.cfg.validateAdvertise(); err != nil { // Listen may have been a name
+			return errors.Join(err, listener.Close())
+		}
+	}
+	config := server.Config{
+		Listener: listener, TLS: ls.cfg.TLS, Authorizer: ls.authorizer, Log: ls.log,
+		Sessions: ls.backend, Cluster: ls.router, Checkpoints: ls.syncer.Checkpoints(), Topics: ls.syncer.Topics(), Runs: ls.runs,
+		Status: ls.reporter.serveStatus, Health: ls.health.checks(), Reflection: ls.cfg.Reflection, Drill: ls.drills(),
+		Peer: ls.peers, AcceptRaft: ls.local.acceptRaft, AddressOf: ls.local.addressOf, Members: ls.reporter.memberAddresses,
+	}
+	if ls.cfg.TLS != nil {
+		config.Admin = ls.admin
+	}
+	ls.server = server.New(config)
+	ls.server.Start()
+	return nil
+}
+
+// AdminSocketName is the default name of the admin Unix socket in the data directory. The socket
+// has mode 0600, because anyone who can open it can remove any member.
+const AdminSocketName = "admin.sock"
+
+// listenAdmin opens the admin socket. This process has locked the data directory, so an existing
+// socket is stale.
+func (ls *listeners) listenAdmin() error {
+	path := ls.cfg.AdminSocket
+	if path == "" {
+		return nil
+	}
+	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("admin socket: %w", err)
+	}
+	listener, err := (&net.ListenConfig{}).Listen(ls.ctx, "unix", path)
+	if err != nil {
+		return fmt.Errorf("admin socket: %w (the path must not exceed 107 bytes)", err)
+	}
+	if err := os.Chmod(path, 0o600); err != nil {
+		return errors.Join(fmt.Errorf("admin socket: %w", err), listener.Close())
+	}
+	ls.socket = server.NewGRPC(ls.log,
+		grpc.MaxRecvMsgSize(1<<16),
+		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			resp, err := handle(ctx, req)
+			server.LogAdmin(ls.log, "socket", path, info.FullMethod, req, err)
+			return resp, err
+		}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
+	)
+	adminv1.RegisterAdminServer(ls.socket, ls.admin)
+	ls.loops.Go(func() {
+		if err := ls.socket.Serve(listener); err != nil && ls.ctx.Err() == nil {
+			ls.log.Error("admin socket failed", "err", err)
+		}
+	})
+	return nil
+}
+
+func (ls *listeners) drills() drillv1.DrillServer {
+	if ls.cfg.Drills != nil {
+		return ls.cfg.Drills
+	}
+	return noDrills{node: ls.cfg.Name}
+}
+
+// listenHTTP starts the configured HTTP servers. The JSON API forwards lease requests to the leader.
+func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
+	if ls.cfg.MetricsListen != "" {
+		if _, err := ls.startGateway(ctx, ls.cfg.MetricsListen, gateway.Config{MonitorOnly: true}); err != nil {
+			return err
+		}
+	}
+	if ls.cfg.HTTP == "" {
+		return nil
+	}
+	ls.service = server.NewService(server.ServiceConfig{Backend: ls.router, Status: ls.reporter.statusAnywhere, Log: ls.log})
+	config := gateway.Config{
+		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()), Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs),
+	}
+	if ls.cfg.TLS != nil {
+		config.TLS, config.Authorizer = cmp.Or(ls.cfg.TLS.Server, new(tls.Config)), ls.authorizer // never plaintext
+	}
+	ls.httpAddress, err = ls.startGateway(ctx, ls.cfg.HTTP, config)
+	return err
+}
+
+// startGateway adds the health checks and metrics to config, serves it, and returns the bound address.
+func (ls *listeners) startGateway(ctx context.Context, address string, config gateway.Config) (string, error) {
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
+	if err != nil {
+		return "", fmt.Errorf("listen for HTTP on %s: %w", address, err)
+	}
+	config.Listener, config.Ready, config.Health, config.Log = listener, ls.health.ready, ls.health.checks(), ls.log
+	if g, ok := ls.cfg.Metrics.(prometheus.Gatherer); ok {
+		config.Metrics = promhttp.HandlerFor(g, promhttp.HandlerOpts{})
+	}
+	server, err := gateway.New(config)
+	if err != nil {
+		return "", errors.Join(err, listener.Close())
+	}
+	ls.gateways = append(ls.gateways, server)
+	server.Start()
+	return listener.Addr().String(), nil
+}

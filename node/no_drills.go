@@ -1,0 +1,38 @@
+package node
+
+import (
+	"context"
+
+	"github.com/coordd/coordd/leases"
+	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+)
+
+// noDrills rejects drill requests with a more helpful error than gRPC's "unknown service".
+type noDrills struct {
+	drillv1.UnimplementedDrillServer
+	node string
+}
+
+func (d noDrills) reject() error {
+	return &leases.InvalidError{Field: "node", Value: d.node, Want: "a node started with coordd serve --enable-drills"}
+}
+
+// Describe implements drillv1.DrillServer.
+func (d noDrills) Describe(context.Context, *drillv1.DescribeRequest) (*drillv1.DescribeResponse, error) {
+	return nil, d.reject()
+}
+
+// Inject implements drillv1.DrillServer.
+func (d noDrills) Inject(context.Context, *drillv1.InjectRequest) (*drillv1.InjectResponse, error) {
+	return nil, d.reject()
+}
+
+// Restart implements drillv1.DrillServer.
+func (d noDrills) Restart(context.Context, *drillv1.RestartRequest) (*drillv1.RestartResponse, error) {
+	return nil, d.reject()
+}
+
+// Handover implements drillv1.DrillServer.
+func (d noDrills) Handover(context.Context, *drillv1.HandoverRequest) (*drillv1.HandoverResponse, error) {
+	return nil, d.reject()
+}

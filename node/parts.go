@@ -1,0 +1,161 @@
+package node
+
+import (
+	"time"
+
+	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/domains"
+	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/transport/server"
+)
+
+// parts holds the parts of a node. Each has its own state and locks, and refers only to the parts that
+// it uses. The references do not change after newParts.
+type parts struct {
+	dir        *directory.Directory
+	driver     *authorityDriver // nil without an arbiter
+	removed    *removedSet
+	authorizer *server.Authorizer // nil without TLS
+	syncer     *statesync.Syncer
+	domains    *domains.Manager
+	runs       *runstore.Store
+
+	local       *localMember
+	lessors     *lessorManager
+	quorum      *quorumChecker
+	backend     *localBackend
+	router      *router
+	watches     *watchMonitor
+	prober      *prober
+	joiner      *joiner
+	members     *membership
+	reporter    *reporter
+	health      *healthChecker
+	listeners   *listeners
+	authority   *authorityAdmin
+	admin       *adminServer
+	peers       *peerServer
+	cluster     *domainCluster
+	syncMembers *syncMembership
+	tokens      *tokenVerifier
+	journal     *journal
+}
+
+// newParts allocates the parts before it fills them in, because some of them refer to each other.
+func newParts(e *env) parts {
+	p := parts{
+		removed: new(removedSet), local: new(localMember), lessors: new(lessorManager), quorum: new(quorumChecker),
+		backend: new(localBackend), router: new(router), watches: new(watchMonitor), prober: new(prober),
+		joiner: new(joiner), members: new(membership), reporter: new(reporter), health: new(healthChecker),
+		listeners: new(listeners), authority: new(authorityAdmin), admin: new(adminServer), peers: new(peerServer),
+		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier), journal: new(journal),
+	}
+	if e.cfg.Arbiter != nil {
+		p.driver = new(authorityDriver)
+	}
+	if e.cfg.TLS != nil {
+		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
+	}
+	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.status)
+	p.dir = directory.New(directory.Config{
+		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
+	})
+	p.syncMembers.local = p.local // statesync.New reads the identity
+	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)
+	e.metrics.all = append(e.metrics.all, p.runs.Collector())
+	p.connect(e)
+	return p
+}
+
+// connect gives each part its references to the others.
+func (p *parts) connect(e *env) {
+	*p.local = localMember{
+		env: e, dir: p.dir, raftEnded: make(chan struct{}),
+		groupLoops: []func(*group){p.lessors.leadershipLoop, p.watches.monitorLeader},
+	}
+	*p.lessors = lessorManager{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, quorum: p.quorum, journal: p.journal,
+	}
+	*p.quorum = quorumChecker{env: e, dir: p.dir, local: p.local}
+	*p.backend = localBackend{
+		env: e, local: p.local, driver: p.driver, lessors: p.lessors, watches: p.watches, domains: p.domains,
+	}
+	*p.router = router{env: e, dir: p.dir, lessors: p.lessors, backend: p.backend}
+	*p.watches = watchMonitor{env: e, dir: p.dir, local: p.local, lessors: p.lessors}
+	*p.prober = prober{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer, processID: newNonce(),
+	}
+	*p.joiner = joiner{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
+	}
+	*p.members = membership{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober, reporter: p.reporter, changing: make(chan struct{}, 1),
+	}
+	*p.reporter = reporter{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors, backend: p.backend, router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
+	}
+	*p.health = healthChecker{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
+	}
+	*p.listeners = listeners{
+		env: e, local: p.local, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs, health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
+	}
+	*p.authority = authorityAdmin{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, reporter: p.reporter,
+	}
+	*p.admin = adminServer{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, members: p.members, lessors: p.lessors, backend: p.backend, authority: p.authority,
+	}
+	*p.peers = peerServer{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members, lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin,
+	}
+	*p.cluster = domainCluster{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,
+	}
+	*p.syncMembers = syncMembership{env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer}
+	*p.tokens = tokenVerifier{
+		env: e, driver: p.driver, lessors: p.lessors, router: p.router, syncer: p.syncer,
+	}
+	*p.journal = journal{
+		env: e, driver: p.driver, syncer: p.syncer, lastStale: map[string]clock.Instant{},
+	}
+	if p.driver != nil {
+		*p.driver = authorityDriver{
+			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, lessors: p.lessors,
+			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
+		}
+		p.driver.init()
+	}
+}
+
+func (p *parts) newDomains(e *env) *domains.Manager {
+	return domains.New(e.ctx, domains.Config{
+		Cluster: p.cluster, MaxDomains: e.cfg.MaxDomains, MaxTTL: e.cfg.MaxDelegatedTTL, Sites: e.cfg.DomainSites,
+		Clock: e.clock, Log: e.log, Ended: e.metrics.delegationsEnded,
+	})
+}
+
+func (p *parts) newRunStore(e *env) *runstore.Store {
+	return runstore.New(runstore.Config{
+		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors}, Retention: e.cfg.RunRetention, Now: time.Now,
+		LostIn: p.driver.runsLostIn,
+	})
+}
+
+func (p *parts) newSyncer(e *env) *statesync.Syncer {
+	c := &e.cfg
+	cfg := statesync.Config{
+		Name: c.Name, Site: c.Site, ElectionTimeout: c.ElectionTimeout, TLS: c.TLS, Network: c.Network,
+		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
+		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes,
+		Membership: p.syncMembers, Tokens: p.tokens, Journal: p.journal,
+		Fail: p.local.fail, Clock: e.clock, Log: e.log,
+	}
+	if c.Gossip != "" {
+		cfg.Gossip = c.gossip
+	}
+	return statesync.New(e.ctx, cfg)
+}

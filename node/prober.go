@@ -1,0 +1,235 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/raftgroup"
+	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/transport"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+)
+
+// prober exchanges Hello messages with other members, and records the results in the directory.
+type prober struct {
+	*env
+	dir    *directory.Directory
+	local  *localMember
+	driver *authorityDriver
+	syncer *statesync.Syncer
+
+	processID uint64 // tells this process from another one with a copy of its data
+}
+
+// isReachable reports whether a member responded recently or responds now. The extra probe keeps an
+// admin request from depending on a delayed periodic probe.
+func (pr *prober) isReachable(id string) (directory.Peer, bool) {
+	e, alive := pr.dir.Alive(id)
+	if alive || e.Address == "" {
+		return e, alive
+	}
+	if _, err := pr.hello(e.Address); err != nil {
+		return e, false
+	}
+	return pr.dir.Alive(id) // another node may have responded at that address
+}
+
+func (pr *prober) probeMembers(g *group) {
+	addresses := map[string]bool{}
+	_, leader := g.Raft.LeaderWithID()
+	if leader == "" { // all addresses may have changed
+		for _, a := range pr.seeds() {
+			addresses[a] = true
+		}
+	}
+	root, _ := pr.driver.root()
+	for _, m := range root.Members { // include other Raft groups, and other processes with this name
+		if m.Address != pr.cfg.Advertise {
+			addresses[m.Address] = true
+		}
+	}
+	for _, s := range g.Servers() {
+		if e, ok := pr.dir.Get(string(s.ID)); ok {
+			addresses[e.Address] = true
+		}
+	}
+	var probes sync.WaitGroup
+	for a := range addresses {
+		probes.Go(func() {
+			if resp, err := pr.hello(a); err == nil {
+				pr.recordPeers(resp)
+			} else {
+				pr.log.Debug("no response", "from", a, "err", err)
+			}
+		})
+	}
+	probes.Wait()
+}
+
+// hello exchanges node information with the node at an address.
+func (pr *prober) hello(address string) (*peerv1.HelloResponse, error) {
+	client, err := pr.dir.Dial(address)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(pr.ctx, pr.cfg.ElectionTimeout)
+	defer cancel()
+	self := pr.local.identity()
+	joined := pr.local.joined() // read first, because the node may join while the response is in flight
+	sent := pr.clock.Now()
+	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
+		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self), MaxOpVersion: table.OpVersion,
+	})
+	if err != nil {
+		return nil, transport.FromGRPC(err)
+	}
+	if err := validateNode(resp.GetSelf()); err != nil {
+		return nil, err
+	}
+	pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
+	if joined && self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
+		pr.failIfRemoved(resp)
+	}
+	return resp, nil
+}
+
+// failIfRemoved stops the node if a leader of its current or a later term reports it as removed.
+func (pr *prober) failIfRemoved(resp *peerv1.HelloResponse) {
+	cluster, err := parseID(resp.GetCluster())
+	group, err2 := parseID(resp.GetGroup())
+	self, g := pr.local.identityAndGroup()
+	if err != nil || err2 != nil || cluster != self.Cluster || !group.IsZero() && group != self.Group || !resp.GetNotMember() {
+		return
+	}
+	if g == nil || resp.GetTerm() < g.Raft.CurrentTerm() {
+		return
+	}
+	pr.local.fail(fmt.Errorf("%w by %s: to rejoin, empty the data directory first", ErrRemoved, resp.GetSelf().GetName()))
+}
+
+// slowProbeThreshold is how many consecutive slow probes indicate latency rather than brief load.
+const slowProbeThreshold = 5
+
+// recordRoundTrip records a probe and warns if latency is too high for the election timeout.
+func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Duration) {
+	cluster, err := parseID(resp.GetCluster())
+	if self := pr.local.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {
+		return
+	}
+	pr.dir.ObserveProcesses(pr.nodeInfo(), resp.GetSelf())
+	slow := 0
+	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
+		e.RoundTrip, e.MaxOpVersion, e.Applied, e.Unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(), resp.GetUnsynced()
+		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
+		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
+		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
+			e.GrantingAt = e.LastContact
+		}
+		if roundTrip <= pr.cfg.ElectionTimeout/10 {
+			e.SlowProbes = 0
+			return
+		}
+		e.SlowProbes++
+		slow = e.SlowProbes
+	})
+	if slow == slowProbeThreshold {
+		pr.log.Warn("high latency to member; raise --election-timeout on all nodes to ten round trips",
+			"member", resp.GetSelf().GetName(), "round_trip", roundTrip, "election_timeout", pr.cfg.ElectionTimeout)
+	}
+}
+
+// recordPeers updates the address book from a Hello response.
+func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
+	cluster, err := parseID(resp.GetCluster())
+	if self := pr.local.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {
+		return
+	}
+	group, err := parseID(resp.GetGroup())
+	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
+		e.MaxOpVersion, e.Applied = resp.GetMaxOpVersion(), resp.GetApplied()
+		e.Group, e.HasLeader = group, err == nil && resp.GetLeaderId() != ""
+	})
+	for _, p := range resp.GetPeers() {
+		p.Name = identity.NameOf(p.GetServerId())
+		if validateNode(p) == nil {
+			pr.dir.Hint(identity.Member{ServerID: p.GetServerId(), Address: p.GetAddress(), StartCount: p.GetStartCount(), Site: p.GetSite(), SiteKnown: p.GetSiteKnown()})
+		}
+	}
+}
+
+// persistMembers forgets inactive former members and saves the addresses if they changed.
+func (pr *prober) persistMembers(g *group) {
+	servers := g.Servers()
+	if len(servers) > 0 {
+		pr.dir.Forget(func(e directory.Peer) bool {
+			_, in := raftgroup.Find(servers, e.ID)
+			return !in && pr.clock.Now().Sub(e.LastContact) > 60*pr.cfg.ElectionTimeout
+		})
+	}
+	members := pr.dir.Members()
+	if slices.Equal(members, pr.local.identity().Members) {
+		return
+	}
+	if err := pr.local.updateIdentity(func(self *identity.Identity) { self.Members = members }); err != nil {
+		pr.log.Warn("failed to save member addresses", "err", err)
+	}
+}
+
+// probeSeeds sends Hello to all seeds. It returns the responses and describes the failures.
+func (pr *prober) probeSeeds() (others []*peerv1.HelloResponse, failed []string) {
+	type reply struct {
+		address string
+		resp    *peerv1.HelloResponse
+		err     error
+	}
+	seeds := pr.seeds()
+	replies := make(chan reply, len(seeds))
+	for _, a := range seeds {
+		pr.loops.Go(func() {
+			resp, err := pr.hello(a)
+			replies <- reply{a, resp, err}
+		})
+	}
+	known := map[string]bool{}
+	for range seeds {
+		switch r := <-replies; {
+		case r.err != nil:
+			failed = append(failed, fmt.Sprintf("%s (%v)", r.address, r.err))
+		case r.resp.GetSelf().GetServerId() == pr.local.identity().ServerID(): // this node, under another address
+		case !known[r.resp.GetSelf().GetServerId()]:
+			known[r.resp.GetSelf().GetServerId()] = true
+			others = append(others, r.resp)
+		}
+	}
+	slices.Sort(failed)
+	return others, failed
+}
+
+// seeds returns the configured and previously known addresses of other members.
+func (pr *prober) seeds() []string {
+	var seeds []string
+	var known []string
+	if pr.driver.inUse() {
+		known = pr.driver.peerAddresses()
+	}
+	for _, a := range slices.Concat(pr.cfg.Join, pr.local.savedPeers, known) {
+		if a != pr.cfg.Advertise && a != pr.cfg.Listen && !slices.Contains(seeds, a) {
+			seeds = append(seeds, a)
+		}
+	}
+	return seeds
+}
+
+func (pr *prober) nodeInfo() *peerv1.Node {
+	self := pr.local.identity()
+	return &peerv1.Node{
+		Name: self.Name, ServerId: self.ServerID(), Address: pr.cfg.Advertise, Site: pr.cfg.Site, StartCount: self.StartCount,
+		Gossip: pr.syncer.GossipAddress(), ProcessId: pr.processID,
+	}
+}

@@ -1,0 +1,87 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/directory"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+)
+
+// quorumChecker confirms that a leader still has a quorum.
+type quorumChecker struct {
+	*env
+	dir   *directory.Directory
+	local *localMember
+}
+
+func (q *quorumChecker) check(ctx context.Context, g *group, term uint64) error {
+	began, outcome := q.clock.Now(), "confirmed"
+	err := q.countConfirmations(ctx, g, term)
+	if err != nil {
+		outcome = "failed"
+	}
+	q.metrics.quorumChecks.WithLabelValues(outcome).Inc()
+	q.metrics.quorumCheckTime.Observe(q.metrics.since(began))
+	return err
+}
+
+// countConfirmations returns nil once a majority of voters confirm that term is still current (N4). Each
+// voter is contacted after the call and counted once by server ID. No goroutine outlives the call.
+func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term uint64) error {
+	self := q.local.identity()
+	var others []raft.Server
+	confirmed, all := 0, 0
+	for _, s := range g.Servers() {
+		if s.Suffrage != raft.Voter && q.cfg.hooks.Rules.On(rules.QuorumCheckVoters) {
+			continue
+		}
+		if s.Suffrage == raft.Voter {
+			all++
+		}
+		if string(s.ID) == self.ServerID() {
+			if s.Suffrage == raft.Voter && g.Leads(term) {
+				confirmed++
+			}
+			continue
+		}
+		others = append(others, s)
+	}
+	needed := all/2 + 1
+	ctx, cancel := context.WithCancel(ctx)
+	results := make(chan bool, len(others))
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	defer cancel()
+	for _, s := range others {
+		requests.Go(func() { results <- q.confirmTerm(ctx, string(s.ID), term) })
+	}
+	for range others {
+		if confirmed >= needed {
+			break
+		}
+		if <-results {
+			confirmed++
+		}
+	}
+	if confirmed < needed || !g.Leads(term) {
+		return fmt.Errorf("%w: %d of %d voters confirmed term %d of %s, need %d", leases.ErrNoQuorum, confirmed, all, term, self.Name, needed)
+	}
+	return nil
+}
+
+// confirmTerm sends a quorum check to one voter.
+func (q *quorumChecker) confirmTerm(ctx context.Context, id string, term uint64) bool {
+	client, err := q.dir.DialID(id)
+	if err != nil {
+		return false
+	}
+	cluster, nonce := q.local.identity().Cluster, newNonce()
+	resp, err := client.Confirm(ctx, &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: id, Term: term, Nonce: nonce})
+	return err == nil && resp.GetConfirmed() && resp.GetNonce() == nonce && resp.GetTerm() == term
+}

@@ -1,0 +1,274 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/domains"
+	"github.com/coordd/coordd/node/internal/lessor"
+	"github.com/coordd/coordd/node/internal/raftgroup"
+	"github.com/coordd/coordd/node/internal/statesync"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
+)
+
+// reporter builds the node's status.
+type reporter struct {
+	*env
+	dir        *directory.Directory
+	local      *localMember
+	driver     *authorityDriver
+	removed    *removedSet
+	lessors    *lessorManager
+	backend    *localBackend
+	router     *router
+	syncer     *statesync.Syncer
+	domains    *domains.Manager
+	health     *healthChecker
+	authorizer *server.Authorizer
+}
+
+// memberAddresses returns the addresses of this node and the other members, for clients.
+func (rp *reporter) memberAddresses() []string {
+	addrs := []string{rp.cfg.Advertise}
+	if g := rp.local.raftGroup(); g != nil {
+		for _, s := range g.Servers() {
+			addrs = append(addrs, rp.local.addressOf(string(s.ID)))
+		}
+	}
+	for _, e := range rp.dir.Reachable() { // some may be outside the group
+		addrs = append(addrs, e.Address)
+	}
+	for _, m := range rp.withExcluded(nil) { // a lost site may return while the session lasts
+		addrs = append(addrs, m.Address)
+	}
+	slices.Sort(addrs)
+	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" })
+}
+
+// leaderStatusTimeout limits how long a verdict waits for the leader's status.
+const leaderStatusTimeout = 2 * time.Second
+
+// status returns this node's view.
+func (rp *reporter) status() Status {
+	self := rp.local.identity()
+	g, le := rp.local.raftGroup(), rp.lessors.active()
+	s := Status{Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil, ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil}
+	rp.fsm.View(func(table *table.Table) {
+		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
+	})
+	var stats lessor.Stats
+	if le != nil {
+		stats = le.Stats()
+	}
+	s.JobState, s.Waiters, s.Domains = rp.syncer.Status(), stats.Waiters, rp.domainStatus()
+	if g != nil {
+		s.Term = g.Raft.CurrentTerm()
+	}
+	if rp.driver.inUse() {
+		s.Authority = rp.driver.status(s.Term, stats.ShardUsage)
+		if s.Authority.Mode == ModeFallback { // the Raft table is out of date
+			s.Epoch, s.Revision, s.Leases = s.Authority.Epoch, 0, stats.Leases
+		}
+	}
+	s.GrantErr, s.CertificateExpiry = rp.health.checkGrants(false), rp.cfg.TLS.Status().NotAfter
+	s.RenewErr = ignoreGrace(s.GrantErr)
+	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
+	if g == nil {
+		s.Members = rp.withExcluded(nil)
+		return s
+	}
+	_, leader := g.Raft.LeaderWithID()
+	s.LeaderAddress = rp.local.addressOf(string(leader))
+	servers := g.Servers()
+	for _, server := range servers {
+		m := rp.memberStatus(server, raftgroup.Voters(servers))
+		m.Leader = server.ID == leader
+		if m.Leader {
+			s.Leader = m.Name
+		}
+		s.Members = append(s.Members, m)
+	}
+	s.State = s.role()
+	s.Members = rp.withExcluded(s.Members)
+	rp.markDuplicates(s.Members)
+	return s
+}
+
+// withExcluded appends the members that only the root register lists. It keeps those of earlier
+// Raft groups until an operator removes them.
+func (rp *reporter) withExcluded(members []Member) []Member {
+	root, _ := rp.driver.root()
+	for _, m := range root.Members {
+		if rp.removed.has(m.ServerID) || slices.ContainsFunc(members, func(o Member) bool { return o.Name == m.Name }) {
+			continue
+		}
+		live, _ := rp.dir.LiveNames(rp.cfg.Name, root.Group)
+		members = append(members, Member{
+			Name: m.Name, ServerID: m.ServerID, Address: m.Address, Site: m.Site,
+			Reachable: slices.Contains(live, m.Name), Excluded: true, Note: "not in the Raft group",
+		})
+	}
+	return members
+}
+
+// markDuplicates sets Member.Duplicates. It includes what peers have seen, because a copy of this
+// node may never contact it.
+func (rp *reporter) markDuplicates(members []Member) {
+	found := rp.dir.Duplicates()
+	for _, m := range members {
+		if e, alive := rp.dir.Alive(m.ServerID); alive {
+			found = append(found, e.Duplicates...)
+		}
+	}
+	addresses := map[string][]string{}
+	for _, p := range found {
+		addresses[p.GetName()] = append(addresses[p.GetName()], p.GetAddress())
+	}
+	for i, m := range members {
+		slices.Sort(addresses[m.Name])
+		members[i].Duplicates = slices.Compact(addresses[m.Name])
+	}
+}
+
+func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
+	m := Member{Name: identity.NameOf(string(server.ID)), ServerID: string(server.ID), Voter: server.Suffrage == raft.Voter}
+	if m.ServerID == rp.local.identity().ServerID() {
+		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
+		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
+	} else {
+		e, alive := rp.dir.Alive(m.ServerID)
+		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
+		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
+		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
+	}
+	switch {
+	case m.Voter:
+	case voters >= MaxVoters:
+		m.Note = fmt.Sprintf("non-voter: the cluster already has %d voters", MaxVoters)
+	case !m.Reachable:
+		m.Note = "non-voter: disconnected"
+	default:
+		m.Note, m.CatchingUp = "catching up", true
+	}
+	return m
+}
+
+// serveStatus serves the Status RPC. It returns the leader's view to a caller that cannot reach the
+// leader itself.
+func (rp *reporter) serveStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	_, err := rp.lessors.require()
+	redirect, ok := err.(*leases.NotLeaderError)
+	if !ok || redirect.Leader == "" || !server.WantsForwarding(ctx) {
+		return rp.handleStatus(ctx, req)
+	}
+	conn, err := rp.dir.Forward(redirect.Leader)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := conn.Status(ctx, req.GetName())
+	if err == nil && req.GetName() != "" && resp.GetLease() == nil {
+		return nil, redirect // that node is not serving either
+	}
+	return resp, err
+}
+
+// handleStatus returns this node's view. Only a serving node can report on a lease (N5).
+func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	resp := &coorddv1.StatusResponse{Cluster: rp.status().proto()}
+	if req.GetVerdict() {
+		resp.Cluster = rp.servingView(ctx, resp.Cluster)
+		resp.Verdict = health.Assess(resp.Cluster).Proto()
+	}
+	if req.GetName() == "" {
+		return resp, nil
+	}
+	get := rp.backend.Get
+	if leases.DomainOf(req.GetName()) != "" { // clients look for the serving node, not the delegate
+		get = rp.router.Get
+	}
+	lease, err := get(ctx, req.GetName())
+	if err != nil {
+		return nil, err
+	}
+	resp.Lease = server.ToLeaseStatus(lease)
+	return resp, nil
+}
+
+// servingView returns the leader's status if this node follows one that responds, and otherwise own.
+func (rp *reporter) servingView(ctx context.Context, own *coorddv1.ClusterStatus) *coorddv1.ClusterStatus {
+	if own.Serving || own.LeaderAddress == "" || own.Leader == own.Node {
+		return own
+	}
+	conn, err := rp.dir.Forward(own.LeaderAddress)
+	if err != nil {
+		return own
+	}
+	ctx, cancel := context.WithTimeout(ctx, leaderStatusTimeout)
+	defer cancel()
+	resp, err := conn.Status(ctx, "")
+	if err != nil {
+		return own // the verdict then says that the leader does not respond
+	}
+	return resp.GetCluster()
+}
+
+// domainStatus lists the domains that the members report, and any others in the lease table or
+// the cached shards.
+func (rp *reporter) domainStatus() (all []Domain) {
+	add := func(member string, held []*peerv1.Domain) {
+		for _, d := range held {
+			all = append(all, Domain{Name: d.GetName(), Delegate: member, Reported: true, Leases: int(d.GetLeases()), Waiters: int(d.GetWaiters())})
+		}
+	}
+	recent := 2 * rp.cfg.ElectionTimeout
+	unreported := func(l *leases.Lease) {
+		all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label, Blocked: l.Broken || time.Since(l.AcquiredAt) > recent})
+	}
+	add(rp.cfg.Name, ownDomains(rp.domains))
+	for _, e := range rp.dir.Reachable() {
+		add(e.Name, e.Domains)
+	}
+	if root, _ := rp.driver.root(); root.Mode != authority.Fallback {
+		rp.fsm.View(func(t *table.Table) {
+			for l := range t.From("@", "") {
+				unreported(l)
+			}
+		})
+	} else if shards := rp.driver.shards.Load(); shards != nil {
+		for _, l := range shards.FindPrefix("@") {
+			unreported(l)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b Domain) int { return strings.Compare(a.Name, b.Name) })
+	return slices.CompactFunc(all, func(a, b Domain) bool { return a.Name == b.Name })
+}
+
+// statusAnywhere is like handleStatus, but forwards lease queries to the leader.
+func (rp *reporter) statusAnywhere(ctx context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	resp, err := rp.handleStatus(ctx, r)
+	notLeader, ok := err.(*leases.NotLeaderError)
+	if !ok || notLeader.Leader == "" {
+		return resp, err
+	}
+	conn, err := rp.dir.Forward(notLeader.Leader)
+	if err != nil {
+		return nil, err
+	}
+	if resp, err = conn.Status(ctx, r.GetName()); err == nil && resp.GetLease() == nil {
+		err = notLeader // that node is not serving either
+	}
+	return resp, err
+}

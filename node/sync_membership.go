@@ -1,0 +1,93 @@
+package node
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/vclock/peers"
+)
+
+// syncMembership implements statesync.Membership.
+type syncMembership struct {
+	*env
+	dir    *directory.Directory
+	local  *localMember
+	driver *authorityDriver
+	syncer *statesync.Syncer
+}
+
+func (sm *syncMembership) Identity() identity.Identity { return sm.local.identity() }
+
+func (sm *syncMembership) AddressOf(id string) string { return sm.local.addressOf(id) }
+
+func (sm *syncMembership) Hint(m identity.Member) { sm.dir.Hint(m) }
+
+func (sm *syncMembership) GossipSeeds() []string { return sm.dir.GossipAddresses() }
+
+// Arbiter returns the raw store, because registers.Store presents a damaged register as empty. The
+// prefix includes the cluster ID, because a new cluster with the same name starts its tokens over.
+func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
+	if !sm.driver.inUse() && (sm.cfg.Arbiter == nil || !sm.local.identity().HasArbiter) {
+		return nil, ""
+	}
+	cluster := sm.local.identity().Cluster
+	if root, known := sm.driver.root(); known {
+		cluster = root.Cluster
+	}
+	return sm.cfg.Arbiter, sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
+}
+
+// Members returns the committed Raft configuration plus any other members in the root register.
+// Those are from a previous group and may still hold data. In fallback mode the root register's
+// entry for a name is the newer one.
+func (sm *syncMembership) Members() []peers.Member {
+	by := map[string]peers.Member{}
+	if g := sm.local.raftGroup(); g != nil {
+		servers := g.Committed()
+		if g.Raft.CommitIndex() == 0 { // no leader since the restart: the last change may be committed
+			servers = slices.Concat(servers, g.Servers())
+		}
+		for _, s := range servers {
+			m := sm.asPeer(string(s.ID), "")
+			by[m.Name] = m
+		}
+	}
+	if root, known := sm.driver.root(); known {
+		for _, m := range root.Members {
+			if _, in := by[m.Name]; !in || root.Mode == authority.Fallback {
+				by[m.Name] = sm.asPeer(m.ServerID, m.Site)
+			}
+		}
+	} else if sm.local.identity().HasArbiter { // omitting the root's members would look like their removal
+		for _, m := range sm.syncer.RestoredMembers() {
+			if _, in := by[m.Name]; !in {
+				by[m.Name] = sm.asPeer(m.ID, m.Site)
+			}
+		}
+	}
+	all := make([]peers.Member, 0, len(by))
+	for _, m := range by {
+		all = append(all, m)
+	}
+	slices.SortFunc(all, func(a, b peers.Member) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}
+
+// asPeer describes a member for the replicas. An unknown site counts as a site of its own.
+func (sm *syncMembership) asPeer(id, site string) peers.Member {
+	m := peers.Member{ID: id, Name: identity.NameOf(id), Site: site}
+	switch e, known := sm.dir.Get(id); {
+	case id == sm.local.identity().ServerID():
+		m.Site = sm.cfg.Site
+	case known && e.SiteKnown:
+		m.Site = e.Site
+	case site == "":
+		m.Site = statesync.UnknownSite + m.Name
+	}
+	return m
+}
