@@ -15,9 +15,9 @@ OTHER_MODULES := client/k8slock examples/nightly-billing bench/peers
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./cmd/... ./node ./internal/testing/storetest ./transport/gateway ./internal/gossip ./bench ./internal/drill/...
+REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip ./bench ./internal/drill/...
 GUARDS := ./tokens/guard/...
-SCENARIOS := ./internal/testing/nodetest
+SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
 RACE_SCENARIOS := Safe|EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS) $(SCENARIOS)),$(shell go list ./...))
@@ -106,13 +106,13 @@ test-python: build ## check the Python package with mypy, and test it against bi
 
 .PHONY: test-deploy
 test-deploy: build deps ## test the files under deploy with Terraform, Kubernetes and containers, and the status page (Linux, as root)
-	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 COORDD_TIER=$${COORDD_TIER:-integration} $(GOTEST) -count=1 -timeout 20m $(ARGS) ./internal/testing/deploytest'
+	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 COORDD_TIER=$${COORDD_TIER:-integration} $(GOTEST) -count=1 -timeout 20m $(ARGS) ./tests/deploytest'
 
 # The test is compiled first, because the clusters' network has no access to modules.
 .PHONY: test-kubernetes
 test-kubernetes: build deps ## test the chart under real kubelets (Linux, as root, 11 minutes)
-	go test -c -o bin/deploytest ./internal/testing/deploytest
-	$(STEP) 'Kubernetes' bash -ec 'tools=$$(scripts/deploy-tools kubelet); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 scripts/kube-clusters env -C internal/testing/deploytest $(CURDIR)/bin/deploytest -test.v -test.timeout 1h -test.run "^TestKubelet" $(ARGS)'
+	go test -c -o bin/deploytest ./tests/deploytest
+	$(STEP) 'Kubernetes' bash -ec 'tools=$$(scripts/deploy-tools kubelet); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 scripts/kube-clusters env -C tests/deploytest $(CURDIR)/bin/deploytest -test.v -test.timeout 1h -test.run "^TestKubelet" $(ARGS)'
 
 .PHONY: soak
 soak: deps cross generate-check test-full test-kubernetes bench-smoke fuzz ## run full seed counts, long drills and fuzzing (hours)
@@ -127,7 +127,7 @@ test-full:
 
 .PHONY: sim
 sim: ## run the protocol simulator, for example SEEDS=1-20000
-	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./internal/testing/sim
+	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./tests/sim
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME

@@ -12,7 +12,7 @@ import (
 
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )

@@ -40,8 +40,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/clientopt"
-	"github.com/coordd/coordd/internal/holder"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"

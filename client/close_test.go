@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/coordd/coordd/internal/holder"
+	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/holder"
+	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )

@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/gossip"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"

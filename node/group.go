@@ -7,8 +7,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 )
 

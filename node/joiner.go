@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/proof"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"

@@ -8,9 +8,9 @@ import (
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/node/internal/await"
-	"github.com/coordd/coordd/node/internal/boltfile"
-	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/savefile"
+	"github.com/coordd/coordd/node/internal/disk/boltfile"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/node/internal/statesync"
 )
 

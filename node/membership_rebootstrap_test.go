@@ -10,8 +10,8 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/boltstore"
-	"github.com/coordd/coordd/node/internal/savefile"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )

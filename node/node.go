@@ -18,7 +18,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
-	"github.com/coordd/coordd/node/internal/stall"
+	"github.com/coordd/coordd/node/internal/disk/stall"
 	"github.com/coordd/coordd/transport"
 )
 

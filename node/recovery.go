@@ -12,14 +12,14 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/node/internal/raftlog"
-	"github.com/coordd/coordd/node/internal/savefile"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/testing/tier"
-	"github.com/coordd/coordd/node/internal/savefile"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
 )
 
 // Both a start and a recovery must refuse every damaged file by name.

@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/vclock/peers"

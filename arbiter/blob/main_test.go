@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(azuritelocal.Main(m)) }

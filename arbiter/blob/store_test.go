@@ -22,7 +22,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/arbitertest"
-	"github.com/coordd/coordd/internal/testing/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
 	"github.com/coordd/coordd/internal/testing/remotetest"
 	"github.com/coordd/coordd/internal/testing/tier"
 )

@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(dynamolocal.Main(m)) }

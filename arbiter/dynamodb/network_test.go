@@ -20,7 +20,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/config"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/remotetest"
 )
 

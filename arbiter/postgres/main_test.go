@@ -5,7 +5,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(sqllocal.Main(m)) }

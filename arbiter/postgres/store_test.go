@@ -19,8 +19,8 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/arbitertest"
 	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/internal/testing/remotetest"
-	"github.com/coordd/coordd/internal/testing/sqllocal"
 )
 
 func address(t *testing.T) string {

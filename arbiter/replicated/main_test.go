@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // These schedules are too rare for random histories. Each returns whether the register stayed linearizable.

@@ -14,7 +14,7 @@ import (
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
-	"github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 )

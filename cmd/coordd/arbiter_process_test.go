@@ -19,8 +19,8 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 )
 
 func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {

@@ -22,8 +22,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/testing/cosmoslocal"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

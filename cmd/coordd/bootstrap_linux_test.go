@@ -3,7 +3,7 @@ package main
 import (
 	"testing"
 
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/tier"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )

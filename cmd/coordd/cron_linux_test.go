@@ -312,12 +312,11 @@ func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
 			launch(t, "cron", "billing", schedule, "--addr", addr, "--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log))
 	}
 	var keys []string
-	for deadline := time.Now().Add(time.Minute); len(keys) < 3; time.Sleep(100 * time.Millisecond) {
+	eventually(t, time.Minute, "three runs", func() bool {
 		data, _ := os.ReadFile(log)
-		if keys = strings.Fields(string(data)); time.Now().After(deadline) {
-			t.Fatalf("got only %v", keys)
-		}
-	}
+		keys = strings.Fields(string(data))
+		return len(keys) >= 3
+	})
 	periods := map[int64]bool{}
 	for _, key := range keys {
 		periods[runs.ScheduledTime(key).Unix()/4] = true

@@ -11,9 +11,9 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/locktable"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
-	"github.com/coordd/coordd/internal/testing/locktabletest"
+	"github.com/coordd/coordd/cmd/coordd/internal/locktable"
+	"github.com/coordd/coordd/cmd/coordd/internal/locktable/locktabletest"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	"github.com/coordd/coordd/tokens"
 )
 

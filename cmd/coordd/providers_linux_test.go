@@ -15,9 +15,9 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/testing/azuritelocal"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
-	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
-	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 

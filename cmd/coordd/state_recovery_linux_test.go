@@ -22,7 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
-	fake "github.com/coordd/coordd/internal/testing/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
+	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 

@@ -18,10 +18,10 @@ import (
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 
-	"github.com/coordd/coordd/internal/testing/azuritelocal"
-	"github.com/coordd/coordd/internal/testing/cosmoslocal"
-	"github.com/coordd/coordd/internal/testing/dynamolocal"
-	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
+	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/tokens"
 )
 

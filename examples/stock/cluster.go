@@ -3,7 +3,7 @@ package main
 import (
 	"errors"
 
-	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/timing"
 )
 
 // Scenario describes a drill to users.

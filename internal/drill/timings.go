@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

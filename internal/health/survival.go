@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

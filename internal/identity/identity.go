@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/coordd/coordd/internal/proof"
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/leases"
 )
 

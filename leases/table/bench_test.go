@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/binenc"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )

@@ -3,7 +3,7 @@ package table
 import (
 	"fmt"
 
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
 

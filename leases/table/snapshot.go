@@ -15,7 +15,7 @@ import (
 	"github.com/google/btree"
 
 	"github.com/coordd/coordd/internal/binenc"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )

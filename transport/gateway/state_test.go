@@ -6,7 +6,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/coordd/coordd/internal/checkpointsync"
+	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"

@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/internal/clientopt"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/internal/delegation"
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/delegation"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/delegation"
+	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )

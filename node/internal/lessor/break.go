@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 )

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/coordd/coordd/internal/delegation"
+	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"

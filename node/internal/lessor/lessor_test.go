@@ -19,8 +19,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/proof"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"

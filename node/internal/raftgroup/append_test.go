@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/node/internal/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
 )
 
 // loopback returns a connection that reads what was written to it.

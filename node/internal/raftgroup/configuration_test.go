@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/node/internal/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
 )
 
 type emptyFSM struct{}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/node/internal/boltfile"
+	"github.com/coordd/coordd/node/internal/disk/boltfile"
 )
 
 // checkedStore stops the node if Raft reads data that was damaged after the storage was opened.

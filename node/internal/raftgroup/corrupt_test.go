@@ -10,8 +10,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/node/internal/boltfile"
-	"github.com/coordd/coordd/node/internal/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/boltfile"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
 )
 
 type damagedLog struct {

@@ -15,9 +15,9 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/node/internal/await"
-	"github.com/coordd/coordd/node/internal/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/boltstore"
+	"github.com/coordd/coordd/node/internal/disk/stall"
 	"github.com/coordd/coordd/node/internal/raftlog"
-	"github.com/coordd/coordd/node/internal/stall"
 )
 
 // Config configures a Group. All fields except Bootstrap are required.

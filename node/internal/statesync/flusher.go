@@ -4,9 +4,9 @@ import (
 	"context"
 	"sync"
 
-	"github.com/coordd/coordd/internal/topicsync"
-	"github.com/coordd/coordd/node/internal/savefile"
-	"github.com/coordd/coordd/node/internal/stall"
+	"github.com/coordd/coordd/internal/state/topicsync"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
+	"github.com/coordd/coordd/node/internal/disk/stall"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 

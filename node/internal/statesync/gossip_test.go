@@ -11,11 +11,11 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/gossip"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/transport/server"

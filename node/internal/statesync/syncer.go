@@ -11,10 +11,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/checkpointsync"
-	"github.com/coordd/coordd/internal/topicsync"
+	"github.com/coordd/coordd/internal/state/checkpointsync"
+	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/node/internal/savefile"
+	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"

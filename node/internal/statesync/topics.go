@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/internal/topicsync"
+	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/vclock"

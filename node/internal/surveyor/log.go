@@ -8,8 +8,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/rules"
-	"github.com/coordd/coordd/internal/survey"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/survey"
 	"github.com/coordd/coordd/leases/table"
 )
 

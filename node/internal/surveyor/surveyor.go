@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/survey"
 	"github.com/coordd/coordd/internal/retry"
-	"github.com/coordd/coordd/internal/rules"
-	"github.com/coordd/coordd/internal/survey"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"

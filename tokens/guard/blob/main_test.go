@@ -15,7 +15,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/sas"
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/azuritelocal"
+	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )

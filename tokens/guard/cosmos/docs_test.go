@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/coordd/coordd/internal/testing/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )

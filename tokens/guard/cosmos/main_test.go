@@ -13,7 +13,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/data/azcosmos"
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/cosmoslocal"
+	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )

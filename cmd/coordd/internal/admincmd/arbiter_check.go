@@ -18,7 +18,7 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
+	"github.com/coordd/coordd/internal/protocol/authority"
 )
 
 // replicatedLimits rates one store of several.

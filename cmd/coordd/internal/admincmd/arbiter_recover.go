@@ -13,8 +13,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/registers"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/runstore"
 	"github.com/coordd/coordd/leases"
 )

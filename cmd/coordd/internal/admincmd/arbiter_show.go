@@ -13,8 +13,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/rules"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/locktable"
+	"github.com/coordd/coordd/cmd/coordd/internal/locktable"
 	"github.com/coordd/coordd/tokens"
 )
 

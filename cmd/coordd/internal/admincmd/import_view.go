@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/locktable"
+	"github.com/coordd/coordd/cmd/coordd/internal/locktable"
 )
 
 // ImportedView is the output of import dynamodb-locks.

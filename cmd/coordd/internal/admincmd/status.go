@@ -13,8 +13,8 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
-	"github.com/coordd/coordd/internal/authority"
 	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/authority"
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -4,7 +4,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/coordd/coordd/internal/timing"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases/clock"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 	"modernc.org/sqlite"
 
-	"github.com/coordd/coordd/internal/testing/sqllocal"
+	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/internal/testing/tier"
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )

@@ -1,0 +1,43 @@
+package authority
+
+import (
+	"slices"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
+)
+
+// nextCandidates returns the takeover candidates for the leader's next write: the members that are
+// reachable or alive at the arbiter (W6). A member without a verdict keeps its status.
+func (m *Machine) nextCandidates() []string {
+	on, l := m.cfg.Rules.On, m.leader
+	if len(m.node.Candidates) == 0 {
+		return m.r.root.Candidates
+	}
+	// An addition needs the member's promise as soon as it is sent (S5). A member that started
+	// during an arbiter outage cannot give one (V16).
+	mayAdd := l.lastWrite == 0 || !l.unconfirmed || !on(rules.CandidatesDeferred)
+	return slices.DeleteFunc(slices.Clone(m.node.Candidates), func(name string) bool {
+		listed := slices.Contains(m.r.root.Candidates, name)
+		switch p := m.findAbsent(name); {
+		case p != nil && p.alive() && !on(rules.CandidatesLive):
+			return true
+		case p == nil || p.alive():
+			_, sent := l.candidates[name]
+			return !listed && !sent && !mayAdd
+		default:
+			return !listed || p.dead() && on(rules.CandidatesDropped)
+		}
+	})
+}
+
+// hasMajority reports whether most voters have promised. That proves that no later leader was
+// elected before the poll, which the candidates alone may be too few to show (S76).
+func (p *promisePoll) hasMajority() bool {
+	n := 0
+	for _, name := range p.voters {
+		if p.promised[name] {
+			n++
+		}
+	}
+	return n > len(p.voters)/2
+}

@@ -1,0 +1,116 @@
+package authority
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/tokens"
+)
+
+// bootstrap creates the root register. If several nodes try, the CAS picks one (section 7).
+func (m *Machine) bootstrap(now clock.Instant) Action {
+	if m.node.Adoption != nil && m.leader != nil && m.leader.readyAt != 0 && m.node.Epoch < tokens.MaxEpoch {
+		return m.adopt(now)
+	}
+	if !m.cfg.Cluster.IsZero() || !m.node.Group.IsZero() {
+		return nil // this node's cluster lost its root register or has not adopted the arbiter yet
+	}
+	root := Root{
+		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
+		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.MinGraceMs, ProofKey: m.cfg.ProofKey,
+	}
+	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
+	return m.writeAction(now, forBootstrap, root)
+}
+
+// adopt creates the root register for a running cluster that has committed an adoption (N9).
+func (m *Machine) adopt(now clock.Instant) Action {
+	root := Root{
+		Cluster: m.cfg.Cluster, Params: *m.node.Adoption, Epoch: m.node.Epoch + 1, RaftEpoch: m.node.Epoch + 1, Mode: Raft, GraceDone: true,
+		Group: m.leader.group, Owner: Owner{Node: m.cfg.Name, Term: m.leader.term}, Candidates: m.node.Candidates, Members: m.node.Members,
+		CeilingMs: max(m.node.Adoption.MinGraceMs, m.node.Ceiling.Milliseconds()), ProofKey: m.cfg.ProofKey,
+	}
+	root.recordTransition(m.cfg.Name, Adopted, m.node.Now)
+	return m.writeAction(now, forAdoption, root)
+}
+
+// reconcileGroup joins the Raft group recorded in the root register, or forms a new one.
+func (m *Machine) reconcileGroup(now clock.Instant) Action {
+	root := &m.r.root
+	abandoned := m.groupAbandoned(now)
+	if m.changingGroup {
+		return nil
+	}
+	own := m.node.Group
+	switch {
+	case m.pendingGroup == root.Group && own != m.pendingGroup && m.justBootstrapped(): // just bootstrapped
+		return m.formGroup(m.pendingGroup)
+	case own == root.Group:
+		if m.cfg.Rules.On(rules.PendingGroupCleared) {
+			m.pendingGroup = leases.ID{} // no longer pending, so a replacement is joined (S60)
+		}
+		if abandoned {
+			return m.rebootstrap()
+		}
+		return nil
+	case root.Mode == Fallback && own == m.pendingGroup && !own.IsZero() && (!m.node.HasLeader || m.failbackPending()):
+		return nil // wait for failback to record the new group
+	case abandoned:
+		return m.rebootstrap()
+	}
+	m.changingGroup = true
+	return JoinGroup{Cluster: root.Cluster, Group: root.Group}
+}
+
+// justBootstrapped reports whether the root register still holds this node's bootstrap write.
+func (m *Machine) justBootstrapped() bool {
+	return m.r.root.Mode == Importing && m.r.root.Owner == Owner{Node: m.cfg.Name} && m.r.root.Epoch == 1
+}
+
+// failbackPending reports whether an unresolved write may still record this node's new group.
+func (m *Machine) failbackPending() bool {
+	return m.mayTakeEffect(func(s *Swap) bool { return s.purpose == forFailback }) && m.cfg.Rules.On(rules.PendingGroupKept)
+}
+
+func (m *Machine) formGroup(group leases.ID) Action {
+	m.changingGroup, m.pendingGroup = true, group
+	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
+}
+
+// GroupChanged reports the result of a FormGroup or JoinGroup action.
+func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
+	m.changingGroup = false
+	if _, ok := a.(FormGroup); ok && err == nil {
+		m.leaderlessSince, m.formedAt = now, now
+		for _, p := range m.absent {
+			p.next = now // see mayReplaceGroup
+		}
+	}
+}
+
+// advertise records this node's address in the root register in fallback mode. No leader does so in
+// that mode, and nodes that lost their data need the addresses to find each other.
+func (m *Machine) advertise(now clock.Instant) Action {
+	root, self := &m.r.root, m.node.Self
+	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
+	if root.Mode != Fallback && m.cfg.Rules.On(rules.OwnerWrites) || self.Address == "" || i >= 0 && root.Members[i] == self {
+		return nil
+	}
+	if i < 0 && len(root.Members) >= maxMembers { // replace a disconnected member
+		i = slices.IndexFunc(root.Members, func(o Member) bool { return !slices.Contains(m.node.Alive, o.Name) })
+		if i < 0 {
+			return nil
+		}
+	}
+	next := root.clone()
+	if i >= 0 {
+		next.Members[i] = self
+	} else {
+		next.Members = append(next.Members, self)
+	}
+	slices.SortFunc(next.Members, func(a, b Member) int { return strings.Compare(a.Name, b.Name) })
+	return m.writeAction(now, forMember, next)
+}

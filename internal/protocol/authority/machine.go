@@ -1,0 +1,513 @@
+package authority
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// Config configures a Machine.
+type Config struct {
+	Name             string          // node name
+	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
+	Params           Params          // used if this node bootstraps the cluster
+	ProofKey         proof.Key       // stored if this node creates the root register
+	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
+	Rules            rules.Set       // enabled protocol rules
+	Nonce            func() [16]byte // returns a random ID for a write, group or cluster
+}
+
+// Machine runs the authority protocol for one node. A driver calls Next, performs the returned
+// actions and reports their results. A Machine is not safe for concurrent use. The driver's lock is
+// also what keeps a promise from racing with a takeover (W1).
+type Machine struct {
+	cfg  Config
+	node NodeState
+
+	r            register
+	known        bool // the root register has been read
+	rootErr      error
+	firstVersion arbiter.Version // first version read since startup (S3)
+	// The interval in which the root register is known to be unchanged: from the end of the first
+	// read of this version to the start of the latest (T2).
+	unchangedFrom, unchangedTo clock.Instant
+	changedAfter               clock.Instant // start of the last read of an earlier version; 0 if none
+	windowsClosed              clock.Instant // when no known write can still keep a window open
+	epochFrom                  clock.Instant // end of the first read of the current epoch
+	lastResponse               clock.Instant // last response from the arbiter
+
+	reading       bool
+	readStart     clock.Instant // start of the latest read
+	nextRead      clock.Instant
+	inflight      *Swap
+	nextTry       clock.Instant // earliest retry of a failed write
+	unresolved    []*Swap       // writes whose responses were lost
+	promisedUntil clock.Instant // no takeover before this time
+
+	leader          *leaderState  // nil unless this node is the leader
+	handover        *handover     // nil unless a handover is in progress
+	force           *forceRequest // nil unless an operator is forcing a takeover
+	surveyTask      *task
+	surveyed        uint32 // latest epoch in which this node's survey closed all shards
+	wantUnpin       bool
+	wantPin         bool
+	wantRetry       *FailbackState // nil unless an operator's retry is not recorded yet
+	failbackFrom    clock.Instant  // when the mode last changed or a failback last failed
+	failbackSent    clock.Instant  // when this node last tried to start an import
+	leaderlessSince clock.Instant
+	pendingGroup    leases.ID // formed by this node but not yet in the root register
+	changingGroup   bool      // a FormGroup or JoinGroup is in progress
+
+	heartbeat          heartbeat // this node's register
+	absent             []*absentPeer
+	formedAt           clock.Instant // when this node last formed a group
+	forcedRebootstraps int           // operator requests in progress
+}
+
+// NodeState is the node's current state, which the driver passes to each call of Next.
+type NodeState struct {
+	Self       Member    // this node
+	Group      leases.ID // the node's Raft group; zero if none
+	Leading    bool      // the node is the leader of Group
+	Term       uint64    // current Raft term
+	Ready      bool      // leader only: the table has applied an entry of Term
+	Epoch      uint32    // epoch of the node's lease table
+	HasLeader  bool      // this node or a live peer sees a leader of the root register's group
+	Alive      []string  // names of the connected nodes, including this one
+	VoterNames []string  // leader only: voters of the latest configuration, committed or not
+	Candidates []string  // leader only: members that are takeover candidates while alive; sorted
+	Members    []Member  // leader only: all known members, sorted by name
+	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
+	// no lease with a longer TTL is held, in flight or still being accepted (W5).
+	Ceiling  time.Duration
+	Adoption *Params   // leader only: set if an adoption is committed but not yet in the arbiter
+	Bump     bool      // leader only: half of the epoch's tokens are used
+	Raise    uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
+	Now      time.Time // wall time, used only for the history
+
+	Voters         Voters // leader only
+	ChangingVoters bool   // leader only: a voter change is waiting or in progress
+}
+
+// New returns a Machine for a node that has just started.
+func New(cfg Config) *Machine {
+	return &Machine{cfg: cfg, leaderlessSince: math.MaxInt64}
+}
+
+// Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Verify,
+// Import, RaiseEpoch, Drain, Install, Survey, FormGroup, JoinGroup, WriteHeartbeat or LoadHeartbeat.
+type Action interface{ action() }
+
+// Load reads the root register. Report the result to Loaded.
+type Load struct{}
+
+// Swap writes the root register by CAS. Report the result to Swapped.
+type Swap struct {
+	From    arbiter.Version
+	Write   arbiter.Write
+	root    Root
+	purpose writePurpose
+	sent    clock.Instant
+	term    uint64 // 0 unless sent by a leader
+}
+
+// RequestPromises requests a promise from each named node. Report each response to Promised.
+type RequestPromises struct {
+	Names   []string
+	Promise Promise
+}
+
+// TransferLeadership transfers leadership to one of the listed nodes, which can reach the arbiter.
+// If none is a voter, the driver does nothing (V2).
+type TransferLeadership struct{ Targets []string }
+
+// Verify reads every shard and writes a copy, and fails if one is lost or that takes longer than
+// Limit (F0). Report the result to Done.
+type Verify struct {
+	Epoch uint32
+	Limit time.Duration
+}
+
+// Import seals every shard at Epoch and appends the current leases to the Raft log (F2). The driver
+// stops when the epoch ends. Report the result to Done.
+type Import struct {
+	Epoch, RaftEpoch uint32
+	SealLimit        time.Duration // if not 0, sealing fails with leases.ErrExhausted after this time
+}
+
+// RaiseEpoch proposes a bump to the root register's Epoch. Report the result to Done.
+type RaiseEpoch struct{ Epoch uint32 }
+
+// Drain stops serving and waits for pending proposals and a barrier. Report the result to Done.
+type Drain struct{}
+
+// Install copies the table's leases to the shards as reclaims in Epoch. Report the result to Done.
+type Install struct{ Epoch, RaftEpoch uint32 }
+
+// Survey finds the valid leases in the logs of Voters and installs them in every shard (section 5a).
+// The driver keeps trying until the grace period of Epoch ends. Report the result to Done.
+type Survey struct {
+	Epoch, RaftEpoch uint32
+	Voters           []string // server IDs
+}
+
+// FormGroup leaves the current Raft group, if any, and starts a new one with this node as its only
+// voter. Report the result to GroupChanged.
+type FormGroup struct{ Cluster, Group leases.ID }
+
+// JoinGroup leaves the current Raft group, if any, for Group. Report the result to GroupChanged.
+type JoinGroup struct{ Cluster, Group leases.ID }
+
+func (Load) action()               {}
+func (*Swap) action()              {}
+func (RequestPromises) action()    {}
+func (TransferLeadership) action() {}
+func (Verify) action()             {}
+func (Import) action()             {}
+func (RaiseEpoch) action()         {}
+func (Drain) action()              {}
+func (Install) action()            {}
+func (Survey) action()             {}
+func (FormGroup) action()          {}
+func (JoinGroup) action()          {}
+
+// Next returns the actions to perform now and the latest time to call Next again.
+func (m *Machine) Next(now clock.Instant, f NodeState) (actions []Action, wake clock.Instant) {
+	m.node = f
+	m.force = m.force.unlessExpired(now)
+	m.trackLeadership(now)
+	m.trackAbsent()
+	for a := m.step(now); a != nil; a = m.step(now) {
+		actions = append(actions, a)
+	}
+	return actions, m.wake(now)
+}
+
+// step returns the next action, or nil. It marks the action as started so that it is returned once.
+func (m *Machine) step(now clock.Instant) Action {
+	if a := m.read(now); a != nil {
+		return a
+	}
+	if !m.known || m.rootErr != nil {
+		return nil
+	}
+	if m.r.version == 0 {
+		return m.bootstrap(now)
+	}
+	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise, m.exchangeHeartbeats} {
+		if a := step(now); a != nil {
+			return a
+		}
+	}
+	return nil
+}
+
+// lease returns the duration of the authority lease.
+func (m *Machine) lease() time.Duration {
+	if m.r.version == 0 || !m.cfg.Rules.On(rules.ParamsOfRoot) {
+		return m.cfg.Params.Lease()
+	}
+	return m.r.root.Params.Lease()
+}
+
+// wake returns when to call Next if no event arrives first.
+func (m *Machine) wake(now clock.Instant) clock.Instant {
+	at := now.Add(m.lease() / 10)
+	for _, t := range append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.windowsClosed, m.graceEnd(), m.promisedUntil, m.importDeadline()) {
+		if now.Before(t) && t.Before(at) {
+			at = t
+		}
+	}
+	return at
+}
+
+// read polls the root register ten times per authority lease, and once when a takeover is due.
+func (m *Machine) read(now clock.Instant) Action {
+	due := m.nextRead
+	if m.known && m.mayTakeOver(now) {
+		if m.readStart.Before(m.windowsClosed) && m.windowsClosed < due {
+			due = m.windowsClosed // if this read fails, regular polling resumes
+		}
+	}
+	if m.reading || now.Before(due) {
+		return nil
+	}
+	m.reading, m.readStart = true, now
+	return Load{}
+}
+
+// Loaded reports the result of a Load that started at sent.
+func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err error) {
+	m.reading = false
+	if err == nil {
+		m.observe(sent, now, reg)
+	} else if errors.Is(err, arbiter.ErrDamaged) {
+		m.rootErr = err
+	}
+	m.nextRead = now.Add(m.readInterval(now))
+}
+
+// observe processes the register returned by a read or failed CAS that started at sent.
+func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
+	m.lastResponse = now
+	m.force = m.force.unlessWritten(sent, reg.Version)
+	if m.known && reg.Version < m.r.version {
+		if sent >= m.unchangedFrom { // sent after a later version was seen
+			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d", ErrForeign, reg.Version, m.r.version)
+		}
+		return // an older request's response is merely stale
+	}
+	if reg.Version == m.r.version && m.known {
+		m.rootErr = nil // the rejected version no longer exists
+		if m.unchangedTo < sent {
+			m.unchangedTo = sent
+		}
+		m.resolve(reg, now)
+		return
+	}
+	if !m.known {
+		m.known, m.firstVersion = true, reg.Version
+	}
+	root := m.r.root
+	m.rootErr = nil
+	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // often unchanged
+		var err error
+		if root, err = DecodeRoot(reg.Data); err == nil {
+			err = m.checkCluster(root)
+		}
+		if err != nil {
+			m.rootErr = err
+			return
+		}
+	}
+	m.setRegister(now, register{reg.Version, root, reg.Data})
+	m.resolve(reg, now)
+}
+
+func (m *Machine) checkCluster(root Root) error {
+	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
+		return fmt.Errorf("%w: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
+			ErrForeign, root.Cluster, m.cfg.Cluster)
+	}
+	return nil
+}
+
+// setRegister records r as the latest known state of the root register.
+func (m *Machine) setRegister(now clock.Instant, r register) {
+	if r.root.Epoch != m.r.root.Epoch {
+		m.epochFrom = now
+	}
+	if r.root.Mode == Importing && m.r.root.Mode == Fallback && r.root.Owner.Node == m.cfg.Name {
+		m.failbackFrom = max(m.failbackSent, m.unchangedTo) // renewals may have stopped long before the response
+	} else if r.root.Mode != m.r.root.Mode || r.root.Failback.Failures > m.r.root.Failback.Failures {
+		m.failbackFrom = now
+	}
+	if r.root.Mode != Fallback || r.root.Failback.Cause == "" {
+		m.wantRetry = nil
+	}
+	previous := m.r.version
+	m.r, m.changedAfter = r, m.unchangedTo
+	m.unchangedFrom, m.unchangedTo = now, now
+	m.trackWindows(now, previous)
+	if r.version > 0 {
+		m.cfg.Cluster = r.root.Cluster
+	}
+	m.wantUnpin = m.wantUnpin && r.root.Mode == Fallback && r.root.Pinned
+	m.wantPin = m.wantPin && r.root.Mode == Fallback && !r.root.Pinned
+	m.dropStaleWindow()
+}
+
+// writePurpose is the reason for a write of the root register.
+type writePurpose uint8
+
+const (
+	forBootstrap writePurpose = iota
+	forAdoption               // add an arbiter to a running cluster (N9)
+	forWindow
+	forTakeover // enter fallback mode (T3)
+	forHandover // enter fallback mode as the leader
+	forGrace    // end the grace period
+	forUnpin
+	forPin
+	forFailback  // start an import (F1)
+	forAttempt   // record a failed attempt to fail back, or a retry
+	forHeartbeat // show that an import is still running
+	forImported  // finish an import (F3)
+	forMember    // advertise this node's address
+)
+
+func (w writePurpose) entersFallback() bool { return w == forTakeover || w == forHandover }
+
+// needsNonce reports whether the node can continue only after it identifies the write as its own.
+func (w writePurpose) needsNonce() bool { return w == forBootstrap || w == forHandover }
+
+// write starts a write of the root register. It returns nil during another write or a backoff.
+func (m *Machine) write(now clock.Instant, purpose writePurpose, root Root) *Swap {
+	if m.inflight != nil || now.Before(m.nextTry) {
+		return nil
+	}
+	if root.needsBackup(&m.r.root) {
+		root.Revision = m.r.version + 1
+	}
+	m.inflight = &Swap{
+		From: m.r.version, root: root, purpose: purpose, sent: now,
+		Write: arbiter.Write{Nonce: m.cfg.Nonce(), Data: root.Encode(), By: m.cfg.Name},
+	}
+	if m.leader != nil {
+		m.inflight.term = m.leader.term
+	}
+	return m.inflight
+}
+
+// writeAction wraps write so that a nil *Swap becomes a nil Action.
+func (m *Machine) writeAction(now clock.Instant, purpose writePurpose, root Root) Action {
+	if s := m.write(now, purpose, root); s != nil {
+		return s
+	}
+	return nil
+}
+
+// Swapped reports the result of a Swap.
+func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
+	if m.inflight != s {
+		return // already resolved by a read, or issued by a Machine that this one replaced
+	}
+	var conflict *arbiter.ConflictError
+	var unknown *arbiter.UnknownError
+	switch {
+	case err == nil:
+		m.inflight = nil
+		m.lastResponse = now
+		m.writeSucceeded(s, now)
+		return
+	case errors.As(err, &conflict):
+		m.inflight = nil
+		m.observe(s.sent, now, conflict.Found)
+	case errors.As(err, &unknown) && unknown.Found.Version > s.From+1:
+		m.inflight = nil // the outcome is unknown, but the write can no longer take effect
+		m.observe(s.sent, now, unknown.Found)
+	case errors.Is(err, arbiter.ErrUnknown):
+		// The write can take effect at any time until the register's version changes.
+		m.inflight = nil
+		m.addUnresolved(s)
+		m.nextRead, m.nextTry = now, now.Add(m.lease()/20)
+	default:
+		m.inflight = nil
+		m.nextTry = now.Add(m.lease() / 10)
+	}
+	if s.purpose == forHandover {
+		m.handoverWriteFailed()
+	}
+}
+
+// addUnresolved remembers a write whose response was lost. To limit memory use it keeps only the
+// latest write per purpose, TTL ceiling (W5) and voter record (A4). If an earlier one takes effect,
+// the machine continues from the register's contents. Writes that need their nonce are all kept.
+func (m *Machine) addUnresolved(s *Swap) {
+	if !s.purpose.needsNonce() {
+		m.unresolved = slices.DeleteFunc(m.unresolved, func(o *Swap) bool {
+			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs && slices.Equal(o.root.Voters, s.root.Voters)
+		})
+	}
+	m.unresolved = append(m.unresolved, s)
+}
+
+// pendingTakeover returns the base version of this node's unresolved takeover or handover, or 0.
+func (m *Machine) pendingTakeover() arbiter.Version {
+	if m.mayTakeEffect(func(s *Swap) bool { return s.purpose.entersFallback() }) {
+		return m.r.version
+	}
+	return 0
+}
+
+// mayTakeEffect reports whether a matching write is based on the latest known version, so that its
+// CAS can still succeed.
+func (m *Machine) mayTakeEffect(match func(*Swap) bool) bool {
+	may := func(s *Swap) bool { return s.From == m.r.version && match(s) }
+	return m.inflight != nil && may(m.inflight) || slices.ContainsFunc(m.unresolved, may)
+}
+
+// resolve checks whether reg holds one of this node's unacknowledged writes.
+func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
+	if s := m.inflight; s != nil && s.purpose.needsNonce() && reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce {
+		m.inflight = nil // otherwise it would look like another node's write until the response
+		m.addUnresolved(s)
+	}
+	for _, s := range m.unresolved {
+		if reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce && (m.cfg.Rules.On(rules.RecognizeWrite) || s.purpose == forBootstrap) {
+			m.writeSucceeded(s, now)
+		}
+	}
+	m.unresolved = slices.DeleteFunc(m.unresolved, func(s *Swap) bool { return reg.Version > s.From })
+}
+
+func (m *Machine) writeSucceeded(s *Swap, now clock.Instant) {
+	if s.From+1 > m.r.version {
+		m.setRegister(now, register{s.From + 1, s.root, s.Write.Data})
+	}
+	switch s.purpose {
+	case forBootstrap:
+		m.pendingGroup = s.root.Group
+	case forWindow, forImported:
+		m.windowWritten(s, now)
+	case forTakeover:
+		m.force = nil
+	case forHandover:
+		m.handoverWritten()
+	case forUnpin:
+		m.wantUnpin = false
+	}
+}
+
+// Root returns a copy of the latest known root register. version is 0 if the register does not
+// exist. known is false before the first read.
+func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
+	return m.r.root.clone(), m.r.version, m.known
+}
+
+// Version returns the root register's latest known version, or 0 if it is absent or unread.
+func (m *Machine) Version() arbiter.Version { return m.r.version }
+
+// Err returns an error matching ErrForeign, arbiter.ErrDamaged or leases.ErrUnreadable while this
+// node cannot use the root register. In that state the machine only reads.
+func (m *Machine) Err() error { return m.rootErr }
+
+// ArbiterReachable reports whether the arbiter responded within half an authority lease.
+func (m *Machine) ArbiterReachable(now clock.Instant) bool {
+	return m.known && now.Sub(m.lastResponse) <= m.lease()/2
+}
+
+// ArbiterDown reports whether the arbiter has not responded for a whole authority lease.
+func (m *Machine) ArbiterDown(now clock.Instant) bool { return now.Sub(m.lastResponse) > m.lease() }
+
+// FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
+func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
+	return m.r.root.Epoch, m.rootErr == nil && m.r.version > 0 && m.r.root.Mode == Fallback
+}
+
+// Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would
+// lower the TTL ceiling (W5).
+func (m *Machine) Ceiling() time.Duration {
+	c := m.r.root.Ceiling()
+	if f := m.inflight; f != nil && f.From == m.r.version {
+		c = min(c, f.root.Ceiling())
+	}
+	for _, s := range m.unresolved {
+		if s.From == m.r.version {
+			c = min(c, s.root.Ceiling())
+		}
+	}
+	return c
+}
+
+// Reread schedules an immediate read of the root register.
+func (m *Machine) Reread(now clock.Instant) { m.nextRead = now }

@@ -1,0 +1,102 @@
+package authority
+
+import (
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// groupAbandoned reports whether the group has been leaderless long enough for this node to replace
+// it. Live nodes take turns in name order, because the first may not reach the arbiter.
+func (m *Machine) groupAbandoned(now clock.Instant) bool {
+	if m.node.HasLeader || m.r.root.Mode != Fallback {
+		m.leaderlessSince = math.MaxInt64
+		return false
+	}
+	// Time in a partition does not count, so that the group can elect a leader when it heals.
+	if m.leaderlessSince > now || slices.ContainsFunc(m.absent, (*absentPeer).alive) && m.cfg.Rules.On(rules.RebootstrapWaits) {
+		m.leaderlessSince = now
+	}
+	if m.forcedRebootstraps > 0 {
+		return true
+	}
+	rank := 1
+	for _, name := range m.node.Alive {
+		if name < m.cfg.Name {
+			rank++
+		}
+	}
+	if rank > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
+		return false
+	}
+	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
+}
+
+// rebootstrap forms a new group, unless something prevents it.
+func (m *Machine) rebootstrap() Action {
+	if m.rebootstrapObstacle() != "" {
+		return nil
+	}
+	return m.formGroup(m.cfg.Nonce())
+}
+
+// rebootstrapObstacle returns why this node may not form a group, timing aside, or "".
+func (m *Machine) rebootstrapObstacle() string {
+	root := &m.r.root
+	switch {
+	case root.Pinned:
+		return "the cluster is pinned in fallback mode"
+	case !root.GraceDone:
+		return "the grace period has not ended"
+	case m.forcedRebootstraps > 0:
+		return ""
+	}
+	if names := m.absentNames(func(p *absentPeer) bool { return !p.dead() }); len(names) > 0 && m.cfg.Rules.On(rules.RebootstrapWaits) {
+		if alive := m.Partitioned(); len(alive) > 0 {
+			return "a new Raft group would exclude running members: " + strings.Join(alive, ", ")
+		}
+		return "checking the heartbeats of unreachable members: " + strings.Join(names, ", ")
+	}
+	if len(m.node.Alive) < 2 && !slices.Equal(root.Candidates, []string{m.cfg.Name}) {
+		return "no other member is reachable"
+	}
+	return ""
+}
+
+// RebootstrapWait returns why this node has not replaced the Raft group yet. It returns "" unless
+// the cluster is in fallback mode without a leader.
+func (m *Machine) RebootstrapWait() string {
+	if m.node.HasLeader || m.r.root.Mode != Fallback {
+		return ""
+	}
+	if reason := m.rebootstrapObstacle(); reason != "" {
+		return reason
+	}
+	return "the old Raft group may still elect a leader (--rebootstrap-after)"
+}
+
+// BlockingRebootstrap returns the partitioned members that keep the cluster in fallback mode.
+func (m *Machine) BlockingRebootstrap() []string {
+	if m.node.HasLeader || m.r.root.Mode != Fallback || m.forcedRebootstraps > 0 {
+		return nil
+	}
+	return m.Partitioned()
+}
+
+// mayReplaceGroup reports whether this node may record its new group in the root register. Reads
+// that started after the group was formed must show that all absent members are dead (H2).
+func (m *Machine) mayReplaceGroup() bool {
+	return m.forcedRebootstraps > 0 || !m.cfg.Rules.On(rules.RebootstrapRecheck) ||
+		!slices.ContainsFunc(m.absent, func(p *absentPeer) bool { return !p.dead() || p.readAt < m.formedAt })
+}
+
+// ForceRebootstrap lets this node replace a leaderless group at once, even if that excludes live
+// members. The caller must call cancel exactly once, under the same lock as the Machine's methods.
+func (m *Machine) ForceRebootstrap() (cancel func()) {
+	m.forcedRebootstraps++
+	return func() { m.forcedRebootstraps-- }
+}

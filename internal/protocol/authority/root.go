@@ -1,0 +1,280 @@
+// Package authority decides who may grant and renew leases: the Raft leader while its window is
+// open, or every node in fallback mode. It implements sections 3 to 8 of docs/design/protocol.md as
+// a deterministic state machine. The caller supplies time, randomness and I/O.
+package authority
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+)
+
+// Mode determines which nodes may serve leases.
+type Mode string
+
+// The modes of the root register.
+const (
+	Raft      Mode = "raft"      // the leader serves while its window is open
+	Fallback  Mode = "fallback"  // every node serves from the shards
+	Importing Mode = "importing" // no node serves while the leader imports the shards
+)
+
+// Root is the content of a cluster's root register, stored as JSON. The protocol's seq is the
+// register's version.
+type Root struct {
+	Format     int          `json:"format"`
+	Cluster    leases.ID    `json:"cluster"`
+	Params     Params       `json:"params"`
+	Epoch      uint32       `json:"epoch"`
+	RaftEpoch  uint32       `json:"raft_epoch"` // last epoch in Raft mode
+	Mode       Mode         `json:"mode"`
+	Group      leases.ID    `json:"group"` // the only Raft group that may serve
+	Owner      Owner        `json:"owner"`
+	Candidates []string     `json:"takeover_candidates"` // node names
+	Voters     []string     `json:"voters,omitempty"`    // server IDs; empty disables surveys
+	CeilingMs  int64        `json:"ttl_ceiling_ms"`
+	GraceDone  bool         `json:"grace_done"`
+	Pinned     bool         `json:"pinned,omitempty"` // failback is disabled
+	Members    []Member     `json:"members"`          // for peer discovery
+	History    []Transition `json:"history"`          // recent transitions, oldest first
+
+	Failback FailbackState `json:"failback,omitzero"`
+
+	// ShortWrites is how many of the latest writes opened only a short window (W10). It is
+	// meaningless outside Raft mode.
+	ShortWrites arbiter.Version `json:"short_writes,omitempty"`
+
+	// RunsLost is the epoch of the last recovery, which may have lost run records, or 0 (O5).
+	RunsLost uint32 `json:"runs_lost,omitempty"`
+
+	// Revision is the register version of the last change that the backup must include.
+	Revision arbiter.Version `json:"revision,omitempty"`
+
+	// ProofKey is secret, so only Encode writes it.
+	ProofKey proof.Key `json:"-"`
+}
+
+// FailbackState describes the attempts to leave fallback mode. It is zero in Raft mode and during
+// the bootstrap, which has no time limit.
+type FailbackState struct {
+	Started  bool   `json:"started,omitempty"`  // the current import interrupts fallback mode
+	Forced   bool   `json:"forced,omitempty"`   // an operator allows this attempt to be slow
+	Failures uint32 `json:"failures,omitempty"` // sets the backoff
+	Cause    string `json:"cause,omitempty"`    // of the last failure; empty after an operator's retry
+}
+
+// storedRoot is the encoding of a Root in the register.
+type storedRoot struct {
+	*Root
+	ProofKey *proof.Key `json:"proof_key"`
+}
+
+// Params are cluster-wide settings that are fixed at bootstrap.
+type Params struct {
+	LeaseMs       int64         `json:"lease_ms"` // authority lease
+	MaxClockDrift float64       `json:"max_clock_drift"`
+	Hash          string        `json:"hash"`
+	Shards        leases.Shards `json:"shards"`
+	MinGraceMs    int64         `json:"min_grace_period_ms"`
+}
+
+// Defaults and limits for Params. Package timing relates DefaultLease to the default TTL.
+const (
+	DefaultLease   = 5 * time.Second
+	MinLease       = time.Second
+	MaxLease       = time.Minute
+	DefaultCeiling = 30 * time.Second
+)
+
+// CallTimeout returns the timeout for one arbiter request. It is shorter than the interval between
+// the leader's writes, which is a quarter of the authority lease.
+func CallTimeout(lease time.Duration) time.Duration { return lease / 5 }
+
+// Lease returns the duration of the authority lease.
+func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.Millisecond }
+
+// MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.
+func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * time.Millisecond }
+
+// Owner is the leader that last wrote the root register, or the node that took over.
+type Owner struct {
+	Node string `json:"node"`
+	Term uint64 `json:"term,omitempty"`
+}
+
+// Member is a node's identity and location.
+type Member struct {
+	Name     string `json:"name"`
+	ServerID string `json:"server_id"`
+	Address  string `json:"address"`
+	Site     string `json:"site,omitempty"`
+}
+
+// Transition is one change of mode or epoch.
+type Transition struct {
+	Epoch  uint32    `json:"epoch"`
+	Mode   Mode      `json:"mode"`
+	Node   string    `json:"node"`
+	Reason Reason    `json:"reason"`
+	At     time.Time `json:"at"` // by Node's clock; informational
+}
+
+// Reason is the cause of a Transition.
+type Reason string
+
+// The reasons for a Transition.
+const (
+	Bootstrap Reason = "bootstrap" // the cluster was created
+	Takeover  Reason = "takeover"  // the leader stopped renewing its authority lease
+	Forced    Reason = "forced"    // an operator forced a takeover
+	Handover  Reason = "handover"  // the leader made a planned switch to fallback mode
+	Failback  Reason = "failback"  // the leader started to import the shards
+	Imported  Reason = "imported"  // the import finished and Raft has authority
+	Abandoned Reason = "abandoned" // the import stalled, and fallback mode resumed
+	Bump      Reason = "bump"      // half of the epoch's tokens were used
+	Raised    Reason = "raised"    // an operator raised the epoch
+	Adopted   Reason = "adopted"   // an arbiter was added to a running cluster
+	Recovery  Reason = "recovery"  // an operator rebuilt the registers
+)
+
+// Ceiling returns the TTL ceiling.
+func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * time.Millisecond }
+
+// Grace returns the length of the grace period after a takeover.
+func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
+
+const (
+	rootFormat = 1
+	maxHistory = 32
+	maxMembers = 64
+)
+
+// recordTransition appends the current epoch and mode to the history.
+func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
+	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
+	r.History = h[max(len(h)-maxHistory, 0):]
+}
+
+func (r *Root) shortWrites() arbiter.Version {
+	if r.Mode != Raft {
+		return 0
+	}
+	return r.ShortWrites
+}
+
+// followsTakeover reports whether a takeover started the current epoch.
+func (r *Root) followsTakeover() bool {
+	return len(r.History) > 0 && r.History[len(r.History)-1].Reason == Takeover
+}
+
+// clone returns a deep copy.
+func (r Root) clone() Root {
+	r.Voters = slices.Clone(r.Voters)
+	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
+	return r
+}
+
+// ErrForeign means that the root register is invalid, was rolled back or belongs to another
+// cluster. Such a register is never overwritten.
+var ErrForeign = errors.New("the arbiter's root register does not belong to this cluster")
+
+const foreignRootHint = "use a different cluster name or arbiter table"
+
+// Encode returns the JSON to store in the root register.
+func (r Root) Encode() []byte {
+	r.Format = rootFormat
+	b, err := json.Marshal(storedRoot{&r, &r.ProofKey})
+	if err != nil { // every field is encodable
+		panic("authority: " + err.Error())
+	}
+	return b
+}
+
+// DecodeRoot parses and validates the output of Encode. Its error matches leases.ErrUnreadable if a
+// later release wrote the data, and ErrForeign otherwise.
+func DecodeRoot(b []byte) (Root, error) {
+	var r Root
+	d := json.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	err := d.Decode(&storedRoot{&r, &r.ProofKey})
+	if err == nil {
+		err = r.validate()
+	}
+	if err == nil {
+		return r, nil
+	}
+	var head struct {
+		Format int `json:"format"`
+	}
+	switch {
+	case json.Unmarshal(b, &head) != nil:
+		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, maskSecrets(b), foreignRootHint)
+	case head.Format > rootFormat:
+		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, foreignRootHint)
+	}
+	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, maskSecrets(b), err, foreignRootHint)
+}
+
+var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)
+
+// maskSecrets hides anything that may be part of the proof key, wherever damage has moved it.
+func maskSecrets(b []byte) []byte { return longHex.ReplaceAll(b, []byte("...")) }
+
+func (r *Root) validate() error {
+	invalid := func(field string, value any, want string) error {
+		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: want}
+	}
+	p := r.Params
+	switch {
+	case r.Format != rootFormat:
+		return invalid("format", r.Format, fmt.Sprint(rootFormat))
+	case r.Cluster.IsZero() || r.Group.IsZero():
+		return invalid("cluster or group", "none", "a nonzero 16-byte ID")
+	case r.ProofKey.IsZero():
+		return invalid("proof_key", "none", "64 hexadecimal digits")
+	case p.Lease() < MinLease || p.Lease() > MaxLease:
+		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
+	case p.MaxClockDrift != leases.MaxClockDrift:
+		return invalid("max_clock_drift", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
+	case p.Hash != leases.ShardHash:
+		return invalid("hash", p.Hash, leases.ShardHash)
+	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
+		return invalid("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
+	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
+		return invalid("shard bytes", p.Shards.Bytes, fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL || p.MinGrace() > leases.MaxTTL:
+		return invalid("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
+	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:
+		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
+	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
+		return invalid("mode", r.Mode, "raft, fallback or importing")
+	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.Voters) > maxMembers || len(r.History) > maxHistory:
+		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
+	}
+	return nil
+}
+
+// RootKey returns the key of the root register for the named cluster.
+func RootKey(name string) string { return name + "/root" }
+
+// ShardKey returns the key of a shard. It includes the cluster ID so that a new cluster with the
+// same name never reads the old one's shards.
+func ShardKey(name string, cluster leases.ID, shard uint32) string {
+	return fmt.Sprintf("%s/%v/shard/%04d", name, cluster, shard)
+}
+
+// register is a cached copy of the root register.
+type register struct {
+	version arbiter.Version
+	root    Root
+	data    []byte // encoded root; nil if absent
+}

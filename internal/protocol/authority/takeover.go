@@ -1,0 +1,156 @@
+package authority
+
+import (
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/tokens"
+)
+
+// mayTakeOver reports whether this node is eligible to take over, timing aside (section 5).
+func (m *Machine) mayTakeOver(now clock.Instant) bool {
+	root := &m.r.root
+	switch {
+	case m.r.version == 0 || m.rootErr != nil || root.Epoch >= tokens.MaxEpoch:
+		return false
+	case root.Mode == Raft:
+		// Safety does not need this check. It lets a live leader transfer leadership instead (V2).
+		hasLeader := m.node.HasLeader && !m.stranded(now) && !m.leaderUnstable(now)
+		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !hasLeader && slices.Contains(root.Candidates, m.cfg.Name)
+	case root.Mode == Importing:
+		return !m.importing() && (m.cfg.Rules.On(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name))
+	}
+	return false
+}
+
+// leaderUnstable reports whether the last window is closing although an election has come since, or
+// came just before it. A site that flaps wins elections, but never serves for long (V25). This lasts
+// only L/4, so that a leadership transfer or the arbiter's return causes no takeover.
+func (m *Machine) leaderUnstable(now clock.Instant) bool {
+	root := &m.r.root
+	elected := m.node.Term > root.Owner.Term || root.shortWrites() > 0
+	return elected && m.leader == nil && now.Sub(max(m.windowsClosed, m.promisedUntil)) < m.lease()/4 && m.cfg.Rules.On(rules.TakeoverUnstable)
+}
+
+// stranded reports whether this node is the only voter and has had no window for two authority
+// leases. That happens if a recovered log has a lower term than the root register's owner. The node
+// cannot transfer leadership, and its peers do not take over because they see a leader (V11).
+func (m *Machine) stranded(now clock.Instant) bool {
+	l := m.leader
+	return l != nil && len(m.node.VoterNames) == 1 && l.closedSince != 0 && now.Sub(l.closedSince) >= 2*m.lease()
+}
+
+// trackWindows updates when the windows opened by the current version and all before it are closed
+// (T2). previous is the last version that this node knew. It may have missed a full write since.
+func (m *Machine) trackWindows(now clock.Instant, previous arbiter.Version) {
+	window := m.windowOf(&m.r.root)
+	if m.r.version-previous > m.r.root.shortWrites() && m.cfg.Rules.On(rules.WindowCovers) {
+		window = m.lease()
+	}
+	m.windowsClosed = max(m.windowsClosed, now.Add(leases.AddDrift(window)))
+}
+
+// takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
+func (m *Machine) takeOver(now clock.Instant) Action {
+	expired := m.unchangedTo >= m.windowsClosed || !m.cfg.Rules.On(rules.TakeoverWait)
+	promised := now.Before(m.promisedUntil) && m.cfg.Rules.On(rules.TakeoverPromise)
+	if !m.mayTakeOver(now) || !expired || promised {
+		return nil
+	}
+	next := m.fallbackRoot("the leader stopped during the import")
+	reason := Takeover
+	if m.force != nil {
+		reason = Forced
+		if m.cfg.Rules.On(rules.SurveyForced) {
+			next.Voters = nil // a window may still be open, so a survey could miss a grant (A3)
+		}
+	}
+	next.recordTransition(m.cfg.Name, reason, m.node.Now)
+	return m.writeAction(now, forTakeover, next)
+}
+
+// fallbackRoot returns the root register of the next fallback epoch. If that ends an import, it
+// records a failed failback with the given cause.
+func (m *Machine) fallbackRoot(cause string) Root {
+	next := m.r.root.clone()
+	next.Epoch++
+	// An import starts after the grace period and grants nothing, so no new one is needed (V6).
+	next.Mode, next.Owner, next.GraceDone = Fallback, Owner{Node: m.cfg.Name}, m.r.root.Mode == Importing
+	if next.Failback.Started {
+		next.Failback = next.Failback.failed(cause)
+	}
+	return next
+}
+
+// Force requests or cancels a takeover that ignores the candidate list and any live leader. The
+// operator asserts that all candidates are permanently gone. The usual wait still applies (V4). The
+// request is dropped if the root register changes, which disproves the assertion, or after four
+// authority leases, when it may be out of date.
+func (m *Machine) Force(now clock.Instant, wanted bool) {
+	m.force = nil
+	if wanted {
+		m.force = &forceRequest{requested: now, until: now.Add(4 * m.lease()), seen: m.r.version}
+	}
+}
+
+// Forcing reports whether a forced takeover is pending.
+func (m *Machine) Forcing() bool { return m.force != nil }
+
+// forceRequest is an operator's pending request for a forced takeover.
+type forceRequest struct {
+	requested, until clock.Instant
+	seen             arbiter.Version // version at the request or the first read after it
+}
+
+// unlessExpired returns f, or nil if it has expired.
+func (f *forceRequest) unlessExpired(now clock.Instant) *forceRequest {
+	if f == nil || f.until < now {
+		return nil
+	}
+	return f
+}
+
+// unlessWritten returns f, or nil if a read started at sent shows a write since the request.
+func (f *forceRequest) unlessWritten(sent clock.Instant, version arbiter.Version) *forceRequest {
+	switch {
+	case f == nil || sent < f.requested:
+		return f
+	case f.seen == 0:
+		f.seen = version
+	case version > f.seen:
+		return nil
+	}
+	return f
+}
+
+// GraceRemaining returns the time left in the grace period, or 0. Another node may end it sooner.
+func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
+	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+		return 0
+	}
+	return max(m.graceEnd().Sub(now), 1)
+}
+
+// graceEnd returns when this node may end the grace period, or 0 if there is none.
+func (m *Machine) graceEnd() clock.Instant {
+	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+		return 0
+	}
+	if !m.cfg.Rules.On(rules.GraceWait) {
+		return m.epochFrom
+	}
+	return m.epochFrom.Add(m.r.root.Grace())
+}
+
+func (m *Machine) endGrace(now clock.Instant) Action {
+	if end := m.graceEnd(); end == 0 || now.Before(end) && m.surveyed != m.r.root.Epoch {
+		return nil
+	}
+	next := m.r.root.clone()
+	next.GraceDone = true
+	return m.writeAction(now, forGrace, next)
+}

@@ -1,0 +1,267 @@
+package authority
+
+import (
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+// WindowSource identifies what last extended a window.
+type WindowSource string
+
+// A write to the arbiter or promises from all takeover candidates extend a window (W1).
+const (
+	ByArbiter   WindowSource = "arbiter"
+	ByUnanimity WindowSource = "unanimity"
+)
+
+// promisePoll collects the responses to one RequestPromises action.
+type promisePoll struct {
+	nonce    uint64
+	sent     clock.Instant // no later than the first request
+	voters   []string      // when the poll started
+	promised map[string]bool
+}
+
+// dropStaleWindow discards the window if this leader's group no longer has authority.
+func (m *Machine) dropStaleWindow() {
+	l := m.leader
+	if l == nil || m.r.root.Mode == Raft && m.r.root.Group == l.group {
+		return
+	}
+	l.lastWrite, l.candidates, l.opened, l.until, l.source, l.suspended, l.poll, l.raiseTask = 0, nil, 0, 0, "", false, nil, nil
+	l.nextWrite, l.nextPoll = 0, 0
+}
+
+// Window returns how much longer this node may grant and renew leases as the leader of term, and
+// what last extended the window. It returns 0 if the window is closed.
+func (m *Machine) Window(now clock.Instant, term uint64) (remaining time.Duration, source WindowSource) {
+	l := m.leader
+	if l == nil || l.term != term && m.cfg.Rules.On(rules.WindowTerm) || l.suspended || l.opened == 0 || !now.Before(l.until) {
+		return 0, ""
+	}
+	return l.until.Sub(now), l.source
+}
+
+// WindowSince is like Window, but returns 0 if Opened(term) no longer equals opened.
+func (m *Machine) WindowSince(now clock.Instant, term uint64, opened clock.Instant) time.Duration {
+	if m.Opened(term) != opened {
+		return 0
+	}
+	remaining, _ := m.Window(now, term)
+	return remaining
+}
+
+// Opened returns when the term's first window opened since the cluster last entered Raft mode, or
+// 0. Epoch bumps do not reset it.
+func (m *Machine) Opened(term uint64) clock.Instant {
+	if l := m.leader; l != nil && l.term == term {
+		return l.opened
+	}
+	return 0
+}
+
+// Deadline returns the earliest expiry of a lease that a new leader inherits. The previous leader
+// may keep renewing it for one authority lease after opened (W4).
+func (m *Machine) Deadline(opened clock.Instant, ttl time.Duration) clock.Instant {
+	if !m.cfg.Rules.On(rules.WindowDeadlines) {
+		return opened.Add(leases.AddDrift(ttl))
+	}
+	return opened.Add(leases.AddDrift(m.lease()) + leases.AddDrift(ttl))
+}
+
+// extend opens or extends the window.
+func (m *Machine) extend(until, now clock.Instant, source WindowSource) {
+	l := m.leader
+	if until <= l.until || until <= now {
+		return
+	}
+	l.until, l.source = until, source
+	if l.opened == 0 {
+		l.opened = now
+	}
+}
+
+// maintainWindow keeps the leader's window open with both writes and promises (W1).
+func (m *Machine) maintainWindow(now clock.Instant) Action {
+	switch {
+	case m.r.root.Mode != Raft || !m.ready():
+		return nil
+	case m.handover != nil && m.handover.stage != stageWait: // if it stalls, change leaders
+		return m.transferLeadership(now)
+	}
+	for _, step := range []func(clock.Instant) Action{m.raise, m.writeWindow, m.requestPromises, m.transferLeadership} {
+		if a := step(now); a != nil {
+			return a
+		}
+	}
+	return nil
+}
+
+// writeWindow renews the authority lease and publishes the leader's changes to the root register.
+func (m *Machine) writeWindow(now clock.Instant) Action {
+	l, root := m.leader, &m.r.root
+	if root.Owner.Term > l.term && m.cfg.Rules.On(rules.OwnerTerm) || m.node.Epoch < root.Epoch || m.inflight != nil || now.Before(m.nextTry) {
+		return nil
+	}
+	next := root.clone()
+	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
+	urgent := l.lastWrite == 0
+	if names := m.nextCandidates(); m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
+		next.Candidates, urgent = names, true
+	}
+	if next.Voters = m.voterRecord(); !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
+		urgent = true
+	}
+	if len(m.node.Members) > 0 {
+		next.Members = m.node.Members
+	}
+	if c := m.node.Ceiling; c > root.Ceiling() || 0 < c && c < root.Ceiling() && m.cfg.Rules.On(rules.CeilingFollows) {
+		next.CeilingMs, urgent = c.Milliseconds(), urgent || c > root.Ceiling()
+	}
+	if epoch, reason := m.bump(); epoch > root.Epoch {
+		next.Epoch, next.RaftEpoch, urgent = epoch, epoch, true
+		next.recordTransition(m.cfg.Name, reason, m.node.Now)
+	}
+	if !urgent && now.Before(l.nextWrite) {
+		return nil
+	}
+	// After a quick election, holders can still outlast a takeover. A full window then covers more of an arbiter outage.
+	next.ShortWrites = m.nextShortWrites(now, l.lastWrite == 0 && now.Sub(m.changedAfter) > 3*m.lease()/5)
+	isNew := func(name string) bool { return !slices.Contains(root.Candidates, name) }
+	if slices.ContainsFunc(next.Candidates, isNew) && m.cfg.Rules.On(rules.WindowCandidates) {
+		next.ShortWrites = 0 // the new candidate has made no promise, so it must outwait those of the others (S90)
+	}
+	s := m.write(now, forWindow, next)
+	if s == nil {
+		return nil
+	}
+	l.nextWrite, l.unconfirmed = now.Add(m.windowOf(&next)/4), true
+	m.requirePromises(next.Candidates)
+	return s
+}
+
+// windowOf returns the length of the window that a write of root opens.
+func (m *Machine) windowOf(root *Root) time.Duration {
+	if root.shortWrites() > 0 {
+		return 2 * m.lease() / 5
+	}
+	return m.lease()
+}
+
+// nextShortWrites returns Root.ShortWrites for the leader's next write (W10). interrupted is true if
+// that write ends a pause in renewals. Until they have renewed, holders cannot outlast a full takeover.
+func (m *Machine) nextShortWrites(now clock.Instant, interrupted bool) arbiter.Version {
+	l := m.leader
+	if interrupted && m.cfg.Rules.On(rules.WindowShort) {
+		l.shortUntil = now.Add(m.lease() / 2)
+	}
+	if !now.Before(l.shortUntil) {
+		return 0
+	}
+	return m.r.root.shortWrites() + 1
+}
+
+// requirePromises adds names to the candidates needed for unanimity (S5). Only a confirmed write
+// removes any (S75).
+func (m *Machine) requirePromises(names []string) {
+	l := m.leader
+	if l.candidates == nil || !m.cfg.Rules.On(rules.CandidatesSent) {
+		return // unanimity does not count before the first successful write
+	}
+	if !m.cfg.Rules.On(rules.CandidatesConfirmed) {
+		clear(l.candidates)
+	}
+	for _, n := range names {
+		l.candidates[n] = struct{}{}
+	}
+}
+
+// windowWritten extends the window after a successful write (W1, F3).
+func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
+	l := m.leader
+	if l == nil || l.term != s.term || l.group != s.root.Group || m.r.root.Mode != Raft || m.r.root.Group != l.group {
+		return
+	}
+	l.lastWrite, l.unconfirmed = s.From+1, false
+	l.candidates = map[string]struct{}{}
+	for _, n := range s.root.Candidates {
+		l.candidates[n] = struct{}{}
+	}
+	if f := m.inflight; f != nil && f.purpose == forWindow {
+		m.requirePromises(f.root.Candidates)
+	}
+	m.extend(s.sent.Add(leases.SubDrift(m.windowOf(&s.root))), now, ByArbiter)
+}
+
+// IsCandidate reports whether this leader has recorded name as a takeover candidate in its term.
+func (m *Machine) IsCandidate(name string) bool {
+	l := m.leader
+	return l != nil && l.lastWrite != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Candidates, name)
+}
+
+func (m *Machine) requestPromises(now clock.Instant) Action {
+	l := m.leader
+	// A leader that cannot make its first write polls only to learn who reaches the arbiter (V26).
+	// Its sequence number is 0, for which no node promises (S3, S4).
+	probe := l.lastWrite == 0 && m.cfg.Rules.On(rules.CandidatesWritten)
+	if probe && (now.Sub(l.readyAt) < m.lease()/2 || !m.cfg.Rules.On(rules.TransferProbe)) || now.Before(l.nextPoll) {
+		return nil
+	}
+	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 {
+		return nil // a promise delays a takeover by a whole authority lease (W10)
+	}
+	if l.candidates == nil && !probe {
+		l.candidates = map[string]struct{}{}
+		for _, n := range m.r.root.Candidates {
+			l.candidates[n] = struct{}{}
+		}
+	}
+	l.nextPoll = now.Add(m.lease() / 4)
+	l.polls++
+	l.poll = &promisePoll{nonce: l.polls, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
+	seq := l.lastWrite
+	if seq == 0 && !probe {
+		seq = m.r.version // reached only if CandidatesWritten is disabled
+	}
+	a := RequestPromises{Promise: Promise{
+		Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Seq: seq, Nonce: l.polls,
+	}}
+	for n := range l.candidates {
+		a.Names = append(a.Names, n)
+	}
+	a.Names = append(a.Names, l.poll.voters...)
+	slices.Sort(a.Names)
+	a.Names = slices.Compact(a.Names)
+	return a
+}
+
+// Promised reports one node's response to RequestPromises: whether it made the promise, and whether
+// it can reach the arbiter.
+func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, arbiterReachable bool) {
+	l := m.leader
+	if l == nil || l.term != p.Term || l.group != p.Group || l.poll == nil || m.r.root.Mode != Raft || l.poll.nonce != p.Nonce && m.cfg.Rules.On(rules.PromiseNonce) {
+		return
+	}
+	delete(l.arbiterSeen, name) // an earlier response may predate an outage that affects all nodes
+	if arbiterReachable && name != m.cfg.Name {
+		l.arbiterSeen[name] = p.Nonce
+	}
+	if !promised || l.candidates == nil {
+		return
+	}
+	l.poll.promised[name] = true
+	for n := range l.candidates {
+		if !l.poll.promised[n] {
+			return
+		}
+	}
+	if !l.poll.hasMajority() && m.cfg.Rules.On(rules.PromiseMajority) {
+		return
+	}
+	m.extend(l.poll.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
+}

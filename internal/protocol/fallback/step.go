@@ -1,0 +1,281 @@
+package fallback
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// Next returns the action to perform now, if any, and the latest time to call Next again.
+func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
+	if s.inflight != nil || s.checkServing() != nil {
+		return nil, never
+	}
+	s.batching = s.batching && len(s.queue) > 0
+	if !s.started { // stagger the first poll across shards and nodes
+		s.servedFrom = now
+		s.started, s.lastRead = true, now.Add(-jitter(s.nonce(), pollWithLeases))
+	}
+	if now.Before(s.retryAt) {
+		return nil, s.retryAt
+	}
+	if !s.usable {
+		if len(s.queue) > 0 || len(s.reads) > 0 || s.lost || !now.Before(s.nextPoll()) {
+			return s.load(), never
+		}
+		return nil, s.nextPoll()
+	}
+	if len(s.queue) > 0 {
+		if at := s.batchDeadline(now); now.Before(at) && len(s.queue) < maxBatch {
+			return nil, at
+		}
+		switch at := s.nextWrite(now); {
+		case now.Before(at) && len(s.reads) == 0:
+			return nil, at
+		case now.Before(at), s.readFirst(now):
+			return s.load(), never
+		}
+		if a := s.batch(now); a != nil {
+			return a, never
+		}
+	}
+	if len(s.queue) > 0 || len(s.reads) > 0 || !now.Before(s.nextPoll()) {
+		return s.load(), never
+	}
+	if !now.Before(s.nextExpiry) {
+		// Read first: that is cheaper than a CAS that conflicts with a renewal on another node.
+		if s.confirmedAt.Before(s.nextExpiry) {
+			return s.load(), never
+		}
+		if a := s.batch(now); a != nil {
+			return a, never
+		}
+		s.nextExpiry = now.Add(pollWithLeases) // nothing expired
+	}
+	return nil, min(s.nextPoll(), s.nextExpiry)
+}
+
+// batchDeadline starts the batch delay if necessary and returns when it ends.
+func (s *Shard) batchDeadline(now clock.Instant) clock.Instant {
+	if !s.batching {
+		s.batching, s.batchUntil = true, now.Add(batchDelay)
+	}
+	return s.batchUntil
+}
+
+// nextPoll returns the time of the next background read.
+func (s *Shard) nextPoll() clock.Instant {
+	switch {
+	case s.hasWaiters:
+		return s.lastRead.Add(pollWithWaiters)
+	case len(s.view.Leases) > 0 || !s.usable:
+		return s.lastRead.Add(pollWithLeases)
+	case s.confirmed <= s.lastGraceAction && !s.view.Closed: // an install may have added leases
+		return s.lastRead.Add(pollWithLeases)
+	}
+	return never
+}
+
+func (s *Shard) load() Action {
+	s.begin(pendingAction{})
+	return Load{}
+}
+
+func (s *Shard) begin(f pendingAction) {
+	s.actions++
+	f.number, f.epoch = s.actions, s.cfg.Epoch
+	s.inflight = &f
+}
+
+// end clears and returns the in-flight action. Ops that queued behind it skip the batch delay.
+func (s *Shard) end(now clock.Instant) *pendingAction {
+	f := s.inflight
+	s.inflight = nil
+	s.batching, s.batchUntil = len(s.queue) > 0, now
+	return f
+}
+
+// Loaded reports the result of a Load. began must be a time between the call of Next and sending
+// the request, and now a time after the response.
+func (s *Shard) Loaded(began, now clock.Instant, reg arbiter.Register, err error) []Event {
+	f := s.end(now)
+	if err == nil && reg.Version < s.newest {
+		err = rolledBack(s.index, s.newest, reg)
+	}
+	if err != nil {
+		s.failed(now, f, err)
+		return nil
+	}
+	s.failures = 0
+	return s.observe(began, now, f.number, reg)
+}
+
+// Swapped reports the result of a Swap. began and now are as for Loaded.
+func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
+	f := s.end(now)
+	var conflict *arbiter.ConflictError
+	var unknown *arbiter.UnknownError
+	if errors.As(err, &unknown) && unknown.Found.Version == f.from+1 {
+		// Only one CAS from our base version can succeed, so the nonce decides the outcome.
+		if err = nil; unknown.Found.Nonce != f.nonce {
+			err = &arbiter.ConflictError{Key: unknown.Key, From: f.from, Found: unknown.Found}
+		}
+	}
+	switch {
+	case err == nil:
+		return s.written(began, now, f)
+	case errors.As(err, &conflict) && conflict.Found.Version >= s.newest:
+		s.retry(now, f)
+		return s.observe(began, now, f.number, conflict.Found)
+	case errors.Is(err, arbiter.ErrConflict), errors.Is(err, arbiter.ErrUnreachable),
+		errors.Is(err, arbiter.ErrTooLarge), errors.Is(err, arbiter.ErrInvalid):
+		s.failed(now, f, err)
+	default:
+		s.outcomeUnknown(now, f, err)
+	}
+	return nil
+}
+
+// written handles a successful write.
+func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
+	s.conflicts, s.failures = 0, 0
+	s.newest = f.from + 1
+	if began.Sub(s.wroteAt) >= maxWriteInterval {
+		s.burstFrom = now
+	}
+	s.wroteAt, s.roundTrip = now, now.Sub(began)
+	if f.epoch == s.cfg.Epoch { // otherwise the cache was cleared
+		s.version, s.found, s.decodeErr = s.newest, f.table.Shard(), nil
+		s.confirmed, s.confirmedAt, s.lastRead = f.number, began, now
+		events = s.setView(now, s.found, f.table)
+	}
+	for _, a := range f.requests {
+		a.respond()
+	}
+	s.completeReads(f.number, nil)
+	return events
+}
+
+// observe processes the register returned by the action with the given number.
+func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Register) (events []Event) {
+	s.newest = reg.Version
+	if s.checkServing() != nil {
+		return nil
+	}
+	s.confirmed, s.confirmedAt, s.lastRead = number, began, now
+	if s.usable && reg.Version != s.version {
+		s.contendedUntil = now.Add(contentionWindow)
+	}
+	if !s.usable || reg.Version != s.version {
+		s.usable, s.lost, s.version = true, false, reg.Version
+		s.found, s.decodeErr = table.DecodeShard(reg.Data)
+		switch {
+		case s.decodeErr != nil:
+			s.decodeErr = unavailable(s.index, unreadable(reg.Version, s.decodeErr))
+			s.nextExpiry = never
+		case s.found.Epoch > s.cfg.Epoch && s.rules.On(rules.OpEpoch):
+			s.supersededBy = s.found.Epoch
+			s.rejectAll(s.supersededError())
+			return nil
+		default:
+			events = s.setView(now, table.MoveShard(s.rules, s.found, s.cfg.Epoch, s.cfg.RaftEpoch), nil)
+		}
+	}
+	s.completeReads(number, s.decodeErr)
+	return events
+}
+
+// retry returns a batch to the front of the queue after a conflict.
+func (s *Shard) retry(now clock.Instant, f *pendingAction) {
+	s.requeue(f, f.requests)
+	if s.conflicts++; s.conflicts > 1 {
+		backoff := conflictBackoff(s.conflicts - 1)
+		if s.renewing() { // two tries must fit into the pause after the winner's burst
+			backoff = min(backoff, maxWriteInterval/5)
+		}
+		s.retryAt = now.Add(jitter(s.nonce(), backoff))
+	}
+	s.batching = s.batching || s.busy() // skip the batch delay, to retry while the winner pauses
+}
+
+func (s *Shard) requeue(f *pendingAction, requests []*request) {
+	if f.epoch == s.cfg.Epoch {
+		s.queue = append(requests, s.queue...)
+		return
+	}
+	for _, a := range requests {
+		a.reject(s.epochEndedError(f.epoch))
+	}
+}
+
+// outcomeUnknown fails the ops that may take effect, and retries those that changed nothing.
+func (s *Shard) outcomeUnknown(now clock.Instant, f *pendingAction, err error) {
+	s.usable, s.lost = false, f.epoch == s.cfg.Epoch
+	var unchanged, changed []*request
+	for _, a := range f.requests {
+		if a.changes {
+			changed = append(changed, a)
+		} else {
+			unchanged = append(unchanged, a)
+		}
+	}
+	s.backOff(now)
+	s.requeue(f, unchanged)
+	for _, a := range changed {
+		a.reject(fmt.Errorf("%w: shard %d: %w", leases.ErrUnknownOutcome, s.index, err))
+	}
+}
+
+// failed rejects the requests that depended on an action that failed without effect.
+func (s *Shard) failed(now clock.Instant, f *pendingAction, err error) {
+	err = unavailable(s.index, err)
+	s.backOff(now)
+	for _, a := range f.requests {
+		a.reject(err)
+	}
+	for _, a := range s.dequeueBefore(f.number) {
+		a.reject(err)
+	}
+	s.completeReads(f.number, err)
+}
+
+func (s *Shard) backOff(now clock.Instant) {
+	s.failures++
+	d := failureBackoff(s.failures)
+	s.retryAt = now.Add(d/2 + jitter(s.nonce(), d/2))
+}
+
+// dequeueBefore removes and returns the requests that arrived before the given action started.
+func (s *Shard) dequeueBefore(number uint64) (served []*request) {
+	var left []*request
+	for _, a := range s.queue {
+		if a.after < number {
+			served = append(served, a)
+		} else {
+			left = append(left, a)
+		}
+	}
+	s.queue = left
+	return served
+}
+
+// completeReads completes the reads that arrived before the given action started.
+func (s *Shard) completeReads(number uint64, err error) {
+	var served, left []read
+	for _, r := range s.reads {
+		if r.after < number {
+			served = append(served, r)
+		} else {
+			left = append(left, r)
+		}
+	}
+	s.reads = left
+	for _, r := range served {
+		r.done(err)
+	}
+}

@@ -1,0 +1,87 @@
+package fallback
+
+import (
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// observation records when this node first saw a lease's current stamp.
+type observation struct {
+	lease   *leases.Lease
+	first   clock.Instant // end of the first action that returned the stamp
+	renewed bool          // this node has seen the lease with an earlier stamp
+}
+
+// setView replaces the cached view and returns events for the leases in the old one. t is the table
+// that this node wrote, or nil after a read.
+func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
+	known := make(map[string]observation, len(view.Leases))
+	for _, l := range view.Leases {
+		seen := observation{lease: l, first: now}
+		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
+			seen.first, seen.renewed = was.first, was.renewed
+		} else if ok {
+			seen.renewed = was.lease.Token == l.Token
+		} else if l.Stamp == installedStamp && s.started {
+			seen.first = s.servedFrom // its last renewal preceded the epoch
+		}
+		known[l.Name] = seen
+	}
+	var events []Event
+	for _, l := range s.view.Leases {
+		switch next := known[l.Name].lease; {
+		case next == nil || next.Token != l.Token:
+			events = append(events, Gone{Lease: l, Reason: endReason(t, l), Next: next})
+		case next.Broken && !l.Broken:
+			events = append(events, Broken{next})
+		}
+	}
+	s.view, s.known = view, known
+	s.updateNextExpiry()
+	return events
+}
+
+// unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.
+func (s *Shard) unchanged(was, l *leases.Lease) bool {
+	return was.Token == l.Token && (was.Stamp == l.Stamp || !s.rules.On(rules.Observation))
+}
+
+// endReason returns why l ended. The reason is known only if this node ended it.
+func endReason(t *table.Table, l *leases.Lease) leases.EndReason {
+	if t == nil {
+		return leases.ReasonUnknown
+	}
+	e, _ := t.Ended(l.Name, l.Token)
+	return e.Reason
+}
+
+func (s *Shard) updateNextExpiry() {
+	s.nextExpiry = never
+	for _, seen := range s.known {
+		s.nextExpiry = min(s.nextExpiry, seen.expiry())
+	}
+}
+
+// expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
+func (o observation) expiry() clock.Instant { return o.first.Add(leases.AddDrift(o.lease.TTL)) }
+
+// expire removes overdue leases from t. No final read is needed: the CAS starts after now and
+// succeeds only if the stamps are still unchanged. As in Raft mode, expiry precedes the other ops
+// in the batch, so a lease is never renewed after its deadline.
+func (s *Shard) expire(t *table.Table, now clock.Instant) {
+	if now.Before(s.nextExpiry) {
+		return
+	}
+	for _, l := range s.view.Leases {
+		if !now.Before(s.known[l.Name].expiry()) {
+			t.Apply(table.Op{Kind: table.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
+		}
+	}
+}
+
+// Fill returns the size in bytes of the cached leases.
+func (s *Shard) Fill() uint32 {
+	return table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0).Fill()[0]
+}

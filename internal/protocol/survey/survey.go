@@ -1,0 +1,116 @@
+// Package survey finds every valid lease in the Raft logs that survive a takeover, so that the grace
+// period can end early. It implements A3, A5 and A6 of docs/design/protocol.md. The caller supplies
+// the I/O.
+package survey
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// Position identifies a Raft log entry.
+type Position struct{ Term, Index uint64 }
+
+// After reports whether a log that ends at p is more up to date than one that ends at q, as in a
+// Raft election.
+func (p Position) After(q Position) bool {
+	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
+}
+
+// Response describes one voter's log.
+type Response struct {
+	Last   Position
+	Leases []*leases.Lease // held after the last entry, whether or not that is committed
+}
+
+// Log is a voter's Raft log. It may change between calls.
+type Log interface {
+	// Deletions returns a counter that increases after entries are deleted, and before any entry
+	// replaces them.
+	Deletions() uint64
+	// LastIndex returns the index of the last stored entry, or 0.
+	LastIndex() (uint64, error)
+	// Base returns a private copy of the table as of a committed entry, which is no older than the
+	// latest snapshot.
+	Base() (*table.Table, Position, error)
+	// Entry returns an entry's term and the ops that applying it would execute.
+	Entry(index uint64) (term uint64, ops []table.Op, err error)
+}
+
+// ErrLogChanged means that entries were deleted while the log was read.
+var ErrLogChanged = errors.New("the Raft log changed while it was read")
+
+// Read replays log to its end while Raft keeps running. The caller should retry after an error.
+func Read(set rules.Set, log Log) (Response, error) {
+	deletions := log.Deletions()
+	end, err := log.LastIndex() // before Base, which then covers any entry that was compacted
+	if err != nil {
+		return Response{}, err
+	}
+	t, last, err := log.Base()
+	if err != nil {
+		return Response{}, err
+	}
+	for i := last.Index + 1; i <= end && set.On(rules.SurveyTail); i++ {
+		term, ops, err := log.Entry(i)
+		if err != nil {
+			return Response{}, fmt.Errorf("read log entry %d: %w", i, err)
+		}
+		if term < last.Term {
+			break // hashicorp/raft can keep superseded entries after it installs a snapshot
+		}
+		for _, op := range ops {
+			t.Apply(op)
+		}
+		last = Position{Term: term, Index: i}
+	}
+	if log.Deletions() != deletions && set.On(rules.SurveyConsistent) {
+		return Response{}, ErrLogChanged
+	}
+	return Response{Last: last, Leases: slices.Collect(t.All())}, nil
+}
+
+// Needed returns how many of the voters must respond. Any set of that size intersects every
+// majority.
+func Needed(voters int) int { return voters - voters/2 }
+
+// Tally collects the responses to one survey. It is not safe for concurrent use.
+type Tally struct {
+	rules     rules.Set
+	voters    []string
+	responded []string
+	latest    Response
+}
+
+// NewTally returns a Tally for the server IDs in the root register's voter record.
+func NewTally(set rules.Set, voters []string) *Tally { return &Tally{rules: set, voters: voters} }
+
+// Add records a response that a server read after the takeover. It ignores duplicates and servers
+// that are not voters, and uses r.Leases only if r.Last is after that of Latest.
+func (t *Tally) Add(server string, r Response) {
+	if slices.Contains(t.responded, server) || !slices.Contains(t.voters, server) && t.rules.On(rules.SurveyVoters) {
+		return
+	}
+	t.responded = append(t.responded, server)
+	later := r.Last.After(t.latest.Last)
+	if !t.rules.On(rules.SurveyLastTerm) {
+		later = r.Last.Index > t.latest.Last.Index
+	}
+	if later {
+		t.latest = r
+	}
+}
+
+// Done reports whether enough voters have responded. Latest then contains every valid lease.
+func (t *Tally) Done() bool {
+	n := len(t.responded)
+	return n > 0 && (n >= Needed(len(t.voters)) || !t.rules.On(rules.SurveyQuorum))
+}
+
+// Latest returns the response from the most up-to-date log so far.
+func (t *Tally) Latest() Response { return t.latest }

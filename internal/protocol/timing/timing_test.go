@@ -1,0 +1,48 @@
+package timing_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/leases"
+)
+
+func TestDefaultsSurviveTakeover(t *testing.T) {
+	outage, takeover := timing.MaxOutage(leases.DefaultTTL, timing.KillAfter(leases.DefaultTTL)), timing.Takeover(authority.DefaultLease)
+	if outage < takeover+timing.Headroom {
+		t.Errorf("a job survives %v, want %v more than the takeover's %v", outage, timing.Headroom, takeover)
+	}
+	if leases.DefaultTTL > authority.DefaultCeiling {
+		t.Errorf("the default TTL is above the ceiling, %v, so fallback mode cannot grant it", authority.DefaultCeiling)
+	}
+}
+
+func TestDefaultDomainTTLEqualsCeiling(t *testing.T) {
+	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got != 30*time.Second || authority.DefaultCeiling != 30*time.Second {
+		t.Errorf("got %v, want 30s and the default ceiling, %v", got, authority.DefaultCeiling)
+	}
+	if got := timing.DomainTTL(leases.MaxTTL, authority.DefaultLease); got != leases.MaxTTL {
+		t.Errorf("for the longest TTL: got %v, want %v", got, leases.MaxTTL)
+	}
+}
+
+func TestSurvivingTTL(t *testing.T) {
+	for lease, want := range map[time.Duration]time.Duration{
+		time.Second:      10 * time.Second,
+		5 * time.Second:  17 * time.Second,
+		10 * time.Second: 25 * time.Second,
+		time.Minute:      106 * time.Second,
+	} {
+		if got := timing.SurvivingTTL(lease); got != want {
+			t.Errorf("SurvivingTTL(%v) = %v, want %v", lease, got, want)
+		}
+	}
+}
+
+func TestAbandonedImportIsNoLongerThanTakeover(t *testing.T) {
+	if got := timing.ImportLimit + timing.ImportTakeoverDelay; got > authority.DefaultLease {
+		t.Errorf("members abandon an import after %v, want at most the default authority lease", got)
+	}
+}

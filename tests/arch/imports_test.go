@@ -1,0 +1,210 @@
+package arch
+
+import (
+	"bytes"
+	"encoding/json"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const module = "github.com/coordd/coordd"
+
+// patterns is a space-separated list of packages. This module's packages are named by directory. A
+// pattern that ends in "/..." also matches the packages below it.
+type patterns string
+
+func (p patterns) match(path string) bool {
+	return slices.ContainsFunc(strings.Fields(string(p)), func(pattern string) bool {
+		prefix, recursive := strings.CutSuffix(pattern, "/...")
+		return path == prefix || recursive && strings.HasPrefix(path, prefix+"/")
+	})
+}
+
+const (
+	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/protocol/rules internal/version"
+	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
+	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
+	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
+	drills    = " internal/drill/... internal/history internal/faulty "
+)
+
+// components lists what non-test code may import from this module, besides the utilities. The first
+// matching row applies. No row allows test code, so nothing shipped can import it.
+var components = []struct{ packages, mayImport patterns }{
+	{utilities + " tokens leases/clock arbiter vclock internal/memsnapshot", ""},
+	{"transport/api/...", "transport/api/..."},
+	{"tokens/guard/...", "tokens/..."},
+	{"leases/... internal/protocol/timing", "tokens leases"},
+	{"internal/pki internal/protocol/proof", "leases"},
+	{"internal/identity", apiTypes + "internal/protocol/proof"},
+	{"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated", apiTypes + "arbiter/check arbiter/internal/remote"},
+	{"arbiter/... vclock/... internal/protocol/holder internal/runstore node/internal/gossip cmd/coordd/internal/locktable", apiTypes},
+	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
+	{"internal/protocol/registers", apiTypes + "leases/table internal/protocol/authority internal/protocol/proof"},
+	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
+	{"internal/health", "arbiter internal/protocol/authority transport/api/coordd/v1"},
+	{dialing, apiTypes + dialing},
+	{"transport/...", apiTypes + dialing + "transport/... internal/health"},
+	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/protocol/holder"},
+	{"node/internal/lessor", apiTypes + "fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof node/internal/await node/internal/metrics"},
+	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
+		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/runstore`},
+	{drills, apiTypes + drills + "arbiter/replicated client node transport transport/api/... internal/protocol/authority"},
+	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/runstore`},
+}
+
+// libraries lists the packages that may import each third-party library in non-test code.
+var libraries = map[patterns]patterns{
+	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook bench",
+
+	"github.com/anishathalye/porcupine":            "internal/history",
+	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb cmd/coordd/internal/locktable",
+	"github.com/Azure/...":                         "arbiter/blob",
+	"github.com/jackc/...":                         "arbiter/postgres",
+	"github.com/coreos/... github.com/go-jose/...": "transport/auth",
+	"github.com/google/btree":                      "leases/table",
+	"github.com/grpc-ecosystem/...":                "transport/gateway/...",
+	"github.com/hashicorp/memberlist":              "node/internal/gossip",
+	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/disk/boltstore",
+	"github.com/netresearch/go-cron":               "leases/runs",
+	"github.com/prometheus/...":                    "node/... cmd/... internal/runstore",
+	"github.com/spf13/...":                         "cmd/...",
+	"go.yaml.in/...":                               "cmd/... transport/auth",
+	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
+	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/runstore cmd/...",
+	"google.golang.org/...":                        "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
+}
+
+// testCode may import anything, except that internal stays below the packages that use it.
+const testCode patterns = "tests/... internal/testing/... cmd/coordd/internal/locktable/locktabletest"
+
+func mayImport(pkg, path string) bool {
+	dir := strings.TrimPrefix(path, module+"/")
+	if patterns("internal/...").match(pkg) && !patterns("internal/drill/...").match(pkg) && patterns("client/... cmd/... node/... tests/...").match(dir) {
+		return false
+	}
+	if testCode.match(pkg) {
+		return true
+	}
+	if dir, ok := strings.CutPrefix(path, module+"/"); ok {
+		for _, c := range components {
+			if c.packages.match(pkg) {
+				return (c.mayImport + " " + utilities).match(dir)
+			}
+		}
+		return false
+	}
+	for library, users := range libraries {
+		if library.match(path) {
+			return users.match(pkg)
+		}
+	}
+	host, _, _ := strings.Cut(path, "/")
+	return !strings.Contains(host, ".") // the standard library
+}
+
+func TestImportsFollowTheArchitecture(t *testing.T) {
+	out := goList(t, "-json=ImportPath,Imports", "./...")
+	for d := json.NewDecoder(bytes.NewReader(out)); d.More(); {
+		var p struct {
+			ImportPath string
+			Imports    []string
+		}
+		if err := d.Decode(&p); err != nil {
+			t.Fatal(err)
+		}
+		pkg := strings.TrimPrefix(p.ImportPath, module+"/")
+		for _, path := range p.Imports {
+			if !mayImport(pkg, path) {
+				t.Errorf("%s may not import %s: move the code, or allow the import in this file", pkg, path)
+			}
+		}
+	}
+}
+
+func TestInternalStaysSmall(t *testing.T) {
+	if entries, err := os.ReadDir(filepath.Join(root(t), "internal")); err != nil || len(entries) > 20 {
+		t.Errorf("got %d entries (%v), want at most 20: group related packages", len(entries), err)
+	}
+}
+
+func TestForbiddenImportsAreDetected(t *testing.T) {
+	for pkg, path := range map[string]string{
+		"client":                 module + "/node",
+		"transport":              module + "/transport/server",
+		"cmd/coordd":             module + "/internal/testing/ports",
+		"internal/testing/ports": module + "/node",
+		"nodes":                  module + "/leases",
+		"leases":                 "github.com/hashicorp/raft",
+		"node":                   "example.com/unlisted",
+	} {
+		if mayImport(pkg, path) {
+			t.Errorf("%s may import %s", pkg, path)
+		}
+	}
+}
+
+// The project is committed to these libraries. Wrap one that lacks a feature; do not replace it.
+func TestRequiredLibrariesAreUsed(t *testing.T) {
+	for pkg, required := range map[string][]string{
+		"node": {
+			"github.com/hashicorp/memberlist",
+			"github.com/hashicorp/raft",
+			"github.com/hashicorp/raft-boltdb/v2",
+			"google.golang.org/grpc",
+		},
+		"arbiter/dynamodb": {"github.com/aws/aws-sdk-go-v2/service/dynamodb"},
+	} {
+		// Only this module's imports count: raft-boltdb, for example, imports raft itself.
+		imports := goList(t, "-deps", "-f", `{{if and .Module .Module.Main}}{{join .Imports " "}}{{end}}`, "./"+pkg)
+		for _, library := range required {
+			if !slices.Contains(strings.Fields(string(imports)), library) {
+				t.Errorf("%s must use %s", pkg, library)
+			}
+		}
+	}
+}
+
+// An application's go mod tidy also resolves the test imports of every package that it uses.
+func TestClientAndItsTestsDoNotDependOnRaft(t *testing.T) {
+	used := goList(t, "-deps", "-f", "{{if and .Module .Module.Main}}{{.ImportPath}}{{end}}", "./client")
+	deps := goList(t, append([]string{"-deps", "-test"}, strings.Fields(string(used))...)...)
+	if bytes.Contains(deps, []byte("github.com/hashicorp/")) {
+		t.Errorf("one of these packages, or its tests, depends on a HashiCorp library:\n%s", used)
+	}
+}
+
+func TestClientLinksNoStoreSDK(t *testing.T) {
+	deps := goList(t, "-deps", "./client")
+	for _, sdk := range []string{"github.com/aws/", "github.com/Azure", "github.com/jackc/"} {
+		if bytes.Contains(deps, []byte(sdk)) {
+			t.Errorf("client depends on %s", sdk)
+		}
+	}
+}
+
+func goList(t *testing.T, args ...string) []byte {
+	t.Helper()
+	cmd := exec.Command("go", append([]string{"list"}, args...)...)
+	cmd.Dir, cmd.Stderr = root(t), os.Stderr
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatalf("go list: %v", err)
+	}
+	return out
+}
+
+// root returns the module's directory.
+func root(t *testing.T) string {
+	t.Helper()
+	dir, err := filepath.Abs("../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}

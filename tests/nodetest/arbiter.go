@@ -1,0 +1,67 @@
+package nodetest
+
+import (
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/protocol/authority"
+)
+
+// ArbiterLink returns the fault injector between node i and the arbiter.
+func (c *Cluster) ArbiterLink(i int) *faulty.Store { return c.members[i].arbiterLink }
+
+// withLatency applies Config.ArbiterRoundTrip to a store.
+func (c *Cluster) withLatency(store arbiter.Store) arbiter.Store {
+	if c.cfg.ArbiterRoundTrip == 0 {
+		return store
+	}
+	slow, delay := faulty.New(store), faulty.Delay(c.True, c.cfg.ArbiterRoundTrip/2)
+	slow.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: delay, After: delay} })
+	return slow
+}
+
+// CutArbiter makes the arbiter unreachable from the given nodes until HealArbiter.
+func (c *Cluster) CutArbiter(nodes ...int) {
+	c.Logf("cut the arbiter off from %v", nodes)
+	for _, i := range nodes {
+		c.members[i].arbiterLink.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
+	}
+}
+
+// HealArbiter removes all arbiter faults.
+func (c *Cluster) HealArbiter() {
+	c.Logf("heal the arbiter links")
+	for _, m := range c.members {
+		m.arbiterLink.SetPlan(nil)
+	}
+}
+
+// Root returns the root register, or the zero Root if it does not exist.
+func (c *Cluster) Root() authority.Root {
+	c.t.Helper()
+	var reg arbiter.Register
+	if key := authority.RootKey("coordd"); len(c.stores) > 0 {
+		reg.Data = c.peek(key)
+	} else {
+		reg, _ = c.arbiter.Load(c.t.Context(), key)
+	}
+	if len(reg.Data) == 0 {
+		return authority.Root{}
+	}
+	root, err := authority.DecodeRoot(reg.Data)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return root
+}
+
+// WaitMode waits until the root register has the given mode and returns it.
+func (c *Cluster) WaitMode(mode authority.Mode) (root authority.Root) {
+	c.t.Helper()
+	c.eventually("the mode is "+string(mode), func() bool {
+		root = c.Root()
+		return root.Mode == mode
+	})
+	c.Logf("the mode is %s, epoch %d", root.Mode, root.Epoch)
+	c.History.Epoch(root.Epoch)
+	return root
+}

@@ -1,0 +1,209 @@
+package nodetest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+)
+
+func TestOneBalancerIsEnough(t *testing.T) {
+	explore(t, scenario{cost: 3, run: func(c *Cluster) {
+		addrs := c.balancer("", "job", "reader")
+		job := c.StartJob("job", ClientConfig{Addrs: addrs})
+		for name, call := range map[string]func(context.Context, *transport.Conn) error{
+			"Get": func(ctx context.Context, conn *transport.Conn) error {
+				_, err := conn.Get(ctx, "job")
+				return err
+			},
+			"Watch": func(ctx context.Context, conn *transport.Conn) error {
+				if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { return io.EOF }); err != io.EOF {
+					return err
+				}
+				return nil
+			},
+			"Status": func(ctx context.Context, conn *transport.Conn) error {
+				r, err := conn.Status(ctx, "")
+				if err == nil && !r.GetCluster().GetServing() {
+					return errors.New("got a follower's view")
+				}
+				return err
+			},
+		} {
+			for range c.Size() { // each connection reaches the next node
+				conn, _ := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host("reader")})
+				ctx, cancel := context.WithTimeout(c.t.Context(), time.Second)
+				if err := call(ctx, conn); err != nil {
+					c.Violationf("%s: %w", name, err)
+				}
+				cancel()
+				conn.Close()
+			}
+		}
+		for i := range c.Size() {
+			c.Stop(i)
+			time.Sleep(leases.DefaultTTL)
+			c.Restart(i)
+			c.WaitVoters()
+		}
+		c.CheckJobs(job)
+	}})
+}
+
+func TestHolderOutlivesItsOnlyAddress(t *testing.T) {
+	for name, fault := range map[string]func(*Cluster, int){"stopped": (*Cluster).Stop, "frozen": (*Cluster).Pause} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{cost: 3, run: func(c *Cluster) {
+				seed := c.Leader()
+				job := c.StartJob("job", ClientConfig{Nodes: []int{seed}})
+				fault(c, seed)
+				time.Sleep(2 * leases.DefaultTTL)
+				c.CheckJobs(job)
+			}})
+		})
+	}
+}
+
+// The job connects while one site is outside the Raft group, and later needs that site.
+func TestJobDiscoversExcludedMembers(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
+		first, second := c.LeaderSite()
+		c.KillSite(first)
+		c.WaitMode(authority.Fallback)
+		c.WaitMode(authority.Raft)
+		job := c.StartJob("job", ClientConfig{Nodes: []int{c.Leader()}})
+		for _, i := range c.NodesAt(first) {
+			c.Restart(i)
+		}
+		c.WaitVoters()
+		time.Sleep(leases.DefaultTTL)
+		c.KillSite(second)
+		time.Sleep(leases.DefaultTTL)
+		c.CheckJobs(job)
+	}})
+}
+
+// The balancer keeps sending half of the connections to the lost site.
+func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		names := strings.Fields("a b c d e f g h")
+		addrs := c.balancer(other, names...)
+		var jobs []*Job
+		for _, name := range names { // at every phase of the renewal interval
+			next := time.After(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+			<-next
+		}
+		time.Sleep(c.between(0, leases.DefaultTTL))
+		c.IsolateSite(lost)
+		time.Sleep(leases.DefaultTTL)
+		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+	}})
+}
+
+// One site has lost the other and the arbiter, but the balancer still reaches it. With many
+// clients, each new connection is as likely to lead there as to a survivor.
+func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		var names []string
+		for i := range 32 {
+			names = append(names, fmt.Sprint("job", i))
+		}
+		addrs := c.balancer(other, names...)
+		var jobs []*Job
+		for _, name := range names {
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+		}
+		c.Partition(c.nodes(c.NodesAt(lost)...), c.nodes(c.NodesAt(other)...))
+		c.CutArbiter(c.NodesAt(lost)...)
+		time.Sleep(leases.DefaultTTL)
+		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+	}})
+}
+
+func TestClientLeavesIsolatedMemberBehindBalancer(t *testing.T) {
+	explore(t, scenario{cost: 3, run: func(c *Cluster) {
+		names := strings.Fields("a b c") // one for each node
+		addrs := c.balancer("", names...)
+		var jobs []*Job
+		for _, name := range names {
+			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs}))
+		}
+		i := c.Leader()
+		c.Partition([]string{c.Host(i)}, []string{c.Host((i + 1) % 3), c.Host((i + 2) % 3)})
+		time.Sleep(2 * leases.DefaultTTL)
+		c.CheckJobs(jobs...)
+	}})
+}
+
+func TestSessionForwardedToFrozenLeaderEnds(t *testing.T) {
+	explore(t, scenario{cost: 3, run: func(c *Cluster) {
+		leader := c.Leader()
+		s, err := c.Node((leader+1)%c.Size()).Open(c.t.Context(), leases.NewID(), "", nil)
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		defer s.Close()
+		c.Pause(leader)
+		select {
+		case <-s.Done():
+		case <-time.After(4 * time.Second):
+			c.Violationf("the session is still open after 4s")
+		}
+	}})
+}
+
+// balancer starts a round-robin TCP load balancer without health checks and returns its address.
+// The given client hosts cannot reach the nodes in any other way.
+func (c *Cluster) balancer(site string, clients ...string) []string {
+	c.place("lb", site)
+	host := c.Net.Host("lb")
+	for _, name := range clients {
+		c.Net.Host(name)
+	}
+	for i := range c.Size() {
+		c.Net.Partition(clients, []string{c.Host(i)})
+	}
+	l, err := host.Listen(c.t.Context(), "lb:7420")
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	ctx := c.t.Context()
+	context.AfterFunc(ctx, func() { l.Close() })
+	proxy := func(front net.Conn, addr string) {
+		defer front.Close()
+		dial, cancel := context.WithTimeout(ctx, 10*time.Second)
+		defer cancel()
+		back, err := host.Dial(dial, addr)
+		if err != nil {
+			return
+		}
+		defer context.AfterFunc(ctx, func() { front.Close(); back.Close() })()
+		go func() { io.Copy(back, front); back.Close() }()
+		io.Copy(front, back)
+	}
+	go func() {
+		for i := 0; ; i++ {
+			front, err := l.Accept()
+			if err != nil {
+				return
+			}
+			go proxy(front, c.Addr(i%c.Size()))
+		}
+	}()
+	return []string{"lb:7420"}
+}

@@ -1,0 +1,143 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/leases"
+)
+
+// lossyArbiter gives each node a registers.Store, so that scripts can delete registers. A call with
+// all its additional requests is atomic here; recovery.pml interleaves them.
+type lossyArbiter struct {
+	*arbiter.Memory
+	s      *Sim
+	stores map[*authority.Machine]*registers.Store
+}
+
+func newLossyArbiter(s *Sim) *lossyArbiter {
+	l := &lossyArbiter{arbiter.NewMemory(), s, map[*authority.Machine]*registers.Store{}}
+	s.arbiter.readThrough = func(n *node, key int) (arbiter.Register, error) {
+		return l.store(n).Load(context.Background(), l.key(key))
+	}
+	s.arbiter.writeThrough = func(c *write) error {
+		return l.store(c.n).CompareAndSwap(context.Background(), l.key(c.key), c.from, c.w)
+	}
+	return l
+}
+
+func (l *lossyArbiter) store(n *node) *registers.Store {
+	if l.stores[n.machine] == nil {
+		l.stores[n.machine] = registers.NewStore(context.Background(), registers.Config{
+			Store: l, Name: "sim", Rules: l.s.rules, Timeout: func() time.Duration { return time.Hour },
+			Cluster: func() (leases.ID, bool) { return n.cluster, !n.cluster.IsZero() },
+		})
+	}
+	return l.stores[n.machine]
+}
+
+func (l *lossyArbiter) key(i int) string {
+	switch {
+	case i == rootKey:
+		return authority.RootKey("sim")
+	case i <= int(l.s.params.Shards.Count):
+		return authority.ShardKey("sim", l.s.root.Cluster, uint32(i-1))
+	}
+	return fmt.Sprint("sim/", i)
+}
+
+// CompareAndSwap also shows the write to the invariant checks.
+func (l *lossyArbiter) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	err := l.Memory.CompareAndSwap(ctx, key, from, w)
+	for i, old := range l.s.arbiter.regs[:1+l.s.params.Shards.Count] {
+		if err == nil && key == l.key(i) {
+			l.s.arbiter.regs[i], _ = l.Load(ctx, key)
+			l.s.written(i, old.Data, l.s.arbiter.regs[i])
+		}
+	}
+	return err
+}
+
+func (l *lossyArbiter) lose(key int) stage {
+	return do(fmt.Sprint("register ", key, " is deleted"), func() { l.Delete(l.key(key)) })
+}
+
+func (l *lossyArbiter) recover() stage {
+	return do("the operator recovers the registers", func() {
+		r := registers.Recovery{Store: l, Name: "sim", Rules: l.s.rules}
+		_, err := r.Plan(context.Background(), wallTime)
+		if err == nil {
+			err = r.Apply(context.Background())
+		}
+		if err != nil {
+			l.s.violate("script", "recovery: %v", err)
+		}
+	})
+}
+
+func (s *Sim) loseAllMemory() stage {
+	return do("all nodes restart without data", func() {
+		for _, n := range s.nodes {
+			n.crash(true)
+			n.start()
+		}
+	})
+}
+
+// holdsInFallback isolates all nodes and lets client a acquire x from n1 in fallback mode.
+func (s *Sim) holdsInFallback() []stage {
+	return stages(
+		do("all nodes are isolated", func() { s.isolate(0); s.isolate(1) }),
+		s.loseAllMemory(),
+		s.gets(a, x, 1, s.lease),
+	)
+}
+
+func rootBackup(s *Sim) {
+	l := newLossyArbiter(s)
+	s.script(stages(
+		s.settled(0), s.gets(a, x, 0, s.lease),
+		l.lose(rootKey), s.loseAllMemory(), s.tries(b, x, s.lease, 3*s.lease),
+		l.recover(), s.within(5*s.lease, s.retryAcquire(b, x, s.lease)),
+	)...)
+}
+
+func shardsCreated(s *Sim) {
+	l := newLossyArbiter(s)
+	s.script(stages(
+		s.settled(0),
+		do("n0 creates the shards", func() { _ = l.store(s.nodes[0]).CreateShards(s.root) }),
+		s.holdsInFallback(),
+		l.lose(1+s.shardOf(leaseNames[x])), s.loseAllMemory(), s.tries(b, x, s.lease, s.lease),
+		l.recover(),
+	)...)
+}
+
+func recoverySeals(s *Sim) {
+	l := newLossyArbiter(s)
+	s.script(stages(
+		s.settled(0), s.holdsInFallback(),
+		do("n1 stops reading the root register", func() { s.arbiter.rootHiddenFrom = 1 }),
+		s.wait(s.lease), l.lose(rootKey), l.recover(), s.gets(b, x, 2, s.lease),
+	)...)
+}
+
+func recoveryTakeover(s *Sim) {
+	l := newLossyArbiter(s)
+	s.script(stages(
+		s.settled(0), s.gets(a, x, 0, s.lease), s.wait(s.lease),
+		do("only the new node n3 reaches the arbiter", func() {
+			for _, n := range s.nodes[:3] {
+				n.arbiterCut = forever
+			}
+			s.isolate(3)
+			s.connectOnly(b, 3)
+			s.nodes[3].start()
+		}),
+		s.wait(s.lease), l.lose(rootKey), l.recover(), s.tries(b, x, s.lease, 5*s.lease),
+	)...)
+}
