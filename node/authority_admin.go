@@ -27,6 +27,8 @@ type authorityAdmin struct {
 	prober   *prober
 	lessors  *lessorManager
 	reporter *reporter
+
+	raising chan struct{} // semaphore that serializes RaiseEpoch calls
 }
 
 // AuthorityChange is the result of Handover, Takeover or Adopt.
@@ -72,9 +74,9 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 	switch to {
 	case string(authority.Fallback):
 		if before.Mode == authority.Fallback {
-			return a.pin(ctx)
+			return ad.pin(ctx)
 		}
-		if err := a.checkHandover(ctx, before); err != nil {
+		if err := ad.checkHandover(ctx, before); err != nil {
 			return AuthorityChange{}, err
 		}
 		result := make(chan error, 1)
@@ -121,11 +123,11 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 }
 
 // pin prevents the automatic failback of a cluster that is in fallback mode.
-func (a *authorityDriver) pin(ctx context.Context) (AuthorityChange, error) {
-	a.update(func(m *authority.Machine, _ clock.Instant) { m.Pin() })
+func (ad *authorityAdmin) pin(ctx context.Context) (AuthorityChange, error) {
+	ad.driver.update(func(m *authority.Machine, _ clock.Instant) { m.Pin() })
 	var root authority.Root
 	var grace time.Duration
-	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
+	err := ad.driver.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		root, _, _ = m.Root()
 		grace = m.GraceRemaining(now)
 		return !m.Pinning()
@@ -188,19 +190,19 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 }
 
 // checkHandover fails if a shard is lost, or the arbiter is too slow for the current leases.
-func (a *authorityDriver) checkHandover(ctx context.Context, root authority.Root) error {
-	if root.Mode != authority.Raft || a.currentTerm() == nil {
+func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root) error {
+	if root.Mode != authority.Raft || ad.driver.currentTerm() == nil {
 		return nil // the handover fails anyway
 	}
 	var held []*leases.Lease
-	a.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
-	cfg := a.fallbackConfig(root)
-	cfg.Timeout = a.timeout() // the probe must not delay the writes that keep the window open
-	cfg.Key = a.scratchKey
+	ad.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
+	cfg := ad.driver.fallbackConfig(root)
+	cfg.Timeout = ad.driver.timeout() // the probe must not delay the writes that keep the window open
+	cfg.Key = ad.driver.scratchKey
 	if err := fallback.CheckCapacity(ctx, cfg, len(root.Members), held); err != nil {
 		return err
 	}
-	if err := fallback.VerifyAll(ctx, a.fallbackConfig(root), a.scratchKey, root.Epoch, timing.VerifyLimit); err != nil {
+	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), ad.driver.scratchKey, root.Epoch, timing.VerifyLimit); err != nil {
 		return refusal("cannot switch to fallback mode: " + err.Error())
 	}
 	return nil

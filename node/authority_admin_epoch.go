@@ -34,7 +34,7 @@ func (ad *authorityAdmin) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpoch
 	before := ad.local.newestToken().Epoch()
 	raise := ad.raiseTable
 	if ad.driver.inUse() {
-		raise = ad.driver.raiseTo
+		raise = ad.raiseTo
 	}
 	if err := raise(ctx, to); err != nil {
 		return RaiseEpochResult{}, err
@@ -57,31 +57,31 @@ func (ad *authorityAdmin) raiseTable(ctx context.Context, to uint32) error {
 }
 
 // raiseTo raises the epoch in the root register and then in the table. Calls are serialized.
-func (a *authorityDriver) raiseTo(ctx context.Context, to uint32) error {
+func (ad *authorityAdmin) raiseTo(ctx context.Context, to uint32) error {
 	select {
-	case a.raising <- struct{}{}:
-		defer func() { <-a.raising }()
+	case ad.raising <- struct{}{}:
+		defer func() { <-ad.raising }()
 	case <-ctx.Done():
 		return &leases.UnavailableError{Reason: "another request is raising the epoch"}
 	}
-	fresh := a.load() // another node may have just moved authority
-	g := a.local.raftGroup()
+	fresh := ad.driver.load() // another node may have just moved authority
+	g := ad.local.raftGroup()
 	leads := func() bool { return g != nil && g.Raft.State() == raft.Leader }
-	if err := a.checkRaise(leads()); err != nil {
+	if err := ad.checkRaise(leads()); err != nil {
 		return err
 	}
 	var began bool
-	a.view(func(m *authority.Machine, _ clock.Instant) { began = m.ReachedEpoch(to) })
+	ad.driver.view(func(m *authority.Machine, _ clock.Instant) { began = m.ReachedEpoch(to) })
 	switch {
 	case began:
 		return nil
 	case !fresh:
-		return a.unreachableError()
+		return ad.driver.unreachableError()
 	}
-	a.raise.Store(to)
-	defer a.raise.Store(0)
-	a.notify()
-	err := a.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
+	ad.driver.raise.Store(to)
+	defer ad.driver.raise.Store(0)
+	ad.driver.notify()
+	err := ad.driver.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
 		root, _, _ := m.Root()
 		began = m.ReachedEpoch(to)
 		return began || root.Mode != authority.Raft || !leads()
@@ -95,17 +95,17 @@ func (a *authorityDriver) raiseTo(ctx context.Context, to uint32) error {
 	return nil
 }
 
-func (a *authorityDriver) checkRaise(leads bool) error {
-	root, known := a.root()
+func (ad *authorityAdmin) checkRaise(leads bool) error {
+	root, known := ad.driver.root()
 	switch {
 	case !known:
-		return a.notRaftError()
+		return ad.driver.notRaftError()
 	case root.Mode == authority.Fallback:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("the cluster is in fallback mode (epoch %d): run coordd failover --to raft first", root.Epoch)}
 	case root.Mode == authority.Importing:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d: wait for it with coordd failover --to raft", root.Owner.Node, root.Epoch)}
 	case !leads:
-		return a.lessors.notServing()
+		return ad.lessors.notServing()
 	}
 	return nil
 }

@@ -56,8 +56,7 @@ type authorityDriver struct {
 	failures uint32               // failed failbacks at the last report; owned by run
 	counted  authority.Transition // last counted transition; owned by run
 
-	raising chan struct{} // semaphore that serializes RaiseEpoch calls
-	raise   atomic.Uint32 // the requested epoch, or 0
+	raise atomic.Uint32 // the requested epoch, or 0
 
 	termMu  sync.Mutex // guards term
 	term    *leaderTerm
@@ -99,7 +98,7 @@ func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 // init completes a driver whose references to the other parts are set.
 func (a *authorityDriver) init() {
 	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
-	a.wake, a.changed, a.raising = make(chan struct{}, 1), make(chan struct{}), make(chan struct{}, 1)
+	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
 	a.writes = &registers.WriteMonitor{Store: a.cfg.Arbiter, Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2}
 	a.store = registers.NewStore(a.ctx, registers.Config{
 		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,

@@ -129,19 +129,6 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) []authority
 	return slices.CompactFunc(members, func(a, b authority.Member) bool { return a.Name == b.Name })
 }
 
-// Mode says where the cluster keeps its leases.
-type Mode = authority.Mode
-
-// Modes.
-const (
-	ModeRaft      = authority.Raft      // in the Raft log, which is the normal case
-	ModeFallback  = authority.Fallback  // in the arbiter, after a takeover or a handover
-	ModeImporting = authority.Importing // moving from the arbiter to the Raft log
-)
-
-// Transition is one change of the epoch or mode.
-type Transition = authority.Transition
-
 // notRaftError returns an error unless the root register is known and in Raft mode.
 func (a *authorityDriver) notRaftError() error {
 	root, known := a.root()

@@ -10,6 +10,19 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// Mode says where the cluster keeps its leases.
+type Mode = authority.Mode
+
+// Modes.
+const (
+	ModeRaft      = authority.Raft      // in the Raft log, which is the normal case
+	ModeFallback  = authority.Fallback  // in the arbiter, after a takeover or a handover
+	ModeImporting = authority.Importing // moving from the arbiter to the Raft log
+)
+
+// Transition is one change of the epoch or mode.
+type Transition = authority.Transition
+
 // AuthorityStatus is a node's view of the root register and of its own authority.
 type AuthorityStatus struct {
 	Mode            Mode // empty until the root register is read

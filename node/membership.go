@@ -301,7 +301,7 @@ func (ms *membership) awaitConfigChange(ctx context.Context, f raft.IndexFuture)
 
 // changeVoters adds or removes a voter. It first clears the voter record, because the leader could
 // acknowledge nothing if the arbiter then failed with the old voters on record (A4). The caller must
-// hold membershipSem.
+// hold changing.
 func (ms *membership) changeVoters(ctx context.Context, change func() raft.IndexFuture) error {
 	if a := ms.driver; ms.driver.inUse() {
 		a.update(func(*authority.Machine, clock.Instant) { a.changingVoters = true })
@@ -315,7 +315,7 @@ func (ms *membership) changeVoters(ctx context.Context, change func() raft.Index
 	return ms.awaitConfigChange(ctx, change())
 }
 
-// removeServer removes a server from the configuration. The caller must hold membershipSem.
+// removeServer removes a server from the configuration. The caller must hold changing.
 func (ms *membership) removeServer(ctx context.Context, g *group, s raft.Server) error {
 	remove := func() raft.IndexFuture { return g.Raft.RemoveServer(s.ID, 0, ms.cfg.ElectionTimeout) }
 	if s.Suffrage == raft.Voter {

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/leaks"
 	"github.com/coordd/coordd/internal/testing/ports"
@@ -235,5 +236,26 @@ func TestEmbedded(t *testing.T) {
 		if err := c.Close(ctx); err != nil {
 			t.Errorf("%s: close: %v", n.Status().Node, err)
 		}
+	}
+}
+
+func TestWaitReady(t *testing.T) {
+	t.Parallel()
+	lonely := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Join: []string{"127.0.0.1:1"}})
+	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	defer cancel()
+	if err := lonely.WaitReady(ctx); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, leases.ErrUnavailable) {
+		t.Errorf("without a cluster: got %v, want a timeout and its cause", err)
+	}
+	if stop(t, lonely); !errors.Is(lonely.WaitReady(t.Context()), leases.ErrClosed) {
+		t.Error("a closed node is ready, or has another error")
+	}
+
+	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory()})
+	if err := n.WaitReady(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := n.Get(t.Context(), "x"); err != nil || n.Status().Authority.Mode != node.ModeRaft {
+		t.Errorf("got %v in mode %q, want a node that serves at once", err, n.Status().Authority.Mode)
 	}
 }

@@ -92,25 +92,31 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
 	*p.members = membership{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober, reporter: p.reporter, changing: make(chan struct{}, 1),
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober, reporter: p.reporter,
+		changing: make(chan struct{}, 1),
 	}
 	*p.reporter = reporter{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors, backend: p.backend, router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors, backend: p.backend,
+		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
 	*p.listeners = listeners{
-		env: e, local: p.local, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs, health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
+		env: e, local: p.local, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
+		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
 	}
 	*p.authority = authorityAdmin{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, reporter: p.reporter,
+		raising: make(chan struct{}, 1),
 	}
 	*p.admin = adminServer{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, members: p.members, lessors: p.lessors, backend: p.backend, authority: p.authority,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, members: p.members,
+		lessors: p.lessors, backend: p.backend, authority: p.authority,
 	}
 	*p.peers = peerServer{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members, lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members,
+		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin,
 	}
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,

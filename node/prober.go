@@ -144,7 +144,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 	}
 }
 
-// recordPeers updates the address book from a Hello response.
+// recordPeers updates the directory from a Hello response.
 func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	cluster, err := parseID(resp.GetCluster())
 	if self := pr.local.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {

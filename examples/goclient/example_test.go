@@ -106,6 +106,9 @@ func ExampleClient_RunScheduled() {
 		log.Fatal(err)
 	}
 	defer closeWithTimeout(n)
+	if err := n.WaitReady(context.Background()); err != nil {
+		log.Fatal(err)
+	}
 	c := client.New(n)
 	defer closeWithTimeout(c)
 

@@ -46,8 +46,9 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 				return err
 			}
 			p.schedule = o.schedule.Schedule
-			j := &job{runOptions: o, name: name, argv: argv, stderr: cli.QueueStderr(cmd), plan: &p}
-			return j.run(cmd.Context())
+			s := &scheduler{job: job{runOptions: o, name: name, argv: argv, stderr: cli.QueueStderr(cmd)}, plan: p}
+			s.startAttempt = s.startWithinLimits
+			return s.run(cmd.Context(), s.loop)
 		},
 	}
 	fs, shared := cmd.Flags(), pflag.NewFlagSet("run", pflag.ContinueOnError)
@@ -66,78 +67,85 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 	return cmd
 }
 
-// cron follows the plan until a signal or a permanent error.
-func (j *job) cron(ctx context.Context, c *client.Client) error {
+// scheduler runs a job at each scheduled time.
+type scheduler struct {
+	job
+	plan    plan
+	staleAt clock.Instant // when the plan's choice of the key is too old to act on
+}
+
+// loop follows the plan until a signal or a permanent error.
+func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	start := clock.System().Now()
 	var announced time.Time
-	for lastWarning := ""; !j.stopping; {
-		listed, err := j.setSchedule(ctx, c)
-		if j.stopping {
+	for lastWarning := ""; !s.stopping; {
+		listed, err := s.setSchedule(ctx, c)
+		if s.stopping {
 			break
 		} else if err != nil {
 			return err
 		}
 		warning := listed.Warning()
 		if warning != "" && warning != lastWarning {
-			j.warnf("%s", warning)
+			s.warnf("%s", warning)
 		}
 		lastWarning = warning
 		now := time.Now()
-		j.plan.observe(listed, now, clock.System().Now().Sub(start))
-		due, at := j.plan.next(now)
+		s.plan.observe(listed, now, clock.System().Now().Sub(start))
+		due, at := s.plan.next(now)
 		if !due.Equal(announced) {
 			announced = due
-			j.infof("cron %s: next is key %q, in %v", j.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
+			s.infof("cron %s: next is key %q, in %v", s.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
 		}
 		if at.After(now) {
-			j.sleepUntil(at)
-		} else if err := j.runDue(ctx, c, due, listed.Due(j.schedule.Schedule, due)); err != nil {
+			s.sleepUntil(at)
+		} else if err := s.runDue(ctx, c, due, listed.Due(s.schedule.Schedule, due)); err != nil {
 			return err
 		}
 	}
-	j.infof("cron %s: stopped by a signal", j.name)
-	return j.routineExit(0, nil)
+	s.infof("cron %s: stopped by a signal", s.name)
+	return s.routineExit(0, nil)
 }
 
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.
-func (j *job) sleepUntil(at time.Time) {
-	for !j.stopping && time.Until(at) > 0 {
-		j.stopOn(j.idle(clock.System().Now().Add(min(time.Until(at), time.Second)), nil))
+func (s *scheduler) sleepUntil(at time.Time) {
+	for !s.stopping && time.Until(at) > 0 {
+		s.stopOn(s.idle(clock.System().Now().Add(min(time.Until(at), time.Second)), nil))
 	}
 }
 
 // runDue makes one attempt at a scheduled time. The key is that time, or the time of another schedule that
 // it stands for. runDue returns an error if the loop must end with it.
-func (j *job) runDue(ctx context.Context, c *client.Client, due, key time.Time) error {
+func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.Time) error {
 	// The wait ends at the next time, so that the plan can drop this one.
-	wait := max(time.Until(j.schedule.Next(time.Now())).Round(time.Second), j.conn.Timeout)
-	j.once.key, j.attempt, j.wait = runs.ScheduledKey(key), runs.Run{}, cli.WaitFlag(wait)
-	j.staleAt = clock.System().Now().Add(wait + minRetention)
-	t := j.term(ctx, c)
+	wait := max(time.Until(s.schedule.Next(time.Now())).Round(time.Second), s.conn.Timeout)
+	s.once.key, s.attempt, s.wait = runs.ScheduledKey(key), runs.Run{}, cli.WaitFlag(wait)
+	s.staleAt = clock.System().Now().Add(wait + minRetention)
+	t := s.term(ctx, c)
 	switch code := cli.ExitCode(t.err); {
 	case t.outcome == completed, t.outcome == skipped:
-		j.plan.finish(due)
+		s.plan.finish(due)
 		if t.outcome == completed {
-			j.infof("cron %s: completed key %q", j.name, j.once.key)
+			s.infof("cron %s: completed key %q", s.name, s.once.key)
 		}
-	case j.stopping && (t.outcome == failed || t.outcome == interrupted),
+	case s.stopping && (t.outcome == failed || t.outcome == interrupted),
 		t.outcome == notStarted && (code == cli.ExitUsage || code == cli.ExitDenied):
 		return t.err
 	case code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout):
 		return t.err // every attempt would end the same way
 	case t.outcome == held:
-		j.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", j.name, j.once.key)
-		j.plan.fail(due, 0, time.Now())
-	case !j.stopping:
-		next := fmt.Sprintf("giving up after %d attempts", j.attempt.Attempt)
-		if delay, again := j.plan.fail(due, j.attempt.Attempt, time.Now()); again {
+		s.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", s.name, s.once.key)
+		s.plan.fail(due, 0, time.Now())
+	case !s.stopping:
+		next := fmt.Sprintf("giving up after %d attempts", s.attempt.Attempt)
+		if delay, again := s.plan.fail(due, s.attempt.Attempt, time.Now()); again {
 			next = fmt.Sprintf("retrying in %v", delay.Round(time.Millisecond))
 		}
-		cause := fmt.Sprintf("key %q is not completed: %s", j.once.key, cli.OneLine(t.err))
+		cause := fmt.Sprintf("key %q is not completed: %s", s.once.key, cli.OneLine(t.err))
 		if code == cli.ExitNotRetried && t.outcome == notStarted {
-			cause = j.attempt.String()
+			cause = s.attempt.String()
 		}
-		j.warnf("cron %s: %s; %s", j.name, cause, next)
+		s.warnf("cron %s: %s; %s", s.name, cause, next)
 	}
 	return nil
 }
@@ -149,18 +157,15 @@ func isBrokenPipe(f *os.File) bool {
 	return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
 
-// startAttempt is Client.StartRun within the plan's limits, if there is a plan. The lease keeps other
+// startWithinLimits is Client.StartRun within the plan's limits. The lease keeps other
 // schedulers from starting an attempt between the two calls.
-func (j *job) startAttempt(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
-	if j.plan == nil {
-		return c.StartRun(ctx, lease, j.once.key, j.once.noRetry)
-	}
-	if j.staleAt.Before(clock.System().Now()) {
+func (s *scheduler) startWithinLimits(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
+	if s.staleAt.Before(clock.System().Now()) {
 		return runs.Run{}, false, errors.New("this process was suspended for too long")
 	}
-	run, started, err := c.StartRun(ctx, lease, j.once.key, true)
-	if errors.Is(err, runs.ErrNotRetried) && run.Attempt < j.plan.maxAttempts {
-		return c.StartRun(ctx, lease, j.once.key, false)
+	run, started, err := c.StartRun(ctx, lease, s.once.key, true)
+	if errors.Is(err, runs.ErrNotRetried) && run.Attempt < s.plan.maxAttempts {
+		return c.StartRun(ctx, lease, s.once.key, false)
 	}
 	return run, started, err
 }

@@ -42,10 +42,10 @@ type job struct {
 	stderr  io.Writer
 	path    string // the command's executable
 	signals chan os.Signal
-	attempt runs.Run      // with --once
-	waitEnd time.Time     // when --wait ends for the current term
-	plan    *plan         // nil except in coordd cron
-	staleAt clock.Instant // when the plan's choice of the key is too old to act on
+	attempt runs.Run  // with --once
+	waitEnd time.Time // when --wait ends for the current term
+	// startAttempt, if set, replaces Client.StartRun.
+	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 
 	connected     bool // a serving node has been found
 	stopping      bool // a signal asked the job to stop
@@ -75,7 +75,8 @@ type term struct {
 	ran     time.Duration // the command's running time
 }
 
-func (j *job) run(ctx context.Context) (err error) {
+// run checks the command, connects and calls loop.
+func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client) error) (err error) {
 	j.path, err = lookPath(j.argv[0])
 	if err != nil {
 		return err
@@ -93,11 +94,14 @@ func (j *job) run(ctx context.Context) (err error) {
 	defer conn.Close()
 	c := client.New(conn, client.WithOwner(j.owner()))
 	defer j.closeClient(ctx, c)
+	return loop(ctx, c)
+}
+
+// runTerms runs the terms that the flags of coordd run ask for.
+func (j *job) runTerms(ctx context.Context, c *client.Client) error {
 	switch {
 	case j.elect:
 		return j.campaign(ctx, c)
-	case j.plan != nil:
-		return j.cron(ctx, c)
 	case j.schedule.Schedule != nil:
 		return j.runScheduled(ctx, c)
 	}

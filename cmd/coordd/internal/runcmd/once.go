@@ -92,7 +92,11 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	defer cancel()
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
 		return reportIfSlow(ctx, func(ctx context.Context) (err error) {
-			j.attempt, execute, err = j.startAttempt(ctx, c, lease)
+			if j.startAttempt != nil {
+				j.attempt, execute, err = j.startAttempt(ctx, c, lease)
+			} else {
+				j.attempt, execute, err = c.StartRun(ctx, lease, j.once.key, j.once.noRetry)
+			}
 			return err
 		}, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
 	})

@@ -51,7 +51,7 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 				return err
 			}
 			j := &job{runOptions: o, name: name, argv: argv, stderr: cli.QueueStderr(cmd)}
-			return j.run(cmd.Context())
+			return j.run(cmd.Context(), j.runTerms)
 		},
 	}
 	o.register(cmd.Flags())
