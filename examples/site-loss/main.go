@@ -1,7 +1,7 @@
 // Command site-loss shows a lease that survives the loss of a cloud. Run it with make demo.
 //
 // Four members run in this process over loopback TCP, with default timers. The arbiter's three
-// stores and the guarded data store are in memory.
+// stores and the guarded data store are in memory. site.go shows how to embed members with an arbiter.
 package main
 
 import (
@@ -13,8 +13,9 @@ import (
 	"os"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/memory"
@@ -36,34 +37,40 @@ func run(out io.Writer) error {
 		fmt.Fprintf(out, "%4.1fs  %-12s  %s\n", time.Since(start).Seconds(), source, fmt.Sprintf(format, args...))
 	}
 
-	stores, err := subject.NewStores(ctx, "aws", "azure", "gcp")
-	if err != nil {
+	awsUp, loseAWS := context.WithCancel(ctx)
+	defer loseAWS()
+	// A real program opens these with packages arbiter/dynamodb, arbiter/blob and arbiter/postgres.
+	stores := []replicated.Replica{
+		{Name: "memory at aws", Site: "aws", Store: store{arbiter.NewMemory(), awsUp}},
+		{Name: "memory at azure", Site: "azure", Store: arbiter.NewMemory()},
+		{Name: "memory at gcp", Site: "gcp", Store: arbiter.NewMemory()},
+	}
+	if err := replicated.Init(ctx, stores, replicated.Options{}); err != nil {
 		return err
 	}
-	c := newCluster(stores)
-	defer c.close(ctx)
-	aws, err := c.startSite(ctx, "aws")
-	if err != nil {
+	var aws, azure site
+	defer aws.close(awsUp)
+	if err := aws.start(awsUp, "aws", stores); err != nil {
 		return err
 	}
-	azure, err := c.startSite(ctx, "azure")
-	if err != nil {
+	defer azure.close(ctx)
+	if err := azure.start(ctx, "azure", stores); err != nil {
 		return err
 	}
 	report("cluster", "2 members in aws, 2 in azure; arbiter stores in aws, azure and gcp")
 
-	store := memory.NewStore()
+	data := memory.NewStore()
 	write := func(l *client.Lease) error {
 		fenced := guard.With(ctx, guard.Fence{Scope: job, Token: l.Token()})
-		return memory.New(store, job).Put(fenced, "invoice", []byte("paid"))
+		return memory.New(data, job).Put(fenced, "invoice", []byte("paid"))
 	}
 
-	first, err := aws.Acquire(ctx, job)
+	first, err := aws.worker.Acquire(ctx, job)
 	if err != nil {
 		return err
 	}
 	report("aws worker", "acquired %q with token %d", job, first.Token())
-	if _, err := azure.TryAcquire(ctx, job); !errors.Is(err, leases.ErrHeld) {
+	if _, err := azure.worker.TryAcquire(ctx, job); !errors.Is(err, leases.ErrHeld) {
 		return fmt.Errorf("second acquire returned %v, want %v", err, leases.ErrHeld)
 	}
 	report("azure worker", "cannot acquire %q: the lease is held", job)
@@ -71,16 +78,16 @@ func run(out io.Writer) error {
 		return err
 	}
 	report("aws worker", "released the lease, but one of its writes is delayed")
-	second, err := azure.Acquire(ctx, job)
+	second, err := azure.worker.Acquire(ctx, job)
 	if err != nil {
 		return err
 	}
 	report("azure worker", "acquired %q with token %d", job, second.Token())
 
-	c.killSite("aws")
+	loseAWS()
 	deadline := second.Deadline()
 	report("cluster", "aws is down with its members and its store; Raft has no quorum")
-	if err := c.waitForTakeover(ctx, "azure"); err != nil {
+	if err := waitFor(ctx, "the takeover", azure.tookOver); err != nil {
 		return err
 	}
 	report("cluster", "the azure members took over through the other two stores")
@@ -98,4 +105,15 @@ func run(out io.Writer) error {
 	}
 	report("data store", "rejected the delayed write: token %d is stale", first.Token())
 	return second.Release(ctx)
+}
+
+func waitFor(ctx context.Context, event string, done func() bool) error {
+	for !done() {
+		select {
+		case <-time.After(10 * time.Millisecond):
+		case <-ctx.Done():
+			return fmt.Errorf("timed out waiting for %s", event)
+		}
+	}
+	return nil
 }

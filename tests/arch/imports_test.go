@@ -3,6 +3,8 @@ package arch
 import (
 	"bytes"
 	"encoding/json"
+	"go/parser"
+	"go/token"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -122,6 +124,32 @@ func TestImportsFollowTheArchitecture(t *testing.T) {
 		for _, path := range p.Imports {
 			if !mayImport(pkg, path) {
 				t.Errorf("%s may not import %s: move the code, or allow the import in this file", pkg, path)
+			}
+		}
+	}
+}
+
+// Users copy the examples, and cannot import internal packages. This test reads the files itself, so that
+// it covers nested modules and all platforms.
+func TestExamplesUseThePublicAPI(t *testing.T) {
+	files, err := filepath.Glob(filepath.Join(root(t), "examples/*/*.go"))
+	if err != nil || len(files) == 0 {
+		t.Fatalf("found no examples: %v", err)
+	}
+	for _, file := range files {
+		if strings.HasSuffix(file, "_test.go") && !strings.HasSuffix(file, "example_test.go") {
+			continue
+		}
+		if strings.Contains(file, "examples/stock/") {
+			continue
+		}
+		f, err := parser.ParseFile(token.NewFileSet(), file, nil, parser.ImportsOnly)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, spec := range f.Imports {
+			if slices.Contains(strings.Split(strings.Trim(spec.Path.Value, `"`), "/"), "internal") {
+				t.Errorf("%s imports %s, which users cannot import", file, spec.Path.Value)
 			}
 		}
 	}
