@@ -11,6 +11,8 @@ import (
 	"fmt"
 	"time"
 	"unicode/utf8"
+
+	"github.com/coordd/coordd/internal/errs"
 )
 
 const (
@@ -180,21 +182,13 @@ func Unreachable(key string, err error) error {
 func ContextErr(ctx context.Context) error {
 	switch cause := context.Cause(ctx); cause {
 	case context.Canceled:
-		return &contextError{"request canceled", cause}
+		return errs.Errorf(cause, "request canceled")
 	case context.DeadlineExceeded:
-		return &contextError{"timed out waiting for a response", cause}
+		return errs.Errorf(cause, "timed out waiting for a response")
 	default:
 		return cause
 	}
 }
-
-type contextError struct {
-	text  string
-	cause error
-}
-
-func (e *contextError) Error() string { return e.text }
-func (e *contextError) Unwrap() error { return e.cause }
 
 // Validate checks a register's key and data. Errors match ErrTooLarge or ErrInvalid.
 func Validate(key string, data []byte) error {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -195,7 +196,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		case ctx.Err() == nil || errors.Is(err, leases.ErrUnavailable):
 		case matches(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster):
 			// The backend's error already explains the timeout, so add the sentinel without text.
-			err = fmt.Errorf("%w%.0w", err, leases.ErrUnavailable)
+			err = errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
 		default:
 			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
 		}

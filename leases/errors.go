@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -13,12 +14,12 @@ var (
 	// ErrHeld means that the lease already has a holder. See HeldError.
 	ErrHeld = errors.New("lease is held")
 	// ErrNotHeld means that the given token or attempt does not hold the lease. See NotHeldError.
-	ErrNotHeld = fmt.Errorf("lease is not held%.0w", ErrLost)
+	ErrNotHeld = errs.Errorf(ErrLost, "lease is not held")
 	// ErrLost means that the caller is no longer the holder and must stop working. It is also
 	// matched by the more specific ErrNotHeld, ErrExpired, guard.ErrStale and checkpoints.ErrStale.
 	ErrLost = tokens.ErrLost
 	// ErrExpired means that the deadline passed on the holder's clock.
-	ErrExpired = fmt.Errorf("lease expired%.0w", ErrLost)
+	ErrExpired = errs.Errorf(ErrLost, "lease expired")
 	// ErrReleased means that the holder released the lease. It does not match ErrLost.
 	ErrReleased = errors.New("lease released")
 	// ErrNotLeader means that this node is not serving leases. See NotLeaderError.
@@ -35,9 +36,9 @@ var (
 	ErrInvalid = errors.New("invalid")
 	// ErrUnauthenticated means that the caller's credentials are missing, invalid or expired. It also
 	// matches ErrInvalid, because the request had no effect and would fail again.
-	ErrUnauthenticated = fmt.Errorf("not authenticated%.0w", ErrInvalid)
+	ErrUnauthenticated = errs.Errorf(ErrInvalid, "not authenticated")
 	// ErrDenied means that the policy does not allow the request. It matches ErrInvalid too.
-	ErrDenied = fmt.Errorf("permission denied%.0w", ErrInvalid)
+	ErrDenied = errs.Errorf(ErrInvalid, "permission denied")
 	// ErrExhausted means that a resource limit was reached. See ExhaustedError.
 	ErrExhausted = errors.New("exhausted")
 	// ErrGrace means that new grants are paused while holders reclaim leases. See GraceError.

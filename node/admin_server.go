@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
@@ -149,7 +150,7 @@ func (a *adminServer) serveForwarded(ctx context.Context, req *peerv1.AdminReque
 	case req.RaiseEpoch != nil:
 		resp.RaiseEpoch, err = a.RaiseEpoch(ctx, req.RaiseEpoch)
 	default:
-		err = invalidf("%s does not know this admin request; upgrade it", a.cfg.Name)
+		err = errs.Errorf(leases.ErrInvalid, "%s does not know this admin request; upgrade it", a.cfg.Name)
 	}
 	return resp, err
 }
@@ -158,7 +159,7 @@ func (a *adminServer) serveForwarded(ctx context.Context, req *peerv1.AdminReque
 func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest) (*adminv1.HandoverResponse, error) {
 	if req.GetForce() {
 		if req.GetTo() != string(authority.Raft) {
-			return nil, invalidf("force applies only to a failover to raft")
+			return nil, errs.Errorf(leases.ErrInvalid, "force applies only to a failover to raft")
 		}
 		c, err := a.authority.ForceFailback(ctx)
 		return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err

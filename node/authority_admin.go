@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/internal/protocol/timing"
@@ -105,7 +106,7 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network partition, or use --force to continue without them"}
 			}
 			if cause := m.FailbackWait(); cause != "" {
-				blocked = refusal("the cluster stays in fallback mode for now: " + cause)
+				blocked = errs.Errorf(leases.ErrExhausted, "the cluster stays in fallback mode for now: %s", cause)
 			}
 			return root.Mode == authority.Raft || blocked != nil
 		})
@@ -203,7 +204,7 @@ func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root
 		return err
 	}
 	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), ad.driver.scratchKey, root.Epoch, timing.VerifyLimit); err != nil {
-		return refusal("cannot switch to fallback mode: " + err.Error())
+		return errs.Errorf(leases.ErrExhausted, "cannot switch to fallback mode: %v", err) // clients do not retry it
 	}
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
@@ -202,7 +203,7 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 	})
 	if limit := action.SealLimit; limit > 0 {
 		defer clock.AfterFunc(a.clock, a.clock.Now().Add(limit), func() {
-			cancel(refusal(fmt.Sprintf("sealing the shards took longer than %v; check the arbiter's latency and capacity", limit.Round(time.Millisecond))))
+			cancel(errs.Errorf(leases.ErrExhausted, "sealing the shards took longer than %v; check the arbiter's latency and capacity", limit.Round(time.Millisecond)))
 		}).Stop()
 	}
 	exported, err := fallback.SealAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, nil)

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
@@ -196,7 +197,7 @@ func (a *authorityDriver) peerAddresses() (addresses []string) {
 func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	switch _, known := a.root(); {
 	case a == nil:
-		return nil, invalidf("running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
+		return nil, errs.Errorf(leases.ErrInvalid, "running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
 	case !known:
 		return nil, &leases.UnavailableError{Reason: a.cfg.Name + " does not use its arbiter yet; see coordd status"}
 	}

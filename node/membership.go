@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
@@ -42,7 +43,7 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 	server, err := g.ServerByName(name)
 	if former, known := ms.driver.formerMember(name); err != nil && known {
 		if e, alive := ms.prober.isReachable(former); alive && !force {
-			return "", invalidf("cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force", name, e.Address)
+			return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force", name, e.Address)
 		}
 		return former, ms.removeFormer(ctx, former)
 	}
@@ -51,13 +52,13 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 	}
 	id := string(server.ID)
 	if id == ms.local.identity().ServerID() {
-		return "", invalidf("cannot remove leader %q: run coordd transfer-leadership first", name)
+		return "", errs.Errorf(leases.ErrInvalid, "cannot remove leader %q: run coordd transfer-leadership first", name)
 	}
 	if e, alive := ms.prober.isReachable(id); alive && !force {
-		return "", invalidf("cannot remove %q: it is still reachable at %s; stop it first or use --force%s", name, e.Address, ms.unsyncedWarning(g, id))
+		return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q: it is still reachable at %s; stop it first or use --force%s", name, e.Address, ms.unsyncedWarning(g, id))
 	}
 	if reachable, all := ms.quorumWithout(g, server.ID); reachable < all/2+1 {
-		return "", invalidf("cannot remove %q: only %d of the %d remaining voters are reachable, need %d; restart or remove the unreachable ones first", name, reachable, all, all/2+1)
+		return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q: only %d of the %d remaining voters are reachable, need %d; restart or remove the unreachable ones first", name, reachable, all, all/2+1)
 	}
 	ms.log.Info("removing member", "member", id, "force", force)
 	if err := ms.removeServer(ctx, g, server); err != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/version"
@@ -243,7 +244,7 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 	}
 	op, _, err := table.DecodeOp(req.GetOp())
 	if err != nil {
-		return nil, invalidf("invalid op: %v", err)
+		return nil, errs.Errorf(leases.ErrInvalid, "invalid op: %v", err)
 	}
 	le, err := p.lessors.require()
 	if redirect, ok := errors.AsType[*leases.NotLeaderError](err); ok && redirect.Leader != "" && !req.GetForwarded() {
@@ -295,12 +296,12 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 		}
 		op, _, err := table.DecodeOp(next.GetLeases())
 		if err != nil || slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return leases.DomainOf(l.Name) != h.Name }) {
-			return invalidf("invalid leases for domain %s", h.Name)
+			return errs.Errorf(leases.ErrInvalid, "invalid leases for domain %s", h.Name)
 		}
 		h.Leases = append(h.Leases, op.Leases...)
 	}
 	if _, err := stream.Recv(); err != io.EOF {
-		return invalidf("too many leases for domain %s", h.Name)
+		return errs.Errorf(leases.ErrInvalid, "too many leases for domain %s", h.Name)
 	}
 	if err := p.domains.Accept(stream.Context(), h); err != nil {
 		return err

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -321,7 +322,7 @@ func TestMaxRemainingIsRoundedUp(t *testing.T) {
 
 // A follower relays its failed search for the leader, whose text has no "unavailable" prefix.
 func TestRelayedSearchErrorKeepsItsType(t *testing.T) {
-	sent := wire.WithMessage("no serving node at n1:7420 (timed out)", &leases.UnavailableError{Reason: "timed out"})
+	sent := errs.Errorf(&leases.UnavailableError{Reason: "timed out"}, "no serving node at n1:7420 (timed out)")
 	got := wire.FromStatus(wire.ToStatus(sent))
 	if _, ok := errors.AsType[*leases.UnavailableError](got); !ok || got.Error() != sent.Error() {
 		t.Errorf("got %#v, want an UnavailableError with the text %q", got, sent)

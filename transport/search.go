@@ -10,8 +10,8 @@ import (
 
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -161,9 +161,9 @@ func (s *search) err() error {
 		cause := strings.TrimSuffix(causeOf(f.err), advice)
 		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
 			if s.domain != "" {
-				return wire.WithMessage(fmt.Sprintf("the delegate of %s at %s is unavailable (%s)%s", s.domain, f.addr, cause, advice), best)
+				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%s)%s", s.domain, f.addr, cause, advice)
 			}
-			return wire.WithMessage(fmt.Sprintf("cannot reach the leader at %s (%s)%s", f.addr, cause, s.advice(f.err)), best)
+			return errs.Errorf(best, "cannot reach the leader at %s (%s)%s", f.addr, cause, s.advice(f.err))
 		}
 		if slices.Contains(s.timeouts, cause) { // report all hung nodes together
 			cause = s.timeouts[len(s.timeouts)-1]
@@ -178,7 +178,7 @@ func (s *search) err() error {
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
-	return wire.WithMessage("no "+s.wanted+" at "+strings.Join(causes, ", ")+advice, best)
+	return errs.Errorf(best, "no %s at %s%s", s.wanted, strings.Join(causes, ", "), advice)
 }
 
 // advice returns the command that a node recommends, or else the next step for err.
@@ -231,7 +231,7 @@ func (c *Conn) searchError(s *search) error {
 	defer c.mu.Unlock()
 	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !isTLSError(f.err) })
 	if c.cfg.FailOnTLSError && c.pinned.IsZero() && len(s.queue) == 0 && onlyTLS {
-		return wire.WithMessage(s.err().Error(), leases.ErrInvalid)
+		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
 	return s.err()
 }

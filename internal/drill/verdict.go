@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/coordd/coordd/internal/history"
@@ -118,11 +117,16 @@ func (f *findings) checkHistory(h history.History) {
 			f.unknown[Exclusion] = err.Error()
 			continue
 		}
-		if v.Reason == history.TokenDecreased {
+		switch v.Kind {
+		case history.TokenDecreased:
 			f.add(f.orderInvariant(), v.Error())
-			continue
+		case history.BadToken:
+			f.add(Tokens, v.Error())
+		case history.LostEarly:
+			f.add(Continuity, v.Error())
+		default:
+			f.add(Exclusion, v.Error())
 		}
-		f.add(invariantOf(v), v.Error())
 	}
 	f.checkEpochs(h)
 	c := h.Counts()
@@ -150,18 +154,6 @@ func flatten(err error) (all []error) {
 		all = append(all, flatten(e)...)
 	}
 	return all
-}
-
-// invariantOf classifies a violation by its reason.
-func invariantOf(v *history.Violation) Invariant {
-	switch {
-	case strings.Contains(v.Reason, "token"):
-		return Tokens
-	case strings.Contains(v.Reason, "lost"):
-		return Continuity
-	default:
-		return Exclusion
-	}
 }
 
 // checkEpochs finds grants in an old epoch that were requested after a newer epoch had granted. The

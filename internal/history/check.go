@@ -32,11 +32,20 @@ func (h History) Check(timeout time.Duration) error {
 	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkHolds(), h.checkRenewals(), h.checkLinearizable(timeout))
 }
 
-// TokenDecreased is the Reason for a grant that followed one with a higher token.
-const TokenDecreased = "a token decreased"
+// ViolationKind classifies a violation.
+type ViolationKind uint8
+
+// The kinds of violation.
+const (
+	NotExclusive   ViolationKind = iota // the history does not show one holder at a time
+	BadToken                            // a grant had no token, or one that was already used
+	TokenDecreased                      // a grant followed one with a higher token
+	LostEarly                           // a lease ended before its holder's deadline
+)
 
 // Violation describes one broken guarantee found by Check.
 type Violation struct {
+	Kind     ViolationKind
 	Reason   string
 	Evidence []fmt.Stringer // the events and holds that show it
 }
@@ -50,8 +59,8 @@ func (v *Violation) Error() string {
 	return s.String()
 }
 
-func violation(reason string, evidence ...fmt.Stringer) error {
-	return &Violation{Reason: reason, Evidence: evidence}
+func violation(kind ViolationKind, reason string, evidence ...fmt.Stringer) error {
+	return &Violation{Kind: kind, Reason: reason, Evidence: evidence}
 }
 
 // grants returns the granted acquires.
@@ -72,11 +81,11 @@ func (h History) checkTokens() error {
 	for _, e := range h.grants() {
 		switch f := first[e.Token]; {
 		case e.Token == 0:
-			errs = append(errs, violation("a grant without a token", e))
+			errs = append(errs, violation(BadToken, "a grant without a token", e))
 		case f == nil:
 			first[e.Token] = e
 		case f.Name != e.Name || f.Attempt != e.Attempt:
-			errs = append(errs, violation("a token was granted twice", f, e))
+			errs = append(errs, violation(BadToken, "a token was granted twice", f, e))
 		}
 	}
 	return errors.Join(errs...)
@@ -86,7 +95,7 @@ func (h History) checkTokens() error {
 func (h History) checkOrder() error {
 	var errs []error
 	for e, g := range h.superseded(h.grants()) {
-		errs = append(errs, violation(TokenDecreased, g, e))
+		errs = append(errs, violation(TokenDecreased, "a token decreased", g, e))
 	}
 	return errors.Join(errs...)
 }
@@ -121,17 +130,17 @@ func (h History) checkReclaims() error {
 			continue
 		}
 		if !granted[grant{e.Client, e.Name, e.Token}] {
-			errs = append(errs, violation("a lease was reclaimed but never granted", e))
+			errs = append(errs, violation(NotExclusive, "a lease was reclaimed but never granted", e))
 		}
 		if e.Token.Epoch() >= e.Epoch {
-			errs = append(errs, violation(fmt.Sprintf("a lease of epoch %d was reclaimed in epoch %d", e.Token.Epoch(), e.Epoch), e))
+			errs = append(errs, violation(NotExclusive, fmt.Sprintf("a lease of epoch %d was reclaimed in epoch %d", e.Token.Epoch(), e.Epoch), e))
 		}
 		if _, ok := freed[e.Token]; !ok {
 			reclaims = append(reclaims, e)
 		}
 	}
 	for e, g := range h.superseded(reclaims) {
-		errs = append(errs, violation("a lease was reclaimed after a newer grant", g, e))
+		errs = append(errs, violation(NotExclusive, "a lease was reclaimed after a newer grant", g, e))
 	}
 	return errors.Join(errs...)
 }
@@ -155,7 +164,7 @@ func (h History) checkHolds() error {
 	granted, freed, byName := h.granted(), h.freed(), map[string][]*Hold{}
 	for _, b := range h.Holds {
 		if !granted[grant{b.Client, b.Name, b.Token}] {
-			errs = append(errs, violation("a lease was held but never granted", b))
+			errs = append(errs, violation(NotExclusive, "a lease was held but never granted", b))
 		}
 		if at, ok := freed[b.Token]; ok && at.Before(b.Until) {
 			part := *b
@@ -194,7 +203,7 @@ func overlaps(holds []*Hold) (errs []error) {
 	longest := holds[0]
 	for _, b := range holds[1:] {
 		if b.From.Before(longest.Until) {
-			errs = append(errs, violation("two clients held one lease at once", longest, b))
+			errs = append(errs, violation(NotExclusive, "two clients held one lease at once", longest, b))
 		}
 		if longest.Until.Before(b.Until) {
 			longest = b
@@ -235,7 +244,7 @@ func (h History) checkRenewals() error {
 		held := deadlines[e.Token]
 		ended, hasEnded := endedAt[e.Token]
 		if held != nil && e.Return.Before(held.Deadline) && (!hasEnded || ended > e.returned) {
-			errs = append(errs, violation("a lease was lost before its holder's deadline", held, e))
+			errs = append(errs, violation(LostEarly, "a lease was lost before its holder's deadline", held, e))
 		}
 	}
 	return errors.Join(errs...)

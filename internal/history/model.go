@@ -70,7 +70,7 @@ func (h History) checkLinearizable(timeout time.Duration) error {
 			return explainFailure(one, info)
 		}
 	}
-	return violation("the history is not linearizable")
+	return violation(NotExclusive, "the history is not linearizable")
 }
 
 // explainFailure returns a violation with the requests around the point where the search failed.
@@ -98,7 +98,7 @@ func explainFailure(ops []porcupine.Operation, info porcupine.LinearizationInfo)
 			evidence = append(evidence, r)
 		}
 	}
-	return violation(fmt.Sprintf("the responses for %q are not linearizable", name), evidence...)
+	return violation(NotExclusive, fmt.Sprintf("the responses for %q are not linearizable", name), evidence...)
 }
 
 type text string

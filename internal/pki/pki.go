@@ -12,7 +12,6 @@ import (
 	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
-	"fmt"
 	"net"
 	"os"
 	"path/filepath"
@@ -21,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/leases"
 )
@@ -58,10 +58,10 @@ func (f Files) exist() bool {
 func CreateCA(dir string, lifetime time.Duration) (Files, error) {
 	f := paths(dir, "ca")
 	if f.exist() {
-		return Files{}, invalidf("%s or %s already exists; use that CA or another directory", f.Cert, f.Key)
+		return Files{}, errs.Errorf(leases.ErrInvalid, "%s or %s already exists; use that CA or another directory", f.Cert, f.Key)
 	}
 	if err := os.MkdirAll(filepath.Dir(f.Cert), 0o700); err != nil {
-		return Files{}, invalidf("%v", err)
+		return Files{}, errs.Errorf(leases.ErrInvalid, "%v", err)
 	}
 	// The suffix tells the old and the new CA apart while a cluster trusts both.
 	cert := template("coordd CA "+rand.Text()[:8], lifetime)
@@ -85,13 +85,13 @@ func Client(dir, name string, lifetime time.Duration) (Files, error) {
 
 func issue(dir, name string, lifetime time.Duration, member bool, hosts []string) (Files, error) {
 	if !validName.MatchString(name) || strings.EqualFold(name, "ca") {
-		return Files{}, invalidf(`invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
+		return Files{}, errs.Errorf(leases.ErrInvalid, `invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
 	}
 	f, cert := paths(dir, name), template(name, lifetime)
 	for _, host := range hosts {
 		switch ip := net.ParseIP(host); {
 		case hostaddr.Wildcard(host) || ip == nil && !validHost.MatchString(host):
-			return Files{}, invalidf("invalid host %q: want a DNS name or IP address without a port or wildcard", host)
+			return Files{}, errs.Errorf(leases.ErrInvalid, "invalid host %q: want a DNS name or IP address without a port or wildcard", host)
 		case ip != nil:
 			cert.IPAddresses = append(cert.IPAddresses, ip)
 		default:
@@ -101,9 +101,9 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	ca, err := tls.LoadX509KeyPair(f.CA, paths(dir, "ca").Key)
 	switch {
 	case err != nil:
-		return Files{}, invalidf("cannot load the CA: %v; run coordd cert ca first, or set --dir", err)
+		return Files{}, errs.Errorf(leases.ErrInvalid, "cannot load the CA: %v; run coordd cert ca first, or set --dir", err)
 	case !ca.Leaf.IsCA || time.Now().After(ca.Leaf.NotAfter):
-		return Files{}, invalidf("%s has expired or is not a CA; run coordd cert ca in another directory", f.CA)
+		return Files{}, errs.Errorf(leases.ErrInvalid, "%s has expired or is not a CA; run coordd cert ca in another directory", f.CA)
 	case cert.NotAfter.After(ca.Leaf.NotAfter):
 		cert.NotAfter = ca.Leaf.NotAfter
 	}
@@ -115,7 +115,7 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 			err = errors.New("it has another role or name")
 		}
 		if err != nil {
-			return Files{}, invalidf("cannot renew %s: %v; choose another name, or remove it and %s", f.Cert, err, f.Key)
+			return Files{}, errs.Errorf(leases.ErrInvalid, "cannot renew %s: %v; choose another name, or remove it and %s", f.Cert, err, f.Key)
 		}
 		key = old.PrivateKey.(crypto.Signer)
 		if member && len(hosts) == 0 {
@@ -129,7 +129,7 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if member {
 		if len(f.Hosts) == 0 {
-			return Files{}, invalidf("member %q has no host; pass its advertised host with --host", name)
+			return Files{}, errs.Errorf(leases.ErrInvalid, "member %q has no host; pass its advertised host with --host", name)
 		}
 		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}
@@ -198,9 +198,3 @@ func createPEM(path string, mode os.FileMode, kind string, der []byte) error {
 	}
 	return nil
 }
-
-type invalidError struct{ error }
-
-func (invalidError) Unwrap() error { return leases.ErrInvalid }
-
-func invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -36,16 +37,16 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Ru
 	manual := strings.HasPrefix(h.Key, runs.ManualPrefix)
 	switch {
 	case !manual && at.IsZero() && j.doneBeforeRemoval(now):
-		return runs.Run{}, fmt.Errorf("key %q could repeat the work of key %q, which job %q completed before it was removed; "+
-			"start the key of an extra run with %q%.0w", h.Key, runs.ScheduledKey(toTime(j.LastCompleted)), h.Name, runs.ManualPrefix, leases.ErrInvalid)
+		return runs.Run{}, errs.Errorf(leases.ErrInvalid, "key %q could repeat the work of key %q, which job %q completed before it was removed; "+
+			"start the key of an extra run with %q", h.Key, runs.ScheduledKey(toTime(j.LastCompleted)), h.Name, runs.ManualPrefix)
 	case schedule == nil || manual:
 		return runs.Run{}, nil
 	case at.Sub(now) > maxSkew:
 		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
 		return runs.Run{}, &leases.UnavailableError{Reason: fmt.Sprintf("key %q is not due, because a member's time is %s; check the clocks", h.Key, runs.ScheduledKey(now))}
 	case !j.isOwed(at):
-		return runs.Run{}, fmt.Errorf("key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
-			"or start the key of an extra run with %q%.0w", h.Key, h.Name, j.Schedule, runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix, leases.ErrInvalid)
+		return runs.Run{}, errs.Errorf(leases.ErrInvalid, "key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
+			"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule, runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)
 	}
 	return j.doneBeforeSchedule(at), nil
 }

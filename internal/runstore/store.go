@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -201,7 +202,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 		if cleared = ended(r); r.Attempt == 0 {
 			shard, err := s.loadShard(ctx, shardOf(lease))
 			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 {
-				return r, cmp.Or(err, fmt.Errorf("no run of %q is recorded for key %q; coordd runs list shows the keys%.0w", lease, key, leases.ErrInvalid))
+				return r, cmp.Or(err, errs.Errorf(leases.ErrInvalid, "no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key))
 			}
 		}
 		// The summary goes first, because a start would restore the record from it (O7).

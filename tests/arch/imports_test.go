@@ -27,7 +27,7 @@ func (p patterns) match(path string) bool {
 }
 
 const (
-	utilities = "internal/binenc internal/hostaddr internal/logqueue internal/retry internal/protocol/rules internal/version"
+	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry internal/protocol/rules internal/version"
 	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -13,7 +14,7 @@ import (
 var (
 	// ErrStale means that the store has seen a higher token. It also matches leases.ErrLost, which
 	// covers every way to lose a lease.
-	ErrStale = fmt.Errorf("stale fencing token%.0w", tokens.ErrLost)
+	ErrStale = errs.Errorf(tokens.ErrLost, "stale fencing token")
 	// ErrUnknown means that the call may have taken effect, or still may. Any other error that it
 	// wraps describes only the last attempt.
 	ErrUnknown = errors.New("unknown outcome")

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -35,7 +36,7 @@ func withResponseMargin(ctx context.Context) (context.Context, context.CancelFun
 	return context.WithDeadlineCause(ctx, end.Add(-min(wire.ResponseMargin, time.Until(end)/10)), errDeadlineNear)
 }
 
-var errDeadlineNear = wire.WithMessage("request timed out", context.DeadlineExceeded)
+var errDeadlineNear = errs.Errorf(context.DeadlineExceeded, "request timed out")
 
 // write runs a backend call that changes state.
 func (s *Service) write(ctx context.Context, call func(context.Context) error) error {

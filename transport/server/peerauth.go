@@ -3,17 +3,16 @@ package server
 import (
 	"context"
 	"crypto/x509"
-	"fmt"
 	"net"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // peerAuthenticator checks that each peer message comes from the member that it names, so handlers
@@ -67,7 +66,7 @@ func verifiedChains(ctx context.Context) [][]*x509.Certificate {
 }
 
 func notMemberError(cause error) error {
-	return wire.WithMessage(fmt.Sprintf("invalid certificate (%v); make this call with a member's own certificate", cause), leases.ErrDenied)
+	return errs.Errorf(leases.ErrDenied, "invalid certificate (%v); make this call with a member's own certificate", cause)
 }
 
 // senderAddress returns "" if msg names no sender, or an unknown one, which the handlers reject.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -12,7 +13,7 @@ import (
 var (
 	// ErrStale means that the lease has a higher token, or that the token was never granted. It
 	// also matches leases.ErrLost.
-	ErrStale = fmt.Errorf("stale token%.0w", tokens.ErrLost)
+	ErrStale = errs.Errorf(tokens.ErrLost, "stale token")
 	// ErrIncomplete means that a read may be missing confirmed writes.
 	ErrIncomplete = errors.New("incomplete read")
 	// ErrStateLost means that a checkpoint was saved, but no member is known to have its latest

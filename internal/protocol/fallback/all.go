@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -83,8 +84,8 @@ func VerifyAll(ctx context.Context, cfg Config, scratchKey func(shard uint32) st
 			return err
 		}
 	}
-	return fmt.Errorf("the arbiter is too slow: %d of %d shards were verified in %v; run coordd arbiter check%.0w",
-		verified.Load(), cfg.Shards.Count, limit, leases.ErrExhausted)
+	return errs.Errorf(leases.ErrExhausted, "the arbiter is too slow: %d of %d shards were verified in %v; run coordd arbiter check",
+		verified.Load(), cfg.Shards.Count, limit)
 }
 
 // writeFiller writes as many bytes as held takes to a scratch register. It retries until ctx is done.

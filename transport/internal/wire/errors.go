@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
@@ -70,17 +71,6 @@ func (e *InternalError) Error() string { return "internal error: " + e.Reason }
 // Is matches leases.ErrUnknownOutcome.
 func (e *InternalError) Is(target error) bool { return target == leases.ErrUnknownOutcome }
 
-type messageError struct {
-	text string
-	err  error
-}
-
-// WithMessage returns an error that wraps err and has msg as its whole text.
-func WithMessage(msg string, err error) error { return &messageError{msg, err} }
-
-func (e *messageError) Error() string { return e.text }
-func (e *messageError) Unwrap() error { return e.err }
-
 // ToStatus encodes err, or returns nil for nil. A bare context error becomes an unknown outcome,
 // and any other unmapped error becomes CODE_INTERNAL.
 func ToStatus(err error) *coorddv1.Status {
@@ -135,7 +125,7 @@ func FromStatus(s *coorddv1.Status) error {
 		if reason == "" || reason == err.Error() {
 			return err
 		}
-		return WithMessage(reason, err)
+		return errs.Errorf(err, "%s", reason)
 	}
 	if s.Code != coorddv1.Code_CODE_INTERNAL {
 		reason = fmt.Sprintf("unknown status code %d: %s", s.Code, reason)
@@ -176,7 +166,7 @@ func FromGRPC(err error) error {
 	case err == nil:
 		return nil
 	case !ok && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) && !errors.Is(err, leases.ErrUnknownOutcome):
-		return WithMessage(fmt.Sprintf("%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err)), errors.Join(leases.ErrUnknownOutcome, err))
+		return errs.Errorf(errors.Join(leases.ErrUnknownOutcome, err), "%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err))
 	case !ok:
 		return err
 	}
