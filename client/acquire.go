@@ -71,9 +71,6 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		// Attempt IDs are random and never reused, so that a delayed request or response cannot
 		// match a later attempt (S47, S52).
 		req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes}
-		if c.hooks != nil {
-			req.Attempt = c.hooks.AttemptID(name, c.session)
-		}
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
@@ -208,9 +205,6 @@ func (a *attempt) send(s leases.Session) {
 		return
 	}
 	ctx, sent := a.blockingContext(), req // a copy, so that only this path moves it to the heap
-	if h := l.client.hooks; h != nil && h.AcceptLateGrants() {
-		ctx = l.client.ctx
-	}
 	l.client.spawn(func() { responded(s.Acquire(ctx, sent)) })
 }
 
@@ -397,27 +391,8 @@ func (a *attempt) failure() error {
 // quit ends the attempt, and withdraws it if it may have been granted. It returns err, or nil if
 // the lease became held in the meantime.
 func (a *attempt) quit(err error) error {
-	l := a.lease
-	if held, sent := l.withdraw(a.unresolved > 0); held {
+	if held := a.lease.withdraw(a.unresolved > 0); held {
 		return nil
-	} else if h := l.client.hooks; sent && h != nil && h.AcceptLateGrants() {
-		return a.awaitLateGrant(err)
 	}
 	return err
-}
-
-// awaitLateGrant accepts a grant that arrives before the response to Withdraw. That is unsafe, and
-// is reachable only through test hooks.
-func (a *attempt) awaitLateGrant(err error) error {
-	for {
-		select {
-		case <-a.lease.wake:
-		case <-a.lease.whenSettled():
-			return err
-		}
-		if r, ok := a.collect(a.lease.takeInbox().responses); ok && r.err == nil {
-			a.ctx = a.lease.client.ctx
-			return a.granted(r.grant)
-		}
-	}
 }

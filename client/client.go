@@ -39,9 +39,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/internal/clientopt"
 	"github.com/coordd/coordd/internal/protocol/holder"
-	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -57,8 +55,6 @@ type Client struct {
 	flushLog func(context.Context)
 	owner    leases.Owner
 	session  leases.ID
-	rules    rules.Set
-	hooks    clientopt.Hooks // nil in production
 
 	warnedTTL atomic.Bool // a short TTL has been logged
 
@@ -94,7 +90,7 @@ type Client struct {
 // It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(append([]Option{WithLogger(slog.New(warnings{slog.Default().Handler()}))}, opts...))
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.TLS, Network: o.Network, Log: o.Logger})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.logger})
 	if err != nil {
 		return nil, err
 	}
@@ -110,10 +106,10 @@ func Dial(addrs []string, opts ...Option) (*Client, error) {
 // close the client before closing b.
 func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOptions(opts)) }
 
-func newClient(b leases.Backend, o clientopt.Options) *Client {
+func newClient(b leases.Backend, o options) *Client {
 	c := &Client{
-		clock: o.Clock, log: o.Logger, owner: o.Owner, session: o.Session, rules: o.Rules, hooks: o.Hooks,
-		backend: b, flushLog: o.FlushLog,
+		clock: o.clock, log: o.logger, owner: o.owner, session: leases.NewID(),
+		backend: b, flushLog: o.flushLog,
 		active:  map[leases.ID]*Lease{},
 		domains: map[string]*sessionKeeper{},
 		closed:  make(chan struct{}),

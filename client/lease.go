@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -67,7 +68,7 @@ func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lea
 		req:    req,
 		values: values,
 		wake:   make(chan struct{}, 1),
-		holder: holder.New(req.Name, req.TTL, c.rules),
+		holder: holder.New(req.Name, req.TTL, rules.Set{}),
 	}
 	l.inbox.responses = l.buffer[:0]
 	l.expiry.lease, l.timeout.lease, l.renewal.lease = l, l, l
@@ -173,9 +174,6 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) ho
 	v := event(&l.holder, l.client.clock.Now())
 	switch v {
 	case holder.Extend:
-		if h := l.client.hooks; h != nil && h.Revive(l.cause) {
-			l.ctx, l.cause = nil, nil
-		}
 		l.arm()
 	case holder.End:
 		l.finish()

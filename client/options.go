@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/coordd/coordd/internal/clientopt"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -19,23 +18,32 @@ import (
 const DefaultTTL = leases.DefaultTTL
 
 // Option configures a Client.
-type Option func(*clientopt.Options)
+type Option func(*options)
+
+type options struct {
+	tls      *transport.TLS
+	network  transport.Network
+	clock    clock.Clock
+	logger   *slog.Logger
+	flushLog func(context.Context) // waits for the queue of logger
+	owner    leases.Owner
+}
 
 // WithTLS makes Dial use TLS, with credentials from transport.LoadTLS or transport.LoadTokenTLS. The
 // default, nil, means plaintext. New ignores it.
-func WithTLS(t *transport.TLS) Option { return func(o *clientopt.Options) { o.TLS = t } }
+func WithTLS(t *transport.TLS) Option { return func(o *options) { o.tls = t } }
 
 // WithNetwork makes Dial connect through n instead of TCP. New ignores it.
-func WithNetwork(n transport.Network) Option { return func(o *clientopt.Options) { o.Network = n } }
+func WithNetwork(n transport.Network) Option { return func(o *options) { o.network = n } }
 
 // WithClock sets the clock for lease deadlines. The default is clock.System.
-func WithClock(c clock.Clock) Option { return func(o *clientopt.Options) { o.Clock = c } }
+func WithClock(c clock.Clock) Option { return func(o *options) { o.clock = c } }
 
 // WithLogger sets the logger, and nil disables logging. By default, a client from Dial sends only
 // warnings, such as a long wait for the cluster, to slog.Default, and one from New logs nothing.
 // Records pass through a bounded queue, so a handler that blocks loses records instead of delaying
 // renewals.
-func WithLogger(l *slog.Logger) Option { return func(o *clientopt.Options) { o.Logger = l } }
+func WithLogger(l *slog.Logger) Option { return func(o *options) { o.logger = l } }
 
 // warnings is a handler that drops records below slog.LevelWarn.
 type warnings struct{ slog.Handler }
@@ -46,21 +54,17 @@ func (w warnings) Enabled(ctx context.Context, l slog.Level) bool {
 
 // WithOwner sets the owner shown for this client's leases. The default is the program name,
 // hostname and process ID, with the site from the environment variable COORDD_SITE.
-func WithOwner(owner leases.Owner) Option { return func(o *clientopt.Options) { o.Owner = owner } }
+func WithOwner(owner leases.Owner) Option { return func(o *options) { o.owner = owner } }
 
-func newOptions(opts []Option) clientopt.Options {
-	o := clientopt.Options{
-		Clock:   clock.System(),
-		Owner:   processOwner(),
-		Session: leases.NewID(),
-	}
+func newOptions(opts []Option) options {
+	o := options{clock: clock.System(), owner: processOwner()}
 	for _, opt := range opts {
 		opt(&o)
 	}
-	if o.Logger == nil {
-		o.Logger = slog.New(slog.DiscardHandler)
+	if o.logger == nil {
+		o.logger = slog.New(slog.DiscardHandler)
 	}
-	o.Logger, o.FlushLog = logqueue.Wrap(o.Logger)
+	o.logger, o.flushLog = logqueue.Wrap(o.logger)
 	return o
 }
 

@@ -7,36 +7,37 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/leases"
 )
 
 func TestDefaultOwnerDescribesProcess(t *testing.T) {
 	t.Setenv("COORDD_SITE", "aws")
-	if o := newOptions(nil).Owner; o.Label != "client.test" || o.Site != "aws" || o.PID != uint32(os.Getpid()) {
+	if o := newOptions(nil).owner; o.Label != "client.test" || o.Site != "aws" || o.PID != uint32(os.Getpid()) {
 		t.Errorf("got %+v, want the program's name and this process's id", o)
 	}
 	program := os.Args[0]
 	defer func() { os.Args[0] = program }()
 	os.Args[0] = strings.Repeat("long", 100)
-	if got, want := newOptions(nil).Owner, (leases.Owner{PID: uint32(os.Getpid())}); got != want {
+	if got, want := newOptions(nil).owner, (leases.Owner{PID: uint32(os.Getpid())}); got != want {
 		t.Errorf("with an invalid program name: got %+v, want %+v", got, want)
 	}
 }
 
 func TestOptionsOverrideDefaults(t *testing.T) {
-	id := leases.NewID()
-	o := newOptions([]Option{clienttest.WithSession(id), WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
-	if o.Session != id || o.Owner.Label != "me" || o.Logger == nil {
+	o := newOptions([]Option{WithLogger(nil), WithOwner(leases.Owner{Label: "me"})})
+	if o.owner.Label != "me" || o.logger == nil {
 		t.Errorf("got %+v", o)
 	}
-	if a, b := newOptions(nil).Session, newOptions(nil).Session; a == b || a.IsZero() {
+	first, second := New(newCluster()), New(newCluster())
+	defer closeClient(t, first)
+	defer closeClient(t, second)
+	if a, b := first.session, second.session; a == b || a.IsZero() {
 		t.Errorf("got sessions %v and %v, want two drawn at random", a, b)
 	}
 	var logged strings.Builder
 	o = newOptions([]Option{WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))})
-	o.Logger.Info("hello")
-	o.FlushLog(t.Context())
+	o.logger.Info("hello")
+	o.flushLog(t.Context())
 	if !strings.Contains(logged.String(), "hello") {
 		t.Error("the log is not the one that was set")
 	}

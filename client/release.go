@@ -87,12 +87,10 @@ func (r *releaseCall) begin() (send bool, err error) {
 	before := l.holder.Stage()
 	r.ref, r.unresolved, r.began = l.holder.Ref(), l.unresolved, l.client.clock.Now()
 	l.releasing = l.holder.Release(r.began)
-	if l.holder.Stage() == holder.Ended {
-		if before != holder.Ended {
-			l.finish()
-		} else {
-			l.settle()
-		}
+	if before != holder.Ended {
+		l.finish()
+	} else {
+		l.settle()
 	}
 	if !l.releasing {
 		err := l.holder.Err()
@@ -100,9 +98,6 @@ func (r *releaseCall) begin() (send bool, err error) {
 			err = fmt.Errorf("%w: %w", &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
 		}
 		return false, err
-	}
-	if hooks := l.client.hooks; hooks != nil {
-		hooks.Releasing(l.Name(), l.req.Attempt)
 	}
 	l.inbox = inbox{responses: l.buffer[:0]} // the attempt has finished with it
 	return true, nil
@@ -195,10 +190,6 @@ func (r *releaseCall) record(err error) error {
 
 // released records the result of the release.
 func (l *Lease) released(err error) {
-	if hooks := l.client.hooks; hooks != nil {
-		hooks.Released(l.Name())
-		l.step(func(h *holder.Holder, _ clock.Instant) holder.Action { return h.Released() })
-	}
 	switch {
 	case errors.Is(err, leases.ErrNotHeld):
 		err = fmt.Errorf("release: %w: %w", leases.ErrLost, err)
@@ -226,22 +217,22 @@ func (l *Lease) withBreakError(err error) error {
 // withdraw ends the attempt, unless the lease is already held. It sends a Withdraw in the
 // background if the cluster may have granted the lease. unresolved means that an acquire request
 // has an unknown outcome.
-func (l *Lease) withdraw(unresolved bool) (held, sent bool) {
+func (l *Lease) withdraw(unresolved bool) (held bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	before, needsRelease := l.holder.Stage(), l.holder.NeedsRelease()
 	if !l.holder.Withdraw(errWithdrawn) {
-		return true, false
+		return true
 	}
 	if before != l.holder.Stage() {
 		l.finish()
 	}
 	if !unresolved && before != holder.Confirming && !needsRelease {
 		l.client.settle(l, nil)
-		return false, false
+		return false
 	}
 	l.client.finalize(l, func(ctx context.Context, s leases.Session) error {
 		return s.Withdraw(ctx, l.Name(), l.req.Attempt)
 	}, func(err error) { l.client.settle(l, err) })
-	return false, true
+	return false
 }

@@ -3,12 +3,14 @@ package client
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -45,7 +47,91 @@ func TestDisabledRulesBreakMutualExclusion(t *testing.T) {
 	}
 }
 
-func bothValid(a, b *Lease) bool { return a != nil && b != nil && a.Err() == nil && b.Err() == nil }
+// clientWith returns a client that breaks the rules that r disables. If there are none, it is an
+// ordinary client.
+func (c *cluster) clientWith(r rules.Set) *Client {
+	k := c.client()
+	if r != (rules.Set{}) {
+		k.backend = &misbehavingBackend{Backend: c, client: k, rules: r}
+	}
+	return k
+}
+
+// misbehavingBackend tampers with its client and the client's requests.
+type misbehavingBackend struct {
+	leases.Backend
+	client *Client
+	rules  rules.Set
+	latest atomic.Pointer[Lease] // of the latest attempt
+}
+
+func (b *misbehavingBackend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
+	s, err := b.Backend.Open(ctx, id, domain, on)
+	return misbehavingSession{s, b}, err
+}
+
+type misbehavingSession struct {
+	leases.Session
+	*misbehavingBackend
+}
+
+// attemptID returns the ID to send. A client that reuses or counts its IDs repeats them.
+func (s misbehavingSession) attemptID(id leases.ID) leases.ID {
+	if s.rules.On(rules.AttemptFinal) && s.rules.On(rules.AttemptRandom) {
+		return id
+	}
+	return leases.ID{1}
+}
+
+// Acquire gives a new attempt a holder that lacks the disabled rules.
+func (s misbehavingSession) Acquire(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
+	s.client.mu.Lock()
+	l := s.client.active[req.Attempt]
+	s.client.mu.Unlock()
+	if s.latest.Swap(l) != l {
+		l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
+			*h = holder.New(req.Name, req.TTL, s.rules)
+			return h.Attempted(now)
+		})
+	}
+	req.Attempt = s.attemptID(req.Attempt)
+	g, err := s.Session.Acquire(context.WithoutCancel(ctx), req)
+	if err == nil && ctx.Err() != nil { // the attempt has been withdrawn
+		l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Granted(g, now) })
+	}
+	return g, err
+}
+
+func (s misbehavingSession) Withdraw(ctx context.Context, name string, attempt leases.ID) error {
+	return s.Session.Withdraw(ctx, name, s.attemptID(attempt))
+}
+
+// Release ends the lease on the response, if the holder has not done so before the request.
+func (s misbehavingSession) Release(ctx context.Context, h leases.Ref) error {
+	defer s.latest.Load().step(released)
+	return s.Session.Release(ctx, h)
+}
+
+func (s misbehavingSession) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
+	defer s.latest.Load().step(released)
+	return s.Session.Transfer(ctx, h, to)
+}
+
+func released(h *holder.Holder, _ clock.Instant) holder.Action { return h.Abandon(leases.ErrReleased) }
+
+// valid reports whether l's context or its holder considers it valid.
+func valid(l *Lease) bool {
+	if l == nil {
+		return false
+	}
+	err := l.Err()
+	stage, _ := l.stage()
+	return err == nil && l.Deadline() != 0 || stage == holder.Held
+}
+
+func bothValid(a, b *Lease) bool { return valid(a) && valid(b) }
 
 func dropRenewals(c *cluster, l *Lease) {
 	c.setFault(func(k call) fault { return fault{dropRequest: k.op == "renew" && k.token == l.Token()} })
@@ -64,7 +150,7 @@ func acquireAsync(t *testing.T, b *Client, f func(*Lease)) (done chan struct{}) 
 }
 
 func ttlCountedFromRetry(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(clienttest.WithRules(r)), c.client()
+	a, b := c.clientWith(r), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	c.setFault(first(1, "acquire", fault{dropResponse: true}))
@@ -76,7 +162,7 @@ func ttlCountedFromRetry(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func unconfirmedGrantUsed(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
+	a, b, third := c.client(), c.clientWith(r), c.client()
 	defer closeClient(t, third)
 	defer closeClient(t, b)
 	defer closeClient(t, a)
@@ -91,7 +177,7 @@ func unconfirmedGrantUsed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func grantAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(clienttest.WithRules(r)), c.client()
+	a, b := c.clientWith(r), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	c.setFault(func(k call) fault {
@@ -106,15 +192,18 @@ func grantAfterWithdraw(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
 	l, _ := a.Acquire(ctx, "x")
+	if m, ok := a.backend.(*misbehavingBackend); ok {
+		l = m.latest.Load()
+	}
 	<-acquireAsync(t, b, func(m *Lease) { two = bothValid(l, m) })
 	if l != nil {
-		l.Release(context.Background())
+		l.step(released)
 	}
 	return two
 }
 
 func retryAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(clienttest.WithRules(r)), c.client()
+	a, b := c.clientWith(r), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	l := acquire(t, a, "x")
@@ -138,7 +227,7 @@ func retryAfterRelease(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func usedAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b := c.client(clienttest.WithRules(r)), c.client()
+	a, b := c.clientWith(r), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	l := acquire(t, a, "x")
@@ -155,8 +244,8 @@ func usedAfterTransfer(t *testing.T, c *cluster, r rules.Set) (two bool) {
 }
 
 func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	session := clienttest.WithSession(leases.NewID())
-	a, b := c.client(session, clienttest.WithRules(r)), c.client(session, clienttest.WithRules(r))
+	a, b := c.clientWith(r), c.clientWith(r)
+	b.session = a.session
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	l := acquire(t, a, "x")
@@ -172,7 +261,7 @@ func sharedSession(t *testing.T, c *cluster, r rules.Set) (two bool) {
 // b's grant expires unconfirmed and the third client gets the lease. After a takeover, b reclaims
 // first.
 func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
-	a, b, third := c.client(), c.client(clienttest.WithRules(r)), c.client()
+	a, b, third := c.client(), c.clientWith(r), c.client()
 	defer closeClient(t, third)
 	defer closeClient(t, b)
 	defer closeClient(t, a)
@@ -208,7 +297,7 @@ func reclaimedUnconfirmed(t *testing.T, c *cluster, r rules.Set) (two bool) {
 // a second takeover, the faulty cluster accepts the old reclaim.
 func revivedByLateReclaim(t *testing.T, c *cluster, r rules.Set) (two bool) {
 	const ttl = 16 * time.Second
-	a, b := c.client(clienttest.WithRules(r)), c.client()
+	a, b := c.clientWith(r), c.client()
 	defer closeClient(t, b)
 	defer closeClient(t, a)
 	c.arbiter.anyEpoch = true

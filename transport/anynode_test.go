@@ -11,12 +11,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
-	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -305,19 +303,13 @@ func TestSlowStreamDoesNotBlockOthers(t *testing.T) {
 
 func TestNoCallsReachAnotherCluster(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	foreign := func(cfg *server.Config) {
-		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: leases.ID{9}.String()}}, nil
-		}
-	}
-	for name, set := range map[string]rules.Set{"on": {}, "off": rules.Without(rules.ClusterPin)} {
+	for name, id := range otherClusters {
 		theirs, topicsFake := &store{}, &topicStore{}
-		other := serve(t, &backend{}, foreign, withCheckpoints(theirs), withTopics(topicsFake))
+		other := serve(t, &backend{}, reportingCluster(id), withCheckpoints(theirs), withTopics(topicsFake))
 		mine := serve(t, &backend{}, withCheckpoints(&store{}))
 		n := newNetwork()
 		n.point("coordd:1", mine.addr)
 		conn := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
-		transporthook.SetRules(conn, set)
 		c := conn.Checkpoints()
 		if _, err := c.Put(ctx, somePut(), memberpeers.Local); err != nil {
 			t.Fatal(err)
@@ -333,15 +325,15 @@ func TestNoCallsReachAnotherCluster(t *testing.T) {
 		watch := c.Watch(ctx, "", func(*checkpoints.View) error { return errEnough })
 		subscribe := conn.Topics().Subscribe(ctx, "stock", vclock.Context{}, false, nil)
 		called := theirs.takeCalls() + topicsFake.takeCalls()
-		if name == "off" && (put != nil || watch != errEnough || called != 6) {
-			t.Errorf("without the rule: got %v and %v, and %d calls", put, watch, called)
+		if name == "impostor" && (put != nil || watch != errEnough || called != 6) {
+			t.Errorf("with an impostor: got %v and %v, and %d calls", put, watch, called)
 		}
 		for what, err := range map[string]error{"Put": put, "Drop": drop, "Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
-			if name == "on" && !errors.Is(err, leases.ErrWrongCluster) {
+			if name == "honest" && !errors.Is(err, leases.ErrWrongCluster) {
 				t.Errorf("%s: got %v, want the wrong cluster", what, err)
 			}
 		}
-		if name == "on" && called != 0 {
+		if name == "honest" && called != 0 {
 			t.Errorf("the other cluster was called %d times", called)
 		}
 	}

@@ -12,8 +12,6 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/internal/logqueue"
-	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -41,7 +39,6 @@ type DialConfig struct {
 type Conn struct {
 	cfg      DialConfig
 	flushLog func(context.Context)
-	rules    rules.Set
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelCauseFunc
 	running  sync.WaitGroup // searches and session goroutines; Close waits for them
@@ -62,8 +59,6 @@ type Conn struct {
 }
 
 var _ leases.Backend = (*Conn)(nil)
-
-func init() { transporthook.SetRules = func(c any, set rules.Set) { c.(*Conn).rules = set } }
 
 var errConnClosed = fmt.Errorf("%w: connection is no longer usable", leases.ErrClosed)
 
@@ -204,9 +199,6 @@ func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.
 // checkCluster returns a *leases.WrongClusterError if another cluster is pinned. If none is pinned
 // and pin is true, it pins this one.
 func (c *Conn) checkCluster(cluster leases.ID, pin bool) error {
-	if !c.rules.On(rules.ClusterPin) {
-		return nil
-	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.pinned.IsZero() {

@@ -14,9 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/ports"
-	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -244,14 +242,27 @@ func TestSessionsShareAConnection(t *testing.T) {
 	}
 }
 
+// otherClusters are the IDs that a second cluster reports. An impostor defeats the pin, which shows
+// that nothing else keeps a test's calls away from that cluster.
+var otherClusters = map[string]leases.ID{"honest": {9}, "impostor": cluster}
+
+// reportingCluster makes a server's status name the given cluster.
+func reportingCluster(id leases.ID) func(*server.Config) {
+	return func(cfg *server.Config) {
+		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: id.String()}}, nil
+		}
+	}
+}
+
 func TestClusterIsPinned(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	mine, other := serve(t, &backend{}), serve(t, &backend{cluster: leases.ID{9}})
+	mine := serve(t, &backend{})
 	n := newNetwork()
-	for name, set := range map[string]rules.Set{"on": {}, "off": rules.Without(rules.ClusterPin)} {
+	for name, id := range otherClusters {
+		other := serve(t, &backend{cluster: id})
 		n.point("coordd:1", mine.addr)
 		c := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
-		transporthook.SetRules(c, set)
 		s, err := c.Open(ctx, leases.NewID(), "", nil)
 		if err != nil {
 			t.Fatal(err)
@@ -261,9 +272,9 @@ func TestClusterIsPinned(t *testing.T) {
 		s, err = c.Open(ctx, leases.NewID(), "", nil)
 		var wrong *leases.WrongClusterError
 		switch {
-		case name == "off" && err != nil:
-			t.Errorf("without the rule: %v", err)
-		case name == "on" && (!errors.As(err, &wrong) || wrong.Want != cluster || wrong.Got != (leases.ID{9})):
+		case name == "impostor" && err != nil:
+			t.Errorf("with an impostor: %v", err)
+		case name == "honest" && (!errors.As(err, &wrong) || wrong.Want != cluster || wrong.Got != (leases.ID{9})):
 			t.Errorf("got %v, %v, want the wrong cluster", s, err)
 		}
 	}

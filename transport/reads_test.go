@@ -13,17 +13,14 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/ports"
-	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
-	"github.com/coordd/coordd/transport/server"
 )
 
 func heldState(name string) leases.State {
@@ -186,17 +183,11 @@ func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
 // Read responses carry no cluster ID, so the client must check it again after a reconnect.
 func TestReadsDetectAnotherCluster(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	foreign := func(cfg *server.Config) {
-		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: leases.ID{9}.String()}}, nil
-		}
-	}
-	other := serve(t, &backend{cluster: leases.ID{9}}, foreign)
-	for name, set := range map[string]rules.Set{"on": {}, "off": rules.Without(rules.ClusterPin)} {
+	for name, id := range otherClusters {
+		other := serve(t, &backend{cluster: id}, reportingCluster(id))
 		n, mine := newNetwork(), serve(t, &backend{})
 		n.point("coordd:1", mine.addr)
 		c := dial(t, transport.DialConfig{Addrs: []string{"coordd:1"}, Network: n})
-		transporthook.SetRules(c, set)
 		if _, err := c.List(ctx, "", "", 1); err != nil {
 			t.Fatalf("before anything is pinned: %v", err)
 		}
@@ -206,9 +197,9 @@ func TestReadsDetectAnotherCluster(t *testing.T) {
 		watched := c.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { return errEnough })
 		var wrong *leases.WrongClusterError
 		switch {
-		case name == "off" && (err != nil || watched != errEnough):
-			t.Errorf("without the rule: got %v and %v", err, watched)
-		case name == "on" && (!errors.As(err, &wrong) || wrong.Got != leases.ID{9} || !errors.Is(watched, leases.ErrWrongCluster)):
+		case name == "impostor" && (err != nil || watched != errEnough):
+			t.Errorf("with an impostor: got %v and %v", err, watched)
+		case name == "honest" && (!errors.As(err, &wrong) || wrong.Got != leases.ID{9} || !errors.Is(watched, leases.ErrWrongCluster)):
 			t.Errorf("got %v and %v, want the wrong cluster", err, watched)
 		}
 	}

@@ -30,7 +30,7 @@ const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry internal/protocol/rules internal/version"
 	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
-	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/transporthook "
+	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux "
 	drills    = " internal/drill/... internal/history internal/faulty "
 )
 
@@ -51,7 +51,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/health", "arbiter internal/protocol/authority transport/api/coordd/v1"},
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/... internal/health"},
-	{"client internal/clientopt", apiTypes + "transport tokens/guard internal/clientopt internal/protocol/holder"},
+	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
 	{"node/internal/lessor", apiTypes + "fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/runstore`},
@@ -156,8 +156,8 @@ func TestExamplesUseThePublicAPI(t *testing.T) {
 }
 
 func TestInternalStaysSmall(t *testing.T) {
-	if entries, err := os.ReadDir(filepath.Join(root(t), "internal")); err != nil || len(entries) > 20 {
-		t.Errorf("got %d entries (%v), want at most 20: group related packages", len(entries), err)
+	if entries, err := os.ReadDir(filepath.Join(root(t), "internal")); err != nil || len(entries) > 18 {
+		t.Errorf("got %d entries (%v), want at most 18: group related packages", len(entries), err)
 	}
 }
 

@@ -7,8 +7,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
-	"github.com/coordd/coordd/internal/testing/clienttest"
-	"github.com/coordd/coordd/internal/transporthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -16,14 +14,15 @@ import (
 
 // ClientConfig configures a Client. The zero value is valid.
 type ClientConfig struct {
-	Nodes   []int     // nodes to dial; nil means all
-	Addrs   []string  // if set, dialed instead of Nodes
-	Site    string    // empty means outside every site
-	Session leases.ID // zero means random
-	Owner   string    // owner label; defaults to the client's name
-	Rate    float64   // clock rate; 0 means 1
+	Nodes []int    // nodes to dial; nil means all
+	Addrs []string // if set, dialed instead of Nodes
+	Site  string   // empty means outside every site
+	Owner string   // owner label; defaults to the client's name
+	Rate  float64  // clock rate; 0 means 1
 	// Backend, if not nil, wraps the connection to the cluster.
 	Backend func(leases.Backend) leases.Backend
+	// Tamper, if not nil, changes the client's calls before they are recorded.
+	Tamper func(leases.Backend) leases.Backend
 }
 
 // Client is a client.Client with its own host and clock. Its requests and leases are recorded.
@@ -54,7 +53,6 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	transporthook.SetRules(conn, c.cfg.Rules)
 	var backend leases.Backend = conn
 	if cfg.Backend != nil {
 		backend = cfg.Backend(backend)
@@ -63,11 +61,12 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Rate != 0 {
 		machine.setRate(cfg.Rate)
 	}
-	opts := []client.Option{client.WithClock(machine), clienttest.WithRules(c.cfg.Rules), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
-	if !cfg.Session.IsZero() {
-		opts = append(opts, clienttest.WithSession(cfg.Session))
+	opts := []client.Option{client.WithClock(machine), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
+	backend = c.History.Backend(name, backend)
+	if cfg.Tamper != nil {
+		backend = cfg.Tamper(backend)
 	}
-	k := &Client{Client: client.New(c.History.Backend(name, backend), opts...), Name: name, Clock: machine, cluster: c, conn: conn}
+	k := &Client{Client: client.New(backend, opts...), Name: name, Clock: machine, cluster: c, conn: conn}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.clients = append(c.clients, k)

@@ -37,7 +37,7 @@ type Config struct {
 	Spare           int           // additional nodes that New does not start
 	Seed            uint64        // seeds Rand and the network delays
 	ElectionTimeout time.Duration // default 1 s
-	Rules           rules.Set     // used by nodes and clients
+	Rules           rules.Set     // used by nodes
 	Sites           []string      // site of each node; optional
 	Delay, Jitter   time.Duration // per link; default 1ms each
 	SnapshotEvery   int           // snapshot threshold and trailing log entries; 0 keeps the defaults

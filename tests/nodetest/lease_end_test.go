@@ -224,7 +224,10 @@ var transferredLate = scenario{
 	run: func(c *Cluster) {
 		const ttl = 10 * time.Second
 		late := &delayingBackend{}
-		a := c.Client("a", ClientConfig{Backend: func(b leases.Backend) leases.Backend { late.Backend = b; return late }})
+		a := c.Client("a", ClientConfig{
+			Backend: func(b leases.Backend) leases.Backend { late.Backend = b; return late },
+			Tamper:  c.misbehave,
+		})
 		b := c.Client("b", ClientConfig{})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {

@@ -191,7 +191,7 @@ func TestNonVoterNeedsQuorumCheckVoters(t *testing.T) {
 var lateRetry = scenario{
 	run: func(c *Cluster) {
 		ttl := []time.Duration{5 * time.Second, 60 * time.Second}[c.Rand.IntN(2)]
-		a, b := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{})
+		a, b := c.Client("a", ClientConfig{Tamper: c.misbehave}), c.Client("b", ClientConfig{})
 		a.connect()
 		b.connect()
 		all := c.nodes(0, 1, 2)
@@ -216,7 +216,8 @@ var queuedGrant = scenario{
 		ttl := []time.Duration{5 * time.Second, 60 * time.Second}[c.Rand.IntN(2)]
 		wait := []time.Duration{time.Second, ttl / 2, 2 * ttl}[c.Rand.IntN(3)]
 		c.Logf("ttl %v, wait %v", ttl, wait)
-		a, b, d := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{}), c.Client("d", ClientConfig{})
+		cfg := ClientConfig{Tamper: c.misbehave}
+		a, b, d := c.Client("a", cfg), c.Client("b", cfg), c.Client("d", cfg)
 		first := a.acquire(10*time.Second, ttl)
 		if first == nil {
 			return
@@ -260,13 +261,28 @@ func TestQueuedGrantNeedsWaitedRepeats(t *testing.T) {
 var withdrawn = scenario{
 	run: func(c *Cluster) {
 		const ttl = 12 * time.Second
-		a, b := c.Client("a", ClientConfig{}), c.Client("b", ClientConfig{})
+		var backend leases.Backend
+		a := c.Client("a", ClientConfig{Tamper: func(b leases.Backend) leases.Backend {
+			backend = &misbehavingClient{Backend: b, rules: c.cfg.Rules, session: leases.ID{1}}
+			return backend
+		}})
+		b := c.Client("b", ClientConfig{})
+		second, err := backend.Open(c.t.Context(), leases.ID{1}, "", func(leases.Event) {})
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		defer second.Close()
 		a.connect()
 		b.connect()
 		all, alone := c.nodes(0, 1, 2), []string{"a"}
 		c.cutAll(all, alone)
 		gaveUp := c.between(50*time.Millisecond, 500*time.Millisecond)
-		go a.acquire(gaveUp, ttl)
+		if c.cfg.Rules.On(rules.AttemptFinal) {
+			go a.acquire(gaveUp, ttl)
+		} else { // a withdraws its attempt, but still accepts a grant
+			go a.acquire(ttl, ttl)
+			time.AfterFunc(gaveUp, func() { second.Withdraw(c.t.Context(), name, repeatedAttempt) })
+		}
 		time.Sleep(gaveUp / 2)
 		go b.acquire(3*ttl, ttl)
 		time.Sleep(gaveUp/2 - time.Millisecond)
@@ -290,7 +306,10 @@ var releasedLate = scenario{
 	run: func(c *Cluster) {
 		const ttl = 10 * time.Second
 		late := &delayingBackend{}
-		a := c.Client("a", ClientConfig{Backend: func(b leases.Backend) leases.Backend { late.Backend = b; return late }})
+		a := c.Client("a", ClientConfig{
+			Backend: func(b leases.Backend) leases.Backend { late.Backend = b; return late },
+			Tamper:  c.misbehave,
+		})
 		b := c.Client("b", ClientConfig{})
 		held := a.acquire(10*time.Second, ttl)
 		if held == nil {
@@ -322,8 +341,10 @@ func TestDelayedReleaseNeedsAttemptFinal(t *testing.T) {
 var reusedSession = scenario{
 	run: func(c *Cluster) {
 		const ttl = 5 * time.Second
-		id := leases.ID{1}
-		a, b := c.Client("a", ClientConfig{Session: id}), c.Client("b", ClientConfig{Session: id, Owner: "a"})
+		cfg := ClientConfig{Owner: "a", Tamper: func(b leases.Backend) leases.Backend {
+			return &misbehavingClient{Backend: b, rules: c.cfg.Rules, session: leases.ID{1}}
+		}}
+		a, b := c.Client("a", cfg), c.Client("b", cfg)
 		go a.acquire(10*time.Second, ttl)
 		time.Sleep(c.between(0, 20*time.Millisecond))
 		if c.Rand.IntN(2) == 0 {

@@ -31,8 +31,6 @@ const (
 	AttemptRandom
 	// Bootstrap: a node bootstraps only if no member belongs to a cluster (N1, S42).
 	Bootstrap
-	// ClusterPin: a client accepts responses only from the first cluster it reached (N1).
-	ClusterPin
 	// FIFO: a new acquire request queues behind those already waiting (W2, S55).
 	FIFO
 	// FirstDeadline: a queued grant starts with a short deadline (section 3, S45).

@@ -18,7 +18,6 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
-	"github.com/coordd/coordd/internal/testing/clienttest"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -38,7 +37,7 @@ type outageJob struct {
 	job                   *job
 	startDown, finishDown atomic.Bool
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
-	session               leases.ID
+	session               leases.ID                   // of the job's client
 	ended                 chan term
 
 	mu     sync.Mutex // guards stderr
@@ -51,6 +50,13 @@ type outageRuns struct {
 }
 
 var errArbiterDown = &leases.UnavailableError{Reason: "the arbiter is down"}
+
+// Open replaces the client's session ID with one that endLease knows.
+func (o *outageJob) Open(
+	ctx context.Context, _ leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
+	return o.Node.Open(ctx, o.session, domain, on)
+}
 
 func (o *outageJob) Runs() runs.Backend { return outageRuns{o.Node.Runs(), o} }
 
@@ -91,7 +97,7 @@ func (o *outageJob) start(name, flags string) {
 	if err := o.job.validate(name, fs.Changed); err != nil {
 		o.t.Fatal(err)
 	}
-	c := client.New(o, clienttest.WithSession(o.session))
+	c := client.New(o)
 	o.t.Cleanup(func() { o.job.closeClient(context.Background(), c) })
 	go func() { o.ended <- o.job.term(o.t.Context(), c) }()
 }
