@@ -7,7 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 )
 
 // createShards ensures that the shards exist. One node is enough, so only the owner does it.

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/statesync"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"

@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases/clock"
 )
 

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"

@@ -44,7 +44,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/pki internal/protocol/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
 	{"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated", apiTypes + "arbiter/check arbiter/internal/remote"},
-	{"arbiter/... vclock/... internal/protocol/holder internal/runstore node/internal/gossip cmd/coordd/internal/locktable", apiTypes},
+	{"arbiter/... vclock/... internal/protocol/holder internal/state/runstore node/internal/gossip cmd/coordd/internal/locktable", apiTypes},
 	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
 	{"internal/protocol/registers", apiTypes + "leases/table internal/protocol/authority internal/protocol/proof"},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
@@ -54,10 +54,10 @@ var components = []struct{ packages, mayImport patterns }{
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
 	{"node/internal/lessor", apiTypes + "fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof node/internal/await node/internal/metrics"},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/runstore`},
+		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{drills, apiTypes + drills + "arbiter/replicated client node transport transport/api/... internal/protocol/authority"},
 	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/runstore`},
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/state/runstore`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.
@@ -74,11 +74,11 @@ var libraries = map[patterns]patterns{
 	"github.com/hashicorp/memberlist":              "node/internal/gossip",
 	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/disk/boltstore",
 	"github.com/netresearch/go-cron":               "leases/runs",
-	"github.com/prometheus/...":                    "node/... cmd/... internal/runstore",
+	"github.com/prometheus/...":                    "node/... cmd/... internal/state/runstore",
 	"github.com/spf13/...":                         "cmd/...",
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
-	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/runstore cmd/...",
+	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/state/runstore cmd/...",
 	"google.golang.org/...":                        "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
 }
 

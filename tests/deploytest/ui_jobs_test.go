@@ -18,7 +18,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"

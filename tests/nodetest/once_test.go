@@ -13,7 +13,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
-	"github.com/coordd/coordd/internal/runstore"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
