@@ -29,7 +29,6 @@ import (
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	"github.com/coordd/coordd/transport/auth"
-	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -144,7 +143,7 @@ type Config struct {
 	AdminSocket string
 
 	// Gossip is the optional IP address and port (UDP and TCP) for gossip. Gossip only speeds up
-	// discovery and checkpoint repair; correctness never depends on it. It does not use Network.
+	// the discovery of addresses; correctness never depends on it. It does not use Network.
 	Gossip string
 	// GossipAdvertise is the host:port given to other members (default: Gossip).
 	GossipAdvertise string
@@ -363,9 +362,9 @@ func newNonce() uint64 {
 	return binary.BigEndian.Uint64(b[:])
 }
 
-func (c *Config) gossip(cluster leases.ID, actor vclock.Actor) gossip.Config {
+func (c *Config) gossip(cluster leases.ID) gossip.Config {
 	return gossip.Config{
-		Cluster: cluster, Name: c.Name, Site: c.Site, Address: cmp.Or(c.Advertise, c.Listen), Actor: actor,
+		Cluster: cluster, Name: c.Name, Site: c.Site, Address: cmp.Or(c.Advertise, c.Listen),
 		Bind: c.Gossip, Advertise: c.GossipAdvertise, Keyring: c.gossipKeys, Insecure: c.Insecure, WAN: c.GossipWAN,
 	}
 }
@@ -386,7 +385,7 @@ func (c *Config) validateGossip() []error {
 		}
 		c.gossipKeys = keys
 	}
-	_, err := gossip.New(c.gossip(leases.ID{1}, vclock.Actor{1}))
+	_, err := gossip.New(c.gossip(leases.ID{1}))
 	if all, joined := err.(interface{ Unwrap() []error }); joined {
 		return all.Unwrap()
 	}

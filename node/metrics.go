@@ -133,13 +133,9 @@ var stateSyncMetrics = map[string]statusMetric{
 }
 
 var gossipMetrics = map[string]statusMetric{
-	"gossip_members":           {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Members) }},
-	"gossip_hints_total":       {help: "Checkpoint syncs triggered by gossip.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Hints) }, counter: true},
-	"gossip_rejected_total":    {help: "Gossip messages rejected as malformed or for a wrong cluster or key.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Rejected) }, counter: true},
-	"gossip_dropped_total":     {help: "Gossip messages dropped because a queue was full.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Dropped) }, counter: true},
-	"gossip_rejoins_total":     {help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Rejoins) }, counter: true},
-	"gossip_udp_blocked_total": {help: "Probes that succeeded only over TCP, which suggests that UDP is blocked.", value: func(s Status) float64 { return float64(s.JobState.Gossip.UDPBlocked) }, counter: true},
-	"gossip_conflicts_total":   {help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Conflicts) }, counter: true},
+	"gossip_members":         {help: "Live members according to gossip, including this one. 0 if gossip is disabled.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Members) }},
+	"gossip_rejoins_total":   {help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Rejoins) }, counter: true},
+	"gossip_conflicts_total": {help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 { return float64(s.JobState.Gossip.Conflicts) }, counter: true},
 }
 
 // statusMetric is a metric derived from Status at collection time.

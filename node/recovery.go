@@ -19,7 +19,7 @@ import (
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 	"github.com/coordd/coordd/node/internal/disk/savefile"
-	"github.com/coordd/coordd/node/internal/raftlog"
+	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -175,7 +175,7 @@ func (r *Recovery) Apply(holdersStopped bool) error {
 	_, network := raft.NewInmemTransport(raft.ServerAddress(id))
 	defer network.Close()
 	config := raft.DefaultConfig()
-	config.LocalID, config.Logger, config.NoLegacyTelemetry = id, raftlog.New(r.log), true
+	config.LocalID, config.Logger, config.NoLegacyTelemetry = id, raftgroup.NewLogger(r.log), true
 	var fatal error
 	f := fsm.New(rules.Set{}, func(err error) { fatal = err })
 	alone := raft.Configuration{Servers: []raft.Server{{ID: id, Address: raft.ServerAddress(id)}}}

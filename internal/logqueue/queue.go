@@ -1,6 +1,6 @@
 // Package logqueue isolates a program from a log destination that blocks or fails. Lines wait in a
 // bounded queue. When it is full, the oldest are dropped, and the gap is reported in the log once
-// the destination works again.
+// the destination works again. Throttle limits repeated lines.
 package logqueue
 
 import (

@@ -71,8 +71,7 @@ type Mux struct {
 	cfg        Config
 	grpc, raft *route
 	opening    chan struct{} // semaphore for connections that are not yet delivered
-	debugLog   logqueue.Limited
-	warnLog    logqueue.Limited
+	log        *slog.Logger  // throttled
 	done       chan struct{}
 	running    sync.WaitGroup
 
@@ -96,14 +95,13 @@ func New(cfg Config) *Mux {
 		cfg.TLS.NextProtos = []string{ProtoGRPC, ProtoRaft}
 	}
 	return &Mux{
-		cfg:      cfg,
-		grpc:     newRoute(cfg.Listener.Addr()),
-		raft:     newRoute(cfg.Listener.Addr()),
-		opening:  make(chan struct{}, maxOpening),
-		debugLog: logqueue.Limited{Log: cfg.Log, Level: slog.LevelDebug},
-		warnLog:  logqueue.Limited{Log: cfg.Log, Level: slog.LevelWarn},
-		done:     make(chan struct{}),
-		conns:    make(map[net.Conn]struct{}),
+		cfg:     cfg,
+		grpc:    newRoute(cfg.Listener.Addr()),
+		raft:    newRoute(cfg.Listener.Addr()),
+		opening: make(chan struct{}, maxOpening),
+		log:     logqueue.Throttle(cfg.Log, 1, time.Second, nil),
+		done:    make(chan struct{}),
+		conns:   make(map[net.Conn]struct{}),
 	}
 }
 
@@ -192,7 +190,7 @@ func (m *Mux) accept() {
 			return
 		}
 		// Assume a temporary error, such as too many open files.
-		m.warnLog.Print("cannot accept connections", "err", err, "retry_in", pause)
+		m.log.Warn("cannot accept connections", "err", err, "retry_in", pause)
 		select {
 		case <-time.After(pause):
 			pause = min(2*pause, longest)
@@ -231,12 +229,12 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		var notTLS tls.RecordHeaderError
 		switch {
 		case errors.As(err, &notTLS) && notTLS.Conn != nil:
-			m.debugLog.Print("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
+			m.log.Debug("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
 			conn.Write(tlsAlert)
 		case errors.Is(err, io.EOF):
-			m.debugLog.Print("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
+			m.log.Debug("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
 		default:
-			m.warnLog.Print("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
+			m.log.Warn("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
 		}
 		m.reject(conn)
 		return
@@ -246,14 +244,14 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.toGRPC(ctx, conn, tlsConn{tc, conn})
 	case ProtoRaft:
 		if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil {
-			m.warnLog.Print("raft connection rejected", "remote", conn.RemoteAddr(), "err", err)
+			m.log.Warn("raft connection rejected", "remote", conn.RemoteAddr(), "err", err)
 			writeResponse(tc, err)
 			m.reject(conn)
 			return
 		}
 		m.toRaft(ctx, conn, tlsConn{tc, conn})
 	default:
-		m.debugLog.Print("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
+		m.log.Debug("connection closed: no protocol negotiated", "remote", conn.RemoteAddr())
 		m.reject(conn)
 	}
 }
@@ -266,15 +264,15 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
 	case bytes.HasPrefix(head, []byte(raftFamily)) && !hasPrefix(raftPreface, head):
-		m.warnLog.Print("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
+		m.log.Warn("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
 		writeResponse(conn, errRaftVersion)
 		m.reject(conn)
 	case bytes.HasPrefix(head, tlsHandshake):
-		m.debugLog.Print("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
+		m.log.Debug("rejected TLS connection on a plaintext port", "remote", conn.RemoteAddr())
 		conn.Write(plaintextNotice)
 		m.reject(conn)
 	default:
-		m.debugLog.Print("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
+		m.log.Debug("connection closed: neither gRPC nor Raft", "remote", conn.RemoteAddr(), "first", head, "err", err)
 		m.reject(conn)
 	}
 }
@@ -309,12 +307,12 @@ func (m *Mux) toGRPC(ctx context.Context, raw, conn net.Conn) {
 func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 	hello, err := readHello(conn)
 	if err != nil {
-		m.debugLog.Print("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
+		m.log.Debug("raft connection closed: no hello", "remote", raw.RemoteAddr(), "err", err)
 		m.reject(raw)
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.warnLog.Print("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
+		m.log.Warn("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
 		writeResponse(conn, err)
 		m.reject(raw)
 		return

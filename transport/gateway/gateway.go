@@ -132,7 +132,7 @@ func New(cfg Config) (*Server, error) {
 		ReadHeaderTimeout:            readTimeout,
 		IdleTimeout:                  idleTimeout,
 		MaxHeaderBytes:               maxHeader,
-		ErrorLog:                     log.New(&errorLog{logqueue.Limited{Log: cfg.Log, Level: slog.LevelWarn}}, "", 0),
+		ErrorLog:                     log.New(errorLog{logqueue.Throttle(cfg.Log, 1, time.Second, nil)}, "", 0),
 	}
 	if cfg.TLS != nil {
 		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
@@ -144,11 +144,11 @@ func New(cfg Config) (*Server, error) {
 }
 
 // errorLog receives the lines of net/http, such as failed TLS handshakes.
-type errorLog struct{ logqueue.Limited }
+type errorLog struct{ log *slog.Logger }
 
-func (l *errorLog) Write(line []byte) (int, error) {
+func (l errorLog) Write(line []byte) (int, error) {
 	if text := strings.TrimSpace(string(line)); !strings.HasSuffix(text, ": EOF") { // a TCP probe
-		l.Print(text)
+		l.log.Warn(text)
 	}
 	return len(line), nil
 }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -29,15 +30,15 @@ type Authorizer struct {
 	log      *slog.Logger
 	rejected atomic.Uint64
 	// Separate limits keep anonymous callers from hiding the denials of known ones.
-	failures, denials logqueue.Limited
+	failures, denials *slog.Logger
 }
 
 // NewAuthorizer returns an Authorizer for policy, which may be nil.
 func NewAuthorizer(policy *auth.Policy, log *slog.Logger) *Authorizer {
 	return &Authorizer{
 		policy: policy, log: log,
-		failures: logqueue.Limited{Log: log, Level: slog.LevelWarn, Extra: 4},
-		denials:  logqueue.Limited{Log: log, Level: slog.LevelWarn, Extra: 49},
+		failures: logqueue.Throttle(log, 5, time.Second, nil),
+		denials:  logqueue.Throttle(log, 50, time.Second, nil),
 	}
 }
 
@@ -71,7 +72,7 @@ func callOf(ctx context.Context) call {
 func (c call) deny(format string, args ...any) error {
 	reason := fmt.Sprintf(format, args...)
 	c.authorizer.rejected.Add(1)
-	c.authorizer.denials.Print("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method, "reason", reason)
+	c.authorizer.denials.Warn("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method, "reason", reason)
 	return fmt.Errorf("%w: %s %s", leases.ErrDenied, c.Subject, reason)
 }
 
@@ -92,7 +93,7 @@ func (a *Authorizer) authenticate(ctx context.Context, method, remote, authoriza
 
 func (a *Authorizer) logFailure(method, remote string, err error) {
 	a.rejected.Add(1)
-	a.failures.Print("authentication failed", "remote", remote, "method", method, "err", err)
+	a.failures.Warn("authentication failed", "remote", remote, "method", method, "err", err)
 }
 
 // refresh applies a new token to an open stream. After a failure the stream ends with its old token.

@@ -231,21 +231,6 @@ func (r *Replica) open(p *peer, actor vclock.Actor) {
 	}
 }
 
-// Hint requests an early exchange with a member whose Hash differs.
-func (r *Replica) Hint(id string) {
-	if p := r.peers[id]; p != nil {
-		p.urgent = true
-	}
-}
-
-// Hash returns a hash of all checkpoints, excluding stable garbage.
-func (r *Replica) Hash() (h [16]byte) {
-	for _, s := range r.sums {
-		(*hash)(&h).xor(s)
-	}
-	return h
-}
-
 // Tick starts the exchanges that are due. Call it about every 100 ms and after Connected.
 func (r *Replica) Tick(now clock.Instant) {
 	r.now = max(r.now, now)

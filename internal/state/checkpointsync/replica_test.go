@@ -551,3 +551,11 @@ func TestCompleteReadFetchesUnknownDots(t *testing.T) {
 		}
 	}
 }
+
+// Hash returns a hash of all checkpoints, excluding stable garbage.
+func (r *Replica) Hash() (h [16]byte) {
+	for _, s := range r.sums {
+		(*hash)(&h).xor(s)
+	}
+	return h
+}

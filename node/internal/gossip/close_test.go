@@ -22,7 +22,6 @@ func TestCloseWithoutStart(t *testing.T) {
 	if err := g.Start(t.Context()); !errors.Is(err, leases.ErrClosed) {
 		t.Errorf("start after close: got %v, want %v", err, leases.ErrClosed)
 	}
-	g.SetHash(1)
 	if err := g.SetServerID("x"); err != nil {
 		t.Error(err)
 	}

@@ -69,42 +69,6 @@ func TestDecodeMeta(t *testing.T) {
 	}
 }
 
-func TestDigestsEncodingIsFixed(t *testing.T) {
-	s := digest{actor: [16]byte{7}, changes: 2, hash: 0x0102030405060708}
-	want := "\x01\x07" + strings.Repeat("\x00", 15) + "\x00\x00\x00\x00\x00\x00\x00\x02\x01\x02\x03\x04\x05\x06\x07\x08"
-	if got := string(encodeDigests(s)); got != want {
-		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
-func TestDecodeDigests(t *testing.T) {
-	one := encodeDigests(digest{actor: [16]byte{7}, changes: 1})
-	many := encodeDigests(make([]digest, maxDigests+1)...)
-	for i := range maxDigests + 1 {
-		many[1+i*digestBytes], many[1+i*digestBytes+23] = 1, 1
-	}
-	for _, tt := range []struct {
-		name string
-		b    []byte
-		want int // -1: rejected
-	}{
-		{"none", []byte{1}, 0},
-		{"one", one, 1},
-		{"at the limit", many[:len(many)-digestBytes], maxDigests},
-		{"one too many", many, -1},
-		{"empty", nil, -1},
-		{"another version", append([]byte{2}, one[1:]...), -1},
-		{"cut short", one[:len(one)-1], -1},
-		{"without a change", encodeDigests(digest{actor: [16]byte{7}}), -1},
-		{"without an actor", encodeDigests(digest{changes: 1}), -1},
-	} {
-		got, err := decodeDigests(tt.b)
-		if (err == nil) != (tt.want >= 0) || err == nil && len(got) != tt.want {
-			t.Errorf("%s: got %d digests, %v, want %d", tt.name, len(got), err, tt.want)
-		}
-	}
-}
-
 func FuzzDecodeMeta(f *testing.F) {
 	good := example().encode()
 	for _, b := range [][]byte{nil, {1}, good, good[:len(good)-1], append([]byte{2}, good[1:]...), meta{}.encode()} {
@@ -121,19 +85,6 @@ func FuzzDecodeMeta(f *testing.F) {
 		}
 		if b[0] == metaVersion && !bytes.Equal(again, b) {
 			t.Errorf("got %x, want %x again", again, b)
-		}
-	})
-}
-
-func FuzzDecodeDigests(f *testing.F) {
-	one := encodeDigests(digest{actor: [16]byte{7}, changes: 1, hash: 2})
-	for _, b := range [][]byte{nil, {1}, {2}, one, one[:10], append(slices.Clone(one), one[1:]...)} {
-		f.Add(b)
-	}
-	f.Fuzz(func(t *testing.T, b []byte) {
-		digests, err := decodeDigests(b)
-		if err == nil && !bytes.Equal(encodeDigests(digests...), b) {
-			t.Errorf("got %x, want %x again", encodeDigests(digests...), b)
 		}
 	})
 }

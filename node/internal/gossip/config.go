@@ -22,7 +22,7 @@ const (
 	maxServerID = 127
 )
 
-// Config configures a Gossip. Cluster, Name, Address, Actor and Bind are required.
+// Config configures a Gossip. Cluster, Name, Address and Bind are required.
 type Config struct {
 	Cluster leases.ID // labels every packet
 	// Name identifies the member: 1 to 63 bytes of printable UTF-8 without spaces or slashes.
@@ -30,8 +30,7 @@ type Config struct {
 	Site string // optional, at most 63 bytes
 	// Address is the host:port of the member's main port, at most 255 bytes. It is only announced.
 	Address  string
-	ServerID string   // optional, at most 127 bytes; see SetServerID
-	Actor    [16]byte // random for each run of the process
+	ServerID string // optional, at most 127 bytes; see SetServerID
 
 	// Bind is the IP:port to listen on, for UDP and TCP. Port 0 selects a free port.
 	Bind string
@@ -76,9 +75,6 @@ func (c *Config) validate() error {
 	}
 	if !printable(c.ServerID, maxServerID) {
 		reject("server ID", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
-	}
-	if c.Actor == [16]byte{} {
-		reject("actor", "", "16 random bytes")
 	}
 	c.validateNetwork(reject)
 	return errors.Join(problems...)

@@ -1,6 +1,5 @@
-// Package gossip spreads hints between members: which ones seem alive, their addresses, sites,
-// server IDs and actors, and a hash of each one's job state. A member that sees a different hash
-// can sync immediately instead of waiting for its next periodic sync.
+// Package gossip spreads hints between members: which ones seem alive, and their addresses, sites
+// and server IDs.
 //
 // Hints can be late, duplicated, lost or wrong, so membership, leadership and lease expiry never
 // depend on them. Gossip carries no user data.
@@ -13,9 +12,6 @@
 //   - Members keep trying to contact missing members. SWIM forgets dead members, so a long
 //     partition would otherwise never heal.
 //   - A member may return under the same name at a new address.
-//
-// A changed hash is broadcast in 33 bytes, and each full state exchange carries all known hashes.
-// Every actor numbers its changes and the highest number wins, so delivery order does not matter.
 //
 // # Key rotation
 //

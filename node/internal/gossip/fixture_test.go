@@ -2,7 +2,6 @@ package gossip
 
 import (
 	"context"
-	"crypto/rand"
 	"sync"
 	"testing"
 	"time"
@@ -46,13 +45,11 @@ func fast(c *memberlist.Config) {
 
 // config returns a member configuration on loopback.
 func config(name string, seeds ...*Gossip) Config {
-	c := Config{
+	return Config{
 		Cluster: cluster, Name: name, Site: "site-" + name, Address: name + ".example:7000", ServerID: name + "-1",
 		Bind:  "127.0.0.1:0",
 		Seeds: func() []string { return addresses(seeds...) },
 	}
-	rand.Read(c.Actor[:])
-	return c
 }
 
 func addresses(of ...*Gossip) []string {
@@ -128,7 +125,7 @@ func converged(all ...*Gossip) bool {
 		}
 		for _, other := range all {
 			h, ok := find(hints, other.cfg.Name)
-			if !ok || h.Actor != other.cfg.Actor {
+			if !ok || h.Actor != other.view.meta().Actor {
 				return false
 			}
 		}
@@ -148,27 +145,32 @@ func find(hints []Hint, name string) (Hint, bool) {
 	return Hint{}, false
 }
 
-// hashOf returns the named member's hash as seen by g.
-func hashOf(g *Gossip, name string) uint64 {
+// serverIDOf returns the named member's server ID as seen by g.
+func serverIDOf(g *Gossip, name string) string {
 	h, _ := find(g.Members(), name)
-	return h.Hash
+	return h.ServerID
+}
+
+// awaitFailedJoins waits until g has certainly finished an attempt to contact its seeds.
+func awaitFailedJoins(t *testing.T, g *Gossip) {
+	t.Helper()
+	await(t, "several attempts to join have failed", func() bool { return g.Counts().Rejoins > maxRejoinAddrs })
 }
 
 // cuts simulates partitions by assigning each address to a side.
 type cuts struct {
 	mu       sync.Mutex // guards the fields below
 	side     map[string]int
-	udp      bool // drop all packets
-	attempts int  // packets and connections blocked so far
+	attempts int // packets and connections blocked so far
 }
 
 // allow returns the traffic filter for g, which must be set before the first packet.
-func (c *cuts) allow(g func() *Gossip) func(string, bool) bool {
-	return func(to string, stream bool) bool {
+func (c *cuts) allow(g func() *Gossip) func(string) bool {
+	return func(to string) bool {
 		from := g().Address()
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		ok := c.side[from] == c.side[to] && (stream || !c.udp)
+		ok := c.side[from] == c.side[to]
 		if !ok {
 			c.attempts++
 		}

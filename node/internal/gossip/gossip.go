@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"runtime/debug"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -32,7 +33,7 @@ type tuning struct {
 
 	withoutRejoin, skipClusterCheck bool
 	list                            func(*memberlist.Config)
-	allow                           func(address string, stream bool) bool // traffic filter; called concurrently
+	allow                           func(address string) bool // traffic filter; called concurrently
 }
 
 // Gossip is one member of the gossip pool. It is safe for concurrent use.
@@ -40,9 +41,10 @@ type Gossip struct {
 	cfg      Config
 	tune     tuning
 	view     *view
-	counts   counters
 	announce chan struct{} // signals that the local metadata changed
 	stopped  chan struct{} // closed when shutdown is complete
+
+	rejoins, conflicts atomic.Uint64 // see Counts
 
 	bound, advertised string // IP:port; set by Start before anything runs
 
@@ -70,8 +72,8 @@ func New(cfg Config) (*Gossip, error) {
 	if cfg.WAN {
 		g.tune.leave = 5 * time.Second
 	}
-	self := meta{Cluster: cfg.Cluster, Actor: cfg.Actor, Site: cfg.Site, Address: cfg.Address, ServerID: cfg.ServerID}
-	g.view = newView(self, &g.counts)
+	self := meta{Cluster: cfg.Cluster, Actor: leases.NewID(), Site: cfg.Site, Address: cfg.Address, ServerID: cfg.ServerID}
+	g.view = newView(self)
 	return g, nil
 }
 
@@ -90,7 +92,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	case g.started:
 		return errors.New("gossip: already started")
 	}
-	logger := newLogger(g.cfg.Log, &g.counts)
+	logger := newLogger(g.cfg.Log)
 	socks, err := openSockets(netip.MustParseAddrPort(g.cfg.Bind), logger, g.tune.allow)
 	if err != nil {
 		return err
@@ -154,7 +156,7 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	if g.cfg.Keyring != nil {
 		conf.Keyring = g.cfg.Keyring.ring
 	}
-	d := delegate{view: g.view, counts: &g.counts, checkCluster: !g.tune.skipClusterCheck}
+	d := delegate{view: g.view, conflicts: &g.conflicts, checkCluster: !g.tune.skipClusterCheck}
 	conf.Delegate, conf.Events, conf.Alive, conf.Conflict = d, d, d, d
 	if g.tune.list != nil {
 		g.tune.list(conf)
@@ -229,13 +231,6 @@ func (g *Gossip) guarded(what string, f func() error) {
 // includes this member.
 func (g *Gossip) Members() []Hint { return g.view.hints() }
 
-// Changed signals changes to Members. Signals are coalesced, and the channel is never closed.
-func (g *Gossip) Changed() <-chan struct{} { return g.view.changed }
-
-// SetHash announces the hash of the local job state. It is cheap: only the newest value is sent,
-// with the next packet, and an unchanged value is ignored.
-func (g *Gossip) SetHash(hash uint64) { g.view.set(hash) }
-
 // SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
@@ -256,5 +251,13 @@ func (g *Gossip) Address() string {
 	return g.advertised
 }
 
+// Counts holds totals since New, for metrics.
+type Counts struct {
+	Rejoins   uint64 // attempts to contact a missing member, per address
+	Conflicts uint64 // announcements of a live member's name from another address
+}
+
 // Counts returns the current totals.
-func (g *Gossip) Counts() Counts { return g.counts.counts() }
+func (g *Gossip) Counts() Counts {
+	return Counts{Rejoins: g.rejoins.Load(), Conflicts: g.conflicts.Load()}
+}

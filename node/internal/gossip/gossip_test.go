@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,35 +16,15 @@ import (
 func TestMembersFindEachOther(t *testing.T) {
 	all := startThree(t, func(name string) (Config, func(*tuning)) { return config(name), nil })
 	h, _ := find(all[0].Members(), "n3")
-	c := all[2].cfg
+	c := all[2].view.meta()
 	want := Hint{Name: "n3", Site: "site-n3", Address: "n3.example:7000", ServerID: "n3-1", Gossip: all[2].Address(), Actor: c.Actor}
 	if h != want {
 		t.Errorf("got %+v, want %+v", h, want)
-	}
-	for n := range 3 {
-		for i, g := range all {
-			g.SetHash(uint64(100*n + i + 1))
-		}
-	}
-	for i, g := range all {
-		for _, other := range all {
-			await(t, "a hash spreads", func() bool { return hashOf(other, g.cfg.Name) == uint64(201+i) })
-		}
 	}
 	if err := all[1].SetServerID("n2-2"); err != nil {
 		t.Fatal(err)
 	}
 	await(t, "a server ID spreads", func() bool { h, _ := find(all[0].Members(), "n2"); return h.ServerID == "n2-2" })
-
-	for len(all[0].Changed()) > 0 {
-		<-all[0].Changed()
-	}
-	all[1].SetHash(7)
-	select {
-	case <-all[0].Changed():
-	case <-time.After(waitTimeout):
-		t.Error("a hash change was not signaled")
-	}
 }
 
 // Probes are disabled, so only the leave message can remove the member.
@@ -51,24 +32,6 @@ func TestLeaveRemovesMember(t *testing.T) {
 	pair := startPair(t, &cuts{}, func(c *memberlist.Config) { c.ProbeInterval, c.PushPullInterval = time.Hour, time.Hour })
 	stop(t, pair[1])
 	await(t, "the member is removed", func() bool { return alone(pair[0]) })
-}
-
-func TestHashesSpreadByPacketOrExchange(t *testing.T) {
-	t.Parallel()
-	for _, tt := range []struct {
-		name string
-		cut  *cuts
-		list func(*memberlist.Config)
-	}{
-		{"packets", &cuts{}, func(c *memberlist.Config) { c.PushPullInterval = time.Hour }},
-		{"exchanges", &cuts{udp: true}, func(*memberlist.Config) {}},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			pair := startPair(t, tt.cut, tt.list)
-			pair[0].SetHash(5)
-			await(t, "a hash spreads", func() bool { return hashOf(pair[1], "n1") == 5 })
-		})
-	}
 }
 
 // startPair starts n1 and n2 on a network with cuts.
@@ -100,27 +63,6 @@ func startWithCuts(t *testing.T, cut *cuts, cfg Config, change func(*tuning)) *G
 	}
 	t.Cleanup(func() { stop(t, g) })
 	return g
-}
-
-func TestBlockedUDPIsCounted(t *testing.T) {
-	t.Parallel()
-	cut := &cuts{udp: true}
-	pair := startPair(t, cut, func(*memberlist.Config) {})
-	await(t, "blocked UDP is counted", func() bool { return pair[0].Counts().UDPBlocked > 1 })
-	if !converged(pair...) {
-		t.Error("members that reach each other over TCP lost each other")
-	}
-}
-
-func TestFullQueueIsCounted(t *testing.T) {
-	n1 := start(t, config("n1"), func(u *tuning) {
-		u.list = func(c *memberlist.Config) { fast(c); c.HandoffQueueDepth = 0 }
-	})
-	n2 := start(t, config("n2", n1), nil)
-	await(t, "n1 sees n2", func() bool { return converged(n1, n2) })
-	n2.SetHash(1)
-	await(t, "dropped messages are counted", func() bool { return n1.Counts().Dropped > 0 })
-	await(t, "an exchange makes up for them", func() bool { return hashOf(n1, "n2") == 1 })
 }
 
 func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
@@ -155,9 +97,8 @@ func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
 			cfg = config("outsider", n1, n2)
 			tt.change(&cfg)
 			outsider := start(t, cfg, skipClusterCheck)
-			await(t, "n1 and n2 see each other and have rejected the outsider twice", func() bool {
-				return converged(n1, n2) && n1.Counts().Rejected > 1 && n2.Counts().Rejected > 1
-			})
+			await(t, "n1 and n2 see each other", func() bool { return converged(n1, n2) })
+			awaitFailedJoins(t, outsider)
 			if !converged(n1, n2) || !alone(outsider) {
 				t.Errorf("n1 sees %v, the outsider %v", n1.Members(), outsider.Members())
 			}
@@ -172,6 +113,20 @@ type forgedMeta struct {
 }
 
 func (f forgedMeta) NodeMeta(int) []byte { return f.meta }
+
+// vetoCounter counts rejected announcements.
+type vetoCounter struct {
+	memberlist.AliveDelegate
+	vetoes *atomic.Int32
+}
+
+func (c vetoCounter) NotifyAlive(n *memberlist.Node) error {
+	err := c.AliveDelegate.NotifyAlive(n)
+	if err != nil {
+		c.vetoes.Add(1)
+	}
+	return err
+}
 
 func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 	t.Parallel()
@@ -191,7 +146,11 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 		{"another cluster, without the rule", "x", foreign.encode(), true, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			n1 := start(t, config("n1"), func(u *tuning) { u.skipClusterCheck = tt.skipClusterCheck })
+			var vetoes atomic.Int32
+			n1 := start(t, config("n1"), func(u *tuning) {
+				u.skipClusterCheck = tt.skipClusterCheck
+				u.list = func(c *memberlist.Config) { fast(c); c.Alive = vetoCounter{c.Alive, &vetoes} }
+			})
 			cfg := config("x", n1)
 			start(t, cfg, func(u *tuning) {
 				u.skipClusterCheck = true
@@ -206,7 +165,7 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 				await(t, "it joins", func() bool { _, ok := find(n1.Members(), tt.as); return ok })
 				return
 			}
-			await(t, "it is rejected twice", func() bool { return n1.Counts().Rejected > 1 })
+			await(t, "it is rejected twice", func() bool { return vetoes.Load() > 1 })
 			if !alone(n1) {
 				t.Errorf("n1 sees %v", n1.Members())
 			}
@@ -297,14 +256,12 @@ func TestMemberRejoinsAtNewAddress(t *testing.T) {
 	n1 := start(t, config("n1"), nil)
 	n2 := start(t, config("n2", n1), nil)
 	await(t, "two members see each other", func() bool { return converged(n1, n2) })
-	n2.SetHash(1)
-	await(t, "the hash is known", func() bool { return hashOf(n1, "n2") == 1 })
 
 	crash(t, n2)
 	again := start(t, config("n2", n1), nil) // another port and actor
 	await(t, "it rejoins after a crash", func() bool { return converged(n1, again) })
-	if h, _ := find(n1.Members(), "n2"); h.Gossip != again.Address() || h.Changes != 0 {
-		t.Errorf("got %+v, want the new address, and no hash of the old process", h)
+	if h, _ := find(n1.Members(), "n2"); h.Gossip != again.Address() {
+		t.Errorf("got %+v, want the new address", h)
 	}
 	stop(t, again)
 	third := start(t, config("n2", n1), nil)
@@ -317,7 +274,7 @@ func TestDuplicateNameIsRejected(t *testing.T) {
 	await(t, "two members see each other", func() bool { return converged(n1, n2) })
 	start(t, config("n2", n1), nil)
 	await(t, "the conflict is counted", func() bool { return n1.Counts().Conflicts > 1 })
-	if h, ok := find(n1.Members(), "n2"); !ok || h.Actor != n2.cfg.Actor {
+	if h, ok := find(n1.Members(), "n2"); !ok || h.Actor != n2.view.meta().Actor {
 		t.Errorf("n1 sees %+v, want the first n2", h)
 	}
 }
@@ -361,11 +318,7 @@ func TestLargestMetadataFitsInWANPacket(t *testing.T) {
 	if err := n2.SetServerID(id); err != nil {
 		t.Fatal(err)
 	}
-	n2.SetHash(3)
-	await(t, "a server ID and a hash spread", func() bool {
-		h, _ := find(n1.Members(), n2.cfg.Name)
-		return h.ServerID == id && h.Hash == 3
-	})
+	await(t, "a server ID spreads", func() bool { return serverIDOf(n1, n2.cfg.Name) == id })
 }
 
 func TestNewValidatesConfig(t *testing.T) {
@@ -387,7 +340,6 @@ func TestNewValidatesConfig(t *testing.T) {
 		{"long site", func(c *Config) { c.Site = long }, "site"},
 		{"no address", func(c *Config) { c.Address = "" }, "address"},
 		{"long server ID", func(c *Config) { c.ServerID = long }, "server ID"},
-		{"no actor", func(c *Config) { c.Actor = [16]byte{} }, "actor"},
 		{"host name to bind", func(c *Config) { c.Bind = "localhost:0" }, "gossip address"},
 		{"zone", func(c *Config) { c.Bind = "[fe80::1%eth0]:0" }, "gossip address"},
 		{"nothing to bind", func(c *Config) { c.Bind = "" }, "gossip address"},

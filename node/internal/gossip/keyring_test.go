@@ -62,16 +62,18 @@ func TestKeyRotationKeepsAllMembers(t *testing.T) {
 			}
 		}
 	})
-	hash := uint64(0)
+	id := "id"
 	spreads := func() {
 		t.Helper()
-		hash++
+		id += "+"
 		for _, g := range all {
-			g.SetHash(hash)
+			if err := g.SetServerID(id); err != nil {
+				t.Fatal(err)
+			}
 		}
 		for _, g := range all {
 			for _, other := range all {
-				await(t, "a hash spreads", func() bool { return hashOf(other, g.cfg.Name) == hash })
+				await(t, "a server ID spreads", func() bool { return serverIDOf(other, g.cfg.Name) == id })
 			}
 		}
 	}
@@ -104,8 +106,7 @@ func TestKeyRotationKeepsAllMembers(t *testing.T) {
 	cfg := config("late", all...)
 	cfg.Keyring = old
 	late := start(t, cfg, nil)
-	before := all[0].Counts().Rejected
-	await(t, "the old key is rejected", func() bool { return all[0].Counts().Rejected > before+1 })
+	awaitFailedJoins(t, late)
 	if !alone(late) || !converged(all...) {
 		t.Error("a member with the old key joined")
 	}

@@ -5,9 +5,6 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
-	"time"
-
-	"github.com/coordd/coordd/internal/testing/bubble"
 )
 
 func TestLogLevels(t *testing.T) {
@@ -25,7 +22,7 @@ func TestLogLevels(t *testing.T) {
 				return slog.Attr{}
 			}
 			return a
-		}})), &counters{})
+		}})))
 		l.Print(tt.line)
 		if got := strings.TrimSpace(out.String()); got != tt.want {
 			t.Errorf("%q: got %q, want %q", tt.line, got, tt.want)
@@ -33,35 +30,14 @@ func TestLogLevels(t *testing.T) {
 	}
 }
 
-func TestWarningsAreRateLimitedButCounted(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		var out bytes.Buffer
-		counts := &counters{}
-		l := newLogger(slog.New(slog.NewTextHandler(&out, nil)), counts)
-		for range 5 {
-			l.Print("[WARN] memberlist: Was able to connect to n2 over TCP but UDP probes failed, network may be misconfigured")
-			l.Print("[ERR] memberlist: discarding packet with unacceptable label \"x\"")
-		}
-		if got := strings.Count(out.String(), "\n"); got != 2 {
-			t.Errorf("%d lines of 2 kinds, want each once:\n%s", got, out.String())
-		}
-		time.Sleep(interval)
-		l.Print("[ERR] memberlist: discarding packet with unacceptable label \"y\"")
-		if !strings.Contains(out.String(), "suppressed=4") {
-			t.Errorf("the suppressed count is missing:\n%s", out.String())
-		}
-		if udp, rejected := counts.udpBlocked.Load(), counts.rejected.Load(); udp != 5 || rejected != 6 {
-			t.Errorf("counted %d and %d, want 5 and 6", udp, rejected)
-		}
-	})
-}
-
-func TestKindsAreBounded(t *testing.T) {
-	l := &logAdapter{last: map[string]time.Time{}, suppressed: map[string]int{}}
-	for n := range 10 * maxKinds {
-		l.allow(strings.Repeat("x", n%kindBytes) + string(rune('a'+n/kindBytes)))
-		if len(l.last) > maxKinds {
-			t.Fatalf("%d kinds are remembered, want at most %d", len(l.last), maxKinds)
-		}
+func TestSimilarWarningsAreThrottled(t *testing.T) {
+	var out bytes.Buffer
+	l := newLogger(slog.New(slog.NewTextHandler(&out, nil)))
+	for n := range 5 {
+		l.Printf("[WARN] memberlist: Was able to connect to n2 over TCP but UDP probes failed %d", n)
+		l.Printf("[ERR] memberlist: discarding packet with unacceptable label %d", n)
+	}
+	if got := strings.Count(out.String(), "\n"); got != 2 {
+		t.Errorf("%d lines of 2 kinds, want each once:\n%s", got, out.String())
 	}
 }

@@ -18,7 +18,7 @@ const maxMeta = 1 + 16 + 16 + 1 + maxSite + 1 + maxAddress + 1 + maxServerID
 // meta is the metadata that a member announces.
 type meta struct {
 	Cluster                 leases.ID
-	Actor                   [16]byte
+	Actor                   [16]byte // random for each run of the process
 	Site, Address, ServerID string
 }
 

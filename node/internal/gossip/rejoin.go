@@ -63,7 +63,7 @@ func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	var tries sync.WaitGroup
 	for _, address := range targets[:min(len(targets), maxRejoinAddrs)] {
 		tries.Go(func() {
-			g.counts.rejoins.Add(1)
+			g.rejoins.Add(1)
 			if _, err := list.Join([]string{address}); err != nil {
 				g.cfg.Log.Debug("cannot reach member", "component", "gossip", "addr", address, "err", err)
 			}

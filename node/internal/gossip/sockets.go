@@ -23,7 +23,7 @@ var errCut = errors.New("cut")
 // exchanges end immediately.
 type sockets struct {
 	*memberlist.NetTransport
-	allow   func(address string, stream bool) bool // optional traffic filter for tests
+	allow   func(address string) bool // optional traffic filter for tests
 	streams chan net.Conn
 	ctx     context.Context // cancels dials
 	end     context.CancelFunc
@@ -37,7 +37,7 @@ type sockets struct {
 
 var _ memberlist.NodeAwareTransport = (*sockets)(nil)
 
-func openSockets(bind netip.AddrPort, logger *log.Logger, allow func(string, bool) bool) (*sockets, error) {
+func openSockets(bind netip.AddrPort, logger *log.Logger, allow func(string) bool) (*sockets, error) {
 	tries := 1
 	if bind.Port() == 0 {
 		tries = bindTries
@@ -81,7 +81,7 @@ func (s *sockets) StreamCh() <-chan net.Conn { return s.streams }
 
 // WriteToAddress sends a packet.
 func (s *sockets) WriteToAddress(b []byte, to memberlist.Address) (time.Time, error) {
-	if s.allow != nil && !s.allow(to.Addr, false) {
+	if s.allow != nil && !s.allow(to.Addr) {
 		return time.Now(), nil // simulate packet loss
 	}
 	return s.NetTransport.WriteToAddress(b, to)
@@ -89,7 +89,7 @@ func (s *sockets) WriteToAddress(b []byte, to memberlist.Address) (time.Time, er
 
 // DialAddressTimeout opens a connection.
 func (s *sockets) DialAddressTimeout(to memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	if s.allow != nil && !s.allow(to.Addr, true) {
+	if s.allow != nil && !s.allow(to.Addr) {
 		return nil, errCut
 	}
 	d := net.Dialer{Timeout: timeout}

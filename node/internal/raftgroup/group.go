@@ -17,7 +17,6 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 	"github.com/coordd/coordd/node/internal/disk/stall"
-	"github.com/coordd/coordd/node/internal/raftlog"
 )
 
 // Config configures a Group. All fields except Bootstrap are required.
@@ -79,7 +78,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	context.AfterFunc(g.ctx, func() { close(g.stopped) })
 	g.transport = newTransport(raft.NetworkTransportConfig{
 		Stream: g.streams, MaxPool: 3, Timeout: max(4*cfg.ElectionTimeout, 2*time.Second),
-		Logger: raftlog.New(cfg.Log), MsgpackUseNewTimeFormat: true,
+		Logger: NewLogger(cfg.Log), MsgpackUseNewTimeFormat: true,
 	})
 	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
@@ -128,7 +127,7 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	c.SnapshotInterval, c.SnapshotThreshold, c.TrailingLogs = snapshotInterval, snapshotThreshold, trailingLogs
 	c.ShutdownOnRemove = false
 	c.NotifyCh = notify
-	c.Logger = raftlog.New(g.cfg.Log)
+	c.Logger = NewLogger(g.cfg.Log)
 	c.NoLegacyTelemetry = true
 	return g.cfg.Configure(c)
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -36,7 +35,7 @@ type Config struct {
 	Tokens     TokenVerifier
 	Journal    Journal
 	// Gossip returns the gossip settings once the cluster ID is known.
-	Gossip func(cluster leases.ID, actor vclock.Actor) gossip.Config
+	Gossip func(cluster leases.ID) gossip.Config
 	Fail   func(error) // called after a fatal disk write; must not block
 	Clock  clock.Clock
 	Log    *slog.Logger

@@ -74,7 +74,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 	})
 	s.actor, s.flusher.topic, s.recorder = actor, s.topics.TakeUnsaved, new(checkpointsync.Recorder)
 	if cfg.Gossip != nil {
-		s.gossip = &gossiper{syncer: s, actor: actor}
+		s.gossip = &gossiper{syncer: s}
 	}
 	s.links = newLinkSet(s.ctx, linkConfig{
 		actor: actor, clock: s.cfg.Clock, log: s.cfg.Log,

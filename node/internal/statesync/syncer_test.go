@@ -29,7 +29,6 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type fakeNode struct {
 	name      string
 	addresses map[string]string // by server ID
-	seeds     []string
 	hints     []identity.Member
 }
 
@@ -45,7 +44,7 @@ func (n *fakeNode) AddressOf(id string) string { return n.addresses[id] }
 
 func (n *fakeNode) Hint(m identity.Member) { n.hints = append(n.hints, m) }
 
-func (n *fakeNode) GossipSeeds() []string                                          { return n.seeds }
+func (n *fakeNode) GossipSeeds() []string                                          { return nil }
 func (*fakeNode) Verify(context.Context, string, tokens.Token, leases.Proof) error { return nil }
 func (*fakeNode) Issued(tokens.Token) bool                                         { return false }
 func (*fakeNode) NewestEpoch() uint32                                              { return 1 }
@@ -59,8 +58,8 @@ func newSyncer(t *testing.T, n *fakeNode) *Syncer {
 		CheckpointLimits: checkpoints.DefaultLimits(), TopicLimits: topics.DefaultLimits(), JournalLimits: topics.DefaultLimits(),
 		Membership: n, Tokens: n, Journal: n,
 		Fail: func(err error) { t.Error(err) }, Clock: clock.System(), Log: slog.New(slog.DiscardHandler),
-		Gossip: func(cluster leases.ID, actor vclock.Actor) gossip.Config {
-			return gossip.Config{Cluster: cluster, Actor: actor, Name: n.name, Address: n.addresses[n.name+".1"], Bind: "127.0.0.1:0"}
+		Gossip: func(cluster leases.ID) gossip.Config {
+			return gossip.Config{Cluster: cluster, Name: n.name, Address: n.addresses[n.name+".1"], Bind: "127.0.0.1:0"}
 		},
 	})
 }
