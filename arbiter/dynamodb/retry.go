@@ -3,16 +3,14 @@ package dynamodb
 import (
 	"context"
 	"errors"
-	"net/http"
 	"net/url"
 
-	"github.com/aws/aws-sdk-go-v2/aws"
-	awsretry "github.com/aws/aws-sdk-go-v2/aws/retry"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 	"github.com/aws/smithy-go"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/retry/ddb"
 )
 
 // do is remote.Caller.Do for an SDK call. request must return nil for every usable response,
@@ -43,41 +41,16 @@ func shorten(err error, outcome remote.Outcome) error {
 	return err
 }
 
-// classify maps an SDK error to an outcome. A request that was sent is known not to be applied only
-// if DynamoDB returns a 4xx status with a named error. Anything else, including a 5xx, may have
-// followed a successful write.
+// classify maps an SDK error to an outcome.
 func classify(err error, sent bool) remote.Outcome {
-	if err == nil {
+	switch ddb.Classify(err, sent) {
+	case ddb.Done:
 		return remote.Succeeded
-	}
-	if !sent {
+	case ddb.Unsent, ddb.Busy:
 		return remote.Retryable
-	}
-	response, ok := errors.AsType[interface {
-		error
-		HTTPStatusCode() int
-	}](err)
-	if !ok || response.HTTPStatusCode()/100 != 4 || response.HTTPStatusCode() == http.StatusRequestTimeout {
+	case ddb.Rejected:
+		return remote.Rejected
+	default:
 		return remote.Lost
 	}
-	apiErr, ok := errors.AsType[smithy.APIError](err)
-	if !ok || apiErr.ErrorCode() == "" || apiErr.ErrorCode() == "UnknownError" {
-		return remote.Lost
-	}
-	if transient(err) {
-		return remote.Retryable
-	}
-	return remote.Rejected
-}
-
-// transient reports whether a retry may succeed: after throttling, clock skew that the SDK has
-// since corrected, or a conflict with a transaction or replicated write.
-func transient(err error) bool {
-	if _, ok := errors.AsType[*types.TransactionConflictException](err); ok {
-		return true
-	}
-	if _, ok := errors.AsType[*types.ReplicatedWriteConflictException](err); ok {
-		return true
-	}
-	return awsretry.IsErrorRetryables(awsretry.DefaultRetryables).IsErrorRetryable(err) == aws.TrueTernary
 }

@@ -55,6 +55,7 @@ func TestResponseDeterminesOutcomeAndRetries(t *testing.T) {
 		{"no permission", exception(400, "AccessDeniedException"), arbiter.ErrUnreachable, 1},
 		{"no table", exception(400, "ResourceNotFoundException"), arbiter.ErrNoStore, 1},
 		{"bad request", exception(400, "ValidationException"), arbiter.ErrUnreachable, 1},
+		{"too large", plain(413, `<html>`), arbiter.ErrUnreachable, 1},
 		{"unknown key id", exception(400, "UnrecognizedClientException"), arbiter.ErrUnreachable, 1},
 		{"expired credentials", exception(400, "ExpiredTokenException"), arbiter.ErrUnreachable, 1},
 		{"unrecognized exception", exception(400, "SomethingNewException"), arbiter.ErrUnreachable, 1},

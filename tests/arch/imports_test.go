@@ -27,7 +27,7 @@ func (p patterns) match(path string) bool {
 }
 
 const (
-	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry internal/protocol/rules internal/version"
+	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... internal/protocol/rules internal/version"
 	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux "
@@ -65,7 +65,7 @@ var libraries = map[patterns]patterns{
 	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook bench",
 
 	"github.com/anishathalye/porcupine":            "internal/history",
-	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb cmd/coordd/internal/locktable",
+	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb internal/retry/ddb cmd/coordd/internal/locktable",
 	"github.com/Azure/...":                         "arbiter/blob",
 	"github.com/jackc/...":                         "arbiter/postgres",
 	"github.com/coreos/... github.com/go-jose/...": "transport/auth",

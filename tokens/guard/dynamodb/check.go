@@ -12,6 +12,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 	"github.com/aws/smithy-go"
 
+	"github.com/coordd/coordd/internal/retry/ddb"
 	"github.com/coordd/coordd/tokens/guard"
 )
 
@@ -73,7 +74,7 @@ var authErrors = []string{"ExpiredTokenException", "UnrecognizedClientException"
 // denied reports whether the request was rejected permanently.
 func (r result) denied() bool {
 	apiErr, ok := errors.AsType[smithy.APIError](r.err)
-	return r.outcome == rejected && ok && !slices.Contains(authErrors, apiErr.ErrorCode())
+	return r.outcome == ddb.Rejected && ok && !slices.Contains(authErrors, apiErr.ErrorCode())
 }
 
 func (s *store) checkTable(t *types.TableDescription) error {

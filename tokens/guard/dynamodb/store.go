@@ -12,6 +12,7 @@ import (
 	sdk "github.com/aws/aws-sdk-go-v2/service/dynamodb"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
+	"github.com/coordd/coordd/internal/retry/ddb"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -69,12 +70,12 @@ func (s *store) get(ctx context.Context, key string, read func(context.Context, 
 			return item, nil
 		}
 		if c, ok := errors.AsType[*types.TransactionCanceledException](a.err); ok && anyBusy(c.CancellationReasons) {
-			a.outcome = busy
+			a.outcome = ddb.Busy
 		} else {
 			failures++
 		}
 		last = a.wrap()
-		if a.outcome != lost && a.outcome != busy || failures == maxReads {
+		if a.outcome != ddb.Lost && a.outcome != ddb.Busy || failures == maxReads {
 			break
 		}
 	}
@@ -96,7 +97,7 @@ func (s *store) transactGetItem(ctx context.Context, key string) (attributes, re
 	case a.err != nil:
 		return nil, a
 	case len(out.Responses) != 1:
-		return nil, result{outcome: lost, err: fmt.Errorf("TransactGetItems returned %d items, want 1", len(out.Responses))}
+		return nil, result{outcome: ddb.Lost, err: fmt.Errorf("TransactGetItems returned %d items, want 1", len(out.Responses))}
 	}
 	return out.Responses[0].Item, a
 }
@@ -178,7 +179,7 @@ func (s *store) swapError(key string, a result) error {
 	case failed(item):
 		return a.mark(s.conflict(key, item.Item))
 	case anyBusy(c.CancellationReasons):
-		a.outcome = busy
+		a.outcome = ddb.Busy
 	}
 	return a.wrap()
 }

@@ -12,6 +12,7 @@ import (
 	sdk "github.com/aws/aws-sdk-go-v2/service/dynamodb"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
+	"github.com/coordd/coordd/internal/retry/ddb"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -116,12 +117,12 @@ func (t *transaction) send(ctx context.Context) (retryable bool, err error) {
 	if a.err == nil {
 		return false, nil
 	}
-	if a.outcome == lost || a.retried {
+	if a.outcome == ddb.Lost || a.retried {
 		t.lost++
 	}
 	c, ok := errors.AsType[*types.TransactionCanceledException](a.err)
 	if !ok || len(c.CancellationReasons) == 0 {
-		return a.outcome == lost || a.outcome == busy || t.lost > 0 && a.outcome == unsent, a.wrap()
+		return a.outcome == ddb.Lost || a.outcome == ddb.Busy || t.lost > 0 && a.outcome == ddb.Unsent, a.wrap()
 	}
 	if failed(c.CancellationReasons[0]) {
 		return t.moved(ctx, c.CancellationReasons[0].Item)
@@ -132,9 +133,9 @@ func (t *transaction) send(ctx context.Context) (retryable bool, err error) {
 		}
 	}
 	if anyBusy(c.CancellationReasons) {
-		a.outcome = busy
+		a.outcome = ddb.Busy
 	}
-	return a.outcome == busy, a.wrap()
+	return a.outcome == ddb.Busy, a.wrap()
 }
 
 // moved handles a failed fence check. If the token is stale the outcome is certain: DynamoDB would
