@@ -35,9 +35,16 @@ func (s *Summary) Failed() bool {
 	return slices.ContainsFunc(s.Rounds, func(r Result) bool { return r.Failed() })
 }
 
-// WithinLimit reports whether every phase met its limit.
-func (s *Summary) WithinLimit() bool {
-	return !slices.ContainsFunc(s.Phases, func(p PhaseSummary) bool { return !p.WithinLimit })
+// WorstPhase returns the phase with the longest time without new grants. Phases that exceeded their
+// limits take precedence.
+func (s *Summary) WorstPhase() (worst PhaseSummary) {
+	for i, p := range s.Phases {
+		longer := p.WithoutGrants.MaxMS > worst.WithoutGrants.MaxMS
+		if i == 0 || !p.WithinLimit && worst.WithinLimit || p.WithinLimit == worst.WithinLimit && longer {
+			worst = p
+		}
+	}
+	return worst
 }
 
 // Summarize aggregates the rounds of one drill. rounds must not be empty.

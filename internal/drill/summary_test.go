@@ -22,7 +22,22 @@ func TestSummarizeAggregatesRounds(t *testing.T) {
 	if s.Verdicts[0].Outcome != Violated || !s.Failed() {
 		t.Errorf("got %+v, want the worst verdict", s.Verdicts)
 	}
-	if len(s.Phases) != 2 || s.Phases[0].WithinLimit || !s.Phases[1].WithinLimit || s.WithinLimit() {
+	if len(s.Phases) != 2 || s.Phases[0].WithinLimit || !s.Phases[1].WithinLimit {
 		t.Errorf("got %+v, want only the first phase over its limit", s.Phases)
+	}
+}
+
+func TestWorstPhase(t *testing.T) {
+	phase := func(name string, ms int64, withinLimit bool) PhaseSummary {
+		return PhaseSummary{Name: name, WithoutGrants: Spread{MaxMS: ms}, WithinLimit: withinLimit}
+	}
+	for _, phases := range [][]PhaseSummary{
+		{phase("", 1, true), phase("worst", 3, true), phase("", 2, true)},
+		{phase("", 3, true), phase("worst", 1, false), phase("", 4, true)},
+		{phase("", 1, false), phase("worst", 3, false), phase("", 2, false)},
+	} {
+		if got := (&Summary{Phases: phases}).WorstPhase(); got.Name != "worst" {
+			t.Errorf("got %+v among %+v", got, phases)
+		}
 	}
 }

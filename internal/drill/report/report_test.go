@@ -67,6 +67,25 @@ func TestReportContainsAllSections(t *testing.T) {
 	}
 }
 
+// Narrow screens stack the overview's cells and hide its header, so each cell needs a label.
+func TestOverviewShowsOnePhaseWithLabels(t *testing.T) {
+	r := round()
+	r.Phases = []drill.Phase{
+		{Name: "site lost", WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 5200}},
+		{Name: "new Raft group", WithoutGrantsMS: 1200, Limit: &drill.Limit{MaxMS: 1000}},
+	}
+	overview, _, _ := strings.Cut(write(t, drill.Summarize([]drill.Result{r})), "</table>")
+	var got []string
+	for _, m := range regexp.MustCompile(`<td data-label="([^"]*)"[^>]*>(?:<span[^>]*>)?([^<]*)`).FindAllStringSubmatch(overview, -1) {
+		got = append(got, m[1]+": "+m[2])
+	}
+	want := "authority: passed; exclusion: violated; tokens: inconclusive; continuity: not guaranteed; " +
+		"worst phase: new Raft group; time without new grants: 1.2s, exceeded; limit: 1.0s"
+	if strings.Join(got, "; ") != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestReportEscapesInput(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round()}))
 	if strings.Contains(page, "<script") || strings.Contains(page, `onload="x`) {

@@ -155,16 +155,17 @@ func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 func (v DrillView) writeOverview(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
-	fmt.Fprintln(t, "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tGRANT PAUSE\tLIMIT")
+	fmt.Fprintln(t, "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tWORST PHASE\tGRANT PAUSE\tLIMIT")
 	for _, s := range v.Drills {
 		cells := []string{s.Name}
 		for _, verdict := range s.Verdicts {
 			cells = append(cells, string(verdict.Outcome))
 		}
-		limit := s.Limit
-		if !s.WithinLimit() {
+		p := s.WorstPhase()
+		limit := limitCells(p)[0]
+		if !p.WithinLimit {
 			limit += " (exceeded)"
 		}
-		fmt.Fprintln(t, strings.Join(append(cells, inSeconds(s.WithoutGrants.MaxMS), limit), "\t"))
+		fmt.Fprintln(t, strings.Join(append(cells, p.Name, inSeconds(p.WithoutGrants.MaxMS), limit), "\t"))
 	}
 }
