@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -18,7 +19,7 @@ import (
 type drillClient struct {
 	runner *runner
 	name   string // also the name of its host
-	clock  *machineClock
+	clock  *faulty.Clock
 	client *client.Client
 	conn   *transport.Conn
 
@@ -37,7 +38,7 @@ func (r *runner) newClient(name string) (*drillClient, error) {
 	if err != nil {
 		return nil, err
 	}
-	machine := newMachineClock(r.clock)
+	machine := faulty.NewClock(r.clock)
 	c := &drillClient{
 		runner: r, name: name, clock: machine, conn: conn,
 		client: client.New(r.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
@@ -77,7 +78,7 @@ func (c *drillClient) hold(l *client.Lease, err error) (*hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := c.runner.history.BeginHold(c.name, l.Name(), l.Token(), func() clock.Instant { return c.clock.toReal(l.Deadline()) })
+	b := c.runner.history.BeginHold(c.name, l.Name(), l.Token(), func() clock.Instant { return c.clock.ToReal(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
 	h := &hold{Lease: l, owner: c, record: b}
 	c.mu.Lock()
@@ -100,11 +101,11 @@ func (h *hold) release(ctx context.Context) error {
 
 // pause simulates SIGSTOP: it freezes the client's clock and holds back its traffic.
 func (c *drillClient) pause() {
-	c.clock.pause()
+	c.clock.Pause()
 	c.runner.links.Isolate(c.name)
 }
 
 func (c *drillClient) resume() {
-	c.clock.resume()
+	c.clock.Resume()
 	c.runner.links.Reconnect(c.name)
 }

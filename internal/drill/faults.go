@@ -105,7 +105,7 @@ func (r *runner) restart(ctx context.Context, names ...string) error {
 // setRate sets the clock rate of a local node. It has no effect on a staging node.
 func (r *runner) setRate(name string, rate float64) {
 	if l, ok := r.member(name).machine.(*localNode); ok {
-		l.clock.setRate(rate)
+		l.clock.SetRate(rate)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -25,14 +26,14 @@ const shards = 16
 // localNode is a node in this process. The runner's network applies its network faults.
 type localNode struct {
 	*subject.Subject
-	clock *machineClock
+	clock *faulty.Clock
 	addr  string // stays the same across restarts
 }
 
 // localMembers creates the members of a local cluster without starting them.
 func (r *runner) localMembers() (all []*member) {
 	for i := range nodeCount {
-		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], newMachineClock(r.clock)
+		name, site, clock := fmt.Sprintf("n%d", i+1), localSites[i*len(localSites)/nodeCount], faulty.NewClock(r.clock)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
 			ElectionTimeout: r.times.election, RebootstrapAfter: r.times.rebootstrap,

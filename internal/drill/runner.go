@@ -203,7 +203,7 @@ func (r *runner) stopClients() {
 		r.setRate(m.name, 1)
 	}
 	for _, c := range r.clients {
-		c.clock.resume()
+		c.clock.Resume()
 	}
 	if r.stop != nil {
 		r.stop()

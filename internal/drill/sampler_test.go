@@ -75,7 +75,7 @@ func TestViewUsesNewestRoot(t *testing.T) {
 }
 
 func TestLaneMergesAndTruncatesSpans(t *testing.T) {
-	s := &runner{events: newEventLog(&manualClock{}, nil), endedAt: clock.Instant(10 * time.Second)}
+	s := &runner{events: newEventLog(stoppedClock{}, nil), endedAt: clock.Instant(10 * time.Second)}
 	var l lane
 	for _, c := range []struct {
 		at   float64
@@ -89,3 +89,7 @@ func TestLaneMergesAndTruncatesSpans(t *testing.T) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
+
+type stoppedClock struct{}
+
+func (stoppedClock) Now() clock.Instant { return 0 }

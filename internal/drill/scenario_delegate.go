@@ -49,10 +49,10 @@ var delegatePaused = delegation(Scenario{
 	NotGuaranteed: delegatedLeasesEnd,
 }, timings.delegateLoss, func(ctx context.Context, r *runner, d *member) error {
 	clock := d.machine.(*localNode).clock
-	defer clock.resume()
+	defer clock.Resume()
 	return r.replaceDelegate(ctx, d, r.times.delegateLoss(), "paused",
-		func() error { clock.pause(); return r.isolate(ctx, d.name) },
-		func() error { clock.resume(); return r.heal(ctx) })
+		func() error { clock.Pause(); return r.isolate(ctx, d.name) },
+		func() error { clock.Resume(); return r.heal(ctx) })
 })
 
 var delegatePartitioned = delegation(Scenario{

@@ -1,5 +1,6 @@
 // Package faulty injects faults into an arbiter store: lost requests and responses, late writes,
-// throttling and latency. Drills and tests use it, in real or virtual time.
+// throttling and latency. It also has a clock that drifts and pauses. Drills and tests use it, in
+// real or virtual time.
 package faulty
 
 import (

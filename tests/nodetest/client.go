@@ -6,6 +6,7 @@ import (
 	"io"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -29,7 +30,7 @@ type ClientConfig struct {
 type Client struct {
 	*client.Client
 	Name  string // also its host name
-	Clock *Clock
+	Clock *faulty.Clock
 
 	cluster *Cluster
 	conn    io.Closer
@@ -57,9 +58,9 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Backend != nil {
 		backend = cfg.Backend(backend)
 	}
-	machine := newClock(c.True)
+	machine := faulty.NewClock(c.True)
 	if cfg.Rate != 0 {
-		machine.setRate(cfg.Rate)
+		machine.SetRate(cfg.Rate)
 	}
 	opts := []client.Option{client.WithClock(machine), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
 	backend = c.History.Backend(name, backend)
@@ -100,7 +101,7 @@ func (k *Client) hold(l *client.Lease, err error) (*Hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := k.cluster.History.BeginHold(k.Name, l.Name(), l.Token(), func() clock.Instant { return k.Clock.True(l.Deadline()) })
+	b := k.cluster.History.BeginHold(k.Name, l.Name(), l.Token(), func() clock.Instant { return k.Clock.ToReal(l.Deadline()) })
 	context.AfterFunc(l.Context(), b.End)
 	return &Hold{l, b}, nil
 }
@@ -119,11 +120,11 @@ func (h *Hold) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 
 // pause simulates SIGSTOP.
 func (k *Client) pause() {
-	k.Clock.pause()
+	k.Clock.Pause()
 	k.cluster.Net.Pause(k.Name)
 }
 
 func (k *Client) resume() {
-	k.Clock.resume()
+	k.Clock.Resume()
 	k.cluster.Net.Resume(k.Name)
 }

@@ -82,7 +82,7 @@ type Cluster struct {
 type member struct {
 	host        string
 	disk        *disk
-	clock       *Clock
+	clock       *faulty.Clock
 	arbiterLink *faulty.Store  // nil without an arbiter
 	replicated  processArbiter // behind arbiterLink, with Config.Stores
 
@@ -140,7 +140,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
 	for i := range cfg.Nodes + cfg.Spare {
-		c.members = append(c.members, &member{host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: newClock(c.True), electionTimeout: cfg.ElectionTimeout})
+		c.members = append(c.members, &member{host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True), electionTimeout: cfg.ElectionTimeout})
 	}
 	for i, site := range cfg.Sites {
 		c.place(c.Host(i), site)

@@ -38,7 +38,7 @@ func (c *Cluster) Pause(i int) {
 	}
 	c.Logf("pause %s", m.host)
 	m.paused.Store(true)
-	m.clock.pause()
+	m.clock.Pause()
 	m.writes.close()
 	c.Net.Pause(m.host)
 }
@@ -51,7 +51,7 @@ func (c *Cluster) Resume(i int) {
 	}
 	c.Logf("resume %s", m.host)
 	m.paused.Store(false)
-	m.clock.resume()
+	m.clock.Resume()
 	m.writes.open()
 	c.Net.Resume(m.host)
 }
@@ -66,7 +66,7 @@ func (c *Cluster) Crash(i int) {
 	c.Net.Crash(m.host)
 	m.writes.kill()
 	m.proposals.kill()
-	m.clock.resume()
+	m.clock.Resume()
 	dead := m.node.Swap(nil)
 	m.paused.Store(false)
 	c.crashed.Go(func() { c.closeNode(dead) })
@@ -138,5 +138,5 @@ func (c *Cluster) ReleaseProposals(i int) {
 // drift.
 func (c *Cluster) SkewClock(i int, rate float64) {
 	c.Logf("the clock of %s runs at %v", c.Host(i), rate)
-	c.members[i].clock.setRate(rate)
+	c.members[i].clock.SetRate(rate)
 }

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 )
@@ -33,7 +34,7 @@ func (c *Cluster) StartJob(name string, cfg ClientConfig) *Job {
 	return j
 }
 
-func (j *Job) supervise(clock *Clock) {
+func (j *Job) supervise(clock *faulty.Clock) {
 	const resolution = 10 * time.Millisecond
 	lead := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL)
 	for {

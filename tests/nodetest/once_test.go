@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -140,7 +141,7 @@ func TestRunOnceOutlastsArbiterOutages(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		var logged strings.Builder
-		worker, err := client.Dial(c.Addrs(), client.WithNetwork(c.Net.Host("worker")), client.WithClock(newClock(c.True)),
+		worker, err := client.Dial(c.Addrs(), client.WithNetwork(c.Net.Host("worker")), client.WithClock(faulty.NewClock(c.True)),
 			client.WithLogger(slog.New(slog.NewTextHandler(&logged, nil))))
 		if err != nil {
 			t.Fatal(err)
@@ -193,7 +194,7 @@ func TestClientSaysWhatItWaitsFor(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, Config{Nodes: 1})
 		for _, addr := range []string{client.DefaultAddr, "elsewhere:7420"} {
-			worker, err := client.Dial([]string{addr}, client.WithNetwork(c.Net.Host("worker")), client.WithClock(newClock(c.True)))
+			worker, err := client.Dial([]string{addr}, client.WithNetwork(c.Net.Host("worker")), client.WithClock(faulty.NewClock(c.True)))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,4 +1,4 @@
-package drill
+package faulty
 
 import (
 	"sync"
@@ -25,40 +25,40 @@ func (h *manualClock) advance(d time.Duration) {
 	h.now = h.now.Add(d)
 }
 
-func TestMachineClockFollowsRate(t *testing.T) {
+func TestClockFollowsRate(t *testing.T) {
 	real := &manualClock{now: 1000}
-	c := newMachineClock(real)
+	c := NewClock(real)
 	began := c.Now()
 	real.advance(time.Second)
-	c.setRate(3)
+	c.SetRate(3)
 	real.advance(time.Second)
 	if got, want := c.Now().Sub(began), 4*time.Second; got != want {
 		t.Errorf("got %v, want %v: one second at rate 1 and one at rate 3", got, want)
 	}
-	if got, want := c.toReal(c.Now().Add(3*time.Second)), real.Now().Add(time.Second); got != want {
+	if got, want := c.ToReal(c.Now().Add(3*time.Second)), real.Now().Add(time.Second); got != want {
 		t.Errorf("got %v, want %v", got, want)
 	}
-	c.setRate(1)
+	c.SetRate(1)
 	real.advance(time.Second)
 	if got, want := c.Now().Sub(began), 5*time.Second; got != want {
 		t.Errorf("got %v, want %v after resetting the rate", got, want)
 	}
 }
 
-func TestMachineClockCatchesUpAfterPause(t *testing.T) {
+func TestClockCatchesUpAfterPause(t *testing.T) {
 	real := &manualClock{}
-	c := newMachineClock(real)
+	c := NewClock(real)
 	deadline := c.Now().Add(2 * time.Second)
-	c.pause()
+	c.Pause()
 	at := c.Now()
 	real.advance(5 * time.Second)
 	if c.Now() != at {
 		t.Error("paused clock advanced")
 	}
-	if got, want := c.toReal(deadline), clock.Instant(2*time.Second); got != want {
+	if got, want := c.ToReal(deadline), clock.Instant(2*time.Second); got != want {
 		t.Errorf("got deadline %v, want %v: a pause must not extend it", got, want)
 	}
-	c.resume()
+	c.Resume()
 	if got, want := c.Now().Sub(at), 5*time.Second; got != want {
 		t.Errorf("got %v, want %v: the clock must catch up on resume", got, want)
 	}

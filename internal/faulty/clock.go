@@ -1,4 +1,4 @@
-package nodetest
+package faulty
 
 import (
 	"sync"
@@ -6,7 +6,8 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Clock is a host's clock. It can drift, and its reading is frozen while the host is paused.
+// Clock is the clock of one simulated machine. It can be paused or run at a different rate.
+// It is safe for concurrent use.
 //
 // A paused process runs until its next network or disk operation. Now must not block instead: the
 // caller may hold a mutex, and virtual time stops while any goroutine waits for one.
@@ -15,13 +16,17 @@ type Clock struct {
 
 	mu     sync.Mutex // guards the fields below
 	rate   float64
-	since  clock.Instant // the true time at which the rate was set
-	origin clock.Instant // the reading at that time
+	since  clock.Instant // real time at which the rate was set
+	origin clock.Instant // this clock's reading at that time
 	paused bool
-	at     clock.Instant // the reading while paused
+	at     clock.Instant // this clock's reading while paused
 }
 
-func newClock(real clock.Clock) *Clock { return &Clock{real: real, rate: 1} }
+// NewClock returns a clock that follows real.
+func NewClock(real clock.Clock) *Clock {
+	now := real.Now()
+	return &Clock{real: real, rate: 1, since: now, origin: now}
+}
 
 // Now implements clock.Clock.
 func (c *Clock) Now() clock.Instant {
@@ -30,7 +35,7 @@ func (c *Clock) Now() clock.Instant {
 	return c.now()
 }
 
-// now requires mu to be held.
+// now requires mu.
 func (c *Clock) now() clock.Instant {
 	if c.paused {
 		return c.at
@@ -38,26 +43,29 @@ func (c *Clock) now() clock.Instant {
 	return c.origin + clock.Instant(float64(c.real.Now()-c.since)*c.rate)
 }
 
-// True converts a reading of this clock to true time, using the current rate.
-func (c *Clock) True(i clock.Instant) clock.Instant {
+// ToReal converts a reading of this clock to real time, at the current rate.
+func (c *Clock) ToReal(i clock.Instant) clock.Instant {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.since + clock.Instant(float64(i-c.origin)/c.rate)
 }
 
-func (c *Clock) setRate(rate float64) {
+// SetRate sets the speed relative to real time.
+func (c *Clock) SetRate(rate float64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.origin, c.since, c.rate = c.now(), c.real.Now(), rate
 }
 
-func (c *Clock) pause() {
+// Pause freezes the clock.
+func (c *Clock) Pause() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.at, c.paused = c.now(), true
 }
 
-func (c *Clock) resume() {
+// Resume ends a pause. The clock jumps forward, as it does for a stopped process.
+func (c *Clock) Resume() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.paused = false
