@@ -37,6 +37,8 @@ func shorten(err error, outcome remote.Outcome) error {
 		return response
 	} else if request, ok := errors.AsType[*url.Error](err); ok {
 		return request.Err
+	} else if outcome == remote.Rejected {
+		return errors.New("request too large") // the only rejection without an error code
 	}
 	return err
 }

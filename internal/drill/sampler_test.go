@@ -75,7 +75,7 @@ func TestViewUsesNewestRoot(t *testing.T) {
 }
 
 func TestLaneMergesAndTruncatesSpans(t *testing.T) {
-	s := &runner{events: newEventLog(stoppedClock{}, nil), endedAt: clock.Instant(10 * time.Second)}
+	s := &runner{events: newEventLog(&manualClock{}, nil), endedAt: clock.Instant(10 * time.Second)}
 	var l lane
 	for _, c := range []struct {
 		at   float64
@@ -90,6 +90,9 @@ func TestLaneMergesAndTruncatesSpans(t *testing.T) {
 	}
 }
 
-type stoppedClock struct{}
+// manualClock changes only when the test advances it.
+type manualClock struct{ now clock.Instant }
 
-func (stoppedClock) Now() clock.Instant { return 0 }
+func (c *manualClock) Now() clock.Instant { return c.now }
+
+func (c *manualClock) advance(d time.Duration) { c.now = c.now.Add(d) }

@@ -6,14 +6,15 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
 )
 
 func byMessage(r slog.Record) string { return r.Message }
 
 func TestThrottleLimitsEachKind(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := Throttle(slog.New(slog.NewTextHandler(&out, nil)), 2, time.Second, byMessage)
 		for range 5 {
@@ -38,7 +39,7 @@ func TestThrottleLimitsEachKind(t *testing.T) {
 }
 
 func TestThrottleLimitsAFloodOfKinds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := Throttle(slog.New(slog.NewTextHandler(&out, nil)), 1, time.Second, byMessage)
 		for round := range 2 {
