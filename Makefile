@@ -11,11 +11,11 @@ GOTEST := $(CURDIR)/scripts/gotest
 
 # Nested modules keep large SDKs and drivers out of the root module's dependencies.
 GUARD_MODULES := tokens/guard/sql/sqltest tokens/guard/cosmos tokens/guard/blob tokens/guard/s3
-OTHER_MODULES := client/k8slock examples/nightly-billing bench/peers
+OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip ./bench ./internal/drill/...
+REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip ./internal/drill/...
 GUARDS := ./tokens/guard/...
 SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
@@ -138,14 +138,10 @@ model: ## check the protocol models (needs spin, takes hours)
 	for script in docs/design/model/check-*.sh; do $$script; done
 
 .PHONY: bench
-bench: ## benchmark a cluster (10 minutes, or ARGS=-quick)
-	go run ./bench $(ARGS)
-
-.PHONY: bench-peers
-bench-peers: build ## compare with etcd and Redis (7 minutes, or ARGS=-quick)
+bench: build ## compare with etcd and Redis (10 minutes, or ARGS=-quick)
 	$(STEP) 'etcd and Redis' scripts/peers
-	CGO_ENABLED=0 go build -C bench/peers -o ../../bin/bench-peers .
-	PATH="$$PATH:$(CURDIR)/bin/redis/bin" bin/bench-peers -etcd bin/etcd $(ARGS)
+	CGO_ENABLED=0 go build -C bench -o ../bin/bench .
+	PATH="$$PATH:$(CURDIR)/bin/redis/bin" bin/bench -etcd bin/etcd $(ARGS)
 
 .PHONY: bench-smoke
 bench-smoke:

@@ -1,8 +1,5 @@
-// Command bench measures coordd's latency, throughput and CPU cost, embedded and remote, in memory
-// and on disk. It compares them with baselines of plain TCP, gRPC and Raft on the same machine.
-// README.md explains the output.
-//
-// The program re-executes itself for each server and load generator, to account for CPU separately.
+// Command bench runs one closed loop against coordd, etcd and Redis, and writes the results as a
+// Markdown table, JSON and an SVG chart. It needs Linux. See README.md for the method.
 package main
 
 import (
@@ -10,223 +7,210 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"io"
+	"log"
 	"os"
 	"os/signal"
-	"path/filepath"
 	"regexp"
+	"runtime"
+	"slices"
 	"syscall"
 	"time"
 
 	"github.com/coordd/coordd/bench/internal/harness"
 )
 
+type settings struct {
+	Time       time.Duration `json:"time_ns"`
+	MemoryTime time.Duration `json:"memory_time_ns"`
+	Rounds     int           `json:"rounds"`
+
+	rows                []*row
+	out                 string
+	coordd, etcd, redis string // programs
+}
+
 func main() {
-	if serveRole() {
-		return
+	if len(os.Args) == 3 && os.Args[1] == echoCommand {
+		log.Fatal(harness.ServeEcho(os.Args[2]))
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	context.AfterFunc(ctx, stop) // a second signal exits immediately
-	switch err := run(ctx, os.Args[1:], os.Stdout, os.Stderr); {
-	case errors.Is(err, flag.ErrHelp):
-	case err != nil:
+	s, err := parse(os.Args[1:])
+	if err == nil {
+		err = run(ctx, s)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)
 	}
 }
 
-type settings struct {
-	time   time.Duration
-	warm   time.Duration
-	rounds int
-	conns  int
-	leases int
-	quick  bool
-	only   *regexp.Regexp
-	list   bool
-	json   string
-	pprof  string
-	dir    string
-}
-
-func parse(args []string, stderr io.Writer) (settings, error) {
-	var s settings
-	f := flag.NewFlagSet("bench", flag.ContinueOnError)
-	f.SetOutput(stderr)
-	f.DurationVar(&s.time, "time", 3*time.Second, "how long to measure each scenario in each round")
-	f.IntVar(&s.rounds, "rounds", 3, "number of times to measure each scenario")
-	f.IntVar(&s.conns, "conns", 4, "maximum number of connections that the workers of a remote scenario share")
-	f.IntVar(&s.leases, "leases", 100_000, "largest number of leases for the memory and snapshot measurements")
-	f.BoolVar(&s.quick, "quick", false, "smoke test: one round of 0.3s with 1 and 512 workers")
-	only := f.String("only", "", "measure only the scenarios whose name matches this regular expression")
-	f.BoolVar(&s.list, "list", false, "list the scenarios and exit")
-	f.StringVar(&s.json, "json", "", "write all measurements to this file")
-	f.StringVar(&s.pprof, "pprof", "", "write CPU and allocation profiles for each process and scenario to this directory")
-	f.StringVar(&s.dir, "dir", "", "parent of the temporary data directory (default: the system's temporary directory)")
-	if err := f.Parse(args); err != nil {
-		return s, err
+func parse(args []string) (s settings, err error) {
+	f := flag.NewFlagSet("bench", flag.ExitOnError)
+	f.DurationVar(&s.Time, "time", 1500*time.Millisecond, "how long to measure each row in each round")
+	f.DurationVar(&s.MemoryTime, "memory-time", 3*time.Minute, "how long to sample the leader's memory")
+	f.IntVar(&s.Rounds, "rounds", 3, "number of times to measure each row")
+	quick := f.Bool("quick", false, "smoke test: defaults to one round of 0.3s and -memory-time 1s")
+	only := f.String("only", "", "measure only the rows whose name matches this regular expression")
+	f.StringVar(&s.out, "out", "bin/results", "directory for the results and the disk rows' temporary data")
+	f.StringVar(&s.coordd, "coordd", "bin/coordd", "coordd program")
+	f.StringVar(&s.etcd, "etcd", "etcd", "etcd 3.6 program")
+	f.StringVar(&s.redis, "redis", "redis-server", "Redis program")
+	_ = f.Parse(args) // exits on error
+	if *quick {
+		s.Time, s.MemoryTime, s.Rounds = 300*time.Millisecond, time.Second, 1
+		_ = f.Parse(args) // explicit flags take precedence
 	}
 	if f.NArg() > 0 {
 		return s, fmt.Errorf("unexpected argument %q", f.Arg(0))
 	}
-	if s.quick {
-		s.time, s.rounds, s.leases = 300*time.Millisecond, 1, min(s.leases, 1000)
+	if s.Rounds < 1 || min(s.Time, s.MemoryTime) < 50*time.Millisecond {
+		return s, errors.New("-rounds must be at least 1, and -time and -memory-time at least 50ms")
 	}
-	s.warm = min(s.time/4, 500*time.Millisecond)
-	for _, b := range []struct {
-		flag       string
-		value, max int
-	}{{"rounds", s.rounds, 1000}, {"conns", s.conns, 512}, {"leases", s.leases, 10_000_000}} {
-		if b.value < 1 || b.value > b.max {
-			return s, fmt.Errorf("-%s %d: want 1 to %d", b.flag, b.value, b.max)
-		}
-	}
-	if s.time < 50*time.Millisecond || s.time > time.Hour {
-		return s, fmt.Errorf("-time %v: want 50ms to 1h", s.time)
-	}
-	var err error
-	if s.only, err = regexp.Compile(*only); err != nil {
+	pattern, err := regexp.Compile(*only)
+	if err != nil {
 		return s, fmt.Errorf("-only: %w", err)
 	}
-	if s.pprof != "" {
-		s.pprof, err = filepath.Abs(s.pprof)
-	}
-	return s, err
-}
-
-// scenarios returns the selected scenarios, grouped by worker count so that each is close to its
-// baselines.
-func (s settings) scenarios() (chosen []scenario) {
-	take := func(c scenario) {
-		if s.only.MatchString(c.String()) {
-			chosen = append(chosen, c)
+	var names []string
+	for _, r := range allRows() {
+		if names = append(names, r.Name); pattern.MatchString(r.Name) {
+			s.rows = append(s.rows, r)
 		}
 	}
-	workers := workerCounts
-	if s.quick {
-		workers = []int{workerCounts[0], workerCounts[len(workerCounts)-1]}
+	if len(s.rows) == 0 {
+		return s, fmt.Errorf("-only %q matches none of %v", *only, names)
 	}
-	for _, n := range workers {
-		for _, r := range rows {
-			take(scenario{row: r, workers: n})
-		}
-	}
-	for _, c := range fixedScenarios {
-		if c.held() < 10_000 || !s.quick {
-			take(c)
-		}
-	}
-	return chosen
+	return s, nil
 }
 
-// sizes returns the lease counts for the memory and snapshot measurements.
-func (s settings) sizes() (chosen []int) {
-	for n := 1000; n <= s.leases; n *= 10 {
-		if s.only.MatchString(sizeName(n)) {
-			chosen = append(chosen, n)
-		}
-	}
-	return chosen
-}
-
-func sizeName(n int) string { return fmt.Sprintf("leases/%d", n) }
-
-// timeout returns a generous limit for the whole run.
-func (s settings) timeout(scenarios, sizes int) time.Duration {
-	return time.Duration(scenarios*s.rounds)*(s.time+s.warm+5*time.Second) + time.Duration(sizes)*5*time.Minute + 2*time.Minute
-}
-
-func run(ctx context.Context, args []string, stdout, stderr io.Writer) (err error) {
-	s, err := parse(args, stderr)
-	if err != nil {
+// run writes the results even if rows fail or the run is interrupted.
+func run(ctx context.Context, s settings) error {
+	if err := os.MkdirAll(s.out, 0o777); err != nil {
 		return err
 	}
-	scenarios, sizes := s.scenarios(), s.sizes()
-	if s.list {
-		for _, c := range scenarios {
-			fmt.Fprintf(stdout, "%s: %s\n", c, c.description)
+	// The in-memory arbiter accepts any credentials. Members inherit these.
+	os.Setenv("AWS_ACCESS_KEY_ID", "local")
+	os.Setenv("AWS_SECRET_ACCESS_KEY", "local")
+	r := &report{Machine: harness.ThisMachine(), At: time.Now(), Settings: s, Rows: s.rows, Versions: versions(s)}
+	timed := slices.DeleteFunc(slices.Clone(s.rows), func(r *row) bool { return r.Name == memoryRow })
+	for round := 1; round <= s.Rounds; round++ {
+		for rest := timed; len(rest) > 0; {
+			n := 1
+			for n < len(rest) && rest[n].system.servers == rest[0].system.servers {
+				n++
+			}
+			runGroup(ctx, s, round, rest[:n])
+			rest = rest[n:]
 		}
-		for _, n := range sizes {
-			fmt.Fprintf(stdout, "%s: memory and snapshots\n", sizeName(n))
-		}
-		return nil
 	}
-	if len(scenarios)+len(sizes) == 0 {
-		return fmt.Errorf("-only %q matches no scenario; run with -list to see the names", s.only)
-	}
-	timeout := s.timeout(len(scenarios), len(sizes))
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("benchmark timed out after %v", timeout))
-	defer cancel()
-	dir, err := os.MkdirTemp(s.dir, "coordd-bench-")
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	fleet := newFleet(dir, stderr)
-	defer func() { err = errors.Join(err, fleet.stop()) }() // also runs on panic
-	r := &Report{Machine: harness.ThisMachine(), At: time.Now(), Time: s.time, Warm: s.warm, Rounds: s.rounds, Conns: s.conns, Disk: filepath.Dir(dir)}
-	if err := r.measureAll(ctx, fleet, s, scenarios, sizes, stderr); err != nil {
-		return err
+	if m := r.row(memoryRow); m != nil {
+		runGroup(ctx, s, 1, []*row{m})
 	}
 	r.evaluate()
-	r.write(stdout)
-	if s.json != "" {
-		if err := r.save(s.json); err != nil {
-			return err
-		}
-	}
-	if n := r.failed(); n > 0 {
-		return fmt.Errorf("%d measurements failed", n)
-	}
-	return nil
-}
-
-func (r *Report) measureAll(ctx context.Context, f *fleet, s settings, scenarios []scenario, sizes []int, progress io.Writer) error {
-	for _, c := range scenarios {
-		r.Scenarios = append(r.Scenarios, &Scenario{Name: c.String(), Description: c.description, Workers: c.workers, scenario: c})
-	}
-	for round := range s.rounds {
-		for i, c := range scenarios {
-			result, err := f.measure(ctx, c, s.warm, s.time, s.conns, s.pprof)
-			if ctx.Err() != nil {
-				return context.Cause(ctx)
-			}
-			prefix := fmt.Sprintf("round %d of %d, %3d of %d: %-26s", round+1, s.rounds, i+1, len(scenarios), c)
-			if err != nil {
-				r.Scenarios[i].Failed = append(r.Scenarios[i].Failed, fmt.Sprintf("round %d: %v", round+1, err))
-				fmt.Fprintf(progress, "%s FAILED: %v\n", prefix, err)
-				continue
-			}
-			r.Scenarios[i].add(round, result)
-			fmt.Fprintf(progress, "%s %7.0f/s, p50 %6.0f µs, background CPU %2.0f%%\n", prefix, result.Rate, result.P50, result.BackgroundCPU)
-		}
-	}
-	if err := f.stop(); err != nil { // the size measurements need an idle machine
+	fmt.Print(r.markdown())
+	if err := r.save(s.out); err != nil {
 		return err
 	}
-	for _, n := range sizes {
-		size, err := f.size(ctx, n)
-		if err != nil {
-			return fmt.Errorf("%s: %w", sizeName(n), err)
-		}
-		r.Sizes = append(r.Sizes, size)
-		fmt.Fprintf(progress, "%s: %.0f B each in the table, %.0f B in a leader\n", sizeName(n), size.TableEach, size.NodeEach)
+	fmt.Fprintf(os.Stderr, "wrote results.md, results.json and chart.svg to %s\n", s.out)
+	if slices.ContainsFunc(s.rows, func(r *row) bool { return len(r.Failed) > 0 }) {
+		return errors.New("some rows failed")
 	}
-	return nil
+	return context.Cause(ctx)
 }
 
-// size measures n leases in a fresh process.
-func (f *fleet) size(ctx context.Context, n int) (size Size, err error) {
-	dir := filepath.Join(f.dir, fmt.Sprintf("leases-%d", n))
-	if err := os.Mkdir(dir, 0o700); err != nil {
-		return size, err
+// runGroup starts the servers that rows share, measures each row once and stops the servers.
+func runGroup(ctx context.Context, s settings, round int, rows []*row) {
+	if ctx.Err() != nil {
+		return
 	}
-	p, err := launch("measurer", f.stderr)
+	b := &testbed{settings: s}
+	defer b.close()
+	startErr := b.start(ctx, rows[0].system.servers)
+	for _, r := range rows {
+		res, err := result{}, startErr
+		if err == nil {
+			res, err = b.measure(ctx, r)
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		prefix := fmt.Sprintf("round %d: %-27s", round, r.Name)
+		if err != nil {
+			r.Failed = append(r.Failed, fmt.Sprintf("round %d: %v", round, err))
+			fmt.Fprintf(os.Stderr, "%s FAILED: %v\n", prefix, err)
+			continue
+		}
+		res.Round = round
+		r.Rounds = append(r.Rounds, res)
+		fmt.Fprintf(os.Stderr, "%s p50 %7s µs, %9s pairs/s\n", prefix, number(res.P50), number(res.Rate))
+	}
+}
+
+func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
+	runtime.GC() // the previous row's heap must not set this row's collection rate
+	t, err := b.open(r)
 	if err != nil {
-		return size, err
+		return res, err
 	}
-	f.all = append(f.all, p)
-	err = p.call(ctx, "Measure", SizeRequest{Leases: n, Dir: dir}, &size)
-	return size, errors.Join(err, f.stop())
+	load, err := harness.StartLoad(r.Workers, t)
+	if err != nil {
+		return res, errors.Join(err, b.exited())
+	}
+	defer func() { err = errors.Join(err, load.Stop(), b.exited()) }()
+	if err := harness.Pause(ctx, min(b.Time/3, time.Second)); err != nil {
+		return res, err
+	}
+	busy, own, began := harness.Busy(), b.cpu(), time.Now()
+	load.Begin()
+	switch {
+	case r.Name == memoryRow:
+		res.RSS, res.PeakRSS, err = sampleMemory(ctx, b.leader, b.MemoryTime)
+	case r.system.workload == keep: // renewals come in bursts
+		err = harness.Pause(ctx, max(b.Time, keepTTL))
+	default:
+		err = harness.Pause(ctx, b.Time)
+	}
+	if err != nil {
+		return res, err
+	}
+	sample, err := load.End()
+	if err != nil {
+		return res, err
+	}
+	took := time.Since(began).Seconds()
+	percent := func(cpu time.Duration) float64 { return max(0, 100*cpu.Seconds()/took/float64(runtime.NumCPU())) }
+	busy, own = harness.Busy()-busy, b.cpu()-own
+	res.P50, res.P99 = float64(sample.P50)/1e3, float64(sample.P99)/1e3
+	res.Rate = float64(sample.Steps) * float64(r.system.workload.units()) / took
+	res.CPU, res.Background = percent(own), percent(busy-own)
+	return res, b.verify(ctx)
+}
+
+const memorySamples = 60
+
+// sampleMemory returns a process's resident set size at even intervals over d, and the peak since
+// the process started, in MB.
+func sampleMemory(ctx context.Context, pid int, d time.Duration) (samples []float64, peak float64, err error) {
+	read := func(field string) (float64, error) {
+		var kib float64
+		if _, err := fmt.Sscan(harness.Field(fmt.Sprintf("/proc/%d/status", pid), field), &kib); err != nil {
+			return 0, fmt.Errorf("cannot read the leader's %s: %w", field, err)
+		}
+		return kib * 1024 / 1e6, nil
+	}
+	for i := 1; i <= memorySamples; i++ {
+		if err := harness.Pause(ctx, d/memorySamples); err != nil {
+			return nil, 0, err
+		}
+		rss, err := read("VmRSS")
+		if err != nil {
+			return nil, 0, err
+		}
+		if samples = append(samples, rss); i%10 == 0 {
+			fmt.Fprintf(os.Stderr, "%s: %.0f MB after %v of %v\n", memoryRow, rss, (d * time.Duration(i) / memorySamples).Round(time.Millisecond), d)
+		}
+	}
+	peak, err = read("VmHWM")
+	return samples, max(peak, slices.Max(samples)), err
 }

@@ -1,66 +1,67 @@
 package main
 
 import (
+	"encoding/xml"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
-	"time"
-
-	"github.com/coordd/coordd/bench/internal/harness"
 )
 
-func TestTableIsAligned(t *testing.T) {
-	var b strings.Builder
-	table{{"what", "µs"}, {"one", "1"}, {"a longer one", "1234567"}}.write(&b)
-	want := `
-| what         |      µs |
-|--------------|--------:|
-| one          |       1 |
-| a longer one | 1234567 |
-`
-	if got := "\n" + b.String(); got != want {
-		t.Errorf("got:%s\nwant:%s", got, want)
-	}
-}
-
-func TestNumberKeepsSignificantDigits(t *testing.T) {
-	for x, want := range map[float64]string{0: "0", .0123: "0.0123", .5: "0.50", 9.94: "9.94", 12.34: "12.3", 99.4: "99.4", 99.9: "100", 123456.7: "123457"} {
-		if got := number(x); got != want {
-			t.Errorf("number(%v): got %q, want %q", x, got, want)
+func TestGoalsNameExistingRows(t *testing.T) {
+	r := &report{Rows: allRows()}
+	for _, g := range goals {
+		if r.row(g.row) == nil || g.base != "" && r.row(g.base) == nil {
+			t.Errorf("%s: unknown row %q or %q", g.description, g.row, g.base)
 		}
 	}
 }
 
-func TestRatesUseEachProcessDuration(t *testing.T) {
-	driver, one, two := new(process), new(process), new(process)
-	samples := map[*process]*Sample{
-		driver: {Took: 2 * time.Second, Sample: harness.Sample{Steps: 40_000, P50: 1500 * time.Nanosecond}, CPU: time.Second, Mallocs: 200_000},
-		one:    {Took: time.Second, CPU: 500 * time.Millisecond, Mallocs: 20_000},
-		two:    {Took: 4 * time.Second, CPU: time.Second, Mallocs: 80_000},
+func TestReportComparesRowsOfTheSameRound(t *testing.T) {
+	r := &report{Rows: allRows()}
+	r.row("redis/1").Rounds = []result{{Round: 1, P50: 1}, {Round: 2, P50: 40}, {Round: 3, P50: 80}}
+	r.row("delegated/embedded/1").Rounds = []result{{Round: 2, P50: 4, P99: 60}, {Round: 3, P50: 12, P99: 120}}
+	r.row("redis/512").Rounds = []result{{Round: 1, Rate: 20_000}}
+	r.row("delegated/embedded/512").Rounds = []result{{Round: 1, Rate: 150_000}}
+	r.row(memoryRow).Rounds = []result{{Round: 1, PeakRSS: 120, RSS: []float64{10, 50, 100, 90, 120, 80}}}
+	r.evaluate()
+	table := r.markdown()
+	for _, want := range []string{
+		"| ≤ 0.15 | 0.125 (0.1 to 0.15) | met |",
+		"| ≤ 1 | 1.5 (1.5 to 1.5) | missed |",
+		"| ≥ 8 | 7.5 | missed |",
+		"| ≤ 1.4 |  | not measured |",
+		"| ≤ 150 | 120 | met |",
+		"| ≤ 1.1 | 1.2 | missed |",
+	} {
+		if !strings.Contains(table, want) {
+			t.Errorf("no %q in:\n%s", want, table)
+		}
 	}
-	got := scenario{}.result(samples, []*process{one, two}, driver, 3)
-	want := Result{P50: 1.5, Rate: 20_000, ServerCPU: .375, ClientCPU: .25, ServerAllocs: 2, ClientAllocs: 5, BackgroundCPU: 3}
-	if got != want {
-		t.Errorf("got %+v, want %+v", got, want)
+	var svg struct {
+		Text []string   `xml:"text"`
+		Dots []struct{} `xml:"circle"`
 	}
-	embedded := scenario{row: row{embedded: true, kind: "renew"}, leases: 10}
-	got = embedded.result(samples, []*process{one, driver}, driver, 0)
-	want = Result{P50: 1.5, Rate: 200_000, ServerCPU: .05, ServerAllocs: .6}
-	if got != want {
-		t.Errorf("embedded: got %+v, want %+v", got, want)
+	if err := xml.Unmarshal([]byte(r.chart()), &svg); err != nil {
+		t.Fatal(err)
+	}
+	if len(svg.Dots) != 4 || !slices.Contains(svg.Text, "150,000") {
+		t.Errorf("got %d dots and labels %q, want 4 and one for 150,000", len(svg.Dots), svg.Text)
 	}
 }
 
-func TestFlagsAreChecked(t *testing.T) {
-	for _, args := range []string{"-time 1ms", "-time 2h", "-rounds 0", "-conns 0", "-conns 513", "-leases 0", "-only (", "more", "-what"} {
-		if s, err := parse(strings.Fields(args), t.Output()); err == nil {
-			t.Errorf("%s: got %+v, want an error", args, s)
-		}
+func TestRunContinuesAfterAFailedRow(t *testing.T) {
+	out := t.TempDir()
+	s, err := parse([]string{"-rounds", "2", "-quick", "-only", "^(redis|etcd/disk)/1$", "-out", out, "-redis", "false", "-etcd", "false"})
+	if err != nil {
+		t.Fatal(err)
 	}
-	s, err := parse([]string{"-quick", "-time", "1m", "-leases", "1000000"}, t.Output())
-	if err != nil || s.time > time.Second || s.rounds != 1 || len(s.sizes()) != 1 {
-		t.Errorf("quick: got %+v, %v", s, err)
+	if err := run(t.Context(), s); err == nil {
+		t.Error("got no error")
 	}
-	if err := run(t.Context(), []string{"-only", "nothing"}, t.Output(), t.Output()); err == nil || !strings.Contains(err.Error(), "-list") {
-		t.Errorf("no scenario: got %v, want an error that names -list", err)
+	table, err := os.ReadFile(filepath.Join(out, "results.md"))
+	if got := strings.Count(string(table), "failed in round"); got != 4 {
+		t.Errorf("got %d failures, want 4: %v\n%s", got, err, table)
 	}
 }

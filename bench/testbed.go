@@ -2,138 +2,175 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
 	"time"
 
 	"github.com/coordd/coordd/bench/internal/harness"
+	"github.com/coordd/coordd/internal/testing/ports"
 )
 
-// testbed is a set of servers that several rows share.
+// maxConns limits the connections that the workers share, for clients that multiplex.
+const maxConns = 4
+
+// testbed is a running set of servers.
 type testbed struct {
-	servers []*process
-	addrs   []string // addresses for the driver
-	members bool     // the servers elect a leader and implement IsLeader
+	settings
+	open   func(*row) (*harness.Target, error)
+	verify func(context.Context) error // fails if the leader has changed
+	leader int                         // process ID; set only for coordd
+
+	dir      string // for data and logs
+	cleanups []func()
+
+	mu        sync.Mutex // guards processes, which the proxies read
+	processes map[string]*harness.Process
 }
 
-var testbeds = map[string]func(context.Context, *fleet) (*testbed, error){
-	"echo":        echoTestbed,
-	"replication": replicationTestbed,
-	"stream":      streamTestbed,
-	"raft":        raftTestbed,
-	"memory":      func(ctx context.Context, f *fleet) (*testbed, error) { return clusterTestbed(ctx, f, false) },
-	"disk":        func(ctx context.Context, f *fleet) (*testbed, error) { return clusterTestbed(ctx, f, true) },
-}
-
-const members = 3
-
-// testbed returns the named testbed, starting it on first use.
-func (f *fleet) testbed(ctx context.Context, name string) (*testbed, error) {
-	if r := f.testbeds[name]; r != nil {
-		return r, nil
-	}
-	r, err := testbeds[name](ctx, f)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", name, err)
-	}
-	f.testbeds[name] = r
-	return r, nil
-}
-
-func echoTestbed(ctx context.Context, f *fleet) (*testbed, error) {
-	p, addr, err := f.start(ctx, "echo", None{})
-	return &testbed{servers: []*process{p}, addrs: []string{addr}}, err
-}
-
-func streamTestbed(ctx context.Context, f *fleet) (*testbed, error) {
-	p, addr, err := f.start(ctx, "stream", None{})
-	return &testbed{servers: []*process{p}, addrs: []string{addr}}, err
-}
-
-func replicationTestbed(ctx context.Context, f *fleet) (*testbed, error) {
-	r := &testbed{}
-	var followers []string
-	for range members - 1 {
-		p, addr, err := f.start(ctx, "echo", None{})
-		if err != nil {
-			return nil, err
-		}
-		r.servers, followers = append(r.servers, p), append(followers, addr)
-	}
-	p, addr, err := f.start(ctx, "leader", followers)
-	r.servers, r.addrs = append(r.servers, p), []string{addr}
-	return r, err
-}
-
-func raftTestbed(ctx context.Context, f *fleet) (*testbed, error) {
-	r := &testbed{members: true}
-	for range members {
-		p, addr, err := f.start(ctx, "raft", None{})
-		if err != nil {
-			return nil, err
-		}
-		r.servers, r.addrs = append(r.servers, p), append(r.addrs, addr)
-	}
-	return r, r.servers[0].call(ctx, "Bootstrap", r.addrs, nil)
-}
-
-func clusterTestbed(ctx context.Context, f *fleet, disk bool) (*testbed, error) {
-	r := &testbed{members: true}
-	for i := range members {
-		c := MemberConfig{Name: fmt.Sprintf("n%d", i+1)}
-		if i > 0 {
-			c.Join = r.addrs[0]
-		}
-		if disk {
-			c.Data = filepath.Join(f.dir, c.Name)
-			if err := os.MkdirAll(c.Data, 0o700); err != nil {
-				return nil, err
-			}
-		}
-		p, addr, err := f.start(ctx, "member", c)
-		if err != nil {
-			return nil, err
-		}
-		r.servers, r.addrs = append(r.servers, p), append(r.addrs, addr)
-	}
-	return r, nil
-}
-
-// leader waits until the testbed has a leader and all members are voters.
-func (r *testbed) leader(ctx context.Context) (*process, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, harness.StartTimeout, fmt.Errorf("no leader with %d followers after %v", members-1, harness.StartTimeout))
+// start returns when the servers are ready. The caller must close b, even after an error.
+func (b *testbed) start(ctx context.Context, s servers) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, harness.StartTimeout)
 	defer cancel()
-	for {
-		for _, p := range r.servers {
-			var leads bool
-			if err := p.call(ctx, "IsLeader", members, &leads); err != nil {
-				return nil, err
-			}
-			if leads {
-				return p, nil
-			}
+	parent := "/dev/shm"
+	if s.disk {
+		parent = b.out
+	}
+	if b.dir, err = os.MkdirTemp(parent, "coordd-bench-"); err != nil {
+		return err
+	}
+	b.onClose(func() { os.RemoveAll(b.dir) })
+	b.processes = map[string]*harness.Process{}
+	b.verify = func(context.Context) error { return nil }
+	return map[string]func(context.Context, servers) error{
+		"coordd": b.startCoordd, "etcd": b.startEtcd, "redis": b.startRedis, "echo": b.startEcho,
+	}[s.program](ctx, s)
+}
+
+func (b *testbed) onClose(f func()) { b.cleanups = append(b.cleanups, f) }
+
+func (b *testbed) close() {
+	for _, f := range slices.Backward(b.cleanups) {
+		f()
+	}
+}
+
+// addresses reserves n loopback addresses.
+func (b *testbed) addresses(n int) (addrs []string, err error) {
+	first, release, err := ports.Reserve(n)
+	if err != nil {
+		return nil, err
+	}
+	b.onClose(release)
+	for i := range n {
+		addrs = append(addrs, ports.Loopback(first+i))
+	}
+	return addrs, nil
+}
+
+// launch starts a server. Its data is disposable, so close kills it.
+func (b *testbed) launch(name, program string, args ...string) error {
+	log, err := os.Create(filepath.Join(b.dir, name+".log"))
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	cmd := exec.Command(program, args...)
+	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { // these would configure the server
+		return strings.HasPrefix(v, "COORDD_") || strings.HasPrefix(v, "ETCD_")
+	})
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	p, err := harness.StartProcess(cmd)
+	if err != nil {
+		return err
+	}
+	b.processes[name] = p
+	b.onClose(func() { _ = p.Wait(0) })
+	return nil
+}
+
+// pid returns a server's process ID, or 0 if it was not launched.
+func (b *testbed) pid(name string) int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if p := b.processes[name]; p != nil {
+		return p.PID
+	}
+	return 0
+}
+
+// exited returns an error with the end of the log if a server has exited.
+func (b *testbed) exited() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for name, p := range b.processes {
+		select {
+		case <-p.Ended:
+			log, _ := os.ReadFile(filepath.Join(b.dir, name+".log"))
+			return fmt.Errorf("%s exited (%v): %s", name, p.Wait(0), log[max(0, len(log)-500):])
+		default:
 		}
-		if err := harness.Pause(ctx, 20*time.Millisecond); err != nil {
-			return nil, err
+	}
+	return nil
+}
+
+// await retries ready until it succeeds, a server exits or ctx ends.
+func (b *testbed) await(ctx context.Context, ready func(context.Context) error) error {
+	for {
+		attempt, cancel := context.WithTimeout(ctx, time.Second)
+		err := ready(attempt)
+		cancel()
+		if err == nil {
+			return nil
+		}
+		if stop := errors.Join(b.exited(), harness.Pause(ctx, 50*time.Millisecond)); stop != nil {
+			return fmt.Errorf("servers not ready: %w: %w", err, stop)
 		}
 	}
 }
 
-// driverFor returns the process that generates the load. For embedded rows, that is the leader.
-func (f *fleet) driverFor(ctx context.Context, r *testbed, embedded bool) (*process, error) {
-	if r.members {
-		leader, err := r.leader(ctx)
-		if err != nil || embedded {
-			return leader, err
+// awaitLeader waits until find returns a leader's index, and makes verify check that it stays.
+func (b *testbed) awaitLeader(ctx context.Context, find func(context.Context) (int, error)) (leader int, err error) {
+	b.verify = func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, harness.StopTimeout)
+		defer cancel()
+		now, err := find(ctx)
+		if err == nil && now != leader {
+			return errors.New("the leader changed during the measurement")
+		}
+		return err
+	}
+	err = b.await(ctx, func(ctx context.Context) (err error) {
+		leader, err = find(ctx)
+		return err
+	})
+	return leader, err
+}
+
+// cpu returns the CPU time that this process and the servers have used.
+func (b *testbed) cpu() (d time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	pids := []int{os.Getpid()}
+	for _, p := range b.processes {
+		pids = append(pids, p.PID)
+	}
+	for _, pid := range pids {
+		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		_, rest, _ := strings.Cut(string(stat), ") ")
+		if fields := strings.Fields(rest); len(fields) > 12 {
+			user, _ := strconv.Atoi(fields[11])
+			system, _ := strconv.Atoi(fields[12])
+			d += time.Duration(user+system) * harness.Tick
 		}
 	}
-	if f.driver == nil {
-		p, err := launch("driver", f.stderr)
-		if err != nil {
-			return nil, err
-		}
-		f.all, f.driver = append(f.all, p), p
-	}
-	return f.driver, nil
+	return d
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"io"
+	"runtime"
 	"slices"
 	"testing"
 
@@ -100,6 +101,27 @@ func BenchmarkShard(b *testing.B) {
 	}
 }
 
+func BenchmarkMemory(b *testing.B) {
+	var before, after runtime.MemStats
+	for b.Loop() {
+		table := filled(0)
+		runtime.GC()
+		runtime.ReadMemStats(&before)
+		for i := range manyLeases {
+			// An op that is read from the log owns its strings.
+			op, _, err := DecodeOp(AppendOp(nil, acquire(fmt.Sprintf("lease/%d", i), alice, try1)))
+			if err != nil {
+				b.Fatal(err)
+			}
+			table.Apply(op)
+		}
+		runtime.GC()
+		runtime.ReadMemStats(&after)
+		runtime.KeepAlive(table)
+	}
+	b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/manyLeases, "B/lease")
+}
+
 func BenchmarkSnapshot(b *testing.B) {
 	table := filled(manyLeases)
 	b.ReportAllocs()
@@ -129,6 +151,7 @@ func BenchmarkWriteTo(b *testing.B) {
 			b.Fatal(err)
 		}
 		b.SetBytes(n)
+		b.ReportMetric(float64(n)/manyLeases, "B/lease")
 	}
 }
 

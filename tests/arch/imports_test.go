@@ -56,13 +56,13 @@ var components = []struct{ packages, mayImport patterns }{
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{drills, apiTypes + drills + "arbiter/replicated client node transport transport/api/... internal/protocol/authority"},
-	{"cmd/... bench/... examples/...", apiTypes + engines + drills + `cmd/... bench/internal/... client node fsm leases/table
+	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
 		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/state/runstore`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.
 var libraries = map[patterns]patterns{
-	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook bench",
+	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook",
 
 	"github.com/anishathalye/porcupine":            "internal/history",
 	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb internal/retry/ddb cmd/coordd/internal/locktable",
@@ -79,7 +79,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/state/runstore cmd/...",
-	"google.golang.org/...":                        "transport/... node/... internal/drill/... bench/... cmd/coordd/internal/cli",
+	"google.golang.org/...":                        "transport/... node/... internal/drill/... cmd/coordd/internal/cli",
 }
 
 // testCode may import anything, except that internal stays below the packages that use it.

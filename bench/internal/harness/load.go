@@ -1,23 +1,30 @@
-// Package harness holds the code that the benchmark programs share: the closed-loop load, child
-// processes and the gRPC stream echo.
+// Package harness holds the parts of the benchmark that do not depend on the system under test: the
+// closed-loop load, child processes and the gRPC stream echo.
 package harness
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/coordd/coordd/client"
 )
 
 // Target is the system under load.
-type Target interface {
-	// Worker creates worker i.
-	Worker(ctx context.Context, i int) (Worker, error)
-	Close() error
+type Target struct {
+	// Worker creates worker i. Calls are not concurrent.
+	Worker  func(ctx context.Context, i int) (Worker, error)
+	Closers []func() error
+}
+
+// Close calls the closers in reverse order.
+func (t *Target) Close() (err error) {
+	for _, f := range slices.Backward(t.Closers) {
+		err = errors.Join(err, f())
+	}
+	return err
 }
 
 // Worker runs one step and returns the latency of its first request, such as an acquire.
@@ -31,7 +38,7 @@ const (
 
 // Load is a running closed loop. Each worker is a goroutine that runs one step at a time.
 type Load struct {
-	target   Target
+	target   *Target
 	counts   atomic.Pointer[histogram] // step latencies
 	stopping atomic.Bool               // tells workers to exit after their current step
 	ctx      context.Context
@@ -39,23 +46,22 @@ type Load struct {
 	run      sync.WaitGroup
 }
 
-// AcquireRelease returns a worker that acquires and releases the named lease.
-func AcquireRelease(c *client.Client, name string) Worker {
+// Timed returns a worker that calls acquire and release, and reports the latency of acquire.
+func Timed(acquire, release func(context.Context) error) Worker {
 	return func(ctx context.Context) (time.Duration, error) {
 		began := time.Now()
-		l, err := c.Acquire(ctx, name)
-		if err != nil {
+		if err := acquire(ctx); err != nil {
 			return 0, err
 		}
 		took := time.Since(began)
-		return took, l.Release(ctx)
+		return took, release(ctx)
 	}
 }
 
 var errStopped = errors.New("load stopped")
 
 // StartLoad returns once every worker has completed its first step.
-func StartLoad(workers int, t Target) (*Load, error) {
+func StartLoad(workers int, t *Target) (*Load, error) {
 	l := &Load{target: t}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 	l.counts.Store(new(histogram))
@@ -106,8 +112,8 @@ func (l *Load) work(w Worker, stepped chan<- struct{}) {
 
 // Sample summarizes the steps between Begin and End.
 type Sample struct {
-	Steps          uint64
-	P50, P99, P999 time.Duration
+	Steps    uint64
+	P50, P99 time.Duration
 }
 
 // Begin starts a sample.
@@ -122,7 +128,7 @@ func (l *Load) End() (Sample, error) {
 		}
 	}
 	h := l.counts.Swap(new(histogram))
-	return Sample{Steps: h.count(), P50: h.quantile(.5), P99: h.quantile(.99), P999: h.quantile(.999)}, context.Cause(l.ctx)
+	return Sample{Steps: h.count(), P50: h.quantile(.5), P99: h.quantile(.99)}, context.Cause(l.ctx)
 }
 
 // Stop lets every worker finish its step, for up to StopTimeout, and closes the target.

@@ -12,8 +12,32 @@ const (
 	delegated    = "delegated"
 	replicated   = "replicated"
 	unreplicated = "unreplicated"
-	baseline     = "baseline" // grants nothing
+
+	// These grant nothing while they are measured, and are not in the chart.
+	baseline = "baseline"
+	renewal  = "renewal"
+	topic    = "topic"
 )
+
+// workload is what a worker does in each step. Only coordd supports those after contended.
+type workload int
+
+const (
+	pairs      workload = iota // acquire and release its own name
+	contended                  // the same, with one name for all workers
+	publish                    // publish a message
+	keep                       // wait until the client has renewed its lease
+	renewOne                   // renew one lease
+	renewBatch                 // renew many leases in one request
+)
+
+// units returns the number of pairs, messages or renewals in a step.
+func (w workload) units() int {
+	if w == renewBatch {
+		return 1000
+	}
+	return 1
+}
 
 // servers describes a set of server processes.
 type servers struct {
@@ -21,12 +45,12 @@ type servers struct {
 	disk, tls, wan, embedded bool
 }
 
-// system is one way to acquire a lease. It has a row for each worker count.
+// system is a workload on a set of servers. It has a row for each worker count.
 type system struct {
 	name, label, kind string
 	servers           servers
 	workers           []int
-	contended         bool // all workers use one name
+	workload          workload
 }
 
 const (
@@ -38,21 +62,26 @@ var oneAndMany = []int{1, many}
 
 // systems are in measurement order. Neighbors with equal servers share them.
 var systems = []system{
-	{"redis", "Redis, one node", unreplicated, servers{program: "redis"}, oneAndMany, false},
-	{"delegated/embedded", "coordd, embedded", delegated, servers{program: "coordd", embedded: true}, oneAndMany, false},
-	{"echo/wan", "gRPC stream echo between the sites", baseline, servers{program: "echo", wan: true}, []int{1}, false},
-	{"replicated/wan", "coordd, memory, sites 20 ms apart", replicated, servers{program: "coordd", wan: true}, []int{1, 16, many}, false},
-	{"delegated/wan", "coordd, remote, sites 20 ms apart", delegated, servers{program: "coordd", wan: true}, oneAndMany, false},
-	{"echo", "gRPC stream echo", baseline, servers{program: "echo"}, []int{1}, false},
-	{"delegated/remote", "coordd, remote", delegated, servers{program: "coordd"}, oneAndMany, false},
-	{"replicated/memory", "coordd, memory", replicated, servers{program: "coordd"}, oneAndMany, false},
-	{"replicated/contended", "coordd, memory, one name", replicated, servers{program: "coordd"}, []int{16}, true},
-	{"etcd/tmpfs", "etcd, tmpfs, no fsync", replicated, servers{program: "etcd"}, oneAndMany, false},
-	{"etcd/contended", "etcd, tmpfs, no fsync, one name", replicated, servers{program: "etcd"}, []int{16}, true},
-	{"replicated/mtls", "coordd, memory, mTLS", replicated, servers{program: "coordd", tls: true}, oneAndMany, false},
-	{"replicated/disk", "coordd, disk", replicated, servers{program: "coordd", disk: true}, oneAndMany, false},
-	{"etcd/disk", "etcd, disk", replicated, servers{program: "etcd", disk: true}, oneAndMany, false},
-	{"leader-memory", "coordd, memory, sustained", replicated, servers{program: "coordd"}, []int{many}, false},
+	{"redis", "Redis, one node", unreplicated, servers{program: "redis"}, oneAndMany, pairs},
+	{"delegated/embedded", "coordd, embedded", delegated, servers{program: "coordd", embedded: true}, oneAndMany, pairs},
+	{"echo/wan", "gRPC stream echo between the sites", baseline, servers{program: "echo", wan: true}, []int{1}, pairs},
+	{"replicated/wan", "coordd, memory, sites 20 ms apart", replicated, servers{program: "coordd", wan: true}, []int{1, 16, many}, pairs},
+	{"delegated/wan", "coordd, remote, sites 20 ms apart", delegated, servers{program: "coordd", wan: true}, oneAndMany, pairs},
+	{"echo", "gRPC stream echo", baseline, servers{program: "echo"}, []int{1}, pairs},
+	{"delegated/remote", "coordd, remote", delegated, servers{program: "coordd"}, oneAndMany, pairs},
+	{"replicated/memory", "coordd, memory", replicated, servers{program: "coordd"}, oneAndMany, pairs},
+	{"replicated/contended", "coordd, memory, one name", replicated, servers{program: "coordd"}, []int{16}, contended},
+	{"etcd/tmpfs", "etcd, tmpfs, no fsync", replicated, servers{program: "etcd"}, oneAndMany, pairs},
+	{"etcd/contended", "etcd, tmpfs, no fsync, one name", replicated, servers{program: "etcd"}, []int{16}, contended},
+	{"replicated/mtls", "coordd, memory, mTLS", replicated, servers{program: "coordd", tls: true}, oneAndMany, pairs},
+	{"replicated/disk", "coordd, disk", replicated, servers{program: "coordd", disk: true}, oneAndMany, pairs},
+	{"etcd/disk", "etcd, disk", replicated, servers{program: "etcd", disk: true}, oneAndMany, pairs},
+	{"publish/disk", "coordd, disk", topic, servers{program: "coordd", disk: true}, oneAndMany, publish},
+	{"publish/memory", "coordd, memory", topic, servers{program: "coordd"}, oneAndMany, publish},
+	{"keep", "coordd, held leases", renewal, servers{program: "coordd"}, []int{1000, 10_000}, keep},
+	{"renew/batch", "coordd, 1,000 leases per request", renewal, servers{program: "coordd"}, []int{1}, renewBatch},
+	{"renew/one", "coordd, one lease per request", renewal, servers{program: "coordd"}, []int{many}, renewOne},
+	{"leader-memory", "coordd, memory, sustained", replicated, servers{program: "coordd"}, []int{many}, pairs},
 }
 
 // row is a system with a worker count, and its measurements.
@@ -80,7 +109,7 @@ func allRows() (rows []*row) {
 func (r *row) key(i int) string {
 	prefix := fmt.Sprintf("%s-%d", r.Kind, r.Workers)
 	switch {
-	case r.system.contended:
+	case r.system.workload == contended:
 		return prefix + "/shared"
 	case r.Kind == delegated:
 		prefix = "@" + prefix
@@ -94,6 +123,7 @@ type result struct {
 	P50        float64   `json:"p50_us"`
 	P99        float64   `json:"p99_us"`
 	Rate       float64   `json:"pairs_per_second"`
+	CPU        float64   `json:"cpu_percent"`            // share of the machine used by the clients and servers
 	Background float64   `json:"background_cpu_percent"` // share of the machine used by unrelated processes
 	PeakRSS    float64   `json:"peak_rss_mb,omitempty"`
 	RSS        []float64 `json:"rss_mb,omitempty"` // at even intervals
@@ -104,6 +134,7 @@ type metric func(result) float64
 func p50(r result) float64        { return r.P50 }
 func p99(r result) float64        { return r.P99 }
 func rate(r result) float64       { return r.Rate }
+func cpu(r result) float64        { return r.CPU }
 func background(r result) float64 { return r.Background }
 func peakRSS(r result) float64    { return r.PeakRSS }
 

@@ -6,14 +6,12 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"log"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -34,18 +32,6 @@ func versions(s settings) (lines []string) {
 		}
 	}
 	return lines
-}
-
-// timed returns a worker that calls acquire and release, and reports the latency of acquire.
-func timed(acquire, release func(context.Context) error) harness.Worker {
-	return func(ctx context.Context) (time.Duration, error) {
-		began := time.Now()
-		if err := acquire(ctx); err != nil {
-			return 0, err
-		}
-		took := time.Since(began)
-		return took, release(ctx)
-	}
 }
 
 // startEtcd starts three members. Clients connect only to the leader, which is etcd's best case.
@@ -84,7 +70,7 @@ func (b *testbed) startEtcd(ctx context.Context, s servers) error {
 		}
 		return leader, none
 	})
-	b.open = func(r *row) (harness.Target, error) { return openEtcd(r, addrs[leader]) }
+	b.open = func(r *row) (*harness.Target, error) { return openEtcd(r, addrs[leader]) }
 	return err
 }
 
@@ -93,17 +79,17 @@ func dialEtcd(addr string) (*clientv3.Client, error) {
 }
 
 // openEtcd gives each worker a mutex on a session of its own, which is created before the loop.
-func openEtcd(r *row, addr string) (harness.Target, error) {
-	t := new(target)
+func openEtcd(r *row, addr string) (*harness.Target, error) {
+	t := new(harness.Target)
 	var clients []*clientv3.Client
 	for range min(r.Workers, maxConns) {
 		c, err := dialEtcd(addr)
 		if err != nil {
 			return nil, errors.Join(err, t.Close())
 		}
-		clients, t.closers = append(clients, c), append(t.closers, c.Close) // also ends the sessions
+		clients, t.Closers = append(clients, c), append(t.Closers, c.Close) // also ends the sessions
 	}
-	t.worker = func(ctx context.Context, i int) (harness.Worker, error) {
+	t.Worker = func(ctx context.Context, i int) (harness.Worker, error) {
 		c := clients[i%len(clients)]
 		lease, err := c.Grant(ctx, 3600) // must not expire during a later row
 		if err != nil {
@@ -114,7 +100,7 @@ func openEtcd(r *row, addr string) (harness.Target, error) {
 			return nil, err
 		}
 		m := concurrency.NewMutex(session, r.key(i))
-		return timed(m.Lock, m.Unlock), nil
+		return harness.Timed(m.Lock, m.Unlock), nil
 	}
 	return t, nil
 }
@@ -132,11 +118,11 @@ func (b *testbed) startRedis(ctx context.Context, _ servers) error {
 	if err := b.launch("redis", b.redis, "--bind", host, "--port", port, "--dir", b.dir, "--save", "", "--appendonly", "no"); err != nil {
 		return err
 	}
-	b.open = func(r *row) (harness.Target, error) {
+	b.open = func(r *row) (*harness.Target, error) {
 		c := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: r.Workers})
-		return &target{closers: []func() error{c.Close}, worker: func(_ context.Context, i int) (harness.Worker, error) {
+		return &harness.Target{Closers: []func() error{c.Close}, Worker: func(_ context.Context, i int) (harness.Worker, error) {
 			keys, owner := []string{r.key(i)}, rand.Text()
-			return timed(func(ctx context.Context) error {
+			return harness.Timed(func(ctx context.Context) error {
 				ok, err := c.SetNX(ctx, keys[0], owner, client.DefaultTTL).Result()
 				return expect(ok, err)
 			}, func(ctx context.Context) error {
@@ -169,14 +155,6 @@ func (b *testbed) awaitListener(ctx context.Context, addr string) error {
 // echoCommand is the argument that makes this program an echo server.
 const echoCommand = "serve-echo"
 
-// serveEcho serves until the process is killed.
-func serveEcho(addr string) {
-	if _, _, err := harness.ServeEcho(addr); err != nil {
-		log.Fatal(err)
-	}
-	select {}
-}
-
 func (b *testbed) startEcho(ctx context.Context, s servers) error {
 	addrs, err := b.addresses(1)
 	if err != nil {
@@ -195,6 +173,6 @@ func (b *testbed) startEcho(ctx context.Context, s servers) error {
 			return err
 		}
 	}
-	b.open = func(*row) (harness.Target, error) { return harness.OpenStreams(addr, 1, false) }
+	b.open = func(*row) (*harness.Target, error) { return harness.OpenEcho(addr) }
 	return b.awaitListener(ctx, addrs[0])
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"net/http/httptest"
@@ -82,8 +81,11 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 		direct := map[string]string{advertised[leader]: listen[leader], advertised[leader^1]: listen[leader^1]}
 		options = append(options, client.WithNetwork(siteNetwork{transport.TCP(), direct}))
 	}
-	b.open = func(r *row) (harness.Target, error) {
-		return openCoordd(r, func() (*client.Client, error) {
+	b.open = func(r *row) (*harness.Target, error) {
+		if w := r.system.workload; w == renewOne || w == renewBatch {
+			return openRenewals(r, transport.DialConfig{Addrs: addrs, TLS: tls}), nil
+		}
+		return openClients(r, func() (*client.Client, error) {
 			if embedded != nil {
 				return client.New(embedded), nil
 			}
@@ -91,23 +93,6 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 		})
 	}
 	return nil
-}
-
-func openCoordd(r *row, connect func() (*client.Client, error)) (harness.Target, error) {
-	t := new(target)
-	var clients []*client.Client
-	for range min(r.Workers, maxConns) {
-		c, err := connect()
-		if err != nil {
-			return nil, errors.Join(err, t.Close())
-		}
-		clients = append(clients, c)
-		t.closers = append(t.closers, func() error { return closeWithin(c.Close) })
-	}
-	t.worker = func(_ context.Context, i int) (harness.Worker, error) {
-		return harness.AcquireRelease(clients[i%len(clients)], r.key(i)), nil
-	}
-	return t, nil
 }
 
 func closeWithin(f func(context.Context) error) error {
