@@ -31,7 +31,7 @@ func demo(ctx context.Context, o *options) error {
 		o.at = sqliteFile(filepath.Join(dir, "billing.db"))
 	}
 	o.night = time.Now().Format("2006-01-02T15:04:05") // unique for each run
-	l, err := open(ctx, o)
+	l, err := open(o)
 	if err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func workerCommand(o options) (*exec.Cmd, error) {
 		return nil, err
 	}
 	return exec.Command(self, "worker", "--addr", o.addr, "--lease", o.lease, "--ttl", o.ttl.String(),
-		"--store", o.store, "--at", o.at, "--table", o.table, "--night", o.night, "--name", o.name, "--pause", strconv.Itoa(o.pause)), nil
+		"--store", o.store, "--at", o.at, "--night", o.night, "--name", o.name, "--pause", strconv.Itoa(o.pause)), nil
 }
 
 // runWorkers suspends worker A just before a write, lets worker B finish the job, and resumes A.
@@ -134,7 +134,7 @@ func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 }
 
 // show prints the stored invoices and checks them.
-func show(ctx context.Context, out io.Writer, l ledger) error {
+func show(ctx context.Context, out io.Writer, l *ledger) error {
 	all, err := l.invoices(ctx)
 	if err != nil {
 		return err

@@ -17,16 +17,14 @@ type options struct {
 	// The cluster's addresses, the coordd binary for the demo, and the lease name.
 	addr, coordd, lease string
 	ttl                 time.Duration
-	// The store's type, location and table (or bucket or container), and the night to bill.
-	store, at, table, night string
+	// The database's type and data source name, and the night to bill.
+	store, at, night string
 	// The worker's name, and the customer before which it waits for a line on standard input.
 	name  string
 	pause int
-	// The service's listen address.
-	listen string
 }
 
-var commands = map[string]func(context.Context, *options) error{"demo": demo, "worker": work, "serve": serve}
+var commands = map[string]func(context.Context, *options) error{"demo": demo, "worker": work}
 
 func main() { os.Exit(run(os.Args[1:])) }
 
@@ -52,20 +50,18 @@ func parse(args []string) (*options, error) {
 	o := new(options)
 	f := flag.NewFlagSet("nightly-billing", flag.ContinueOnError)
 	f.Usage = func() {
-		fmt.Fprintln(f.Output(), "usage: nightly-billing [demo|worker|serve] [flags]")
+		fmt.Fprintln(f.Output(), "usage: nightly-billing [demo|worker] [flags]")
 		f.PrintDefaults()
 	}
 	f.StringVar(&o.addr, "addr", "", "comma-separated cluster `addresses` (demo default: start a cluster)")
 	f.StringVar(&o.coordd, "coordd", "coordd", "demo: `path` of the coordd binary")
 	f.StringVar(&o.lease, "lease", "nightly-billing", "lease name")
 	f.DurationVar(&o.ttl, "ttl", 5*time.Second, "lease TTL")
-	f.StringVar(&o.store, "store", "sqlite", "sqlite, postgres, mariadb, dynamodb, cosmos, s3, blob, or http (a service started by serve)")
-	f.StringVar(&o.at, "at", "", "data source name or `URL` of the store (default: a temporary file for the sqlite demo, AWS for dynamodb and s3)")
-	f.StringVar(&o.table, "table", "nightly-billing", "table (dynamodb), bucket (s3) or container (blob, cosmos)")
+	f.StringVar(&o.store, "store", "sqlite", "sqlite or postgres")
+	f.StringVar(&o.at, "at", "", "data source `name` of the database (default: a temporary file for the sqlite demo)")
 	f.StringVar(&o.night, "night", time.Now().Format(time.DateOnly), "the night to bill")
 	f.StringVar(&o.name, "name", "A", "worker: name to record on invoices")
 	f.IntVar(&o.pause, "pause", 0, "worker: wait for a line on standard input before billing this customer")
-	f.StringVar(&o.listen, "listen", "127.0.0.1:8480", "serve: listen address")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}

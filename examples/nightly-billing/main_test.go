@@ -11,9 +11,6 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
-	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
-	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
@@ -27,21 +24,14 @@ func TestMain(m *testing.M) {
 		os.Exit(run(os.Args[1:]))
 	}
 	for _, v := range os.Environ() { // ignore the caller's configuration
-		for _, prefix := range []string{"COORDD_", "AWS_", "AZURE_"} {
-			if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, prefix) {
-				os.Unsetenv(name)
-			}
+		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "COORDD_") {
+			os.Unsetenv(name)
 		}
 	}
-	for name, value := range map[string]string{
-		asProgram: "1", cosmosKey: cosmoslocal.Key, blobAccount: azuritelocal.Account, blobKey: azuritelocal.Key,
-		"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_REGION": "local", "AWS_EC2_METADATA_DISABLED": "true",
-		"GORACE": "atexit_sleep_ms=0", // by default each child would sleep for a second on exit
-	} {
-		os.Setenv(name, value)
-	}
-	tier.SetParallelism(6) // the scenarios mostly wait for a lease to expire
-	goleak.VerifyTestMain(sqllocal.Main(cosmoslocal.Main(azuritelocal.Main(cluster(dynamolocal.Main(m))))))
+	os.Setenv(asProgram, "1")
+	os.Setenv("GORACE", "atexit_sleep_ms=0") // by default each child would sleep for a second on exit
+	tier.SetParallelism(6)                   // the scenarios mostly wait for a lease to expire
+	goleak.VerifyTestMain(sqllocal.Main(cluster(m)))
 }
 
 // cluster wraps m to stop the shared cluster after the tests.

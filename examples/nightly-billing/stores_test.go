@@ -5,8 +5,6 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"fmt"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -15,12 +13,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/johannesboyne/gofakes3"
-	"github.com/johannesboyne/gofakes3/backend/s3mem"
-
-	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
-	"github.com/coordd/coordd/internal/testing/emulator/cosmoslocal"
-	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
 	"github.com/coordd/coordd/tokens"
 )
@@ -32,8 +24,6 @@ type store struct {
 	fresh func(t *testing.T, o *options)
 	// intercept routes worker A's requests through an interceptor by changing o.
 	intercept func(t *testing.T, o *options, f writeState) interceptor
-	// beforeResume, if set, runs after worker B has finished and while A is still suspended.
-	beforeResume func()
 }
 
 // interceptor delays and observes a worker's requests to a store.
@@ -42,21 +32,15 @@ type interceptor struct {
 	// hold arranges to block the worker's next write. held waits until it is blocked.
 	hold func()
 	held func(ctx context.Context, a *child) error
-	// release unblocks the write. For HTTP stores it also waits for the response.
+	// release unblocks the write.
 	release func(a *child) error
 	// checkRejected verifies that the store itself rejected the worker's last write.
 	checkRejected func(newer tokens.Token) error
 }
 
-// To add a store, add it here and to ledgers.
 var stores = []store{
 	{name: "sqlite", fresh: freshSQLite, intercept: inProcess},
 	{name: "postgres", fresh: freshPostgres, intercept: overTCP},
-	{name: "mariadb", fresh: freshMariaDB, intercept: overTCP},
-	{name: "dynamodb", fresh: freshDynamoDB, intercept: overHTTP(isTransaction, "400 ", "ConditionalCheckFailed")},
-	{name: "cosmos", fresh: freshCosmos, intercept: overHTTP(isBatch, "207 ", `"statusCode":412`)},
-	{name: "s3", fresh: freshS3, intercept: overHTTP(isManifest, "412 ", "PreconditionFailed")},
-	{name: "blob", fresh: freshBlob, intercept: overHTTP(isManifest, "412 ", "ConditionNotMet")},
 }
 
 func freshSQLite(t *testing.T, o *options) { o.at = sqliteFile(filepath.Join(t.TempDir(), "x.db")) }
@@ -64,93 +48,18 @@ func freshSQLite(t *testing.T, o *options) { o.at = sqliteFile(filepath.Join(t.T
 func freshPostgres(t *testing.T, o *options) {
 	server := sqllocal.Postgres(t)
 	schema := "billing_" + strings.ToLower(rand.Text())
-	create(t, "pgx", server, "CREATE SCHEMA "+schema)
-	o.at = server + "&search_path=" + schema
-}
-
-func freshMariaDB(t *testing.T, o *options) {
-	server := sqllocal.MariaDB(t)
-	name := "billing_" + strings.ToLower(rand.Text())
-	create(t, "mysql", server, "CREATE DATABASE "+name)
-	o.at = strings.TrimSuffix(server, "/test") + "/" + name
-}
-
-func create(t *testing.T, driver, dsn, statement string) {
-	t.Helper()
-	db, err := sql.Open(driver, dsn)
+	db, err := sql.Open("pgx", server)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if _, err := db.ExecContext(t.Context(), statement); err != nil {
+	if _, err := db.ExecContext(t.Context(), "CREATE SCHEMA "+schema); err != nil {
 		t.Fatal(err)
 	}
-}
-
-func freshDynamoDB(t *testing.T, o *options) {
-	o.at, o.table = dynamolocal.Endpoint(t), uniqueName("billing")
-}
-
-func freshCosmos(t *testing.T, o *options) {
-	o.at, o.table = cosmoslocal.Endpoint(t), uniqueName("billing")
-}
-
-func freshS3(t *testing.T, o *options) {
-	s := httptest.NewServer(gofakes3.New(s3mem.New()).Server())
-	t.Cleanup(s.Close)
-	o.at, o.table = s.URL, strings.ToLower(uniqueName("billing"))
-}
-
-func freshBlob(t *testing.T, o *options) {
-	o.at, o.table = azuritelocal.Endpoint(t), strings.ToLower(uniqueName("billing"))
+	o.at = server + "&search_path=" + schema
 }
 
 func uniqueName(prefix string) string { return prefix + "-" + rand.Text() }
-
-// isTransaction matches DynamoDB transactions.
-func isTransaction(r *http.Request) bool {
-	return strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".TransactWriteItems")
-}
-
-// isBatch matches Cosmos DB batches.
-func isBatch(r *http.Request) bool {
-	return strings.EqualFold(r.Header.Get("X-Ms-Cosmos-Is-Batch-Request"), "true")
-}
-
-// isManifest matches the write that commits a publication. Even a stale worker can upload data
-// files.
-func isManifest(r *http.Request) bool {
-	return r.Method == http.MethodPut && !strings.Contains(r.URL.Path, ".data/")
-}
-
-// overHTTP intercepts with an HTTP proxy. A rejection must have the status and contain reason.
-func overHTTP(writes func(*http.Request) bool, status, reason string) func(*testing.T, *options, writeState) interceptor {
-	return func(t *testing.T, o *options, _ writeState) interceptor {
-		p := newProxy(t, o.at, writes)
-		o.at = p.url
-		return overProxy(t, p, status, reason)
-	}
-}
-
-func overProxy(t *testing.T, p *proxy, status, reason string) interceptor {
-	return interceptor{
-		hold: func() { p.hold("") },
-		held: func(ctx context.Context, _ *child) error { return p.await(ctx) },
-		release: func(*child) error {
-			before := len(p.recorded())
-			p.release()
-			eventually(t, "the store responds", func() bool { return len(p.recorded()) > before })
-			return nil
-		},
-		checkRejected: func(tokens.Token) error {
-			all := append([]string{"nothing"}, p.recorded()...)
-			if last := all[len(all)-1]; !strings.HasPrefix(last, status) || !strings.Contains(last, reason) {
-				return fmt.Errorf("the store's last response was %q, want status %s and %q", last, status, reason)
-			}
-			return nil
-		},
-	}
-}
 
 var loopback = regexp.MustCompile(`127\.0\.0\.1:\d+`)
 

@@ -16,7 +16,7 @@ import (
 
 // worker bills the customers that have no invoice yet.
 type worker struct {
-	ledger
+	*ledger
 	name  string
 	in    io.Reader
 	out   io.Writer
@@ -25,7 +25,7 @@ type worker struct {
 
 // work acquires the lease, bills the customers and releases the lease.
 func work(ctx context.Context, o *options) error {
-	l, err := open(ctx, o)
+	l, err := open(o)
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func (w *worker) waitForInput(ctx context.Context, customer int) context.Context
 // reportStale prints a message if err is a fencing rejection, and returns err.
 func (w *worker) reportStale(err error) error {
 	if stale, ok := errors.AsType[*guard.StaleError](err); ok {
-		w.printf("was REJECTED by %v: token %v is stale (fence is at %v)", w.ledger, stale.Offered, stale.Seen)
+		w.printf("was REJECTED by %v: token %v is stale (fence is at %v)", w.database.name, stale.Offered, stale.Seen)
 	}
 	return err
 }

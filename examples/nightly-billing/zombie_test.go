@@ -96,9 +96,6 @@ func runScenario(t *testing.T, o *options, s store, f writeState, env ...string)
 	newer, err := tokens.Parse(line[strings.LastIndex(line, " ")+1:])
 	st.must(err)
 	st.expectExit(st.b, true)
-	if s.beforeResume != nil {
-		s.beforeResume()
-	}
 	if f == inFlight {
 		st.must(link.release(st.a))
 	}
@@ -144,7 +141,7 @@ func (s *scenario) must(err error) {
 
 // verify checks the stored invoices and that worker A reported the rejection.
 func (s *scenario) verify(o *options, newer tokens.Token) error {
-	l, err := open(s.ctx, o)
+	l, err := open(o)
 	s.must(err)
 	defer l.close()
 	all, err := l.invoices(s.ctx)
@@ -154,18 +151,4 @@ func (s *scenario) verify(o *options, newer tokens.Token) error {
 		err = errors.Join(err, fmt.Errorf("worker A did not report a rejection with %s", want))
 	}
 	return err
-}
-
-func eventually(t *testing.T, what string, isTrue func() bool) {
-	t.Helper()
-	deadline := time.After(testTimeout)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for !isTrue() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("timed out after %v waiting until %s", testTimeout, what)
-		}
-	}
 }

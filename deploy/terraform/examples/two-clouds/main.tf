@@ -56,7 +56,7 @@ module "azure" {
   namespace           = var.namespace
   issuer_urls         = { eks = var.eks_issuer_url, aks = var.aks_issuer_url }
 
-  # The container that examples/nightly-billing uses.
+  # The container that the job writes to.
   database           = "billing"
   container          = "nightly-billing"
   partition_key_path = "/night"
