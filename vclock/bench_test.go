@@ -48,35 +48,6 @@ func BenchmarkMerge(b *testing.B) {
 	}
 }
 
-// BenchmarkMessage reports the encoded size of a clock when four entries change between messages.
-func BenchmarkMessage(b *testing.B) {
-	for _, n := range sizes {
-		for _, deltas := range []bool{false, true} {
-			b.Run(fmt.Sprintf("entries=%d/deltas=%v", n, deltas), func(b *testing.B) {
-				rng := rand.New(rand.NewPCG(uint64(n), 4))
-				c, _ := pair(n)
-				var e Encoder
-				e.Append(nil, c)
-				var buf []byte
-				total := 0
-				for b.Loop() {
-					for range 4 {
-						x := c.entries[rng.IntN(n)]
-						c = c.With(x.Actor, x.Counter+1)
-					}
-					if deltas {
-						buf = e.Append(buf[:0], c)
-					} else {
-						buf = c.AppendBinary(buf[:0])
-					}
-					total += len(buf)
-				}
-				b.ReportMetric(float64(total)/float64(b.N), "bytes/message")
-			})
-		}
-	}
-}
-
 // BenchmarkContext reports the encoded size of a context after many restarts, with and without
 // compaction.
 func BenchmarkContext(b *testing.B) {

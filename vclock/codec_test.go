@@ -130,12 +130,9 @@ func TestReadLimitIsClamped(t *testing.T) {
 // A short input with a large count must not cause a large allocation.
 func TestReadLimitsAllocation(t *testing.T) {
 	b := encode(MaxEntries, Actor{1}, 1, 0)
-	var d Decoder
 	for name, read := range map[string]func() error{
 		"context": func() error { _, _, err := ReadContext(b, MaxEntries); return err },
 		"clock":   func() error { _, _, err := ReadClock(b, MaxEntries); return err },
-		"delta":   func() error { _, _, err := d.Read(append([]byte{0}, b...), MaxEntries); return err },
-		"changes": func() error { _, _, err := d.Read(b, MaxEntries); return err },
 	} {
 		if got := allocatedBytes(t, read); got > 1024 {
 			t.Errorf("%s: allocated %d bytes for %d bytes of input", name, got, len(b))

@@ -117,22 +117,6 @@ func ExamplePolicy() {
 	// --
 }
 
-func ExampleEncoder() {
-	var e vclock.Encoder
-	var d vclock.Decoder
-	c := vclock.NewClock(vclock.Entry{Actor: x, Counter: 700}, vclock.Entry{Actor: y, Counter: 800}, vclock.Entry{Actor: z, Counter: 900})
-	for range 3 {
-		b := e.Append(nil, c)
-		got, _, err := d.Read(b, 16)
-		fmt.Println(len(b), "bytes:", vector(got), err)
-		c = c.With(y, c.Get(y)+1)
-	}
-	// Output:
-	// 56 bytes: [700 800 900] <nil>
-	// 4 bytes: [700 801 900] <nil>
-	// 4 bytes: [700 802 900] <nil>
-}
-
 func ExampleParseContext() {
 	position := vclock.UpTo(x, 3).Union(vclock.UpTo(y, 1))
 	text := position.String()
