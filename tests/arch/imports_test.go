@@ -140,9 +140,6 @@ func TestExamplesUseThePublicAPI(t *testing.T) {
 		if strings.HasSuffix(file, "_test.go") && !strings.HasSuffix(file, "example_test.go") {
 			continue
 		}
-		if strings.Contains(file, "examples/stock/") {
-			continue
-		}
 		f, err := parser.ParseFile(token.NewFileSet(), file, nil, parser.ImportsOnly)
 		if err != nil {
 			t.Fatal(err)
