@@ -190,7 +190,9 @@ func init() { nodehook.Set = func(c any, h nodehook.Hooks) { c.(*Config).hooks =
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
-// Validate fills in the defaults and returns all problems as joined *leases.InvalidError values.
+// Validate fills in the defaults and returns all problems as joined *leases.InvalidError values. They
+// name each setting by its flag in coordd serve, such as --max-ttl for MaxTTL. An empty Value means that
+// the setting is required.
 func (c *Config) Validate() error {
 	c.setDefaults()
 	var problems []error
@@ -198,14 +200,15 @@ func (c *Config) Validate() error {
 		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: want})
 	}
 	if !validName.MatchString(c.Name) {
-		reject("name", c.Name, "1 to 63 letters, digits, - and _")
+		reject("--name", c.Name, "1 to 63 letters, digits, - and _")
 	}
 	if len(c.Site) > 63 {
-		reject("site", c.Site[:63], "at most 63 bytes")
+		reject("--site", c.Site[:63], "at most 63 bytes")
 	}
 	if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
-		reject("data", c.DataDir, "either DataDir or InMemory")
+		reject("--data-dir", c.DataDir, "either a directory or, with an arbiter, --memory")
 	}
+	c.validateListeners(reject)
 	c.validateAuthority(reject)
 	c.validateDomains(reject)
 	problems = append(problems, c.validateGossip()...)
@@ -215,87 +218,91 @@ func (c *Config) Validate() error {
 		}
 	}
 	if c.FirstEpoch > tokens.MaxEpoch/2 {
-		reject("first epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
+		reject("--first-epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
 	}
 	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
-		reject("election timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
+		reject("--election-timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
 	}
 	if c.MaxTTL < leases.MinTTL || c.MaxTTL > leases.MaxTTL || c.MaxTTL%time.Millisecond != 0 {
-		reject("max ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		reject("--max-ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
 	if len(c.Join) > maxJoin {
-		reject("join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
+		reject("--join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
-	for _, a := range append([]string{c.Listen}, c.Join...) {
+	for _, a := range c.Join {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			reject("address", a, "host:port")
+			reject("--join", a, "host:port")
 		}
 	}
 	if err := c.validateAdvertise(); err != nil {
 		problems = append(problems, err)
 	}
-	for _, b := range []struct {
-		field string
-		value int
-	}{{"max inflight acquires", c.MaxInflightAcquires}, {"max waiters", c.MaxWaiters}, {"max waiters per name", c.MaxWaitersPerName}} {
-		if b.value < 1 || b.value > 10_000_000 {
-			reject(b.field, fmt.Sprint(b.value), "1 to 10000000")
+	checkLimit := func(flag string, value int) {
+		if value < 1 || value > 10_000_000 {
+			reject(flag, fmt.Sprint(value), "1 to 10000000")
 		}
 	}
-	if c.TLS == nil && !c.Insecure && c.Network == nil && !loopback(c.Listen) {
-		reject("listen address", c.Listen, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
-	}
-	if _, _, err := net.SplitHostPort(c.MetricsListen); err != nil && c.MetricsListen != "" {
-		reject("metrics", c.MetricsListen, "host:port")
-	}
-	if c.HTTP != "" {
-		if _, _, err := net.SplitHostPort(c.HTTP); err != nil {
-			reject("http", c.HTTP, "host:port")
-		} else if c.TLS == nil && !c.Insecure && !loopback(c.HTTP) {
-			reject("http", c.HTTP, "a loopback address, TLS or Insecure: without TLS, anyone who can reach the port can acquire any lease")
-		}
-	}
+	checkLimit("--max-inflight-acquires", c.MaxInflightAcquires)
+	checkLimit("--max-waiters", c.MaxWaiters)
+	checkLimit("--max-waiters-per-name", c.MaxWaitersPerName)
 	if c.Policy != nil && c.TLS == nil {
-		reject("policy", "set", "TLS too, because a policy cannot be enforced on plaintext connections")
+		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
 	}
 	return errors.Join(problems...)
+}
+
+func (c *Config) validateListeners(reject func(field, value, want string)) {
+	check := func(flag, addr string, needsTLS bool) {
+		if _, _, err := net.SplitHostPort(addr); err != nil {
+			reject(flag, addr, "host:port")
+		} else if needsTLS && c.TLS == nil && !c.Insecure && !loopback(addr) {
+			reject(flag, addr, "a loopback address while TLS is off; set --cert, --key and --ca, or pass --insecure")
+		}
+	}
+	check("--listen", c.Listen, c.Network == nil)
+	if c.HTTP != "" {
+		check("--http", c.HTTP, true)
+	}
+	if c.MetricsListen != "" {
+		check("--metrics", c.MetricsListen, false)
+	}
 }
 
 func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	a := c.Authority
 	if !validName.MatchString(c.ArbiterName) {
-		reject("arbiter name", c.ArbiterName, "1 to 63 letters, digits, - and _")
+		reject("--arbiter-name", c.ArbiterName, "1 to 63 letters, digits, - and _")
 	}
 	if a.Lease < authority.MinLease || a.Lease > authority.MaxLease || a.Lease%time.Millisecond != 0 {
-		reject("authority lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds", authority.MinLease, authority.MaxLease))
+		reject("--authority-lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds", authority.MinLease, authority.MaxLease))
 	}
 	if a.Shards.Count < 1 || a.Shards.Count > leases.MaxShards {
-		reject("shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
+		reject("--shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
 	}
 	if a.Shards.Bytes < leases.MinShardBytes || a.Shards.Bytes > leases.MaxShardBytes {
-		reject("shard bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+		reject("--shard-bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	}
 	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
-		reject("min grace period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		reject("--min-grace-period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
 	}
 	if c.RunRetention < time.Hour || c.RunRetention > 10*365*24*time.Hour {
-		reject("run retention", c.RunRetention.String(), "1h to 87600h")
+		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
 	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
-		reject("rebootstrap after", c.RebootstrapAfter.String(), "1s to 1h")
+		reject("--rebootstrap-after", c.RebootstrapAfter.String(), "1s to 1h")
 	}
 }
 
 func (c *Config) validateDomains(reject func(field, value, want string)) {
 	if c.MaxDomains < 1 || c.MaxDomains > 512 { // each of a client's domains needs its own stream
-		reject("max domains", fmt.Sprint(c.MaxDomains), "1 to 512")
+		reject("--max-domains", fmt.Sprint(c.MaxDomains), "1 to 512")
 	}
 	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL && (ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
-		reject("max delegated ttl", ttl.String(), fmt.Sprintf("%v to %v (the max ttl), in whole milliseconds", leases.MinTTL, c.MaxTTL))
+		reject("--max-delegated-ttl", ttl.String(), fmt.Sprintf("%v to %v (--max-ttl), in whole milliseconds", leases.MinTTL, c.MaxTTL))
 	}
 	for _, domain := range slices.Sorted(maps.Keys(c.DomainSites)) {
 		if site := c.DomainSites[domain]; !leases.IsDomain(domain) || site == "" {
-			reject("domain site", domain+"="+site, "a domain and a site, as in @jobs=aws")
+			reject("--domain-site", domain+"="+site, "a domain and a site, as in @jobs=aws")
 		}
 	}
 }
@@ -342,14 +349,14 @@ func loopback(addr string) bool {
 // validateAdvertise checks that other members can dial the advertised address and will accept the
 // certificate for it.
 func (c *Config) validateAdvertise() error {
-	const want = "the host:port at which other members can reach this node"
+	const want = "the host:port at which other members can reach this one"
 	host, port, err := net.SplitHostPort(cmp.Or(c.Advertise, c.Listen))
 	number, portErr := strconv.ParseUint(port, 10, 16)
 	switch {
 	case c.Advertise != "" && (portErr != nil || number == 0 || hostaddr.Wildcard(host)):
-		return &leases.InvalidError{Field: "advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
+		return &leases.InvalidError{Field: "--advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
 	case err == nil && hostaddr.Wildcard(host):
-		return &leases.InvalidError{Field: "advertised address", Value: "none", Want: want + ", because it listens on all interfaces"}
+		return &leases.InvalidError{Field: "--advertise", Want: want + ", because it listens on all interfaces"}
 	case c.Advertise == "" && net.ParseIP(host) == nil:
 		host = "" // unknown until Start resolves Listen
 	}
@@ -373,7 +380,7 @@ func (c *Config) gossip(cluster leases.ID) gossip.Config {
 func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
-			return []error{&leases.InvalidError{Field: "gossip address", Want: "the IP address and port to listen on, because other gossip options are set"}}
+			return []error{&leases.InvalidError{Field: "--gossip", Want: "the IP address and port to listen on, because other gossip options are set"}}
 		}
 		return nil
 	}
@@ -381,7 +388,7 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{&leases.InvalidError{Field: "gossip keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error()}}
+			return []error{&leases.InvalidError{Field: "--gossip-keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error()}}
 		}
 		c.gossipKeys = keys
 	}

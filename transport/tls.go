@@ -46,7 +46,7 @@ func (t *TLS) CheckMember(host string) error {
 		err = cert.Leaf.VerifyHostname(host)
 	}
 	if err != nil {
-		return &leases.InvalidError{Field: "cert", Value: t.pair.certFile, Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err)}
+		return &leases.InvalidError{Field: "--cert", Value: t.pair.certFile, Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err)}
 	}
 	return nil
 }

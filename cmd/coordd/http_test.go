@@ -565,7 +565,7 @@ func TestServeHTTPFlag(t *testing.T) {
 		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap", "--http", http}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
-	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--http 0.0.0.0:80 is not a loopback address") || !strings.Contains(got.stderr, "--insecure") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, `--http "0.0.0.0:80": want a loopback address`) || !strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	for _, bad := range []string{"", "nonsense", "80", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000"} {

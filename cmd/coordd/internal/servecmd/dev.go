@@ -64,7 +64,7 @@ func NewDev() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if err := rejectZeros(nonZeroLimits(limits)); err != nil {
+			if err := rejectZeros(cmd.Flags()); err != nil {
 				return err
 			}
 			if store.Name == "" {

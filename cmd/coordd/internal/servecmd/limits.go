@@ -31,18 +31,3 @@ func setJournalLimits(c *node.Config) {
 		Messages: max(c.Topics.Messages, minimum.Messages), Bytes: max(c.Topics.Bytes, minimum.Bytes), Age: max(c.Topics.Age, minimum.Age),
 	}
 }
-
-// nonZeroLimits lists the limits for which node.Config would treat 0 as the default.
-func nonZeroLimits(c node.Config) []nonZeroFlag {
-	return []nonZeroFlag{
-		{"checkpoint-value-bytes", c.Checkpoints.Value == 0, 1},
-		{"checkpoint-lease-bytes", c.Checkpoints.Lease == 0, 1},
-		{"checkpoint-total-bytes", c.Checkpoints.Total == 0, 1},
-		{"checkpoint-siblings", c.Checkpoints.Siblings == 0, 1},
-		{"topic-messages", c.Topics.Messages == 0, 1},
-		{"topic-bytes", c.Topics.Bytes == 0, 2 * topics.MaxPayload},
-		{"topic-age", c.Topics.Age == 0, topics.MinAge},
-		{"max-topics", c.MaxTopics == 0, 1},
-		{"topic-total-bytes", c.MaxTopicBytes == 0, 2 * topics.MaxPayload},
-	}
-}

@@ -109,22 +109,19 @@ func reloadPolicy(ctx context.Context, signals <-chan os.Signal, config node.Con
 
 // serveOptions holds the flags of coordd serve.
 type serveOptions struct {
-	node              node.Config // fields that map directly to flags
-	file, policy      string
-	check             bool
-	drills, rejoin    bool
-	listen, advertise cli.Address
-	http              httpFlag
-	join              cli.Addresses
-	arbiter           cli.ArbiterFlags
-	gossip            gossipFlags
-	tls               cli.TLSFlags
-	log               logFlags
+	node           node.Config // fields that map directly to flags
+	file, policy   string
+	check          bool
+	drills, rejoin bool
+	http           httpFlag
+	arbiter        cli.ArbiterFlags
+	tls            cli.TLSFlags
+	log            logFlags
 }
 
 func (o *serveOptions) register(fs *pflag.FlagSet) {
 	c := &o.node
-	o.listen = cli.Address(cli.DefaultAddr)
+	c.Listen = cli.DefaultAddr
 	fs.StringVar(&o.file, configFlag, "", "YAML `file` with flag names as keys")
 	fs.BoolVar(&o.check, "check", false, "validate the configuration, certificates and policy, then exit")
 	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
@@ -134,15 +131,15 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	o.log.register(fs)
 	cli.EndFlagSection(fs, "Member")
 
-	fs.Var(&o.listen, "listen", "listen address for clients and members")
-	fs.Var(&o.advertise, "advertise", "address announced to others (default: --listen)")
+	fs.Var((*cli.Address)(&c.Listen), "listen", "listen address for clients and members")
+	fs.Var((*cli.Address)(&c.Advertise), "advertise", "address announced to others (default: --listen)")
 	fs.Var(&o.http, "http", "address of the JSON API and status page (default: the next port; without TLS, on loopback)")
 	fs.Var((*cli.Address)(&c.MetricsListen), "metrics", "address that serves only metrics and health checks, in plaintext")
 	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
 	cli.EndFlagSection(fs, "Network")
 
-	fs.Var(&o.join, "join", "member addresses; may include this member")
+	fs.Var((*cli.Addresses)(&c.Join), "join", "member addresses; may include this member")
 	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "create the cluster if it does not exist")
 	fs.BoolVar(&o.rejoin, "rejoin", false, "if this member was removed, set its data aside, so that the next start joins as a new one")
 	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "initial epoch; set it above that of a cluster you replace")
@@ -170,7 +167,10 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.Var((*domainSites)(&c.DomainSites), "domain-site", "pin a domain to a site; repeatable; use the same on all members")
 	cli.EndFlagSection(fs, "Delegation")
 
-	o.gossip.register(fs, c)
+	fs.Var((*cli.Address)(&c.Gossip), "gossip", "IP address and port for gossip over UDP and TCP (default: off)")
+	fs.Var((*cli.Address)(&c.GossipAdvertise), "gossip-advertise", "gossip address announced to other members (default: --gossip)")
+	fs.StringVar(&c.GossipKeyring, "gossip-keyring", "", "`file` with the gossip keys; required on non-loopback addresses")
+	fs.BoolVar(&c.GossipWAN, "gossip-wan", false, "use timeouts suited to several sites; set it on all members")
 	cli.EndFlagSection(fs, "Gossip")
 
 	fs.DurationVar(&c.MaxTTL, "max-ttl", leases.MaxTTL, "longest TTL to grant; use the same value on all members")
@@ -190,7 +190,7 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 	}
 	c = o.node
 	setJournalLimits(&c)
-	if err := checkNonZero(c); err != nil {
+	if err := rejectZeros(fs); err != nil {
 		return c, err
 	}
 	if !fs.Changed("max-delegated-ttl") {
@@ -204,8 +204,6 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 			return c, cli.Exit(cli.ExitUsage, err)
 		}
 	}
-	c.Listen, c.Advertise, c.Join = string(o.listen), string(o.advertise), o.join
-	o.gossip.apply(&c)
 	c.HTTP = o.http.address(c.Listen, c.TLS != nil)
 	enableMetrics(&c)
 	c.Log = stderr.Logger(o.log.handler)
@@ -323,71 +321,23 @@ func validate(config *node.Config) error {
 	return nil
 }
 
-// checkNonZero rejects explicit zeros, which node.Config would replace with defaults.
-func checkNonZero(config node.Config) error {
-	return rejectZeros(append([]nonZeroFlag{
-		{"first-epoch", config.FirstEpoch == 0, 1},
-		{"election-timeout", config.ElectionTimeout == 0, node.MinElectionTimeout},
-		{"authority-lease", config.Authority.Lease == 0, authority.MinLease},
-		{"shards", config.Authority.Shards.Count == 0, 1},
-		{"shard-bytes", config.Authority.Shards.Bytes == 0, leases.MinShardBytes},
-		{"min-grace-period", config.Authority.MinGracePeriod == 0, leases.MinTTL},
-		{"rebootstrap-after", config.RebootstrapAfter == 0, time.Second},
-		{"run-retention", config.RunRetention == 0, time.Hour},
-		{"max-inflight-acquires", config.MaxInflightAcquires == 0, 1},
-		{"max-ttl", config.MaxTTL == 0, leases.MinTTL},
-		{"max-domains", config.MaxDomains == 0, 1},
-		{"max-delegated-ttl", config.MaxDelegatedTTL == 0, leases.MinTTL},
-		{"max-waiters", config.MaxWaiters == 0, 1},
-		{"max-waiters-per-name", config.MaxWaitersPerName == 0, 1},
-	}, nonZeroLimits(config)...))
-}
-
-type nonZeroFlag struct {
-	flag    string
-	zero    bool
-	minimum any
-}
-
-func rejectZeros(all []nonZeroFlag) error {
-	for _, f := range all {
-		if f.zero {
-			return cli.Usagef("invalid --%s 0: want at least %v", f.flag, f.minimum)
+// rejectZeros rejects a number or duration that was set to zero, because node.Config would silently
+// replace it with the default.
+func rejectZeros(fs *pflag.FlagSet) (err error) {
+	fs.VisitAll(func(f *pflag.Flag) {
+		if value := f.Value.String(); f.Value.Type() != "string" && value != f.DefValue && (value == "0" || value == "0s") {
+			err = cli.Usagef("invalid --%s 0: want more than 0 (the default is %s)", f.Name, f.DefValue)
 		}
-	}
-	return nil
+	})
+	return err
 }
 
-// describeProblem rewrites an error about a configuration field in terms of its flag.
+// describeProblem returns the text of a configuration error. For a missing flag, it adds the variable.
 func describeProblem(problem error) string {
-	invalid, ok := errors.AsType[*leases.InvalidError](problem)
-	if !ok {
-		return problem.Error()
+	if e, ok := errors.AsType[*leases.InvalidError](problem); ok && e.Value == "" {
+		return fmt.Sprintf("%s (or %s) is required: want %s", e.Field, cli.EnvName(strings.TrimPrefix(e.Field, "--")), e.Want)
 	}
-	switch invalid.Field {
-	case "listen address", "http":
-		return fmt.Sprintf("--%s %s is not a loopback address and TLS is off; "+
-			"set --cert, --key and --ca, or pass --insecure", strings.TrimSuffix(invalid.Field, " address"), invalid.Value)
-	case "policy":
-		return "--policy requires TLS; set --cert, --key and --ca"
-	case "gossip address":
-		invalid = &leases.InvalidError{Field: "gossip", Value: invalid.Value, Want: gossipFlagNames.Replace(invalid.Want)}
-	case "advertised gossip address":
-		invalid = &leases.InvalidError{Field: "gossip advertise", Value: invalid.Value, Want: invalid.Want}
-	case "advertised address":
-		return fmt.Sprintf("--advertise (or %s) is required: want %s", cli.EnvName("advertise"), invalid.Want)
-	case "data":
-		return fmt.Sprintf("--data-dir (or %s) is required without an arbiter", cli.EnvName("data-dir"))
-	case "join":
-		if invalid.Value == "no addresses" {
-			return fmt.Sprintf("--join (or %s) is required: list the other members, or pass --bootstrap to create a cluster", cli.EnvName("join"))
-		}
-	}
-	flag := strings.ReplaceAll(strings.TrimPrefix(invalid.Field, "--"), " ", "-")
-	if invalid.Value == "" {
-		return fmt.Sprintf("--%s (or %s) is required: want %s", flag, cli.EnvName(flag), invalid.Want)
-	}
-	return fmt.Sprintf("invalid --%s %q: want %s", flag, invalid.Value, invalid.Want)
+	return problem.Error()
 }
 
 type logFlags struct{ format, level cli.Choice }
