@@ -190,7 +190,7 @@ func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusReques
 	resp := &coorddv1.StatusResponse{Cluster: rp.status().proto()}
 	if req.GetVerdict() {
 		resp.Cluster = rp.servingView(ctx, resp.Cluster)
-		resp.Verdict = health.Assess(resp.Cluster).Proto()
+		resp.Verdict = health.Assess(resp.Cluster)
 	}
 	if req.GetName() == "" {
 		return resp, nil

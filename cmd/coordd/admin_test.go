@@ -101,7 +101,7 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 	}
 	eventually(t, 10*time.Second, "the member has no leader", func() bool {
 		view, _ := clusterStatus(t, s.addrs[by])
-		return view.ReportedBy == s.name(by) && view.Leader == ""
+		return view.Node == s.name(by) && view.Leader == ""
 	})
 	startTime := time.Now()
 	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), cli.ExitUnavailable, "no quorum", "gave up after 1s (--timeout)")
@@ -117,7 +117,7 @@ func TestAdminCommandsReportMissingNode(t *testing.T) {
 	} {
 		wantFailure(t, inProcess(t, args...), cli.ExitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
 		wantFailure(t, inProcess(t, append(args, "--data-dir", dir)...), cli.ExitUnavailable,
-			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the node is running")
+			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the member is running")
 		wantFailure(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), cli.ExitUsage, "--timeout")
 	}
 	wantFailure(t, inProcess(t, "remove"), cli.ExitUsage, "missing argument; usage: coordd remove NAME")

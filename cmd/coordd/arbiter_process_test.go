@@ -149,9 +149,9 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 	}
 	eventually(t, 60*time.Second, "the survivor grants leases", func() bool {
 		view, ok := clusterStatus(t, s.all())
-		return ok && view.Authority.Mode == authority.Fallback
+		return ok && view.Authority.Mode == string(authority.Fallback)
 	})
-	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "yes (fallback mode)") {
+	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "in fallback mode") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
 	var shown admincmd.RegistersView
@@ -168,7 +168,7 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 	}
 	eventually(t, 60*time.Second, "the cluster fails back to Raft", func() bool {
 		view, ok := clusterStatus(t, s.all())
-		return ok && view.Authority.Mode == authority.Raft
+		return ok && view.Authority.Mode == string(authority.Raft)
 	})
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
 		t.Fatal(err)
@@ -212,7 +212,7 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	})
 	eventually(t, 20*time.Second, "a leader serves in the new epoch", func() bool {
 		view, ok := clusterStatus(t, s.all())
-		return ok && view.Authority != nil && view.Authority.Mode == authority.Raft && view.Epoch == adopted.Epoch
+		return ok && view.Authority != nil && view.Authority.Mode == string(authority.Raft) && view.Epoch == adopted.Epoch
 	})
 	var shown admincmd.RegistersView
 	got := command(t, "arbiter", "show", "-o", "json")

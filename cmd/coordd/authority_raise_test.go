@@ -46,7 +46,7 @@ func TestRaiseEpochRaisesTokens(t *testing.T) {
 		wantFailure(t, command(t, append(raise, "--to", to)...), cli.ExitUsage, "--to "+to, "1 to 1048575")
 	}
 	wantFailure(t, command(t, raise...), cli.ExitUsage, "--to (or COORDD_TO) is required")
-	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), cli.ExitUnavailable, "check --data-dir and that the node is running")
+	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), cli.ExitUnavailable, "check --data-dir and that the member is running")
 
 	var view admincmd.RaisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)

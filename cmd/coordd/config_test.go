@@ -41,7 +41,7 @@ func TestConfigErrors(t *testing.T) {
 		{"two documents", "name: n1\n---\nname: n2\n", []string{"unexpected second YAML document"}},
 		{"too long", "# " + strings.Repeat("x", 1<<20), []string{"longer than 1048576 bytes"}},
 		{"out of range", "name: a b\ndata-dir: d\n", []string{`invalid --name "a b"`, "(--name is from ", ", line 1)"}},
-		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want at least 1", "line 3)"}},
+		{"a zero", "name: n1\ndata-dir: d\nmax-inflight-acquires: 0\n", []string{"invalid --max-inflight-acquires 0: want more than 0", "line 3)"}},
 		{"incomplete TLS", "name: n1\ndata-dir: d\ncert: c.pem\n", []string{"--cert, --key and --ca must be used together", "(--cert is from"}},
 		{"empty", "", []string{"--name (or COORDD_NAME) is required"}},
 		{"only comments", "# nothing\n", []string{"--name (or COORDD_NAME) is required"}},
@@ -89,7 +89,7 @@ func TestServeReadsConfigFile(t *testing.T) {
 	m := launch(t, "serve", "--config", file, "--name", "n7")
 	eventually(t, 20*time.Second, "the node serves with the name from the command line", func() bool {
 		view, ok := clusterStatus(t, addr)
-		return ok && view.Leader == "n7" && view.ElectionTimeoutMS == 300
+		return ok && view.Leader == "n7" && view.ElectionTimeoutMs == 300
 	})
 	m.waitOutput(`"level":"INFO"`, time.Second)
 	m.signal(syscall.SIGTERM)

@@ -39,7 +39,7 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	}
 
 	t.Run("status", func(t *testing.T) {
-		if got := waitHealthyStatus(t, "--addr", addr); !strings.Contains(got.stdout, "grants leases     yes\n") {
+		if got := waitHealthyStatus(t, "--addr", addr); !strings.Contains(got.stdout, "HEALTHY: ") {
 			t.Errorf("got %+v, want a serving cluster", got)
 		}
 		eventually(t, 10*time.Second, "all three vote", func() bool {
@@ -116,7 +116,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		}
 	}
 	failover("fallback")
-	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, "yes (fallback mode)") || !strings.Contains(got.stdout, "(coordd failover --to raft)") {
+	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, "in fallback mode") || !strings.Contains(got.stdout, "run coordd failover --to raft") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
 	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable, "in fallback mode", "at most 30s")
@@ -127,7 +127,7 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	}
 	failover("raft")
 	standby.waitOutput("started", 30*time.Second)
-	if got := waitHealthyStatus(t); strings.Contains(got.stdout, "(fallback mode)") || !strings.Contains(got.stdout, "window ") {
+	if got := waitHealthyStatus(t, "--verbose"); strings.Contains(got.stdout, "fallback mode") || !strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}
 	if err := lease.Release(t.Context()); err != nil {

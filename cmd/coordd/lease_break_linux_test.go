@@ -14,7 +14,7 @@ func TestBreakNowNeedsConfirmation(t *testing.T) {
 	}{
 		{"nightlx\n", "the name did not match", cli.ExitUsage},
 		{"\x04", "the name did not match", cli.ExitUsage}, // Ctrl-D
-		{"nightly\n", "check --data-dir and that the node is running", cli.ExitUnavailable},
+		{"nightly\n", "check --data-dir and that the member is running", cli.ExitUnavailable},
 	} {
 		p := startOnPTY(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
 		p.waitOutput("only stores that check fencing tokens are protected")

@@ -1,7 +1,7 @@
 package main
 
 import (
-	"encoding/json"
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -12,9 +12,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"google.golang.org/protobuf/encoding/protojson"
+
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // process is a coordd process that is killed when its test ends.
@@ -140,18 +142,19 @@ func command(t *testing.T, args ...string) result {
 }
 
 // clusterStatus runs coordd status. ok reports whether the cluster grants leases.
-func clusterStatus(t *testing.T, addr string) (view admincmd.ClusterView, ok bool) {
+func clusterStatus(t *testing.T, addr string) (view *coorddv1.ClusterStatus, ok bool) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr, "--timeout", "2s", "-o", "json")
+	var resp coorddv1.StatusResponse
 	if got.stdout != "" {
-		if err := json.Unmarshal([]byte(got.stdout), &view); err != nil {
+		if err := protojson.Unmarshal([]byte(got.stdout), &resp); err != nil {
 			t.Fatalf("status -o json: %v in %s", err, got.stdout)
 		}
 	}
-	return view, got.code == 0 || got.code == cli.ExitDegraded
+	return cmp.Or(resp.Cluster, &coorddv1.ClusterStatus{}), got.code == 0 || got.code == cli.ExitDegraded
 }
 
-func voters(v admincmd.ClusterView) int {
+func voters(v *coorddv1.ClusterStatus) int {
 	n := 0
 	for _, m := range v.Members {
 		if m.Voter {

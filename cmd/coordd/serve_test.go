@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // testCluster is a cluster of three processes on loopback.
@@ -53,7 +53,7 @@ func (s *testCluster) args(i int) []string {
 func (s *testCluster) all() string { return strings.Join(s.addrs, ",") }
 
 // ready waits until leases are granted by a cluster of three voters.
-func (s *testCluster) ready(timeout time.Duration) (view admincmd.ClusterView) {
+func (s *testCluster) ready(timeout time.Duration) (view *coorddv1.ClusterStatus) {
 	s.t.Helper()
 	eventually(s.t, timeout, "three voters, one of them serves", func() (ok bool) {
 		view, ok = clusterStatus(s.t, s.all())
@@ -79,7 +79,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 		t.Fatalf("got leader %q, want one of %v", before.LeaderAddress, s.addrs)
 	}
 	s.members[leader].signal(syscall.SIGTERM)
-	var after admincmd.ClusterView
+	var after *coorddv1.ClusterStatus
 	eventually(t, 5*time.Second, "another leader", func() (ok bool) {
 		after, ok = clusterStatus(t, s.all())
 		return ok && after.Leader != before.Leader
@@ -95,7 +95,7 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	eventually(t, 10*time.Second, "the member is back under its server ID", func() bool {
 		view, ok := clusterStatus(t, s.all())
 		return ok && slices.Equal(serverIDs(view), serverIDs(before)) &&
-			!slices.ContainsFunc(view.Members, func(m admincmd.MemberView) bool { return !m.Reachable })
+			!slices.ContainsFunc(view.Members, func(m *coorddv1.Member) bool { return !m.Reachable })
 	})
 }
 
@@ -133,10 +133,10 @@ func TestIsolatedLeaderStops(t *testing.T) {
 	}
 }
 
-func serverIDs(view admincmd.ClusterView) []string {
+func serverIDs(view *coorddv1.ClusterStatus) []string {
 	var ids []string
 	for _, m := range view.Members {
-		ids = append(ids, m.ServerID)
+		ids = append(ids, m.ServerId)
 	}
 	slices.Sort(ids)
 	return ids

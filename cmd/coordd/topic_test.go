@@ -33,7 +33,7 @@ func TestTopicUsage(t *testing.T) {
 		{"a long message", []string{"topic", "publish", "stock", long}, "longer than 65536 bytes"},
 		{"no such file", []string{"topic", "publish", "stock", long + "er"}, "no such file"},
 		{"a confirmation", []string{"topic", "publish", "stock", "--confirm", "some"}, `invalid --confirm "some"`},
-		{"dev without topics", []string{"dev", "--max-topics", "0"}, "invalid --max-topics 0: want at least 1"},
+		{"dev without topics", []string{"dev", "--max-topics", "0"}, "invalid --max-topics 0: want more than 0"},
 		{"serve with a small total", []string{"serve", "--name", "n1", "--data-dir", "d", "--join", nowhere, "--topic-total-bytes", "200000"}, `invalid --topic-total-bytes "200000": want 16777216 to`},
 		{"serve with large values", []string{"serve", "--name", "n1", "--data-dir", "d", "--join", nowhere, "--checkpoint-value-bytes", "2000000"}, `invalid --checkpoint-value-bytes "2000000": want 1 to 1048576`},
 	} {
@@ -90,7 +90,7 @@ func TestTopicsAndEventsReachAllMembers(t *testing.T) {
 	if err := json.Unmarshal([]byte(got.stdout), &list); err != nil || len(list.Topics) != 1 || list.Topics[0].Topic != "stock" || list.Topics[0].Messages != 3 || list.Topics[0].Position != two.Position {
 		t.Errorf("got %+v (%v), want the one topic, with its position %s", got, err, two.Position)
 	}
-	if got := command(t, "status"); !strings.Contains(got.stdout, "topics       1, 3 messages, ") || !strings.Contains(got.stdout, "synced       yes\n") {
+	if got := command(t, "status", "--verbose"); !strings.Contains(got.stdout, "topics            1, 3 messages, ") || !strings.Contains(got.stdout, "synced            yes\n") {
 		t.Errorf("got %+v, want the topic and a synced node", got)
 	}
 	t.Run("events", func(t *testing.T) { testDevEvents(t, socketIn(dev.out.String())) })

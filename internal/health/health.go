@@ -20,28 +20,6 @@ const (
 	Unavailable = "UNAVAILABLE" // no new leases are granted
 )
 
-// Verdict summarizes a cluster's health.
-type Verdict struct {
-	Health   string    `json:"health"`
-	Problems []Problem `json:"problems"`           // most urgent first; empty if healthy
-	Survival *Survival `json:"survival,omitempty"` // nil if unavailable
-}
-
-// Proto converts v for a Status response.
-func (v Verdict) Proto() *coorddv1.Verdict {
-	p := &coorddv1.Verdict{Health: v.Health, Survival: v.Survival.proto()}
-	for _, problem := range v.Problems {
-		p.Problems = append(p.Problems, &coorddv1.Problem{Cause: problem.Cause, NextStep: problem.NextStep})
-	}
-	return p
-}
-
-// Problem is one reason why a cluster is not healthy.
-type Problem struct {
-	Cause    string `json:"cause"`
-	NextStep string `json:"next_step"`
-}
-
 const (
 	checkAgain   = "run coordd status again in a few seconds"
 	checkArbiter = "run coordd arbiter check on the member's machine"
@@ -49,20 +27,23 @@ const (
 
 // memberProblems lists the faults of running members. Each cause takes the members' names.
 var memberProblems = []struct {
-	applies func(member) bool
-	Problem
+	applies     func(member) bool
+	cause, next string
 }{
 	{
 		func(m member) bool { return !m.Reachable && m.partitioned },
-		Problem{"network partition: the arbiter shows %s running but unreachable", "repair the network; in fallback mode, coordd failover --to raft --force gives up the other side"},
+		"network partition: the arbiter shows %s running but unreachable",
+		"repair the network; in fallback mode, coordd failover --to raft --force gives up the other side",
 	},
 	{
 		func(m member) bool { return m.Reachable && m.Excluded },
-		Problem{"waiting for %s to join the Raft group", "if this lasts, read the member's log"},
+		"waiting for %s to join the Raft group",
+		"if this lasts, read the member's log",
 	},
 	{
 		func(m member) bool { return m.Reachable && (m.CatchingUp || m.Unsynced) },
-		Problem{"waiting for %s to catch up", "do not restart or remove another member yet"},
+		"waiting for %s to catch up",
+		"do not restart or remove another member yet",
 	},
 }
 
@@ -81,7 +62,7 @@ type member struct {
 
 // Assess returns the verdict for one member's view. That member must be the serving one if any
 // responds, because a follower's view counts as an outage. Assess is a pure function.
-func Assess(c *coorddv1.ClusterStatus) Verdict {
+func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	v := view{ClusterStatus: cmp.Or(c, &coorddv1.ClusterStatus{})}
 	v.granting = v.GetServing() && v.RenewError == "" && !v.inGracePeriod()
 	for _, m := range v.GetMembers() {
@@ -96,9 +77,9 @@ func Assess(c *coorddv1.ClusterStatus) Verdict {
 	return verdict
 }
 
-func (v view) verdict() Verdict {
-	problems := []Problem{}
-	add := func(cause, next string) { problems = append(problems, Problem{cause, next}) }
+func (v view) verdict() *coorddv1.Verdict {
+	var problems []*coorddv1.Problem
+	add := func(cause, next string) { problems = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}) }
 	if !v.granting {
 		add(v.outage())
 	}
@@ -134,12 +115,12 @@ func (v view) verdict() Verdict {
 	}
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {
-			add(fmt.Sprintf(p.Cause, names), p.NextStep)
+			add(fmt.Sprintf(p.cause, names), p.next)
 		}
 	}
 	switch {
 	case !v.granting:
-		return Verdict{Health: Unavailable, Problems: problems}
+		return &coorddv1.Verdict{Health: Unavailable, Problems: problems}
 	case a != nil && a.Pinned:
 		add("an operator pinned the cluster in fallback mode", "run coordd failover --to raft when the maintenance is done")
 	case a.GetFailbackWait() != "":
@@ -148,9 +129,9 @@ func (v view) verdict() Verdict {
 	case a != nil && v.mode() == authority.Fallback:
 		add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
 	case len(problems) == 0:
-		return Verdict{Health: Healthy, Problems: problems}
+		return &coorddv1.Verdict{Health: Healthy, Problems: problems}
 	}
-	return Verdict{Health: Degraded, Problems: problems}
+	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
 }
 
 // blockedDomains omits those beyond a partition, where their delegates may still be serving.
@@ -179,13 +160,13 @@ func (v view) failbackStep() string {
 
 // outage explains why no leases are granted.
 func (v view) outage() (cause, next string) {
-	state := fmt.Sprintf(" (node %s: %s)", v.Node, cmp.Or(v.State, "none"))
+	state := fmt.Sprintf(" (member %s: %s)", v.Node, cmp.Or(v.State, "none"))
 	switch a := v.Authority; {
 	case a == nil:
 	case a.Arbiter.GetReachable() && v.arbiterFailing(), v.mode() != authority.Raft && v.arbiterFailing():
 		return v.arbiterProblem()
 	case v.mode() == "":
-		return "the root register has not been read yet" + state, checkAgain
+		return "the arbiter has not been read yet" + state, checkAgain
 	case v.mode() == authority.Importing:
 		return a.Owner + " is importing the leases from the arbiter", checkAgain
 	case v.inGracePeriod() && v.RenewError == "":
@@ -236,7 +217,7 @@ func (v view) arbiterProblem() (cause, next string) {
 }
 
 // storeProblems lists the stores that have failed for members, with the first such member's error.
-func (v view) storeProblems() (problems []Problem) {
+func (v view) storeProblems() (problems []*coorddv1.Problem) {
 	if v.arbiterFailing() {
 		return nil
 	}
@@ -248,7 +229,7 @@ func (v view) storeProblems() (problems []Problem) {
 		names := v.names(func(m member) bool { return m.Reachable && slices.Contains(m.FailedStores, store) })
 		reason, next := splitAdvice(err, otherwise)
 		cause := fmt.Sprintf("%s cannot use a store of the arbiter (%s): %s", cmp.Or(names, v.Node), store, reason)
-		problems, seen = append(problems, Problem{cause, next}), append(seen, store)
+		problems, seen = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}), append(seen, store)
 	}
 	for _, s := range v.stores {
 		if !s.Reachable {

@@ -133,7 +133,7 @@ func TestSurvival(t *testing.T) {
 		if c.change != nil {
 			c.change(s)
 		}
-		if got := Assess(s).Survival.String(); got != c.want {
+		if got := DescribeSurvival(Assess(s).Survival); got != c.want {
 			t.Errorf("%s:\n got %s\nwant %s", c.name, got, c.want)
 		}
 	}

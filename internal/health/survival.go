@@ -9,19 +9,8 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Survival sorts the next possible failures, such as "any one member" or "loss of aws", by their
-// effect. A cluster survives one if leases and run records keep working without an operator. Members
-// and stores that are already down count as lost in each case.
-type Survival struct {
-	Survives       []string `json:"survives,omitempty"`
-	NeedsRemove    []string `json:"needs_remove,omitempty"` // survived only after coordd arbiter remove
-	DoesNotSurvive []string `json:"does_not_survive,omitempty"`
-	Unknown        []string `json:"unknown,omitempty"` // depends on a site that is not labeled
-	Hint           string   `json:"hint,omitempty"`    // which labels are missing
-}
-
-// String returns one line, such as "survives: any one member; does not survive: loss of aws".
-func (s Survival) String() string {
+// DescribeSurvival returns one line, such as "survives: any one member; does not survive: loss of aws".
+func DescribeSurvival(s *coorddv1.Survival) string {
 	var parts []string
 	add := func(label string, failures []string) {
 		if len(failures) > 0 {
@@ -36,15 +25,6 @@ func (s Survival) String() string {
 		return strings.Join(parts, "; ") + " (" + s.Hint + ")"
 	}
 	return strings.Join(parts, "; ")
-}
-
-func (s *Survival) proto() *coorddv1.Survival {
-	if s == nil {
-		return nil
-	}
-	return &coorddv1.Survival{
-		Survives: s.Survives, NeedsRemove: s.NeedsRemove, DoesNotSurvive: s.DoesNotSurvive, Unknown: s.Unknown, Hint: s.Hint,
-	}
 }
 
 // outcome is the effect of a failure, from best to worst.
@@ -62,8 +42,10 @@ type failure struct {
 	stores  []*coorddv1.ArbiterHealth
 }
 
-func (v view) survival() *Survival {
-	s := &Survival{}
+// survival sorts the next possible failures by their effect. A cluster survives one if leases and run
+// records keep working without an operator.
+func (v view) survival() *coorddv1.Survival {
+	s := &coorddv1.Survival{}
 	lists := [...]*[]string{survived: &s.Survives, needsRemove: &s.NeedsRemove, outage: &s.DoesNotSurvive}
 	add := func(o outcome, name string) { *lists[o] = append(*lists[o], name) }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // The addresses at which the pods of scripts/kube-clusters reach the test.
@@ -115,18 +116,12 @@ func (s site) install(t *testing.T, args ...string) string {
 	return run(t, nil, s.helm(slices.Concat([]string{"upgrade", "--install", "coordd", "deploy/helm/coordd"}, s.values, args)...)...)
 }
 
-type clusterStatus struct {
-	Leader  string
-	Members []struct{ Name, Site string }
-}
-
-func (s site) waitHealthy(t *testing.T, members int) (status clusterStatus) {
+func (s site) waitHealthy(t *testing.T, members int) (status *coorddv1.ClusterStatus) {
 	t.Helper()
 	eventually(t, func() error {
-		status = clusterStatus{}
-		out, err := command(t.Context(), nil, s.coordd("status", "-o", "json")...).Output()
-		if err != nil || json.Unmarshal(out, &status) != nil || len(status.Members) != members {
-			return fmt.Errorf("want a healthy cluster of %d members: %v\n%s", members, err, out)
+		resp, err := readStatus(t, s.coordd("status", "-o", "json")...)
+		if status = resp.Cluster; err != nil || len(status.GetMembers()) != members {
+			return fmt.Errorf("want a healthy cluster of %d members: %v\n%v", members, err, resp)
 		}
 		return nil
 	})

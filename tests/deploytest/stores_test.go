@@ -84,10 +84,9 @@ func TestCompose(t *testing.T) {
 	}
 	addr := "--addr=" + ports.Loopback(first)
 	eventually(t, func() error {
-		out, err := command(t.Context(), nil, coordd, "status", addr, "-o", "json").Output()
-		var status struct{ Members []struct{ Site string } }
-		if err != nil || json.Unmarshal(out, &status) != nil || len(status.Members) != 4 {
-			return fmt.Errorf("want a healthy cluster of 4 members: %v\n%s", err, out)
+		resp, err := readStatus(t, coordd, "status", addr, "-o", "json")
+		if err != nil || len(resp.Cluster.GetMembers()) != 4 {
+			return fmt.Errorf("want a healthy cluster of 4 members: %v\n%v", err, resp)
 		}
 		return nil
 	})

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/testing/ports"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // initTerraform initializes a directory in a copy of deploy/terraform, so that no state or lock
@@ -139,11 +140,10 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 	}
 	addr := "--addr=" + strings.Join(members, ",")
 	eventually(t, func() error {
-		out, err := command(t.Context(), nil, coordd, "status", addr, "-o", "json").Output()
-		var status struct{ Members []struct{ Voter bool } }
-		if err != nil || json.Unmarshal(out, &status) != nil || len(status.Members) != len(members) ||
-			slices.Contains(status.Members, struct{ Voter bool }{false}) {
-			return fmt.Errorf("want a healthy cluster of %d voters: %v\n%s", len(members), err, out)
+		resp, err := readStatus(t, coordd, "status", addr, "-o", "json")
+		got := resp.Cluster.GetMembers()
+		if err != nil || len(got) != len(members) || slices.ContainsFunc(got, func(m *coorddv1.Member) bool { return !m.Voter }) {
+			return fmt.Errorf("want a healthy cluster of %d voters: %v\n%v", len(members), err, resp)
 		}
 		return nil
 	})

@@ -1,7 +1,6 @@
 package deploytest
 
 import (
-	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -24,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 type uiMember struct {
@@ -84,10 +84,10 @@ func startPageTest(t *testing.T) *pageTest {
 	p.browser = startBrowser(t)
 	eventually(t, func() error {
 		s := p.cliStatus()
-		if s.Health != health.Healthy || len(s.Members) != len(p.members) {
+		if s.Verdict.GetHealth() != health.Healthy || len(s.Cluster.GetMembers()) != len(p.members) {
 			return fmt.Errorf("the cluster is not ready: %+v", s)
 		}
-		p.member = p.members[slices.IndexFunc(p.members, func(m uiMember) bool { return m.name != s.Leader })]
+		p.member = p.members[slices.IndexFunc(p.members, func(m uiMember) bool { return m.name != s.Cluster.Leader })]
 		return nil
 	})
 	var err error
@@ -98,17 +98,10 @@ func startPageTest(t *testing.T) *pageTest {
 	return p
 }
 
-type cliStatus struct {
-	health.Verdict
-	Leader  string
-	Members []struct{}
-}
-
 // cliStatus returns the output of coordd status, which is empty if the command could not run.
-func (p *pageTest) cliStatus() (s cliStatus) {
-	out, _ := command(p.t.Context(), nil, coordd, "status", "--addr", p.members[0].addr, "-o", "json").Output()
-	_ = json.Unmarshal(out, &s)
-	return s
+func (p *pageTest) cliStatus() *coorddv1.StatusResponse {
+	resp, _ := readStatus(p.t, coordd, "status", "--addr", p.members[0].addr, "-o", "json")
+	return resp
 }
 
 func (p *pageTest) open(url string) { p.call("Page.navigate", params{"url": url}, nil) }
@@ -316,15 +309,15 @@ func (p *pageTest) failures() {
 	must(p.t, p.member.cmd.Process.Signal(syscall.SIGCONT))
 	p.wait(`text("#freshness") === "Live" && $("#stale").hidden`)
 
-	leader := p.cliStatus().Leader
+	leader := p.cliStatus().Cluster.GetLeader()
 	lost := p.members[1+slices.IndexFunc(p.members[1:], func(m uiMember) bool { return m.name != leader && m.name != p.member.name })]
 	must(p.t, lost.cmd.Process.Kill())
 	p.waitText("#health", "cannot reach "+lost.name)
 	p.waitText("#sites", "unreachable")
 	eventually(p.t, func() error {
-		s, got := p.cliStatus(), fmt.Sprint(p.eval(`text("#health")`))
-		if len(s.Problems) == 0 || !strings.HasPrefix(strings.ToUpper(got), s.Health) || !strings.Contains(got, s.Problems[0].NextStep) {
-			return fmt.Errorf("the page shows %q, but coordd status prints %+v", got, s.Verdict)
+		s, got := p.cliStatus().Verdict, fmt.Sprint(p.eval(`text("#health")`))
+		if len(s.GetProblems()) == 0 || !strings.HasPrefix(strings.ToUpper(got), s.Health) || !strings.Contains(got, s.Problems[0].NextStep) {
+			return fmt.Errorf("the page shows %q, but coordd status prints %+v", got, s)
 		}
 		return nil
 	})

@@ -11,10 +11,11 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // verdict returns what coordd status would report.
-func (c *Cluster) verdict() health.Verdict {
+func (c *Cluster) verdict() *coorddv1.Verdict {
 	c.t.Helper()
 	conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("operator")})
 	if err != nil {

@@ -144,7 +144,7 @@ func (c call) filter(resp any) (send bool) {
 		if cluster := r.GetCluster(); cluster != nil {
 			cluster.Domains = slices.DeleteFunc(cluster.Domains, func(d *coorddv1.Domain) bool { return !c.seesDomain(d.Name) })
 			if r.Verdict != nil && hidden("") { // its text names blocked domains
-				r.Verdict = verdict.Assess(cluster).Proto()
+				r.Verdict = verdict.Assess(cluster)
 			}
 		}
 	}

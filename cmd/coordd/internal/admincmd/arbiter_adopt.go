@@ -16,8 +16,7 @@ import (
 
 func newArbiterAdopt() *cobra.Command {
 	var (
-		op     cli.AdminFlags
-		out    cli.Output
+		op     adminCall
 		shards leases.Shards
 		lease  time.Duration
 	)
@@ -34,27 +33,19 @@ with --arbiter and without --bootstrap. Then run this once, on any member.`,
 			if err := validateAdoption(shards, lease); err != nil {
 				return err
 			}
-			var view AdoptedView
-			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Adopt(ctx, &adminv1.AdoptRequest{
 					Shards: shards.Count, ShardBytes: shards.Bytes, LeaseMs: uint32(lease.Milliseconds()),
 				})
-				view.Epoch = resp.GetEpoch()
-				return err
+				return AdoptedView{Epoch: resp.GetEpoch()}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
 	fs := cmd.Flags()
-	fs.Uint32Var(&shards.Count, "shards", 0, "number of shards (default: the node's setting)")
-	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "maximum size of a shard (default: the node's setting)")
-	fs.DurationVar(&lease, "authority-lease", 0, "fail unless the nodes use this authority lease")
-	op.Register(fs, cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	fs.Uint32Var(&shards.Count, "shards", 0, "number of shards (default: the member's setting)")
+	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "maximum size of a shard (default: the member's setting)")
+	fs.DurationVar(&lease, "authority-lease", 0, "fail unless the members use this authority lease")
+	return op.register(cmd, cli.AdminTimeout)
 }
 
 func validateAdoption(shards leases.Shards, lease time.Duration) error {

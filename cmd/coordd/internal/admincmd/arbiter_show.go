@@ -159,16 +159,12 @@ func shardState(s leasetable.Shard, root authority.Root) string {
 
 func (v RegistersView) WriteText(w io.Writer) {
 	v.writeRoot(w)
-	if len(v.Root.Members) > 0 {
-		fmt.Fprintln(w)
-		cli.WriteTable(w, "MEMBER\tADDRESS\tSERVER ID", len(v.Root.Members), func(i int) []string {
-			m := v.Root.Members[i]
-			return []string{m.Name, m.Address, m.ServerID}
-		})
-	}
+	writeSection(w, "MEMBER\tADDRESS\tSERVER ID", v.Root.Members, func(m authority.Member) []string {
+		return []string{m.Name, m.Address, m.ServerID}
+	})
 	if len(v.Root.History) > 0 {
 		fmt.Fprintln(w)
-		writeChanges(w, viewTransitions(v.Root.History))
+		writeChanges(w, v.Root.History)
 	}
 	fmt.Fprintln(w)
 	v.writeShards(w)
@@ -200,13 +196,6 @@ func (v RegistersView) writeRoot(w io.Writer) {
 		"shards", fmt.Sprintf("%d of %d bytes each, hash %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
 }
 
-func viewTransitions(all []authority.Transition) (views []transitionView) {
-	for _, t := range all {
-		views = append(views, transitionView(t))
-	}
-	return views
-}
-
 func (v RegistersView) writeShards(w io.Writer) {
 	if len(v.Shards) == 0 {
 		fmt.Fprintln(w, "no shard holds a lease")
@@ -223,12 +212,7 @@ func (v RegistersView) writeShards(w io.Writer) {
 	for _, s := range v.Shards {
 		held = append(held, s.Held...)
 	}
-	if len(held) == 0 {
-		return
-	}
-	fmt.Fprintln(w)
-	cli.WriteTable(w, "LEASE\tTOKEN\tHELD BY\tTTL", len(held), func(i int) []string {
-		l := held[i]
+	writeSection(w, "LEASE\tTOKEN\tHELD BY\tTTL", held, func(l heldView) []string {
 		ttl := (time.Duration(l.TTLMS) * time.Millisecond).String()
 		if l.Broken {
 			ttl += ", broken"

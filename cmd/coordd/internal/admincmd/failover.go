@@ -25,8 +25,7 @@ const (
 // NewFailover returns the failover command.
 func NewFailover() *cobra.Command {
 	var (
-		op    cli.AdminFlags
-		out   cli.Output
+		op    adminCall
 		force bool
 		to    = cli.Choice{Options: []string{ToFallback, ToRaft}}
 	)
@@ -55,28 +54,20 @@ leases may expire.`,
 				return cli.Usagef("--force requires --to %s", ToRaft)
 			}
 			op.OneMember = force
-			view := FailoverView{To: to.Value}
 			what := "switching to fallback mode"
 			if to.Value == ToRaft {
 				what = "switching to Raft"
 			}
 			defer showProgress(cmd.ErrOrStderr(), what, op.Timeout)()
-			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.Value, Force: force})
-				view.Epoch, view.TookMS = resp.GetEpoch(), resp.GetPauseMs()
-				return err
+				return FailoverView{To: to.Value, Epoch: resp.GetEpoch(), TookMS: resp.GetPauseMs()}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
 	cmd.Flags().Var(&to, "to", "target mode (required)")
 	cmd.Flags().BoolVar(&force, "force", false, "with --to raft, do not wait for unreachable members")
-	op.Register(cmd.Flags(), failoverTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.register(cmd, failoverTimeout)
 }
 
 // failoverTimeout allows for an authority lease to expire and for several writes to each shard.
@@ -99,8 +90,7 @@ func (v FailoverView) WriteText(w io.Writer) {
 // NewTakeover returns the takeover command.
 func NewTakeover() *cobra.Command {
 	var (
-		op    cli.AdminFlags
-		out   cli.Output
+		op    adminCall
 		force bool
 	)
 	cmd := &cobra.Command{
@@ -117,26 +107,19 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 				return cli.Usagef("--force is required to confirm that all takeover candidates are permanently lost; coordd arbiter show lists them")
 			}
 			op.OneMember = true
-			var view takeoverView
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.Timeout)()
-			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+			err := op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Takeover(ctx, &adminv1.TakeoverRequest{})
-				view.Epoch = resp.GetEpoch()
-				return err
+				return takeoverView{Epoch: resp.GetEpoch()}, err
 			})
 			if errors.Is(err, leases.ErrUnknownOutcome) {
 				err = fmt.Errorf("%w; coordd authority history shows whether the takeover happened", err)
 			}
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return err
 		},
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "confirm that all takeover candidates are permanently lost")
-	op.Register(cmd.Flags(), failoverTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.register(cmd, failoverTimeout)
 }
 
 type takeoverView struct {

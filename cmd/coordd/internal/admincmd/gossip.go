@@ -84,10 +84,7 @@ type keyChange struct {
 }
 
 func newKeyChange(k keyChange) *cobra.Command {
-	var (
-		op  cli.AdminFlags
-		out cli.Output
-	)
+	var op adminCall
 	args := cobra.NoArgs
 	if strings.Contains(k.use, " ") {
 		args = cobra.ExactArgs(1)
@@ -100,22 +97,14 @@ func newKeyChange(k keyChange) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			var view KeysView
 			op.OneMember = true
-			err = op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.GossipKeys(ctx, req)
-				view.Keys = resp.GetKeys()
-				return err
+				return KeysView{Keys: resp.GetKeys()}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
-	op.Register(cmd.Flags(), cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.register(cmd, cli.AdminTimeout)
 }
 
 type KeysView struct {

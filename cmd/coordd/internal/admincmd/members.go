@@ -14,8 +14,7 @@ import (
 // NewRemove returns the remove command.
 func NewRemove() *cobra.Command {
 	var (
-		op    cli.AdminFlags
-		out   cli.Output
+		op    adminCall
 		force bool
 	)
 	cmd := &cobra.Command{
@@ -27,22 +26,14 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
   sudo -u coordd coordd remove n3 --data-dir /var/lib/coordd --force`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			view := removedView{Removed: args[0]}
-			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
-				resp, err := c.Remove(ctx, &adminv1.RemoveRequest{Name: view.Removed, Force: force})
-				view.ServerID = resp.GetServerId()
-				return err
+			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+				resp, err := c.Remove(ctx, &adminv1.RemoveRequest{Name: args[0], Force: force})
+				return removedView{Removed: args[0], ServerID: resp.GetServerId()}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "remove the member even if it is running")
-	op.Register(cmd.Flags(), cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.register(cmd, cli.AdminTimeout)
 }
 
 type removedView struct {
@@ -56,10 +47,7 @@ func (v removedView) WriteText(w io.Writer) {
 
 // NewTransferLeadership returns the transfer-leadership command.
 func NewTransferLeadership() *cobra.Command {
-	var (
-		op  cli.AdminFlags
-		out cli.Output
-	)
+	var op adminCall
 	cmd := &cobra.Command{
 		Use:   "transfer-leadership [NAME]",
 		Short: "Make another member the leader",
@@ -73,21 +61,13 @@ Holders keep their leases. Grants pause, usually for less than a second.`,
 			if len(args) == 1 {
 				req.To = args[0]
 			}
-			var view LeaderView
-			err := op.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) error {
+			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.TransferLeadership(ctx, req)
-				view.Leader = resp.GetLeader()
-				return err
+				return LeaderView{Leader: resp.GetLeader()}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
-	op.Register(cmd.Flags(), cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.register(cmd, cli.AdminTimeout)
 }
 
 type LeaderView struct {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/testing/golden"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -106,9 +107,25 @@ func TestStatusOutput(t *testing.T) {
 			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100, Error: "the arbiter's root register does not belong to this cluster"}}
 		})},
 	} {
-		compare(t, filepath.Join("testdata", "status", c.name), c.code, func(w io.Writer, out cli.Output) error {
-			return printCluster(w, out, viewCluster(c.resp.GetCluster()))
-		})
+		view := statusView{cluster: c.resp.Cluster, verdict: health.Assess(c.resp.Cluster), verbose: true}
+		if got := cli.ExitCode(view.err()); got != c.code {
+			t.Errorf("%s: got code %d, want %d", c.name, got, c.code)
+		}
+		var b bytes.Buffer
+		view.WriteText(&b)
+		golden.Check(t, filepath.Join("testdata", "status", c.name+".text"), b.Bytes())
+	}
+}
+
+// Without --verbose the text has no protocol state. The JSON is a StatusResponse.
+func TestDefaultStatusOutput(t *testing.T) {
+	c := arbiterStatus(nil).Cluster
+	silent := &coorddv1.Verdict{Health: health.Unavailable, Problems: []*coorddv1.Problem{{Cause: "no member responded", NextStep: "check"}}}
+	for name, view := range map[string]statusView{
+		"default":   {cluster: c, verdict: health.Assess(c), jobs: "2, none overdue or failing"},
+		"no-member": {verdict: silent},
+	} {
+		compare(t, filepath.Join("testdata", "status", name), 0, func(w io.Writer, out cli.Output) error { return out.Print(w, view) })
 	}
 }
 

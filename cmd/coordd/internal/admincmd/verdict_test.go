@@ -60,8 +60,8 @@ func TestVerdict(t *testing.T) {
 			c.Authority.GraceDone, c.RenewError = true, "cannot reach the arbiter"
 		}, health.Unavailable, "cannot reach the arbiter", "arbiter check"},
 	} {
-		got := viewCluster(arbiterStatus(c.change).Cluster).Verdict
-		first := append(got.Problems, health.Problem{})[0]
+		got := health.Assess(arbiterStatus(c.change).Cluster)
+		first := append(got.Problems, &coorddv1.Problem{})[0]
 		if got.Health != c.health || !strings.Contains(first.Cause, c.cause) || !strings.Contains(first.NextStep, c.next) {
 			t.Errorf("%s: got %+v, want %s with %q and %q", c.name, got, c.health, c.cause, c.next)
 		}

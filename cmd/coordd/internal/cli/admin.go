@@ -136,11 +136,11 @@ func (s unixSocket) Dial(ctx context.Context, _ string) (net.Conn, error) {
 	case err == nil:
 		return conn, nil
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("socket %s does not exist; check --data-dir and that the node is running", string(s))
+		return nil, fmt.Errorf("socket %s does not exist; check --data-dir and that the member is running", string(s))
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return nil, fmt.Errorf("nothing is listening on %s; start the node", string(s))
+		return nil, fmt.Errorf("nothing is listening on %s; start the member", string(s))
 	case errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("permission denied for %s; run as the node's user or as root", string(s))
+		return nil, fmt.Errorf("permission denied for %s; run as the member's user or as root", string(s))
 	default:
 		return nil, fmt.Errorf("socket %s: %w", string(s), err)
 	}

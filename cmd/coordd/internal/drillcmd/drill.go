@@ -106,7 +106,7 @@ type drillOptions struct {
 func (o *drillOptions) register(cmd *cobra.Command) {
 	fs := cmd.Flags()
 	fs.StringVar(&o.report, "report", "", "write an HTML report to this `file`")
-	fs.Uint64Var(&o.seed, "seed", 0, "seed for the choice of nodes and names (default: random)")
+	fs.Uint64Var(&o.seed, "seed", 0, "seed for the choice of members and names (default: random)")
 	fs.IntVar(&o.rounds, "rounds", o.rounds, "number of times to run each drill")
 	fs.BoolVar(&o.defaults, "default-timings", false, "use the production defaults instead of shortened timings")
 	fs.Var(&o.cluster, "cluster", "addresses of one or more members of a staging cluster")

@@ -27,7 +27,7 @@ func newLeaseWatch() *cobra.Command {
 		Use:   "watch [PREFIX]",
 		Short: "Stream lease changes",
 		Long: `Prints each change to the leases whose names start with PREFIX, in order. It
-resumes after node failures without gaps. If the changes it needs have been
+resumes after member failures without gaps. If the changes it needs have been
 discarded, it exits with 66. Restart it with --list in that case.
 
 Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`,

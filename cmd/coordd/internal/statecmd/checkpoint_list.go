@@ -19,7 +19,7 @@ func newCheckpointList() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List checkpoints",
-		Long:  `Lists one node's checkpoints for the leases whose names start with PREFIX.`,
+		Long:  `Lists one member's checkpoints for the leases whose names start with PREFIX.`,
 		Example: `  coordd checkpoint list
   coordd checkpoint list billing/ -o json`,
 		Args: cobra.MaximumNArgs(1),

@@ -114,7 +114,7 @@ func (v checkpointsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no checkpoints")
 		return
 	}
-	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tNODE\tCONFLICTS", len(v.Checkpoints), func(i int) []string {
+	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", len(v.Checkpoints), func(i int) []string {
 		c := v.Checkpoints[i]
 		row := []string{c.Lease, c.Key, "", "", "", "", strconv.Itoa(len(c.Others))}
 		if c.Winner != nil {

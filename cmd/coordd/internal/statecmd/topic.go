@@ -150,7 +150,7 @@ payload. JSON output includes the position to resume from.`,
 					return nil
 				}
 				if e.Message == nil && !out.JSON() {
-					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed because no reachable node retains them\n", e.Missed.Count())
+					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed because no reachable member retains them\n", e.Missed.Count())
 					return nil
 				}
 				return print(viewMessage(e))
@@ -181,7 +181,7 @@ func newTopicList() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List topics",
-		Long:  `Lists one node's topics whose names start with PREFIX, including empty ones.`,
+		Long:  `Lists one member's topics whose names start with PREFIX, including empty ones.`,
 		Example: `  coordd topic list
   coordd topic list stock/ -o json`,
 		Args: cobra.MaximumNArgs(1),
