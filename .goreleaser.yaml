@@ -5,7 +5,7 @@ version: 2
 project_name: coordd
 
 before:
-  hooks: [make bin/ca-certificates.crt]
+  hooks: [make bin/ca-certificates.crt man]
 
 builds:
   - main: ./cmd/coordd
@@ -17,7 +17,14 @@ builds:
     mod_timestamp: "{{ .CommitTimestamp }}"
 
 archives:
-  - files: [LICENSE, README.md, CHANGELOG.md, deploy/coordd.yaml, deploy/systemd/*.service, deploy/systemd/*.timer]
+  - files:
+      - LICENSE
+      - README.md
+      - CHANGELOG.md
+      - deploy/coordd.yaml
+      - deploy/systemd/*.service
+      - deploy/systemd/*.timer
+      - {src: bin/man/*.1.gz, dst: man/man1, strip_parent: true}
 
 nfpms:
   - formats: [deb, rpm]
@@ -32,6 +39,7 @@ nfpms:
     contents:
       - {src: deploy/systemd/coordd.service, dst: /usr/lib/systemd/system/coordd.service}
       - {src: deploy/coordd.yaml, dst: /etc/coordd/coordd.yaml, type: config|noreplace}
+      - {src: bin/man/*.1.gz, dst: /usr/share/man/man1/, file_info: {mode: 0644}}
       - {src: LICENSE, dst: /usr/share/doc/coordd/copyright}
     scripts:
       postinstall: deploy/systemd/postinstall.sh

@@ -62,6 +62,12 @@ bin/ca-certificates.crt:
 	mkdir -p bin
 	install -m 644 $(CA_ROOTS) $@
 
+.PHONY: man
+man: ## generate the man pages into bin/man
+	rm -rf bin/man && mkdir -p bin/man
+	go test -count=1 -run '^TestManPages$$' ./cmd/coordd -man-dir '$(CURDIR)/bin/man'
+	gzip -9n bin/man/*.1
+
 .PHONY: demo
 demo: ## show a job that survives the loss of a cloud
 	@go run ./examples/site-loss

@@ -56,7 +56,7 @@ func TestReleaseSnapshot(t *testing.T) {
 		find(arch + ".rpm")
 		deb := find(arch + ".deb")
 		contents := run(t, nil, "dpkg-deb", "--contents", deb) + run(t, nil, "dpkg-deb", "--info", deb, "conffiles", "postinst")
-		for _, want := range []string{"./usr/bin/coordd\n", "./usr/lib/systemd/system/coordd.service\n", "\n/etc/coordd/coordd.yaml\n", "useradd --system"} {
+		for _, want := range []string{"./usr/bin/coordd\n", "./usr/share/man/man1/coordd-status.1.gz\n", "./usr/lib/systemd/system/coordd.service\n", "\n/etc/coordd/coordd.yaml\n", "useradd --system"} {
 			if !strings.Contains(contents, want) {
 				t.Errorf("%s lacks %q:\n%s", deb, want, contents)
 			}
