@@ -15,7 +15,7 @@ OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip ./internal/drill/...
+REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip
 GUARDS := ./tokens/guard/...
 SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
-	"github.com/coordd/coordd/internal/drill"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 

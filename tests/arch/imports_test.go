@@ -31,7 +31,7 @@ const (
 	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
 	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
 	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux "
-	drills    = " internal/drill/... internal/history internal/faulty "
+	drills    = " cmd/coordd/internal/drill/... internal/history internal/faulty "
 )
 
 // components lists what non-test code may import from this module, besides the utilities. The first
@@ -79,7 +79,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/state/runstore cmd/...",
-	"google.golang.org/...":                        "transport/... node/... internal/drill/... cmd/coordd/internal/cli",
+	"google.golang.org/...":                        "transport/... node/... cmd/coordd/internal/drill/... cmd/coordd/internal/cli",
 }
 
 // testCode may import anything, except that internal stays below the packages that use it.
@@ -87,7 +87,7 @@ const testCode patterns = "tests/... internal/testing/... cmd/coordd/internal/lo
 
 func mayImport(pkg, path string) bool {
 	dir := strings.TrimPrefix(path, module+"/")
-	if patterns("internal/...").match(pkg) && !patterns("internal/drill/...").match(pkg) && patterns("client/... cmd/... node/... tests/...").match(dir) {
+	if patterns("internal/...").match(pkg) && patterns("client/... cmd/... node/... tests/...").match(dir) {
 		return false
 	}
 	if testCode.match(pkg) {

@@ -19,8 +19,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/drill"
-	"github.com/coordd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/report"
 	"github.com/coordd/coordd/internal/version"
 )
 

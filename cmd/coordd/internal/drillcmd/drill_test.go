@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/drill"
-	"github.com/coordd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/report"
 )
 
 func TestSelectDrillsRemovesDuplicates(t *testing.T) {

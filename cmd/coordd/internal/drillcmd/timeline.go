@@ -5,7 +5,7 @@ import (
 	"io"
 	"strings"
 
-	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
 // timelineWidth is the number of columns that span a drill.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
 // DrillsView is the output of drill list.

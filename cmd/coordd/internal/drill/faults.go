@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
 )
 

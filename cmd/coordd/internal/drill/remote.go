@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"

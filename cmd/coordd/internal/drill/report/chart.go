@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
 // Chart dimensions in SVG user units.

@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/grpc/peer"
 
-	"github.com/coordd/coordd/internal/drill/links"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
 const evil = `<script>alert("x")</script>`

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/drill/links"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/drill/links"
-	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"

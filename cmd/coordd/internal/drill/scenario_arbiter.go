@@ -3,7 +3,7 @@ package drill
 import (
 	"context"
 
-	"github.com/coordd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
 )
 

@@ -8,7 +8,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/coordd/coordd/internal/drill"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
 //go:embed report.html
