@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
@@ -23,60 +22,57 @@ func (r *runner) splitWorkers() (one, other []string) {
 	return one, other
 }
 
-// waitForLeader waits for a serving leader and returns its name.
-func (r *runner) waitForLeader(ctx context.Context) (name string, err error) {
-	err = r.waitFor(ctx, r.times.recoveryTimeout(), "a serving leader", func(v view) bool {
-		name = v.leader()
-		return name != ""
-	})
-	return name, err
-}
-
 func (r *runner) randomFollower(leader string) string {
 	others := r.names(leader)
 	return others[r.cfg.newRand(0).IntN(len(others))]
 }
 
-func (r *runner) setArbiterFault(ctx context.Context, w subject.ArbiterFault, names ...string) error {
-	return r.forEach(names, func(m *member) error {
-		m.faults.arbiter = w
-		return m.inject(ctx, m.faults)
+// changeFaults changes the faults of the named nodes and injects them.
+func (s *script) changeFaults(names []string, change func(*member)) {
+	s.do(func() error {
+		return s.forEach(names, func(m *member) error {
+			change(m)
+			return m.inject(s.ctx, m.faults)
+		})
 	})
 }
 
-func (r *runner) cutArbiter(ctx context.Context, names ...string) error {
-	return r.setArbiterFault(ctx, subject.Cut, names...)
+func (s *script) setArbiterFault(f subject.ArbiterFault, names ...string) {
+	s.changeFaults(names, func(m *member) { m.faults.arbiter = f })
 }
 
 // isolate disconnects nodes from all other nodes, the clients and the arbiter.
-func (r *runner) isolate(ctx context.Context, names ...string) error {
-	r.links.Isolate(names...)
-	return r.forEach(names, func(m *member) error {
-		m.faults.isolated, m.faults.arbiter = true, subject.Cut
-		return m.inject(ctx, m.faults)
-	})
+func (s *script) isolate(names ...string) {
+	if s.err == nil {
+		s.links.Isolate(names...)
+	}
+	s.changeFaults(names, func(m *member) { m.faults.isolated, m.faults.arbiter = true, subject.Cut })
 }
 
 // partition disconnects two groups of nodes and clients from each other. The long job and the probe
 // belong to neither group and reach both.
-func (r *runner) partition(ctx context.Context, one, other []string) error {
-	r.links.Cut(one, other)
-	return r.forEach(r.names(), func(m *member) error {
-		from := other
-		if !slices.Contains(one, m.name) {
-			from = one
-		}
-		if !slices.Contains(slices.Concat(one, other), m.name) {
-			return nil
-		}
-		for _, name := range from {
-			if slices.Contains(r.names(), name) && !slices.Contains(m.faults.cut, name) {
-				m.faults.cut = append(m.faults.cut, name)
+func (s *script) partition(one, other []string) {
+	if s.err == nil {
+		s.links.Cut(one, other)
+	}
+	s.changeFaults(s.names(), func(m *member) {
+		for _, peer := range s.names(m.faults.cut...) {
+			if slices.Contains(one, m.name) && slices.Contains(other, peer) ||
+				slices.Contains(other, m.name) && slices.Contains(one, peer) {
+				m.faults.cut = append(m.faults.cut, peer)
 			}
 		}
-		return m.inject(ctx, m.faults)
 	})
 }
+
+// cutOff disconnects one node and half of the workers from the other nodes and workers.
+func (s *script) cutOff(name string) {
+	minority, majority := s.splitWorkers()
+	s.partition(append(minority, name), append(majority, s.names(name)...))
+}
+
+// reconnect is heal as a step.
+func (s *script) reconnect() { s.do(func() error { return s.heal(s.ctx) }) }
 
 // heal removes all network and arbiter faults.
 func (r *runner) heal(ctx context.Context) error {
@@ -91,15 +87,17 @@ func (r *runner) heal(ctx context.Context) error {
 }
 
 // kill kills nodes. Staging nodes restart themselves after a new leader has had time to emerge.
-func (r *runner) kill(ctx context.Context, names ...string) error {
-	return r.forEach(names, func(m *member) error { return m.kill(ctx, r.times.downtime()) })
+func (s *script) kill(names ...string) {
+	s.do(func() error {
+		return s.forEach(names, func(m *member) error { return m.kill(s.ctx, s.times.downtime()) })
+	})
 }
 
 // restart starts killed nodes, or waits for them to restart.
-func (r *runner) restart(ctx context.Context, names ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
+func (s *script) restart(names ...string) {
+	ctx, cancel := context.WithTimeout(s.ctx, s.times.recoveryTimeout())
 	defer cancel()
-	return r.forEach(names, func(m *member) error { return m.start(ctx) })
+	s.do(func() error { return s.forEach(names, func(m *member) error { return m.start(ctx) }) })
 }
 
 // setRate sets the clock rate of a local node. It has no effect on a staging node.
@@ -109,30 +107,10 @@ func (r *runner) setRate(name string, rate float64) {
 	}
 }
 
-// waitForMode waits until new leases are granted in the given mode.
-func (r *runner) waitForMode(ctx context.Context, mode node.Mode) error {
-	if err := r.waitFor(ctx, r.times.recoveryTimeout(), "grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) }); err != nil {
-		return err
-	}
-	return r.waitForGrant(ctx, r.times.recoveryTimeout())
-}
-
-// waitForHealthy waits until all nodes are voters in one Raft group and it grants leases.
-func (r *runner) waitForHealthy(ctx context.Context) error {
-	if err := r.waitFor(ctx, r.times.recoveryTimeout(), "a leader with all nodes as voters", view.healthy); err != nil {
-		return err
-	}
-	return r.waitForGrant(ctx, r.times.recoveryTimeout())
-}
-
-// steps calls the functions in order and stops at the first error.
-func steps(all ...func() error) error {
-	for _, step := range all {
-		if err := step(); err != nil {
-			return err
-		}
-	}
-	return nil
+// switchMode hands the authority over and waits until leases are granted in the new mode.
+func (s *script) switchMode(to node.Mode) {
+	s.do(func() error { return s.handOver(s.ctx, to) })
+	s.awaitMode(to)
 }
 
 // handOver switches the mode as an operator would, retrying until the recovery timeout.
@@ -180,10 +158,4 @@ func joinNames(names []string) string {
 	}
 	last := len(names) - 1
 	return fmt.Sprintf("%s and %s", strings.Join(names[:last], ", "), names[last])
-}
-
-// settle lets the workload run in the current state for a second.
-func (r *runner) settle(ctx context.Context) error {
-	r.sleep(ctx, time.Second)
-	return ctx.Err()
 }

@@ -1,6 +1,7 @@
 package drill
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -14,21 +15,17 @@ const minReportedGap = 500 * time.Millisecond
 
 // grantTimes returns the sorted times at which each token first reached its client. A retry that
 // returns the same token is not a new grant.
-func grantTimes(h history.History) (times []clock.Instant) {
+func grantTimes(h history.History) []clock.Instant {
 	first := map[tokens.Token]clock.Instant{}
 	for _, e := range h.Events {
-		if e.Kind != history.Acquire || e.Outcome != history.Done {
+		if !granted(e) {
 			continue
 		}
 		if at, ok := first[e.Token]; !ok || e.Return.Before(at) {
 			first[e.Token] = e.Return
 		}
 	}
-	for _, at := range first {
-		times = append(times, at)
-	}
-	slices.Sort(times)
-	return times
+	return slices.Sorted(maps.Values(first))
 }
 
 type interval struct{ from, to clock.Instant }

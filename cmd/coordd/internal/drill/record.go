@@ -39,7 +39,7 @@ func (r *runner) check(sc scenario, h history.History, writes []write) *findings
 	f.checkHistory(h)
 	f.checkWrites(writes, h)
 	f.addSamples(r.sampler.checks.evidence, r.sampler.count)
-	f.checkLongJob(r.longJob.lease.Token(), r.longJobErr)
+	f.checkLongJob(r.longJob.Token(), r.longJobErr)
 	return f
 }
 

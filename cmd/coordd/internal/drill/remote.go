@@ -109,10 +109,8 @@ func (n *remoteNode) status(ctx context.Context) (node.Status, bool) {
 	return fromStatus(r.GetCluster()), true
 }
 
-var arbiterFaults = map[subject.ArbiterFault]drillv1.ArbiterFault{subject.NoFault: drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED, subject.Cut: drillv1.ArbiterFault_ARBITER_FAULT_CUT, subject.Throttled: drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED}
-
 func (n *remoteNode) inject(ctx context.Context, f faults) error {
-	req := &drillv1.InjectRequest{Isolate: f.isolated, Arbiter: arbiterFaults[f.arbiter], DurationMs: uint32(faultTTL.Milliseconds())}
+	req := &drillv1.InjectRequest{Isolate: f.isolated, Arbiter: drillv1.ArbiterFault(f.arbiter), DurationMs: uint32(faultTTL.Milliseconds())}
 	for _, name := range f.cut {
 		req.Cut = append(req.Cut, n.addrs[name])
 	}

@@ -37,7 +37,7 @@ type runner struct {
 	clientNames []string       // kept after the clients are closed
 	workers     []*drillClient // subset of clients
 	probe       *probe
-	longJob     *longJob
+	longJob     *hold // held for the whole drill
 
 	startedAt  clock.Instant // start of the measurement of time without grants
 	endedAt    clock.Instant // end of the measurement; 0 while the drill runs
@@ -93,11 +93,10 @@ func (r *runner) startClients(ctx, running context.Context) error {
 	}
 	acquireCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	h, err := holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.ttl))
+	r.longJob, err = holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.ttl))
 	if err != nil {
 		return err
 	}
-	r.longJob = &longJob{holder, h}
 	r.running.Go(func() { r.longJob.watch(running) })
 	for i := range workerCount {
 		w, err := r.newClient(fmt.Sprintf("w%d", i+1))
@@ -179,16 +178,15 @@ func (r *runner) sleep(ctx context.Context, d time.Duration) {
 // run runs the scenario and then stops the clients. It returns an error if the scenario did not
 // finish.
 func (r *runner) run(ctx context.Context, sc scenario) error {
-	r.events.phase(noInterruption, "baseline")
-	r.sleep(ctx, baselineTime)
-	err := sc.run(ctx, r)
-	if err == nil {
-		r.sleep(ctx, baselineTime)
-		err = r.waitForGrant(ctx, r.times.recoveryTimeout())
-	}
-	r.endedAt, r.longJobErr = r.events.end(), r.longJob.lease.Err()
+	s := &script{runner: r, ctx: ctx}
+	s.phase(noInterruption, "baseline")
+	s.wait(baselineTime)
+	sc.run(s)
+	s.wait(baselineTime)
+	s.awaitGrant()
+	r.endedAt, r.longJobErr = r.events.end(), r.longJob.Err()
 	r.stopClients()
-	return err
+	return s.err
 }
 
 // baselineTime is how long the workload runs before the first fault and after the last.

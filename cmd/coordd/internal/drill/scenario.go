@@ -2,7 +2,6 @@ package drill
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -27,10 +26,20 @@ type scenario struct {
 	ttl   time.Duration            // overrides the TTL and its ceiling in shortTimings
 	skip  func(Environment) string // optional; returns why the drill cannot run, or ""
 	limit func(timings) *Limit     // optional; its duration is prepended to Scenario.Limit
-	run   func(context.Context, *runner) error
+	run   func(*script)
 
 	delegated  bool // all leases are in one domain
 	replicated bool // the arbiter has a store at each site and at a third one
+}
+
+// localOnly returns a skip function for a drill that cannot run on a staging cluster.
+func localOnly(reason string) func(Environment) string {
+	return func(env Environment) string {
+		if env.staging {
+			return reason
+		}
+		return ""
+	}
 }
 
 // localTimings returns the timings of a local cluster.

@@ -1,8 +1,6 @@
 package drill
 
 import (
-	"context"
-
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
 )
@@ -14,36 +12,20 @@ var arbiterMajority = scenario{
 		Expected:    "The other nodes elect a new leader. The old leader's authority expires, and its workers stop at their lease deadlines.",
 	},
 	limit: timings.leaderChange,
-	run: func(ctx context.Context, r *runner) error {
-		leader, err := r.waitForLeader(ctx)
-		if err != nil {
-			return err
-		}
-		minority, majority := r.splitWorkers()
-		minority, majority = append(minority, leader), append(majority, r.names(leader)...)
-		r.events.phase(r.times.leaderChange(), "leader isolated")
-		healed := r.events.fault("%s cut off from the other nodes and the arbiter", joinNames(minority))
-		err = steps(
-			func() error { return r.partition(ctx, minority, majority) },
-			func() error { return r.cutArbiter(ctx, leader) },
-			func() error {
-				return r.waitFor(ctx, r.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
-					next := v.leader()
-					return next != "" && next != leader
-				})
-			},
-			func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) },
-			func() error { r.sleep(ctx, r.times.outage()/2); return ctx.Err() },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(noInterruption, "partition healed")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
+	run: func(s *script) {
+		leader := s.awaitLeader()
+		workers, _ := s.splitWorkers()
+		s.phase(s.times.leaderChange(), "leader isolated")
+		healed := s.fault("%s cut off from the other nodes and the arbiter", joinNames(append(workers, leader)))
+		s.cutOff(leader)
+		s.setArbiterFault(subject.Cut, leader)
+		s.awaitNewLeader(leader)
+		s.wait(s.times.outage() / 2)
+
+		s.phase(noInterruption, "partition healed")
+		s.reconnect()
 		healed("connectivity restored")
-		return r.waitForHealthy(ctx)
+		s.awaitHealthy()
 	},
 }
 
@@ -54,39 +36,21 @@ var arbiterMinority = scenario{
 		Expected:    "The leader cannot renew its authority lease. The follower takes over and grants leases in fallback mode.",
 	},
 	limit: timings.takeover,
-	run: func(ctx context.Context, r *runner) error {
-		leader, err := r.waitForLeader(ctx)
-		if err != nil {
-			return err
-		}
-		one := r.randomFollower(leader)
-		r.events.phase(r.times.takeover(), "only one node reaches the arbiter")
-		healed := r.events.fault("%s and half of the workers cut off; the other nodes lose the arbiter", one)
-		err = steps(
-			func() error { return r.partitionMinority(ctx, one) },
-			func() error { return r.waitForMode(ctx, node.ModeFallback) },
-			func() error { r.sleep(ctx, r.times.lease); return ctx.Err() },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(handoverLimit, "partition healed")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
-		healed("connectivity restored")
-		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
-	},
-}
+	run: func(s *script) {
+		one := s.randomFollower(s.awaitLeader())
+		s.phase(s.times.takeover(), "only one node reaches the arbiter")
+		healed := s.fault("%s and half of the workers cut off; the other nodes lose the arbiter", one)
+		s.cutOff(one)
+		s.setArbiterFault(subject.Cut, s.names(one)...)
+		s.awaitMode(node.ModeFallback)
+		s.wait(s.times.lease)
 
-// partitionMinority cuts off one node and half of the workers. Only that node keeps the arbiter.
-func (r *runner) partitionMinority(ctx context.Context, one string) error {
-	minority, majority := r.splitWorkers()
-	others := r.names(one)
-	return steps(
-		func() error { return r.partition(ctx, append(minority, one), append(majority, others...)) },
-		func() error { return r.cutArbiter(ctx, others...) },
-	)
+		s.phase(handoverLimit, "partition healed")
+		s.reconnect()
+		healed("connectivity restored")
+		s.awaitMode(node.ModeRaft)
+		s.awaitHealthy()
+	},
 }
 
 var arbiterNeither = scenario{
@@ -100,26 +64,19 @@ var arbiterNeither = scenario{
 		},
 	},
 	limit: timings.takeover,
-	run: func(ctx context.Context, r *runner) error {
-		one, other := r.splitWorkers()
-		r.events.phase(nil, "no serving node")
-		healed := r.events.fault("sites %s and %s cut off from each other and the arbiter", r.sites[0], r.sites[1])
-		err := steps(
-			func() error {
-				return r.partition(ctx, append(one, r.namesAt(r.sites[0])...), append(other, r.namesAt(r.sites[1])...))
-			},
-			func() error { return r.cutArbiter(ctx, r.names()...) },
-			func() error { r.sleep(ctx, r.times.outage()); return ctx.Err() },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(r.times.takeover(), "partition healed")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
+	run: func(s *script) {
+		one, other := s.splitWorkers()
+		s.phase(nil, "no serving node")
+		healed := s.fault("sites %s and %s cut off from each other and the arbiter", s.sites[0], s.sites[1])
+		s.partition(append(one, s.namesAt(s.sites[0])...), append(other, s.namesAt(s.sites[1])...))
+		s.setArbiterFault(subject.Cut, s.names()...)
+		s.wait(s.times.outage())
+
+		s.phase(s.times.takeover(), "partition healed")
+		s.reconnect()
 		healed("connectivity restored")
-		return steps(func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) }, func() error { return r.waitForHealthy(ctx) })
+		s.awaitGrant()
+		s.awaitHealthy()
 	},
 }
 
@@ -130,19 +87,16 @@ var arbiterOut = scenario{
 		Expected:    "Service continues. The leader keeps its authority through promises from the other nodes.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, r *runner) error {
-		r.events.phase(noInterruption, "arbiter unreachable")
-		healed := r.events.fault("all nodes cut off from the arbiter")
-		if err := r.cutArbiter(ctx, r.names()...); err != nil {
-			return err
-		}
-		r.sleep(ctx, r.times.outage())
-		r.events.phase(noInterruption, "arbiter reachable")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
+	run: func(s *script) {
+		s.phase(noInterruption, "arbiter unreachable")
+		healed := s.fault("all nodes cut off from the arbiter")
+		s.setArbiterFault(subject.Cut, s.names()...)
+		s.wait(s.times.outage())
+
+		s.phase(noInterruption, "arbiter reachable")
+		s.reconnect()
 		healed("connectivity restored")
-		return r.waitForHealthy(ctx)
+		s.awaitHealthy()
 	},
 }
 
@@ -153,18 +107,15 @@ var arbiterThrottled = scenario{
 		Expected:    "Service continues. The leader keeps its authority through promises and the calls that succeed.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, r *runner) error {
-		r.events.phase(noInterruption, "arbiter throttled")
-		healed := r.events.fault("arbiter rejects 9 out of 10 calls")
-		if err := r.setArbiterFault(ctx, subject.Throttled, r.names()...); err != nil {
-			return err
-		}
-		r.sleep(ctx, r.times.outage())
-		r.events.phase(noInterruption, "throttling ended")
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
+	run: func(s *script) {
+		s.phase(noInterruption, "arbiter throttled")
+		healed := s.fault("arbiter rejects 9 out of 10 calls")
+		s.setArbiterFault(subject.Throttled, s.names()...)
+		s.wait(s.times.outage())
+
+		s.phase(noInterruption, "throttling ended")
+		s.reconnect()
 		healed("arbiter accepts all calls again")
-		return r.waitForHealthy(ctx)
+		s.awaitHealthy()
 	},
 }

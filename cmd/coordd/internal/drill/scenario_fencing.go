@@ -2,10 +2,11 @@ package drill
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/node"
 )
 
@@ -19,67 +20,63 @@ var zombieWorker = scenario{
 		Expected:    "A lease alone cannot prevent the write. The store rejects it because it has seen a higher fencing token.",
 		Limit:       noInterruptionText,
 	},
-	run: func(ctx context.Context, r *runner) error {
-		zombie, err := r.newClient("zombie")
-		if err != nil {
-			return err
+	run: func(s *script) {
+		zombie, successor := s.addClient("zombie"), s.addClient("successor")
+		held := s.acquireLedger(zombie)
+		s.phase(noInterruption, "worker paused")
+		s.do(func() error { return held.Err() }) // the worker checks its lease, which is still valid
+		if s.err != nil {
+			return
 		}
-		successor, err := r.newClient("successor")
-		if err != nil {
-			return err
-		}
-		held, err := zombie.acquireLedger(ctx)
-		if err != nil {
-			return err
-		}
-		held.write()
-		r.events.phase(noInterruption, "worker paused")
-		if err := held.Err(); err != nil { // the worker checks its lease, which is still valid
-			return err
-		}
-		healed := r.events.fault("zombie paused just before a write")
+		healed := s.fault("zombie paused just before a write")
 		zombie.pause()
-		next, err := successor.acquireLedger(ctx)
-		if err != nil {
-			return err
+		next := s.acquireLedger(successor)
+		s.wait(settleTime)
+		if s.err != nil {
+			return
 		}
-		next.write()
-		r.sleep(ctx, time.Second)
-		r.events.phase(noInterruption, "worker resumed")
+
+		s.phase(noInterruption, "worker resumed")
 		accepted := held.write() // the worker is unaware of the pause
 		zombie.resume()
-		healed("zombie resumed and wrote with token %v: %s", held.Token(), writeResult(accepted))
 		if accepted {
-			return errors.New("the store accepted a stale write")
+			s.err = fmt.Errorf("the store accepted a write with stale token %v", held.Token())
+			return
 		}
-		err = r.waitForLoss(ctx, held)
+		healed("zombie resumed and wrote with token %v: rejected", held.Token())
+		s.awaitLoss(held)
 		next.write()
 		next.finish()
-		return err
 	},
 }
 
-func writeResult(accepted bool) string {
-	if accepted {
-		return "accepted"
-	}
-	return "rejected"
+// addClient is newClient as a step.
+func (s *script) addClient(name string) (c *drillClient) {
+	s.do(func() (err error) {
+		c, err = s.newClient(name)
+		return err
+	})
+	return c
 }
 
-func (c *drillClient) acquireLedger(ctx context.Context) (*hold, error) {
-	r := c.runner
-	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
+// acquireLedger acquires the contested lease and writes once.
+func (s *script) acquireLedger(c *drillClient) (h *hold) {
+	ctx, cancel := context.WithTimeout(s.ctx, s.times.recoveryTimeout())
 	defer cancel()
-	h, err := c.acquire(ctx, r.leaseName(ledger), client.WithTTL(r.times.ttl))
-	if err == nil {
-		r.events.record(LeaseEvent, "%s acquired %s with token %v", c.name, ledger, h.Token())
+	s.do(func() (err error) {
+		h, err = c.acquire(ctx, s.leaseName(ledger), client.WithTTL(s.times.ttl))
+		return err
+	})
+	if s.err == nil {
+		s.events.record(LeaseEvent, "%s acquired %s with token %v", c.name, ledger, h.Token())
+		h.write()
 	}
-	return h, err
+	return h
 }
 
-// waitForLoss waits until the holder notices that its lease has ended.
-func (r *runner) waitForLoss(ctx context.Context, h *hold) error {
-	return r.waitFor(ctx, r.times.recoveryTimeout(), h.owner.name+" to notice the loss of its lease", func(view) bool { return h.Err() != nil })
+// awaitLoss waits until the holder notices that its lease has ended.
+func (s *script) awaitLoss(h *hold) {
+	s.await(h.owner.name+" to notice the loss of its lease", func(view) bool { return h.Err() != nil })
 }
 
 // driftRate is the rate of the faulty clock in the clock-drift drill.
@@ -97,62 +94,40 @@ var clockDrift = scenario{
 			Continuity: "clock drift exceeds the allowed 1%",
 		},
 	},
-	ttl: 3 * time.Second, // a short grace period makes the overlap visible
-	skip: func(env Environment) string {
-		if env.staging {
-			return "it needs a simulated clock and would violate the guarantees for all clients"
+	ttl:  3 * time.Second, // a short grace period makes the overlap visible
+	skip: localOnly("it needs a simulated clock and would violate the guarantees for all clients"),
+	run: func(s *script) {
+		fast := s.randomFollower(s.awaitLeader())
+		earlier, later := s.addClient("earlier"), s.addClient("later")
+		held := s.acquireLedger(earlier)
+		if s.err != nil {
+			return
 		}
-		return ""
-	},
-	run: func(ctx context.Context, r *runner) error {
-		leader, err := r.waitForLeader(ctx)
-		if err != nil {
-			return err
-		}
-		fast := r.randomFollower(leader)
-		earlier, err := r.newClient("earlier")
-		if err != nil {
-			return err
-		}
-		later, err := r.newClient("later")
-		if err != nil {
-			return err
-		}
-		held, err := earlier.acquireLedger(ctx)
-		if err != nil {
-			return err
-		}
-		writing, stop := context.WithCancel(ctx)
+		writing, stop := context.WithCancel(s.ctx)
 		defer stop()
-		r.running.Go(func() { held.keepWriting(writing) })
-		r.events.phase(nil, "only a node with a fast clock reaches the arbiter")
-		healed := r.events.fault("clock of %s runs %d times too fast; the other nodes lose the arbiter", fast, driftRate)
-		r.setRate(fast, driftRate)
-		err = steps(
-			func() error { return r.partitionMinority(ctx, fast) },
-			func() error { return r.partition(ctx, []string{earlier.name}, []string{fast}) },
-			func() error { return r.partition(ctx, []string{later.name}, r.names(fast)) },
-		)
-		if err != nil {
-			return err
-		}
-		next, err := later.acquireLedger(ctx)
-		if err != nil {
-			return err
-		}
-		next.write()
-		err = steps(func() error { return r.waitForLoss(ctx, held) }, func() error { return r.waitForMode(ctx, node.ModeFallback) })
-		if err != nil {
-			return err
+		s.running.Go(func() { held.keepWriting(writing) })
+
+		s.phase(nil, "only a node with a fast clock reaches the arbiter")
+		healed := s.fault("clock of %s runs %d times too fast; the other nodes lose the arbiter", fast, driftRate)
+		s.setRate(fast, driftRate)
+		s.cutOff(fast)
+		s.setArbiterFault(subject.Cut, s.names(fast)...)
+		s.partition([]string{earlier.name}, []string{fast})
+		s.partition([]string{later.name}, s.names(fast))
+		next := s.acquireLedger(later)
+		s.awaitLoss(held)
+		s.awaitMode(node.ModeFallback)
+		if s.err != nil {
+			return
 		}
 		next.finish()
-		r.events.phase(handoverLimit, "clock and partition healed")
-		r.setRate(fast, 1)
-		if err := r.heal(ctx); err != nil {
-			return err
-		}
+
+		s.phase(handoverLimit, "clock and partition healed")
+		s.setRate(fast, 1)
+		s.reconnect()
 		healed("clock of %s reset to the normal rate; connectivity restored", fast)
-		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
+		s.awaitMode(node.ModeRaft)
+		s.awaitHealthy()
 	},
 }
 

@@ -1,7 +1,6 @@
 package drill
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -15,33 +14,18 @@ var leaderKilled = scenario{
 		Expected:    "Another node becomes leader within a few election timeouts, without a takeover.",
 	},
 	limit: timings.leaderChange,
-	run: func(ctx context.Context, r *runner) error {
-		leader, err := r.waitForLeader(ctx)
-		if err != nil {
-			return err
-		}
-		r.events.phase(r.times.leaderChange(), "leader killed")
-		healed := r.events.fault("%s killed", leader)
-		err = steps(
-			func() error { return r.kill(ctx, leader) },
-			func() error {
-				return r.waitFor(ctx, r.times.recoveryTimeout(), "a new serving leader", func(v view) bool {
-					next := v.leader()
-					return next != "" && next != leader
-				})
-			},
-			func() error { return r.waitForGrant(ctx, r.times.recoveryTimeout()) },
-			func() error { return r.settle(ctx) },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(noInterruption, "old leader restarted")
-		if err := r.restart(ctx, leader); err != nil {
-			return err
-		}
-		healed("%s restarted with %s", leader, r.env.restartData())
-		return r.waitForHealthy(ctx)
+	run: func(s *script) {
+		leader := s.awaitLeader()
+		s.phase(s.times.leaderChange(), "leader killed")
+		healed := s.fault("%s killed", leader)
+		s.kill(leader)
+		s.awaitNewLeader(leader)
+		s.wait(settleTime)
+
+		s.phase(noInterruption, "old leader restarted")
+		s.restart(leader)
+		healed("%s restarted with %s", leader, s.env.restartData())
+		s.awaitHealthy()
 	},
 }
 
@@ -58,23 +42,19 @@ var memoryLost = scenario{
 		}
 		return ""
 	},
-	run: func(ctx context.Context, r *runner) error {
-		r.events.phase(nil, "cluster down")
-		healed := r.events.fault("all nodes killed")
-		err := steps(
-			func() error { return r.kill(ctx, r.names()...) },
-			func() error { return r.restart(ctx, r.names()...) },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(r.times.takeover(), "cluster restarted")
+	run: func(s *script) {
+		s.phase(nil, "cluster down")
+		healed := s.fault("all nodes killed")
+		s.kill(s.names()...)
+		s.restart(s.names()...)
+
+		s.phase(s.times.takeover(), "cluster restarted")
 		healed("all nodes restarted with no data")
-		if err := r.waitForMode(ctx, node.ModeFallback); err != nil {
-			return err
-		}
-		r.events.phase(handoverLimit, "new Raft group")
-		return steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.waitForHealthy(ctx) })
+		s.awaitMode(node.ModeFallback)
+
+		s.phase(handoverLimit, "new Raft group")
+		s.awaitMode(node.ModeRaft)
+		s.awaitHealthy()
 	},
 }
 
@@ -91,9 +71,9 @@ var quorumLost = scenario{
 		}
 		return ""
 	},
-	run: func(ctx context.Context, r *runner) error {
-		sites := r.losableSites()
-		return r.loseSite(ctx, sites[r.cfg.newRand(0).IntN(len(sites))], r.times.siteLoss())
+	run: func(s *script) {
+		sites := s.losableSites()
+		s.loseSite(sites[s.cfg.newRand(0).IntN(len(sites))], s.times.siteLoss())
 	},
 }
 
@@ -109,55 +89,41 @@ var cloudLost = scenario{
 	},
 	limit:      timings.siteLoss,
 	replicated: true,
-	skip: func(env Environment) string {
-		if env.staging {
-			return "it needs its own in-memory stores"
+	skip:       localOnly("it needs its own in-memory stores"),
+	run: func(s *script) {
+		site := s.sites[s.cfg.newRand(0).IntN(len(s.sites))]
+		healed := s.fault("the store at site %s stops responding", site)
+		if s.err == nil {
+			s.stores.Cut(site)
 		}
-		return ""
-	},
-	run: func(ctx context.Context, r *runner) error {
-		site := r.sites[r.cfg.newRand(0).IntN(len(r.sites))]
-		healed := r.events.fault("the store at site %s stops responding", site)
-		r.stores.Cut(site)
-		err := r.loseSite(ctx, site, r.times.siteLoss(), func() error { return r.waitForGrant(ctx, cloudLostGrants) })
-		if err != nil {
-			return err
-		}
-		err = r.waitFor(ctx, r.times.recoveryTimeout(), "every node to use all stores", func(v view) bool {
+		s.loseSite(site, s.times.siteLoss(), func() error { return s.waitForGrant(s.ctx, cloudLostGrants) })
+		s.await("every node to use all stores", func(v view) bool {
 			return v.healthy() && !slices.ContainsFunc(v, func(s sample) bool { return s.failedStores > 0 })
 		})
-		if err == nil {
-			healed("every node uses the store at site %s again", site)
-		}
-		return err
+		healed("every node uses the store at site %s again", site)
 	},
 }
 
 // loseSite cuts off a site until the others have taken over and failed back. The checks run as soon
 // as the site is lost.
-func (r *runner) loseSite(ctx context.Context, site string, limit *Limit, checks ...func() error) error {
-	lost := r.namesAt(site)
-	r.events.phase(limit, "site lost")
-	healed := r.events.fault("site %s cut off: %s", site, joinNames(lost))
-	err := steps(
-		func() error { return r.isolate(ctx, lost...) },
-		func() error { return steps(checks...) },
-		func() error { return r.waitForMode(ctx, node.ModeFallback) },
-	)
-	if err != nil {
-		return err
+func (s *script) loseSite(site string, limit *Limit, checks ...func() error) {
+	lost := s.namesAt(site)
+	s.phase(limit, "site lost")
+	healed := s.fault("site %s cut off: %s", site, joinNames(lost))
+	s.isolate(lost...)
+	for _, check := range checks {
+		s.do(check)
 	}
-	r.events.phase(handoverLimit, "new Raft group")
-	err = steps(func() error { return r.waitForMode(ctx, node.ModeRaft) }, func() error { return r.settle(ctx) })
-	if err != nil {
-		return err
-	}
-	r.events.phase(noInterruption, "site restored")
-	if err := r.heal(ctx); err != nil {
-		return err
-	}
+	s.awaitMode(node.ModeFallback)
+
+	s.phase(handoverLimit, "new Raft group")
+	s.awaitMode(node.ModeRaft)
+	s.wait(settleTime)
+
+	s.phase(noInterruption, "site restored")
+	s.reconnect()
 	healed("site %s reconnected", site)
-	return r.waitForHealthy(ctx)
+	s.awaitHealthy()
 }
 
 var planned = scenario{
@@ -167,21 +133,13 @@ var planned = scenario{
 		Expected:    "There is no grace period. The leader finishes its pending requests and copies the leases to the arbiter.",
 		Limit:       "1s each way",
 	},
-	run: func(ctx context.Context, r *runner) error {
-		r.events.phase(handoverLimit, "handover to fallback")
-		err := steps(
-			func() error { return r.handOver(ctx, node.ModeFallback) },
-			func() error { return r.waitForMode(ctx, node.ModeFallback) },
-			func() error { return r.settle(ctx) },
-		)
-		if err != nil {
-			return err
-		}
-		r.events.phase(handoverLimit, "failback to Raft")
-		return steps(
-			func() error { return r.handOver(ctx, node.ModeRaft) },
-			func() error { return r.waitForMode(ctx, node.ModeRaft) },
-			func() error { return r.waitForHealthy(ctx) },
-		)
+	run: func(s *script) {
+		s.phase(handoverLimit, "handover to fallback")
+		s.switchMode(node.ModeFallback)
+		s.wait(settleTime)
+
+		s.phase(handoverLimit, "failback to Raft")
+		s.switchMode(node.ModeRaft)
+		s.awaitHealthy()
 	},
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -179,18 +180,14 @@ func (f *findings) checkEpochs(h history.History) {
 func granted(e *history.Event) bool { return e.Kind == history.Acquire && e.Outcome == history.Done }
 
 // firstGrants returns the earliest acknowledged grant of each epoch.
-func firstGrants(h history.History) (firsts []*history.Event) {
+func firstGrants(h history.History) []*history.Event {
 	byEpoch := map[uint32]*history.Event{}
 	for _, e := range h.Events {
 		if first := byEpoch[e.Token.Epoch()]; granted(e) && (first == nil || e.Return.Before(first.Return)) {
 			byEpoch[e.Token.Epoch()] = e
 		}
 	}
-	for _, e := range byEpoch {
-		firsts = append(firsts, e)
-	}
-	slices.SortFunc(firsts, func(a, b *history.Event) int { return cmp.Compare(a.Return, b.Return) })
-	return firsts
+	return slices.SortedFunc(maps.Values(byEpoch), func(a, b *history.Event) int { return cmp.Compare(a.Return, b.Return) })
 }
 
 func (f *findings) addSamples(evidence []string, samples int) {

@@ -87,17 +87,11 @@ func (p *probe) acquireOnce(ctx context.Context, name string) {
 	_ = h.release(ctx) // on failure the lease expires
 }
 
-// longJob holds one lease for the whole drill.
-type longJob struct {
-	*drillClient
-	lease *hold
-}
-
 // watch logs an event if the lease is lost.
-func (j *longJob) watch(ctx context.Context) {
+func (h *hold) watch(ctx context.Context) {
 	select {
-	case <-j.lease.Done():
-		j.runner.events.record(LeaseEvent, "long-job lost its lease: %v", context.Cause(j.lease.Context()))
+	case <-h.Done():
+		h.owner.runner.events.record(LeaseEvent, "%s lost its lease: %v", h.owner.name, context.Cause(h.Context()))
 	case <-ctx.Done():
 	}
 }

@@ -186,9 +186,8 @@ func validateInject(req *drillv1.InjectRequest) (ArbiterFault, error) {
 			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
 		}
 	}
-	faults := map[drillv1.ArbiterFault]ArbiterFault{drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED: NoFault, drillv1.ArbiterFault_ARBITER_FAULT_CUT: Cut, drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED: Throttled}
-	fault, ok := faults[req.GetArbiter()]
-	if !ok {
+	fault := ArbiterFault(req.GetArbiter())
+	if fault < NoFault || fault > Throttled {
 		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "an arbiter fault that this version supports"}
 	}
 	return fault, nil

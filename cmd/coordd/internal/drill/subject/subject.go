@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
+	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
 
 // ArbiterFault is a fault that affects a node's calls to the arbiter.
@@ -24,11 +25,11 @@ func (f ArbiterFault) String() string { return faultNames[f] }
 
 const (
 	// NoFault lets all calls through.
-	NoFault ArbiterFault = iota
+	NoFault = ArbiterFault(drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED)
 	// Cut fails all calls.
-	Cut
+	Cut = ArbiterFault(drillv1.ArbiterFault_ARBITER_FAULT_CUT)
 	// Throttled rejects 90% of calls and delays the rest.
-	Throttled
+	Throttled = ArbiterFault(drillv1.ArbiterFault_ARBITER_FAULT_THROTTLED)
 )
 
 // MinFault and MaxFault limit the duration of a fault set by one request.
