@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http/httptest"
 	"path/filepath"
@@ -76,7 +77,8 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	b.leader = b.pid(names[leader])
 	// The leader comes first, so it also becomes the delegate. Clients are at its site.
 	addrs := slices.Concat(advertised[leader:], advertised[:leader])
-	options := []client.Option{client.WithTLS(tls)}
+	quiet := slog.New(slog.DiscardHandler) // the keep rows would warn about their short TTL
+	options := []client.Option{client.WithTLS(tls), client.WithLogger(quiet)}
 	if s.wan {
 		direct := map[string]string{advertised[leader]: listen[leader], advertised[leader^1]: listen[leader^1]}
 		options = append(options, client.WithNetwork(siteNetwork{transport.TCP(), direct}))
