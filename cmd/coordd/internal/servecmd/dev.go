@@ -326,19 +326,10 @@ func startError(err error, flags string) error {
 // which are routine here.
 type withoutRaft struct{ slog.Handler }
 
-func (h withoutRaft) Handle(ctx context.Context, r slog.Record) error {
-	raft := false
-	r.Attrs(func(a slog.Attr) bool {
-		raft = a.Key == "component" && a.Value.String() == "raft"
-		return !raft
-	})
-	if raft {
-		return nil
-	}
-	return h.Handler.Handle(ctx, r)
-}
-
 func (h withoutRaft) WithAttrs(attrs []slog.Attr) slog.Handler {
+	if slices.ContainsFunc(attrs, slog.String("component", "raft").Equal) {
+		return slog.DiscardHandler
+	}
 	return withoutRaft{h.Handler.WithAttrs(attrs)}
 }
 
