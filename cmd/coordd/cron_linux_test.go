@@ -240,7 +240,7 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 func TestCronCheckerNeedsEachRule(t *testing.T) {
 	tier.Require(t, tier.Soak)
 	mutations := map[string]struct{ file, from, to string }{
-		"repeated":     {"../../internal/state/runstore/store.go", "case started, old.Outcome == runs.Completed:\n\t\t\treturn old, nil\n\t\tcase old.Token > h.Token && s.without != startFence:\n\t\t\treturn old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}\n\t\tcase old.Attempt > 0 && noRetry:", "case started:"},
+		"repeated":     {"../../internal/state/runstore/store.go", "case started, old.Outcome == runs.Completed:\n\t\t\treturn old, nil\n\t\tcase s.rules.On(rules.StartFence) && old.Token > h.Token: // O2\n\t\t\treturn old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}\n\t\tcase old.Attempt > 0 && noRetry:", "case started:"},
 		"cut short":    {"internal/runcmd/once.go", "code, _ := j.classify(r)", "code, _ := j.classify(r); j.signaled = false"},
 		"not reported": {"../../internal/state/runstore/job.go", "!keys[key]", "false"},
 	}

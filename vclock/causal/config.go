@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -37,14 +38,7 @@ type Config struct {
 	// on a lossy network skips messages that could still arrive.
 	TimeoutRounds int
 
-	off switches
-}
-
-// switches holds the rule switches. Tests set a field to disable its rule.
-type switches struct {
-	heldIsUnseen bool // digests exclude buffered messages
-	floors       bool // messages that no reachable peer retains are skipped
-	closed       bool // a skip covers the peer's entire floor
+	rules rules.Set
 }
 
 func (c Config) withDefaults() (Config, error) {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -15,7 +16,7 @@ const maxResponseBytes = 4 << 20
 type Endpoint struct {
 	actor   vclock.Actor
 	timeout uint64
-	off     switches
+	rules   rules.Set
 
 	seen      vclock.Clock // delivered, published or missed; closed under causality
 	missed    vclock.Clock // latest missed message of each actor
@@ -37,7 +38,7 @@ func New(c Config) (*Endpoint, error) {
 	e := &Endpoint{
 		actor:   c.Actor,
 		timeout: uint64(c.TimeoutRounds),
-		off:     c.off,
+		rules:   c.rules,
 		seen:    c.Seen,
 		missed:  c.Seen, // delivered by a previous run, so this one cannot confirm them
 		kept:    retention{limit: c.Keep, byteLimit: c.KeepBytes, floor: c.Seen},
@@ -125,7 +126,7 @@ func (e *Endpoint) Round() []byte {
 	e.updateWaiting()
 	d := digest{sender: e.actor, seen: e.seen, floor: e.kept.floor, missed: e.missed}
 	d.target, d.skip = e.chooseTarget()
-	if e.off.heldIsUnseen {
+	if !e.rules.On(rules.CausalHeld) {
 		for _, m := range e.held.held {
 			d.seen = d.seen.With(m.Dot.Actor, m.Dot.Counter)
 		}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 )
@@ -14,13 +15,13 @@ import (
 type scenario struct {
 	seed      uint64
 	messages  int // total; each process retains a tenth
-	off       switches
+	off       rules.Set
 	sameActor bool // the restarted process counts from 1 under its old actor
 }
 
 func (l scenario) run() *simulation {
 	tenth := l.messages / 10
-	w := newSimulation(l.seed, 5, Config{HoldBack: 16, Keep: tenth, TimeoutRounds: 8, off: l.off})
+	w := newSimulation(l.seed, 5, Config{HoldBack: 16, Keep: tenth, TimeoutRounds: 8, rules: l.off})
 	short, long, restarts, dies := w.procs[1], w.procs[2], w.procs[3], w.procs[4]
 	for n := range l.messages {
 		switch n {
@@ -138,9 +139,9 @@ func TestSimulationDetectsEachDisabledRule(t *testing.T) {
 		wants    []string
 	}{
 		{"all rules", scenario{}, nil},
-		{"held messages count as received", scenario{off: switches{heldIsUnseen: true}}, []string{waits, confirmed}},
-		{"no floors", scenario{off: switches{floors: true}}, []string{waits}},
-		{"floors that are not closed", scenario{off: switches{closed: true}}, []string{order}},
+		{"held messages count as received", scenario{off: rules.Without(rules.CausalHeld)}, []string{waits, confirmed}},
+		{"no floors", scenario{off: rules.Without(rules.CausalSkip)}, []string{waits}},
+		{"floors that are not closed", scenario{off: rules.Without(rules.CausalSkipClosed)}, []string{order}},
 		{"a restart under the old actor", scenario{sameActor: true}, []string{waits}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -92,7 +93,7 @@ func (e *Endpoint) shouldSkip(floor vclock.Clock) bool {
 			arriving = arriving || rounds < e.timeout
 		}
 	}
-	if e.off.floors || longest < e.timeout {
+	if !e.rules.On(rules.CausalSkip) || longest < e.timeout {
 		return false
 	}
 	return !arriving || longest >= 4*e.timeout
@@ -103,7 +104,7 @@ func (e *Endpoint) skip(floor vclock.Clock) []Delivery {
 	if !e.shouldSkip(floor) || e.seen.Merge(floor).Len() > MaxActors {
 		return nil
 	}
-	if e.off.closed {
+	if !e.rules.On(rules.CausalSkipClosed) {
 		floor = e.withoutCauses(floor)
 	}
 	var missed []Range

@@ -2,8 +2,8 @@
 // absence. Production code always uses the zero Set, which enables every rule.
 package rules
 
-// Rule identifies a rule of docs/design/protocol.md. R is the root register, L the authority lease
-// and ρ the maximum clock drift.
+// Rule identifies a rule. Sections and labels such as S18 refer to docs/design/protocol.md. R is the
+// root register, L the authority lease and ρ the maximum clock drift.
 type Rule uint
 
 const (
@@ -273,6 +273,60 @@ const (
 	ChangeOverlaps
 	// RecordOwner: a record counts only for the store that it names (P10).
 	RecordOwner
+
+	// Checkpoints (docs/design/state-replication.md).
+
+	PutStaleToken         // a put is rejected if its lease has a version with a higher token
+	PutReadToken          // a put is rejected if its writer has read a higher token
+	PutDeduplicate        // a retried or superseded put is ignored
+	PutIncreasingN        // N must exceed that of replaced versions with the same token
+	PutDuplicates         // replacing a version also replaces its duplicates
+	PutKnownDots          // a put replaces only locally known versions
+	ReadExcludesConflicts // a reader's context excludes conflicting versions
+	ReadSynced            // only synced members count toward a complete read
+	ReadWatermark         // a complete read must reach the watermark
+	ReadEachSite          // without the arbiter, a complete read must cover single-site confirmations
+	ReadCompacted         // compacted dots in a reader's context do not make a member behind
+	MembersResync         // members must sync again after a removal
+	MembersNew            // new members do not count toward a confirmation
+	MembersSaved          // a restarted member compares the configuration with the one it saved
+	CompactTombstones     // unstable tombstones replicate to members that lack the key
+	CompactTwoPhases      // garbage is removed only once it is stable at every peer
+	CompactGenerations    // peers must agree on the generation before garbage is removed
+
+	// Topics, and the streams that carry both kinds of state.
+
+	TopicGaps         // a position can have gaps
+	TopicDependencies // a message depends on its publisher's position, not on the whole log
+	TopicOrder        // members send and append messages in causal order
+	TopicFloors       // digests include the floor
+	TopicSavedFloor   // the floor survives a restart
+	TopicBackfill     // a reader gets locally discarded messages from a peer that has them
+	TopicDeduplicate  // retried messages are deduplicated
+	TopicMembers      // only members accept and confirm messages
+	TopicIntact       // a member that restarted empty does not count toward CaughtUp
+	TopicLoss         // messages are reported as lost only if every member responded
+	StreamCurrent     // messages from a replaced stream are ignored
+	StreamMembers     // only members may open a stream
+
+	// Run records.
+
+	StartFence  // a run does not start if a higher token has started its key (O2)
+	FinishFence // only the latest attempt records an outcome (O3)
+
+	// Saved directories.
+
+	SaveCompares   // a save compares file attributes before and after it reads
+	SaveQuiescent  // a save rejects files changed in the current clock tick
+	RestoreMarker  // a restore writes a marker file first
+	RestoreDigests // a restore records digests before it writes the files
+	RestoreBackup  // a restore backs up unsaved files
+
+	// Package vclock/causal.
+
+	CausalHeld       // digests exclude buffered messages
+	CausalSkip       // messages that no reachable peer retains are skipped
+	CausalSkipClosed // a skip covers the peer's entire floor
 
 	count // number of rules
 )

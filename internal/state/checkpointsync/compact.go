@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/coordd/coordd/internal/binenc"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -200,7 +201,7 @@ func (r *Replica) compact() {
 // stableAtPeers reports whether every peer has reported no unstable copy since e became stable.
 func (r *Replica) stableAtPeers(e *entry) bool {
 	for _, p := range r.peers {
-		if p.clean[e.bucket] < e.stableAt && !r.cfg.without.twoPhases {
+		if r.cfg.rules.On(rules.CompactTwoPhases) && p.clean[e.bucket] < e.stableAt {
 			return false
 		}
 	}
@@ -251,7 +252,8 @@ func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
 // merge applies a state received from a peer.
 func (r *Replica) merge(from *peer, c keyState) {
 	e := r.entry(c.Key)
-	if e == nil && isDeleted(c.State) && (c.Stable || r.cfg.without.tombstones) {
+	stable := !r.cfg.rules.On(rules.CompactTombstones) || c.Stable
+	if e == nil && isDeleted(c.State) && stable {
 		return // already compacted here
 	}
 	if e != nil && e.stableAt > 0 && r.gen.actors[from.actor] && c.Extent == whole {

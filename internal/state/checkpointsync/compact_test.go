@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -195,8 +196,8 @@ func TestCompactionFailsWithoutEachRule(t *testing.T) {
 	}{
 		{"membership includes unreachable members", func(w *cluster) { w.reachableOnly = true }},
 		{"ordered streams", func(w *cluster) { w.replay = true }},
-		{"tombstones replicate to members without the key", func(w *cluster) { w.without.tombstones = true }},
-		{"two phases", func(w *cluster) { w.without.twoPhases = true }},
+		{"tombstones replicate to members without the key", func(w *cluster) { w.without = rules.Without(rules.CompactTombstones) }},
+		{"two phases", func(w *cluster) { w.without = rules.Without(rules.CompactTwoPhases) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(20) {

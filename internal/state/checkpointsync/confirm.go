@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -59,7 +60,7 @@ func (r *Replica) Put(p checkpoints.Put, at int64, want peers.Confirmation, done
 // trusted: forged dots could replace future writes or versions that the writer never read. They may
 // also belong to retired actors and have been compacted. The store checks local dots.
 func (r *Replica) unknownDots(p checkpoints.Put) vclock.Context {
-	if r.cfg.without.unknownDots {
+	if !r.cfg.rules.On(rules.PutKnownDots) {
 		return vclock.Context{}
 	}
 	others := p.Context.Only(func(a vclock.Actor) bool { return a != r.cfg.Actor })

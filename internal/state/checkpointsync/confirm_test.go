@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -22,7 +23,7 @@ type workload struct {
 	open      []func()
 }
 
-func newWorkload(t testing.TB, seed uint64, without replicaRules, sites ...string) *workload {
+func newWorkload(t testing.TB, seed uint64, without rules.Set, sites ...string) *workload {
 	return newWorkloadWith(t, seed, func(w *cluster) { w.without = without }, sites...)
 }
 
@@ -201,7 +202,7 @@ var topologies = [][]string{{"north", "north", "south"}, {"north", "north", "sou
 func TestCompleteReadsSeeConfirmedWrites(t *testing.T) {
 	reads, confirmed := 0, 0
 	for seed := range tier.Seeds(t, 100, 1000) {
-		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
+		s := newWorkload(t, seed, rules.Set{}, topologies[seed%4]...)
 		s.runRandom()
 		if s.failed != nil {
 			t.Fatal(s.failed)
@@ -217,11 +218,11 @@ func TestCompleteReadsSeeConfirmedWrites(t *testing.T) {
 func TestCompleteReadsFailWithoutEachRule(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		without replicaRules
+		without rules.Set
 		plain   bool
 	}{
-		{"synced members", replicaRules{synced: true}, false},
-		{"a complete read", replicaRules{}, true},
+		{"synced members", rules.Without(rules.ReadSynced), false},
+		{"a complete read", rules.Set{}, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(400) {
@@ -241,7 +242,7 @@ func TestCompleteReadsFailWithoutEachRule(t *testing.T) {
 // The members have no disks. Even a Local write made just before Drain must survive.
 func TestRollingRestartLosesNoWrites(t *testing.T) {
 	for seed := range tier.Seeds(t, 4, 40) {
-		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
+		s := newWorkload(t, seed, rules.Set{}, topologies[seed%4]...)
 		for _, m := range s.members() {
 			s.runClients(20)
 			p := s.proc(m.ID)
@@ -307,7 +308,7 @@ func (s *workload) replaceAll() {
 
 func TestReplacingAllMembersLosesNoWrites(t *testing.T) {
 	for seed := range tier.Seeds(t, 4, 40) {
-		s := newWorkload(t, seed, replicaRules{}, topologies[seed%4]...)
+		s := newWorkload(t, seed, rules.Set{}, topologies[seed%4]...)
 		s.replaceAll()
 		if s.failed != nil {
 			t.Fatal(s.failed)
@@ -317,7 +318,10 @@ func TestReplacingAllMembersLosesNoWrites(t *testing.T) {
 
 func TestReplacingMembersFailsWithoutEachRule(t *testing.T) {
 	skipUnderRace(t)
-	for name, without := range map[string]replicaRules{"resync after removal": {resync: true}, "new members do not confirm": {newMembers: true}} {
+	for name, without := range map[string]rules.Set{
+		"resync after removal":       rules.Without(rules.MembersResync),
+		"new members do not confirm": rules.Without(rules.MembersNew),
+	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(400) {
 				s := newWorkload(t, seed, without, topologies[seed%4]...)
@@ -333,7 +337,7 @@ func TestReplacingMembersFailsWithoutEachRule(t *testing.T) {
 }
 
 func TestCanceledPutIsUnconfirmedAndRetryable(t *testing.T) {
-	s := newWorkload(t, 1, replicaRules{}, "north", "north", "south")
+	s := newWorkload(t, 1, rules.Set{}, "north", "north", "south")
 	a, b, c := s.procs[0], s.procs[1], s.procs[2]
 	s.cut[pair(a.ID, c.ID)] = true
 	put := checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1}
@@ -389,7 +393,7 @@ func TestNewMemberCannotConfirmUntilKnown(t *testing.T) {
 		"joins the reader's site": {"A", "B", "B"},
 		"joins the writer's site": {"A", "A", "A"},
 	} {
-		lost := func(without replicaRules) bool {
+		lost := func(without rules.Set) bool {
 			l, y, z, d := member("l", 0, "A"), member("y", 0, tt.y), member("z", 0, tt.z), member("d", 0, tt.d)
 			old, all := []peers.Member{l, y, z}, []peers.Member{l, y, z, d}
 			rl, ry, rz := replica("l", without, old...), replica("y", without, old...), replica("z", without, old...)
@@ -436,10 +440,10 @@ func TestNewMemberCannotConfirmUntilKnown(t *testing.T) {
 			}
 			return prev
 		}
-		if lost(replicaRules{}) {
+		if lost(rules.Set{}) {
 			t.Errorf("%s: complete read missed a confirmed Put", name)
 		}
-		if !lost(replicaRules{newMembers: true}) {
+		if !lost(rules.Without(rules.MembersNew)) {
 			t.Errorf("%s: disabling the new-member rule lost no write", name)
 		}
 	}
@@ -448,8 +452,8 @@ func TestNewMemberCannotConfirmUntilKnown(t *testing.T) {
 // This is safe because a lagging member still waits for the previous incarnation.
 func TestReplacementMemberConfirmsImmediately(t *testing.T) {
 	l, y, z := member("l", 0, "A"), member("y", 0, "B"), member("z", 0, "C")
-	rl, rz := replica("l", replicaRules{}, l, y, z), replica("z", replicaRules{}, l, y, z)
-	for _, p := range [][2]*Replica{{rl, replica("y", replicaRules{}, l, y, z)}, {rl, rz}} {
+	rl, rz := replica("l", rules.Set{}, l, y, z), replica("z", rules.Set{}, l, y, z)
+	for _, p := range [][2]*Replica{{rl, replica("y", rules.Set{}, l, y, z)}, {rl, rz}} {
 		connect(p[0], p[1])
 		exchange(t, p[0], p[1])
 	}
@@ -457,7 +461,7 @@ func TestReplacementMemberConfirmsImmediately(t *testing.T) {
 	rz.Disconnected(l.ID)
 	next := member("y", 1, "B")
 	rl.SetMembers([]peers.Member{l, next, z})
-	ry := replica("y", replicaRules{}, l, next, z)
+	ry := replica("y", rules.Set{}, l, next, z)
 	connect(rl, ry)
 	exchange(t, rl, ry)
 	put := putFor(rl, onePut(), peers.TwoSites)
@@ -471,7 +475,7 @@ func TestReplacementMemberConfirmsImmediately(t *testing.T) {
 // This must hold even while some actors are unknown and the generation does not change.
 func TestPeerRestartResetsConfirmation(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south")
-	ra, rc := replica("a", replicaRules{}, a, b, c), replica("c", replicaRules{}, a, b, c)
+	ra, rc := replica("a", rules.Set{}, a, b, c), replica("c", rules.Set{}, a, b, c)
 	connect(ra, rc)
 	put := putFor(ra, onePut(), peers.TwoSites)
 	exchange(t, ra, rc)
@@ -493,7 +497,7 @@ func TestPeerRestartResetsConfirmation(t *testing.T) {
 // During an ID change a member has no peers, which must not count as confirmation by all.
 func TestIDChangeDoesNotConfirmPendingWrites(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	put := putFor(ra, onePut(), peers.All)
 	ra.SetID("a.9")
 	ra.SetMembers([]peers.Member{a, b})
@@ -513,9 +517,9 @@ func TestIDChangeDoesNotConfirmPendingWrites(t *testing.T) {
 // After one of two failed members is removed, the other may hold the only copy of a write.
 func TestRemovalRequiresResync(t *testing.T) {
 	a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
-	ra := replica("a", replicaRules{}, a, b, c, d)
+	ra := replica("a", rules.Set{}, a, b, c, d)
 	for _, n := range []string{"b", "c", "d"} {
-		r := replica(n, replicaRules{}, a, b, c, d)
+		r := replica(n, rules.Set{}, a, b, c, d)
 		connect(ra, r)
 		exchange(t, ra, r)
 	}
@@ -531,7 +535,7 @@ func TestRemovalRequiresResync(t *testing.T) {
 }
 
 func TestSingleMemberConfirms(t *testing.T) {
-	r := replica("a", replicaRules{}, member("a", 0, "north"))
+	r := replica("a", rules.Set{}, member("a", 0, "north"))
 	if put := putFor(r, onePut(), peers.TwoSites); !put.done || put.err != nil || put.Confirmed != peers.All {
 		t.Errorf("got %+v, want it confirmed by all", put)
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -274,18 +275,18 @@ func (s *workload) changeMembersWhileDown() {
 
 func TestDisksCountAcrossMembershipChanges(t *testing.T) {
 	skipUnderRace(t)
-	run := func(seed uint64, without replicaRules) error {
+	run := func(seed uint64, without rules.Set) error {
 		s := newDurable(t, seed, func(w *cluster) { w.without = without })
 		s.changeMembersWhileDown()
 		return s.failed
 	}
 	for seed := range tier.Seeds(t, 60, 600) {
-		if err := run(seed, replicaRules{}); err != nil {
+		if err := run(seed, rules.Set{}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for seed := range uint64(400) {
-		if err := run(seed, replicaRules{savedMembers: true}); err != nil {
+		if err := run(seed, rules.Without(rules.MembersSaved)); err != nil {
 			t.Log(err)
 			return
 		}

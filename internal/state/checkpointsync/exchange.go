@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -384,7 +385,8 @@ func (r *Replica) handleDone(p *peer, b []byte) error {
 func (r *Replica) finishExchange(p *peer, began uint64, ours, theirs hash, unclean uint64, members []memberInfo) {
 	p.exchanged = max(p.exchanged, began)
 	r.recordMembers(p, members)
-	if r.gen.known() && ours == r.gen.id && (ours == theirs || r.cfg.without.generations) {
+	agreed := !r.cfg.rules.On(rules.CompactGenerations) || ours == theirs
+	if r.gen.known() && ours == r.gen.id && agreed {
 		for i := range p.clean {
 			if unclean>>i&1 == 0 {
 				p.clean[i] = max(p.clean[i], began)

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -19,7 +20,7 @@ func (r *Replica) diffMembers(prev []string, names map[string]string) {
 	for _, id := range prev {
 		// A replacement with the same name is not a removal: it must sync before it counts.
 		sameName := func(other string) bool { return added(other) && names[other] == r.names[id] }
-		if removed(id) && !slices.ContainsFunc(r.ids, sameName) && !r.cfg.without.resync {
+		if r.cfg.rules.On(rules.MembersResync) && removed(id) && !slices.ContainsFunc(r.ids, sameName) {
 			r.synced = false // the removed member's writes may now have only one copy
 		}
 	}
@@ -72,7 +73,7 @@ func (r *Replica) recordMembers(p *peer, all []memberInfo) {
 
 // isNew reports whether m was added and some peer has not yet listed it.
 func (r *Replica) isNew(m peers.Member) bool {
-	if !r.newMembers[m.ID] || r.cfg.without.newMembers {
+	if !r.cfg.rules.On(rules.MembersNew) || !r.newMembers[m.ID] {
 		return false
 	}
 	return slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {

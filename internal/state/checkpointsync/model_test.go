@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -137,10 +138,10 @@ type simulation struct {
 
 var simulatedKeys = []checkpoints.Key{{Lease: "a", Name: "1"}, {Lease: "a", Name: "2"}, {Lease: "b", Name: "1"}}
 
-func newSimulation(choose func(n int) int, without storeRules) *simulation {
+func newSimulation(choose func(n int) int, without rules.Set) *simulation {
 	s := &simulation{choose: choose, checkResults: true, stores: newMesh(3, checkpoints.DefaultLimits()), granted: map[string]tokens.Token{}, best: map[string]tokens.Token{}, counts: map[string]int{}}
 	for _, store := range s.stores {
-		store.without = without
+		store.rules = without
 		s.model.has = append(s.model.has, map[int]bool{})
 	}
 	return s
@@ -206,7 +207,7 @@ func (s *simulation) read() {
 	h, member := s.pickHandle(), s.choose(len(s.stores))
 	n := h.n
 	h.readFrom(s.stores[member])
-	if store := s.stores[member]; store.without.excludeConflicts {
+	if store := s.stores[member]; !store.rules.On(rules.ReadExcludesConflicts) {
 		h.context = h.context.Union(store.State(h.key).Context)
 	}
 	maps.Copy(h.seen, s.model.seen(member, h.key))
@@ -382,14 +383,14 @@ func (s *simulation) checkOthers(v checkpoints.View, all []event) error {
 func TestStoreMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		choice := rapid.IntRange(0, 1<<20)
-		s := newSimulation(func(n int) int { return choice.Draw(t, "") % n }, storeRules{})
+		s := newSimulation(func(n int) int { return choice.Draw(t, "") % n }, rules.Set{})
 		if err := s.run(rapid.IntRange(10, 50).Draw(t, "steps")); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-func seeded(seed uint64, without storeRules) *simulation {
+func seeded(seed uint64, without rules.Set) *simulation {
 	r := rand.New(rand.NewPCG(seed, 1))
 	return newSimulation(r.IntN, without)
 }
@@ -399,7 +400,7 @@ func TestStoreMatchesModelInLongRuns(t *testing.T) {
 	skipUnderRace(t)
 	total := map[string]int{}
 	for seed := range uint64(60) {
-		s := seeded(seed, storeRules{})
+		s := seeded(seed, rules.Set{})
 		if err := s.run(100); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
@@ -417,15 +418,15 @@ func TestStoreMatchesModelInLongRuns(t *testing.T) {
 func TestModelDetectsEachDisabledRule(t *testing.T) {
 	skipUnderRace(t)
 	for name, tt := range map[string]struct {
-		without storeRules
+		without rules.Set
 		finds   string
 	}{
-		"stale token":        {storeRules{staleToken: true}, "got accepted, want stale"},
-		"deduplicate":        {storeRules{deduplicate: true}, "got accepted, want known"},
-		"read token":         {storeRules{readToken: true}, "has replaced token"},
-		"increasing n":       {storeRules{increasingN: true}, "got accepted, want invalid"},
-		"exclude conflicts":  {storeRules{excludeConflicts: true}, "versions: got"},
-		"replace duplicates": {storeRules{replaceDuplicates: true}, "versions: got"},
+		"stale token":        {rules.Without(rules.PutStaleToken), "got accepted, want stale"},
+		"deduplicate":        {rules.Without(rules.PutDeduplicate), "got accepted, want known"},
+		"read token":         {rules.Without(rules.PutReadToken), "has replaced token"},
+		"increasing n":       {rules.Without(rules.PutIncreasingN), "got accepted, want invalid"},
+		"exclude conflicts":  {rules.Without(rules.ReadExcludesConflicts), "versions: got"},
+		"replace duplicates": {rules.Without(rules.PutDuplicates), "versions: got"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(1000) {

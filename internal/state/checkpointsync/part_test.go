@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -72,7 +73,7 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		a, b := member("a", 0, "north"), member("b", 0, "south")
-		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		ra.cfg.part, rb.cfg.part = 1, 1
 		save := func() {
 			p := checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(1 + r.IntN(200)), byte(r.IntN(200))}, N: 1}
@@ -116,7 +117,7 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 func TestLargeStateReplicatesInParts(t *testing.T) {
 	skipUnderRace(t)
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	rs := []*Replica{replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c), replica("c", replicaRules{}, a, b, c)}
+	rs := []*Replica{replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c), replica("c", rules.Set{}, a, b, c)}
 	data := make([]byte, checkpoints.MaxValue)
 	for i, r := range rs {
 		for j := range 15 {
@@ -174,7 +175,7 @@ func exchangeWith(t testing.TB, a, b *Replica) []int {
 
 func TestManySmallVersionsReplicateInParts(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	s := checkpoints.State{Context: vclock.UpTo(vclock.Actor{7}, maxSiblings+10)}
 	for i := range maxSiblings + 10 {
 		d := vclock.Dot{Actor: vclock.Actor{7}, Counter: uint64(i + 1)}
@@ -191,7 +192,7 @@ func TestManySmallVersionsReplicateInParts(t *testing.T) {
 // holds only tombstones does not imply a deleted key.
 func TestPartsDoNotTriggerCompaction(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	for _, r := range []*Replica{ra, rb} {
 		r.cfg.TokenIssued = func(string, tokens.Token) bool { return false }
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -34,7 +35,8 @@ type peerQuery struct {
 // counts reports whether a response counts toward a complete read. The peer must be synced. It must
 // also list no unknown member, because a write confirmed by that member could be missed.
 func (r *Replica) counts(a *peerQuery) bool {
-	return a.responded && (a.synced && r.knows(a.members) || r.cfg.without.synced)
+	synced := !r.cfg.rules.On(rules.ReadSynced) || a.synced && r.knows(a.members)
+	return a.responded && synced
 }
 
 // Read reads a key and calls done, possibly before it returns. cancel stops the wait and passes the
@@ -126,7 +128,7 @@ func (r *Replica) isComplete(d *pendingRead) bool {
 }
 
 // countsSelf reports whether the local store counts toward a complete read.
-func (r *Replica) countsSelf() bool { return r.synced || r.cfg.without.synced }
+func (r *Replica) countsSelf() bool { return !r.cfg.rules.On(rules.ReadSynced) || r.synced }
 
 // finishRead completes d with the responses received so far.
 func (r *Replica) finishRead(d *pendingRead) {
@@ -165,7 +167,7 @@ func (r *Replica) finishRead(d *pendingRead) {
 // also holds if a is retired and was compacted here. An unknown actor does not qualify: it may be
 // an unreachable member that has restarted.
 func (r *Replica) hasAllFrom(d *pendingRead, a vclock.Actor) bool {
-	if r.cfg.without.ignoreCompacted {
+	if !r.cfg.rules.On(rules.ReadCompacted) {
 		return false
 	}
 	responded := func(p *peer) bool { return d.queryFor(p).responded && d.queryFor(p).synced && d.queryFor(p).actor == a }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -36,23 +37,8 @@ type ReplicaConfig struct {
 	// caller must persist it no earlier than the preceding changes to keys.
 	SyncChanged func(string)
 
-	without replicaRules
-	part    int // overrides maxPart in tests
-}
-
-// replicaRules holds the replica's rule switches. Tests set a field to disable its rule.
-type replicaRules struct {
-	tombstones      bool // unstable tombstones replicate to members that lack the key
-	synced          bool // only synced members count toward a complete read
-	resync          bool // members must sync again after a removal
-	newMembers      bool // new members do not count toward a confirmation
-	savedMembers    bool // a restarted member compares the configuration with the one it saved
-	watermarks      bool // a complete read must reach the watermark
-	eachSite        bool // without the arbiter, a complete read must cover single-site confirmations
-	unknownDots     bool // a Put replaces only locally known versions
-	twoPhases       bool // garbage is removed only once it is stable at every peer
-	generations     bool // peers must agree on the generation before garbage is removed
-	ignoreCompacted bool // compacted dots in a reader's context do not make a member behind
+	rules rules.Set
+	part  int // overrides maxPart in tests
 }
 
 // Replica replicates checkpoints for one member. It is not safe for concurrent use. Callbacks run
@@ -367,7 +353,8 @@ func (r *Replica) Unsynced() (names []string) {
 		return nil
 	}
 	for _, p := range r.remotePeers() {
-		if p.members == nil || !r.knows(p.members) && !r.cfg.without.resync {
+		listsUnknown := r.cfg.rules.On(rules.MembersResync) && !r.knows(p.members)
+		if p.members == nil || listsUnknown {
 			names = append(names, p.Name)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -17,10 +18,10 @@ import (
 )
 
 // replica returns the replica of the named member. Its actor is the name's first letter.
-func replica(name string, without replicaRules, members ...peers.Member) *Replica {
+func replica(name string, without rules.Set, members ...peers.Member) *Replica {
 	i := slices.IndexFunc(members, func(m peers.Member) bool { return m.Name == name })
 	r := NewReplica(ReplicaConfig{
-		Self: members[i], Actor: vclock.Actor{name[0]}, Limits: checkpoints.DefaultLimits(), without: without,
+		Self: members[i], Actor: vclock.Actor{name[0]}, Limits: checkpoints.DefaultLimits(), rules: without,
 		TokenIssued: func(string, tokens.Token) bool { return true },
 	})
 	r.SetMembers(members)
@@ -71,7 +72,7 @@ func putAt(t testing.TB, r *Replica, k checkpoints.Key, del bool) {
 // a knows only of b. A version spreads from a through b and c to d, and then a deletes it. The
 // tombstone becomes stable at b, but d has not seen it.
 func TestCompactionRequiresMatchingGenerations(t *testing.T) {
-	run := func(without replicaRules) *Replica {
+	run := func(without rules.Set) *Replica {
 		a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
 		ra := replica("a", without, a, b)
 		rb, rc, rd := replica("b", without, a, b, c), replica("c", without, a, b, c, d), replica("d", without, a, b, c, d)
@@ -93,17 +94,17 @@ func TestCompactionRequiresMatchingGenerations(t *testing.T) {
 		exchange(t, ra, rd)
 		return ra
 	}
-	if got := alive(run(replicaRules{}).Store().State(keyOf(1))); got != nil {
+	if got := alive(run(rules.Set{}).Store().State(keyOf(1))); got != nil {
 		t.Errorf("deleted versions %v reappeared", got)
 	}
-	if got := alive(run(replicaRules{generations: true}).Store().State(keyOf(1))); got == nil {
+	if got := alive(run(rules.Without(rules.CompactGenerations)).Store().State(keyOf(1))); got == nil {
 		t.Error("disabling the generation rule resurrected no version")
 	}
 }
 
 func TestNonMembersAreRejected(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "south")
-	ra, rc := replica("a", replicaRules{}, a, b), replica("c", replicaRules{}, a, b, c)
+	ra, rc := replica("a", rules.Set{}, a, b), replica("c", rules.Set{}, a, b, c)
 	connect(ra, rc)
 	putAt(t, rc, keyOf(1), false)
 	m, ok := rc.Next(a.ID)
@@ -133,7 +134,7 @@ func TestNonMembersAreRejected(t *testing.T) {
 // Keys that overflow the push queue must arrive through an exchange.
 func TestQueueForSlowPeerIsLimited(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	connect(ra, rb)
 	ra.Tick(1)
 	exchange(t, ra, rb)
@@ -175,7 +176,7 @@ func TestExchangeRespectsBatchSize(t *testing.T) {
 	skipUnderRace(t)
 	a, b := member("a", 0, "north"), member("b", 0, "south")
 	for _, initiator := range []string{"full", "empty"} {
-		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		for i := range 20000 {
 			ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, 20)}, "a", "north", 0)
 		}
@@ -197,7 +198,7 @@ func TestExchangeRespectsBatchSize(t *testing.T) {
 
 func TestReadFetchesUnknownDots(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	ra, rb := replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c)
+	ra, rb := replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c)
 	putAt(t, rb, keyOf(1), false)
 	seen := rb.Store().State(keyOf(1)).Context
 	read := func() (f checkpoints.ReadResult) {
@@ -220,7 +221,7 @@ func TestReadFetchesUnknownDots(t *testing.T) {
 
 // Compacted dots are not missing, even while a member is down. Dots of an unknown actor may be.
 func TestReadIgnoresCompactedDots(t *testing.T) {
-	for _, without := range []replicaRules{{}, {ignoreCompacted: true}} {
+	for _, without := range []rules.Set{{}, rules.Without(rules.ReadCompacted)} {
 		a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
 		former, rb, rc := replica("a", without, a, b, c), replica("b", without, a, b, c), replica("c", without, a, b, c)
 		for _, p := range [][2]*Replica{{former, rb}, {former, rc}, {rb, rc}} {
@@ -232,7 +233,7 @@ func TestReadIgnoresCompactedDots(t *testing.T) {
 		putAt(t, rb, replaced, false)
 		putAt(t, rb, deleted, true)
 		seen := map[checkpoints.Key]vclock.Context{replaced: rb.Store().State(replaced).Context, deleted: rb.Store().State(deleted).Context}
-		ra := NewReplica(ReplicaConfig{Self: a, Actor: vclock.Actor{'a', 2}, Limits: checkpoints.DefaultLimits(), without: without, TokenIssued: rb.cfg.TokenIssued})
+		ra := NewReplica(ReplicaConfig{Self: a, Actor: vclock.Actor{'a', 2}, Limits: checkpoints.DefaultLimits(), rules: without, TokenIssued: rb.cfg.TokenIssued})
 		ra.SetMembers([]peers.Member{a, b, c})
 		connect(ra, rb)
 		connect(ra, rc)
@@ -258,7 +259,7 @@ func TestReadIgnoresCompactedDots(t *testing.T) {
 			"local actor":      read(rb, deleted, seen[deleted]),
 			"responding actor": read(ra, deleted, seen[deleted]),
 		} {
-			if behind := f.Missing != nil; behind != without.ignoreCompacted {
+			if behind := f.Missing != nil; behind == without.On(rules.ReadCompacted) {
 				t.Errorf("%s, without %+v: got %+v", name, without, f)
 			}
 		}
@@ -276,7 +277,7 @@ func TestReadIgnoresCompactedDots(t *testing.T) {
 // A process that was removed and re-added has lost even its own writes.
 func TestReaddedMemberIsBehind(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	r := replica("a", replicaRules{}, a, b, c)
+	r := replica("a", rules.Set{}, a, b, c)
 	putAt(t, r, keyOf(1), false)
 	seen := r.Store().State(keyOf(1)).Context
 	r.SetMembers([]peers.Member{b, c})
@@ -310,8 +311,8 @@ func TestInvalidMessagesChangeNothing(t *testing.T) {
 		"trailing byte":       append(query{1, keyOf(1)}.encode(), 0),
 		"empty key":           query{1, checkpoints.Key{Lease: "", Name: ""}}.encode(),
 	} {
-		r := replica("a", replicaRules{}, a, b)
-		connect(r, replica("b", replicaRules{}, a, b))
+		r := replica("a", rules.Set{}, a, b)
+		connect(r, replica("b", rules.Set{}, a, b))
 		if err := r.Receive(b.ID, m); err == nil {
 			t.Errorf("%s: no error", what)
 		}
@@ -325,7 +326,7 @@ func TestInvalidMessagesChangeNothing(t *testing.T) {
 func FuzzReceive(f *testing.F) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
 	transcript := func() [][]byte {
-		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		var all [][]byte
 		connect(ra, rb)
 		putAt(f, ra, keyOf(1), false)
@@ -351,7 +352,7 @@ func FuzzReceive(f *testing.F) {
 		f.Add(uint8(3), m)
 	}
 	f.Fuzz(func(t *testing.T, turns uint8, m []byte) {
-		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		connect(ra, rb)
 		putAt(t, ra, keyOf(1), false)
 		putAt(t, rb, keyOf(2), true)
@@ -398,7 +399,7 @@ func TestWantIsCanonical(t *testing.T) {
 // BenchmarkIdle measures an exchange between identical replicas.
 func BenchmarkIdle(b *testing.B) {
 	all := []peers.Member{member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")}
-	ra, rb := replica("a", replicaRules{}, all...), replica("b", replicaRules{}, all...)
+	ra, rb := replica("a", rules.Set{}, all...), replica("b", rules.Set{}, all...)
 	for i := range 20000 {
 		ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1}, "a", "north", 0)
 	}
@@ -415,7 +416,7 @@ func BenchmarkIdle(b *testing.B) {
 }
 
 func TestPutDoesNotReplaceUnknownDots(t *testing.T) {
-	run := func(without replicaRules) (saved bool, winner tokens.Token) {
+	run := func(without rules.Set) (saved bool, winner tokens.Token) {
 		a, b := member("a", 0, "north"), member("b", 0, "south")
 		ra, rb := replica("a", without, a, b), replica("b", without, a, b)
 		high := putFor(ra, checkpoints.Put{Key: keyOf(1), Token: 7, Writer: checkpoints.Writer{7}, N: 1}, peers.Local)
@@ -433,17 +434,17 @@ func TestPutDoesNotReplaceUnknownDots(t *testing.T) {
 		}
 		return saved, winner
 	}
-	if saved, winner := run(replicaRules{}); !saved || winner != 7 {
+	if saved, winner := run(rules.Set{}); !saved || winner != 7 {
 		t.Errorf("the next holder can save: %v; the winner's token is %v, want 7", saved, winner)
 	}
-	if saved, winner := run(replicaRules{unknownDots: true}); saved || winner != 5 {
+	if saved, winner := run(rules.Without(rules.PutKnownDots)); saved || winner != 5 {
 		t.Error("disabling the rule had no effect")
 	}
 }
 
 func TestPutFetchesUnknownDotsFirst(t *testing.T) {
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	ra, rb := replica("a", replicaRules{}, a, b, c), replica("b", replicaRules{}, a, b, c)
+	ra, rb := replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c)
 	connect(ra, rb)
 	exchange(t, ra, rb)
 	putAt(t, rb, keyOf(1), false)
@@ -486,7 +487,7 @@ func TestPutFetchesUnknownDotsFirst(t *testing.T) {
 
 func TestRemovalFailsPendingPut(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	connect(ra, rb)
 	p := onePut()
 	p.Context = vclock.UpTo(rb.cfg.Actor, 1)
@@ -499,7 +500,7 @@ func TestRemovalFailsPendingPut(t *testing.T) {
 
 // A writer never learns the dots of these Puts, and they are not listed as conflicts.
 func TestPutReplacesWritesWithLostResponses(t *testing.T) {
-	r := replica("a", replicaRules{}, member("a", 0, "north"))
+	r := replica("a", rules.Set{}, member("a", 0, "north"))
 	putFor(r, onePut(), peers.Local) // another writer's version must survive
 	p := checkpoints.Put{Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{2}}
 	for i := range 4 * checkpoints.DefaultLimits().Siblings {
@@ -519,7 +520,7 @@ func TestPutReplacesWritesWithLostResponses(t *testing.T) {
 
 func TestRemovalFailsPendingLocalPut(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+	ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 	connect(ra, rb)
 	p := onePut()
 	p.Context = vclock.UpTo(rb.cfg.Actor, 1)
@@ -535,7 +536,7 @@ func TestRemovalFailsPendingLocalPut(t *testing.T) {
 func TestCompleteReadFetchesUnknownDots(t *testing.T) {
 	for _, connected := range []bool{true, false} {
 		a, b := member("a", 0, "north"), member("b", 0, "south")
-		ra, rb := replica("a", replicaRules{}, a, b), replica("b", replicaRules{}, a, b)
+		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		connect(ra, rb)
 		exchange(t, ra, rb)
 		putAt(t, rb, keyOf(1), false)

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -29,7 +30,7 @@ type cluster struct {
 	open     []*link
 	cut      map[[2]string]bool // pairs of ids
 	paused   map[string]bool
-	without  replicaRules
+	without  rules.Set
 	noTokens bool // TokenIssued always returns false
 	starts   int
 	token    tokens.Token
@@ -130,7 +131,7 @@ func (w *cluster) start(m peers.Member, applied int) *proc {
 	binary.BigEndian.PutUint64(actor[8:], uint64(w.starts))
 	p := &proc{Member: m, actor: actor, known: map[checkpoints.Key]set{}, applied: applied}
 	c := ReplicaConfig{
-		Self: m, Actor: actor, Limits: checkpoints.DefaultLimits(), without: w.without,
+		Self: m, Actor: actor, Limits: checkpoints.DefaultLimits(), rules: w.without,
 		TokenIssued: func(string, tokens.Token) bool { return !w.noTokens },
 	}
 	w.mount(p, &c)

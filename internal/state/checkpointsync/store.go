@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -26,7 +27,7 @@ type Store struct {
 	leases  map[string]*usage // only leases that have keys
 	bytes   uint64
 	changed func(checkpoints.Key)
-	without storeRules
+	rules   rules.Set
 }
 
 // usage summarizes the keys of one lease.
@@ -34,16 +35,6 @@ type usage struct {
 	newest tokens.Token // highest token seen, including in removed versions
 	bytes  uint64
 	keys   int
-}
-
-// storeRules holds the store's rule switches. Tests set a field to disable its rule.
-type storeRules struct {
-	staleToken        bool // reject a Put if its lease has a version with a higher token
-	readToken         bool // reject a Put if its writer has read a higher token
-	deduplicate       bool // ignore a retried or superseded Put
-	increasingN       bool // N must exceed that of replaced versions with the same token
-	excludeConflicts  bool // a reader's context excludes conflicting versions
-	replaceDuplicates bool // replacing a version also replaces its duplicates
 }
 
 // NewStore returns an empty store. actor must be unique to this start of the process. changed, if
@@ -109,9 +100,12 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 
 // findExisting returns the greatest version by p's writer that is p or supersedes it.
 func (s *Store) findExisting(before checkpoints.State, p checkpoints.Put) (found checkpoints.Version, ok bool, err error) {
+	if !s.rules.On(rules.PutDeduplicate) {
+		return found, false, nil
+	}
 	for _, v := range before.Versions {
 		order := cmp.Or(cmp.Compare(v.Value.Token, p.Token), cmp.Compare(v.Value.N, p.N))
-		if s.without.deduplicate || v.Value.Writer != p.Writer || order < 0 {
+		if v.Value.Writer != p.Writer || order < 0 {
 			continue
 		}
 		if order == 0 && (v.Value.Deleted != p.Delete || !bytes.Equal(v.Value.Data, p.Data)) {
@@ -126,7 +120,7 @@ func (s *Store) findExisting(before checkpoints.State, p checkpoints.Put) (found
 
 // withDuplicates extends seen with the duplicates of its versions, since a View lists only one.
 func (s *Store) withDuplicates(state checkpoints.State, seen vclock.Context) vclock.Context {
-	if s.without.replaceDuplicates {
+	if !s.rules.On(rules.PutDuplicates) {
 		return seen
 	}
 	var puts []checkpoints.Value
@@ -150,15 +144,16 @@ func duplicates(state checkpoints.State, puts []checkpoints.Value) (dots []vcloc
 
 // checkOrder rejects a write that would be lost or would replace a newer version.
 func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock.Dot) error {
-	if newest := s.Newest(p.Key.Lease); newest > p.Token && !s.without.staleToken {
+	if newest := s.Newest(p.Key.Lease); s.rules.On(rules.PutStaleToken) && newest > p.Token {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: newest}
 	}
 	// On merge, the context would replace the version with the higher token.
-	if p.Read > p.Token && !s.without.readToken {
+	if s.rules.On(rules.PutReadToken) && p.Read > p.Token {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: p.Read}
 	}
 	for _, v := range before.Versions {
-		if p.Context.Has(v.Dot) && v.Value.Token == p.Token && v.Value.N >= p.N && !s.without.increasingN {
+		replaces := p.Context.Has(v.Dot) && v.Value.Token == p.Token
+		if s.rules.On(rules.PutIncreasingN) && replaces && v.Value.N >= p.N {
 			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of the version it replaces", v.Value.N)}
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -43,9 +44,9 @@ func TestPutIsIdempotent(t *testing.T) {
 
 // A Put retried at another member has two versions, but a View lists only one.
 func TestPutReplacesDuplicates(t *testing.T) {
-	for _, without := range []storeRules{{}, {replaceDuplicates: true}} {
+	for _, without := range []rules.Set{{}, rules.Without(rules.PutDuplicates)} {
 		m := newMesh(2, checkpoints.DefaultLimits())
-		m[0].without = without
+		m[0].rules = without
 		loser, next := newHandle(job, 5, 1), newHandle(job, 6, 2)
 		m.apply(t, 1, m.put(t, 0, loser, "loser"))
 		m.put(t, 0, next, "winner")
@@ -59,7 +60,7 @@ func TestPutReplacesDuplicates(t *testing.T) {
 		m.put(t, 0, next, "loser")
 		m.heal(m.edges())
 		want := "6 loser"
-		if without.replaceDuplicates {
+		if !without.On(rules.PutDuplicates) {
 			want += " | 5 loser"
 		}
 		m.agree(t, job, want)
@@ -68,9 +69,9 @@ func TestPutReplacesDuplicates(t *testing.T) {
 
 // If N could decrease, a delayed copy of the replaced Put would win.
 func TestNMustIncrease(t *testing.T) {
-	for _, without := range []storeRules{{}, {increasingN: true}} {
+	for _, without := range []rules.Set{{}, rules.Without(rules.PutIncreasingN)} {
 		m := newMesh(2, checkpoints.DefaultLimits())
-		m[0].without = without
+		m[0].rules = without
 		first := newHandle(job, 5, 1)
 		first.n = 4
 		late := m.put(t, 0, first, "first")
@@ -78,7 +79,7 @@ func TestNMustIncrease(t *testing.T) {
 		second.readFrom(m[0])
 		second.n = 2
 		want := "5 first | 5 second"
-		if _, err := m[0].Put(second.next("second"), "", "", 0); !without.increasingN {
+		if _, err := m[0].Put(second.next("second"), "", "", 0); without.On(rules.PutIncreasingN) {
 			if !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("got %v, want ErrInvalid", err)
 			}

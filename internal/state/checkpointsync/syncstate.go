@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -30,7 +31,7 @@ func ParseSyncState(text string) (s SyncState) {
 // empty disk, s is zero. Call it before the first SetMembers.
 func (r *Replica) Restore(s SyncState) {
 	r.durable, r.synced, r.names = true, s.Synced, map[string]string{}
-	if r.cfg.without.savedMembers {
+	if !r.cfg.rules.On(rules.MembersSaved) {
 		return
 	}
 	for _, m := range s.Members {

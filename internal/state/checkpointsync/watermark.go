@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -61,7 +62,7 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 	view := checkpoints.NewView(d.key, r.state(d))
 	switch {
 	case !r.member:
-	case record == nil || r.cfg.without.watermarks:
+	case !r.cfg.rules.On(rules.ReadWatermark), record == nil:
 		if quorum {
 			return readComplete
 		}
@@ -69,7 +70,10 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 		if !r.Durable() && r.connectedResponded(d) {
 			return readNeedsArbiter
 		}
-		if r.Durable() && quorum && (r.meetsEachSite(d) || r.cfg.without.eachSite) {
+		if r.cfg.rules.On(rules.ReadEachSite) && !r.meetsEachSite(d) {
+			return readWaiting // one site may have confirmed a write alone
+		}
+		if r.Durable() && quorum {
 			return readComplete
 		}
 	case record.Damaged || !record.reachedBy(view):

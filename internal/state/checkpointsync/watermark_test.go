@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -24,7 +25,7 @@ type recordedJob struct {
 	oncePerToken bool // fault: only the first write of a token is recorded
 }
 
-func newRecordedJob(t testing.TB, seed uint64, disks bool, without replicaRules) *recordedJob {
+func newRecordedJob(t testing.TB, seed uint64, disks bool, without rules.Set) *recordedJob {
 	s := newWorkloadWith(t, seed, func(w *cluster) {
 		if w.without, w.unmodeled = without, true; disks {
 			w.enableDisks()
@@ -133,7 +134,7 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 	skipUnderRace(t)
 	total := map[string]int{}
 	for seed := range tier.Seeds(t, 200, 2000) {
-		j := newRecordedJob(t, seed, seed/4%2 == 0, replicaRules{})
+		j := newRecordedJob(t, seed, seed/4%2 == 0, rules.Set{})
 		if err := j.runRandom(); err != nil {
 			t.Fatal(err)
 		}
@@ -152,11 +153,11 @@ func TestWatermarksFailWithoutEachRule(t *testing.T) {
 	skipUnderRace(t)
 	for name, tt := range map[string]struct {
 		disks, oncePerToken bool
-		without             replicaRules
+		without             rules.Set
 	}{
-		"watermarks in memory":            {without: replicaRules{watermarks: true}},
-		"watermarks with disks":           {disks: true, without: replicaRules{watermarks: true}},
-		"each site without the arbiter":   {disks: true, without: replicaRules{eachSite: true}},
+		"watermarks in memory":            {without: rules.Without(rules.ReadWatermark)},
+		"watermarks with disks":           {disks: true, without: rules.Without(rules.ReadWatermark)},
+		"each site without the arbiter":   {disks: true, without: rules.Without(rules.ReadEachSite)},
 		"record puts that a member lacks": {oncePerToken: true},
 		"record each put at one site":     {disks: true, oncePerToken: true},
 	} {

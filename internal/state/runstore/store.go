@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -50,18 +51,10 @@ type Store struct {
 	cfg     Config
 	listing chan struct{} // semaphore, because a list holds all of a job's records in memory
 	shards  [jobShards]shardWriter
-	without mutation // for tests
+	rules   rules.Set
 }
 
 var _ runs.Backend = (*Store)(nil)
-
-// mutation disables one rule.
-type mutation int
-
-const (
-	startFence  mutation = iota + 1 // O2
-	finishFence                     // O3
-)
 
 // New returns a Store.
 func New(cfg Config) *Store { return &Store{cfg: cfg, listing: make(chan struct{}, 2)} }
@@ -106,7 +99,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		switch {
 		case started, old.Outcome == runs.Completed:
 			return old, nil
-		case old.Token > h.Token && s.without != startFence:
+		case s.rules.On(rules.StartFence) && old.Token > h.Token: // O2
 			return old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
 		case old.Attempt > 0 && noRetry:
 			return old, nil
@@ -165,7 +158,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		switch {
 		case r.Attempt == 0:
 			return r, fmt.Errorf("%w: key %q was cleared or never started", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key)
-		case (r.Token != h.Token || r.Attempt != attempt) && s.without != finishFence:
+		case s.rules.On(rules.FinishFence) && (r.Token != h.Token || r.Attempt != attempt): // O3
 			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
 		case r.Outcome == runs.Started:
 			r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode

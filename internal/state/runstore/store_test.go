@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -305,7 +306,7 @@ func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 }
 
 // simulate runs holders that pause and crash, over an arbiter that loses and delays requests.
-func simulate(t *testing.T, seed uint64, without mutation) (violations []string, completed bool) {
+func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string, completed bool) {
 	bubble.Test(t, func(t *testing.T) {
 		var mu sync.Mutex // guards source
 		source := rand.New(rand.NewPCG(seed, 0))
@@ -317,7 +318,7 @@ func simulate(t *testing.T, seed uint64, without mutation) (violations []string,
 		pause := func(context.Context) { time.Sleep(time.Duration(random(1e9))) }
 		f := newFixture()
 		audit := &auditor{Store: f.memory, succeeded: map[tokens.Token]bool{}}
-		f.without, f.arbiter = without, faulty.New(audit)
+		f.rules, f.arbiter = without, faulty.New(audit)
 		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
 			kinds := []faulty.Kind{faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, 11: faulty.None}
 			return faulty.Fault{Kind: kinds[random(len(kinds))], Before: pause}
@@ -355,19 +356,19 @@ func simulate(t *testing.T, seed uint64, without mutation) (violations []string,
 
 func TestSimulation(t *testing.T) {
 	seeds := tier.Seeds(t, 300, 20000)
-	for _, without := range []mutation{0, startFence, finishFence} {
+	for i, without := range []rules.Set{{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence)} {
 		found, completions := 0, uint64(0)
 		for seed := range seeds {
 			violations, completed := simulate(t, seed, without)
-			if found += len(violations); without == 0 && len(violations) > 0 {
+			if found += len(violations); i == 0 && len(violations) > 0 {
 				t.Fatalf("seed %d: %v", seed, violations)
 			}
 			if completed {
 				completions++
 			}
 		}
-		if without != 0 && found == 0 || completions < seeds/4 {
-			t.Errorf("mutation %d: got %d violations and %d completed keys in %d seeds", without, found, completions, seeds)
+		if i != 0 && found == 0 || completions < seeds/4 {
+			t.Errorf("mutation %d: got %d violations and %d completed keys in %d seeds", i, found, completions, seeds)
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -13,7 +14,7 @@ import (
 
 // withRetention returns two members that retain a and b messages of topic "t".
 func withRetention(a, b int) *cluster {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	w.deliverAll()
 	for i, limit := range []int{a, b} {
 		w.nodes[i].log("t").limits.Messages = limit
@@ -117,7 +118,7 @@ func TestBackfillIsLimitedAndExpires(t *testing.T) {
 }
 
 func TestBackfillWaitsForBusyPeer(t *testing.T) {
-	w := crossedFloors(brokenRules{})
+	w := crossedFloors(rules.Set{})
 	a, b := w.nodes[0], w.nodes[1]
 	w.close(a, b)
 	for range 100 {
@@ -149,7 +150,7 @@ func TestBackfillWaitsForBusyPeer(t *testing.T) {
 
 func TestReaderWaitsForNewlyConnectedPeer(t *testing.T) {
 	for _, queried := range []bool{false, true} {
-		w := newCluster(1, brokenRules{}, testLimits, "east", "west", "west")
+		w := newCluster(1, rules.Set{}, testLimits, "east", "west", "west")
 		a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 		w.cut = map[[2]string]bool{{a.ID, e.ID}: true, {e.ID, a.ID}: true}
 		w.close(a, e)
@@ -191,7 +192,7 @@ func TestReaderWaitsForNewlyConnectedPeer(t *testing.T) {
 }
 
 func TestCatchUpDoesNotStarveBackfill(t *testing.T) {
-	w := crossedFloors(brokenRules{})
+	w := crossedFloors(rules.Set{})
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	e.mustPublish("t", "z", none)
 	w.cut = map[[2]string]bool{}

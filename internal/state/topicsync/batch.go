@@ -3,6 +3,7 @@ package topicsync
 import (
 	"iter"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -27,7 +28,7 @@ func (b *batchBuilder) full() bool { return len(b.batch.Deliveries) >= b.limit |
 func (b *batchBuilder) addDiscarded() bool {
 	l := b.log
 	left := l.floor.Minus(b.position)
-	if b.replica.broken.noFloors || left.IsEmpty() {
+	if !b.replica.rules.On(rules.TopicFloors) || left.IsEmpty() {
 		return true
 	}
 	var held []vclock.Dot
@@ -130,11 +131,22 @@ func (b *batchBuilder) add(m *topics.Message) {
 	if b.position.Has(m.Dot) {
 		return
 	}
-	broken := b.replica.broken
-	duplicate := !broken.noDedup && b.log.isDuplicate(m, b.position)
-	b.position = broken.vector(b.position.Union(vclock.Dots(m.Dot)))
+	duplicate := b.replica.rules.On(rules.TopicDeduplicate) && b.log.isDuplicate(m, b.position)
+	b.position = b.position.Union(vclock.Dots(m.Dot))
+	if !b.replica.rules.On(rules.TopicGaps) {
+		b.position = fillGaps(b.position)
+	}
 	if !duplicate {
 		b.batch.Deliveries = append(b.batch.Deliveries, Delivery{m, b.position})
 		b.bytes += len(m.Payload)
 	}
+}
+
+// fillGaps turns c into a plain version vector, which claims messages that were never read.
+func fillGaps(c vclock.Context) vclock.Context {
+	var filled []vclock.Interval
+	for i := range c.All() {
+		filled = append(filled, vclock.Interval{Actor: i.Actor, From: 1, To: i.To})
+	}
+	return vclock.NewContext(filled...)
 }

@@ -3,6 +3,7 @@ package topicsync
 import (
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -12,7 +13,7 @@ var payload = make([]byte, 100)
 
 // BenchmarkPublish publishes to a full topic in a cluster of five members.
 func BenchmarkPublish(b *testing.B) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	w.deliverAll()
 	var own vclock.Context
 	for n := uint64(1); b.Loop(); n++ {
@@ -28,7 +29,7 @@ func BenchmarkPublish(b *testing.B) {
 // BenchmarkPull measures an empty member fetching 10,000 messages from five peers.
 func BenchmarkPull(b *testing.B) {
 	sites := append([]string{"west"}, twoSites...)
-	w := newCluster(1, brokenRules{}, testLimits, sites...)
+	w := newCluster(1, rules.Set{}, testLimits, sites...)
 	w.partition(func(n *node) bool { return n == w.nodes[0] })
 	for i := range 10_000 {
 		n := w.nodes[1+i%5]
@@ -39,7 +40,7 @@ func BenchmarkPull(b *testing.B) {
 	}
 	w.quiesce()
 	for b.Loop() {
-		w.restart(w.nodes[0], brokenRules{})
+		w.restart(w.nodes[0], rules.Set{})
 		w.bytes = 0
 		w.heal(func(n *node) bool { return n == w.nodes[0] })
 		w.deliverAll()
@@ -53,7 +54,7 @@ func BenchmarkPull(b *testing.B) {
 
 // BenchmarkRead reads 10,000 messages in batches of 100.
 func BenchmarkRead(b *testing.B) {
-	w := newCluster(1, brokenRules{}, testLimits, "east")
+	w := newCluster(1, rules.Set{}, testLimits, "east")
 	n := w.nodes[0]
 	for range 10_000 {
 		n.mustPublish("t", string(payload), none)

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -34,7 +35,7 @@ func (v *roamingReader) read(w *cluster, n *node, topic string, limit int) bool 
 		w.fail("at %s a reader missed %v, of which %v was not dropped", n.Name, b.Missed, b.Missed.Minus(l.floor.Minus(before)))
 	}
 	for _, o := range w.nodes {
-		if p := n.peers[o.ID]; !w.reachable(n, o) || p.unresponsive[topic] || n.now.Sub(v.reader.since) >= peerTimeout && !v.at.broken.noBackfill {
+		if p := n.peers[o.ID]; !w.reachable(n, o) || p.unresponsive[topic] || n.now.Sub(v.reader.since) >= peerTimeout && v.at.rules.On(rules.TopicBackfill) {
 			continue // an unresponsive peer counts as unreachable
 		}
 		if kept := intersect(b.Missed, o.retained(topic)); !kept.IsEmpty() {
@@ -69,7 +70,7 @@ func (v *roamingReader) read(w *cluster, n *node, topic string, limit int) bool 
 // chaosRun publishes and reads under partitions, restarts and low retention limits.
 type chaosRun struct {
 	*cluster
-	broken      brokenRules
+	broken      rules.Set
 	partitioned bool
 	topics      []string
 	readers     map[string]*roamingReader // by topic
@@ -107,7 +108,7 @@ func (o *chaosRun) act() {
 }
 
 // chaos runs one seed and returns the first violation.
-func chaos(seed uint64, broken brokenRules) error {
+func chaos(seed uint64, broken rules.Set) error {
 	o := &chaosRun{
 		cluster: newCluster(seed, broken, topics.Limits{Messages: 12, Bytes: 1 << 20, Age: time.Minute}, twoSites...),
 		broken:  broken, topics: []string{"t", "u", topics.Journal}, readers: map[string]*roamingReader{},
@@ -149,7 +150,7 @@ func chaos(seed uint64, broken brokenRules) error {
 func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
 	skipUnderRace(t)
 	for seed := range tier.Seeds(t, 5, 25) {
-		if err := chaos(seed, brokenRules{}); err != nil {
+		if err := chaos(seed, rules.Set{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 	}
@@ -158,7 +159,7 @@ func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
 func TestSimulationIsDeterministic(t *testing.T) {
 	skipUnderRace(t)
 	run := func() string {
-		s := newWorkload(3, brokenRules{}, 100, false)
+		s := newWorkload(3, rules.Set{}, 100, false)
 		err := s.run()
 		all := fmt.Sprint(err, s.bytes, s.now)
 		for _, n := range s.nodes {

@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -129,7 +130,7 @@ func malformedFrames(own vclock.Actor) map[string][]byte {
 
 // newReceiver returns a member with one message and one connected peer.
 func newReceiver() *node {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	w.nodes[0].mustPublish("t", "x", none)
 	w.deliverAll()
 	return w.nodes[0]
@@ -196,7 +197,7 @@ func FuzzReceive(f *testing.F) {
 
 // Messages of any size fit in batches, and an oversized context is truncated.
 func TestBatchesRespectSizeLimit(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	w.partition(eastern)
 	r := rand.New(rand.NewPCG(1, 1))
@@ -219,7 +220,7 @@ func TestBatchesRespectSizeLimit(t *testing.T) {
 }
 
 func TestPushOverflowFallsBackToPull(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	w.deliverAll()
 	for range 100 {

@@ -5,13 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
 func TestReaderBelowFloorGetsExactMissedRange(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	for i := range 20 {
 		w.nodes[i%2].mustPublish("t", fmt.Sprint(i), none)
@@ -33,7 +34,7 @@ func TestReaderBelowFloorGetsExactMissedRange(t *testing.T) {
 }
 
 func TestMessagesDiscardedBetweenReadsAreMissed(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east")
 	a := w.nodes[0]
 	r := a.Reader("t", none)
 	want(t, "nothing", r.Read(10), Batch{})
@@ -60,7 +61,7 @@ func TestRetentionEnforcesCountSizeAndAge(t *testing.T) {
 		"one":   {topics.Limits{Messages: 100, Bytes: 1, Age: time.Hour}, 1},
 		"age":   {topics.Limits{Messages: 100, Bytes: 1 << 20, Age: 5 * time.Minute}, 6},
 	} {
-		w := newCluster(1, brokenRules{}, c.limits, "east", "west")
+		w := newCluster(1, rules.Set{}, c.limits, "east", "west")
 		for range 10 {
 			w.nodes[0].mustPublish("t", "0123456789", none)
 			w.deliverAll()
@@ -74,7 +75,7 @@ func TestRetentionEnforcesCountSizeAndAge(t *testing.T) {
 			want(t, name+" bytes", n.Bytes(), n.log("t").bytes)
 		}
 		// Age is replicated, so a restarted member does not retain a message for longer.
-		w.restart(w.nodes[1], brokenRules{})
+		w.restart(w.nodes[1], rules.Set{})
 		w.quiesce()
 		w.advanceTime(100 * time.Second)
 		want(t, name+" at both", len(w.nodes[1].contents("t")), len(w.nodes[0].contents("t")))
@@ -83,9 +84,9 @@ func TestRetentionEnforcesCountSizeAndAge(t *testing.T) {
 
 func TestRestartedMemberAdoptsFloorAndCatchesUp(t *testing.T) {
 	for _, c := range []struct {
-		broken brokenRules
+		broken rules.Set
 		ok     bool
-	}{{brokenRules{}, true}, {brokenRules{noFloors: true}, false}} {
+	}{{rules.Set{}, true}, {rules.Without(rules.TopicFloors), false}} {
 		w := newCluster(1, c.broken, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, twoSites...)
 		var after vclock.Context
 		for i := range 50 {
@@ -111,7 +112,7 @@ func TestRestartedMemberAdoptsFloorAndCatchesUp(t *testing.T) {
 }
 
 func TestCatchUpFetchesEveryRetainedMessage(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[4]
 	w.partition(func(n *node) bool { return n == e })
 	var after vclock.Context
@@ -136,7 +137,7 @@ func TestCatchUpFetchesEveryRetainedMessage(t *testing.T) {
 
 // crossedFloors returns three members. The first two have each discarded their own message and
 // retain the other's. The third is partitioned.
-func crossedFloors(broken brokenRules) *cluster {
+func crossedFloors(broken rules.Set) *cluster {
 	w := newCluster(1, broken, testLimits, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	w.partition(func(n *node) bool { return n == e })
@@ -156,9 +157,9 @@ func crossedFloors(broken brokenRules) *cluster {
 // Both messages must reach the third member and the readers at the first two.
 func TestDifferentFloorsLoseNoMessages(t *testing.T) {
 	for _, c := range []struct {
-		broken    brokenRules
+		broken    rules.Set
 		delivered int
-	}{{brokenRules{}, 2}, {brokenRules{noBackfill: true}, 1}} {
+	}{{rules.Set{}, 2}, {rules.Without(rules.TopicBackfill), 1}} {
 		w := crossedFloors(c.broken)
 		a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 		for _, n := range []*node{a, b} {
@@ -186,7 +187,7 @@ func TestDifferentFloorsLoseNoMessages(t *testing.T) {
 // The reader blocks until the peer disconnects or times out, and then misses the message.
 func TestBackfillGivesUpOnUnreachablePeer(t *testing.T) {
 	for _, disconnect := range []bool{false, true} {
-		w := crossedFloors(brokenRules{})
+		w := crossedFloors(rules.Set{})
 		a, b := w.nodes[0], w.nodes[1]
 		d := a.Reader("t", none)
 		want(t, "first read", d.Read(10), Batch{Blocked: true})
@@ -205,7 +206,7 @@ func TestBackfillGivesUpOnUnreachablePeer(t *testing.T) {
 }
 
 func TestReaderWaitsOnceForUnresponsivePeer(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	publish := func() {
 		for range 10 {
@@ -223,7 +224,7 @@ func TestReaderWaitsOnceForUnresponsivePeer(t *testing.T) {
 }
 
 func TestReaderProgressesWhileFloorAdvances(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	d := b.Reader("t", none)
 	delivered := 0
@@ -241,7 +242,7 @@ func TestReaderProgressesWhileFloorAdvances(t *testing.T) {
 }
 
 func TestBackfillEndsIfPeerDiscardedMessage(t *testing.T) {
-	w := crossedFloors(brokenRules{})
+	w := crossedFloors(rules.Set{})
 	a, b := w.nodes[0], w.nodes[1]
 	a.Read("t", none, 10)
 	b.log("t").limits.Age = time.Second
@@ -255,7 +256,7 @@ func TestBackfillEndsIfPeerDiscardedMessage(t *testing.T) {
 }
 
 func TestSkippingWaitsForDisconnectedPeer(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	w.partition(func(n *node) bool { return n == e })
 	for i := range 10 {
@@ -286,7 +287,7 @@ func TestSkippingWaitsForDisconnectedPeer(t *testing.T) {
 }
 
 func TestSkippingQueriesNewlyConnectedPeer(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 5, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	w.partition(func(n *node) bool { return n == e })
 	for i := range 10 {
@@ -306,11 +307,11 @@ func TestSkippingQueriesNewlyConnectedPeer(t *testing.T) {
 
 // A dot stays in After while any member might still retain its message.
 func TestAfterOmitsDotsDiscardedByAll(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west", "west")
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[2]
 	old := a.mustPublish("t", "old", none)
 	w.deliverAll()
-	w.restart(a, brokenRules{})
+	w.restart(a, rules.Set{})
 	w.quiesce()
 	newest := func() *topics.Message {
 		w.quiesce()

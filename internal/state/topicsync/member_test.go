@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -14,15 +15,15 @@ import (
 
 func TestNonMemberRejectsPublish(t *testing.T) {
 	for _, c := range []struct {
-		broken  brokenRules
+		broken  rules.Set
 		wantErr error
 		kept    int
 	}{
-		{brokenRules{}, leases.ErrUnavailable, 0},
-		{brokenRules{nonMembers: true}, nil, 1}, // wrongly confirmed by all
+		{rules.Set{}, leases.ErrUnavailable, 0},
+		{rules.Without(rules.TopicMembers), nil, 1}, // wrongly confirmed by all
 	} {
 		n := &node{Replica: New(Config{Self: peers.Member{ID: "x.1", Name: "x"}, Actor: actorX, Limits: testLimits, Journal: testLimits, Topics: 9, Total: 1 << 30})}
-		n.broken = c.broken
+		n.rules = c.broken
 		_, err, done := n.publish(topics.Publish{Topic: "t", Payload: []byte("p")}, peers.All)
 		if !done || !errors.Is(err, c.wantErr) {
 			t.Errorf("%+v: got %v, want %v", c.broken, err, c.wantErr)
@@ -34,7 +35,7 @@ func TestNonMemberRejectsPublish(t *testing.T) {
 }
 
 func TestRemovalFailsPendingPublishes(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a := w.nodes[0]
 	got, waited := errors.New("not called"), errors.New("not called")
 	var receipt peers.Receipt
@@ -54,7 +55,7 @@ func TestRemovalFailsPendingPublishes(t *testing.T) {
 }
 
 func TestSetIDKeepsMessagesAndCounter(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	x := a.mustPublish("t", "x", none)
 	w.quiesce()
@@ -83,14 +84,14 @@ func TestSetIDKeepsMessagesAndCounter(t *testing.T) {
 }
 
 func TestSyncProgressSurvivesPeerReplacement(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west", "west")
 	a, c := w.nodes[0], w.nodes[2]
 	synced := func() string {
 		missing, ok := a.Synced()
 		return fmt.Sprint(missing, ok)
 	}
 	w.partition(func(n *node) bool { return n.ID == "id1" })
-	w.restart(a, brokenRules{})
+	w.restart(a, rules.Set{})
 	w.quiesce()
 	want(t, "m1 disconnected", synced(), "[m1] false")
 	again := func(id string) {

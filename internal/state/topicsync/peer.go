@@ -3,6 +3,7 @@ package topicsync
 import (
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"
@@ -221,7 +222,7 @@ func (r *Replica) fill(p *peer, d *digest) {
 		delete(p.sentVersion, d.topic) // a full digest is still due
 	}
 	d.has, d.floor = truncateContext(has), truncateContext(l.floor)
-	if r.broken.noFloors {
+	if !r.rules.On(rules.TopicFloors) {
 		d.floor = vclock.Context{}
 	}
 	d.floor = d.floor.Minus(d.floor.Minus(d.has)) // keep floor within has after truncation
@@ -257,7 +258,7 @@ func (r *Replica) nextRecords(p *peer, s *peerPull, room int) (*records, bool) {
 		return batch, true
 	}
 	all, index := l.from(s.next)
-	if r.broken.anyOrder {
+	if !r.rules.On(rules.TopicOrder) {
 		all = slices.Clone(all)
 		slices.Reverse(all)
 	}

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/binenc"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -51,7 +52,7 @@ func (r *Replica) Restore(entries []Entry, intact bool) {
 			before := l.bytes
 			l.append(e.Message, r.now.Add(-e.Age))
 			r.updateBytes(l, before)
-		} else if !r.broken.noSavedFloor {
+		} else if r.rules.On(rules.TopicSavedFloor) {
 			l.markSeen(e.Floor)
 		}
 		l.saved = l.end()

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -54,7 +55,7 @@ func (d *disk) load(n *node) {
 // crashes runs one seed of publishes while any number of members crash, some of them with disks. It
 // checks that a member that is caught up has every confirmed message that still exists, that disks
 // lose no confirmed message, and that only messages that exist nowhere are reported as lost.
-func crashes(seed uint64, broken brokenRules) error {
+func crashes(seed uint64, broken rules.Set) error {
 	sites := [][]string{{"east", "east", "east"}, {"east", "east", "west", "west"}}[seed%2]
 	w := newCluster(seed, broken, topics.Limits{Messages: 12, Bytes: 1 << 20, Age: time.Hour}, sites...)
 	allDisks := seed%4 < 2
@@ -144,21 +145,21 @@ func crashes(seed uint64, broken brokenRules) error {
 func TestConfirmedMessagesSurviveCrashes(t *testing.T) {
 	skipUnderRace(t)
 	for seed := range tier.Seeds(t, 20, 200) {
-		if err := crashes(seed, brokenRules{}); err != nil {
+		if err := crashes(seed, rules.Set{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 	}
 }
 
 func TestRestartKeepsIDsAndAges(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east")
 	n := w.nodes[0]
 	n.disk = &disk{}
 	p := topics.Publish{Topic: "t", Payload: []byte("x"), ID: topics.ID{Publisher: [16]byte{1}, Count: 1}}
 	first, _, _ := n.publish(p, peers.Local)
 	w.advanceTime(40 * time.Minute)
 	n.disk.flush(n, math.MaxInt)
-	w.restart(n, brokenRules{})
+	w.restart(n, rules.Set{})
 	retry, err, _ := n.publish(p, peers.Local)
 	want(t, "retry", []any{retry.Dot, err, len(n.contents("t"))}, []any{first.Dot, nil, 1})
 	w.advanceTime(21 * time.Minute)
@@ -167,7 +168,7 @@ func TestRestartKeepsIDsAndAges(t *testing.T) {
 
 func TestCaughtUpAfterRestart(t *testing.T) {
 	for _, disks := range []bool{true, false} {
-		w := newCluster(1, brokenRules{}, testLimits, "east", "east", "east")
+		w := newCluster(1, rules.Set{}, testLimits, "east", "east", "east")
 		a, b := w.nodes[0], w.nodes[1]
 		if disks {
 			a.disk, b.disk = &disk{}, &disk{}
@@ -179,13 +180,13 @@ func TestCaughtUpAfterRestart(t *testing.T) {
 			}
 		}
 		w.crash(w.nodes[2])
-		w.restart(a, brokenRules{})
-		w.restart(b, brokenRules{})
+		w.restart(a, rules.Set{})
+		w.restart(b, rules.Set{})
 		w.deliverAll()
 		check("the third member may still connect", false)
 		w.advanceTime(peerTimeout)
 		check("two of three", disks)
-		w.restart(w.nodes[2], brokenRules{})
+		w.restart(w.nodes[2], rules.Set{})
 		check("fetching from the third", false)
 		w.deliverAll()
 		check("all three", true)
@@ -196,7 +197,7 @@ func TestCaughtUpAfterRestart(t *testing.T) {
 }
 
 func TestDiscardKeepsCountersAndIndexes(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east")
+	w := newCluster(1, rules.Set{}, testLimits, "east")
 	n := w.nodes[0]
 	n.disk = &disk{}
 	n.mustPublish("t", "old", none)
@@ -205,6 +206,6 @@ func TestDiscardKeepsCountersAndIndexes(t *testing.T) {
 	want(t, "after Discard", []any{len(n.Topics()), n.Bytes()}, []any{0, 0})
 	want(t, "counter", n.mustPublish("t", "new", none).Counter, 2)
 	n.disk.flush(n, math.MaxInt)
-	w.restart(n, brokenRules{})
+	w.restart(n, rules.Set{})
 	want(t, "after a restart", n.Read("t", none, 10).texts(), []string{"new"})
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -70,7 +71,7 @@ func (r *Replica) checkMember() error {
 	return nil
 }
 
-func (r *Replica) nonMember() bool { return !r.member && !r.broken.nonMembers }
+func (r *Replica) nonMember() bool { return r.rules.On(rules.TopicMembers) && !r.member }
 
 // PublishReserved publishes to a reserved topic. The message depends on all messages that this
 // member has in the topic. A non-member stores it and replicates it after joining.
@@ -124,7 +125,7 @@ func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 // publish appends p or returns the dot of an existing copy. The caller has waited for p.After.
 func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 	l := r.log(p.Topic)
-	if d, ok := l.lookup(p.ID); ok && !r.broken.noDedup {
+	if d, ok := l.lookup(p.ID); r.rules.On(rules.TopicDeduplicate) && ok {
 		return d, l.checkDuplicate(d, p)
 	}
 	m := &topics.Message{
@@ -158,10 +159,10 @@ func (l *log) checkDuplicate(d vclock.Dot, p topics.Publish) error {
 // them eventually removes old actors.
 func (r *Replica) dependencies(l *log, position vclock.Context) vclock.Context {
 	switch {
-	case r.broken.nodeClock:
+	case !r.rules.On(rules.TopicDependencies):
 		return l.has
-	case r.broken.vectors:
-		return r.broken.vector(position)
+	case !r.rules.On(rules.TopicGaps):
+		return fillGaps(position)
 	}
 	known := position.Minus(position.Minus(l.has))
 	dropped := r.discardedByAll(l)

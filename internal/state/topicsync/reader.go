@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -59,7 +60,7 @@ func (rd *Reader) Position() vclock.Context { return rd.position }
 func (rd *Reader) Verify(deadline clock.Instant, done func(lost vclock.Context, err error)) {
 	r := rd.replica
 	r.Await(rd.topic, rd.position, deadline, func(err error) {
-		if err != nil && !r.broken.lostIfBehind {
+		if r.rules.On(rules.TopicLoss) && err != nil {
 			done(vclock.Context{}, err)
 			return
 		}
@@ -107,7 +108,7 @@ func (r *Replica) seenByPeers(topic string, c vclock.Context) bool {
 // A peer that does not respond within peerTimeout is treated as unreachable.
 func (rd *Reader) prepare(l *log, limit int) bool {
 	r := rd.replica
-	if r.broken.noFloors {
+	if !r.rules.On(rules.TopicFloors) {
 		return true
 	}
 	discarded := l.floor.Minus(rd.position)
@@ -117,7 +118,7 @@ func (rd *Reader) prepare(l *log, limit int) bool {
 	if discarded.IsEmpty() {
 		return true
 	}
-	if r.broken.noBackfill {
+	if !r.rules.On(rules.TopicBackfill) {
 		rd.discarded = discarded
 		return true
 	}

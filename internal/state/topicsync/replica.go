@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -52,7 +53,7 @@ type Replica struct {
 	lastDigests clock.Instant
 	dirty       map[string]bool // topics that advance must recheck
 	onDrained   func()
-	broken      brokenRules
+	rules       rules.Set
 }
 
 // New returns an empty replica. It is not a member until SetMembers includes it.
@@ -258,7 +259,7 @@ func (r *Replica) add(m *topics.Message, age time.Duration) bool {
 	if l.has.Has(m.Dot) {
 		return true
 	}
-	if !r.broken.anyOrder && !l.has.Covers(m.After) {
+	if r.rules.On(rules.TopicOrder) && !l.has.Covers(m.After) {
 		return false
 	}
 	before := l.bytes

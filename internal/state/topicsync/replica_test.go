@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -34,13 +35,13 @@ var none vclock.Context
 // A reader that has only the second message must still receive the first.
 func TestClientsOfOneMemberAreConcurrent(t *testing.T) {
 	for _, c := range []struct {
-		broken brokenRules
+		broken rules.Set
 		order  vclock.Order
 		left   []string
 	}{
-		{brokenRules{}, vclock.Concurrent, []string{"x"}},
-		{brokenRules{vectors: true}, vclock.Concurrent, nil}, // x is lost
-		{brokenRules{nodeClock: true}, vclock.Before, []string{"x"}},
+		{rules.Set{}, vclock.Concurrent, []string{"x"}},
+		{rules.Without(rules.TopicGaps), vclock.Concurrent, nil}, // x is lost
+		{rules.Without(rules.TopicDependencies), vclock.Before, []string{"x"}},
 	} {
 		w := newCluster(1, c.broken, testLimits, "east", "west")
 		x := w.nodes[0].mustPublish("t", "x", none)
@@ -51,14 +52,17 @@ func TestClientsOfOneMemberAreConcurrent(t *testing.T) {
 		want(t, "order", all[0].Order(all[1]), c.order)
 		want(t, "concurrent", all[0].Concurrent(all[1]), c.order == vclock.Concurrent)
 		want(t, "dots", []vclock.Dot{all[0].Dot, all[1].Dot}, []vclock.Dot{x, y})
-		position := c.broken.vector(vclock.Dots(y)) // a reader that received only y
+		position := vclock.Dots(y) // a reader that received only y
+		if !c.broken.On(rules.TopicGaps) {
+			position = fillGaps(position)
+		}
 		want(t, "left", w.nodes[1].Read("t", position, 10).texts(), c.left)
 	}
 }
 
 // After lists only the publisher's previous message.
 func TestMessagesOfOnePublisherAreOrdered(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east")
+	w := newCluster(1, rules.Set{}, testLimits, "east")
 	var own vclock.Context
 	for n := uint64(1); n <= 3; n++ {
 		r, err, _ := w.nodes[0].publish(topics.Publish{Topic: "t", After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n}}, peers.Local)
@@ -74,7 +78,7 @@ func TestMessagesOfOnePublisherAreOrdered(t *testing.T) {
 }
 
 func TestPublishFetchesMissingDependencies(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	a, b, e := w.nodes[0], w.nodes[1], w.nodes[4]
 	w.partition(func(n *node) bool { return n == a })
 	x := vclock.Dots(a.mustPublish("t", "x", none))
@@ -108,11 +112,11 @@ func TestPublishFetchesMissingDependencies(t *testing.T) {
 }
 
 func TestPublishOmitsLostDependencies(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	w.partition(eastern)
 	x := vclock.Dots(a.mustPublish("t", "x", none))
-	w.restart(a, brokenRules{})
+	w.restart(a, rules.Set{})
 	w.heal(eastern)
 	w.deliverAll()
 	var got error = peers.ErrBehind
@@ -126,7 +130,7 @@ func TestPublishOmitsLostDependencies(t *testing.T) {
 }
 
 func TestAwaitCatchesUpOrTimesOut(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	a, d, e := w.nodes[0], w.nodes[3], w.nodes[4]
 	w.partition(func(n *node) bool { return n == e })
 	x := vclock.Dots(a.mustPublish("t", "x", none))
@@ -153,7 +157,7 @@ func TestAwaitCatchesUpOrTimesOut(t *testing.T) {
 }
 
 func TestAwaitOutlastsSlowPull(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	w.partition(eastern)
 	x := vclock.Dots(a.mustPublish("t", "x", none))
@@ -175,7 +179,7 @@ func TestAwaitOutlastsSlowPull(t *testing.T) {
 }
 
 func TestEmptyPullIsRetriedOnlyAfterChange(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a := w.nodes[0]
 	w.deliverAll()
 	has := vclock.UpTo(actorX, 1)
@@ -202,14 +206,14 @@ func TestEmptyPullIsRetriedOnlyAfterChange(t *testing.T) {
 }
 
 func TestPeerRestartResetsConfirmation(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	p := topics.Publish{Topic: "t", Payload: []byte("x"), ID: topics.ID{Publisher: [16]byte{1}, Count: 1}}
 	a.publish(p, peers.Local)
 	w.deliverAll()
 	_, _, done := a.publish(p, peers.All)
 	want(t, "confirmed", done, true)
-	w.restart(b, brokenRules{})
+	w.restart(b, rules.Set{})
 	_, _, done = a.publish(p, peers.All)
 	want(t, "confirmed right after the restart", done, false)
 	w.deliverAll()
@@ -234,7 +238,7 @@ func TestPublishWaitsForRequestedConfirmation(t *testing.T) {
 		{peers.All, twoSites, nil, true},
 		{peers.All, twoSites, func(n *node) bool { return n.ID == "id3" }, false},
 	} {
-		w := newCluster(1, brokenRules{}, testLimits, c.sites...)
+		w := newCluster(1, rules.Set{}, testLimits, c.sites...)
 		if c.cut != nil {
 			w.partition(c.cut)
 		}
@@ -257,7 +261,7 @@ func TestPublishWaitsForRequestedConfirmation(t *testing.T) {
 }
 
 func TestPublishIsIdempotentAtAnyMember(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west", "west")
 	p := topics.Publish{Topic: "t", Payload: []byte("x"), ID: topics.ID{Publisher: [16]byte{1}, Count: 1}}
 	first, err, _ := w.nodes[0].publish(p, peers.Local)
 	if err != nil {
@@ -285,7 +289,7 @@ func TestPublishIsIdempotentAtAnyMember(t *testing.T) {
 
 // During a partition, two members accept the same message.
 func TestDuplicateIsDeliveredOnce(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	p := topics.Publish{Topic: "t", Payload: []byte("x"), ID: topics.ID{Publisher: [16]byte{1}, Count: 1}}
 	w.partition(eastern)
 	for _, n := range w.nodes {
@@ -305,7 +309,7 @@ func TestDuplicateIsDeliveredOnce(t *testing.T) {
 }
 
 func TestDuplicateIsRedeliveredAfterOriginalIsDiscarded(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	p := topics.Publish{Topic: "t", Payload: []byte("x"), ID: topics.ID{Publisher: [16]byte{1}, Count: 1}}
 	w.partition(eastern)
@@ -323,7 +327,7 @@ func TestDuplicateIsRedeliveredAfterOriginalIsDiscarded(t *testing.T) {
 }
 
 func TestPublishRejectsInvalidFields(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east")
+	w := newCluster(1, rules.Set{}, testLimits, "east")
 	n := w.nodes[0]
 	var sparse []vclock.Interval
 	for i := range uint64(topics.MaxContext + 1) {
@@ -358,7 +362,7 @@ func TestPublishRejectsInvalidFields(t *testing.T) {
 }
 
 func TestBusyTopicDoesNotEvictOthers(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 10, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	a.mustPublish("quiet", "x", none)
 	if _, err := a.PublishReserved(topics.Journal, []byte("failover"), 1); err != nil {
@@ -380,7 +384,7 @@ func TestBusyTopicDoesNotEvictOthers(t *testing.T) {
 
 // A full topic makes room by evicting its own messages.
 func TestTotalLimitsApplyOnlyToClients(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 3, Bytes: 1 << 20, Age: time.Hour}, "east", "west")
 	a := w.nodes[0]
 	a.Replica.cfg.Topics, a.Replica.cfg.Total = 2, 6*overhead
 	for _, topic := range []string{"t", "t", "t", "t", "u", "u", "u", "u", "t"} {
@@ -410,7 +414,7 @@ func TestTotalLimitsApplyOnlyToClients(t *testing.T) {
 }
 
 func TestDrainWaitsForOtherSite(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	a := w.nodes[0]
 	w.partition(eastern)
 	a.mustPublish("t", "x", none)
@@ -427,7 +431,7 @@ func TestDrainWaitsForOtherSite(t *testing.T) {
 }
 
 func TestDrainIncludesReplicatedMessages(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	w.partition(eastern)
 	w.nodes[0].mustPublish("t", "x", none)
 	w.deliverAll()
@@ -441,7 +445,7 @@ func TestDrainIncludesReplicatedMessages(t *testing.T) {
 }
 
 func TestSyncedRequiresAllRemotePeers(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, twoSites...)
+	w := newCluster(1, rules.Set{}, testLimits, twoSites...)
 	a, e := w.nodes[0], w.nodes[4]
 	missing, ok := e.Synced()
 	want(t, "synced at the start", []any{missing, ok}, []any{[]string{"m0", "m1", "m2"}, false})
@@ -450,7 +454,7 @@ func TestSyncedRequiresAllRemotePeers(t *testing.T) {
 	_, ok = e.Synced()
 	want(t, "synced", ok, true)
 	w.partition(func(n *node) bool { return n == a })
-	w.restart(e, brokenRules{})
+	w.restart(e, rules.Set{})
 	w.quiesce()
 	missing, ok = e.Synced()
 	want(t, "synced with m0 disconnected", []any{missing, ok}, []any{[]string{"m0"}, false})
@@ -458,7 +462,7 @@ func TestSyncedRequiresAllRemotePeers(t *testing.T) {
 }
 
 func TestRemovedPeerIsIgnored(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west", "west")
 	a, b := w.nodes[0], w.nodes[1]
 	w.crash(w.nodes[2])
 	var got error

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -41,7 +42,7 @@ const maxInFlight = 4
 var testLimits = topics.Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time.Hour}
 
 // newCluster creates members m0, m1 and so on, one for each entry in sites.
-func newCluster(seed uint64, broken brokenRules, b topics.Limits, sites ...string) *cluster {
+func newCluster(seed uint64, broken rules.Set, b topics.Limits, sites ...string) *cluster {
 	w := &cluster{Rand: rand.New(rand.NewPCG(seed, 7)), queues: map[[2]string][][]byte{}, cut: map[[2]string]bool{}}
 	for i, site := range sites {
 		n := &node{Member: peers.Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, cluster: w}
@@ -56,12 +57,12 @@ func newCluster(seed uint64, broken brokenRules, b topics.Limits, sites ...strin
 }
 
 // start gives n a new replica, which is empty unless n has a disk.
-func (w *cluster) start(n *node, broken brokenRules) {
+func (w *cluster) start(n *node, broken rules.Set) {
 	w.actors++
 	n.actor = vclock.Actor{w.actors}
 	n.cfg.Actor = n.actor
 	n.Replica = New(n.cfg)
-	n.broken = broken
+	n.rules = broken
 	var all []peers.Member
 	for _, o := range w.nodes {
 		all = append(all, o.Member)
@@ -120,7 +121,7 @@ func (w *cluster) crash(n *node) {
 	n.Replica = nil
 }
 
-func (w *cluster) restart(n *node, broken brokenRules) {
+func (w *cluster) restart(n *node, broken rules.Set) {
 	w.crash(n)
 	w.start(n, broken)
 	w.connect(n)

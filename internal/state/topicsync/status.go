@@ -3,6 +3,7 @@ package topicsync
 import (
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
@@ -74,7 +75,7 @@ func (r *Replica) isComplete() bool {
 }
 
 // intact reports whether this member has every surviving message that its earlier runs confirmed.
-func (r *Replica) intact() bool { return r.restored || r.complete || r.broken.alwaysIntact }
+func (r *Replica) intact() bool { return !r.rules.On(rules.TopicIntact) || r.restored || r.complete }
 
 // remotePeers returns the peers at other sites, or all peers in a single-site cluster.
 func (r *Replica) remotePeers() (all []*peer) {

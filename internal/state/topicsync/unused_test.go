@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -26,7 +27,7 @@ func (n *node) entryCount() (count int) {
 
 // This must hold at every member, whether or not the peers respond.
 func TestUnusedTopicsLeaveNoState(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	w.quiesce()
 	a, b := w.nodes[0], w.nodes[1]
 	for round, finish := range []func(){w.deliverAll, func() { w.advanceTime(2 * time.Second) }} {
@@ -53,7 +54,7 @@ func TestUnusedTopicsLeaveNoState(t *testing.T) {
 
 // Empty digests do not count against the limit.
 func TestTopicsPerPeerAreLimited(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	w.deliverAll()
 	a := w.nodes[0]
 	p := a.peers["id1"]
@@ -73,7 +74,7 @@ func TestTopicsPerPeerAreLimited(t *testing.T) {
 }
 
 func TestWaiterLimitIsPerTopic(t *testing.T) {
-	w := newCluster(1, brokenRules{}, testLimits, "east", "west")
+	w := newCluster(1, rules.Set{}, testLimits, "east", "west")
 	a := w.nodes[0]
 	w.partition(eastern)
 	l := a.log("t")
@@ -92,7 +93,7 @@ func TestWaiterLimitIsPerTopic(t *testing.T) {
 }
 
 func TestExpiredTopicFreesSlotAndKeepsFloor(t *testing.T) {
-	w := newCluster(1, brokenRules{}, topics.Limits{Messages: 9, Bytes: 1 << 20, Age: time.Minute}, "east", "west")
+	w := newCluster(1, rules.Set{}, topics.Limits{Messages: 9, Bytes: 1 << 20, Age: time.Minute}, "east", "west")
 	a := w.nodes[0]
 	a.Replica.cfg.Topics = 2
 	for day := range 5 {

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -33,7 +34,7 @@ func (b bits) covers(o bits) bool {
 // the true dependencies in order to check causal delivery.
 type workload struct {
 	*cluster
-	broken    brokenRules
+	broken    rules.Set
 	count     int    // number of messages to publish
 	deps      []bits // dependencies of each message
 	topic     string
@@ -77,7 +78,7 @@ type state struct {
 	delivered bits
 }
 
-func newWorkload(seed uint64, broken brokenRules, count int, nonAtomic bool) *workload {
+func newWorkload(seed uint64, broken rules.Set, count int, nonAtomic bool) *workload {
 	s := &workload{cluster: newCluster(seed, broken, testLimits, twoSites...), broken: broken, count: count, topic: "stock", nonAtomic: nonAtomic}
 	for i := range 5 {
 		// The first two share a member and never read.
@@ -291,13 +292,13 @@ func TestCausalDeliverySurvivesPartition(t *testing.T) {
 	count := tier.Size(300, 2000)
 	for _, nonAtomic := range []bool{false, true} {
 		t.Run("nonAtomic="+strconv.FormatBool(nonAtomic), func(t *testing.T) {
-			if err := newWorkload(1, brokenRules{}, count, nonAtomic).run(); err != nil {
+			if err := newWorkload(1, rules.Set{}, count, nonAtomic).run(); err != nil {
 				t.Fatalf("seed 1: %v", err)
 			}
 		})
 	}
 	for seed := range tier.Seeds(t, 2, 10) {
-		if err := newWorkload(seed, brokenRules{}, 200, seed%2 == 1).run(); err != nil {
+		if err := newWorkload(seed, rules.Set{}, 200, seed%2 == 1).run(); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 	}
@@ -305,21 +306,21 @@ func TestCausalDeliverySurvivesPartition(t *testing.T) {
 
 func TestSimulationDetectsEachBrokenRule(t *testing.T) {
 	skipUnderRace(t)
-	runWorkload := func(seed uint64, broken brokenRules) error { return newWorkload(seed, broken, 200, false).run() }
+	runWorkload := func(seed uint64, broken rules.Set) error { return newWorkload(seed, broken, 200, false).run() }
 	for _, c := range []struct {
 		name   string
-		broken brokenRules
-		run    func(seed uint64, broken brokenRules) error
+		broken rules.Set
+		run    func(seed uint64, broken rules.Set) error
 	}{
-		{"positions are plain vectors", brokenRules{vectors: true}, runWorkload},
-		{"messages depend on the whole log", brokenRules{nodeClock: true}, runWorkload},
-		{"members pull in any order", brokenRules{anyOrder: true}, runWorkload},
-		{"no deduplication", brokenRules{noDedup: true}, runWorkload},
-		{"digests omit the floor", brokenRules{noFloors: true}, chaos},
-		{"no backfill", brokenRules{noBackfill: true}, chaos},
-		{"restarts forget the floor", brokenRules{noSavedFloor: true}, crashes},
-		{"empty members count as intact", brokenRules{alwaysIntact: true}, crashes},
-		{"unreachable messages count as lost", brokenRules{lostIfBehind: true}, crashes},
+		{"positions are plain vectors", rules.Without(rules.TopicGaps), runWorkload},
+		{"messages depend on the whole log", rules.Without(rules.TopicDependencies), runWorkload},
+		{"members pull in any order", rules.Without(rules.TopicOrder), runWorkload},
+		{"no deduplication", rules.Without(rules.TopicDeduplicate), runWorkload},
+		{"digests omit the floor", rules.Without(rules.TopicFloors), chaos},
+		{"no backfill", rules.Without(rules.TopicBackfill), chaos},
+		{"restarts forget the floor", rules.Without(rules.TopicSavedFloor), crashes},
+		{"empty members count as intact", rules.Without(rules.TopicIntact), crashes},
+		{"unreachable messages count as lost", rules.Without(rules.TopicLoss), crashes},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(20) {

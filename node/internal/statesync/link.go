@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport/server"
@@ -136,7 +137,9 @@ func (l *linkSet) drop(p *remote, reason error) {
 }
 
 // current reports whether k is still its member's stream. The caller must hold mu.
-func (l *linkSet) current(k *link) bool { return k.remote.link == k || l.cfg.allowStale }
+func (l *linkSet) current(k *link) bool {
+	return !l.cfg.rules.On(rules.StreamCurrent) || k.remote.link == k
+}
 
 func (l *linkSet) receive(k *link) {
 	for {

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -49,9 +50,7 @@ type linkConfig struct {
 	stored map[server.Channel]func() <-chan struct{}
 	clock  clock.Clock
 	log    *slog.Logger
-
-	// Rule switches for tests: accept messages from replaced streams, and streams from non-members.
-	allowStale, allowNonMembers bool
+	rules  rules.Set
 }
 
 // linkSet maintains one ordered stream to each other member and runs the replicas over them. The
@@ -251,7 +250,7 @@ func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 func (l *linkSet) admit(theirs server.PeerHandshake) (*remote, error) {
 	l.mu.Lock()
 	p, self := l.remotes[theirs.From], l.self
-	if p == nil && l.cfg.allowNonMembers && l.ctx.Err() == nil {
+	if !l.cfg.rules.On(rules.StreamMembers) && p == nil && l.ctx.Err() == nil {
 		l.add(theirs.From)
 		p = l.remotes[theirs.From]
 	}

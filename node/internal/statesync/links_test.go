@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/tier"
@@ -309,7 +310,11 @@ func TestNewStreamReplacesOld(t *testing.T) {
 	for _, stale := range []bool{false, true} {
 		bubble.Test(t, func(t *testing.T) {
 			f := memnet.New(1)
-			b := startPeer(t, f, "b.1", func(cfg *linkConfig) { cfg.allowStale = stale })
+			b := startPeer(t, f, "b.1", func(cfg *linkConfig) {
+				if stale {
+					cfg.rules = rules.Without(rules.StreamCurrent)
+				}
+			})
 			b.setMembers(testCluster, "b.1", []string{"a.1", "b.1"})
 			first, err := dialAs(t, f, handshake("a.1", b), b)
 			if err != nil {
@@ -344,7 +349,7 @@ func TestNewStreamReplacesOld(t *testing.T) {
 			}
 			b.update(func() {
 				if got := len(b.channels[1].faults); (got > 0) != stale {
-					t.Errorf("allowStale %v: got %d faults", stale, got)
+					t.Errorf("stale streams allowed %v: got %d faults", stale, got)
 				}
 			})
 			second.Close(nil)
@@ -404,7 +409,7 @@ func TestLinksRejectNonMembers(t *testing.T) {
 		{"an earlier incarnation", nil, "a.0", leases.ErrUnavailable, "not a known member"},
 		{"wrong dial direction", nil, "c.1", leases.ErrInvalid, "caller"},
 		{"unknown address", func(cfg *linkConfig) { cfg.address = func(string) string { return "" } }, "a.1", leases.ErrUnavailable, "address"},
-		{"non-member with the rule disabled", func(cfg *linkConfig) { cfg.allowNonMembers = true }, "a.7", nil, ""},
+		{"non-member with the rule disabled", func(cfg *linkConfig) { cfg.rules = rules.Without(rules.StreamMembers) }, "a.7", nil, ""},
 		{"a member", nil, "a.1", nil, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 var (
@@ -42,16 +44,7 @@ type Dir struct {
 	self *os.File // used to stat entries and to hold the lock
 	step func(done string) error
 
-	without rules
-}
-
-// rules holds the rule switches. Tests set a field to disable its rule.
-type rules struct {
-	compared  bool // Read compares file attributes before and after
-	quiescent bool // Read rejects files changed in the current clock tick
-	marked    bool // Restore writes a marker file first
-	recorded  bool // Restore records digests before it writes the files
-	moved     bool // Restore backs up unsaved files
+	rules rules.Set
 }
 
 // Open opens a directory, creating it with mode 0700 if needed. path may be a symbolic link.

@@ -9,6 +9,8 @@ import (
 	"slices"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // Listing holds the attributes of a directory's files. The zero Listing is not equal to any
@@ -108,7 +110,7 @@ func (d *Dir) Read(seen Listing) (Files, Listing, error) {
 	if err != nil {
 		return nil, Listing{}, err
 	}
-	if !first.Equal(seen) && !first.before(now) && !d.without.quiescent {
+	if d.rules.On(rules.SaveQuiescent) && !first.Equal(seen) && !first.before(now) {
 		return nil, Listing{}, ErrChanging
 	}
 	files := make(Files, 0, len(first.entries))
@@ -123,7 +125,7 @@ func (d *Dir) Read(seen Listing) (Files, Listing, error) {
 		}
 	}
 	last, err := d.List()
-	if err == nil && !last.Equal(first) && !d.without.compared {
+	if d.rules.On(rules.SaveCompares) && err == nil && !last.Equal(first) {
 		err = ErrChanging
 	}
 	return files, last, err

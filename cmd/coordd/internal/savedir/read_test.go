@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // openTemp opens a temporary directory with the given file names and contents.
@@ -127,7 +129,10 @@ func TestReadDetectsReplacedFile(t *testing.T) {
 func TestReadDetectsChangeDuringRead(t *testing.T) {
 	for _, compared := range []bool{true, false} {
 		d := openTemp(t, map[string]string{"a": "1", "b": "1"})
-		d.without = rules{compared: !compared, quiescent: true}
+		d.rules = rules.Without(rules.SaveQuiescent)
+		if !compared {
+			d.rules = rules.Without(rules.SaveQuiescent, rules.SaveCompares)
+		}
 		d.step = func(string) error { // runs after each file is read
 			fill(t, d.path, map[string]string{"a": "2"})
 			return nil

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // Restore replaces the directory's contents with files, leaving ignored names alone. It first moves
@@ -36,10 +38,10 @@ func (d *Dir) Restore(ctx context.Context, files Files, token string) (backup st
 			err = d.step(what)
 		}
 	}
-	if !d.without.marked {
+	if d.rules.On(rules.RestoreMarker) {
 		act("marked", func() error { return d.mark(token) })
 	}
-	if !d.without.recorded { // otherwise an interrupted restore's files look unsaved
+	if d.rules.On(rules.RestoreDigests) { // otherwise an interrupted restore's files look unsaved
 		act("recorded old and new digests", func() error { return d.writeDigests(append(files.digests(), p.saved...)) })
 	}
 	if len(p.move) > 0 {
@@ -58,7 +60,7 @@ func (d *Dir) Restore(ctx context.Context, files Files, token string) (backup st
 	act("synced", func() error { return d.sync("") })
 	act("checked", func() error { return d.check(files) })
 	act("recorded", func() error { return d.writeDigests(files.digests()) })
-	if !d.without.marked {
+	if d.rules.On(rules.RestoreMarker) {
 		act("done", func() error { return d.root.Remove(markerName) })
 	}
 	if backup != "" {
@@ -92,7 +94,7 @@ func (d *Dir) plan(files Files) (p plan, err error) {
 		switch {
 		case known && inSnapshot && sum == want:
 			upToDate[e.name] = true
-		case !d.without.moved && (!known || !slices.Contains(p.saved, sum)):
+		case d.rules.On(rules.RestoreBackup) && (!known || !slices.Contains(p.saved, sum)):
 			p.move = append(p.move, e.name)
 		case !inSnapshot:
 			p.remove = append(p.remove, e.name)

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // describe formats a directory as sorted name=content pairs, omitting this package's own files.
@@ -156,7 +158,7 @@ func TestRestoreStaysInside(t *testing.T) {
 func TestInterruptedRestoreIsRecoverable(t *testing.T) {
 	for _, later := range []string{"a=2 b=2 c=2", "a=3 d=3"} {
 		for at := 1; ; at++ {
-			if done := testRestoreKilled(t, at, later, rules{}); done {
+			if done := testRestoreKilled(t, at, later, rules.Set{}); done {
 				t.Logf("%d steps", at-1)
 				break
 			}
@@ -165,11 +167,13 @@ func TestInterruptedRestoreIsRecoverable(t *testing.T) {
 }
 
 func TestInterruptedRestoreFailsWithoutEachRule(t *testing.T) {
-	for name, without := range map[string]rules{"marked": {marked: true}, "recorded": {recorded: true}, "moved": {moved: true}} {
+	for name, rule := range map[string]rules.Rule{
+		"marker": rules.RestoreMarker, "digests": rules.RestoreDigests, "backup": rules.RestoreBackup,
+	} {
 		failed := false
 		for at := 1; ; at++ {
 			f := &failureRecorder{TB: t}
-			if done := testRestoreKilled(f, at, "a=3 d=3", without); done {
+			if done := testRestoreKilled(f, at, "a=3 d=3", rules.Without(rule)); done {
 				break
 			}
 			failed = failed || f.failed
@@ -188,7 +192,7 @@ type failureRecorder struct {
 
 func (f *failureRecorder) Errorf(string, ...any) { f.failed = true }
 
-func testRestoreKilled(t testing.TB, at int, later string, without rules) (done bool) {
+func testRestoreKilled(t testing.TB, at int, later string, without rules.Set) (done bool) {
 	path := memoryDir(t) // avoids slow fsync calls
 	d, err := Open(path)
 	if err != nil {
@@ -201,7 +205,7 @@ func testRestoreKilled(t testing.TB, at int, later string, without rules) (done 
 	fillFiles(t, path, parseFiles("b=never x=never"))
 	killed := errors.New("killed")
 	var last string
-	d.without = without
+	d.rules = without
 	d.step = func(what string) error {
 		last = what
 		if at--; at == 0 {
@@ -225,7 +229,7 @@ func testRestoreKilled(t testing.TB, at int, later string, without rules) (done 
 		t.Fatal(err)
 	}
 	defer d.Close()
-	d.without = without
+	d.rules = without
 	backup, err := d.Restore(t.Context(), parseFiles(later), "8")
 	if err != nil {
 		t.Errorf("after %q: the next restore: %v", last, err)
