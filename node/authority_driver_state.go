@@ -36,7 +36,7 @@ func (a *authorityDriver) formerMember(name string) (string, bool) {
 
 // mayVote reports whether a member is a takeover candidate, which it must be before it votes (W6).
 func (a *authorityDriver) mayVote(name string) (candidate bool) {
-	if !a.inUse() || !a.cfg.hooks.Rules.On(rules.CandidatesVoters) {
+	if !a.inUse() || !a.cfg.hooks.Rules.On(rules.CandidatesVoters) { // a is nil without an arbiter
 		return true
 	}
 	a.view(func(m *authority.Machine, _ clock.Instant) { candidate = m.IsCandidate(name) })

@@ -38,7 +38,7 @@ func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term u
 	var others []raft.Server
 	confirmed, all := 0, 0
 	for _, s := range g.Servers() {
-		if s.Suffrage != raft.Voter && q.cfg.hooks.Rules.On(rules.QuorumCheckVoters) {
+		if q.cfg.hooks.Rules.On(rules.QuorumCheckVoters) && s.Suffrage != raft.Voter {
 			continue
 		}
 		if s.Suffrage == raft.Voter {

@@ -86,7 +86,7 @@ func (g *register) read(ctx context.Context) (proposal, error) {
 		}
 	})
 	differs := slices.ContainsFunc(records, func(r record) bool { return r.Accepted.compare(top) != 0 })
-	if !differs || !g.rules.On(rules.ReadCopies) {
+	if !g.rules.On(rules.ReadCopies) || !differs {
 		return top, nil
 	}
 	return top, g.accept(ctx, set, top)
@@ -166,7 +166,7 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 		switch order := r.Promised.compare(b); {
 		case order > 0 || order < 0 && r.Accepted.Version > limit && !started.Load():
 			return false, errRefused
-		case order == 0 || !g.rules.On(rules.BallotPromised):
+		case !g.rules.On(rules.BallotPromised), order == 0:
 			started.Store(true)
 			return false, nil
 		}
@@ -181,7 +181,7 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 // accept stores p in a majority (P2).
 func (g *register) accept(ctx context.Context, set marker, p proposal) error {
 	_, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
-		overtaken := r.Accepted.Version > p.Version && g.rules.On(rules.AcceptOrder)
+		overtaken := g.rules.On(rules.AcceptOrder) && r.Accepted.Version > p.Version
 		switch {
 		case r.Accepted.Ballot == p.Ballot && (r.Accepted.Version == p.Version || overtaken):
 			return false, nil

@@ -36,9 +36,9 @@ func (t *Table) delegate(op *Op) Result {
 	switch {
 	case held && (op.Token == 0 || old.Session == op.Session):
 		return t.acquireHeld(old, op)
-	case op.Token != 0 && (!held || old.Token != op.Token || old.Broken) && t.rules.On(rules.ReplaceToken):
+	case t.rules.On(rules.ReplaceToken) && op.Token != 0 && (!held || old.Token != op.Token || old.Broken):
 		return t.absent(op)
-	case held && op.TTL < old.TTL && t.rules.On(rules.ReplaceTTL):
+	case t.rules.On(rules.ReplaceTTL) && held && op.TTL < old.TTL:
 		return Result{Outcome: Mismatch, Field: "ttl"}
 	case t.tokensExhausted():
 		return Result{Outcome: TokensExhausted}
@@ -112,7 +112,10 @@ func NewDomain(set rules.Set, delegation leases.Ref, inherited []*leases.Lease) 
 // the tokens of delegated names too.
 func (t *Table) AddBlock(b Block) {
 	d := t.domain
-	if b.Count == 0 || b.First <= d.highest && t.rules.On(rules.BlockOrder) {
+	if b.Count == 0 {
+		return
+	}
+	if t.rules.On(rules.BlockOrder) && b.First <= d.highest {
 		return
 	}
 	if b.First.Epoch() > d.highest.Epoch() {

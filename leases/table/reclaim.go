@@ -26,7 +26,7 @@ func (t *Table) reclaim(op *Op) Result {
 		return Result{Outcome: Ignored}
 	case t.shard.closed:
 		return Result{Outcome: Closed}
-	case op.Token.Epoch() >= t.epoch && t.rules.On(rules.ReclaimEarlier): // only the shard itself issues this epoch's tokens
+	case t.rules.On(rules.ReclaimEarlier) && op.Token.Epoch() >= t.epoch: // only the shard itself issues this epoch's tokens
 		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	}
 	l, ok := t.Get(op.Name)
@@ -36,7 +36,7 @@ func (t *Table) reclaim(op *Op) Result {
 			return broken(l)
 		}
 		return Result{Outcome: Reclaimed, Lease: t.touch(l)}
-	case ok && l.Token >= op.Token && t.rules.On(rules.ReclaimHigher):
+	case t.rules.On(rules.ReclaimHigher) && ok && l.Token >= op.Token:
 		return Result{Outcome: Rejected, Lease: l}
 	}
 	l = leaseOf(op, op.Session)

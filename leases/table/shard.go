@@ -31,10 +31,14 @@ func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 		return s
 	}
 	current := s.Epoch > raftEpoch
-	moved := Shard{Epoch: epoch, Closed: current && set.On(rules.KeptShardCloses)}
-	if current && set.On(rules.MoveKeeps) || !current && !set.On(rules.MoveByRaftEpoch) {
-		moved.Leases = s.Leases
+	moved := Shard{Epoch: epoch, Closed: set.On(rules.KeptShardCloses) && current}
+	if set.On(rules.MoveByRaftEpoch) && !current {
+		return moved // Raft has served since, so the leases are outdated (S12)
 	}
+	if !set.On(rules.MoveKeeps) && current {
+		return moved
+	}
+	moved.Leases = s.Leases
 	return moved
 }
 
@@ -87,7 +91,9 @@ func (t *Table) tokenCounter(n uint64) uint64 {
 
 // granted closes the shard, because a later reclaim could restore a superseded lease (S14).
 func (s *openShard) granted(set rules.Set) {
-	s.closed = s.closed || set.On(rules.ShardCloses)
+	if set.On(rules.ShardCloses) {
+		s.closed = true
+	}
 }
 
 // stamp returns the stamp for a lease being written. before is its previous value, or nil.

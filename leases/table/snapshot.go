@@ -294,7 +294,7 @@ func (in *tableReader) each(label string, stamped bool, add func(*leases.Lease) 
 func (in *tableReader) staging(t *Table) {
 	in.take(binary.MaxVarintLen64, func(d *decoder) {
 		t.staged.epoch = uint32(d.Uvarint("staged epoch", uint64(tokens.MaxEpoch)))
-		if t.staged.epoch != 0 && (t.staged.epoch <= t.epoch || t.epoch == 0) && t.rules.On(rules.ImportGreater) {
+		if t.rules.On(rules.ImportGreater) && t.staged.epoch != 0 && (t.staged.epoch <= t.epoch || t.epoch == 0) {
 			d.Failf("invalid staged epoch %d for a table in epoch %d", t.staged.epoch, t.epoch)
 		}
 	})

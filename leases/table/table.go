@@ -63,10 +63,11 @@ func (t *Table) apply(op *Op) Result {
 	case KindBump, KindImportPart, KindImport:
 		return t.applyEpochOp(op)
 	}
+	anyEpoch := !t.rules.On(rules.ReclaimEpoch) && op.Kind == KindReclaim
 	switch {
 	case t.epoch == 0:
 		return Result{Outcome: NotBootstrapped}
-	case op.Epoch != t.epoch && (op.Kind != KindReclaim || t.rules.On(rules.ReclaimEpoch)):
+	case op.Epoch != t.epoch && !anyEpoch: // S13
 		return Result{Outcome: StaleEpoch}
 	case op.Kind == KindAdopt:
 		return t.adopt(op)
@@ -132,7 +133,9 @@ func (t *Table) applyEpochOp(op *Op) Result {
 	switch {
 	case t.epoch == 0:
 		return Result{Outcome: NotBootstrapped}
-	case op.Epoch <= t.epoch && (t.rules.On(rule) || op.Epoch == 0):
+	case op.Epoch == 0:
+		return Result{Outcome: StaleEpoch}
+	case t.rules.On(rule) && op.Epoch <= t.epoch: // the epoch only increases (S16, S17)
 		return Result{Outcome: StaleEpoch}
 	case op.Epoch > tokens.MaxEpoch:
 		return Result{Outcome: TokensExhausted}
@@ -197,7 +200,9 @@ func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 func (t *Table) acquireHeld(l *leases.Lease, op *Op) Result {
 	r := Result{Outcome: Repeated, Lease: l}
 	switch {
-	case l.Session != op.Session || l.Attempt != op.Attempt && t.rules.On(rules.AttemptMatches):
+	case l.Session != op.Session:
+		r.Outcome = Rejected
+	case t.rules.On(rules.AttemptMatches) && l.Attempt != op.Attempt: // leases are not reentrant (S21)
 		r.Outcome = Rejected
 	case l.TTL != op.TTL:
 		r.Outcome, r.Field = Mismatch, "ttl"

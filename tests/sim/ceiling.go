@@ -8,7 +8,8 @@ import (
 
 // allows reports whether ttl may be granted now. If not, it requests a higher TTL ceiling (W5).
 func (le *lessor) allows(ttl time.Duration) bool {
-	if !le.n.s.rules.On(rules.CeilingRaised) || ttl <= le.n.machine.Ceiling() && (le.limit == 0 || ttl <= le.limit) {
+	fits := ttl <= le.n.machine.Ceiling() && (le.limit == 0 || ttl <= le.limit)
+	if !le.n.s.rules.On(rules.CeilingRaised) || fits {
 		return true
 	}
 	if le.wantedTTL < ttl {

@@ -151,7 +151,7 @@ func (le *fallbackLessor) handle(q *request) {
 		op.Kind = table.KindRenew
 		le.renew(q, op)
 	case reclaim:
-		if le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil && le.n.s.rules.On(rules.ReclaimProof) {
+		if le.n.s.rules.On(rules.ReclaimProof) && le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil {
 			// A rejection, so that I4 fails if a real holder's proof is ever refused.
 			le.n.reply(q, response{err: &leases.NotHeldError{Name: op.Name, Token: op.Token}})
 			return

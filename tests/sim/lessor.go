@@ -61,7 +61,8 @@ func (n *node) serveWindow() {
 		t.stop()
 		t.acknowledge()
 	}
-	if left > 0 && (t == nil || !t.unfinished() || !n.s.rules.On(rules.WindowAgain)) {
+	applying := n.s.rules.On(rules.WindowAgain) && t != nil && t.unfinished() // S59
+	if left > 0 && !applying {
 		if v := n.server; n.machine.MayAcknowledge(n.clock(), v.term, n.machine.Opened(v.term), v.voters()) {
 			n.lessor = newLessor(n, v)
 		}
@@ -77,7 +78,7 @@ func (le *lessor) keepServing(open bool) bool {
 		return false
 	case !open:
 		return !on(rules.WindowPropose)
-	case le.term != v.term && on(rules.WindowTerm) || le.opened != le.n.machine.Opened(v.term):
+	case on(rules.WindowTerm) && le.term != v.term, le.opened != le.n.machine.Opened(v.term):
 		return false
 	}
 	le.term = v.term

@@ -110,7 +110,7 @@ func (l *changingLog) Entry(index uint64) (uint64, []table.Op, error) {
 
 // ops returns what applying the entry executes.
 func (e entry) ops(set rules.Set) []table.Op {
-	if e.op == nil || e.decided != e.term && set.On(rules.DecidedTerm) {
+	if e.op == nil || set.On(rules.DecidedTerm) && e.decided != e.term {
 		return nil
 	}
 	return []table.Op{*e.op}

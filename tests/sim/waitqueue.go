@@ -89,7 +89,8 @@ var errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent a
 
 // grantedTo reports whether l was granted to r's attempt (S21).
 func (le *lessor) grantedTo(l *leases.Lease, r *request) bool {
-	return l.Session == r.session && (l.Attempt == r.attempt || !le.n.s.rules.On(rules.AttemptMatches))
+	otherAttempt := le.n.s.rules.On(rules.AttemptMatches) && l.Attempt != r.attempt // S21
+	return l.Session == r.session && !otherAttempt
 }
 
 // repeat returns the same token to a retried attempt, without extending the lease (S40).
@@ -165,7 +166,7 @@ func (le *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
 // grant sets a new lease's first deadline and responds (section 3, S45).
 func (le *lessor) grant(c *pendingAcquire, l *leases.Lease) {
 	ttl := l.TTL
-	if c.waited && le.n.s.rules.On(rules.FirstDeadline) {
+	if le.n.s.rules.On(rules.FirstDeadline) && c.waited {
 		ttl = min(ttl, leases.FirstDeadline)
 	}
 	le.track(l, le.n.clock().Add(leases.AddDrift(ttl)), c.waited)

@@ -9,23 +9,25 @@ import (
 // nextCandidates returns the takeover candidates for the leader's next write: the members that are
 // reachable or alive at the arbiter (W6). A member without a verdict keeps its status.
 func (m *Machine) nextCandidates() []string {
-	on, l := m.cfg.Rules.On, m.leader
+	l := m.leader
 	if len(m.node.Candidates) == 0 {
 		return m.r.root.Candidates
 	}
 	// An addition needs the member's promise as soon as it is sent (S5). A member that started
 	// during an arbiter outage cannot give one (V16).
-	mayAdd := l.lastWrite == 0 || !l.unconfirmed || !on(rules.CandidatesDeferred)
+	deferred := m.on(rules.CandidatesDeferred) && l.lastWrite != 0 && l.unconfirmed
 	return slices.DeleteFunc(slices.Clone(m.node.Candidates), func(name string) bool {
 		listed := slices.Contains(m.r.root.Candidates, name)
 		switch p := m.findAbsent(name); {
-		case p != nil && p.alive() && !on(rules.CandidatesLive):
+		case !m.on(rules.CandidatesLive) && p != nil && p.alive():
 			return true
 		case p == nil || p.alive():
 			_, sent := l.candidates[name]
-			return !listed && !sent && !mayAdd
+			return !listed && !sent && deferred
+		case m.on(rules.CandidatesDropped) && p.dead():
+			return true // it would prevent unanimity (V15)
 		default:
-			return !listed || p.dead() && on(rules.CandidatesDropped)
+			return !listed
 		}
 	})
 }

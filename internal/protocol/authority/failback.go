@@ -68,7 +68,7 @@ func (m *Machine) failback(now clock.Instant) Action {
 		return nil
 	case m.importing():
 		return m.continueImport(now)
-	case m.leader.term > root.Owner.Term && m.cfg.Rules.On(rules.Resume):
+	case m.on(rules.Resume) && m.leader.term > root.Owner.Term: // an earlier leader left this import (V7)
 		if m.node.Epoch == root.Epoch {
 			return m.finishImport(now)
 		}
@@ -97,16 +97,20 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		return m.writeAction(now, forAttempt, next)
 	}
 	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup && m.mayReplaceGroup())
-	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || !root.GraceDone && m.cfg.Rules.On(rules.FailbackGrace) {
+	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned {
 		return nil
 	}
-	if n := root.Failback.Failures; n > 0 && now.Sub(m.failbackFrom) < FailbackBackoff(n) && m.cfg.Rules.On(rules.FailbackBackoff) {
-		return nil
+	if m.on(rules.FailbackGrace) && !root.GraceDone {
+		return nil // holders may still reclaim their leases (F1)
 	}
-	if root.followsTakeover() && now.Sub(m.epochFrom) < m.lease() && m.cfg.Rules.On(rules.FailbackSettles) {
+	failures := root.Failback.Failures
+	if m.on(rules.FailbackBackoff) && failures > 0 && now.Sub(m.failbackFrom) < FailbackBackoff(failures) {
+		return nil // each attempt interrupts service (V22)
+	}
+	if m.on(rules.FailbackSettles) && root.followsTakeover() && now.Sub(m.epochFrom) < m.lease() {
 		return nil // some holders may not have renewed since the outage began (V24)
 	}
-	if !m.cfg.Rules.On(rules.FailbackVerify) {
+	if !m.on(rules.FailbackVerify) {
 		return m.startImport(now)
 	}
 	return m.verifyAndImport(now)
@@ -151,7 +155,7 @@ func (m *Machine) sealLimit() time.Duration {
 // first. Neither its writes nor a restart of the import by a new leader move the deadline.
 func (m *Machine) importDeadline() clock.Instant {
 	f := m.r.root.Failback
-	if !f.Started || !m.cfg.Rules.On(rules.ImportLimit) {
+	if !m.on(rules.ImportLimit) || !f.Started {
 		return 0
 	}
 	deadline := m.failbackFrom.Add(f.limit(timing.ImportLimit))
@@ -216,7 +220,7 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 		l.importTask = &task{epoch: root.Epoch, busy: true}
 		l.nextHeartbeat = now.Add(m.lease() / 4)
 		return Import{Epoch: root.Epoch, RaftEpoch: root.RaftEpoch, SealLimit: m.sealLimit()}
-	case now.Before(l.nextHeartbeat) || !m.cfg.Rules.On(rules.ImportHeartbeat):
+	case !m.on(rules.ImportHeartbeat), now.Before(l.nextHeartbeat):
 		return nil
 	case m.importDeadline() != 0 && root.Failback.limit(timing.ImportLimit) < m.lease():
 		return nil // the import ends before a takeover is due, and a slow write would delay that end

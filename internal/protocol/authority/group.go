@@ -49,7 +49,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 	case m.pendingGroup == root.Group && own != m.pendingGroup && m.justBootstrapped(): // just bootstrapped
 		return m.formGroup(m.pendingGroup)
 	case own == root.Group:
-		if m.cfg.Rules.On(rules.PendingGroupCleared) {
+		if m.on(rules.PendingGroupCleared) {
 			m.pendingGroup = leases.ID{} // no longer pending, so a replacement is joined (S60)
 		}
 		if abandoned {
@@ -72,7 +72,7 @@ func (m *Machine) justBootstrapped() bool {
 
 // failbackPending reports whether an unresolved write may still record this node's new group.
 func (m *Machine) failbackPending() bool {
-	return m.mayTakeEffect(func(s *Swap) bool { return s.purpose == forFailback }) && m.cfg.Rules.On(rules.PendingGroupKept)
+	return m.on(rules.PendingGroupKept) && m.mayTakeEffect(func(s *Swap) bool { return s.purpose == forFailback })
 }
 
 func (m *Machine) formGroup(group leases.ID) Action {
@@ -95,8 +95,11 @@ func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
 // that mode, and nodes that lost their data need the addresses to find each other.
 func (m *Machine) advertise(now clock.Instant) Action {
 	root, self := &m.r.root, m.node.Self
+	if m.on(rules.OwnerWrites) && root.Mode != Fallback {
+		return nil // only the leader writes in the other modes (V5)
+	}
 	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
-	if root.Mode != Fallback && m.cfg.Rules.On(rules.OwnerWrites) || self.Address == "" || i >= 0 && root.Members[i] == self {
+	if self.Address == "" || i >= 0 && root.Members[i] == self {
 		return nil
 	}
 	if i < 0 && len(root.Members) >= maxMembers { // replace a disconnected member

@@ -66,8 +66,8 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 		return nil
 	}
 	// If another leader has written the root register since, it may have an open window (S8).
-	owns := m.r.root.Owner == Owner{Node: m.cfg.Name, Term: l.term} || !m.cfg.Rules.On(rules.HandoverOwner)
-	valid := m.r.root.Mode == Raft && owns
+	superseded := m.on(rules.HandoverOwner) && m.r.root.Owner != Owner{Node: m.cfg.Name, Term: l.term}
+	valid := m.r.root.Mode == Raft && !superseded
 	if h.stage > stageWrite {
 		valid = m.r.root.Mode == Fallback && m.r.root.Epoch == h.epoch
 	}
@@ -78,11 +78,14 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 	}
 	switch h.stage {
 	case stageWait:
-		if l.opened == 0 || now.Before(l.opened.Add(leases.AddDrift(m.lease()))) && m.cfg.Rules.On(rules.HandoverWait) {
+		if l.opened == 0 {
 			return nil
 		}
+		if m.on(rules.HandoverWait) && now.Before(l.opened.Add(leases.AddDrift(m.lease()))) {
+			return nil // an earlier leader's window may still be open (S8)
+		}
 		h.stage, l.suspended = stageDrain, true
-		if !m.cfg.Rules.On(rules.HandoverDrain) {
+		if !m.on(rules.HandoverDrain) {
 			h.stage = stageWrite
 			return m.stepHandover(now)
 		}

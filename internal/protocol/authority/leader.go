@@ -63,9 +63,12 @@ func (t *task) finish(epoch uint32, retryAt clock.Instant) {
 // trackLeadership updates m.leader from the node's Raft state.
 func (m *Machine) trackLeadership(now clock.Instant) {
 	f := m.node
-	if l := m.leader; l != nil && (!f.Leading || l.group != f.Group || l.term != f.Term && m.cfg.Rules.On(rules.WindowTerm)) {
-		m.leader = nil
-		m.abortHandover("leadership lost")
+	if l := m.leader; l != nil {
+		newTerm := m.on(rules.WindowTerm) && l.term != f.Term // a window ends with its term (S7)
+		if !f.Leading || l.group != f.Group || newTerm {
+			m.leader = nil
+			m.abortHandover("leadership lost")
+		}
 	}
 	if !f.Leading {
 		return
@@ -89,7 +92,10 @@ func (m *Machine) trackLeadership(now clock.Instant) {
 // ready reports whether this node leads the current group and its table has caught up (S6).
 func (m *Machine) ready() bool {
 	l := m.leader
-	return l != nil && l.group == m.r.root.Group && (l.readyAt != 0 || !m.cfg.Rules.On(rules.WindowBarrier))
+	if l == nil || l.group != m.r.root.Group {
+		return false
+	}
+	return !m.on(rules.WindowBarrier) || l.readyAt != 0
 }
 
 // raise applies an epoch bump that is in the root register but not yet in the table.
@@ -139,7 +145,10 @@ func (m *Machine) ReachedEpoch(epoch uint32) bool {
 func (m *Machine) transferLeadership(now clock.Instant) Action {
 	l := m.leader
 	timeout := m.lease() / 2
-	if l.closedSince == 0 || now.Before(l.closedSince.Add(timeout)) || now.Before(l.lastTransfer.Add(timeout)) || now < l.readyAt.Add(timeout) || !m.cfg.Rules.On(rules.TransferLeadership) {
+	if !m.on(rules.TransferLeadership) || l.closedSince == 0 {
+		return nil
+	}
+	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {
 		return nil
 	}
 	var targets []string

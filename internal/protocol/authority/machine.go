@@ -211,9 +211,12 @@ func (m *Machine) step(now clock.Instant) Action {
 	return nil
 }
 
+// on reports whether a rule is enabled. Outside tests, all are.
+func (m *Machine) on(r rules.Rule) bool { return m.cfg.Rules.On(r) }
+
 // lease returns the duration of the authority lease.
 func (m *Machine) lease() time.Duration {
-	if m.r.version == 0 || !m.cfg.Rules.On(rules.ParamsOfRoot) {
+	if !m.on(rules.ParamsOfRoot) || m.r.version == 0 {
 		return m.cfg.Params.Lease()
 	}
 	return m.r.root.Params.Lease()
@@ -443,7 +446,10 @@ func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 		m.addUnresolved(s)
 	}
 	for _, s := range m.unresolved {
-		if reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce && (m.cfg.Rules.On(rules.RecognizeWrite) || s.purpose == forBootstrap) {
+		if !m.on(rules.RecognizeWrite) && s.purpose != forBootstrap {
+			continue
+		}
+		if reg.Version == s.From+1 && reg.Nonce == s.Write.Nonce {
 			m.writeSucceeded(s, now)
 		}
 	}

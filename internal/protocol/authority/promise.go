@@ -19,19 +19,18 @@ type Promise struct {
 // Promise reports whether this node makes the requested promise. follows must be true only if the
 // sender, which may be this node, is its Raft leader in exactly p.Term.
 func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
-	on := m.cfg.Rules.On
 	root := &m.r.root
 	switch {
 	case !m.known || m.rootErr != nil || m.r.version == 0 || p.Cluster != root.Cluster:
 		return false
-	case !follows && on(rules.PromiseTerm):
-		return false
-	case (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch) && on(rules.PromiseRootMatches):
-		return false
-	case on(rules.PromisePendingTakeover) && m.pendingTakeover() != 0 && m.pendingTakeover() >= p.Seq:
-		return false
-	case p.Seq <= m.firstVersion && on(rules.PromiseFirstRead):
-		return false
+	case m.on(rules.PromiseTerm) && !follows:
+		return false // the request is not from this node's leader (W1 a)
+	case m.on(rules.PromiseRootMatches) && (root.Mode != Raft || root.Group != p.Group || root.Epoch > p.Epoch):
+		return false // the leader's authority has ended (W1 b, S1)
+	case m.on(rules.PromisePendingTakeover) && m.pendingTakeover() != 0 && m.pendingTakeover() >= p.Seq:
+		return false // this node's takeover may still take effect (W1 c, S2)
+	case m.on(rules.PromiseFirstRead) && p.Seq <= m.firstVersion:
+		return false // this node may have sent a takeover before it restarted (S3)
 	}
 	if until := now.Add(leases.AddDrift(m.lease())); m.promisedUntil < until {
 		m.promisedUntil = until

@@ -18,7 +18,8 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 		return false
 	}
 	// Time in a partition does not count, so that the group can elect a leader when it heals.
-	if m.leaderlessSince > now || slices.ContainsFunc(m.absent, (*absentPeer).alive) && m.cfg.Rules.On(rules.RebootstrapWaits) {
+	partitioned := m.on(rules.RebootstrapWaits) && slices.ContainsFunc(m.absent, (*absentPeer).alive)
+	if partitioned || m.leaderlessSince > now {
 		m.leaderlessSince = now
 	}
 	if m.forcedRebootstraps > 0 {
@@ -30,7 +31,7 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 			rank++
 		}
 	}
-	if rank > 1 && !m.cfg.Rules.On(rules.RebootstrapOrder) {
+	if !m.on(rules.RebootstrapOrder) && rank > 1 {
 		return false
 	}
 	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
@@ -55,7 +56,8 @@ func (m *Machine) rebootstrapObstacle() string {
 	case m.forcedRebootstraps > 0:
 		return ""
 	}
-	if names := m.absentNames(func(p *absentPeer) bool { return !p.dead() }); len(names) > 0 && m.cfg.Rules.On(rules.RebootstrapWaits) {
+	names := m.absentNames(func(p *absentPeer) bool { return !p.dead() })
+	if m.on(rules.RebootstrapWaits) && len(names) > 0 { // H2, V13
 		if alive := m.Partitioned(); len(alive) > 0 {
 			return "a new Raft group would exclude running members: " + strings.Join(alive, ", ")
 		}
@@ -90,8 +92,10 @@ func (m *Machine) BlockingRebootstrap() []string {
 // mayReplaceGroup reports whether this node may record its new group in the root register. Reads
 // that started after the group was formed must show that all absent members are dead (H2).
 func (m *Machine) mayReplaceGroup() bool {
-	return m.forcedRebootstraps > 0 || !m.cfg.Rules.On(rules.RebootstrapRecheck) ||
-		!slices.ContainsFunc(m.absent, func(p *absentPeer) bool { return !p.dead() || p.readAt < m.formedAt })
+	if !m.on(rules.RebootstrapRecheck) || m.forcedRebootstraps > 0 {
+		return true
+	}
+	return !slices.ContainsFunc(m.absent, func(p *absentPeer) bool { return !p.dead() || p.readAt < m.formedAt })
 }
 
 // ForceRebootstrap lets this node replace a leaderless group at once, even if that excludes live

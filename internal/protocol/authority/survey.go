@@ -19,7 +19,7 @@ type Voters struct {
 
 // stable returns v's IDs if a majority of them stores every committed entry, and nil otherwise.
 func (m *Machine) stable(v Voters) []string {
-	if !v.Stable && m.cfg.Rules.On(rules.VotersStable) {
+	if m.on(rules.VotersStable) && !v.Stable {
 		return nil
 	}
 	return v.IDs
@@ -36,34 +36,43 @@ func (m *Machine) voterRecord() []string {
 // recordsOnly reports whether every voter record that a takeover could find is empty or equals ids.
 func (m *Machine) recordsOnly(ids []string) bool {
 	differs := func(r *Root) bool { return r.Mode == Raft && len(r.Voters) > 0 && !slices.Equal(r.Voters, ids) }
-	pending := m.cfg.Rules.On(rules.AckUnresolved) && m.mayTakeEffect(func(s *Swap) bool { return differs(&s.root) })
+	pending := m.on(rules.AckUnresolved) && m.mayTakeEffect(func(s *Swap) bool { return differs(&s.root) })
 	return !pending && !differs(&m.r.root)
 }
 
 // MayChangeVoters reports whether the voters can change without blocking acknowledgements. Set
 // NodeState.ChangingVoters to make it true (A4).
 func (m *Machine) MayChangeVoters() bool {
-	return m.recordsOnly(nil) || !m.cfg.Rules.On(rules.VotersCleared)
+	return !m.on(rules.VotersCleared) || m.recordsOnly(nil)
 }
 
 // MayAcknowledge reports whether any survey will find the ops that have committed so far (A1, A4).
 // opened is the value of Opened(term) when they were proposed. Unlike Window, it stays true while a
 // handover waits for those ops.
 func (m *Machine) MayAcknowledge(now clock.Instant, term uint64, opened clock.Instant, v Voters) bool {
-	l, on := m.leader, m.cfg.Rules.On
-	open := l != nil && l.term == term && now.Before(l.until) && (l.opened == opened || !on(rules.AckSameWindow))
-	return (open || !on(rules.AckWindow)) && (m.recordsOnly(m.stable(v)) || !on(rules.AckVoters))
+	l := m.leader
+	open := l != nil && l.term == term && now.Before(l.until)
+	if m.on(rules.AckSameWindow) && open && l.opened != opened {
+		open = false // the cluster may have left Raft mode since the proposal (S64)
+	}
+	if m.on(rules.AckWindow) && !open {
+		return false // a survey may already have read the logs (S63)
+	}
+	if m.on(rules.AckVoters) && !m.recordsOnly(m.stable(v)) {
+		return false // a survey could ask voters that lack the ops (S68)
+	}
+	return true
 }
 
 // surveyable reports whether the cluster is in a grace period that a survey can end (A3).
 func (m *Machine) surveyable() bool {
-	return m.graceEnd() != 0 && len(m.r.root.Voters) > 0 && m.cfg.Rules.On(rules.Survey)
+	return m.on(rules.Survey) && m.graceEnd() != 0 && len(m.r.root.Voters) > 0
 }
 
 // survey starts a survey when it is this node's turn.
 func (m *Machine) survey(now clock.Instant) Action {
 	root := &m.r.root
-	if s := m.inflight; s != nil && s.purpose == forTakeover && !m.cfg.Rules.On(rules.SurveyAfterTakeover) {
+	if s := m.inflight; !m.on(rules.SurveyAfterTakeover) && s != nil && s.purpose == forTakeover {
 		root = &s.root
 	} else if !m.surveyable() || m.handover != nil || now.Before(m.epochFrom.Add(m.surveyDelay())) {
 		return nil
@@ -72,7 +81,7 @@ func (m *Machine) survey(now clock.Instant) Action {
 		return nil
 	}
 	m.surveyTask = &task{epoch: root.Epoch, busy: true}
-	if !m.cfg.Rules.On(rules.InstallComplete) {
+	if !m.on(rules.InstallComplete) {
 		m.surveyed = root.Epoch
 	}
 	return Survey{Epoch: root.Epoch, RaftEpoch: root.RaftEpoch, Voters: root.Voters}

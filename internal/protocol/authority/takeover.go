@@ -17,12 +17,15 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	switch {
 	case m.r.version == 0 || m.rootErr != nil || root.Epoch >= tokens.MaxEpoch:
 		return false
+	case m.on(rules.Forced) && root.Mode == Raft && m.force != nil:
+		return true // an operator can use any node (V4)
 	case root.Mode == Raft:
 		// Safety does not need this check. It lets a live leader transfer leadership instead (V2).
 		hasLeader := m.node.HasLeader && !m.stranded(now) && !m.leaderUnstable(now)
-		return m.force != nil && m.cfg.Rules.On(rules.Forced) || !hasLeader && slices.Contains(root.Candidates, m.cfg.Name)
+		return !hasLeader && slices.Contains(root.Candidates, m.cfg.Name)
 	case root.Mode == Importing:
-		return !m.importing() && (m.cfg.Rules.On(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name))
+		eligible := m.on(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name) // any node is (V3)
+		return eligible && !m.importing()
 	}
 	return false
 }
@@ -33,7 +36,8 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 func (m *Machine) leaderUnstable(now clock.Instant) bool {
 	root := &m.r.root
 	elected := m.node.Term > root.Owner.Term || root.shortWrites() > 0
-	return elected && m.leader == nil && now.Sub(max(m.windowsClosed, m.promisedUntil)) < m.lease()/4 && m.cfg.Rules.On(rules.TakeoverUnstable)
+	closing := now.Sub(max(m.windowsClosed, m.promisedUntil)) < m.lease()/4
+	return m.on(rules.TakeoverUnstable) && elected && closing && m.leader == nil
 }
 
 // stranded reports whether this node is the only voter and has had no window for two authority
@@ -48,24 +52,28 @@ func (m *Machine) stranded(now clock.Instant) bool {
 // (T2). previous is the last version that this node knew. It may have missed a full write since.
 func (m *Machine) trackWindows(now clock.Instant, previous arbiter.Version) {
 	window := m.windowOf(&m.r.root)
-	if m.r.version-previous > m.r.root.shortWrites() && m.cfg.Rules.On(rules.WindowCovers) {
-		window = m.lease()
+	if m.on(rules.WindowCovers) && m.r.version-previous > m.r.root.shortWrites() {
+		window = m.lease() // S89
 	}
 	m.windowsClosed = max(m.windowsClosed, now.Add(leases.AddDrift(window)))
 }
 
 // takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
 func (m *Machine) takeOver(now clock.Instant) Action {
-	expired := m.unchangedTo >= m.windowsClosed || !m.cfg.Rules.On(rules.TakeoverWait)
-	promised := now.Before(m.promisedUntil) && m.cfg.Rules.On(rules.TakeoverPromise)
-	if !m.mayTakeOver(now) || !expired || promised {
+	if !m.mayTakeOver(now) {
 		return nil
+	}
+	if m.on(rules.TakeoverWait) && m.unchangedTo < m.windowsClosed {
+		return nil // the leader's window may still be open (T2)
+	}
+	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil) {
+		return nil // this node promised the leader to wait (T1)
 	}
 	next := m.fallbackRoot("the leader stopped during the import")
 	reason := Takeover
 	if m.force != nil {
 		reason = Forced
-		if m.cfg.Rules.On(rules.SurveyForced) {
+		if m.on(rules.SurveyForced) {
 			next.Voters = nil // a window may still be open, so a survey could miss a grant (A3)
 		}
 	}
@@ -140,7 +148,7 @@ func (m *Machine) graceEnd() clock.Instant {
 	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
 	}
-	if !m.cfg.Rules.On(rules.GraceWait) {
+	if !m.on(rules.GraceWait) {
 		return m.epochFrom
 	}
 	return m.epochFrom.Add(m.r.root.Grace())

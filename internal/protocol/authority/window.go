@@ -41,8 +41,11 @@ func (m *Machine) dropStaleWindow() {
 // what last extended the window. It returns 0 if the window is closed.
 func (m *Machine) Window(now clock.Instant, term uint64) (remaining time.Duration, source WindowSource) {
 	l := m.leader
-	if l == nil || l.term != term && m.cfg.Rules.On(rules.WindowTerm) || l.suspended || l.opened == 0 || !now.Before(l.until) {
+	if l == nil || l.suspended || l.opened == 0 || !now.Before(l.until) {
 		return 0, ""
+	}
+	if m.on(rules.WindowTerm) && l.term != term {
+		return 0, "" // another leader may have served between the terms (S7)
 	}
 	return l.until.Sub(now), l.source
 }
@@ -68,7 +71,7 @@ func (m *Machine) Opened(term uint64) clock.Instant {
 // Deadline returns the earliest expiry of a lease that a new leader inherits. The previous leader
 // may keep renewing it for one authority lease after opened (W4).
 func (m *Machine) Deadline(opened clock.Instant, ttl time.Duration) clock.Instant {
-	if !m.cfg.Rules.On(rules.WindowDeadlines) {
+	if !m.on(rules.WindowDeadlines) {
 		return opened.Add(leases.AddDrift(ttl))
 	}
 	return opened.Add(leases.AddDrift(m.lease()) + leases.AddDrift(ttl))
@@ -105,13 +108,16 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 // writeWindow renews the authority lease and publishes the leader's changes to the root register.
 func (m *Machine) writeWindow(now clock.Instant) Action {
 	l, root := m.leader, &m.r.root
-	if root.Owner.Term > l.term && m.cfg.Rules.On(rules.OwnerTerm) || m.node.Epoch < root.Epoch || m.inflight != nil || now.Before(m.nextTry) {
+	if m.on(rules.OwnerTerm) && root.Owner.Term > l.term {
+		return nil // a later leader has written the root register (W1)
+	}
+	if m.node.Epoch < root.Epoch || m.inflight != nil || now.Before(m.nextTry) {
 		return nil
 	}
 	next := root.clone()
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	urgent := l.lastWrite == 0
-	if names := m.nextCandidates(); m.cfg.Rules.On(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
+	if names := m.nextCandidates(); m.on(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
 		next.Candidates, urgent = names, true
 	}
 	if next.Voters = m.voterRecord(); !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
@@ -120,8 +126,10 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	if len(m.node.Members) > 0 {
 		next.Members = m.node.Members
 	}
-	if c := m.node.Ceiling; c > root.Ceiling() || 0 < c && c < root.Ceiling() && m.cfg.Rules.On(rules.CeilingFollows) {
-		next.CeilingMs, urgent = c.Milliseconds(), urgent || c > root.Ceiling()
+	if c := m.node.Ceiling; c > root.Ceiling() {
+		next.CeilingMs, urgent = c.Milliseconds(), true
+	} else if m.on(rules.CeilingFollows) && 0 < c && c < root.Ceiling() {
+		next.CeilingMs = c.Milliseconds() // the long leases have ended (V8)
 	}
 	if epoch, reason := m.bump(); epoch > root.Epoch {
 		next.Epoch, next.RaftEpoch, urgent = epoch, epoch, true
@@ -133,7 +141,7 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	// After a quick election, holders can still outlast a takeover. A full window then covers more of an arbiter outage.
 	next.ShortWrites = m.nextShortWrites(now, l.lastWrite == 0 && now.Sub(m.changedAfter) > 3*m.lease()/5)
 	isNew := func(name string) bool { return !slices.Contains(root.Candidates, name) }
-	if slices.ContainsFunc(next.Candidates, isNew) && m.cfg.Rules.On(rules.WindowCandidates) {
+	if m.on(rules.WindowCandidates) && slices.ContainsFunc(next.Candidates, isNew) {
 		next.ShortWrites = 0 // the new candidate has made no promise, so it must outwait those of the others (S90)
 	}
 	s := m.write(now, forWindow, next)
@@ -157,7 +165,7 @@ func (m *Machine) windowOf(root *Root) time.Duration {
 // that write ends a pause in renewals. Until they have renewed, holders cannot outlast a full takeover.
 func (m *Machine) nextShortWrites(now clock.Instant, interrupted bool) arbiter.Version {
 	l := m.leader
-	if interrupted && m.cfg.Rules.On(rules.WindowShort) {
+	if m.on(rules.WindowShort) && interrupted {
 		l.shortUntil = now.Add(m.lease() / 2)
 	}
 	if !now.Before(l.shortUntil) {
@@ -170,10 +178,10 @@ func (m *Machine) nextShortWrites(now clock.Instant, interrupted bool) arbiter.V
 // removes any (S75).
 func (m *Machine) requirePromises(names []string) {
 	l := m.leader
-	if l.candidates == nil || !m.cfg.Rules.On(rules.CandidatesSent) {
+	if !m.on(rules.CandidatesSent) || l.candidates == nil {
 		return // unanimity does not count before the first successful write
 	}
-	if !m.cfg.Rules.On(rules.CandidatesConfirmed) {
+	if !m.on(rules.CandidatesConfirmed) {
 		clear(l.candidates)
 	}
 	for _, n := range names {
@@ -208,8 +216,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	l := m.leader
 	// A leader that cannot make its first write polls only to learn who reaches the arbiter (V26).
 	// Its sequence number is 0, for which no node promises (S3, S4).
-	probe := l.lastWrite == 0 && m.cfg.Rules.On(rules.CandidatesWritten)
-	if probe && (now.Sub(l.readyAt) < m.lease()/2 || !m.cfg.Rules.On(rules.TransferProbe)) || now.Before(l.nextPoll) {
+	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0
+	probeDue := m.on(rules.TransferProbe) && now.Sub(l.readyAt) >= m.lease()/2
+	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
 	}
 	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 {
@@ -244,8 +253,11 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 // it can reach the arbiter.
 func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, arbiterReachable bool) {
 	l := m.leader
-	if l == nil || l.term != p.Term || l.group != p.Group || l.poll == nil || m.r.root.Mode != Raft || l.poll.nonce != p.Nonce && m.cfg.Rules.On(rules.PromiseNonce) {
+	if l == nil || l.term != p.Term || l.group != p.Group || l.poll == nil || m.r.root.Mode != Raft {
 		return
+	}
+	if m.on(rules.PromiseNonce) && l.poll.nonce != p.Nonce {
+		return // a promise for an earlier request expires sooner (S25)
 	}
 	delete(l.arbiterSeen, name) // an earlier response may predate an outage that affects all nodes
 	if arbiterReachable && name != m.cfg.Name {
@@ -260,8 +272,8 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 			return
 		}
 	}
-	if !l.poll.hasMajority() && m.cfg.Rules.On(rules.PromiseMajority) {
-		return
+	if m.on(rules.PromiseMajority) && !l.poll.hasMajority() {
+		return // a later leader may have been elected (S76)
 	}
 	m.extend(l.poll.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
 }

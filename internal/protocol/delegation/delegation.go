@@ -185,7 +185,10 @@ func (m *Machine) Covers(now clock.Instant, ttl time.Duration) error {
 		ttl = 0
 	}
 	left := m.lease.Deadline().Sub(now)
-	if m.Held() && left > ttl || ttl == 0 && !m.cfg.Rules.On(rules.DelegationValid) {
+	if !m.cfg.Rules.On(rules.DelegationValid) && ttl == 0 {
+		return nil
+	}
+	if m.Held() && left > ttl {
 		return nil
 	}
 	return &leases.UnavailableError{Reason: fmt.Sprintf("%s cannot renew domain %s; run coordd status", m.cfg.Owner.Label, m.cfg.Domain)}
@@ -201,7 +204,7 @@ func (m *Machine) Stop() {
 // Release stops the delegate and returns the request that frees the domain. held is the number of
 // leases in the domain. Unless it is 0, Release does nothing and returns nil (D4).
 func (m *Machine) Release(held int) *Request {
-	if held > 0 && m.cfg.Rules.On(rules.ReleaseEmpty) {
+	if m.cfg.Rules.On(rules.ReleaseEmpty) && held > 0 {
 		return nil
 	}
 	m.lease.Abandon(errStopped)

@@ -50,7 +50,7 @@ func (s *Shard) batch(now clock.Instant) Action {
 // started. Their ops must have changed nothing. A read from the grace period does not count once
 // the period has ended, because a missing lease may have been reclaimed since (S56).
 func (s *Shard) respondConfirmed(n int) {
-	if s.confirmed <= s.lastGraceAction && s.rules.On(rules.ReadAfterGrace) {
+	if s.rules.On(rules.ReadAfterGrace) && s.confirmed <= s.lastGraceAction {
 		return
 	}
 	var served, left []*request
@@ -82,7 +82,7 @@ func (s *Shard) apply(requests []*request, now clock.Instant) (t *table.Table, c
 // applyOp applies one op and enforces the grace period and TTL ceiling, which the table does not.
 func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	l, held := t.Get(op.Name)
-	inGrace := !s.cfg.GraceDone && s.rules.On(rules.Grace)
+	inGrace := s.rules.On(rules.Grace) && !s.cfg.GraceDone
 	aboveCeiling := op.TTL > s.cfg.Ceiling // false for ops without a TTL
 	switch op.Kind {
 	case table.KindReclaim:
@@ -98,14 +98,17 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 	case table.KindDelegate:
 		switch {
 		case held && (op.Token == 0 || l.Session == op.Session): // likewise
-		case inGrace && (op.Token == 0 || s.rules.On(rules.ReplaceInGrace)): // a replacement is a new grant (D5)
+		case inGrace && op.Token == 0:
+			return table.Result{}, s.graceError(now)
+		case s.rules.On(rules.ReplaceInGrace) && inGrace: // a replacement is a new grant (D5)
 			return table.Result{}, s.graceError(now)
 		case aboveCeiling:
 			return table.Result{}, s.cfg.CeilingError(op.TTL)
 		}
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
-		if inGrace && s.rules.On(rules.TransferInGrace) || aboveCeiling {
+		blocked := s.rules.On(rules.TransferInGrace) && inGrace
+		if blocked || aboveCeiling {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
@@ -122,7 +125,7 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 // reclaim applies a reclaim op. If a successful reclaim is retried after the shard has closed, it
 // counts as a renewal so that the holder keeps its lease (S57).
 func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
-	if op.TTL > s.cfg.Ceiling && s.rules.On(rules.ReclaimCeiling) {
+	if s.rules.On(rules.ReclaimCeiling) && op.TTL > s.cfg.Ceiling {
 		return table.Result{}, s.cfg.CeilingError(op.TTL)
 	}
 	r := t.Apply(op)
@@ -131,7 +134,7 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch)}
 	case r.Outcome == table.StaleEpoch:
 		return r, s.graceError(now)
-	case r.Outcome == table.Closed && s.rules.On(rules.ReclaimAgain):
+	case s.rules.On(rules.ReclaimAgain) && r.Outcome == table.Closed:
 		if l, held := t.Get(op.Name); held && l.Token == op.Token && l.Session == op.Session {
 			op.Kind, op.Epoch = table.KindRenew, t.Epoch()
 			return t.Apply(op), nil

@@ -22,7 +22,7 @@ func NewSeal(index uint32, shards leases.Shards, set rules.Set, nonce func() arb
 			if !set.On(rules.ExportCurrent) {
 				current = found.Leases
 			}
-			return sealed, found.Epoch != epoch && set.On(rules.Sealing), current
+			return sealed, set.On(rules.Sealing) && found.Epoch != epoch, current
 		},
 	}
 }

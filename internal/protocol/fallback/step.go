@@ -178,7 +178,7 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 		case s.decodeErr != nil:
 			s.decodeErr = unavailable(s.index, unreadable(reg.Version, s.decodeErr))
 			s.nextExpiry = never
-		case s.found.Epoch > s.cfg.Epoch && s.rules.On(rules.OpEpoch):
+		case s.rules.On(rules.OpEpoch) && s.found.Epoch > s.cfg.Epoch:
 			s.supersededBy = s.found.Epoch
 			s.rejectAll(s.supersededError())
 			return nil

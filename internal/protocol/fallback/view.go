@@ -45,7 +45,8 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 
 // unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.
 func (s *Shard) unchanged(was, l *leases.Lease) bool {
-	return was.Token == l.Token && (was.Stamp == l.Stamp || !s.rules.On(rules.Observation))
+	renewed := s.rules.On(rules.Observation) && was.Stamp != l.Stamp // S15
+	return was.Token == l.Token && !renewed
 }
 
 // endReason returns why l ended. The reason is known only if this node ended it.

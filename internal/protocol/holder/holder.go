@@ -90,7 +90,7 @@ func (h *Holder) Attempted(now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
-	if !h.sent || !h.rules.On(rules.FirstSend) {
+	if !h.rules.On(rules.FirstSend) || !h.sent {
 		h.sent, h.sentAt = true, now
 	}
 	return Send
@@ -105,7 +105,8 @@ func (h *Holder) Granted(g leases.Grant, now clock.Instant) Action {
 	}
 	h.token = g.Token
 	deadline := h.sentAt.Add(leases.SubDrift(h.ttl))
-	if g.Waited && h.rules.On(rules.Confirm) || deadline.Sub(now) < h.ttl/2 {
+	queued := h.rules.On(rules.Confirm) && g.Waited
+	if queued || deadline.Sub(now) < h.ttl/2 {
 		h.stage = Confirming
 		return Send
 	}
@@ -148,8 +149,11 @@ func (h *Holder) Renewed(sent, now clock.Instant) Action {
 // revives reports whether a response restores an expired lease. That happens only when a test
 // disables the rule.
 func (h *Holder) revives(deadline, now clock.Instant) bool {
-	return !h.rules.On(rules.LateResponse) && h.deadline != 0 && !now.Before(h.deadline) && now.Before(deadline) &&
-		(h.stage == Held || errors.Is(h.err, leases.ErrExpired))
+	if h.rules.On(rules.LateResponse) {
+		return false
+	}
+	expired := h.deadline != 0 && !now.Before(h.deadline)
+	return expired && now.Before(deadline) && (h.stage == Held || errors.Is(h.err, leases.ErrExpired))
 }
 
 // Reclaim handles a response that reports a takeover in epoch. It returns SendReclaim only if the
@@ -163,7 +167,10 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 		return Ignore
 	}
 	h.epoch = epoch
-	if h.stage == Held || !h.rules.On(rules.ReclaimValid) && now.Before(h.sentAt.Add(leases.SubDrift(h.ttl))) {
+	if h.stage == Held {
+		return SendReclaim
+	}
+	if !h.rules.On(rules.ReclaimValid) && now.Before(h.sentAt.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
 	h.stage, h.needsRelease = Ended, true // a handover may still carry the grant over
@@ -230,7 +237,7 @@ func (h *Holder) Withdraw(cause error) bool {
 	if h.stage == Held {
 		return false
 	}
-	if h.stage != Ended && h.rules.On(rules.AttemptFinal) {
+	if h.rules.On(rules.AttemptFinal) && h.stage != Ended {
 		h.stage, h.err = Ended, cause
 	}
 	h.needsRelease = false
@@ -245,18 +252,9 @@ func (h *Holder) Release(now clock.Instant) bool {
 	case h.stage == Ended:
 		return h.settle() == Settle
 	case h.rules.On(rules.AttemptFinal):
-		h.Released()
+		h.stage, h.err = Ended, leases.ErrReleased
 	}
 	return true
-}
-
-// Released ends the lease with leases.ErrReleased.
-func (h *Holder) Released() Action {
-	if h.stage == Ended {
-		return Ignore
-	}
-	h.stage, h.err = Ended, leases.ErrReleased
-	return End
 }
 
 // Abandon ends the attempt or lease without notifying the cluster.

@@ -105,7 +105,7 @@ func (r *Recovery) Apply(ctx context.Context) error {
 	}
 	// Sealing stops members that still serve an old fallback epoch (S86).
 	sealed := table.EncodeShard(table.Shard{Epoch: r.next.RaftEpoch})
-	for i := uint32(0); i < r.next.Params.Shards.Count && r.Rules.On(rules.RecoverySeals); i++ {
+	for i := uint32(0); r.Rules.On(rules.RecoverySeals) && i < r.next.Params.Shards.Count; i++ {
 		if err := r.replace(ctx, authority.ShardKey(r.Name, r.next.Cluster, i), sealed); err != nil {
 			return err
 		}

@@ -265,8 +265,11 @@ func (s *Store) backUp(root authority.Root) (arbiter.Version, error) {
 // missing shard counts as lost. Call it from one goroutine until it succeeds.
 func (s *Store) CreateShards(root authority.Root) error {
 	done := shardsKey(s.cfg.Name, root.Cluster)
-	if created, err := s.exists(done); err != nil || created || !s.cfg.Rules.On(rules.ShardsCreated) {
+	if created, err := s.exists(done); err != nil || created {
 		return err
+	}
+	if !s.cfg.Rules.On(rules.ShardsCreated) {
+		return nil
 	}
 	const batch = 8 // a takeover is slower while shards are missing
 	for ; s.nextShard < root.Params.Shards.Count; s.nextShard += batch {

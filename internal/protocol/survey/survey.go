@@ -56,7 +56,7 @@ func Read(set rules.Set, log Log) (Response, error) {
 	if err != nil {
 		return Response{}, err
 	}
-	for i := last.Index + 1; i <= end && set.On(rules.SurveyTail); i++ {
+	for i := last.Index + 1; set.On(rules.SurveyTail) && i <= end; i++ {
 		term, ops, err := log.Entry(i)
 		if err != nil {
 			return Response{}, fmt.Errorf("read log entry %d: %w", i, err)
@@ -69,7 +69,7 @@ func Read(set rules.Set, log Log) (Response, error) {
 		}
 		last = Position{Term: term, Index: i}
 	}
-	if log.Deletions() != deletions && set.On(rules.SurveyConsistent) {
+	if set.On(rules.SurveyConsistent) && log.Deletions() != deletions {
 		return Response{}, ErrLogChanged
 	}
 	return Response{Last: last, Leases: slices.Collect(t.All())}, nil
@@ -93,8 +93,11 @@ func NewTally(set rules.Set, voters []string) *Tally { return &Tally{rules: set,
 // Add records a response that a server read after the takeover. It ignores duplicates and servers
 // that are not voters, and uses r.Leases only if r.Last is after that of Latest.
 func (t *Tally) Add(server string, r Response) {
-	if slices.Contains(t.responded, server) || !slices.Contains(t.voters, server) && t.rules.On(rules.SurveyVoters) {
+	if slices.Contains(t.responded, server) {
 		return
+	}
+	if t.rules.On(rules.SurveyVoters) && !slices.Contains(t.voters, server) {
+		return // it may not have been part of any majority (S66)
 	}
 	t.responded = append(t.responded, server)
 	later := r.Last.After(t.latest.Last)
@@ -109,7 +112,10 @@ func (t *Tally) Add(server string, r Response) {
 // Done reports whether enough voters have responded. Latest then contains every valid lease.
 func (t *Tally) Done() bool {
 	n := len(t.responded)
-	return n > 0 && (n >= Needed(len(t.voters)) || !t.rules.On(rules.SurveyQuorum))
+	if t.rules.On(rules.SurveyQuorum) && n < Needed(len(t.voters)) {
+		return false // the others could form a majority (S66)
+	}
+	return n > 0
 }
 
 // Latest returns the response from the most up-to-date log so far.

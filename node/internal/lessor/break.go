@@ -15,7 +15,7 @@ func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.Bre
 	if err := le.validateRef(h); err != nil {
 		return leases.BreakResult{}, err
 	}
-	if l := le.find(h.Name); l != nil && !le.cfg.Rules.On(rules.BreakToken) {
+	if l := le.find(h.Name); !le.cfg.Rules.On(rules.BreakToken) && l != nil {
 		h.Token = l.Token
 	}
 	le.cfg.Log.Info("breaking lease", "lease", h.Name, "token", uint64(h.Token), "now", now)

@@ -75,7 +75,7 @@ func (r *ownedTable) proposeExpiry(d *leaseDeadline) {
 // track sets the first deadline of a lease that was granted at now (N3).
 func (r *ownedTable) track(l *leases.Lease, now clock.Instant, waited bool) {
 	lifetime := l.TTL
-	if waited && r.lessor.cfg.Rules.On(rules.FirstDeadline) {
+	if r.lessor.cfg.Rules.On(rules.FirstDeadline) && waited {
 		lifetime = min(lifetime, leases.FirstDeadline)
 	}
 	r.deadlines.track(l, now.Add(leases.AddDrift(lifetime)), waited)
@@ -83,7 +83,7 @@ func (r *ownedTable) track(l *leases.Lease, now clock.Instant, waited bool) {
 
 func (r *ownedTable) unconfirmed(l *leases.Lease) bool {
 	w := r.deadlines.byName[l.Name]
-	return w != nil && w.waited && r.lessor.cfg.Rules.On(rules.WaitedRepeats)
+	return r.lessor.cfg.Rules.On(rules.WaitedRepeats) && w != nil && w.waited
 }
 
 func (r *ownedTable) maxRemaining(l *leases.Lease) time.Duration {

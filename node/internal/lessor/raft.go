@@ -56,7 +56,7 @@ var _ replicator = (*raftReplicator)(nil)
 // so that none of its ops can be applied later. Then wait until ops may be acknowledged, because
 // renewals acknowledge the leases that are already in the table.
 func NewRaft(c Config, r RaftConfig) *Lessor {
-	if r.Authority != nil && c.Rules.On(rules.WindowPropose) {
+	if c.Rules.On(rules.WindowPropose) && r.Authority != nil {
 		r.Proposer.SetPrecheck(r.Authority.CheckWindow)
 	}
 	if r.Authority != nil {
