@@ -12,12 +12,12 @@ import (
 
 // pendingRead is a read awaiting responses from peers.
 type pendingRead struct {
-	id       uint64
-	key      checkpoints.Key
-	seen     vclock.Context
-	complete bool
-	record   *Record // nil without an arbiter
-	done     func(checkpoints.ReadResult)
+	id        uint64
+	key       checkpoints.Key
+	seen      vclock.Context
+	complete  bool
+	watermark *LoadedWatermark // nil without an arbiter
+	done      func(checkpoints.ReadResult)
 
 	queries map[string]*peerQuery // by member ID
 	remote  checkpoints.State     // merged responses
@@ -53,10 +53,12 @@ func (r *Replica) Read(k checkpoints.Key, seen vclock.Context, complete bool, do
 	return r.read(&pendingRead{key: k, seen: seen, complete: complete, done: done})
 }
 
-// ReadRecorded is a complete read in a cluster with an arbiter. The caller must have loaded record
+// ReadWithWatermark is a complete read in a cluster with an arbiter. The caller must have loaded w
 // after it received the request.
-func (r *Replica) ReadRecorded(k checkpoints.Key, seen vclock.Context, record Record, done func(checkpoints.ReadResult)) (cancel func()) {
-	return r.read(&pendingRead{key: k, seen: seen, complete: true, record: &record, done: done})
+func (r *Replica) ReadWithWatermark(
+	k checkpoints.Key, seen vclock.Context, w LoadedWatermark, done func(checkpoints.ReadResult),
+) (cancel func()) {
+	return r.read(&pendingRead{key: k, seen: seen, complete: true, watermark: &w, done: done})
 }
 
 func (r *Replica) read(d *pendingRead) (cancel func()) {
@@ -150,12 +152,12 @@ func (r *Replica) finishRead(d *pendingRead) {
 			f.Missing = append(f.Missing, p.Name)
 		}
 	}
-	if d.record != nil {
-		if d.record.Unavailable && !f.Complete {
+	if d.watermark != nil {
+		if d.watermark.Unavailable && !f.Complete {
 			f.Missing = append(f.Missing, ArbiterName)
 		}
 		if f.View.Winner == nil || !f.Complete { // the next write must pass the watermark
-			f.View.N = max(f.View.N, d.record.N)
+			f.View.N = max(f.View.N, d.watermark.N)
 		}
 	}
 	f.Complete = f.Complete && d.complete

@@ -69,6 +69,7 @@ type Replica struct {
 	synced     bool
 	newMembers map[string]bool // by ID; see isNew
 	writes     []*pendingWrite
+	lastPuts   lastPuts // replaced when the members change
 	reads      []*pendingRead
 	lastReadID uint64
 	drain      *drainState
@@ -97,7 +98,7 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 	}
 	r := &Replica{
 		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{}, compactable: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
-		durablePeers: map[string]bool{},
+		durablePeers: map[string]bool{}, lastPuts: lastPuts{},
 	}
 	for i := range r.buckets {
 		r.buckets[i] = map[checkpoints.Key]*entry{}
@@ -131,6 +132,7 @@ func (r *Replica) SetMembers(all []peers.Member) {
 		return
 	}
 	r.member = isMember
+	r.lastPuts = lastPuts{} // a removed member has reached the watermarks, but gets no later writes
 	if !isMember && !slices.ContainsFunc(all, func(m peers.Member) bool { return m.Name == r.cfg.Self.Name }) {
 		r.leave()
 	}
@@ -375,8 +377,8 @@ func (r *Replica) Waiting() (names []string) {
 	return names
 }
 
-// AllConnected reports whether every peer has an open stream.
-func (r *Replica) AllConnected() bool {
+// allConnected reports whether every peer has an open stream.
+func (r *Replica) allConnected() bool {
 	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !p.connected })
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// Watermark identifies the latest write to a key that is recorded in the arbiter. A read is complete
-// only if it finds that write or a later one. The zero value means that none is recorded.
+// Watermark identifies a write to a key. The arbiter stores one for each key, and a read is complete
+// only if it finds that write or a later one. The zero value means that the key has none.
 type Watermark struct {
 	Token   tokens.Token
 	N       uint64
@@ -27,7 +27,7 @@ func (w Watermark) Compare(o Watermark) int {
 	return cmp.Or(cmp.Compare(w.Token, o.Token), cmp.Compare(w.N, o.N), slices.Compare(w.Writer[:], o.Writer[:]))
 }
 
-// reachedBy reports whether v has the recorded write or a later one.
+// reachedBy reports whether v has the watermark's write or a later one.
 func (w Watermark) reachedBy(v checkpoints.View) bool {
 	if v.Winner == nil {
 		return w.Token == 0 || w.Deleted // a tombstone may have been compacted
@@ -36,8 +36,8 @@ func (w Watermark) reachedBy(v checkpoints.View) bool {
 	return w.Compare(Watermark{Token: found.Token, N: found.N, Writer: found.Writer}) <= 0
 }
 
-// Record is the result of loading a key's watermark from the arbiter.
-type Record struct {
+// LoadedWatermark is the result of loading a key's watermark from the arbiter.
+type LoadedWatermark struct {
 	Watermark
 	Damaged     bool
 	Unavailable bool // the arbiter did not respond
@@ -52,21 +52,21 @@ type readOutcome int
 const (
 	readWaiting readOutcome = iota
 	readComplete
-	readLost         // every member responded, and none has the recorded write
+	readLost         // every member responded, and none has the watermark's write
 	readNeedsArbiter // further responses cannot complete it
 )
 
 // outcome combines the responses to d with its watermark.
 func (r *Replica) outcome(d *pendingRead) readOutcome {
-	record, quorum := d.record, r.isComplete(d)
+	mark, quorum := d.watermark, r.isComplete(d)
 	view := checkpoints.NewView(d.key, r.state(d))
 	switch {
 	case !r.member:
-	case !r.cfg.rules.On(rules.ReadWatermark), record == nil:
+	case !r.cfg.rules.On(rules.ReadWatermark), mark == nil:
 		if quorum {
 			return readComplete
 		}
-	case record.Unavailable:
+	case mark.Unavailable:
 		if !r.Durable() && r.connectedResponded(d) {
 			return readNeedsArbiter
 		}
@@ -76,13 +76,13 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 		if r.Durable() && quorum {
 			return readComplete
 		}
-	case record.Damaged || !record.reachedBy(view):
+	case mark.Damaged || !mark.reachedBy(view):
 		if r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !r.counts(d.queryFor(p)) }) {
 			return readLost
 		}
 	case quorum:
 		return readComplete
-	case !r.durable && r.connectedResponded(d) && (record.Exact || record.Token == 0 && view.Winner == nil):
+	case !r.durable && r.connectedResponded(d) && (mark.Exact || mark.Token == 0 && view.Winner == nil):
 		// While this member has no disk, the watermark proves what too few synced members cannot.
 		return readComplete
 	}
@@ -126,60 +126,4 @@ func (r *Replica) atOneSite(c *pendingWrite) bool {
 	}
 	members, acked := r.countSite(r.cfg.Self.Site, func(p *peer) bool { return p == nil || c.acked[p.ID] })
 	return acked >= siteQuorum(members)
-}
-
-// Need says whether a write's watermark must be stored before the write is acknowledged.
-type Need int
-
-const (
-	NotNeeded Need = iota
-	Optional       // try once; it only detects losses that the confirmation does not cover
-	Required
-)
-
-// Recorder decides which writes one member records in the arbiter. The zero value is ready to use.
-// It is not safe for concurrent use.
-type Recorder struct {
-	last map[checkpoints.Key]lastWrite
-}
-
-type lastWrite struct {
-	Watermark
-	recorded bool // this write or one that it follows is in the arbiter
-}
-
-// maxRecorded limits the keys in a Recorder. Forgetting one costs an extra arbiter write.
-const maxRecorded = 1 << 14
-
-// Follows reports whether w directly follows a write for which the arbiter shows a live value. If
-// all members store w, it needs no watermark: any copy that survives includes it.
-func (c *Recorder) Follows(k checkpoints.Key, w Watermark) bool {
-	next := c.last[k]
-	next.N++
-	return next.recorded && !w.Deleted && next.Watermark == w
-}
-
-// Need returns the need for the watermark of a write that has reached the given confirmation.
-func (c *Recorder) Need(k checkpoints.Key, w Watermark, want, confirmed peers.Confirmation) Need {
-	switch last := c.last[k]; {
-	case w.Deleted, confirmed == peers.OneSite:
-		return Required
-	case w.Exact && want != peers.Local && (confirmed != peers.All || !c.Follows(k, w)):
-		return Required
-	case last.Token != w.Token || last.Deleted || last.Exact != w.Exact:
-		return Optional
-	}
-	return NotNeeded
-}
-
-// Forget makes the next write of a key count as its first.
-func (c *Recorder) Forget(k checkpoints.Key) { delete(c.last, k) }
-
-// Finish notes an acknowledged write, and whether its watermark was stored.
-func (c *Recorder) Finish(k checkpoints.Key, w Watermark, stored bool) {
-	next := lastWrite{w, stored || c.Follows(k, w)}
-	if c.last == nil || len(c.last) == maxRecorded {
-		c.last = map[checkpoints.Key]lastWrite{}
-	}
-	c.last[k] = next
 }

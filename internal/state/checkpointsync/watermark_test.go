@@ -1,6 +1,7 @@
 package checkpointsync
 
 import (
+	"errors"
 	"maps"
 	"slices"
 	"testing"
@@ -12,82 +13,90 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// recordedJob is a job that saves one key in a simulated cluster with an arbiter. Members fail in
+// watermarkJob is a job that saves one key in a simulated cluster with an arbiter. Members fail in
 // any combination. A complete read must return the last acknowledged write or a later one.
-type recordedJob struct {
+type watermarkJob struct {
 	*workload
 	register    Watermark
 	arbiterDown bool
-	recorders   map[*proc]*Recorder
 	sent, acked Watermark
 	counts      map[string]int
 
-	oncePerToken bool // fault: only the first write of a token is recorded
+	oncePerToken bool // fault: only the first write of a token raises the watermark
 }
 
-func newRecordedJob(t testing.TB, seed uint64, disks bool, without rules.Set) *recordedJob {
+func newWatermarkJob(t testing.TB, seed uint64, disks bool, without rules.Set) *watermarkJob {
 	s := newWorkloadWith(t, seed, func(w *cluster) {
 		if w.without, w.unmodeled = without, true; disks {
 			w.enableDisks()
 		}
 	}, topologies[seed%4]...)
 	s.run(DefaultInterval * 2)
-	return &recordedJob{workload: s, recorders: map[*proc]*Recorder{}, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{}}
+	return &watermarkJob{workload: s, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{}}
 }
 
 // await runs an operation for a limited number of steps.
-func (j *recordedJob) await(steps int, done *bool, cancel func()) {
+func (j *watermarkJob) await(steps int, done *bool, cancel func()) {
 	for ; steps > 0 && !*done; steps-- {
 		j.step()
 	}
 	cancel()
 }
 
-// save follows the steps of a member that serves a put.
-func (j *recordedJob) save(p *proc) {
-	if j.recorders[p] == nil {
-		j.recorders[p] = &Recorder{}
-	}
+// save performs the steps of a put.
+func (j *watermarkJob) save(p *proc) {
 	j.sent.N++
-	k, recorder, w := keyOf(0), j.recorders[p], j.sent
-	w.Exact = !p.Durable()
+	k, w := keyOf(0), j.sent
 	put := checkpoints.Put{Key: k, Token: w.Token, Writer: w.Writer, N: w.N, Data: []byte{1}, Context: p.Store().State(k).Context}
-	try := func(want peers.Confirmation, steps int) (o outcome) {
+	try := func(want peers.Confirmation, steps int) (peers.Receipt, error) {
+		var o outcome
 		j.await(steps, &o.done, p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} }))
 		j.flush(p)
-		return o
+		return o.Receipt, o.err
 	}
-	o := outcome{err: peers.ErrUnconfirmed}
-	if w.Exact && recorder.Follows(k, w) {
-		o = try(peers.All, 3)
+	s := p.StartPut(put, peers.Auto)
+	for s.Step() != Finished {
+		switch s.Step() {
+		case TryStoreAll:
+			s.Advance(try(peers.All, 3))
+		case StoreWanted:
+			s.Advance(try(peers.Auto, 15))
+		case RaiseWatermark, TryRaise:
+			s.Advance(peers.Receipt{}, j.raise(s))
+		default: // the job's token is always current, and it deletes nothing
+			s.Advance(peers.Receipt{}, nil)
+		}
 	}
-	if o.err != nil {
-		o = try(peers.Auto, 15)
-	}
-	need := recorder.Need(k, w, peers.Auto, o.Confirmed)
-	if j.oncePerToken && j.register.Token == w.Token {
-		need = NotNeeded
-	}
-	if o.err != nil || need == Required && j.arbiterDown {
+	r, err := s.Result()
+	if err != nil {
 		return
 	}
-	stored := need != NotNeeded && !j.arbiterDown
-	if stored {
-		j.register = w
-	} else {
+	if j.acked = s.Watermark(); j.register != j.acked {
 		j.counts["puts without the arbiter"]++
 	}
-	recorder.Finish(k, w, stored)
-	j.acked = w
-	j.counts[o.Confirmed.String()]++
+	j.counts[r.Confirmed.String()]++
 }
 
-func (j *recordedJob) restore(p *proc) {
-	record, done := Record{Watermark: j.register}, false
-	if j.arbiterDown {
-		record = Record{Unavailable: true}
+func (j *watermarkJob) raise(s *PutSequence) error {
+	if j.oncePerToken && j.register.Token == s.Watermark().Token {
+		return nil
 	}
-	j.await(15, &done, p.ReadRecorded(keyOf(0), vclock.Context{}, record, func(f checkpoints.ReadResult) {
+	if j.arbiterDown {
+		return errors.New("the arbiter is down")
+	}
+	must, err := s.MustRaise(j.register)
+	if must {
+		j.register = s.Watermark()
+	}
+	return err
+}
+
+func (j *watermarkJob) restore(p *proc) {
+	mark, done := LoadedWatermark{Watermark: j.register}, false
+	if j.arbiterDown {
+		mark = LoadedWatermark{Unavailable: true}
+	}
+	j.await(15, &done, p.ReadWithWatermark(keyOf(0), vclock.Context{}, mark, func(f checkpoints.ReadResult) {
 		switch done = true; {
 		case f.Complete && !j.acked.reachedBy(f.View):
 			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, j.acked)
@@ -101,7 +110,7 @@ func (j *recordedJob) restore(p *proc) {
 	}))
 }
 
-func (j *recordedJob) runRandom() error {
+func (j *watermarkJob) runRandom() error {
 	p := j.randomProc()
 	for range 60 {
 		switch j.rand.IntN(12) {
@@ -134,7 +143,7 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 	skipUnderRace(t)
 	total := map[string]int{}
 	for seed := range tier.Seeds(t, 200, 2000) {
-		j := newRecordedJob(t, seed, seed/4%2 == 0, rules.Set{})
+		j := newWatermarkJob(t, seed, seed/4%2 == 0, rules.Set{})
 		if err := j.runRandom(); err != nil {
 			t.Fatal(err)
 		}
@@ -155,15 +164,15 @@ func TestWatermarksFailWithoutEachRule(t *testing.T) {
 		disks, oncePerToken bool
 		without             rules.Set
 	}{
-		"watermarks in memory":            {without: rules.Without(rules.ReadWatermark)},
-		"watermarks with disks":           {disks: true, without: rules.Without(rules.ReadWatermark)},
-		"each site without the arbiter":   {disks: true, without: rules.Without(rules.ReadEachSite)},
-		"record puts that a member lacks": {oncePerToken: true},
-		"record each put at one site":     {disks: true, oncePerToken: true},
+		"watermarks in memory":               {without: rules.Without(rules.ReadWatermark)},
+		"watermarks with disks":              {disks: true, without: rules.Without(rules.ReadWatermark)},
+		"each site without the arbiter":      {disks: true, without: rules.Without(rules.ReadEachSite)},
+		"raise for puts that a member lacks": {oncePerToken: true},
+		"raise for each put at one site":     {disks: true, oncePerToken: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(400) {
-				j := newRecordedJob(t, seed, tt.disks, tt.without)
+				j := newWatermarkJob(t, seed, tt.disks, tt.without)
 				j.oncePerToken = tt.oncePerToken
 				if err := j.runRandom(); err != nil {
 					t.Log(err)

@@ -81,7 +81,7 @@ func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 	ctx, stop := s.callContext(ctx)
 	defer stop()
 	if m := s.watermarks(); m != nil {
-		r, err = s.putRecorded(ctx, m, p, want)
+		r, err = s.putWithWatermark(ctx, m, p, want)
 	} else {
 		r, err = s.put(ctx, p, strict(want))
 	}
@@ -95,7 +95,7 @@ func (s *Syncer) put(ctx context.Context, p checkpoints.Put, want peers.Confirma
 	})
 }
 
-// strict replaces peers.Auto for a write that is not recorded in the arbiter.
+// strict replaces peers.Auto for a write that has no watermark.
 func strict(want peers.Confirmation) peers.Confirmation {
 	if want == peers.Auto {
 		return peers.TwoSites
@@ -135,10 +135,10 @@ func (s checkpointBackend) Get(ctx context.Context, k checkpoints.Key, r checkpo
 	read := func(done func(checkpoints.ReadResult)) func() { return s.checkpoints.Read(k, r.Seen, r.Complete, done) }
 	if m := s.watermarks(); m != nil && r.Complete {
 		loadCtx, cancel := optionalContext(ctx)
-		record, _, _ := m.load(loadCtx, k) // the record shows a failure
+		mark, _, _ := m.load(loadCtx, k) // mark shows a failure
 		cancel()
 		read = func(done func(checkpoints.ReadResult)) func() {
-			return s.checkpoints.ReadRecorded(k, r.Seen, record, done)
+			return s.checkpoints.ReadWithWatermark(k, r.Seen, mark, done)
 		}
 	}
 	results := make(chan checkpoints.ReadResult, 1)

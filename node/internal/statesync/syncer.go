@@ -33,7 +33,6 @@ type Syncer struct {
 	links *linkSet // its mutex guards checkpoints, recorder, flusher, topics, members, self and syncState
 
 	checkpoints  *checkpointsync.Replica
-	recorder     *checkpointsync.Recorder // replaced when the members change
 	flusher      *flusher
 	topics       *topicsync.Replica
 	members      []peers.Member           // as last given to the replicas
@@ -72,7 +71,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics, Total: cfg.MaxTopicBytes,
 		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
-	s.actor, s.flusher.topic, s.recorder = actor, s.topics.TakeUnsaved, new(checkpointsync.Recorder)
+	s.actor, s.flusher.topic = actor, s.topics.TakeUnsaved
 	if cfg.Gossip != nil {
 		s.gossip = &gossiper{syncer: s}
 	}
@@ -179,7 +178,6 @@ func (s *Syncer) setMembers(self string, all []peers.Member) {
 		return
 	}
 	s.members, s.self = all, self
-	s.recorder = new(checkpointsync.Recorder) // a removed member has the recorded writes, but gets no later ones
 	s.flusher.setOwner(savefile.JoinOwner(self, s.syncState))
 	s.checkpoints.SetID(self)
 	s.checkpoints.SetMembers(all)
