@@ -309,6 +309,11 @@ const (
 	StreamCurrent     // messages from a replaced stream are ignored
 	StreamMembers     // only members may open a stream
 
+	// Gossip.
+
+	GossipCluster // members of other clusters are rejected
+	GossipRejoin  // a member keeps trying to rejoin the others
+
 	// Run records.
 
 	StartFence  // a run does not start if a higher token has started its key (O2)

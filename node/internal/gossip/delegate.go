@@ -5,14 +5,16 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 // delegate implements memberlist's callbacks. Some run under memberlist's lock, so none may block
 // or call memberlist. They must not retain buffers, which memberlist reuses.
 type delegate struct {
-	view         *view
-	conflicts    *atomic.Uint64
-	checkCluster bool // reject members of other clusters; tests disable it
+	view      *view
+	conflicts *atomic.Uint64
+	rules     rules.Set
 }
 
 func (d delegate) NodeMeta(int) []byte { return d.view.meta().encode() }
@@ -30,7 +32,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	switch {
 	case err != nil:
 		return err
-	case m.Cluster != d.view.meta().Cluster && d.checkCluster:
+	case d.rules.On(rules.GossipCluster) && m.Cluster != d.view.meta().Cluster:
 		return fmt.Errorf("member belongs to cluster %v", m.Cluster)
 	case !validName(n.Name):
 		return fmt.Errorf("invalid name %.40q", n.Name)

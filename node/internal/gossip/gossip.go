@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -31,9 +32,9 @@ type tuning struct {
 	leave         time.Duration // how long Close waits to send the leave message
 	reclaim       time.Duration
 
-	withoutRejoin, skipClusterCheck bool
-	list                            func(*memberlist.Config)
-	allow                           func(address string) bool // traffic filter; called concurrently
+	rules rules.Set
+	list  func(*memberlist.Config)
+	allow func(address string) bool // traffic filter; called concurrently
 }
 
 // Gossip is one member of the gossip pool. It is safe for concurrent use.
@@ -156,7 +157,7 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	if g.cfg.Keyring != nil {
 		conf.Keyring = g.cfg.Keyring.ring
 	}
-	d := delegate{view: g.view, conflicts: &g.conflicts, checkCluster: !g.tune.skipClusterCheck}
+	d := delegate{view: g.view, conflicts: &g.conflicts, rules: g.tune.rules}
 	conf.Delegate, conf.Events, conf.Alive, conf.Conflict = d, d, d, d
 	if g.tune.list != nil {
 		g.tune.list(conf)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -87,7 +88,7 @@ func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
 		{"a key where none is used", nil, func(c *Config) { c.Keyring = ring(key('b')) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			skipClusterCheck := func(u *tuning) { u.skipClusterCheck = true } // test the label and key on their own
+			skipClusterCheck := func(u *tuning) { u.rules = rules.Without(rules.GossipCluster) } // test the label and key on their own
 			cfg := config("n1")
 			cfg.Keyring = tt.keys
 			n1 := start(t, cfg, skipClusterCheck)
@@ -148,12 +149,14 @@ func TestForeignAnnouncementsAreVetoed(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			var vetoes atomic.Int32
 			n1 := start(t, config("n1"), func(u *tuning) {
-				u.skipClusterCheck = tt.skipClusterCheck
+				if tt.skipClusterCheck {
+					u.rules = rules.Without(rules.GossipCluster)
+				}
 				u.list = func(c *memberlist.Config) { fast(c); c.Alive = vetoCounter{c.Alive, &vetoes} }
 			})
 			cfg := config("x", n1)
 			start(t, cfg, func(u *tuning) {
-				u.skipClusterCheck = true
+				u.rules = rules.Without(rules.GossipCluster)
 				u.list = func(c *memberlist.Config) {
 					fast(c)
 					c.Name = tt.as
@@ -205,7 +208,11 @@ func partition(t *testing.T, withoutRejoin, forgetSeeds bool) {
 			}
 			return known
 		}
-		all[i] = startWithCuts(t, cut, cfg, func(u *tuning) { u.withoutRejoin = withoutRejoin })
+		all[i] = startWithCuts(t, cut, cfg, func(u *tuning) {
+			if withoutRejoin {
+				u.rules = rules.Without(rules.GossipRejoin)
+			}
+		})
 	}
 	await(t, "three members see each other", func() bool { return converged(all...) })
 

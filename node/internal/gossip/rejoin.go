@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 const (
@@ -26,7 +28,7 @@ const (
 func (g *Gossip) rejoinLoop(ctx context.Context, list *memberlist.Memberlist) {
 	for delay := g.tune.first; ; delay = min(2*delay, g.tune.rejoin) {
 		g.rejoin(ctx, list)
-		if g.tune.withoutRejoin {
+		if !g.tune.rules.On(rules.GossipRejoin) {
 			return
 		}
 		next := time.NewTimer(jitter(delay))
