@@ -3,7 +3,6 @@ package admincmd
 import (
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -138,7 +137,7 @@ func readKey(in io.Reader, file string) ([]byte, error) {
 	}
 	key, err := base64.StdEncoding.Strict().DecodeString(strings.TrimSpace(string(text)))
 	if err != nil || len(key) == 0 {
-		return nil, cli.Usagef("key file %s: %w", file, errors.New("want one key of 16, 24 or 32 bytes in base64"))
+		return nil, cli.Usagef("key file %s: want one key of 16, 24 or 32 bytes in base64", file)
 	}
 	return key, nil
 }

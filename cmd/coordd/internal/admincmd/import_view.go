@@ -82,21 +82,16 @@ func (v ImportedView) WriteText(w io.Writer) {
 		"highest token", highest,
 		"issued", issued,
 		"needs", fmt.Sprintf("epoch %d", v.RequiredEpoch))
-	if len(v.LiveLocks) > 0 {
-		fmt.Fprintln(w)
-		cli.WriteTable(w, "HELD LOCK\tBY\tTOKEN\tUNTIL", len(v.LiveLocks), func(i int) []string {
-			l := v.LiveLocks[i]
-			until := "forever"
-			if l.Until != nil {
-				until = l.Until.Format(time.RFC3339)
-			}
-			return []string{l.Key, l.Session, strconv.FormatUint(l.Token, 10), until}
-		})
-	}
-	if len(v.InvalidKeys) > 0 {
-		fmt.Fprintln(w)
-		cli.WriteTable(w, "INVALID LEASE NAME\tREASON", len(v.InvalidKeys), func(i int) []string { return []string{v.InvalidKeys[i].Key, v.InvalidKeys[i].Reason} })
-	}
+	writeSection(w, "HELD LOCK\tBY\tTOKEN\tUNTIL", v.LiveLocks, func(l lockView) []string {
+		until := "forever"
+		if l.Until != nil {
+			until = l.Until.Format(time.RFC3339)
+		}
+		return []string{l.Key, l.Session, strconv.FormatUint(l.Token, 10), until}
+	})
+	writeSection(w, "INVALID LEASE NAME\tREASON", v.InvalidKeys, func(k invalidKeyView) []string {
+		return []string{k.Key, k.Reason}
+	})
 	fmt.Fprintf(w, "\n%s\n", v.outcome())
 	if v.IssuedDuringScan > 0 {
 		fmt.Fprintln(w, "old workers are still running; stop them and run this again")
