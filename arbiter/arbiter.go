@@ -97,7 +97,7 @@ var (
 	ErrUnreachable = errors.New("arbiter unavailable")
 	// ErrNoStore means that the store's table or container does not exist. The error also matches
 	// ErrUnreachable or ErrUnknown.
-	ErrNoStore = errors.New("the table or container does not exist; run coordd arbiter init for a new arbiter, " +
+	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; run coordd arbiter init for a new arbiter, "+
 		"add if one of several stores was lost, or recover if the only store was")
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
@@ -122,20 +122,26 @@ type ConflictError struct {
 }
 
 func (e *ConflictError) Error() string {
-	if e.Found.Version < e.From {
-		return RolledBack(e.Key, e.From, e.Found.Version).Error()
+	if err := e.Unwrap(); err != nil {
+		return err.Error()
 	}
 	return fmt.Sprintf("register %s has version %d, expected %d", e.Key, e.Found.Version, e.From)
 }
 
-// Is matches ErrConflict and ErrRolledBack.
-func (e *ConflictError) Is(target error) bool {
-	return target == ErrConflict || target == ErrRolledBack && e.Found.Version < e.From
+// Is matches ErrConflict.
+func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
+
+// Unwrap returns the result of RolledBack if the version found is older, or else nil.
+func (e *ConflictError) Unwrap() error {
+	if e.Found.Version < e.From {
+		return RolledBack(e.Key, e.From, e.Found.Version)
+	}
+	return nil
 }
 
 // RolledBack returns an error that matches ErrRolledBack and names both versions.
 func RolledBack(key string, seen, found Version) error {
-	return fmt.Errorf("register %s was %w to version %d from %d; run coordd arbiter recover",
+	return errs.Errorf(ErrRolledBack, "register %s was %v to version %d from %d; run coordd arbiter recover",
 		key, ErrRolledBack, found, seen)
 }
 
@@ -147,8 +153,11 @@ type DamagedError struct {
 }
 
 func (e *DamagedError) Error() string {
-	return fmt.Sprintf("register %s %s; run coordd arbiter recover", e.Key, e.Problem)
+	return fmt.Sprintf("register %s %s; %s", e.Key, e.Problem, e.NextStep())
 }
+
+// NextStep returns the advice at the end of the error's text.
+func (e *DamagedError) NextStep() string { return "run coordd arbiter recover" }
 
 // Is matches ErrDamaged and ErrUnreachable.
 func (e *DamagedError) Is(target error) bool { return target == ErrDamaged || target == ErrUnreachable }
@@ -175,6 +184,19 @@ func (e *UnknownError) Unwrap() error { return e.Err }
 // Unreachable returns an error that matches ErrUnreachable and err.
 func Unreachable(key string, err error) error {
 	return fmt.Errorf("register %s: %w: %w", key, ErrUnreachable, err)
+}
+
+// Cause strips the key and the outcome from a store's error.
+func Cause(err error) error {
+	if unknown, ok := errors.AsType[*UnknownError](err); ok {
+		return unknown.Err
+	}
+	if multi, ok := err.(interface{ Unwrap() []error }); ok {
+		if parts := multi.Unwrap(); len(parts) == 2 && parts[0] == ErrUnreachable {
+			return parts[1]
+		}
+	}
+	return err
 }
 
 // ContextErr returns the cause of ctx's end, or nil if ctx is not done. It wraps the two standard

@@ -526,7 +526,7 @@ func TestConnectErrorIsNotWrappedTwice(t *testing.T) {
 			return &leases.UnavailableError{Reason: "cannot reach n1"}
 		})
 		_, err := a.Acquire(within(t, 15*time.Second), "x")
-		const want = `acquire lease "x": unavailable: cannot reach n1: context deadline exceeded`
+		const want = `acquire lease "x": cannot reach n1: context deadline exceeded`
 		if err == nil || err.Error() != want {
 			t.Errorf("got %v, want %s", err, want)
 		}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -157,6 +158,6 @@ func canceledError(ctx context.Context, op string, lastErr error) error {
 	case lastErr == nil:
 		return fmt.Errorf("%s: %w", op, cause)
 	default:
-		return fmt.Errorf("%s: %w: %w", op, lastErr, cause)
+		return errs.Errorf(errors.Join(lastErr, cause), "%s: %v: %v", op, lastErr, cause)
 	}
 }

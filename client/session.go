@@ -198,7 +198,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 			// The backend's error already explains the timeout, so add the sentinel without text.
 			err = errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
 		default:
-			err = fmt.Errorf("%w: %w", &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach a serving node within %v", limit)}, err)
+			err = errs.Errorf(errors.Join(leases.ErrUnavailable, err), "cannot reach a serving node within %v: %v", limit, err)
 		}
 		k.failed++
 		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid) || k.domain != "" && errors.Is(err, leases.ErrExhausted)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 )
@@ -204,7 +205,7 @@ func (p *Proposer) submit(ctx context.Context, batch []proposal, data []byte) pe
 // check returns an error if batch must not be submitted now.
 func (p *Proposer) check(ctx context.Context, batch []proposal) error {
 	if version, node := p.maxOpVersion(); !supported(batch, version) {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s supports ops only up to version %d; upgrade it first", node, version)}
+		return errs.Errorf(leases.ErrUnavailable, "node %s supports ops only up to version %d; upgrade it first", node, version)
 	}
 	if ctx.Err() != nil {
 		return p.termEnded()
@@ -265,7 +266,7 @@ func mapRaftError(err error) error {
 		return nil
 	}
 	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) {
-		return &leases.UnavailableError{Reason: err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, err)
 }

@@ -165,10 +165,27 @@ func (e *NotLeaderError) Is(target error) bool { return target == ErrNotLeader }
 // ErrUnavailable.
 type UnavailableError struct{ Reason string }
 
-func (e *UnavailableError) Error() string { return "unavailable: " + e.Reason }
+func (e *UnavailableError) Error() string { return e.Reason }
 
 // Is matches ErrUnavailable.
 func (e *UnavailableError) Is(target error) bool { return target == ErrUnavailable }
+
+// Cause identifies a transient failure that needs its own handling. Test for one with errors.Is. It
+// also matches ErrUnavailable.
+type Cause string
+
+// Causes. The values are part of the gRPC and HTTP APIs.
+const (
+	// CausePolicyChanged means that a healthy member ended a stream to apply a new policy.
+	CausePolicyChanged Cause = "policy_changed"
+	// CauseNoIssuerKeys means that a member cannot verify the caller's token, although others might.
+	CauseNoIssuerKeys Cause = "no_issuer_keys"
+)
+
+func (c Cause) Error() string { return string(c) }
+
+// Is matches ErrUnavailable.
+func (c Cause) Is(target error) bool { return target == ErrUnavailable }
 
 // CeilingError rejects an acquire whose TTL is above the TTL ceiling, which cannot rise in fallback
 // mode or during an arbiter outage. A shorter TTL works at once. It matches ErrUnavailable.
@@ -182,7 +199,12 @@ func (e *CeilingError) Error() string {
 	if e.Fallback {
 		when = "in fallback mode"
 	}
-	return fmt.Sprintf("cannot raise the TTL ceiling to %v %s: wait, or use a TTL of at most %v", e.TTL, when, e.Ceiling)
+	return fmt.Sprintf("cannot raise the TTL ceiling to %v %s; %s", e.TTL, when, e.NextStep())
+}
+
+// NextStep returns the advice at the end of the error's text.
+func (e *CeilingError) NextStep() string {
+	return fmt.Sprintf("wait, or use a TTL of at most %v", e.Ceiling)
 }
 
 // Is matches ErrUnavailable.
@@ -219,11 +241,15 @@ type ExhaustedError struct {
 }
 
 func (e *ExhaustedError) Error() string {
-	s := fmt.Sprintf("limit of %d reached: %s", e.Limit, e.Resource)
-	if e.Flag != "" {
-		s += "; raise " + e.Flag
+	return errs.Join(fmt.Sprintf("limit of %d reached: %s", e.Limit, e.Resource), e.NextStep())
+}
+
+// NextStep returns the advice at the end of the error's text, if any.
+func (e *ExhaustedError) NextStep() string {
+	if e.Flag == "" {
+		return ""
 	}
-	return s
+	return "raise " + e.Flag
 }
 
 // Is matches ErrExhausted.

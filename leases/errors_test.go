@@ -31,7 +31,7 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 		{&NotHeldError{Name: "job", Token: 7, Reason: ReasonTransferred, Next: 9}, ErrNotHeld, `lease "job" is not held under token 7: it was transferred; superseded by token 9`},
 		{&NotLeaderError{Node: "n1"}, ErrNotLeader, "node n1 is not the leader and no leader is known"},
 		{&NotLeaderError{Node: "n1", Leader: "10.0.0.2:7420"}, ErrNotLeader, "node n1 is not the leader; retry at 10.0.0.2:7420"},
-		{&UnavailableError{Reason: "the leader is starting"}, ErrUnavailable, "unavailable: the leader is starting"},
+		{&UnavailableError{Reason: "the leader is starting"}, ErrUnavailable, "the leader is starting"},
 		{&WrongClusterError{Want: one, Got: other}, ErrWrongCluster, "wrong cluster: the node belongs to 02000000000000000000000000000000, expected 01000000000000000000000000000000"},
 		{&WrongClusterError{Want: one}, ErrWrongCluster, "wrong cluster: the node has not joined a cluster, expected 01000000000000000000000000000000"},
 		{&InvalidError{Field: "ttl", Value: "1ms", Want: "from 1s to 5m0s"}, ErrInvalid, `invalid ttl "1ms": want from 1s to 5m0s`},

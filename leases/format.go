@@ -3,6 +3,8 @@ package leases
 import (
 	"errors"
 	"fmt"
+
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // FirstRelease is the oldest release that can read what this one writes. Update it together with
@@ -34,10 +36,15 @@ func (e *UnreadableError) Error() string {
 	} else {
 		s += ": not supported by this release"
 	}
+	return errs.Join(s, e.NextStep())
+}
+
+// NextStep returns the advice at the end of the error's text.
+func (e *UnreadableError) NextStep() string {
 	if e.Since == "" {
-		return s + "; upgrade coordd"
+		return "upgrade coordd"
 	}
-	return s + fmt.Sprintf("; upgrade to %s or later", e.Since)
+	return fmt.Sprintf("upgrade to %s or later", e.Since)
 }
 
 // Is matches ErrUnreadable.

@@ -80,7 +80,7 @@ func (a *adminServer) GossipKeys(_ context.Context, req *adminv1.GossipKeysReque
 // fingerprints of all keys.
 func (a *adminServer) changeGossipKeys(change func(*gossip.Keyring) error) ([]string, error) {
 	if a.cfg.Gossip == "" || a.cfg.gossipKeys == nil {
-		return nil, &leases.InvalidError{Field: "keyring", Value: "none", Want: "a member started with --gossip-keyring"}
+		return nil, errs.Errorf(leases.ErrInvalid, "the member has no keyring; start it with --gossip-keyring")
 	}
 	keys, path := a.cfg.gossipKeys, a.cfg.GossipKeyring
 	if change != nil {
@@ -107,7 +107,7 @@ func withKey(k *gossip.Keyring, fingerprint string, f func([]byte) error) error 
 // toLeader forwards a request to the leader.
 func (a *adminServer) toLeader(ctx context.Context, req *peerv1.AdminRequest) (*peerv1.AdminResponse, error) {
 	if root, _ := a.driver.root(); root.Mode == authority.Fallback && a.lessors.active() != nil {
-		return nil, &leases.UnavailableError{Reason: "the cluster is in fallback mode; retry after the failback (see coordd status)"}
+		return nil, errs.Errorf(leases.ErrUnavailable, "the cluster is in fallback mode; retry after the failback (see coordd status)")
 	}
 	err := a.lessors.notServing()
 	if redirect, ok := err.(*leases.NotLeaderError); ok {

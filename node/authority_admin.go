@@ -103,10 +103,11 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 				a.notify()
 			}
 			if names := m.BlockingRebootstrap(); len(names) > 0 && giveUp.Before(now) {
-				blocked = &leases.UnavailableError{Reason: "cannot fail back while " + isAre(names) + " running but unreachable: repair the network partition, or use --force to continue without them"}
+				blocked = errs.Errorf(leases.ErrUnavailable, "cannot fail back while %s running but unreachable; repair the network partition, or use --force to continue without them", isAre(names))
 			}
 			if cause := m.FailbackWait(); cause != "" {
 				blocked = errs.Errorf(leases.ErrExhausted, "the cluster stays in fallback mode for now: %s", cause)
+				blocked = errs.Advise(blocked, root.Failback.NextStep)
 			}
 			return root.Mode == authority.Raft || blocked != nil
 		})
@@ -181,7 +182,7 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
 	case root.Epoch == before && version == from:
-		return AuthorityChange{}, fmt.Errorf("%w: cannot update the root register within four authority leases; check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
+		return AuthorityChange{}, errs.Errorf(leases.ErrUnknownOutcome, "%v: cannot update the root register within four authority leases; check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
 	case root.Epoch == before:
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register changed during the request: a takeover candidate is still running"}
 	case root.Mode != authority.Fallback:

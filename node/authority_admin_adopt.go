@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
@@ -20,7 +21,7 @@ import (
 func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
 	began, a, g := ad.clock.Now(), ad.driver, ad.local.leadingGroup()
 	if a == nil {
-		return AuthorityChange{}, &leases.InvalidError{Field: "arbiter", Value: "none", Want: "nodes that were started with the arbiter to adopt"}
+		return AuthorityChange{}, errs.Errorf(leases.ErrInvalid, "the leader has no arbiter to adopt; restart the members with --arbiter")
 	}
 	if g == nil {
 		return AuthorityChange{}, ad.lessors.notServing()
@@ -46,7 +47,8 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 	case err != nil:
 		return AuthorityChange{}, err
 	case r.Outcome == table.ShardFull:
-		return AuthorityChange{}, &leases.ExhaustedError{Resource: fmt.Sprintf("bytes per shard (the current leases do not fit in %d shards; use more or larger shards)", shards.Count), Limit: uint64(shards.Bytes)}
+		resource := fmt.Sprintf("bytes per shard, with the current leases in %d shards", shards.Count)
+		return AuthorityChange{}, &leases.ExhaustedError{Resource: resource, Limit: uint64(shards.Bytes), Flag: "--shard-bytes or --shards"}
 	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
 	}
@@ -64,7 +66,7 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
 	case rootErr != nil:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: rootErr.Error()}
+		return AuthorityChange{}, errs.Errorf(leases.ErrUnavailable, "%v", rootErr)
 	}
 	return AuthorityChange{Epoch: root.Epoch, Took: ad.clock.Now().Sub(began)}, nil
 }
@@ -74,13 +76,13 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 	reg, err := ad.driver.store.Load(ctx, ad.driver.key)
 	switch {
 	case err != nil:
-		return &leases.UnavailableError{Reason: err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	case reg.Version != 0:
 		root, err := authority.DecodeRoot(reg.Data)
 		if err == nil {
 			err = fmt.Errorf("%w: it belongs to cluster %v", authority.ErrForeign, root.Cluster)
 		}
-		return &leases.InvalidError{Field: "arbiter name", Value: ad.cfg.ArbiterName, Want: "a name that no cluster uses in this arbiter: " + err.Error()}
+		return errs.Errorf(leases.ErrInvalid, "cannot use the name %q in this arbiter: %v; choose another --arbiter-name", ad.cfg.ArbiterName, err)
 	}
 	var unreachable []string
 	for _, s := range g.Servers() {
@@ -100,7 +102,7 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 		unreachable = append(unreachable, ad.cfg.Name)
 	}
 	if len(unreachable) > 0 {
-		return &leases.UnavailableError{Reason: "these voters have not reported a successful write to the arbiter: " + strings.Join(unreachable, ", ") + "; start each with the same --arbiter flags"}
+		return errs.Errorf(leases.ErrUnavailable, "these voters have not reported a successful write to the arbiter: %s; start each with the same --arbiter flags", strings.Join(unreachable, ", "))
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -101,9 +102,9 @@ func (ad *authorityAdmin) checkRaise(leads bool) error {
 	case !known:
 		return ad.driver.notRaftError()
 	case root.Mode == authority.Fallback:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the cluster is in fallback mode (epoch %d): run coordd failover --to raft first", root.Epoch)}
+		return errs.Errorf(leases.ErrUnavailable, "the cluster is in fallback mode (epoch %d); run coordd failover --to raft first", root.Epoch)
 	case root.Mode == authority.Importing:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d: wait for it with coordd failover --to raft", root.Owner.Node, root.Epoch)}
+		return errs.Errorf(leases.ErrUnavailable, "%s is importing leases from the arbiter for epoch %d; wait for it with coordd failover --to raft", root.Owner.Node, root.Epoch)
 	case !leads:
 		return ad.lessors.notServing()
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
@@ -327,7 +328,7 @@ func (a *authorityDriver) load() (fresh bool) {
 
 // unreachableError rejects an admin request that needs a fresh read of the root register.
 func (a *authorityDriver) unreachableError() error {
-	return &leases.UnavailableError{Reason: a.cfg.Name + " cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check"}
+	return errs.Errorf(leases.ErrUnavailable, "%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {

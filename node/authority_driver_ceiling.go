@@ -2,11 +2,11 @@ package node
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -80,11 +80,11 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	})
 	switch {
 	case r.ctx.Err() != nil:
-		return &leases.UnavailableError{Reason: errTermEnded.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", errTermEnded)
 	case outage:
 		return &leases.CeilingError{TTL: ttl, Ceiling: current}
 	case err != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; retry, or use a TTL of at most %v", ttl, raiseTimeout, current)}
+		return errs.Errorf(leases.ErrUnavailable, "cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; retry, or use a TTL of at most %v", ttl, raiseTimeout, current)
 	}
 	return nil
 }

@@ -136,7 +136,7 @@ func (a *authorityDriver) notRaftError() error {
 	name := a.cfg.Name
 	switch {
 	case a.err() != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot use the arbiter: %v", a.err())} // no name, so that clients merge equal causes
+		return errs.Errorf(leases.ErrUnavailable, "cannot use the arbiter: %v", a.err()) // no name, so that clients merge equal causes
 	case !known:
 		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
 	case root.Mode == authority.Importing:
@@ -177,7 +177,7 @@ func (a *authorityDriver) checkRestartable() error {
 	var down bool
 	a.view(func(m *authority.Machine, now clock.Instant) { down = m.ArbiterDown(now) })
 	if down || a.writes.ErrAfter(a.lease()) != nil {
-		return &leases.UnavailableError{Reason: a.cfg.Name + " cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check"}
+		return errs.Errorf(leases.ErrUnavailable, "%s cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check", a.cfg.Name)
 	}
 	return nil
 }
@@ -199,7 +199,7 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	case a == nil:
 		return nil, errs.Errorf(leases.ErrInvalid, "running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
 	case !known:
-		return nil, &leases.UnavailableError{Reason: a.cfg.Name + " does not use its arbiter yet; see coordd status"}
+		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
 	return a.cfg.Arbiter, nil
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -46,15 +47,15 @@ type AuthorityStatus struct {
 }
 
 // failedStores returns the names and errors of the stores of a replicated arbiter that do not work.
-func failedStores(store arbiter.Store) (names, errs []string) {
+func failedStores(store arbiter.Store) (names, causes []string) {
 	if h, ok := store.(interface{ Health() arbiter.Health }); ok {
 		for _, s := range h.Health().Stores {
 			if !s.Reachable && !s.Unused {
-				names, errs = append(names, s.Store), append(errs, healthProto(s).Error)
+				names, causes = append(names, s.Store), append(causes, healthProto(s).Error)
 			}
 		}
 	}
-	return names, errs
+	return names, causes
 }
 
 func healthProto(h arbiter.Health) *coorddv1.ArbiterHealth {
@@ -63,7 +64,8 @@ func healthProto(h arbiter.Health) *coorddv1.ArbiterHealth {
 		Reachable: h.Reachable, RoundTripUs: uint32(h.RoundTrip.Microseconds()), Errors: h.Errors,
 	}
 	if h.Err != nil {
-		p.Error = strings.ToValidUTF8(h.Err.Error(), "?") // it may quote a server
+		p.Error, p.NextStep = errs.Split(h.Err)
+		p.Error = strings.ToValidUTF8(p.Error, "?") // it may quote a server
 	}
 	for _, s := range h.Stores {
 		p.Stores = append(p.Stores, healthProto(s))
@@ -87,8 +89,11 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	if !r.Group.IsZero() {
 		p.Group = r.Group.String()
 	}
+	if s.FailbackWait != "" {
+		p.FailbackNextStep = r.Failback.NextStep
+	}
 	if s.Err != nil {
-		p.Arbiter.Error = s.Err.Error()
+		p.Arbiter.Error, p.Arbiter.NextStep = errs.Split(s.Err)
 	}
 	for shard, bytes := range s.ShardUsage {
 		if bytes > p.Shards.FullestBytes {

@@ -3,6 +3,7 @@ package node
 import (
 	"strings"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -22,5 +23,5 @@ func isAre(names []string) string {
 func truncate(s string) string { return s[:min(len(s), 40)] }
 
 func errNoArbiter() error {
-	return &leases.InvalidError{Field: "arbiter", Value: "none", Want: "a cluster with an arbiter: see coordd arbiter adopt"}
+	return errs.Errorf(leases.ErrInvalid, "the cluster has no arbiter; see coordd arbiter adopt")
 }

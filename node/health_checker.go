@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
@@ -32,7 +33,7 @@ type healthChecker struct {
 // grants leases. With probe set, a follower asks its leader again before it fails.
 func (h *healthChecker) checkGrants(probe bool) error {
 	if err := h.cfg.TLS.Status().Err; err != nil { // no client can connect
-		return &leases.UnavailableError{Reason: err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	err := h.lessors.checkLocal()
 	redirect, ok := errors.AsType[*leases.NotLeaderError](err)
@@ -62,7 +63,7 @@ func (h *healthChecker) watchCertificate() {
 		switch {
 		case now.Err != nil && last.Err == nil:
 			h.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
-		case now.ReloadErr != nil && (last.ReloadErr == nil || now.ReloadErr.Error() != last.ReloadErr.Error()):
+		case now.ReloadErr != nil && (last.ReloadErr == nil || now.ReloadErr.Error() != last.ReloadErr.Error()): //arch:error-text it avoids a repeated log line
 			h.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter, "err", now.ReloadErr)
 		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
 			h.log.Info("reloaded the certificate", "expires", now.NotAfter)
@@ -99,7 +100,7 @@ func (h *healthChecker) ready(context.Context) error {
 func (h *healthChecker) checkUsable() error {
 	switch names := h.syncer.InitialUnsynced(); {
 	case len(names) == 1 && names[0] == h.cfg.Name:
-		return &leases.UnavailableError{Reason: h.cfg.Name + " is not a member yet: " + h.lessors.notServing().Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%s is not a member yet: %v", h.cfg.Name, h.lessors.notServing())
 	case len(names) > 0:
 		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", h.cfg.Name, peers.Names(names))}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/leases"
@@ -94,7 +95,7 @@ func (mgr *lessorManager) notServing() error {
 	g, state, fatal := mgr.local.raftGroup(), mgr.currentState(), mgr.fatalErr()
 	switch {
 	case fatal != nil:
-		return &leases.UnavailableError{Reason: mgr.cfg.Name + " has stopped: " + fatal.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%s has stopped: %v", mgr.cfg.Name, fatal)
 	case mgr.ctx.Err() != nil:
 		return &leases.UnavailableError{Reason: mgr.cfg.Name + " is stopping"}
 	case g == nil:
@@ -133,13 +134,13 @@ func (mgr *lessorManager) checkLocal() (err error) {
 		switch {
 		case window > 0:
 		case rootErr != nil:
-			err = &leases.UnavailableError{Reason: rootErr.Error()}
+			err = errs.Errorf(leases.ErrUnavailable, "%v", rootErr)
 		case !fallback:
 			err = &leases.UnavailableError{Reason: mgr.cfg.Name + " has no open authority window"}
 		case !m.ArbiterReachable(now):
 			err = &leases.UnavailableError{Reason: mgr.cfg.Name + " is in fallback mode and cannot reach the arbiter"}
 		case writeErr != nil:
-			err = &leases.UnavailableError{Reason: mgr.cfg.Name + " is in fallback mode and its " + writeErr.Error()}
+			err = errs.Errorf(leases.ErrUnavailable, "%s is in fallback mode and its %v", mgr.cfg.Name, writeErr)
 		case m.GraceRemaining(now) > 0:
 			err = &leases.GraceError{Epoch: epoch, Remaining: m.GraceRemaining(now)}
 		}

@@ -136,7 +136,7 @@ func (mgr *lessorManager) serveWindow(ctx context.Context, r *leaderTerm, opened
 		case handingOver: // let proposed ops finish
 			remaining = a.timeout()
 		case le.Draining() && remaining > 0: // the handover failed, and a drained lessor cannot be reused
-			cancel(&leases.UnavailableError{Reason: "handover failed; the leader is resuming service"})
+			cancel(&leases.UnavailableError{Reason: "handover failed, so the leader is resuming service"})
 			return
 		case remaining <= 0:
 			mgr.log.Warn("authority window closed; not granting or renewing leases", "term", r.term)

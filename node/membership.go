@@ -72,7 +72,7 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 // the root register, which is the only lasting record of the removal.
 func (ms *membership) removeFormer(ctx context.Context, id string) error {
 	if root, _ := ms.driver.root(); root.Mode != authority.Raft || !ms.driver.arbiterReachable() {
-		return &leases.UnavailableError{Reason: "removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status"}
+		return errs.Errorf(leases.ErrUnavailable, "removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status")
 	}
 	ms.log.Info("removing member of a previous Raft group", "member", id)
 	ms.removed.add(id)
@@ -159,7 +159,7 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 			return to, nil
 		}
 		if server.Suffrage != raft.Voter {
-			return "", &leases.InvalidError{Field: "member", Value: to, Want: "a voter"}
+			return "", errs.Errorf(leases.ErrInvalid, "%s is not a voter and cannot become leader", to)
 		}
 		// Check first, because a leader grants nothing while it attempts a transfer.
 		if e, alive := ms.prober.isReachable(string(server.ID)); !alive {
@@ -170,7 +170,7 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 	if err := await.Future(ctx, future); ctx.Err() != nil {
 		return "", await.Unknown(ctx)
 	} else if err != nil {
-		return "", &leases.UnavailableError{Reason: "cannot transfer leadership: " + err.Error()}
+		return "", errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %v", err)
 	}
 	for ctx.Err() == nil && ms.ctx.Err() == nil {
 		_, id := g.Raft.LeaderWithID()
@@ -255,7 +255,7 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
 	if req.GetMaxOpVersion() < table.OpVersion {
-		return false, &leases.InvalidError{Field: "op version", Value: fmt.Sprint(req.GetMaxOpVersion()), Want: fmt.Sprintf("at least %d, which this cluster writes: upgrade %s first", table.OpVersion, joiner.GetName())}
+		return false, errs.Errorf(leases.ErrInvalid, "%s supports op version %d, but this cluster writes %d; upgrade it first", joiner.GetName(), req.GetMaxOpVersion(), table.OpVersion)
 	}
 	for _, s := range g.Servers() {
 		if s.ID == id {
@@ -277,7 +277,7 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 		}
 	}
 	if len(g.Servers()) >= MaxMembers {
-		return false, &leases.ExhaustedError{Resource: "cluster members (remove dead members first)", Limit: MaxMembers}
+		return false, errs.Advise(&leases.ExhaustedError{Resource: "cluster members", Limit: MaxMembers}, "remove dead members first")
 	}
 	ms.dir.RecordContact(joiner, func(e *directory.Peer) { e.MaxOpVersion = req.GetMaxOpVersion() })
 	ms.log.Info("adding member", "member", id, "at", joiner.GetAddress())
@@ -296,7 +296,7 @@ func (ms *membership) awaitConfigChange(ctx context.Context, f raft.IndexFuture)
 	case errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrRaftShutdown):
 		return fmt.Errorf("%w: the membership may have changed: %w", leases.ErrUnknownOutcome, err)
 	default:
-		return &leases.UnavailableError{Reason: "cannot change the membership: " + err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "cannot change the membership: %v", err)
 	}
 }
 
@@ -310,7 +310,7 @@ func (ms *membership) changeVoters(ctx context.Context, change func() raft.Index
 		wait, cancel := context.WithTimeout(ctx, a.lease()/2)
 		defer cancel()
 		if a.waitUntil(wait, func(m *authority.Machine, _ clock.Instant) bool { return m.MayChangeVoters() }) != nil {
-			return &leases.UnavailableError{Reason: "cannot change the voters while the leader cannot write to the arbiter; run coordd arbiter check"}
+			return errs.Errorf(leases.ErrUnavailable, "cannot change the voters while the leader cannot write to the arbiter; run coordd arbiter check")
 		}
 	}
 	return ms.awaitConfigChange(ctx, change())

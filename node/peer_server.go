@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"slices"
 	"time"
@@ -292,7 +291,7 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 	for len(h.Leases) < min(int(first.GetCount()), table.MaxDomainLeases) {
 		next, err := stream.Recv()
 		if err != nil { // a partial list would free names that are still held
-			return fmt.Errorf("%w: incomplete handover: %w", leases.ErrUnavailable, err)
+			return errs.Errorf(errors.Join(leases.ErrUnavailable, err), "incomplete handover: %v", err)
 		}
 		op, _, err := table.DecodeOp(next.GetLeases())
 		if err != nil || slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return leases.DomainOf(l.Name) != h.Name }) {

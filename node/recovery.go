@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -55,7 +56,7 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 		return nil, err
 	}
 	if !known || self.Log.ID == "" {
-		return nil, &leases.InvalidError{Field: "data directory", Value: dir, Want: "a member's data directory that contains its identity and log (identity.json and raft.db)"}
+		return nil, errs.Errorf(leases.ErrInvalid, "%s has no identity.json and raft.db; use a member's data directory", dir)
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.dir, err = identity.Open(dir, self.Name); err != nil {

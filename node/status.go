@@ -2,9 +2,9 @@ package node
 
 import (
 	"slices"
-	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -83,7 +83,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
 	}
 	if s.RenewErr != nil {
-		p.RenewError = strings.TrimPrefix(s.RenewErr.Error(), leases.ErrUnavailable.Error()+": ")
+		p.RenewError, _ = errs.Split(s.RenewErr)
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
@@ -49,11 +50,11 @@ func (v *tokenVerifier) VerifyCurrent(ctx context.Context, lease string, token t
 	c, err := v.checkRemote(ctx, lease, token)
 	switch {
 	case err != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("checkpoint not saved: cannot verify token %v of lease %q: %v", token, lease, err)}
+		return errs.Errorf(leases.ErrUnavailable, "checkpoint not saved: cannot verify token %v of lease %q: %v", token, lease, err)
 	case v.provesNewest(c):
 		return nil
 	case c.TokenState == leases.TokenEnded && c.Newest == token:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("checkpoint not saved: cannot verify token %v of lease %q: it ended in epoch %d and later grants are unknown; acquire the lease again", token, lease, token.Epoch())}
+		return errs.Errorf(leases.ErrUnavailable, "checkpoint not saved: cannot verify token %v of lease %q: it ended in epoch %d and later grants are unknown; acquire the lease again", token, lease, token.Epoch())
 	}
 	return &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
 }

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/coordd/coordd/internal/logqueue"
@@ -245,9 +244,7 @@ func (c *Conn) startSession(s *session, token string) bool {
 
 // policyChanged reports whether a member ended a stream only to apply a new policy. The client must
 // return to that member. If all clients dialed the others at once, the handshakes could outlast leases.
-func policyChanged(err error) bool {
-	return err != nil && strings.Contains(err.Error(), wire.PolicyChanged)
-}
+func policyChanged(err error) bool { return errors.Is(err, leases.CausePolicyChanged) }
 
 // sessionEnded releases the session's link and steers the next search away from its node.
 func (c *Conn) sessionEnded(s *session, err error) {

@@ -1,11 +1,13 @@
 package transport_test
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
@@ -34,6 +36,42 @@ func TestOpenPassesSilentAddresses(t *testing.T) {
 		_, err := c.Open(t.Context(), leases.NewID(), "", nil)
 		if took := time.Since(start); err != nil || took > 400*time.Millisecond {
 			t.Errorf("got %v after %v, want a session within 400ms", err, took)
+		}
+	})
+}
+
+// A node's error can quote a lease name, which must not make it a TLS failure or supply a next step.
+func TestNameInErrorDecidesNothing(t *testing.T) {
+	for _, name := range []string{"@certificates/renew", "requires TLS", "a; run coordd x", "cannot fetch the signing keys"} {
+		bubble.Test(t, func(t *testing.T) {
+			f := memnet.New(1)
+			reason := "cannot look up " + name
+			defer serveOn(t, f.Host("n1"), &backend{open: func(context.Context) error {
+				return &leases.UnavailableError{Reason: reason}
+			}})()
+			c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client"), FailOnTLSError: true})
+			defer c.Close()
+			_, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			want := "no serving node at n1:7420 (" + reason + "); see coordd status for the cause"
+			if !errors.Is(err, leases.ErrUnavailable) || err.Error() != want {
+				t.Errorf("got %v, want an outage with the text %q", err, want)
+			}
+		})
+	}
+}
+
+func TestSearchReportsANodesDiagnosisOnce(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		want := errs.Errorf(leases.ErrUnavailable, "the arbiter is down; run coordd arbiter check")
+		b := &backend{open: func(context.Context) error { return want }}
+		defer serveOn(t, f.Host("n1"), b)()
+		defer serveOn(t, f.Host("n2"), b)()
+		c, _ := dialPastLostSite(t, f, "lost1 n1 n2 lost2")
+		defer c.Close()
+		_, err := c.Open(t.Context(), leases.NewID(), "", nil)
+		if !errors.Is(err, leases.ErrUnavailable) || err.Error() != want.Error() {
+			t.Errorf("got %v, want %v", err, want)
 		}
 	})
 }

@@ -320,7 +320,22 @@ func TestMaxRemainingIsRoundedUp(t *testing.T) {
 	}
 }
 
-// A follower relays its failed search for the leader, whose text has no "unavailable" prefix.
+func TestCauseAndNextStepSurviveForwarding(t *testing.T) {
+	for _, match := range []error{leases.CausePolicyChanged, leases.CauseNoIssuerKeys, leases.ErrUnavailable, leases.ErrDenied} {
+		sent := errs.Errorf(match, "lease %q failed; try again", "a; b")
+		for how, got := range roundTrip(t, wire.FromGRPC(wire.ToGRPC(sent))) {
+			if cause, next := errs.Split(got); !errors.Is(got, match) || cause != `lease "a; b" failed` || next != "try again" {
+				t.Errorf("%v (%s): got %q and %q in %#v", match, how, cause, next, got)
+			}
+		}
+	}
+	long := wire.FromStatus(wire.ToStatus(errs.Errorf(leases.ErrUnavailable, "%9000s; try again", "x")))
+	if _, next := errs.Split(long); next != "try again" {
+		t.Errorf("got the step %q after a long cause", next)
+	}
+}
+
+// A follower relays its failed search for the leader.
 func TestRelayedSearchErrorKeepsItsType(t *testing.T) {
 	sent := errs.Errorf(&leases.UnavailableError{Reason: "timed out"}, "no serving node at n1:7420 (timed out)")
 	got := wire.FromStatus(wire.ToStatus(sent))

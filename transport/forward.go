@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -73,14 +72,14 @@ func (c *Conn) forwarding(visit visitor) visitor {
 		if !errors.Is(forwarded, leases.ErrUnavailable) {
 			return forwarded
 		}
-		s.failures = append(s.failures, failure{redirect.Leader, direct})
+		s.failures = append(s.failures, failure{addr: redirect.Leader, err: direct})
 		return err
 	}
 }
 
 // lacksKeys reports whether a member cannot verify this client's token, as after a restart during an
 // outage of the issuer. Another member may still have the keys, and can forward the call.
-func lacksKeys(err error) bool { return err != nil && strings.Contains(err.Error(), wire.NoIssuerKeys) }
+func lacksKeys(err error) bool { return errors.Is(err, leases.CauseNoIssuerKeys) }
 
 // markUnreachable makes members forward calls to addr for the time d. If a member has just
 // redirected s to addr, s returns to that member.

@@ -1,13 +1,15 @@
 package transport
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net"
+	"os"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -20,6 +22,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -130,7 +133,7 @@ func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grp
 }
 
 // connectError converts the error of a request that had no effect. It returns the node's error if
-// there is one, and a *leases.UnavailableError otherwise.
+// there is one, and one that matches leases.ErrUnavailable otherwise.
 func (l *link) connectError(ctx context.Context, err error) error {
 	st := status.Convert(err)
 	for _, d := range st.Details() {
@@ -138,26 +141,16 @@ func (l *link) connectError(ctx context.Context, err error) error {
 			return wire.FromGRPC(err)
 		}
 	}
-	reason := trimConnectError(st.Message())
-	if failed := l.lastErr.Load(); failed != nil {
-		reason = describeNetError(*failed)
-	} else if contextDone(ctx) {
+	reason := st.Message()
+	switch failed := l.lastErr.Load(); {
+	case failed != nil && errors.Is(*failed, mux.ErrTLS):
+		return errs.Errorf(errors.Join(leases.ErrUnavailable, *failed), "%v", *failed)
+	case failed != nil:
+		return errs.Errorf(leases.ErrUnavailable, "%v", withoutAddresses(*failed))
+	case contextDone(ctx):
 		reason = wire.DescribeCause(context.Cause(ctx))
 	}
 	return &leases.UnavailableError{Reason: wire.Truncate(reason, wire.MaxReason)}
-}
-
-// trimConnectError strips gRPC's wrapping from a connect error.
-func trimConnectError(message string) string {
-	message = strings.TrimSuffix(strings.TrimPrefix(message, `connection error: desc = "`), `"`)
-	message = strings.TrimPrefix(message, "transport: Error while dialing: ")
-	if reason, ok := strings.CutPrefix(message, "error reading server preface: "); ok {
-		if strings.Contains(reason, "HTTP/1.1 header") {
-			return "not a coordd node's gRPC port: it responded with HTTP/1.1"
-		}
-		return "not a coordd node (" + reason + ")"
-	}
-	return message
 }
 
 // contextDone reports whether ctx is done. A node can notice the deadline before the local timer
@@ -169,15 +162,18 @@ func contextDone(ctx context.Context) bool {
 	return ctx.Err() != nil
 }
 
-// describeNetError omits the addresses from a network error, because the caller reports them.
-func describeNetError(err error) string {
+// withoutAddresses omits the addresses from a network error, because the caller reports them.
+func withoutAddresses(err error) error {
 	if op, ok := err.(*net.OpError); ok {
 		err = op.Err
 	}
-	if err == io.EOF {
-		return "the server closed the connection"
+	if call, ok := err.(*os.SyscallError); ok && call.Syscall == "connect" {
+		err = call.Err
 	}
-	return strings.TrimPrefix(err.Error(), "connect: ")
+	if err == io.EOF {
+		return errors.New("the server closed the connection")
+	}
+	return err
 }
 
 // firstReadConn records the result of its first read in the link. A server rejects a client
@@ -192,9 +188,15 @@ func (c *firstReadConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
-		if err != nil {
+		const settings = 4 // the type of an HTTP/2 server's first frame
+		switch {
+		case err != nil:
 			c.link.lastErr.Store(&err)
-		} else {
+		case bytes.HasPrefix(p[:n], []byte("HTTP/")):
+			c.link.lastErr.Store(new(errors.New("not a coordd node's gRPC port: it responded with HTTP/1.1")))
+		case n > 3 && p[3] != settings:
+			c.link.lastErr.Store(new(errors.New("not a coordd node")))
+		default:
 			c.link.lastErr.Store(nil)
 			c.link.unansweredSince.Store(nil)
 		}
@@ -217,7 +219,7 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 		if next == nil {
 			var err error
 			if next, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
-				return nil, &leases.UnavailableError{Reason: err.Error()}
+				return nil, errs.Errorf(leases.ErrUnavailable, "%v", err)
 			}
 			if l != nil {
 				next.unansweredSince.Store(l.unansweredSince.Load())

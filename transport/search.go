@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -47,12 +49,13 @@ type search struct {
 	responded    bool     // a node has responded that it is not serving
 	frozen       []string // addresses that failed a probe
 	failures     []failure
-	timeouts     []string // the causes of the failures that were timeouts
 }
 
 type failure struct {
-	addr string
-	err  error
+	addr      string
+	err       error
+	responded bool // err is the node's own error
+	timedOut  bool
 }
 
 func newSearch(addrs []string, first, avoid string) *search {
@@ -122,9 +125,9 @@ func (s *search) postpone(addr, faster string) {
 	s.queue = append(slices.Compact([]string{faster, addr}), rest...)
 }
 
-func (s *search) recordFailure(addr string, err error) {
-	s.failures = append(s.failures, failure{addr, err})
-	s.follow(err)
+func (s *search) recordFailure(f failure) {
+	s.failures = append(s.failures, f)
+	s.follow(f.err)
 }
 
 // follow moves the leader named in err to the front of the queue.
@@ -151,22 +154,33 @@ func (s *search) err() error {
 		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
 	best := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
-	var redirect *leases.NotLeaderError
-	errors.As(best, &redirect)
+	redirect, _ := errors.AsType[*leases.NotLeaderError](best)
+	var timeout string // all hung nodes are reported together
+	for _, f := range s.failures {
+		cause, next := errs.Split(f.err)
+		switch {
+		case f.responded && next != "" && relevance(f.err) == relevance(best):
+			return errs.Errorf(best, "%v", f.err) // the node knows the cause, so the others add nothing
+		case redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable):
+			if s.domain != "" {
+				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%v); %s", s.domain, f.addr, f.err, s.nextStep(best, false))
+			}
+			if f.responded {
+				return errs.Errorf(best, "the leader at %s is not serving (%v); %s", f.addr, f.err, seeStatus)
+			}
+			return errs.Errorf(best, "cannot reach the leader at %s (%v); %s", f.addr, f.err, s.nextStep(f.err, false))
+		case f.timedOut:
+			timeout = cause
+		}
+	}
 
-	advice := s.advice(best)
 	var causes []string
 	addrs := make(map[string][]string) // by cause
+	responded, advice := false, ""
 	for _, f := range s.failures {
-		cause := strings.TrimSuffix(causeOf(f.err), advice)
-		if redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
-			if s.domain != "" {
-				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%s)%s", s.domain, f.addr, cause, advice)
-			}
-			return errs.Errorf(best, "cannot reach the leader at %s (%s)%s", f.addr, cause, s.advice(f.err))
-		}
-		if slices.Contains(s.timeouts, cause) { // report all hung nodes together
-			cause = s.timeouts[len(s.timeouts)-1]
+		cause, next := errs.Split(f.err)
+		if f.timedOut {
+			cause = timeout
 		}
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
@@ -174,44 +188,34 @@ func (s *search) err() error {
 		if !slices.Contains(addrs[cause], f.addr) {
 			addrs[cause] = append(addrs[cause], f.addr)
 		}
+		responded, advice = responded || f.responded, cmp.Or(advice, next)
 	}
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
-	return errs.Errorf(best, "no %s at %s%s", s.wanted, strings.Join(causes, ", "), advice)
+	err := errs.Errorf(best, "no %s at %s", s.wanted, strings.Join(causes, ", "))
+	return errs.Advise(err, cmp.Or(advice, s.nextStep(best, responded)))
 }
 
-// advice returns the command that a node recommends, or else the next step for err.
-func (s *search) advice(err error) string {
-	const prefix = "; run coordd "
-	for _, f := range s.failures {
-		if _, command, ok := strings.Cut(f.err.Error(), prefix); ok {
-			return prefix + command
-		}
-	}
-	if s.domain != "" && errors.Is(err, leases.ErrNotLeader) {
-		return "; if it has crashed, wait for the domain to expire (see coordd lease get " + s.domain + ")"
-	}
-	return nextStep(err)
-}
+const seeStatus = "see coordd status for the cause"
 
-// causeOf returns err's text without the "unavailable" prefix, for use inside another error.
-func causeOf(err error) string {
-	return strings.TrimPrefix(err.Error(), leases.ErrUnavailable.Error()+": ")
-}
-
-func nextStep(err error) string {
+// nextStep returns the advice for a failure that has none of its own.
+func (s *search) nextStep(err error, responded bool) string {
 	switch {
-	case lacksKeys(err): // it has its own advice
+	case s.domain != "" && errors.Is(err, leases.ErrNotLeader):
+		return "if it has crashed, wait for the domain to expire (see coordd lease get " + s.domain + ")"
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
-		return "; see coordd status for the cause"
-	case errors.Is(err, leases.ErrUnavailable):
-		if isTLSError(err) {
-			return "; check the certificate, key and CA on both sides"
-		}
-		return "; check the nodes, their addresses and the network"
+		return seeStatus
+	case !errors.Is(err, leases.ErrUnavailable):
+		return ""
+	case errors.Is(err, mux.ErrTLSRequired), errors.Is(err, mux.ErrPlaintext):
+		return "use TLS on both sides or on neither"
+	case errors.Is(err, mux.ErrTLS):
+		return "check the certificate, key and CA on both sides"
+	case responded:
+		return seeStatus
 	}
-	return ""
+	return "check the nodes, their addresses and the network"
 }
 
 // isAccessError reports whether a member rejected the caller, as the others should too.
@@ -219,17 +223,11 @@ func isAccessError(err error) bool {
 	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
 }
 
-// isTLSError matches text, because connection errors arrive as text. A handshake timeout is a
-// network problem.
-func isTLSError(err error) bool {
-	return strings.Contains(err.Error(), "certificate") || strings.Contains(err.Error(), "requires TLS")
-}
-
 // searchError returns the error of a failed search; see DialConfig.FailOnTLSError.
 func (c *Conn) searchError(s *search) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !isTLSError(f.err) })
+	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !errors.Is(f.err, mux.ErrTLS) })
 	if c.cfg.FailOnTLSError && c.pinned.IsZero() && len(s.queue) == 0 && onlyTLS {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
@@ -286,7 +284,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		}
 		l, err := c.acquireLink(addr)
 		if err != nil {
-			s.recordFailure(addr, err)
+			s.recordFailure(failure{addr: addr, err: err})
 			continue
 		}
 		if end, hasDeadline := ctx.Deadline(); hasDeadline && !s.fullDeadline { // leave time for the other addresses
@@ -297,7 +295,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			limit = min(limit, time.Until(end)/time.Duration(shares))
 		}
 		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
-		switch faster, skip := c.awaitConnection(try, s, l); {
+		faster, skip := c.awaitConnection(try, s, l)
+		switch {
 		case faster != "":
 			s.postpone(addr, faster)
 			c.releaseLink(l, false)
@@ -308,7 +307,6 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			if skip >= directTimeout {
 				c.markUnreachable(s, addr, err, retryAfterTimeout)
 			}
-			s.timeouts = append(s.timeouts, causeOf(err))
 		default:
 			try, err = c.visitWithProbe(try, l, s, visit)
 		}
@@ -317,18 +315,17 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			c.rebalance(l) // this member may be cut off from the others
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
-		if cause := context.Cause(try); err != nil && cause != nil && causeOf(err) == cause.Error() {
-			s.timeouts = append(s.timeouts, cause.Error())
-		}
+		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
+		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
 		if errors.Is(err, leases.ErrUnauthenticated) && c.pinnedCluster() != nil {
-			return "", &leases.UnavailableError{Reason: err.Error()} // a token has worked, and the next may just be late
+			return "", errs.Errorf(leases.ErrUnavailable, "%v", err) // a token has worked, and the next may just be late
 		}
 		if err == nil || isAccessError(err) {
 			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
-			s.recordFailure(addr, err)
+			s.recordFailure(f)
 		}
 	}
 	if c.ctx.Err() != nil {

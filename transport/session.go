@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -132,7 +133,7 @@ func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID, domain str
 func (l *link) openError(ctx context.Context, err error) error {
 	if errors.Is(err, leases.ErrClosed) || errors.Is(err, leases.ErrUnknownOutcome) {
 		// It is the node that closed, not this client, and opening has no side effects.
-		return &leases.UnavailableError{Reason: err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	if _, fromGRPC := status.FromError(err); err != nil && !fromGRPC {
 		return err // already decoded
@@ -330,7 +331,7 @@ func (s *session) push(calls []*call) (idle bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
-		return false, &leases.UnavailableError{Reason: fmt.Sprintf("session with node %s ended: %v", s.info.Node, causeOf(s.err))}
+		return false, errs.Errorf(leases.ErrUnavailable, "session with node %s ended: %v", s.info.Node, s.err)
 	}
 	if len(s.unsent)+len(s.urgent)+len(calls) > maxUnsent {
 		return false, &leases.ExhaustedError{Resource: "calls queued for node " + s.info.Node, Limit: maxUnsent}
@@ -483,6 +484,9 @@ func (s *session) streamError(err error) error {
 	if s.conn.ctx.Err() != nil {
 		return errConnClosed
 	}
+	if remote := wire.FromGRPC(err); policyChanged(remote) {
+		return remote
+	}
 	if errors.Is(err, io.EOF) {
 		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s closed the session", s.info.Node)}
 	}
@@ -504,10 +508,10 @@ func (s *session) end(err error) {
 
 	s.cancel(err)
 	for _, c := range sent {
-		c.complete(callResult{err: fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, causeOf(err))})
+		c.complete(callResult{err: errs.Errorf(leases.ErrUnknownOutcome, "%v: %v", leases.ErrUnknownOutcome, err)})
 	}
 	for _, c := range unsent {
-		c.complete(callResult{err: &leases.UnavailableError{Reason: causeOf(err)}})
+		c.complete(callResult{err: errs.Errorf(leases.ErrUnavailable, "%v", err)})
 	}
 	close(s.done)
 	s.conn.sessionEnded(s, err)

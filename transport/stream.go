@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -112,7 +113,7 @@ func (s *responseStream[R]) end() {
 func (s *responseStream[R]) streamError(err error) error {
 	switch remoteErr := wire.FromGRPC(err); {
 	case errors.Is(remoteErr, leases.ErrUnauthenticated): // the next stream may have a later token
-		return &leases.UnavailableError{Reason: remoteErr.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", remoteErr)
 	case !errors.Is(remoteErr, leases.ErrUnknownOutcome):
 		return wire.ReadError(remoteErr)
 	}

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 )
@@ -125,7 +126,11 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 			MinVersion: tls.VersionTLS13,
 			RootCAs:    pool,
 			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-				return pair.current()
+				cert, err := pair.current()
+				if err != nil {
+					return nil, errs.Errorf(errors.Join(mux.ErrTLS, err), "%v", err)
+				}
+				return cert, nil
 			},
 		},
 	}, nil

@@ -121,7 +121,11 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 			conn := dial(t, transport.DialConfig{Addrs: []string{c.addr}, TLS: c.tls})
 			_, err := conn.Open(ctx, leases.NewID(), "", nil)
 			check("Open", err)
-			if advice := "; check the certificate, key and CA"; err != nil && !strings.Contains(err.Error(), advice) {
+			advice := "; check the certificate, key and CA"
+			if errors.Is(err, mux.ErrPlaintext) || errors.Is(err, mux.ErrTLSRequired) {
+				advice = "; use TLS on both sides"
+			}
+			if err != nil && !strings.Contains(err.Error(), advice) {
 				t.Errorf("Open: got %v, want the advice %q", err, advice)
 			}
 			if !errors.Is(err, leases.ErrUnavailable) {

@@ -171,11 +171,11 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 		defer serveOn(t, f.Host("n2"), follower("n1:7420"))()
 		for _, name := range []string{"n5", "n6"} {
 			defer serveOn(t, f.Host(name), &backend{open: func(context.Context) error {
-				return &leases.UnavailableError{Reason: "no root; run coordd arbiter recover"}
+				return &leases.UnavailableError{Reason: "starting"}
 			}})()
 		}
 		for addrs, want := range map[string]string{
-			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, n6:7420 (no root); run coordd arbiter recover",
+			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, n6:7420 (starting); see coordd status for the cause",
 			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 500ms)" + advice,
 			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
 		} {

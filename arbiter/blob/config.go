@@ -18,6 +18,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 const (
@@ -58,7 +59,7 @@ func open(c Config, base *http.Transport) (*Store, error) {
 		case err != nil:
 			return nil, fmt.Errorf("invalid endpoint: %w", err)
 		case strings.Contains(c.Endpoint, c.Account+"-secondary"):
-			return nil, errors.New("invalid endpoint: a secondary region returns stale data; use the primary")
+			return nil, errs.Errorf(nil, "invalid endpoint: a secondary region returns stale data; use the primary")
 		case strings.Trim(u.Path, "/") == "" && !strings.HasPrefix(u.Host, c.Account+"."):
 			u.Path = c.Account // an emulator expects the account in the path
 		}

@@ -24,6 +24,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 const (
@@ -51,7 +52,7 @@ type revision struct {
 
 var _ arbiter.Lister = (*Store)(nil)
 
-var errNotBlobStorage = errors.New("incomplete response; check that the endpoint is Blob Storage")
+var errNotBlobStorage = errs.Errorf(nil, "incomplete response; check that the endpoint is Blob Storage")
 
 // Close closes idle connections. It does not interrupt calls in flight.
 func (s *Store) Close() {

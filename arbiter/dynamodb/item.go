@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // Item attributes. With the largest key and data, an item stays below DynamoDB's 400 KB limit.
@@ -83,7 +84,7 @@ func decode(key string, i item) (arbiter.Register, error) {
 }
 
 func invalidAttribute(i item, attribute, want string) error {
-	return fmt.Errorf("item is %w: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name", arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
+	return errs.Errorf(arbiter.ErrNotRegister, "item is %v: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name", arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
 }
 
 func describe(a types.AttributeValue) string {

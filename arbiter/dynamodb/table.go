@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -159,7 +160,7 @@ func (s *Store) describe(ctx context.Context) (*types.TableDescription, error) {
 	case err != nil:
 		return nil, err
 	case out.Table == nil:
-		return nil, errors.New("DescribeTable returned no table; check that the endpoint is DynamoDB")
+		return nil, errs.Errorf(nil, "DescribeTable returned no table; check that the endpoint is DynamoDB")
 	}
 	return out.Table, nil
 }
@@ -185,7 +186,7 @@ func validateKey(t *types.TableDescription) error {
 	}
 	got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", keyAttribute)
 	if got != want {
-		return fmt.Errorf("key is %s, want %s; a table's key cannot be changed, so use a different table", got, want)
+		return errs.Errorf(nil, "key is %s, want %s; a table's key cannot be changed, so use a different table", got, want)
 	}
 	return nil
 }

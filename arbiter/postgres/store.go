@@ -18,6 +18,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // Statements, with %s for the table. Parameters and results are binary, which for bytea and text is
@@ -41,7 +42,7 @@ const (
 		set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '11s', false)`
 )
 
-var errStandby = errors.New("the server is a standby; use the address of the primary")
+var errStandby = errs.Errorf(nil, "the server is a standby; use the address of the primary")
 
 // Store is an arbiter.Lister backed by one table, with up to 16 connections. Call Close when done.
 // A missing table is an error, not an empty store.

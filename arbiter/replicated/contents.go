@@ -42,7 +42,7 @@ func forEach(ctx context.Context, keys []string, progress func(done, total int),
 	for _, key := range keys {
 		g.Go(func() error {
 			if err := retrying(ctx, func(ctx context.Context) error { return f(ctx, key) }); err != nil {
-				return fmt.Errorf("register %s: %w", key, cause(err))
+				return fmt.Errorf("register %s: %w", key, arbiter.Cause(err))
 			}
 			mu.Lock()
 			defer mu.Unlock()

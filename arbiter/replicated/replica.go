@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 const (
@@ -91,7 +92,7 @@ func (r *replica) observe(ctx context.Context, last *result, start time.Time, er
 	if start.Before(last.start) {
 		return // a request from before an outage ended may time out after it
 	}
-	*last = result{start: start, err: cause(err)}
+	*last = result{start: start, err: arbiter.Cause(err)}
 	switch err := r.errLocked(); {
 	case err != nil && !r.warned && (r.warnedAt.IsZero() || time.Since(r.warnedAt) >= logInterval):
 		r.warned, r.warnedAt = true, time.Now()
@@ -112,22 +113,9 @@ func (r *replica) errLocked() error {
 	return r.damage
 }
 
-// cause strips the key and the outcome from a store's error.
-func cause(err error) error {
-	if unknown, ok := errors.AsType[*arbiter.UnknownError](err); ok {
-		return unknown.Err
-	}
-	if multi, ok := err.(interface{ Unwrap() []error }); ok {
-		if parts := multi.Unwrap(); len(parts) == 2 && parts[0] == arbiter.ErrUnreachable {
-			return parts[1]
-		}
-	}
-	return err
-}
-
 // damaged records that the store with the given ID has lost or corrupted a record, and returns the error.
 func (r *replica) damaged(id, key, problem string) error {
-	err := fmt.Errorf("the record of %s %s; run coordd arbiter remove and then add for this store", key, problem)
+	err := errs.Errorf(nil, "the record of %s %s; run coordd arbiter remove and then add for this store", key, problem)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.marker.Self == id && !r.restored {
@@ -172,9 +160,9 @@ func (r *replica) readMarker(ctx context.Context) (m marker, _ error) {
 	start := time.Now()
 	reg, err := r.Load(ctx, markerKey)
 	if errors.Is(err, arbiter.ErrDamaged) || err == nil && reg.Version > 0 && json.Unmarshal(reg.Data, &m) != nil {
-		return marker{}, errors.New("its marker is damaged; replace the store with an empty one")
+		return marker{}, errs.Errorf(nil, "its marker is damaged; replace the store with an empty one")
 	} else if err != nil {
-		return m, cause(err)
+		return m, arbiter.Cause(err)
 	}
 	m.version, m.nonce = reg.Version, reg.Nonce
 	r.mu.Lock()
@@ -204,13 +192,13 @@ func (r *replica) health() (h arbiter.Health) {
 func noVoteError(m, set marker) error {
 	switch {
 	case m.version == 0:
-		return errors.New("it is new or was wiped; run coordd arbiter add")
+		return errs.Errorf(nil, "it is new or was wiped; run coordd arbiter add")
 	case m.Generation == 0 || m.Arbiter == set.Arbiter && set.has(m.Self):
-		return errors.New("a change of the stores has not reached it; repeat the last coordd arbiter command")
+		return errs.Errorf(nil, "a change of the stores has not reached it; repeat the last coordd arbiter command")
 	case m.Arbiter != set.Arbiter:
-		return errors.New("it belongs to another arbiter; check its URL")
+		return errs.Errorf(nil, "it belongs to another arbiter; check its URL")
 	case m.splitFrom(set):
-		return errors.New("it has continued as a separate arbiter; stop the members that use it")
+		return errs.Errorf(nil, "it has continued as a separate arbiter; stop the members that use it")
 	}
-	return errors.New("it was removed from the arbiter; run coordd arbiter add to use it again")
+	return errs.Errorf(nil, "it was removed from the arbiter; run coordd arbiter add to use it again")
 }

@@ -150,7 +150,7 @@ func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 	}
 	port := freePorts(t, 1)
 	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--join", nowhere)
-	alone.waitOutput("waiting for a cluster: no response from "+nowhere+" (unavailable: ", 10*time.Second)
+	alone.waitOutput("waiting for a cluster: no response from "+nowhere+" (", 10*time.Second)
 }
 
 func TestServeAddressInUse(t *testing.T) {

@@ -5,6 +5,7 @@ package errs
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -20,17 +21,23 @@ func (e *textError) Error() string    { return Join(e.cause, e.next) }
 func (e *textError) NextStep() string { return e.next }
 func (e *textError) Unwrap() error    { return e.match }
 
-// Errorf returns an error with the formatted text that matches match, which may be nil. It does not
-// match the errors among args. It quotes only their causes, and ends with their first next step.
+// Errorf returns an error with the formatted text that matches match, which may be nil. The part of
+// format after its first "; " is the next step. The error does not match the errors among args. It
+// quotes only their causes, and the first of their next steps replaces that of format.
 func Errorf(match error, format string, args ...any) error {
-	e := &textError{cause: fmt.Sprintf(format, args...), match: match}
-	for _, arg := range args {
+	cause, next := fmt.Sprintf(format, args...), ""
+	if head, _, ok := strings.Cut(format, "; "); ok { // never at a semicolon in an argument
+		n := min(len(args), strings.Count(head, "%")-2*strings.Count(head, "%%")+strings.Count(head, "%.*"))
+		cause, next = Cut(cause, strings.TrimPrefix(cause, fmt.Sprintf(head, args[:n]...)+"; "))
+	}
+	for _, arg := range slices.Backward(args) {
 		if err, ok := arg.(error); ok {
-			cause, next := Split(err)
-			e.cause, e.next = strings.Replace(e.cause, err.Error(), cause, 1), cmp.Or(e.next, next)
+			_, own := Split(err)
+			cause, _ = Cut(cause, own)
+			next = cmp.Or(own, next)
 		}
 	}
-	return e
+	return &textError{cause, next, match}
 }
 
 // Advise wraps err and replaces its next step.
@@ -39,19 +46,21 @@ func Advise(err error, next string) error {
 	return &textError{cause, next, err}
 }
 
-// Suggest wraps err and adds a next step if it has none.
-func Suggest(err error, next string) error {
-	cause, own := Split(err)
-	return &textError{cause, cmp.Or(own, next), err}
+// Split returns err's text without its next step, and that step, which may be empty.
+func Split(err error) (cause, next string) { return Cut(err.Error(), nextStep(err)) }
+
+// Cut is Split for an error's text and a known step. It returns no step if text does not have it.
+func Cut(text, step string) (cause, next string) {
+	if step == "" || !strings.Contains(text, "; "+step) {
+		return text, ""
+	}
+	return strings.ReplaceAll(text, "; "+step, ""), step
 }
 
-// Split returns err's text without its next step, and that step, which may be empty.
-func Split(err error) (cause, next string) {
-	cause, next = err.Error(), nextStep(err)
-	if before, after, ok := strings.Cut(cause, "; "+next); ok && next != "" {
-		return before + after, next
-	}
-	return cause, "" // a wrapper may have replaced the text
+// Recast returns err as an error that matches only to, and that does not begin by quoting from.
+func Recast(err, from, to error) error {
+	cause, next := Split(err)
+	return &textError{strings.TrimPrefix(cause, from.Error()+": "), next, to}
 }
 
 // Join reverses Split.

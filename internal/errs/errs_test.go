@@ -20,8 +20,10 @@ func TestSplit(t *testing.T) {
 		{Errorf(nil, "a (%v), b (%v)", advised, Advise(io.EOF, "retry")), "a (disk full), b (EOF)", "free some space"},
 		{Errorf(advised, "other text"), "other text", ""},
 		{Advise(advised, "give up"), "disk full", "give up"},
-		{Suggest(advised, "give up"), "disk full", "free some space"},
-		{Suggest(io.EOF, "retry"), "EOF", "retry"},
+		{Errorf(nil, "%v; give up", advised), "disk full", "free some space"},
+		{Errorf(nil, "%.*q is 100%% full; remove %s", 4, "a; b", "c"), `"a; b" is 100% full`, "remove c"},
+		{Errorf(nil, "%s", "a; b"), "a; b", ""},
+		{Recast(fmt.Errorf("%w: %w", io.EOF, advised), io.EOF, nil), "disk full", "free some space"},
 	} {
 		if cause, next := Split(c.err); cause != c.cause || next != c.next {
 			t.Errorf("Split(%q) = %q, %q, want %q, %q", c.err, cause, next, c.cause, c.next)

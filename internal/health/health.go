@@ -124,8 +124,7 @@ func (v view) verdict() *coorddv1.Verdict {
 	case a != nil && a.Pinned:
 		add("an operator pinned the cluster in fallback mode", "run coordd failover --to raft when the maintenance is done")
 	case a.GetFailbackWait() != "":
-		cause, next := splitAdvice(a.FailbackWait, checkArbiter)
-		add("in fallback mode, and failback is postponed: "+cause, next)
+		add("in fallback mode, and failback is postponed: "+a.FailbackWait, cmp.Or(a.FailbackNextStep, checkArbiter))
 	case a != nil && v.mode() == authority.Fallback:
 		add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
 	case len(problems) == 0:
@@ -201,7 +200,7 @@ func (v view) outage() (cause, next string) {
 // arbiterProblem explains why the reporting member cannot use the arbiter.
 func (v view) arbiterProblem() (cause, next string) {
 	h := v.Authority.Arbiter
-	reason, next := splitAdvice(h.GetError(), checkArbiter)
+	reason, next := cmp.Or(h.GetError(), "no response"), cmp.Or(h.GetNextStep(), checkArbiter)
 	if len(v.stores) == 2 && v.stores[0].Reachable != v.stores[1].Reachable {
 		next += "; to continue with one store, see coordd arbiter remove --help"
 	}
@@ -222,18 +221,17 @@ func (v view) storeProblems() (problems []*coorddv1.Problem) {
 		return nil
 	}
 	var seen []string
-	add := func(store, err, otherwise string) {
+	add := func(store, reason, next string) {
 		if slices.Contains(seen, store) {
 			return
 		}
 		names := v.names(func(m member) bool { return m.Reachable && slices.Contains(m.FailedStores, store) })
-		reason, next := splitAdvice(err, otherwise)
-		cause := fmt.Sprintf("%s cannot use a store of the arbiter (%s): %s", cmp.Or(names, v.Node), store, reason)
+		cause := fmt.Sprintf("%s cannot use a store of the arbiter (%s): %s", cmp.Or(names, v.Node), store, cmp.Or(reason, "no response"))
 		problems, seen = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}), append(seen, store)
 	}
 	for _, s := range v.stores {
 		if !s.Reachable {
-			add(s.Store, s.Error, checkArbiter+"; if the store is permanently lost, see coordd arbiter add --help")
+			add(s.Store, s.Error, cmp.Or(s.NextStep, checkArbiter+"; if the store is permanently lost, see coordd arbiter add --help"))
 		}
 	}
 	for _, m := range v.members {
@@ -244,15 +242,6 @@ func (v view) storeProblems() (problems []*coorddv1.Problem) {
 		}
 	}
 	return problems
-}
-
-// splitAdvice separates an error's own advice from its cause. If it has none, the next step is
-// otherwise. A semicolon within parentheses belongs to the cause.
-func splitAdvice(err, otherwise string) (cause, next string) {
-	if i := strings.LastIndex(err, "; "); i >= 0 && strings.Count(err[i:], ")") <= strings.Count(err[i:], "(") {
-		return err[:i], err[i+2:]
-	}
-	return cmp.Or(err, "no response"), otherwise
 }
 
 func (v view) arbiterFailing() bool {

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -151,9 +152,10 @@ func TestStoreProblems(t *testing.T) {
 	some, unused := cluster(twoClouds, threeStores), cluster(twoClouds, threeStores+" pg@old!")
 	some.Members[2].FailedStores, some.Members[3].FailedStores = []string{"table"}, []string{"table"}
 	some.Members[2].StoreErrors, some.Members[3].StoreErrors = []string{"wrong password"}, []string{"wrong password"}
+	_, initStep := errs.Split(arbiter.ErrNoStore)
 	down := func(stores, err string, others bool) *coorddv1.ClusterStatus {
 		c := cluster(twoClouds, stores)
-		c.Authority.Arbiter.Error = err
+		c.Authority.Arbiter.Error, c.Authority.Arbiter.NextStep = errs.Cut(err, initStep)
 		for _, m := range c.Members[1:] {
 			m.NoArbiter = others
 		}

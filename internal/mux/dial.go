@@ -8,15 +8,21 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"strings"
+	"reflect"
 	"sync/atomic"
 	"time"
+
+	"github.com/coordd/coordd/internal/errs"
 )
+
+// ErrTLS means that the TLS settings or certificates of the two sides do not fit. A timeout or a broken
+// connection does not match it.
+var ErrTLS = errors.New("TLS mismatch")
 
 // Dial, or the connection's first read, returns these errors if only one side uses TLS.
 var (
-	ErrTLSRequired = errors.New("the server requires TLS, but the client uses plaintext")
-	ErrPlaintext   = errors.New("the server uses plaintext, but the client requires TLS")
+	ErrTLSRequired = errs.Errorf(ErrTLS, "the server requires TLS, but the client uses plaintext")
+	ErrPlaintext   = errs.Errorf(ErrTLS, "the server uses plaintext, but the client requires TLS")
 )
 
 const sameRelease = "run the same release on all members"
@@ -52,7 +58,7 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	// A config with InsecureSkipVerify does its own verification.
 	if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil && !t.InsecureSkipVerify {
 		raw.Close()
-		return nil, fmt.Errorf("the server's certificate is %w", err)
+		return nil, errs.Errorf(errors.Join(ErrTLS, err), "the server's certificate is %v", err)
 	}
 	if got := tc.ConnectionState().NegotiatedProtocol; got != proto {
 		raw.Close()
@@ -130,38 +136,43 @@ func explain(err error) error {
 		notTLS    tls.RecordHeaderError
 		untrusted x509.UnknownAuthorityError
 		invalid   x509.CertificateInvalidError
+		rejected  *tls.CertificateVerificationError
 		op        *net.OpError
 	)
 	switch {
 	case errors.As(err, &notTLS):
 		return ErrPlaintext
 	case errors.As(err, &untrusted):
-		return errors.New("the server's certificate was not issued by the configured CA")
+		return errs.Errorf(ErrTLS, "the server's certificate was not issued by the configured CA")
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
-		return fmt.Errorf("the server's certificate %q expired on %s", invalid.Cert.Subject, invalid.Cert.NotAfter.UTC().Format(time.RFC3339))
+		return errs.Errorf(ErrTLS, "the server's certificate %q expired on %s", invalid.Cert.Subject, invalid.Cert.NotAfter.UTC().Format(time.RFC3339))
+	case errors.As(err, &rejected):
+		return errs.Errorf(errors.Join(ErrTLS, err), "%v", err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return errors.New("TLS handshake timed out")
 	case errors.Is(err, io.EOF):
 		return fmt.Errorf("the server closed the connection during the TLS handshake and may not use TLS: %w", err)
-	// crypto/tls does not export its alert type.
-	case errors.As(err, &op) && op.Op == "remote error":
-		return fmt.Errorf("the server %s (%w)", describeAlert(op.Err.Error()), err)
+	// crypto/tls does not export its alert type, which is an integer.
+	case errors.As(err, &op) && op.Op == "remote error" && reflect.ValueOf(op.Err).CanUint():
+		alert := reflect.ValueOf(op.Err).Uint()
+		if reason, ok := certificateAlerts[alert]; ok {
+			return errs.Errorf(ErrTLS, "the server %s", reason)
+		}
+		if alert == noApplicationProtocol {
+			return errs.Errorf(err, "the server does not support this release's protocols; "+
+				"use its --listen port, not its HTTPS port, and "+sameRelease)
+		}
+		return fmt.Errorf("the server rejected the TLS handshake (%w)", err)
 	}
 	return err
 }
 
-func describeAlert(alert string) string {
-	switch {
-	case strings.Contains(alert, "certificate required"):
-		return "requires a client certificate issued by its CA, because it has no policy for tokens"
-	case strings.Contains(alert, "unknown certificate authority"):
-		return "rejected the client certificate because another CA issued it"
-	case strings.Contains(alert, "expired certificate"):
-		return "rejected the client certificate because it has expired"
-	case strings.Contains(alert, "bad certificate"):
-		return "rejected the client certificate"
-	case strings.Contains(alert, "no application protocol"):
-		return "does not support this release's protocols: use its --listen port, not its HTTPS port, and " + sameRelease
-	}
-	return "rejected the TLS handshake"
+// TLS alerts, from RFC 8446, section 6.
+const noApplicationProtocol = 120
+
+var certificateAlerts = map[uint64]string{
+	42:  "rejected the client certificate",
+	45:  "rejected the client certificate because it has expired",
+	48:  "rejected the client certificate because another CA issued it",
+	116: "requires a client certificate issued by its CA, because it has no policy for tokens",
 }

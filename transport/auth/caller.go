@@ -3,15 +3,14 @@ package auth
 import (
 	"context"
 	"crypto/x509"
-	"fmt"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // A subject is a kind or an issuer's name, a colon, and a certificate's common name or a token's sub.
@@ -78,7 +77,7 @@ func (p *Policy) Assume(subject string) *Caller {
 }
 
 func unauthenticated(format string, args ...any) error {
-	return fmt.Errorf("%w: "+format, append([]any{leases.ErrUnauthenticated}, args...)...)
+	return errs.Errorf(leases.ErrUnauthenticated, "not authenticated: "+format, args...)
 }
 
 // IsMember reports whether c has a member certificate. The policy does not apply to members.
@@ -121,7 +120,7 @@ func (c *Caller) Refresh(ctx context.Context, token string) error {
 }
 
 // errPolicyChanged makes clients reconnect, and so authenticate under the new policy.
-var errPolicyChanged = &leases.UnavailableError{Reason: wire.PolicyChanged}
+var errPolicyChanged = errs.Errorf(leases.CausePolicyChanged, "the caller's permissions have changed; reconnect")
 
 // Limit returns a context for a long call. It is canceled, with a cause for the client, when c's
 // token expires or its permissions change. The caller must call stop.

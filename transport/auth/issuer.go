@@ -24,6 +24,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -238,7 +239,7 @@ func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
 			waiting = false
 		}
 	}
-	return nil, &leases.UnavailableError{Reason: fmt.Sprintf("%s of issuer %q; see the member's log", wire.NoIssuerKeys, i.Name)}
+	return nil, errs.Errorf(leases.CauseNoIssuerKeys, "cannot fetch the signing keys of issuer %q; see the member's log", i.Name)
 }
 
 // verify returns the claims and issuer of a valid token. Errors never quote the token.

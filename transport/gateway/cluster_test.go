@@ -266,6 +266,8 @@ func (s *testServer) post(t testing.TB, path, body string) (int, string) {
 type failure struct {
 	Code, Message string
 	Details       map[string]any
+	Cause         string
+	NextStep      string `json:"next_step"`
 }
 
 // parseError decodes an error body strictly.

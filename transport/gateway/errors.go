@@ -53,13 +53,15 @@ var statuses = map[coorddv1.Code]int{
 func errorBody(s *coorddv1.Status) []byte {
 	var body struct {
 		Error struct {
-			Code    string          `json:"code"`
-			Message string          `json:"message"`
-			Details json.RawMessage `json:"details"`
+			Code     string          `json:"code"`
+			Message  string          `json:"message"`
+			Details  json.RawMessage `json:"details"`
+			Cause    string          `json:"cause,omitempty"`
+			NextStep string          `json:"next_step,omitempty"`
 		} `json:"error"`
 	}
 	body.Error.Code = strings.TrimPrefix(s.Code.String(), "CODE_")
-	body.Error.Message = s.Reason
+	body.Error.Message, body.Error.Cause, body.Error.NextStep = s.Reason, s.Cause, s.NextStep
 	body.Error.Details = json.RawMessage("{}")
 	if d := details(s); d != nil {
 		if b, err := marshal(d); err == nil {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -181,6 +182,7 @@ func TestErrorsHaveDetails(t *testing.T) {
 		{leases.ErrNoQuorum, 503, "NO_QUORUM", map[string]any{}},
 		{fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, leases.ErrUnavailable), 504, "UNKNOWN_OUTCOME", map[string]any{}},
 		{errors.New("a fault"), 500, "INTERNAL", map[string]any{}},
+		{errs.Errorf(leases.CauseNoIssuerKeys, "no keys; see the log"), 503, "UNAVAILABLE", map[string]any{}},
 		{fmt.Errorf("%w: no details", leases.ErrInvalid), 400, "INVALID", map[string]any{}},
 	} {
 		s := serve(t, failing(func() error { return tt.err }))
@@ -189,6 +191,10 @@ func TestErrorsHaveDetails(t *testing.T) {
 			f := parseError(t, body)
 			if got != tt.status || f.Code != tt.code || !reflect.DeepEqual(f.Details, tt.details) || f.Message != tt.err.Error() {
 				t.Errorf("%v, %s: got %d %+v, want %d %s %v", tt.err, call, got, f, tt.status, tt.code, tt.details)
+			}
+			cause, _ := errors.AsType[leases.Cause](tt.err)
+			if _, next := errs.Split(tt.err); f.NextStep != next || f.Cause != string(cause) {
+				t.Errorf("%v, %s: got %+v, want the cause %q and the step %q", tt.err, call, f, cause, next)
 			}
 		}
 		s.stop()

@@ -187,7 +187,7 @@ func TestCloseReportsEachCallsOutcome(t *testing.T) {
 		defer close(closed)
 		s.stop()
 	}()
-	if f := parseError(t, first.next(t)); f.Code != "UNAVAILABLE" || f.Message != "unavailable: node is shutting down" {
+	if f := parseError(t, first.next(t)); f.Code != "UNAVAILABLE" || f.Message != "node is shutting down" {
 		t.Errorf("a watch: got %+v as its last line, want a shutdown error", f)
 	}
 	first.ended(t)

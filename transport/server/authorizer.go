@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
@@ -73,7 +74,7 @@ func (c call) deny(format string, args ...any) error {
 	reason := fmt.Sprintf(format, args...)
 	c.authorizer.rejected.Add(1)
 	c.authorizer.denials.Warn("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method, "reason", reason)
-	return fmt.Errorf("%w: %s %s", leases.ErrDenied, c.Subject, reason)
+	return errs.Errorf(leases.ErrDenied, "permission denied: %s "+format, append([]any{c.Subject}, args...)...)
 }
 
 // context returns ctx with c attached. Calls that are forwarded with it name c's subject, so that

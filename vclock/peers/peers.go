@@ -81,7 +81,7 @@ var (
 )
 
 // ErrNotMember means that a node rejected a write because it is not a cluster member.
-var ErrNotMember error = &leases.UnavailableError{Reason: "this node is not a cluster member; try another node"}
+var ErrNotMember error = &leases.UnavailableError{Reason: "this node is not a cluster member"}
 
 // UnconfirmedError carries the receipt of an unconfirmed write.
 type UnconfirmedError struct{ Receipt Receipt }

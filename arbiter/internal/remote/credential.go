@@ -99,7 +99,7 @@ func (c *Credential[T]) Rejected(err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.err != nil { // Get is already retrying
-		return fmt.Errorf("%w; the store rejected the previous ones: %w", c.err, err)
+		return fmt.Errorf("%w, and the store rejected the previous ones: %w", c.err, err)
 	}
 	if soon := c.fetched.Add(minFetchInterval); time.Now().Before(soon) {
 		c.refreshAt = soon

@@ -6,6 +6,7 @@ import (
 	"hash/crc32"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // Checksum returns the checksum that is stored with a register, as 8 hexadecimal digits.
@@ -34,7 +35,7 @@ func Failed(key string, err error, lost bool) error {
 	case !lost:
 		return arbiter.Unreachable(key, err)
 	case errors.Is(err, arbiter.ErrDamaged):
-		err = errors.New(err.Error()) // must not match ErrUnreachable
+		err = errs.Errorf(nil, "%v", err) // must not match ErrUnreachable
 	}
 	return &arbiter.UnknownError{Key: key, Err: err}
 }

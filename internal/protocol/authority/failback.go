@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/retry"
@@ -35,8 +36,9 @@ func (f FailbackState) limit(d time.Duration) time.Duration {
 }
 
 // failed returns the state after a failed attempt.
-func (f FailbackState) failed(cause string) FailbackState {
-	return FailbackState{Failures: f.Failures + 1, Cause: fmt.Sprintf("%.500s", cause)}
+func (f FailbackState) failed(err error) FailbackState {
+	cause, next := errs.Split(err)
+	return FailbackState{Failures: f.Failures + 1, Cause: fmt.Sprintf("%.500s", cause), NextStep: next}
 }
 
 // verification is a leader's latest Verify action.
@@ -58,7 +60,7 @@ func (m *Machine) importing() bool {
 func (m *Machine) failback(now clock.Instant) Action {
 	root := &m.r.root
 	switch cause := m.importFailure(now); {
-	case cause != "":
+	case cause != nil:
 		return m.abandonImport(now, cause)
 	case m.node.Epoch == 0 && root.Mode != Fallback:
 		return nil // an uninitialized table would get the import's epoch without its leases
@@ -129,7 +131,7 @@ func (m *Machine) verifyAndImport(now clock.Instant) Action {
 		return v.Verify
 	case v.err != nil:
 		next := root.clone()
-		next.Failback = next.Failback.failed(v.err.Error())
+		next.Failback = next.Failback.failed(v.err)
 		return m.writeAction(now, forAttempt, next)
 	}
 	return m.startImport(now)
@@ -165,23 +167,23 @@ func (m *Machine) importDeadline() clock.Instant {
 	return deadline
 }
 
-// importFailure returns why this node must abandon the current import, or "".
-func (m *Machine) importFailure(now clock.Instant) string {
+// importFailure returns why this node must abandon the current import, or nil.
+func (m *Machine) importFailure(now clock.Instant) error {
 	root := &m.r.root
 	switch deadline := m.importDeadline(); {
 	case deadline == 0 || root.Epoch >= tokens.MaxEpoch:
 	case m.importing() && m.node.Epoch == root.Epoch: // finishing takes one write, as abandoning does
 	case m.importing() && m.leader.importTask != nil && m.leader.importTask.epoch == root.Epoch && m.leader.importTask.fatal != nil:
-		return m.leader.importTask.fatal.Error()
+		return m.leader.importTask.fatal
 	case !now.Before(deadline):
-		return fmt.Sprintf("the import by %s took longer than %v; check the arbiter and the members' disks", root.Owner.Node, root.Failback.limit(timing.ImportLimit))
+		return errs.Errorf(nil, "the import by %s took longer than %v; check the arbiter and the members' disks", root.Owner.Node, root.Failback.limit(timing.ImportLimit))
 	}
-	return ""
+	return nil
 }
 
 // abandonImport resumes fallback mode (F4). Unlike a takeover, it need not wait: no window is open
 // before F3, and only one of the two writes can succeed.
-func (m *Machine) abandonImport(now clock.Instant, cause string) Action {
+func (m *Machine) abandonImport(now clock.Instant, cause error) Action {
 	next := m.fallbackRoot(cause)
 	next.recordTransition(m.cfg.Name, Abandoned, m.node.Now)
 	return m.writeAction(now, forTakeover, next)

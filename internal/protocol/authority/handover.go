@@ -3,6 +3,7 @@ package authority
 import (
 	"fmt"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -124,7 +125,7 @@ func (m *Machine) drained(err error) {
 		if m.leader != nil {
 			m.leader.suspended = false
 		}
-		m.finishHandover(&leases.UnavailableError{Reason: fmt.Sprintf("handover aborted: cannot finish pending proposals: %v", err)})
+		m.finishHandover(errs.Errorf(leases.ErrUnavailable, "handover aborted: cannot finish pending proposals: %v", err))
 	default:
 		h.stage = stageWrite
 	}
@@ -144,7 +145,7 @@ func (m *Machine) handoverWriteFailed() {
 		return // the next read resolves an unknown outcome
 	}
 	l.suspended = false
-	m.abortHandover("cannot confirm the write to the root register; check coordd status")
+	m.abortHandover("cannot confirm the write to the root register")
 }
 
 // installed handles the result of Install. After a failure the grace period runs its full length.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -298,7 +299,7 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 
 func (m *Machine) checkCluster(root Root) error {
 	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
-		return fmt.Errorf("%w: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
+		return errs.Errorf(ErrForeign, "%v: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
 	return nil

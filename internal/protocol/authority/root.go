@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -66,10 +67,11 @@ type Root struct {
 // FailbackState describes the attempts to leave fallback mode. It is zero in Raft mode and during
 // the bootstrap, which has no time limit.
 type FailbackState struct {
-	Started  bool   `json:"started,omitempty"`  // the current import interrupts fallback mode
-	Forced   bool   `json:"forced,omitempty"`   // an operator allows this attempt to be slow
-	Failures uint32 `json:"failures,omitempty"` // sets the backoff
-	Cause    string `json:"cause,omitempty"`    // of the last failure; empty after an operator's retry
+	Started  bool   `json:"started,omitempty"`   // the current import interrupts fallback mode
+	Forced   bool   `json:"forced,omitempty"`    // an operator allows this attempt to be slow
+	Failures uint32 `json:"failures,omitempty"`  // sets the backoff
+	Cause    string `json:"cause,omitempty"`     // of the last failure; empty after an operator's retry
+	NextStep string `json:"next_step,omitempty"` // what to do about Cause, if known
 }
 
 // storedRoot is the encoding of a Root in the register.
@@ -217,11 +219,11 @@ func DecodeRoot(b []byte) (Root, error) {
 	}
 	switch {
 	case json.Unmarshal(b, &head) != nil:
-		return Root{}, fmt.Errorf("%w: cannot parse %.80q; %s", ErrForeign, maskSecrets(b), foreignRootHint)
+		return Root{}, errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s", ErrForeign, maskSecrets(b), foreignRootHint)
 	case head.Format > rootFormat:
-		return Root{}, fmt.Errorf("%w; alternatively, %s", &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, foreignRootHint)
+		return Root{}, errs.Advise(&leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, "upgrade coordd, or "+foreignRootHint)
 	}
-	return Root{}, fmt.Errorf("%w: cannot parse %.80q: %w; %s", ErrForeign, maskSecrets(b), err, foreignRootHint)
+	return Root{}, errs.Advise(fmt.Errorf("%w: cannot parse %.80q: %w", ErrForeign, maskSecrets(b), err), foreignRootHint)
 }
 
 var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)

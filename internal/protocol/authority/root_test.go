@@ -18,7 +18,7 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 		"hello":                 {`cannot parse "hello"`, hint},
 		"{}":                    {`cannot parse "{}"`, "invalid format", hint},
 		`{"lock":"nightly"}`:    {`unknown field`, hint},
-		`{"format":2,"new":{}}`: {"root register of version 2: this release reads up to 1", "alternatively, " + hint},
+		`{"format":2,"new":{}}`: {"root register of version 2: this release reads up to 1", "upgrade coordd, or " + hint},
 	} {
 		_, err := DecodeRoot([]byte(data))
 		if later := strings.Contains(data, "new"); errors.Is(err, leases.ErrUnreadable) != later || errors.Is(err, ErrForeign) == later {

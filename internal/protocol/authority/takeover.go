@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"errors"
 	"slices"
 	"time"
 
@@ -69,7 +70,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil) {
 		return nil // this node promised the leader to wait (T1)
 	}
-	next := m.fallbackRoot("the leader stopped during the import")
+	next := m.fallbackRoot(errors.New("the leader stopped during the import"))
 	reason := Takeover
 	if m.force != nil {
 		reason = Forced
@@ -83,7 +84,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 
 // fallbackRoot returns the root register of the next fallback epoch. If that ends an import, it
 // records a failed failback with the given cause.
-func (m *Machine) fallbackRoot(cause string) Root {
+func (m *Machine) fallbackRoot(cause error) Root {
 	next := m.r.root.clone()
 	next.Epoch++
 	// An import starts after the grace period and grants nothing, so no new one is needed (V6).

@@ -6,9 +6,9 @@ package delegation
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -191,7 +191,7 @@ func (m *Machine) Covers(now clock.Instant, ttl time.Duration) error {
 	if m.Held() && left > ttl {
 		return nil
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s cannot renew domain %s; run coordd status", m.cfg.Owner.Label, m.cfg.Domain)}
+	return errs.Errorf(leases.ErrUnavailable, "%s cannot renew domain %s; run coordd status", m.cfg.Owner.Label, m.cfg.Domain)
 }
 
 // Stop ends serving and renewals permanently, so that the leases can be handed over (D5).

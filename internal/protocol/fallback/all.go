@@ -164,7 +164,7 @@ func (c *Config) rewrite(ctx context.Context, r *Rewrite) ([]*leases.Lease, erro
 		if clock.Wait(ctx, c.Clock, at) != nil {
 			err := arbiter.ContextErr(ctx)
 			if r.LastErr() != nil {
-				err = fmt.Errorf("%w; last error: %w", err, r.LastErr())
+				err = fmt.Errorf("%w (last error: %w)", err, r.LastErr())
 			}
 			return nil, unavailable(r.index, err)
 		}

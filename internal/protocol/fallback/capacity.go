@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -83,7 +84,7 @@ func CheckCapacity(ctx context.Context, cfg Config, members int, held []*leases.
 	case served >= requests:
 		return nil
 	case served == 0 || ctx.Err() != nil:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot measure the arbiter's capacity: %v; run coordd arbiter check", err)}
+		return errs.Errorf(leases.ErrUnavailable, "cannot measure the arbiter's capacity: %v; run coordd arbiter check", err)
 	}
 	return fmt.Errorf("%w: %d leases need %.0f arbiter requests per second (%d KiB each) in fallback mode, but the arbiter served %.0f: raise its capacity, or use fewer leases or longer TTLs",
 		leases.ErrExhausted, len(held), need, d.bytes>>10+1, float64(served)/probeDuration.Seconds())

@@ -7,10 +7,12 @@
 package fallback
 
 import (
+	"errors"
 	"fmt"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -65,7 +67,7 @@ type SupersededError struct {
 }
 
 func (e *SupersededError) Error() string {
-	return fmt.Sprintf("unavailable: epoch %d has ended: shard %d is at epoch %d", e.Epoch, e.Shard, e.Found)
+	return fmt.Sprintf("epoch %d has ended: shard %d is at epoch %d", e.Epoch, e.Shard, e.Found)
 }
 
 // Is matches leases.ErrUnavailable.
@@ -73,5 +75,5 @@ func (e *SupersededError) Is(target error) bool { return target == leases.ErrUna
 
 // unavailable wraps a failure that is known to have changed nothing.
 func unavailable(shard uint32, err error) error {
-	return fmt.Errorf("%w: shard %d: %w", leases.ErrUnavailable, shard, err)
+	return errs.Errorf(errors.Join(leases.ErrUnavailable, err), "shard %d: %v", shard, err)
 }

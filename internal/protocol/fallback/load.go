@@ -2,18 +2,18 @@ package fallback
 
 import (
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
 // ErrOverloaded rejects an acquire to leave the arbiter's capacity to renewals (V19). It matches
 // leases.ErrExhausted.
-var ErrOverloaded = fmt.Errorf("%w: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
+var ErrOverloaded = errs.Errorf(leases.ErrExhausted, "%v: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
 
 const (
 	// A node has at most this many shard requests in flight, for shards with and without renewals.

@@ -3,10 +3,10 @@ package registers
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -90,7 +90,7 @@ func (r *Recovery) checkOwn(reg arbiter.Register) error {
 }
 
 func (r *Recovery) foreignError(id leases.ID) error {
-	return fmt.Errorf("%w: cluster %v uses this name; if it was started by mistake, stop its members and delete the items that have its ID (%s, %s)",
+	return errs.Errorf(authority.ErrForeign, "%v: cluster %v uses this name; if it was started by mistake, stop its members and delete the items that have its ID (%s, %s)",
 		authority.ErrForeign, id, authority.RootKey(r.Name), backupKey(r.Name))
 }
 

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -117,7 +118,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	err := s.cfg.Store.CompareAndSwap(ctx, key, from, w)
 	if err == nil {
 		if err := s.verify(key, floor, arbiter.Register{Version: from + 1, Nonce: w.Nonce, Data: w.Data}); err != nil {
-			return &arbiter.UnknownError{Key: key, Err: errors.New(err.Error())} // must not match ErrUnreachable
+			return &arbiter.UnknownError{Key: key, Err: errs.Errorf(nil, "%v", err)} // must not match ErrUnreachable
 		}
 	} else if c, ok := errors.AsType[*arbiter.ConflictError](err); ok {
 		if err := s.verify(key, floor, c.Found); err != nil {
@@ -255,7 +256,7 @@ func (s *Store) backUp(root authority.Root) (arbiter.Version, error) {
 		if err := s.write(key, reg, root.Encode()); err == nil {
 			break
 		} else if !errors.Is(err, arbiter.ErrConflict) {
-			return 0, arbiter.Unreachable(key, errors.New(err.Error())) // must not match ErrUnknown
+			return 0, arbiter.Unreachable(key, errs.Errorf(nil, "%v", err)) // must not match ErrUnknown
 		}
 	}
 	return root.Revision, nil

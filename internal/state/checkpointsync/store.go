@@ -160,7 +160,7 @@ func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock
 	// Only a forged context from a peer can cover a future dot. The new version would be treated as
 	// already replaced.
 	if before.Context.Has(d) {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the context of checkpoint %q of lease %q covers future writes by this member; try another member", p.Key.Name, p.Key.Lease)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("the context of checkpoint %q of lease %q covers future writes by this member", p.Key.Name, p.Key.Lease)}
 	}
 	return nil
 }

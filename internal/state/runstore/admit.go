@@ -3,7 +3,6 @@ package runstore
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -43,7 +42,8 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Ru
 		return runs.Run{}, nil
 	case at.Sub(now) > maxSkew:
 		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
-		return runs.Run{}, &leases.UnavailableError{Reason: fmt.Sprintf("key %q is not due, because a member's time is %s; check the clocks", h.Key, runs.ScheduledKey(now))}
+		return runs.Run{}, errs.Errorf(leases.ErrUnavailable, "the key is not due, because a member's time is %s; wait until it is, or check the clocks",
+			runs.ScheduledKey(now))
 	case !j.isOwed(at):
 		return runs.Run{}, errs.Errorf(leases.ErrInvalid, "key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
 			"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule, runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)

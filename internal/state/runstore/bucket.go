@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
@@ -152,20 +153,19 @@ func (s *Store) load(ctx context.Context, lease string, index int) (b bucket, er
 	b.Format = 0
 	switch invalid := json.Unmarshal(b.register.Data, &b); {
 	case b.Format > format:
-		return b, &leases.UnavailableError{Reason: fmt.Sprintf("the run records in register %s are from a later release; upgrade coordd", b.key)}
+		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are from a later release; upgrade coordd", b.key)
 	case invalid != nil || b.Format != format || b.Lease != lease:
 		b.damaged = true
-		return b, &leases.UnavailableError{Reason: fmt.Sprintf("the run records in register %s are damaged; "+acceptAdvice+" %q", b.key, lease)}
+		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are damaged; "+acceptAdvice+" %q", b.key, lease)
 	}
 	return b, nil
 }
 
 func unreachable(err error) error {
-	next := "; run coordd arbiter check on a member's machine"
-	if strings.Contains(err.Error(), "; ") {
-		next = "" // the error names its own next step
+	if !errors.Is(err, arbiter.ErrNotRegister) { // otherwise the key matters
+		err = arbiter.Cause(err)
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("cannot reach the run records: %v%s", err, next)}
+	return errs.Errorf(leases.ErrUnavailable, "cannot reach the run records: %v; run coordd arbiter check on a member's machine", err)
 }
 
 // update replaces a key's run with the result of change, in one conditional write (O4). It calls
@@ -186,7 +186,9 @@ func (s *Store) update(ctx context.Context, lease, key string, change func(runs.
 			return old, err
 		}
 		if !b.set(key, next, s.now(), s.cfg.Retention) {
-			return old, &leases.ExhaustedError{Resource: fmt.Sprintf("runs of %q within their retention; run it less often, or lower --run-retention", lease), Limit: uint64(buckets * len(b.Records))}
+			return old, errs.Advise(&leases.ExhaustedError{
+				Resource: fmt.Sprintf("runs of %q within their retention", lease), Limit: uint64(buckets * len(b.Records)),
+			}, "run it less often, or lower --run-retention")
 		}
 		switch err := store.CompareAndSwap(ctx, b.key, b.register.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: encode(b)}); {
 		case err == nil:

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -187,7 +188,8 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 			j := cmp.Or(shard.Jobs[c.lease], &job{})
 			full := j.Schedule == "" && shard.scheduled() >= maxShardJobs
 			if c.apply(j); full && j.Schedule != "" {
-				j.Schedule, c.err = "", &leases.ExhaustedError{Resource: "scheduled jobs; remove old ones with coordd runs remove", Limit: jobShards * maxShardJobs}
+				full := &leases.ExhaustedError{Resource: "scheduled jobs", Limit: jobShards * maxShardJobs}
+				j.Schedule, c.err = "", errs.Advise(full, "remove old ones with coordd runs remove")
 			}
 			shard.Jobs[c.lease], c.job = j, *j
 		}

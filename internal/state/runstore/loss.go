@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -27,7 +28,7 @@ func (s *Store) checkLoss(ctx context.Context, key string) error {
 	case err != nil:
 		return unreachable(err)
 	case pending:
-		return fmt.Errorf("%w in a recovery of the arbiter, so key %q may already be completed; "+acceptAdvice, runs.ErrRecordsLost, key)
+		return errs.Errorf(runs.ErrRecordsLost, "%v in a recovery of the arbiter, so key %q may already be completed; "+acceptAdvice, runs.ErrRecordsLost, key)
 	}
 	return nil
 }
@@ -44,7 +45,7 @@ func (s *Store) guardBucket(ctx context.Context, store arbiter.Store, b bucket, 
 		if lost, err := s.lost(ctx, store, b); !lost {
 			return err
 		}
-		return fmt.Errorf("%w with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
+		return errs.Errorf(runs.ErrRecordsLost, "%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
 			runs.ErrRecordsLost, b.key, key, b.Lease)
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
 		err := store.CompareAndSwap(ctx, usedKey(s.cfg.Cluster, b), 0, arbiter.Write{Nonce: arbiter.NewNonce()})

@@ -73,7 +73,7 @@ func (s *Store) verify(h runs.Holder) error {
 func (s *Store) state(ctx context.Context, name string) (leases.State, error) {
 	state, err := s.cfg.Leases.Get(ctx, name)
 	if err != nil && !errors.Is(err, leases.ErrInvalid) {
-		err = &leases.UnavailableError{Reason: fmt.Sprintf("cannot find the holder of lease %q: %v", name, err)}
+		err = errs.Errorf(leases.ErrUnavailable, "cannot find the holder of lease %q: %v", name, err)
 	}
 	return state, err
 }
@@ -189,7 +189,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 			if state, err := s.state(ctx, lease); err != nil {
 				return r, err
 			} else if state.Held && state.Token == r.Token {
-				return r, fmt.Errorf("%w: key %q is still running on %v; stop it first", leases.ErrHeld, key, r.Owner)
+				return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first", leases.ErrHeld, key, r.Owner)
 			}
 		}
 		if cleared = ended(r); r.Attempt == 0 {
@@ -255,7 +255,7 @@ func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err 
 	case s.listing <- struct{}{}:
 		defer func() { <-s.listing }()
 	case <-ctx.Done():
-		return nil, &leases.UnavailableError{Reason: "too many lists of runs are in progress"}
+		return nil, errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists of runs in progress", cap(s.listing))
 	}
 	var found [buckets]bucket
 	err = forEach(ctx, buckets, func(ctx context.Context, i int) (err error) {

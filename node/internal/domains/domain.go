@@ -2,12 +2,12 @@ package domains
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
@@ -68,7 +68,7 @@ func (d *Domain) await(ctx context.Context) error {
 	case <-d.ready:
 		return d.err
 	case <-ctx.Done():
-		return &leases.UnavailableError{Reason: fmt.Sprintf("domain %s is not delegated yet; run coordd status", d.name)}
+		return errs.Errorf(leases.ErrUnavailable, "domain %s is not delegated yet; run coordd status", d.name)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -143,7 +144,7 @@ func (m *Manager) locate(ctx context.Context, name string) error {
 	switch self, _ := m.cfg.Cluster.Members(); {
 	case err != nil:
 		// The error must not redirect to the leader.
-		return &leases.UnavailableError{Reason: fmt.Sprintf("cannot look up domain %s: %v", name, strings.TrimPrefix(err.Error(), "unavailable: "))}
+		return errs.Errorf(leases.ErrUnavailable, "cannot look up domain %s: %v", name, err)
 	case !s.Held:
 		return nil
 	case s.Owner.Label != self.Name:

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
@@ -25,7 +26,7 @@ func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.Bre
 	}
 	switch {
 	case errors.Is(err, leases.ErrGrace):
-		return leases.BreakResult{}, &leases.UnavailableError{Reason: err.Error()}
+		return leases.BreakResult{}, errs.Errorf(leases.ErrUnavailable, "%v", err)
 	case err != nil:
 		return leases.BreakResult{}, err
 	case r.Outcome == table.Freed:

@@ -3,9 +3,9 @@ package lessor
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
@@ -93,7 +93,7 @@ func (le *Lessor) delegationError(ref leases.Ref, r table.Result, err error) err
 	case r.Outcome == table.Rejected:
 		return &leases.HeldError{Name: ref.Name, Holder: r.Lease.Owner, Since: r.Lease.AcquiredAt}
 	case r.Outcome == table.TokensExhausted:
-		return fmt.Errorf("%w: domain %s has used up its fencing tokens until the next epoch: restore Raft mode and the arbiter (see coordd status)", leases.ErrExhausted, ref.Name)
+		return errs.Errorf(leases.ErrExhausted, "domain %s has used up its fencing tokens until the next epoch; restore Raft mode and the arbiter (see coordd status)", ref.Name)
 	}
 	return le.acquireError(ref.Name, r, nil)
 }

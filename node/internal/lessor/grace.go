@@ -1,6 +1,7 @@
 package lessor
 
 import (
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -60,7 +61,7 @@ func (le *Lessor) checkGraceEnded() error {
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	if err := le.graceError(); err != nil {
-		return &leases.UnavailableError{Reason: err.Error()}
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	return nil
 }

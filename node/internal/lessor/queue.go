@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -116,7 +117,7 @@ func (le *Lessor) start(c *pendingAcquire) error {
 // checkCeiling repeats the check of a TTL under mu, because the ceiling may have been lowered (W5).
 func (le *Lessor) checkCeiling(ttl time.Duration) error {
 	if le.authority != nil && !le.authority.TTLAllowed(ttl) {
-		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered; try again"}
+		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered"}
 	}
 	return nil
 }
@@ -423,7 +424,8 @@ func (le *Lessor) acquireError(name string, r table.Result, err error) error {
 		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
 	case r.Outcome == table.ShardFull:
 		s, _ := le.replicator.shards()
-		return &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes)}
+		full := &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes)}
+		return errs.Advise(full, "release leases or shorten their attributes, because --shard-bytes is fixed at bootstrap")
 	default:
 		return &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
 	}

@@ -85,7 +85,7 @@ func (r *ownedTable) extendOne(session leases.ID, h leases.Ref, start, now clock
 	case l == nil || l.Token != h.Token || l.Session != session:
 		return notHeld(h, r.endRecord(h))
 	case w == nil || w.Token != h.Token: // applied, but not tracked yet
-		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted; try again", h.Name)}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted", h.Name)}
 	case l.Broken:
 		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
 	case w.expiring() || !now.Before(w.deadline):

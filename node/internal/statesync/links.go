@@ -161,7 +161,7 @@ func (l *linkSet) setMembers(cluster leases.ID, self string, ids []string) {
 }
 
 func notMember(id string) error {
-	return &leases.UnavailableError{Reason: id + " is not a known member; try again"}
+	return &leases.UnavailableError{Reason: id + " is not a known member"}
 }
 
 // add must be called with mu held.

@@ -61,7 +61,7 @@ func classify(err error) error {
 		return nil
 	case items.IsConnectError(err):
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
-	case strings.HasPrefix(err.Error(), marshalErrPrefix):
+	case strings.HasPrefix(err.Error(), marshalErrPrefix): //arch:error-text the SDK has no type for it
 		return fmt.Errorf("%w: invalid JSON in an operation: %w", guard.ErrNotSent, err)
 	}
 	switch code := status(err); code {

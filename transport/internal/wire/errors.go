@@ -1,10 +1,11 @@
 package wire
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"strings"
+	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -77,36 +78,28 @@ func ToStatus(err error) *coorddv1.Status {
 	if err == nil {
 		return nil
 	}
-	var internal *InternalError
-	if errors.As(err, &internal) {
-		return &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL, Reason: Truncate(reasonOf(err, internal, internal.Reason), MaxReason)}
-	}
-	for _, r := range errorMappings {
-		if errors.Is(err, r.sentinel) {
-			s := &coorddv1.Status{Code: r.code}
-			if r.encode != nil {
-				r.encode(err, s)
-			}
-			s.Reason = Truncate(err.Error(), MaxReason)
-			return s
+	s := &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL}
+	internal, isInternal := errors.AsType[*InternalError](err)
+	i := slices.IndexFunc(errorMappings, func(r errorMapping) bool { return errors.Is(err, r.sentinel) })
+	switch {
+	case isInternal && err == error(internal):
+		err = errors.New(internal.Reason) // the receiver adds the prefix
+	case isInternal:
+	case i >= 0:
+		if s.Code = errorMappings[i].code; errorMappings[i].encode != nil {
+			errorMappings[i].encode(err, s)
 		}
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
+		s.Code, err = coorddv1.Code_CODE_UNKNOWN_OUTCOME, noResponse(err)
 	}
-	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
-		return &coorddv1.Status{Code: coorddv1.Code_CODE_UNKNOWN_OUTCOME, Reason: Truncate(fmt.Sprintf("%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err)), MaxReason)}
-	}
-	return &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL, Reason: Truncate(err.Error(), MaxReason)}
+	cause, next := errs.Split(err)
+	s.NextStep = Truncate(next, MaxReason/4)
+	s.Reason = errs.Join(Truncate(cause, MaxReason-len(errs.Join("", s.NextStep))), s.NextStep)
+	return s
 }
 
-// reasonOf returns bare if err is inner, and err's full text if it wraps inner.
-func reasonOf(err, inner error, bare string) string {
-	if err == inner {
-		return bare
-	}
-	return err.Error()
-}
-
-// FromStatus decodes s, or returns nil for success. The result has the same sentinel, typed error
-// and text as the original.
+// FromStatus decodes s, or returns nil for success. The result has the same sentinel, typed error,
+// text and next step as the original.
 func FromStatus(s *coorddv1.Status) error {
 	if s.GetCode() == coorddv1.Code_CODE_UNSPECIFIED {
 		return nil
@@ -122,10 +115,11 @@ func FromStatus(s *coorddv1.Status) error {
 				err = typed
 			}
 		}
-		if reason == "" || reason == err.Error() {
+		if reason == "" || reason == err.Error() { //arch:error-text it only saves a wrapper
 			return err
 		}
-		return errs.Errorf(err, "%s", reason)
+		cause, next := errs.Cut(reason, s.NextStep)
+		return errs.Advise(errs.Errorf(err, "%s", cause), next)
 	}
 	if s.Code != coorddv1.Code_CODE_INTERNAL {
 		reason = fmt.Sprintf("unknown status code %d: %s", s.Code, reason)
@@ -166,7 +160,7 @@ func FromGRPC(err error) error {
 	case err == nil:
 		return nil
 	case !ok && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) && !errors.Is(err, leases.ErrUnknownOutcome):
-		return errs.Errorf(errors.Join(leases.ErrUnknownOutcome, err), "%v: %s", leases.ErrUnknownOutcome, describeNoResponse(err))
+		return noResponse(err)
 	case !ok:
 		return err
 	}
@@ -181,8 +175,10 @@ func FromGRPC(err error) error {
 	switch st.Code() {
 	case codes.OK:
 		return nil
-	case codes.DeadlineExceeded, codes.Canceled:
-		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, describeNoResponse(errors.New(msg)))
+	case codes.DeadlineExceeded:
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, DescribeCause(context.DeadlineExceeded))
+	case codes.Canceled:
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, DescribeCause(context.Canceled))
 	case codes.Unavailable:
 		return fmt.Errorf("%w: connection lost (%s)", leases.ErrUnknownOutcome, msg)
 	case codes.ResourceExhausted:
@@ -195,14 +191,13 @@ func FromGRPC(err error) error {
 	return &InternalError{Reason: msg}
 }
 
-// describeNoResponse describes a call that was cut short by the context error err.
-func describeNoResponse(err error) string {
-	for _, end := range []error{context.DeadlineExceeded, context.Canceled} {
-		if err.Error() == end.Error() {
-			return DescribeCause(end)
-		}
+// noResponse returns the unknown outcome of a call that was cut short by the context error err.
+func noResponse(err error) error {
+	match := errors.Join(leases.ErrUnknownOutcome, err)
+	if err == context.DeadlineExceeded || err == context.Canceled {
+		return errs.Errorf(match, "%v: %s", leases.ErrUnknownOutcome, DescribeCause(err))
 	}
-	return fmt.Sprintf("no response (%v)", err)
+	return errs.Errorf(match, "%v: no response (%v)", leases.ErrUnknownOutcome, err)
 }
 
 func encodeHeld(err error, s *coorddv1.Status) {
@@ -421,23 +416,22 @@ func decodeBehind(s *coorddv1.Status) error {
 }
 
 func encodeUnavailable(err error, s *coorddv1.Status) {
+	cause, _ := errors.AsType[leases.Cause](err)
+	s.Cause = string(cause)
 	if e, ok := errors.AsType[*leases.CeilingError](err); ok {
 		s.Details = &coorddv1.Status_Ceiling{Ceiling: &coorddv1.Ceiling{TtlMs: MillisUp(e.TTL), CeilingMs: MillisUp(e.Ceiling), Fallback: e.Fallback}}
 	}
 }
 
-// decodeUnavailable recovers an UnavailableError from the text alone.
 func decodeUnavailable(s *coorddv1.Status) error {
 	if d := s.GetCeiling(); d != nil {
 		return &leases.CeilingError{TTL: fromMillis(d.TtlMs), Ceiling: fromMillis(d.CeilingMs), Fallback: d.Fallback}
 	}
-	reason, sentinel := Truncate(s.Reason, MaxReason), leases.ErrUnavailable.Error()
-	if _, rest, ok := strings.Cut(reason, sentinel+": "); ok {
-		reason = rest
-	} else if reason == "" || strings.HasSuffix(reason, sentinel) {
-		return nil
+	if s.Cause != "" {
+		return leases.Cause(Truncate(s.Cause, MaxDetail))
 	}
-	return &leases.UnavailableError{Reason: reason}
+	reason, _ := errs.Cut(Truncate(s.Reason, MaxReason), s.NextStep)
+	return &leases.UnavailableError{Reason: cmp.Or(reason, leases.ErrUnavailable.Error())}
 }
 
 // DescribeCause describes the cause of a canceled context for users.
@@ -457,9 +451,8 @@ func ReadError(err error) error {
 	if !errors.Is(err, leases.ErrUnknownOutcome) && !errors.Is(err, leases.ErrClosed) {
 		return err
 	}
-	reason := strings.TrimPrefix(err.Error(), leases.ErrUnknownOutcome.Error())
-	if reason = strings.TrimPrefix(reason, ": "); reason == "" {
-		reason = "no response"
+	if err == leases.ErrUnknownOutcome {
+		return &leases.UnavailableError{Reason: "no response"}
 	}
-	return &leases.UnavailableError{Reason: reason}
+	return errs.Recast(err, leases.ErrUnknownOutcome, leases.ErrUnavailable)
 }

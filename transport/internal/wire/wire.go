@@ -30,12 +30,6 @@ const ForwardHeader = "coordd-forward"
 // are the client's subject and address.
 const CallerHeader = "coordd-caller-bin"
 
-// NoIssuerKeys is in the reason of a member that cannot verify a token, although others might.
-const NoIssuerKeys = "cannot fetch the signing keys"
-
-// PolicyChanged is the reason of a healthy member that ends a stream to apply a new policy.
-const PolicyChanged = "the caller's permissions have changed; reconnect"
-
 // Limits of one session stream.
 const (
 	MaxCalls  = 512   // calls per message

@@ -4,9 +4,12 @@ from typing import Any
 class Error(Exception):
     """The base of this package's exceptions.
 
-    code and details are those of the HTTP API, such as "INVALID". They are empty if the error did
-    not come from a member.
+    code (such as "INVALID"), details, cause and next_step are those of the HTTP API. They are empty
+    if the error did not come from a member.
     """
+
+    cause = ""
+    next_step = ""
 
     def __init__(self, message: str, code: str = "", details: dict[str, Any] | None = None) -> None:
         super().__init__(message)

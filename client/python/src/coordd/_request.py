@@ -128,9 +128,11 @@ class Request:
                 return result
             error = result["error"]
             kind = ERRORS.get(error["code"], Unavailable if status >= 429 else Error)
-            return kind(error["message"], error["code"], error.get("details"))
+            failure = kind(error["message"], error["code"], error.get("details"))
+            failure.cause, failure.next_step = error.get("cause", ""), error.get("next_step", "")
+            return failure
         except (ValueError, LookupError, TypeError):  # from a proxy, or from Go's TLS listener
-            self.tls_failed = status == 400 and b"HTTPS" in text
+            self.tls_failed = status == 400 and not self._credentials  # plaintext at a TLS port
             return Unavailable(f"{self.member.describe()}: HTTP {status}: {text[:200].decode(errors='replace')!r}")
 
     def _exchange(self, path: str, body: bytes | None, timeout: float, wait: bool) -> tuple[int, bytes]:

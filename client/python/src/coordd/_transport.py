@@ -98,7 +98,9 @@ class Transport:
                 if now() >= deadline:
                     self._preferred = member
                     last = last or Unavailable("no member responded")
-                    raise Unavailable(f"timed out: {self._explain(last)}", last.code, last.details)
+                    timed_out = Unavailable(f"timed out: {self._explain(last)}", last.code, last.details)
+                    timed_out.cause, timed_out.next_step = last.cause, last.next_step
+                    raise timed_out
                 if now() >= warn_at:
                     log.warning("waiting to %s%s", purpose, f": {self._explain(last)}" if last else "")
                     warn_at = now() + WARN_EVERY

@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -173,7 +174,7 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	}
 	fmt.Fprintf(cmd.ErrOrStderr(), "Rewriting %d shards and the root register.\n", root.Params.Shards.Count)
 	if err := r.Apply(cmd.Context()); err != nil {
-		return cli.Exit(cli.ExitUnavailable, fmt.Errorf("%w; run this command again", err))
+		return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
 	}
 	fmt.Fprintln(cmd.ErrOrStderr(), "Done. Start any stopped members, and follow the takeover with coordd status.")
 	return nil
@@ -238,7 +239,7 @@ that may retry one.`,
 				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0])
 			}
 			if err != nil {
-				return cli.Exit(cli.ExitUnavailable, fmt.Errorf("%w; run this command again", err))
+				return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
 			}
 			return out.Print(cmd.OutOrStdout(), acceptedView{accepted})
 		},

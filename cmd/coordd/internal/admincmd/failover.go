@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
@@ -113,7 +114,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 				return takeoverView{Epoch: resp.GetEpoch()}, err
 			})
 			if errors.Is(err, leases.ErrUnknownOutcome) {
-				err = fmt.Errorf("%w; coordd authority history shows whether the takeover happened", err)
+				err = errs.Advise(err, "coordd authority history shows whether the takeover happened")
 			}
 			return err
 		},

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/transport"
@@ -200,9 +201,9 @@ func role(m *coorddv1.Member) string {
 
 func writeStores(w io.Writer, stores []*coorddv1.ArbiterHealth) {
 	writeSection(w, "STORE\tSITE\tREACHABLE\tROUND TRIP\tNOTE", stores, func(s *coorddv1.ArbiterHealth) []string {
-		note, _, _ := strings.Cut(s.Error, "; ") // the verdict has the next step
+		note := s.Error // the verdict has the next step
 		if s.Unused {
-			note = "unused: " + cmp.Or(s.Error, "not part of the arbiter")
+			note = "unused: " + errs.Join(cmp.Or(s.Error, "not part of the arbiter"), s.NextStep)
 		}
 		latency := roundTrip(s.RoundTripUs, s.Reachable)
 		return []string{s.Store, dash(cmp.Or(s.Site, s.Provider)), yesNo(s.Reachable), latency, dash(note)}

@@ -38,7 +38,7 @@ func TestVerdict(t *testing.T) {
 			health.Degraded, "runs as n2, at a:1 and b:1", "stop the extra process",
 		},
 		{
-			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error = "it is gone; restore it" },
+			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error, c.Authority.Arbiter.NextStep = "it is gone", "restore it" },
 			health.Degraded, "it is gone", "restore it",
 		},
 		{

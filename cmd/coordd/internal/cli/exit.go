@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -155,26 +156,23 @@ func SplitErrors(err error) []error {
 	return []error{err}
 }
 
-// explain formats a command's final error as "cause; next step". Lower layers append a flag's
-// timeout to their own advice, so it is moved back to the cause.
+// explain formats a command's final error as "cause; next step".
 func explain(err error) string {
-	text := strings.TrimPrefix(OneLine(err), leases.ErrUnavailable.Error()+": ")
-	suffix := ""
-	if timeout, ok := errors.AsType[flagTimeout](err); ok {
-		if rest, ok := strings.CutSuffix(text, ": "+timeout.Error()); ok {
-			text, suffix = strings.ReplaceAll(rest, timeout.Error(), "no response"), ", "+timeout.Error()
+	cause, next := errs.Split(err)
+	timeout, timedOut := errors.AsType[flagTimeout](err)
+	if timedOut { // lower layers may quote it too
+		if rest, ok := strings.CutSuffix(cause, ": "+timeout.Error()); ok { //arch:error-text for wording only
+			cause = strings.ReplaceAll(rest, timeout.Error(), "no response") + ", " + timeout.Error()
 		}
 	}
-	if i := strings.LastIndex(text, "; "); i >= 0 {
-		return text[:i] + suffix + text[i:]
-	}
 	switch {
+	case next != "":
 	case errors.Is(err, leases.ErrHeld):
-		suffix += "; retry later or increase --wait"
+		next = "retry later or increase --wait"
 	case errors.Is(err, leases.ErrNoQuorum):
-		suffix += "; see coordd status for the cause"
-	case errors.Is(err, leases.ErrUnavailable) && suffix != "":
-		suffix += "; check the nodes with coordd status"
+		next = "see coordd status for the cause"
+	case errors.Is(err, leases.ErrUnavailable) && timedOut:
+		next = "check the nodes with coordd status"
 	}
-	return text + suffix
+	return OneLine(errors.New(errs.Join(cause, next)))
 }

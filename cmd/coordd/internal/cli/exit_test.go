@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -52,7 +53,7 @@ func TestErrorsEndWithTheNextStep(t *testing.T) {
 		{errors.New("disk full"), "disk full"},
 		{leases.ErrHeld, leases.ErrHeld.Error() + "; retry later or increase --wait"},
 		{late(leases.ErrNoQuorum), "no quorum, gave up after 1s (--timeout); see coordd status for the cause"},
-		{late(&leases.UnavailableError{Reason: "n1 is down; start it"}), "n1 is down, gave up after 1s (--timeout); start it"},
+		{late(errs.Errorf(leases.ErrUnavailable, "n1 is down; start it")), "n1 is down, gave up after 1s (--timeout); start it"},
 		{late(&leases.UnavailableError{Reason: "n1 hangs"}), "n1 hangs, gave up after 1s (--timeout); check the nodes with coordd status"},
 	} {
 		if got := explain(c.err); got != c.want {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -71,7 +72,7 @@ func (r *runner) connect(ctx context.Context) error {
 	for _, m := range c.GetMembers() {
 		addrs[m.GetName()] = m.GetAddress()
 		if !m.GetVoter() {
-			return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not a voter (%s); wait until all members are voters", m.GetName(), m.GetNote())}
+			return errs.Errorf(leases.ErrUnavailable, "%s is not a voter (%s); wait until all members are voters", m.GetName(), m.GetNote())
 		}
 	}
 	if len(addrs) < 3 {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -260,7 +261,7 @@ func (a *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.G
 	case errors.Is(err, leases.ErrNotHeld) && a.attempt.IsZero():
 		_ = s.Withdraw(ctx, a.request.Name, a.request.Attempt) // an earlier request may still be in flight
 		a.newAttempt()
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the lease ended before it was confirmed: %v", err)}
+		return errs.Errorf(leases.ErrUnavailable, "the lease ended before it was confirmed: %v", err)
 	case err == nil && !clock.System().Now().Before(a.deadline):
 		return fmt.Errorf("%w: the lease was confirmed too late", leases.ErrUnknownOutcome)
 	}

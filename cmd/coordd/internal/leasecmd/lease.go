@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -96,7 +97,7 @@ elapsed since your last successful renewal began.`,
 			}
 			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, r.call)
 			if notHeld, ok := errors.AsType[*leases.NotHeldError](err); ok && notHeld.Reason == leases.ReasonBroken {
-				err = fmt.Errorf("%w; stop working, then release the lease", err)
+				err = errs.Advise(err, "stop working, then release the lease")
 			}
 			if err != nil {
 				return err

@@ -573,7 +573,7 @@ func TestWatchWarnsOncePerOutage(t *testing.T) {
 		{"already warned", leases.ErrNoQuorum, true, ""},
 		{"reconnected", nil, false, ""},
 		{"canceled", context.Canceled, false, ""},
-		{"canceled after a long outage", context.Canceled, true, "coordd: unavailable: the watch timed out; retrying\n"},
+		{"canceled after a long outage", context.Canceled, true, "coordd: the watch timed out; retrying\n"},
 	} {
 		if c.late {
 			w.outage.Since = clock.System().Now().Add(-time.Minute)

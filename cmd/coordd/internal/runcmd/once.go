@@ -209,7 +209,8 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 // reportIfSlow runs call, which must be idempotent and retry until its context ends. If that takes
 // longer than an election, it reports the reason once and continues.
 func reportIfSlow(ctx context.Context, call func(context.Context) error, report func(error)) error {
-	first, cancel := cli.WithTimeout(ctx, 2*cli.ProbeInterval)
+	const slow = 2 * cli.ProbeInterval
+	first, cancel := context.WithTimeoutCause(ctx, slow, fmt.Errorf("tried for %v", slow))
 	defer cancel()
 	err := call(first)
 	if err == nil || first.Err() == nil || ctx.Err() != nil {

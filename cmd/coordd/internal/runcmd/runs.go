@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
@@ -151,7 +152,7 @@ is running.`,
 			var unknown error
 			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
-					unknown, err = fmt.Errorf("%w; check with coordd runs list", err), nil // a retry could clear a later run
+					unknown, err = errs.Advise(err, "check with coordd runs list"), nil // a retry could clear a later run
 				}
 				return err
 			})

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -124,9 +125,9 @@ func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, 
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
 	case f.restore.Value != restoreAny && cli.Retryable(err):
-		return nil, fmt.Errorf("%w; start those members, or use --restore any to accept possibly older state", err)
+		return nil, errs.Advise(err, "start those members, or use --restore any to accept possibly older state")
 	case f.restore.Value != restoreAny:
-		return nil, fmt.Errorf("%w; use --restore any to start from what is left, which may be nothing", err)
+		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
 	}
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()

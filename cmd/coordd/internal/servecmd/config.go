@@ -72,7 +72,7 @@ func readConfig(file string) (*yaml.Node, error) {
 	case errors.Is(err, io.EOF):
 		return nil, nil
 	case err != nil:
-		return nil, errors.New(strings.TrimPrefix(err.Error(), "yaml: "))
+		return nil, errors.New(strings.TrimPrefix(err.Error(), "yaml: ")) //arch:error-text for wording only
 	case documents.Decode(&second) == nil:
 		return nil, fmt.Errorf("line %d: unexpected second YAML document", second.Line)
 	}

@@ -3116,6 +3116,8 @@ type Status struct {
 	//	*Status_Behind
 	//	*Status_Ceiling
 	Details       isStatus_Details `protobuf_oneof:"details"`
+	Cause         string           `protobuf:"bytes,16,opt,name=cause,proto3" json:"cause,omitempty"`                       // for CODE_UNAVAILABLE: policy_changed, no_issuer_keys or empty
+	NextStep      string           `protobuf:"bytes,17,opt,name=next_step,json=nextStep,proto3" json:"next_step,omitempty"` // the advice at the end of reason, if any
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3286,6 +3288,20 @@ func (x *Status) GetCeiling() *Ceiling {
 		}
 	}
 	return nil
+}
+
+func (x *Status) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Status) GetNextStep() string {
+	if x != nil {
+		return x.NextStep
+	}
+	return ""
 }
 
 type isStatus_Details interface {
@@ -4916,11 +4932,12 @@ type Authority struct {
 	WindowSource       string                 `protobuf:"bytes,16,opt,name=window_source,json=windowSource,proto3" json:"window_source,omitempty"`                   // arbiter or unanimity
 	Arbiter            *ArbiterHealth         `protobuf:"bytes,17,opt,name=arbiter,proto3" json:"arbiter,omitempty"`                                                 // as seen by this node
 	Shards             *Shards                `protobuf:"bytes,18,opt,name=shards,proto3" json:"shards,omitempty"`
-	History            []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"`                                        // oldest first
-	Partitioned        []string               `protobuf:"bytes,40,rep,name=partitioned,proto3" json:"partitioned,omitempty"`                                // unreachable members whose heartbeats at the arbiter advance
-	RebootstrapWait    string                 `protobuf:"bytes,41,opt,name=rebootstrap_wait,json=rebootstrapWait,proto3" json:"rebootstrap_wait,omitempty"` // why no new Raft group forms; set in fallback mode without a leader
-	FailbackWait       string                 `protobuf:"bytes,42,opt,name=failback_wait,json=failbackWait,proto3" json:"failback_wait,omitempty"`          // why the last attempt to fail back failed; set in fallback mode
-	RunsBlocked        bool                   `protobuf:"varint,43,opt,name=runs_blocked,json=runsBlocked,proto3" json:"runs_blocked,omitempty"`            // no key of a run starts until an operator accepts the loss of run records
+	History            []*AuthorityChange     `protobuf:"bytes,19,rep,name=history,proto3" json:"history,omitempty"`                                             // oldest first
+	Partitioned        []string               `protobuf:"bytes,40,rep,name=partitioned,proto3" json:"partitioned,omitempty"`                                     // unreachable members whose heartbeats at the arbiter advance
+	RebootstrapWait    string                 `protobuf:"bytes,41,opt,name=rebootstrap_wait,json=rebootstrapWait,proto3" json:"rebootstrap_wait,omitempty"`      // why no new Raft group forms; set in fallback mode without a leader
+	FailbackWait       string                 `protobuf:"bytes,42,opt,name=failback_wait,json=failbackWait,proto3" json:"failback_wait,omitempty"`               // why the last attempt to fail back failed; set in fallback mode
+	FailbackNextStep   string                 `protobuf:"bytes,44,opt,name=failback_next_step,json=failbackNextStep,proto3" json:"failback_next_step,omitempty"` // what to do about failback_wait, if known
+	RunsBlocked        bool                   `protobuf:"varint,43,opt,name=runs_blocked,json=runsBlocked,proto3" json:"runs_blocked,omitempty"`                 // no key of a run starts until an operator accepts the loss of run records
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -5109,6 +5126,13 @@ func (x *Authority) GetFailbackWait() string {
 	return ""
 }
 
+func (x *Authority) GetFailbackNextStep() string {
+	if x != nil {
+		return x.FailbackNextStep
+	}
+	return ""
+}
+
 func (x *Authority) GetRunsBlocked() bool {
 	if x != nil {
 		return x.RunsBlocked
@@ -5128,6 +5152,7 @@ type ArbiterHealth struct {
 	Site          string                 `protobuf:"bytes,7,opt,name=site,proto3" json:"site,omitempty"`                                     // a store's label; optional
 	Provider      string                 `protobuf:"bytes,8,opt,name=provider,proto3" json:"provider,omitempty"`                             // aws or azure if only that cloud offers this kind of store
 	Unused        bool                   `protobuf:"varint,9,opt,name=unused,proto3" json:"unused,omitempty"`                                // this node lists the store, but it is not part of the arbiter
+	NextStep      string                 `protobuf:"bytes,10,opt,name=next_step,json=nextStep,proto3" json:"next_step,omitempty"`            // what to do about error, if known
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5223,6 +5248,13 @@ func (x *ArbiterHealth) GetUnused() bool {
 		return x.Unused
 	}
 	return false
+}
+
+func (x *ArbiterHealth) GetNextStep() string {
+	if x != nil {
+		return x.NextStep
+	}
+	return ""
 }
 
 type Shards struct {
@@ -5866,7 +5898,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\bposition\x18\x03 \x01(\rR\bposition\"]\n" +
 	"\x05Ended\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12)\n" +
-	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\xdf\x05\n" +
+	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\x92\x06\n" +
 	"\x06Status\x12#\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x0f.coordd.v1.CodeR\x04code\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
@@ -5886,7 +5918,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"incomplete\x18\r \x01(\v2\x15.coordd.v1.IncompleteH\x00R\n" +
 	"incomplete\x12+\n" +
 	"\x06behind\x18\x0e \x01(\v2\x11.coordd.v1.BehindH\x00R\x06behind\x12.\n" +
-	"\aceiling\x18\x0f \x01(\v2\x12.coordd.v1.CeilingH\x00R\aceilingB\t\n" +
+	"\aceiling\x18\x0f \x01(\v2\x12.coordd.v1.CeilingH\x00R\aceiling\x12\x14\n" +
+	"\x05cause\x18\x10 \x01(\tR\x05cause\x12\x1b\n" +
+	"\tnext_step\x18\x11 \x01(\tR\bnextStepB\t\n" +
 	"\adetails\"I\n" +
 	"\x05Stale\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x14\n" +
@@ -6007,7 +6041,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xb9\x06\n" +
+	"\x0f_gossip_members\"\xe7\x06\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6034,8 +6068,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\ahistory\x18\x13 \x03(\v2\x1a.coordd.v1.AuthorityChangeR\ahistory\x12 \n" +
 	"\vpartitioned\x18( \x03(\tR\vpartitioned\x12)\n" +
 	"\x10rebootstrap_wait\x18) \x01(\tR\x0frebootstrapWait\x12#\n" +
-	"\rfailback_wait\x18* \x01(\tR\ffailbackWait\x12!\n" +
-	"\fruns_blocked\x18+ \x01(\bR\vrunsBlocked\"\x8f\x02\n" +
+	"\rfailback_wait\x18* \x01(\tR\ffailbackWait\x12,\n" +
+	"\x12failback_next_step\x18, \x01(\tR\x10failbackNextStep\x12!\n" +
+	"\fruns_blocked\x18+ \x01(\bR\vrunsBlocked\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +
@@ -6045,7 +6080,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06stores\x18\x06 \x03(\v2\x18.coordd.v1.ArbiterHealthR\x06stores\x12\x12\n" +
 	"\x04site\x18\a \x01(\tR\x04site\x12\x1a\n" +
 	"\bprovider\x18\b \x01(\tR\bprovider\x12\x16\n" +
-	"\x06unused\x18\t \x01(\bR\x06unused\"s\n" +
+	"\x06unused\x18\t \x01(\bR\x06unused\x12\x1b\n" +
+	"\tnext_step\x18\n" +
+	" \x01(\tR\bnextStep\"s\n" +
 	"\x06Shards\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12#\n" +
