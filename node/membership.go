@@ -266,10 +266,10 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 			continue
 		}
 		if s.ID == raft.ServerID(ms.local.identity().ServerID()) {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a unique name: the leader uses this one, at " + ms.cfg.Advertise}
+			return false, errs.Errorf(leases.ErrInvalid, "the leader at %s uses this name; choose a unique name", ms.cfg.Advertise)
 		}
 		if e, alive := ms.dir.Alive(string(s.ID)); alive {
-			return false, &leases.InvalidError{Field: "name", Value: joiner.GetName(), Want: "a unique name: a live member uses this one, at " + e.Address}
+			return false, errs.Errorf(leases.ErrInvalid, "a live member at %s uses this name; choose a unique name", e.Address)
 		}
 		ms.log.Info("removing previous incarnation of member", "member", s.ID, "for", id)
 		if err := ms.removeServer(ctx, g, s); err != nil {

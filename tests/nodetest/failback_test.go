@@ -110,7 +110,7 @@ func TestFailbackCostsNoLease(t *testing.T) {
 				}
 				time.Sleep(25 * time.Second) // includes another attempt
 				root := c.WaitMode(authority.Fallback)
-				if f := root.Failback; f.Failures < 2 || !strings.Contains(f.Cause, tt.cause) {
+				if f := root.Failback; f.Failures < 2 || !strings.Contains(f.Cause+"; "+f.NextStep, tt.cause) {
 					t.Errorf("got %+v, want a second failure with %q", f, tt.cause)
 				}
 				for i := range c.Size() {

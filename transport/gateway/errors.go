@@ -13,8 +13,6 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -63,7 +61,7 @@ func errorBody(s *coorddv1.Status) []byte {
 	body.Error.Code = strings.TrimPrefix(s.Code.String(), "CODE_")
 	body.Error.Message, body.Error.Cause, body.Error.NextStep = s.Reason, s.Cause, s.NextStep
 	body.Error.Details = json.RawMessage("{}")
-	if d := details(s); d != nil {
+	if d := wire.Details(s); d != nil {
 		if b, err := marshal(d); err == nil {
 			body.Error.Details = b
 		}
@@ -75,16 +73,6 @@ func errorBody(s *coorddv1.Status) []byte {
 		panic(fmt.Sprintf("gateway: cannot encode error: %v", err)) // unreachable
 	}
 	return bytes.TrimSpace(out.Bytes())
-}
-
-// details returns the detail message of s, or nil.
-func details(s *coorddv1.Status) proto.Message {
-	m := s.ProtoReflect()
-	f := m.WhichOneof(m.Descriptor().Oneofs().ByName("details"))
-	if f == nil || f.Kind() != protoreflect.MessageKind {
-		return nil
-	}
-	return m.Get(f).Message().Interface()
 }
 
 // reject responds with err and an explicit HTTP status.

@@ -3,6 +3,7 @@ package await
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 )
@@ -84,19 +86,13 @@ func Half(ctx context.Context) (context.Context, context.CancelFunc) {
 // Unknown returns the error for a request whose context ended before its result was known. It
 // matches leases.ErrUnknownOutcome and the context's cause.
 func Unknown(ctx context.Context) error {
-	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, noResponse{context.Cause(ctx)})
-}
-
-type noResponse struct{ cause error }
-
-func (e noResponse) Unwrap() error { return e.cause }
-
-func (e noResponse) Error() string {
-	switch e.cause {
+	cause := context.Cause(ctx)
+	match := errors.Join(leases.ErrUnknownOutcome, cause)
+	switch cause {
 	case context.DeadlineExceeded:
-		return "timed out waiting for a response"
+		return errs.Errorf(match, "%v: timed out waiting for a response", leases.ErrUnknownOutcome)
 	case context.Canceled:
-		return "canceled while waiting for a response"
+		return errs.Errorf(match, "%v: canceled while waiting for a response", leases.ErrUnknownOutcome)
 	}
-	return "no response: " + e.cause.Error()
+	return errs.Errorf(match, "%v: no response: %v", leases.ErrUnknownOutcome, cause)
 }

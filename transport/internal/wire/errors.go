@@ -1,14 +1,13 @@
 package wire
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
@@ -25,42 +24,48 @@ const (
 	MaxDetail = leases.MaxName
 )
 
-// errorMapping links a sentinel error to its status codes and to the codec of its typed error.
+// errorMapping links a sentinel error to its status codes.
 type errorMapping struct {
 	sentinel error
 	code     coorddv1.Code
 	grpc     codes.Code
-	// encode stores the typed error from err's tree, if any, in s.
-	encode func(err error, s *coorddv1.Status)
-	// decode returns the typed error that s carries, or nil.
-	decode func(s *coorddv1.Status) error
 }
 
 // errorMappings is searched in order, so the errors with the weakest guarantees come first.
 // An error also comes before the more general one that it matches, such as ErrLost or ErrInvalid.
 var errorMappings = []errorMapping{
-	{leases.ErrUnknownOutcome, coorddv1.Code_CODE_UNKNOWN_OUTCOME, codes.DeadlineExceeded, nil, nil},
-	{peers.ErrUnconfirmed, coorddv1.Code_CODE_UNCONFIRMED, codes.DeadlineExceeded, encodeUnconfirmed, decodeUnconfirmed},
-	{checkpoints.ErrStale, coorddv1.Code_CODE_STALE, codes.FailedPrecondition, encodeStale, decodeStale},
-	{checkpoints.ErrIncomplete, coorddv1.Code_CODE_INCOMPLETE, codes.Unavailable, encodeIncomplete, decodeIncomplete},
-	{peers.ErrBehind, coorddv1.Code_CODE_BEHIND, codes.Unavailable, encodeBehind, decodeBehind},
-	{runs.ErrRecordsLost, coorddv1.Code_CODE_RECORDS_LOST, codes.FailedPrecondition, nil, nil},
-	{leases.ErrGrace, coorddv1.Code_CODE_GRACE, codes.Unavailable, encodeGrace, decodeGrace},
-	{leases.ErrHeld, coorddv1.Code_CODE_HELD, codes.FailedPrecondition, encodeHeld, decodeHeld},
-	{leases.ErrNotHeld, coorddv1.Code_CODE_NOT_HELD, codes.NotFound, encodeNotHeld, decodeNotHeld},
-	{leases.ErrWrongCluster, coorddv1.Code_CODE_WRONG_CLUSTER, codes.FailedPrecondition, encodeWrongCluster, decodeWrongCluster},
-	{leases.ErrUnauthenticated, coorddv1.Code_CODE_UNAUTHENTICATED, codes.Unauthenticated, nil, nil},
-	{leases.ErrDenied, coorddv1.Code_CODE_PERMISSION_DENIED, codes.PermissionDenied, nil, nil},
-	{leases.ErrInvalid, coorddv1.Code_CODE_INVALID, codes.InvalidArgument, encodeInvalid, decodeInvalid},
-	{leases.ErrMissed, coorddv1.Code_CODE_MISSED, codes.OutOfRange, encodeMissed, decodeMissed},
-	{leases.ErrExhausted, coorddv1.Code_CODE_EXHAUSTED, codes.ResourceExhausted, encodeExhausted, decodeExhausted},
-	{leases.ErrNotLeader, coorddv1.Code_CODE_NOT_LEADER, codes.FailedPrecondition, encodeNotLeader, decodeNotLeader},
-	{leases.ErrNoQuorum, coorddv1.Code_CODE_NO_QUORUM, codes.Unavailable, nil, nil},
-	{leases.ErrExpired, coorddv1.Code_CODE_EXPIRED, codes.Aborted, nil, nil},
-	{leases.ErrReleased, coorddv1.Code_CODE_RELEASED, codes.Aborted, nil, nil},
-	{leases.ErrLost, coorddv1.Code_CODE_LOST, codes.Aborted, nil, nil},
-	{leases.ErrClosed, coorddv1.Code_CODE_CLOSED, codes.Unavailable, nil, nil},
-	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable, encodeUnavailable, decodeUnavailable},
+	{leases.ErrUnknownOutcome, coorddv1.Code_CODE_UNKNOWN_OUTCOME, codes.DeadlineExceeded},
+	{peers.ErrUnconfirmed, coorddv1.Code_CODE_UNCONFIRMED, codes.DeadlineExceeded},
+	{checkpoints.ErrStale, coorddv1.Code_CODE_STALE, codes.FailedPrecondition},
+	{checkpoints.ErrIncomplete, coorddv1.Code_CODE_INCOMPLETE, codes.Unavailable},
+	{peers.ErrBehind, coorddv1.Code_CODE_BEHIND, codes.Unavailable},
+	{runs.ErrRecordsLost, coorddv1.Code_CODE_RECORDS_LOST, codes.FailedPrecondition},
+	{leases.ErrGrace, coorddv1.Code_CODE_GRACE, codes.Unavailable},
+	{leases.ErrHeld, coorddv1.Code_CODE_HELD, codes.FailedPrecondition},
+	{leases.ErrNotHeld, coorddv1.Code_CODE_NOT_HELD, codes.NotFound},
+	{leases.ErrWrongCluster, coorddv1.Code_CODE_WRONG_CLUSTER, codes.FailedPrecondition},
+	{leases.ErrUnauthenticated, coorddv1.Code_CODE_UNAUTHENTICATED, codes.Unauthenticated},
+	{leases.ErrDenied, coorddv1.Code_CODE_PERMISSION_DENIED, codes.PermissionDenied},
+	{leases.ErrInvalid, coorddv1.Code_CODE_INVALID, codes.InvalidArgument},
+	{leases.ErrMissed, coorddv1.Code_CODE_MISSED, codes.OutOfRange},
+	{leases.ErrExhausted, coorddv1.Code_CODE_EXHAUSTED, codes.ResourceExhausted},
+	{leases.ErrNotLeader, coorddv1.Code_CODE_NOT_LEADER, codes.FailedPrecondition},
+	{leases.ErrNoQuorum, coorddv1.Code_CODE_NO_QUORUM, codes.Unavailable},
+	{leases.ErrExpired, coorddv1.Code_CODE_EXPIRED, codes.Aborted},
+	{leases.ErrReleased, coorddv1.Code_CODE_RELEASED, codes.Aborted},
+	{leases.ErrLost, coorddv1.Code_CODE_LOST, codes.Aborted},
+	{leases.ErrClosed, coorddv1.Code_CODE_CLOSED, codes.Unavailable},
+	{leases.ErrUnavailable, coorddv1.Code_CODE_UNAVAILABLE, codes.Unavailable},
+}
+
+// mappingOf returns the first mapping that err matches, or else the one for an internal error.
+func mappingOf(err error) errorMapping {
+	for _, m := range errorMappings {
+		if errors.Is(err, m.sentinel) {
+			return m
+		}
+	}
+	return errorMapping{nil, coorddv1.Code_CODE_INTERNAL, codes.Internal}
 }
 
 // InternalError is a remote error without a mapping: a bug, or a code from a later release. The
@@ -80,15 +85,13 @@ func ToStatus(err error) *coorddv1.Status {
 	}
 	s := &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL}
 	internal, isInternal := errors.AsType[*InternalError](err)
-	i := slices.IndexFunc(errorMappings, func(r errorMapping) bool { return errors.Is(err, r.sentinel) })
-	switch {
+	switch m := mappingOf(err); {
 	case isInternal && err == error(internal):
 		err = errors.New(internal.Reason) // the receiver adds the prefix
 	case isInternal:
-	case i >= 0:
-		if s.Code = errorMappings[i].code; errorMappings[i].encode != nil {
-			errorMappings[i].encode(err, s)
-		}
+	case m.sentinel != nil:
+		s.Code = m.code
+		encodeDetails(err, s)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		s.Code, err = coorddv1.Code_CODE_UNKNOWN_OUTCOME, noResponse(err)
 	}
@@ -109,11 +112,9 @@ func FromStatus(s *coorddv1.Status) error {
 		if s.Code != r.code {
 			continue
 		}
-		err := r.sentinel
-		if r.decode != nil {
-			if typed := r.decode(s); typed != nil {
-				err = typed
-			}
+		err := decodeDetails(s)
+		if mappingOf(err).code != s.Code { // the details are missing, or belong to another code
+			err = r.sentinel
 		}
 		if reason == "" || reason == err.Error() { //arch:error-text it only saves a wrapper
 			return err
@@ -200,149 +201,138 @@ func noResponse(err error) error {
 	return errs.Errorf(match, "%v: no response (%v)", leases.ErrUnknownOutcome, err)
 }
 
-func encodeHeld(err error, s *coorddv1.Status) {
-	var e *leases.HeldError
-	if !errors.As(err, &e) {
-		return
+// encodeDetails stores in s the typed error from err's tree that belongs to s.Code, if any.
+func encodeDetails(err error, s *coorddv1.Status) {
+	detail := func(text string) string { return Truncate(text, MaxDetail) }
+	switch s.Code {
+	case coorddv1.Code_CODE_HELD:
+		if e, ok := errors.AsType[*leases.HeldError](err); ok {
+			s.Details = &coorddv1.Status_HeldBy{HeldBy: &coorddv1.HeldBy{
+				Name: detail(e.Name), Owner: toOwner(e.Holder), SinceUnixMs: ToUnixMillis(e.Since),
+				MaxRemainingMs: MillisUp(e.MaxRemaining), Waiters: toCount(e.Waiters),
+			}}
+		}
+	case coorddv1.Code_CODE_NOT_HELD:
+		if e, ok := errors.AsType[*leases.NotHeldError](err); ok {
+			s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
+				Name: detail(e.Name), Token: uint64(e.Token), Reason: coorddv1.EndReason(e.Reason), NextToken: uint64(e.Next),
+			}}
+		}
+	case coorddv1.Code_CODE_NOT_LEADER:
+		if e, ok := errors.AsType[*leases.NotLeaderError](err); ok {
+			d := &coorddv1.NotLeader{Node: detail(e.Node), Leader: detail(e.Leader), Domain: detail(e.Domain)}
+			s.Details = &coorddv1.Status_NotLeader{NotLeader: d}
+		}
+	case coorddv1.Code_CODE_WRONG_CLUSTER:
+		if e, ok := errors.AsType[*leases.WrongClusterError](err); ok {
+			s.Details = &coorddv1.Status_WrongCluster{WrongCluster: &coorddv1.WrongCluster{Want: e.Want[:], Got: e.Got[:]}}
+		}
+	case coorddv1.Code_CODE_INVALID:
+		if e, ok := errors.AsType[*leases.InvalidError](err); ok {
+			d := &coorddv1.Invalid{Field: detail(e.Field), Value: detail(e.Value), Expected: detail(e.Want)}
+			s.Details = &coorddv1.Status_Invalid{Invalid: d}
+		}
+	case coorddv1.Code_CODE_EXHAUSTED:
+		if e, ok := errors.AsType[*leases.ExhaustedError](err); ok {
+			d := &coorddv1.Exhausted{Resource: detail(e.Resource), Limit: e.Limit, Flag: detail(e.Flag)}
+			s.Details = &coorddv1.Status_Exhausted{Exhausted: d}
+		}
+	case coorddv1.Code_CODE_GRACE:
+		if e, ok := errors.AsType[*leases.GraceError](err); ok {
+			s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, GraceRemainingMs: MillisUp(e.Remaining)}}
+		}
+	case coorddv1.Code_CODE_MISSED:
+		if e, ok := errors.AsType[*leases.MissedError](err); ok {
+			d := &coorddv1.Missed{From: toPosition(e.From), Oldest: toPosition(e.Oldest), Newest: toPosition(e.Newest)}
+			s.Details = &coorddv1.Status_Missed{Missed: d}
+		}
+	case coorddv1.Code_CODE_STALE:
+		if e, ok := errors.AsType[*checkpoints.StaleError](err); ok {
+			d := &coorddv1.Stale{Lease: detail(e.Lease), Token: uint64(e.Token), Known: uint64(e.Known)}
+			s.Details = &coorddv1.Status_Stale{Stale: d}
+		}
+	case coorddv1.Code_CODE_UNCONFIRMED:
+		if e, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
+			s.Details = &coorddv1.Status_Unconfirmed{Unconfirmed: toUnconfirmed(ToReceipt(e.Receipt))}
+		}
+	case coorddv1.Code_CODE_INCOMPLETE:
+		if e, ok := errors.AsType[*checkpoints.IncompleteError](err); ok {
+			s.Details = &coorddv1.Status_Incomplete{Incomplete: &coorddv1.Incomplete{Missing: truncateNames(e.Missing)}}
+		}
+	case coorddv1.Code_CODE_BEHIND:
+		if e, ok := errors.AsType[*peers.BehindError](err); ok {
+			s.Details = &coorddv1.Status_Behind{Behind: &coorddv1.Behind{Missing: truncateNames(e.Missing)}}
+		}
+	case coorddv1.Code_CODE_UNAVAILABLE:
+		cause, _ := errors.AsType[leases.Cause](err)
+		s.Cause = string(cause)
+		if e, ok := errors.AsType[*leases.CeilingError](err); ok {
+			d := &coorddv1.Ceiling{TtlMs: MillisUp(e.TTL), CeilingMs: MillisUp(e.Ceiling), Fallback: e.Fallback}
+			s.Details = &coorddv1.Status_Ceiling{Ceiling: d}
+		}
 	}
-	s.Details = &coorddv1.Status_HeldBy{HeldBy: &coorddv1.HeldBy{
-		Name:           Truncate(e.Name, MaxDetail),
-		Owner:          toOwner(e.Holder),
-		SinceUnixMs:    ToUnixMillis(e.Since),
-		MaxRemainingMs: MillisUp(e.MaxRemaining),
-		Waiters:        toCount(e.Waiters),
-	}}
 }
 
-func decodeHeld(s *coorddv1.Status) error {
-	d := s.GetHeldBy()
-	if d == nil {
+// decodeDetails returns the typed error that s carries, or nil.
+func decodeDetails(s *coorddv1.Status) error {
+	switch d := Details(s).(type) {
+	case *coorddv1.HeldBy:
+		return &leases.HeldError{
+			Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs),
+			MaxRemaining: fromMillis(d.MaxRemainingMs), Waiters: int(d.Waiters),
+		}
+	case *coorddv1.NotHeld:
+		return &leases.NotHeldError{
+			Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Reason), Next: tokens.Token(d.NextToken),
+		}
+	case *coorddv1.NotLeader:
+		return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader, Domain: d.Domain}
+	case *coorddv1.WrongCluster:
+		want, err1 := leases.IDFromBytes("expected cluster", d.Want)
+		got, err2 := leases.IDFromBytes("cluster", d.Got)
+		if err1 == nil && err2 == nil {
+			return &leases.WrongClusterError{Want: want, Got: got}
+		}
+	case *coorddv1.Invalid:
+		return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Expected}
+	case *coorddv1.Exhausted:
+		return &leases.ExhaustedError{Resource: d.Resource, Limit: d.Limit, Flag: d.Flag}
+	case *coorddv1.Grace:
+		return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.GraceRemainingMs)}
+	case *coorddv1.Missed:
+		return &leases.MissedError{From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest)}
+	case *coorddv1.Stale:
+		return &checkpoints.StaleError{Lease: d.Lease, Token: tokens.Token(d.Token), Known: tokens.Token(d.Known)}
+	case *coorddv1.Unconfirmed:
+		r := &coorddv1.Receipt{Dot: d.Dot, Context: d.Context, Confirmed: coorddv1.Confirmation(d.Confirmed), Missing: d.Missing}
+		if receipt, err := parseReceipt(r); err == nil {
+			return &peers.UnconfirmedError{Receipt: receipt}
+		}
+	case *coorddv1.Incomplete:
+		return &checkpoints.IncompleteError{Missing: d.Missing}
+	case *coorddv1.Behind:
+		return &peers.BehindError{Missing: d.Missing}
+	case *coorddv1.Ceiling:
+		return &leases.CeilingError{TTL: fromMillis(d.TtlMs), Ceiling: fromMillis(d.CeilingMs), Fallback: d.Fallback}
+	case nil:
+		if s.Cause != "" {
+			return leases.Cause(Truncate(s.Cause, MaxDetail))
+		}
+		if reason, _ := errs.Cut(Truncate(s.Reason, MaxReason), s.NextStep); reason != "" {
+			return &leases.UnavailableError{Reason: reason}
+		}
+	}
+	return nil
+}
+
+// Details returns the detail message of s, or nil.
+func Details(s *coorddv1.Status) proto.Message {
+	m := s.ProtoReflect()
+	f := m.WhichOneof(m.Descriptor().Oneofs().ByName("details"))
+	if f == nil || !m.Get(f).Message().IsValid() {
 		return nil
 	}
-	return &leases.HeldError{Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs), MaxRemaining: fromMillis(d.MaxRemainingMs), Waiters: int(d.Waiters)}
-}
-
-func encodeNotHeld(err error, s *coorddv1.Status) {
-	var e *leases.NotHeldError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
-			Name: Truncate(e.Name, MaxDetail), Token: uint64(e.Token), Reason: coorddv1.EndReason(e.Reason), NextToken: uint64(e.Next),
-		}}
-	}
-}
-
-func decodeNotHeld(s *coorddv1.Status) error {
-	d := s.GetNotHeld()
-	if d == nil {
-		return nil
-	}
-	return &leases.NotHeldError{Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Reason), Next: tokens.Token(d.NextToken)}
-}
-
-func encodeNotLeader(err error, s *coorddv1.Status) {
-	var e *leases.NotLeaderError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_NotLeader{NotLeader: &coorddv1.NotLeader{Node: Truncate(e.Node, MaxDetail), Leader: Truncate(e.Leader, MaxDetail), Domain: Truncate(e.Domain, MaxDetail)}}
-	}
-}
-
-func decodeNotLeader(s *coorddv1.Status) error {
-	d := s.GetNotLeader()
-	if d == nil {
-		return nil
-	}
-	return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader, Domain: d.Domain}
-}
-
-func encodeWrongCluster(err error, s *coorddv1.Status) {
-	var e *leases.WrongClusterError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_WrongCluster{WrongCluster: &coorddv1.WrongCluster{Want: e.Want[:], Got: e.Got[:]}}
-	}
-}
-
-func decodeWrongCluster(s *coorddv1.Status) error {
-	want, err1 := leases.IDFromBytes("expected cluster", s.GetWrongCluster().GetWant())
-	got, err2 := leases.IDFromBytes("cluster", s.GetWrongCluster().GetGot())
-	if err1 != nil || err2 != nil {
-		return nil
-	}
-	return &leases.WrongClusterError{Want: want, Got: got}
-}
-
-func encodeInvalid(err error, s *coorddv1.Status) {
-	var e *leases.InvalidError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Invalid{Invalid: &coorddv1.Invalid{Field: Truncate(e.Field, MaxDetail), Value: Truncate(e.Value, MaxDetail), Expected: Truncate(e.Want, MaxDetail)}}
-	}
-}
-
-func decodeInvalid(s *coorddv1.Status) error {
-	d := s.GetInvalid()
-	if d == nil {
-		return nil
-	}
-	return &leases.InvalidError{Field: d.Field, Value: d.Value, Want: d.Expected}
-}
-
-func encodeExhausted(err error, s *coorddv1.Status) {
-	var e *leases.ExhaustedError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Exhausted{Exhausted: &coorddv1.Exhausted{Resource: Truncate(e.Resource, MaxDetail), Limit: e.Limit, Flag: Truncate(e.Flag, MaxDetail)}}
-	}
-}
-
-func decodeExhausted(s *coorddv1.Status) error {
-	d := s.GetExhausted()
-	if d == nil {
-		return nil
-	}
-	return &leases.ExhaustedError{Resource: d.Resource, Limit: d.Limit, Flag: d.Flag}
-}
-
-func encodeGrace(err error, s *coorddv1.Status) {
-	var e *leases.GraceError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, GraceRemainingMs: MillisUp(e.Remaining)}}
-	}
-}
-
-func decodeGrace(s *coorddv1.Status) error {
-	d := s.GetGrace()
-	if d == nil {
-		return nil
-	}
-	return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.GraceRemainingMs)}
-}
-
-func encodeMissed(err error, s *coorddv1.Status) {
-	var e *leases.MissedError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Missed{Missed: &coorddv1.Missed{From: toPosition(e.From), Oldest: toPosition(e.Oldest), Newest: toPosition(e.Newest)}}
-	}
-}
-
-func decodeMissed(s *coorddv1.Status) error {
-	d := s.GetMissed()
-	if d == nil {
-		return nil
-	}
-	return &leases.MissedError{From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest)}
-}
-
-func encodeStale(err error, s *coorddv1.Status) {
-	var e *checkpoints.StaleError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Stale{Stale: &coorddv1.Stale{Lease: Truncate(e.Lease, MaxDetail), Token: uint64(e.Token), Known: uint64(e.Known)}}
-	}
-}
-
-func decodeStale(s *coorddv1.Status) error {
-	d := s.GetStale()
-	if d == nil {
-		return nil
-	}
-	return &checkpoints.StaleError{Lease: d.Lease, Token: tokens.Token(d.Token), Known: tokens.Token(d.Known)}
+	return m.Get(f).Message().Interface()
 }
 
 // A status travels in a size-limited header. Member lists are truncated to maxNames bytes. A
@@ -364,74 +354,13 @@ func truncateNames(all []string) (kept []string) {
 	return kept
 }
 
-func encodeUnconfirmed(err error, s *coorddv1.Status) {
-	var e *peers.UnconfirmedError
-	if errors.As(err, &e) {
-		r := ToReceipt(e.Receipt)
-		if len(r.Context) > maxErrorContext {
-			r.Context = ""
-		}
-		s.Details = &coorddv1.Status_Unconfirmed{Unconfirmed: &coorddv1.Unconfirmed{Dot: r.Dot, Context: r.Context, Confirmed: uint32(r.Confirmed), Missing: truncateNames(r.Missing)}}
+func toUnconfirmed(r *coorddv1.Receipt) *coorddv1.Unconfirmed {
+	if len(r.Context) > maxErrorContext {
+		r.Context = ""
 	}
-}
-
-func decodeUnconfirmed(s *coorddv1.Status) error {
-	d := s.GetUnconfirmed()
-	if d == nil {
-		return nil
+	return &coorddv1.Unconfirmed{
+		Dot: r.Dot, Context: r.Context, Confirmed: uint32(r.Confirmed), Missing: truncateNames(r.Missing),
 	}
-	r, err := parseReceipt(&coorddv1.Receipt{Dot: d.Dot, Context: d.Context, Confirmed: coorddv1.Confirmation(d.Confirmed), Missing: d.Missing})
-	if err != nil {
-		return nil
-	}
-	return &peers.UnconfirmedError{Receipt: r}
-}
-
-func encodeIncomplete(err error, s *coorddv1.Status) {
-	var e *checkpoints.IncompleteError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Incomplete{Incomplete: &coorddv1.Incomplete{Missing: truncateNames(e.Missing)}}
-	}
-}
-
-func decodeIncomplete(s *coorddv1.Status) error {
-	if s.GetIncomplete() == nil {
-		return nil
-	}
-	return &checkpoints.IncompleteError{Missing: s.GetIncomplete().Missing}
-}
-
-func encodeBehind(err error, s *coorddv1.Status) {
-	var e *peers.BehindError
-	if errors.As(err, &e) {
-		s.Details = &coorddv1.Status_Behind{Behind: &coorddv1.Behind{Missing: truncateNames(e.Missing)}}
-	}
-}
-
-func decodeBehind(s *coorddv1.Status) error {
-	if s.GetBehind() == nil {
-		return nil
-	}
-	return &peers.BehindError{Missing: s.GetBehind().Missing}
-}
-
-func encodeUnavailable(err error, s *coorddv1.Status) {
-	cause, _ := errors.AsType[leases.Cause](err)
-	s.Cause = string(cause)
-	if e, ok := errors.AsType[*leases.CeilingError](err); ok {
-		s.Details = &coorddv1.Status_Ceiling{Ceiling: &coorddv1.Ceiling{TtlMs: MillisUp(e.TTL), CeilingMs: MillisUp(e.Ceiling), Fallback: e.Fallback}}
-	}
-}
-
-func decodeUnavailable(s *coorddv1.Status) error {
-	if d := s.GetCeiling(); d != nil {
-		return &leases.CeilingError{TTL: fromMillis(d.TtlMs), Ceiling: fromMillis(d.CeilingMs), Fallback: d.Fallback}
-	}
-	if s.Cause != "" {
-		return leases.Cause(Truncate(s.Cause, MaxDetail))
-	}
-	reason, _ := errs.Cut(Truncate(s.Reason, MaxReason), s.NextStep)
-	return &leases.UnavailableError{Reason: cmp.Or(reason, leases.ErrUnavailable.Error())}
 }
 
 // DescribeCause describes the cause of a canceled context for users.

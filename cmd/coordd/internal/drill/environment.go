@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -66,7 +65,7 @@ func (r *runner) connect(ctx context.Context) error {
 		return err
 	}
 	if c.GetAuthority().GetMode() == "" {
-		return &leases.InvalidError{Field: "cluster", Value: strings.Join(cluster.Addrs, ","), Want: "a cluster with a reachable arbiter"}
+		return errs.Errorf(leases.ErrInvalid, "the cluster has no reachable arbiter; see coordd status")
 	}
 	addrs := map[string]string{}
 	for _, m := range c.GetMembers() {
@@ -76,7 +75,7 @@ func (r *runner) connect(ctx context.Context) error {
 		}
 	}
 	if len(addrs) < 3 {
-		return &leases.InvalidError{Field: "cluster", Value: fmt.Sprintf("%d members", len(addrs)), Want: "at least 3; run coordd status to list them"}
+		return errs.Errorf(leases.ErrInvalid, "a drill needs at least 3 members, but the cluster has %d", len(addrs))
 	}
 	rebootstrap, err := r.addMembers(ctx, c.GetMembers(), addrs)
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -73,7 +74,7 @@ func (r *runner) start(ctx context.Context, sc scenario) error {
 		return err
 	}
 	if reason := r.env.SkipReason(sc.Name); reason != "" {
-		return &leases.InvalidError{Field: "drill", Value: sc.Name, Want: "a drill that this cluster supports: " + reason}
+		return errs.Errorf(leases.ErrInvalid, "this cluster does not support drill %s: %s", sc.Name, reason)
 	}
 	r.sampler = newSampler(r, r.members)
 	running, stop := context.WithCancel(ctx)
