@@ -136,6 +136,12 @@ def test_rejections_are_final(member: Member, tmp_path: Path) -> None:
             use(client, name)
 
 
+def test_error_has_the_next_step(member: Member) -> None:
+    with pytest.raises(coordd.AccessDenied) as denied:
+        use(member.client(**member.pair("job")), "other")
+    assert denied.value.next_step == "add a rule to the policy"
+
+
 def test_certificate_is_read_again(member: Member, tmp_path: Path) -> None:
     def install(name: str) -> dict[str, Path]:
         return {k: Path(shutil.copy(v, tmp_path / k)) for k, v in member.pair(name).items()}
