@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
@@ -381,11 +382,11 @@ func (a *attempt) failure() error {
 	case a.lastErr == nil:
 		a.lastErr = fmt.Errorf("%w: no response yet", leases.ErrUnknownOutcome)
 	case errors.Is(a.lastErr, leases.ErrHeld): // it already names the lease
-		return fmt.Errorf("%w: %w", a.lastErr, cause)
+		return errs.Errorf(errors.Join(a.lastErr, cause), "%v: %v", a.lastErr, cause)
 	case errors.As(a.lastErr, &grace):
 		a.lastErr = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now()))}
 	}
-	return fmt.Errorf("acquire lease %q: %w: %w", a.lease.Name(), a.lastErr, cause)
+	return errs.Errorf(errors.Join(a.lastErr, cause), "acquire lease %q: %v: %v", a.lease.Name(), a.lastErr, cause)
 }
 
 // quit ends the attempt, and withdraws it if it may have been granted. It returns err, or nil if

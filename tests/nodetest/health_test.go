@@ -294,7 +294,7 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		wantError(time.Minute, leases.ErrUnavailable, "cannot raise the TTL ceiling")
 
 		c.CutArbiter(0, 1, 2, 3)
-		wantError(time.Minute, leases.ErrUnavailable, "during an arbiter outage: wait, or use a TTL of at most 3s")
+		wantError(time.Minute, leases.ErrUnavailable, "during an arbiter outage: context deadline exceeded; wait, or use a TTL of at most 3s")
 
 		c.HealArbiter()
 		c.handOver("fallback")
