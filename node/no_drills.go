@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
@@ -14,7 +15,7 @@ type noDrills struct {
 }
 
 func (d noDrills) reject() error {
-	return &leases.InvalidError{Field: "node", Value: d.node, Want: "a node started with coordd serve --enable-drills"}
+	return errs.Errorf(leases.ErrInvalid, "drills are disabled on %s; start it with coordd serve --enable-drills", d.node)
 }
 
 // Describe implements drillv1.DrillServer.

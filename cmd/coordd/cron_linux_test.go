@@ -239,10 +239,12 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 // The program under test lacks three rules, and the checker must notice each.
 func TestCronCheckerNeedsEachRule(t *testing.T) {
 	tier.Require(t, tier.Soak)
-	mutations := map[string]struct{ file, from, to string }{
-		"repeated":     {"../../internal/state/runstore/store.go", "case started, old.Outcome == runs.Completed:\n\t\t\treturn old, nil\n\t\tcase s.rules.On(rules.StartFence) && old.Token > h.Token: // O2\n\t\t\treturn old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}\n\t\tcase old.Attempt > 0 && noRetry:", "case started:"},
-		"cut short":    {"internal/runcmd/once.go", "code, _ := j.classify(r)", "code, _ := j.classify(r); j.signaled = false"},
-		"not reported": {"../../internal/state/runstore/job.go", "!keys[key]", "false"},
+	const runstore = "../../internal/state/runstore/"
+	mutations := []struct{ problem, file, from, to string }{
+		{"repeated", runstore + "store.go", "case started, old.Outcome == runs.Completed:", "case started:\nreturn old, nil\ncase old.Outcome == runs.Completed:\ncase false:"},
+		{"repeated", runstore + "admit.go", "r.Outcome == runs.Completed || noRetry && r.Attempt > 0", "false"},
+		{"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)", "code, _ := j.classify(r); j.signaled = false"},
+		{"not reported", runstore + "job.go", "!keys[key]", "false"},
 	}
 	replace := map[string]string{}
 	for _, m := range mutations {
@@ -263,9 +265,9 @@ func TestCronCheckerNeedsEachRule(t *testing.T) {
 	k.pause()
 	k.stop()
 	_, violations := k.check()
-	for problem := range mutations {
-		if !slices.ContainsFunc(violations, func(v string) bool { return strings.HasPrefix(v, problem) }) {
-			t.Errorf("got %q, want a time that is %s", violations, problem)
+	for _, m := range mutations {
+		if !slices.ContainsFunc(violations, func(v string) bool { return strings.HasPrefix(v, m.problem) }) {
+			t.Errorf("got %q, want a time that is %s", violations, m.problem)
 		}
 	}
 }

@@ -79,7 +79,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/state/runstore cmd/...",
-	"google.golang.org/...":                        "transport/... node/... cmd/coordd/internal/drill/... cmd/coordd/internal/cli",
+	"google.golang.org/...":                        "transport/... node/... cmd/coordd/internal/drill/... cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }
 
 // testCode may import anything, except that internal stays below the packages that use it.
