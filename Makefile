@@ -7,6 +7,7 @@ SHELL := bash
 
 STEP := @scripts/step
 TOOL := $(CURDIR)/scripts/tool
+GOLINES := $(TOOL) golines -m 120 --ignore-generated --no-reformat-tags --no-chain-split-dots --base-formatter gofmt
 GOTEST := $(CURDIR)/scripts/gotest
 
 # Nested modules keep large SDKs and drivers out of the root module's dependencies.
@@ -86,12 +87,14 @@ deps: ## install the databases, emulators and Python tools for the tests
 	$(STEP) 'test dependencies' scripts/deps
 
 .PHONY: fmt
-fmt: ## format all Go code
+fmt: ## format all Go code, and wrap it at 120 columns
+	$(GOLINES) -w .
 	$(TOOL) gofumpt -w .
 
 .PHONY: lint
 lint: ## check formatting, go.mod, vet and staticcheck in every module
 	$(STEP) gofumpt scripts/unformatted $(TOOL) gofumpt -l .
+	$(STEP) golines scripts/unformatted $(GOLINES) -l .
 	$(foreach m,$(MODULES),$(STEP) 'lint $(m)' sh -c 'cd $(m) && go mod tidy -diff && go vet ./... && $(TOOL) staticcheck ./...'$(newline))
 
 RACE := -race -vet=off -count=1 -timeout 30m

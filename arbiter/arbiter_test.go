@@ -24,12 +24,32 @@ func TestErrorsMatchOnlyTheirSentinels(t *testing.T) {
 		want []error
 		text string
 	}{
-		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 4}}, []error{arbiter.ErrConflict}, "register R has version 4, expected 3"},
-		{&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}}, []error{arbiter.ErrConflict, arbiter.ErrRolledBack}, "rolled back to version 2 from 3"},
+		{
+			&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 4}},
+			[]error{arbiter.ErrConflict},
+			"register R has version 4, expected 3",
+		},
+		{
+			&arbiter.ConflictError{Key: "R", From: 3, Found: arbiter.Register{Version: 2}},
+			[]error{arbiter.ErrConflict, arbiter.ErrRolledBack},
+			"rolled back to version 2 from 3",
+		},
 		{arbiter.RolledBack("R", 9, 0), []error{arbiter.ErrRolledBack}, "rolled back to version 0 from 9"},
-		{&arbiter.UnknownError{Key: "R", Err: errors.New("no response")}, []error{arbiter.ErrUnknown}, "write to register R: unknown outcome: no response"},
-		{arbiter.Unreachable("R", errors.New("refused")), []error{arbiter.ErrUnreachable}, "register R: arbiter unavailable: refused"},
-		{arbiter.Validate("R", make([]byte, arbiter.MaxStored+1)), []error{arbiter.ErrTooLarge}, "408577 bytes (limit 408576)"},
+		{
+			&arbiter.UnknownError{Key: "R", Err: errors.New("no response")},
+			[]error{arbiter.ErrUnknown},
+			"write to register R: unknown outcome: no response",
+		},
+		{
+			arbiter.Unreachable("R", errors.New("refused")),
+			[]error{arbiter.ErrUnreachable},
+			"register R: arbiter unavailable: refused",
+		},
+		{
+			arbiter.Validate("R", make([]byte, arbiter.MaxStored+1)),
+			[]error{arbiter.ErrTooLarge},
+			"408577 bytes (limit 408576)",
+		},
 		{arbiter.Validate("R", []byte("\xff")), []error{arbiter.ErrInvalid}, "not UTF-8"},
 		{arbiter.Validate("", nil), []error{arbiter.ErrInvalid}, "empty"},
 		{arbiter.Validate(strings.Repeat("k", 513), nil), []error{arbiter.ErrInvalid}, "513 bytes (limit 512)"},

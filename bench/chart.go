@@ -31,7 +31,8 @@ func (r *report) chart() string {
 	const width, top, rowHeight, panelWidth = 900, 62, 24, 240
 	var grid, body strings.Builder
 	text := func(x, y float64, class, anchor, s string) {
-		fmt.Fprintf(&body, "<text x='%.1f' y='%.1f' class='%s' text-anchor='%s'>%s</text>\n", x, y, class, anchor, html.EscapeString(s))
+		fmt.Fprintf(&body, "<text x='%.1f' y='%.1f' class='%s' text-anchor='%s'>%s</text>\n",
+			x, y, class, anchor, html.EscapeString(s))
 	}
 	value := func(s system, workers int, m metric) float64 {
 		if row := r.row(fmt.Sprintf("%s/%d", s.name, workers)); row != nil {
@@ -43,7 +44,9 @@ func (r *report) chart() string {
 	var ys []float64
 	y := float64(top)
 	for _, g := range chartGroups {
-		group := slices.DeleteFunc(slices.Clone(systems), func(s system) bool { return s.kind != g.kind || r.row(s.name+"/1") == nil })
+		group := slices.DeleteFunc(slices.Clone(systems), func(s system) bool {
+			return s.kind != g.kind || r.row(s.name+"/1") == nil
+		})
 		if len(group) == 0 {
 			continue
 		}
@@ -91,11 +94,21 @@ func (r *report) chart() string {
 			text(x+9, ys[i], "", "start", number(v))
 		}
 	}
-	text(20, y+44, "note", "start", fmt.Sprintf("Logarithmic axes. Clients and servers share %d cores (%s). %s", r.Machine.Cores, r.Machine.CPU, r.method()))
-	return fmt.Sprintf(`<svg xmlns='http://www.w3.org/2000/svg' width='%d' height='%.0f' viewBox='0 0 %[1]d %.0[2]f' role='img'>
+	text(20, y+44, "note", "start", fmt.Sprintf("Logarithmic axes. Clients and servers share %d cores (%s). %s",
+		r.Machine.Cores, r.Machine.CPU, r.method()))
+	return fmt.Sprintf(
+		`<svg xmlns='http://www.w3.org/2000/svg' width='%d' height='%.0f' viewBox='0 0 %[1]d %.0[2]f' role='img'>
 <title>Latency and throughput of coordd, etcd and Redis</title>
 <style>%[3]s</style>
 <rect class='card' x='.5' y='.5' width='%d' height='%.0f' rx='8'/>
 %s%s</svg>
-`, width, y+60, chartStyle, width-1, y+59, &grid, &body)
+`,
+		width,
+		y+60,
+		chartStyle,
+		width-1,
+		y+59,
+		&grid,
+		&body,
+	)
 }

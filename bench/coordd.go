@@ -31,7 +31,10 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	}
 	arbiter := httptest.NewServer(fakedynamo.New("coordd"))
 	b.onClose(arbiter.Close)
-	common := []string{"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", arbiter.URL}
+	common := []string{
+		"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint",
+		arbiter.URL,
+	}
 	var tls *transport.TLS
 	if s.tls {
 		const lifetime = 365 * 24 * time.Hour
@@ -70,7 +73,9 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 			return err
 		}
 	}
-	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) { return coorddLeader(ctx, names, listen, tls) })
+	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) {
+		return coorddLeader(ctx, names, listen, tls)
+	})
 	if err != nil {
 		return err
 	}

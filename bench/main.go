@@ -208,7 +208,8 @@ func sampleMemory(ctx context.Context, pid int, d time.Duration) (samples []floa
 			return nil, 0, err
 		}
 		if samples = append(samples, rss); i%10 == 0 {
-			fmt.Fprintf(os.Stderr, "%s: %.0f MB after %v of %v\n", memoryRow, rss, (d * time.Duration(i) / memorySamples).Round(time.Millisecond), d)
+			fmt.Fprintf(os.Stderr, "%s: %.0f MB after %v of %v\n",
+				memoryRow, rss, (d * time.Duration(i) / memorySamples).Round(time.Millisecond), d)
 		}
 	}
 	peak, err = read("VmHWM")

@@ -43,7 +43,8 @@ func (b *testbed) startEtcd(ctx context.Context, s servers) error {
 	addrs, peers := addrs[:3], addrs[3:]
 	for i, addr := range addrs {
 		name := fmt.Sprint("e", i)
-		if err := b.launch(name, b.etcd, "--name", name, "--data-dir", filepath.Join(b.dir, name), "--log-level", "error",
+		if err := b.launch(name, b.etcd, "--name", name, "--data-dir", filepath.Join(b.dir, name),
+			"--log-level", "error",
 			"--listen-client-urls", "http://"+addr, "--advertise-client-urls", "http://"+addr,
 			"--listen-peer-urls", "http://"+peers[i], "--initial-advertise-peer-urls", "http://"+peers[i],
 			"--initial-cluster", fmt.Sprintf("e0=http://%s,e1=http://%s,e2=http://%s", peers[0], peers[1], peers[2]),
@@ -115,12 +116,15 @@ func (b *testbed) startRedis(ctx context.Context, _ servers) error {
 		return err
 	}
 	host, port, _ := net.SplitHostPort(addrs[0])
-	if err := b.launch("redis", b.redis, "--bind", host, "--port", port, "--dir", b.dir, "--save", "", "--appendonly", "no"); err != nil {
+	if err := b.launch("redis", b.redis, "--bind", host, "--port", port, "--dir", b.dir,
+		"--save", "", "--appendonly", "no"); err != nil {
 		return err
 	}
 	b.open = func(r *row) (*harness.Target, error) {
 		c := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: r.Workers})
-		return &harness.Target{Closers: []func() error{c.Close}, Worker: func(_ context.Context, i int) (harness.Worker, error) {
+		return &harness.Target{Closers: []func() error{c.Close}, Worker: func(
+			_ context.Context, i int,
+		) (harness.Worker, error) {
 			keys, owner := []string{r.key(i)}, rand.Text()
 			return harness.Timed(func(ctx context.Context) error {
 				ok, err := c.SetNX(ctx, keys[0], owner, client.DefaultTTL).Result()

@@ -70,12 +70,15 @@ func (r *report) evaluate() {
 }
 
 func (r *report) method() string {
-	return fmt.Sprintf("%s. Medians of %d × %v.", strings.Join(append(slices.Clone(r.Versions), r.At.Format(time.DateOnly)), ", "), r.Settings.Rounds, r.Settings.Time)
+	return fmt.Sprintf("%s. Medians of %d × %v.",
+		strings.Join(append(slices.Clone(r.Versions), r.At.Format(time.DateOnly)), ", "), r.Settings.Rounds,
+		r.Settings.Time)
 }
 
 func (r *report) markdown() string {
 	var b, notes strings.Builder
-	fmt.Fprintf(&b, "%v. %s\n\n| Target | Required | Measured (range) | Result |\n|---|---|---|---|\n", r.Machine, r.method())
+	fmt.Fprintf(&b, "%v. %s\n\n| Target | Required | Measured (range) | Result |\n|---|---|---|---|\n",
+		r.Machine, r.method())
 	for _, v := range r.Targets {
 		measured := ""
 		if len(v.Rounds) > 0 {
@@ -86,7 +89,10 @@ func (r *report) markdown() string {
 		}
 		fmt.Fprintf(&b, "| %s | %s | %s | %s |\n", v.Description, v.Required, measured, v.Result)
 	}
-	b.WriteString("\n| Row | System | Kind | p50 µs | p99 µs | pairs/s | CPU % | other CPU % |\n|---|---|---|--:|--:|--:|--:|--:|\n")
+	b.WriteString(
+		"\n| Row | System | Kind | p50 µs | p99 µs | pairs/s | CPU % | other CPU % |\n" +
+			"|---|---|---|--:|--:|--:|--:|--:|\n",
+	)
 	for _, row := range r.Rows {
 		cells := "no result | | | |"
 		if len(row.Rounds) > 0 {
@@ -103,7 +109,8 @@ func (r *report) markdown() string {
 		for part := range slices.Chunk(res.RSS, memorySamples/10) {
 			peaks = append(peaks, number(slices.Max(part)))
 		}
-		fmt.Fprintf(&b, "\nThe leader's highest RSS in each tenth of %v, in MB: %s.\n", r.Settings.MemoryTime, strings.Join(peaks, ", "))
+		fmt.Fprintf(&b, "\nThe leader's highest RSS in each tenth of %v, in MB: %s.\n",
+			r.Settings.MemoryTime, strings.Join(peaks, ", "))
 	}
 	return b.String() + notes.String()
 }

@@ -53,7 +53,9 @@ func TestReportComparesRowsOfTheSameRound(t *testing.T) {
 
 func TestRunContinuesAfterAFailedRow(t *testing.T) {
 	out := t.TempDir()
-	s, err := parse([]string{"-rounds", "2", "-quick", "-only", "^(redis|etcd/disk)/1$", "-out", out, "-redis", "false", "-etcd", "false"})
+	s, err := parse([]string{
+		"-rounds", "2", "-quick", "-only", "^(redis|etcd/disk)/1$", "-out", out, "-redis", "false", "-etcd", "false",
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -63,10 +63,23 @@ var oneAndMany = []int{1, many}
 // systems are in measurement order. Neighbors with equal servers share them.
 var systems = []system{
 	{"redis", "Redis, one node", unreplicated, servers{program: "redis"}, oneAndMany, pairs},
-	{"delegated/embedded", "coordd, embedded", delegated, servers{program: "coordd", embedded: true}, oneAndMany, pairs},
+	{
+		"delegated/embedded", "coordd, embedded", delegated,
+		servers{program: "coordd", embedded: true},
+		oneAndMany, pairs,
+	},
 	{"echo/wan", "gRPC stream echo between the sites", baseline, servers{program: "echo", wan: true}, []int{1}, pairs},
-	{"replicated/wan", "coordd, memory, sites 20 ms apart", replicated, servers{program: "coordd", wan: true}, []int{1, 16, many}, pairs},
-	{"delegated/wan", "coordd, remote, sites 20 ms apart", delegated, servers{program: "coordd", wan: true}, oneAndMany, pairs},
+	{
+		"replicated/wan", "coordd, memory, sites 20 ms apart", replicated,
+		servers{program: "coordd", wan: true},
+		[]int{1, 16, many},
+		pairs,
+	},
+	{
+		"delegated/wan", "coordd, remote, sites 20 ms apart", delegated,
+		servers{program: "coordd", wan: true},
+		oneAndMany, pairs,
+	},
 	{"echo", "gRPC stream echo", baseline, servers{program: "echo"}, []int{1}, pairs},
 	{"delegated/remote", "coordd, remote", delegated, servers{program: "coordd"}, oneAndMany, pairs},
 	{"replicated/memory", "coordd, memory", replicated, servers{program: "coordd"}, oneAndMany, pairs},
@@ -99,7 +112,8 @@ type row struct {
 func allRows() (rows []*row) {
 	for _, s := range systems {
 		for _, n := range s.workers {
-			rows = append(rows, &row{Name: fmt.Sprintf("%s/%d", s.name, n), Label: s.label, Kind: s.kind, Workers: n, system: s})
+			rows = append(rows,
+				&row{Name: fmt.Sprintf("%s/%d", s.name, n), Label: s.label, Kind: s.kind, Workers: n, system: s})
 		}
 	}
 	return rows
@@ -171,11 +185,20 @@ var goals = []goal{
 	{"embedded delegated pairs/s ÷ Redis, 512 workers", "delegated/embedded/512", rate, "redis/512", rate, "≥", 8},
 	{"remote delegated p50 ÷ gRPC stream echo", "delegated/remote/1", p50, "echo/1", p50, "≤", 1.4},
 	{"remote delegated p50, sites 20 ms apart ÷ one site", "delegated/wan/1", p50, "delegated/remote/1", p50, "≤", 1.1},
-	{"replicated in memory, pairs/s ÷ etcd without fsync, 512 workers", "replicated/memory/512", rate, "etcd/tmpfs/512", rate, "≥", 10},
+	{
+		"replicated in memory, pairs/s ÷ etcd without fsync, 512 workers", "replicated/memory/512", rate,
+		"etcd/tmpfs/512", rate, "≥", 10,
+	},
 	{"replicated in memory, p50 ÷ etcd without fsync", "replicated/memory/1", p50, "etcd/tmpfs/1", p50, "≤", 0.4},
 	{"replicated on disk, p50 ÷ etcd on disk", "replicated/disk/1", p50, "etcd/disk/1", p50, "≤", 0.9},
-	{"replicated p50 ÷ round trip between the sites, 16 workers", "replicated/wan/16", p50, "echo/wan/1", p50, "≤", 1.2},
-	{"handovers/s ÷ etcd's mutex, 16 workers on one name", "replicated/contended/16", rate, "etcd/contended/16", rate, "≥", 8},
+	{
+		"replicated p50 ÷ round trip between the sites, 16 workers", "replicated/wan/16", p50, "echo/wan/1",
+		p50, "≤", 1.2,
+	},
+	{
+		"handovers/s ÷ etcd's mutex, 16 workers on one name", "replicated/contended/16", rate, "etcd/contended/16",
+		rate, "≥", 8,
+	},
 	{"leader's peak RSS in MB, 512 workers", memoryRow, peakRSS, "", nil, "≤", 150},
 	{"leader's RSS, last third of the run ÷ middle third", memoryRow, growth, "", nil, "≤", 1.1},
 }

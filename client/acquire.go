@@ -59,7 +59,9 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 
 // acquireForWork acquires a lease that the caller releases with releaseAfterWork.
 func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
-	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) { o.manualRelease, o.forWork = true, true })...)
+	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) {
+		o.manualRelease, o.forWork = true, true
+	})...)
 }
 
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
@@ -71,7 +73,9 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
 		// Attempt IDs are random and never reused, so that a delayed request or response cannot
 		// match a later attempt (S47, S52).
-		req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes}
+		req := leases.AcquireRequest{
+			Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes,
+		}
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
@@ -96,7 +100,8 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 // warnShortTTL logs the client's first request for a lease that may not survive a takeover.
 func (c *Client) warnShortTTL(req leases.AcquireRequest, authorityLease time.Duration) {
 	if timing.TooShort(req.TTL, 0, authorityLease) && !c.warnedTTL.Swap(true) {
-		c.log.Warn("TTL is short and may not survive a takeover", "lease", req.Name, "ttl", req.TTL, "recommended", timing.SurvivingTTL(authorityLease))
+		c.log.Warn("TTL is short and may not survive a takeover", "lease", req.Name, "ttl", req.TTL,
+			"recommended", timing.SurvivingTTL(authorityLease))
 	}
 }
 
@@ -384,7 +389,9 @@ func (a *attempt) failure() error {
 	case errors.Is(a.lastErr, leases.ErrHeld): // it already names the lease
 		return errs.Errorf(errors.Join(a.lastErr, cause), "%v: %v", a.lastErr, cause)
 	case errors.As(a.lastErr, &grace):
-		a.lastErr = &leases.GraceError{Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now()))}
+		a.lastErr = &leases.GraceError{
+			Epoch: grace.Epoch, Remaining: max(0, a.graceEnd.Sub(a.lease.client.clock.Now())),
+		}
 	}
 	return errs.Errorf(errors.Join(a.lastErr, cause), "acquire lease %q: %v: %v", a.lease.Name(), a.lastErr, cause)
 }

@@ -20,7 +20,8 @@ func TestAcquireReturnsConfiguredLease(t *testing.T) {
 		defer closeClient(t, a)
 		c.setFault(on("acquire", fault{responseDelay: time.Second}))
 		start := a.clock.Now()
-		l := acquire(t, a, "x", WithTTL(20*time.Second), WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me"}))
+		l := acquire(t, a, "x", WithTTL(20*time.Second), WithAttributes([]byte("blue")),
+			WithLeaseOwner(leases.Owner{Label: "me"}))
 		if got, want := l.Deadline(), start.Add(leases.SubDrift(20*time.Second)); got != want {
 			t.Errorf("Deadline: got %d, want %d, counted from the send time", got, want)
 		}
@@ -368,7 +369,8 @@ func TestLateGrantIsConfirmed(t *testing.T) {
 		if len(renewals) != 1 {
 			t.Fatalf("%d renewals before Acquire returned, want 1", len(renewals))
 		}
-		if got, want := l.Deadline(), clock.Instant(renewals[0].at.Sub(bubbleStart)).Add(leases.SubDrift(8*time.Second)); got != want {
+		if got, want := l.Deadline(),
+			clock.Instant(renewals[0].at.Sub(bubbleStart)).Add(leases.SubDrift(8*time.Second)); got != want {
 			t.Errorf("Deadline: got %v, want %v, from the confirmation's send time", got, want)
 		}
 		if now := time.Now(); !now.Equal(renewals[0].at.Add(300 * time.Millisecond)) {
@@ -391,7 +393,8 @@ func TestWaitedGrantIsConfirmed(t *testing.T) {
 		if len(renewals) != 3 {
 			t.Fatalf("%d renewals before Acquire returned, want 3", len(renewals))
 		}
-		if got, want := b.Deadline(), clock.Instant(renewals[2].at.Sub(bubbleStart)).Add(leases.SubDrift(time.Minute)); got != want {
+		if got, want := b.Deadline(),
+			clock.Instant(renewals[2].at.Sub(bubbleStart)).Add(leases.SubDrift(time.Minute)); got != want {
 			t.Errorf("Deadline: got %v, want %v, from the confirmation's send time", got, want)
 		}
 		release(t, b)

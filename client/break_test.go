@@ -15,7 +15,8 @@ import (
 func mustBeBroken(t *testing.T, what string, err error) {
 	t.Helper()
 	mustBe(t, what, err, leases.ErrLost, leases.ErrNotHeld)
-	if notHeld, ok := errors.AsType[*leases.NotHeldError](err); !ok || notHeld.Reason != leases.ReasonBroken || notHeld.Token == 0 {
+	if notHeld, ok := errors.AsType[*leases.NotHeldError](err); !ok || notHeld.Reason != leases.ReasonBroken ||
+		notHeld.Token == 0 {
 		t.Errorf("%s: got %v, want a *NotHeldError that says that the lease was broken", what, err)
 	}
 }
@@ -107,7 +108,8 @@ func TestCloseNamesABrokenLease(t *testing.T) {
 		<-l.Done()
 		err := a.Close(within(t, time.Second))
 		mustBe(t, "Close", err, context.DeadlineExceeded)
-		if err == nil || !strings.Contains(err.Error(), `lease "x" (token`) || !strings.Contains(err.Error(), "the application has not released it") {
+		if err == nil || !strings.Contains(err.Error(), `lease "x" (token`) ||
+			!strings.Contains(err.Error(), "the application has not released it") {
 			t.Errorf("Close: got %v, want it to name what is left", err)
 		}
 		before := len(c.calls)
@@ -192,7 +194,8 @@ func TestBrokenUnconfirmedGrantIsWithdrawn(t *testing.T) {
 		c.breakLease("x", true)
 		m := <-got
 		if m.Token() <= unconfirmed || m.Err() != nil || c.expired != 0 {
-			t.Errorf("got token %v, %v, %d expired, want one higher than %v, nil, 0", m.Token(), m.Err(), c.expired, unconfirmed)
+			t.Errorf("got token %v, %v, %d expired, want one higher than %v, nil, 0",
+				m.Token(), m.Err(), c.expired, unconfirmed)
 		}
 		if n := len(c.callsOf("withdraw")); n != 1 {
 			t.Errorf("%d withdrawals, want 1", n)

@@ -71,7 +71,9 @@ func (c *Client) Checkpoint(ctx context.Context, l *Lease, opts ...CheckpointOpt
 
 // CheckpointOf is like Checkpoint for a lease held by another process, such as this one's parent.
 // Writes need that process's Lease.Proof, which coordd run passes in COORDD_PROOF.
-func (c *Client) CheckpointOf(ctx context.Context, lease string, token tokens.Token, proof leases.Proof, opts ...CheckpointOption) (*Checkpoint, error) {
+func (c *Client) CheckpointOf(
+	ctx context.Context, lease string, token tokens.Token, proof leases.Proof, opts ...CheckpointOption,
+) (*Checkpoint, error) {
 	k, err := c.checkpoint(checkpoints.Key{Lease: lease}, token, opts)
 	if err != nil {
 		return nil, err
@@ -118,14 +120,15 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var found checkpoints.ReadResult
-	_, err := withRetry(ctx, c.client, fmt.Sprintf("read checkpoint %q of lease %q", c.key.Name, c.key.Lease), func(try context.Context) (struct{}, error) {
-		f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true, Seen: c.view.Context})
-		if err != nil {
-			return struct{}{}, err
-		}
-		found = f
-		return struct{}{}, f.Err()
-	})
+	_, err := withRetry(ctx, c.client, fmt.Sprintf("read checkpoint %q of lease %q", c.key.Name, c.key.Lease),
+		func(try context.Context) (struct{}, error) {
+			f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true, Seen: c.view.Context})
+			if err != nil {
+				return struct{}{}, err
+			}
+			found = f
+			return struct{}{}, f.Err()
+		})
 	if c.options.allowIncomplete && (found.Lost || !isPermanent(err)) && found.View.Key == c.key {
 		err = nil
 	}
@@ -205,7 +208,8 @@ func (c *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one of the checkpoint's siblings"}
 	}
 	taken := c.view.Others[i].Value
-	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, c.view.Context.Union(vclock.Dots(version)))
+	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data},
+		c.view.Context.Union(vclock.Dots(version)))
 	if saved {
 		c.view.Others = slices.Delete(slices.Clone(c.view.Others), i, i+1)
 	}
@@ -225,14 +229,16 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	c.view.N++
 	value.Token, value.Writer, value.N = c.token, c.writer, c.view.N
 	p := checkpoints.Put{
-		Key: c.key, Token: c.token, Proof: c.proof, Writer: c.writer, N: value.N, Delete: value.Deleted, Data: value.Data, Context: seen,
+		Key: c.key, Token: c.token, Proof: c.proof, Writer: c.writer, N: value.N, Delete: value.Deleted,
+		Data: value.Data, Context: seen,
 	}
 	if c.view.Winner != nil {
 		p.Read = c.view.Winner.Value.Token
 	}
-	receipt, err := withRetry(ctx, c.client, fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease), func(try context.Context) (peers.Receipt, error) {
-		return c.backend.Put(try, p, c.options.confirm)
-	})
+	receipt, err := withRetry(ctx, c.client, fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease),
+		func(try context.Context) (peers.Receipt, error) {
+			return c.backend.Put(try, p, c.options.confirm)
+		})
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) {
 		receipt = stored.Receipt
@@ -242,7 +248,8 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	}
 	oneSite := receipt.Confirmed == peers.OneSite
 	if oneSite && !c.oneSite {
-		c.client.log.Warn("checkpoint is saved at one site only", "lease", c.key.Lease, "key", c.key.Name, "missing", receipt.Missing)
+		c.client.log.Warn("checkpoint is saved at one site only", "lease", c.key.Lease, "key", c.key.Name,
+			"missing", receipt.Missing)
 	}
 	c.view.Context, c.oneSite = receipt.Context, oneSite
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}

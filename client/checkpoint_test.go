@@ -70,10 +70,12 @@ func TestNextHolderResumesFromCheckpoint(t *testing.T) {
 				t.Errorf("put %d: got sequence number %d, want %d", i, p.N, want)
 			}
 		}
-		if want := []string{"half", "whole", "and more", "", "again", "apart"}; !slices.Equal(seen, want) || len(writers) != 3 {
+		if want := []string{"half", "whole", "and more", "", "again", "apart"}; !slices.Equal(seen, want) ||
+			len(writers) != 3 {
 			t.Errorf("the puts were %q by %d writers, want %q by one for each handle", seen, len(writers), want)
 		}
-		if s.puts[0].Read != 0 || s.puts[1].Read != l.Token() || s.puts[2].Read != l.Token() || s.puts[3].Read != next.Token() {
+		if s.puts[0].Read != 0 || s.puts[1].Read != l.Token() || s.puts[2].Read != l.Token() ||
+			s.puts[3].Read != next.Token() {
 			t.Error("a put does not carry the token of the value it read")
 		}
 		if state := s.store.State(n.key); len(state.Versions) != 1 {
@@ -98,7 +100,8 @@ func TestPutRetriesAreIdempotent(t *testing.T) {
 				s.setFault(first(3, "put", f))
 				put(t, k, "half")
 				if len(s.callsOf("put")) != 4 || len(s.store.State(k.key).Versions) != 1 {
-					t.Errorf("%d requests and %d versions, want 4 and one", len(s.callsOf("put")), len(s.store.State(k.key).Versions))
+					t.Errorf("%d requests and %d versions, want 4 and one",
+						len(s.callsOf("put")), len(s.store.State(k.key).Versions))
 				}
 				for _, p := range s.puts {
 					if p.N != 1 || p.Writer != s.puts[0].Writer {
@@ -116,11 +119,13 @@ func TestPutStopsOnPermanentErrorOrTimeout(t *testing.T) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
 		for _, err := range []error{
-			&checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}, &leases.ExhaustedError{Resource: "bytes"}, &leases.InvalidError{Field: "n"},
+			&checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}, &leases.ExhaustedError{Resource: "bytes"},
+			&leases.InvalidError{Field: "n"},
 		} {
 			before := len(s.callsOf("put"))
 			s.setFault(on("put", fault{err: err}))
-			if got := k.Put(within(t, time.Minute), []byte("half")); !errors.Is(got, err) || len(s.callsOf("put")) != before+1 {
+			if got := k.Put(within(t, time.Minute), []byte("half")); !errors.Is(got, err) ||
+				len(s.callsOf("put")) != before+1 {
 				t.Errorf("%v: got %v after %d requests, want no delay", err, got, len(s.callsOf("put"))-before)
 			}
 			if k.Data() != nil {
@@ -129,7 +134,8 @@ func TestPutStopsOnPermanentErrorOrTimeout(t *testing.T) {
 		}
 		s.setFault(on("put", fault{err: &leases.UnavailableError{Reason: "starting"}}))
 		start := time.Now()
-		mustBe(t, "unavailable", k.Put(within(t, time.Minute), []byte("half")), leases.ErrUnavailable, context.DeadlineExceeded)
+		mustBe(t, "unavailable", k.Put(within(t, time.Minute), []byte("half")), leases.ErrUnavailable,
+			context.DeadlineExceeded)
 		if took := time.Since(start); took != time.Minute {
 			t.Errorf("it took %v, want a minute", took)
 		}
@@ -171,7 +177,8 @@ func TestReadWaitsUntilComplete(t *testing.T) {
 		start := time.Now()
 		_, err := a.Checkpoint(within(t, time.Minute), l)
 		var incomplete *checkpoints.IncompleteError
-		if !errors.As(err, &incomplete) || !slices.Equal(incomplete.Missing, s.missing) || !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
+		if !errors.As(err, &incomplete) || !slices.Equal(incomplete.Missing, s.missing) ||
+			!errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
 			t.Errorf("got %v after %v, want the missing members after a minute", err, time.Since(start))
 		}
 		k, err := a.Checkpoint(within(t, time.Minute), l, WithAnyRead())
@@ -189,7 +196,8 @@ func TestReadWaitsUntilComplete(t *testing.T) {
 			s.mu.Unlock()
 		}()
 		start = time.Now()
-		if k := checkpoint(t, a, l, WithAnyRead()); !k.Complete() || time.Since(start) < 20*time.Second || time.Since(start) > 25*time.Second {
+		if k := checkpoint(t, a, l, WithAnyRead()); !k.Complete() || time.Since(start) < 20*time.Second ||
+			time.Since(start) > 25*time.Second {
 			t.Errorf("took %v, complete %t, want a complete read soon after 20s", time.Since(start), k.Complete())
 		}
 		release(t, l)
@@ -211,7 +219,8 @@ func TestTakeResolvesSibling(t *testing.T) {
 			t.Fatalf("got %d siblings after a put, want 1", n)
 		}
 		other := two.View().Others[0].Dot
-		mustBe(t, "unknown version", two.Take(t.Context(), vclock.Dot{Actor: vclock.Actor{9}, Counter: 1}), leases.ErrInvalid)
+		mustBe(t, "unknown version", two.Take(t.Context(), vclock.Dot{Actor: vclock.Actor{9}, Counter: 1}),
+			leases.ErrInvalid)
 		s.setFault(on("put", fault{err: &checkpoints.StaleError{Lease: "x", Token: 1, Known: 2}}))
 		mustBe(t, "rejected Take", two.Take(t.Context(), other), checkpoints.ErrStale)
 		s.setFault(nil)
@@ -223,7 +232,8 @@ func TestTakeResolvesSibling(t *testing.T) {
 		mustBe(t, "unconfirmed Take", two.Take(t.Context(), other), peers.ErrUnconfirmed)
 		s.unconfirmed = false
 		if string(two.Data()) != "two" || len(two.View().Others) != 0 || len(s.store.State(two.key).Versions) != 1 {
-			t.Errorf("after a take: got %q, %d others and %d versions, want the one that was taken", two.Data(), len(two.View().Others), len(s.store.State(two.key).Versions))
+			t.Errorf("after a take: got %q, %d others and %d versions, want the one that was taken",
+				two.Data(), len(two.View().Others), len(s.store.State(two.key).Versions))
 		}
 		release(t, l)
 	})
@@ -233,10 +243,13 @@ func TestCheckpointPositionsRoundTrip(t *testing.T) {
 	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		l := acquire(t, a, "x")
 		k := checkpoint(t, a, l)
-		positions := map[string]Position{"stock": vclock.UpTo(vclock.Actor{7}, 9), "orders": {}, "a \"topic\"\n": vclock.UpTo(vclock.Actor{8}, 1)}
+		positions := map[string]Position{
+			"stock": vclock.UpTo(vclock.Actor{7}, 9), "orders": {}, "a \"topic\"\n": vclock.UpTo(vclock.Actor{8}, 1),
+		}
 		equal := func(got map[string]Position) bool { return maps.EqualFunc(got, positions, Position.Equal) }
 		for _, data := range []string{"line one\nline two", "", "coordd-positions/1 {}\nx", "\n", "\x00\xff"} {
-			if err := k.PutWith(t.Context(), []byte(data), positions); err != nil || string(k.Data()) != data || !equal(k.Positions()) {
+			if err := k.PutWith(t.Context(), []byte(data), positions); err != nil || string(k.Data()) != data ||
+				!equal(k.Positions()) {
 				t.Errorf("%q: got %v, %q and %v", data, err, k.Data(), k.Positions())
 			}
 			n := checkpoint(t, a, l)
@@ -247,7 +260,8 @@ func TestCheckpointPositionsRoundTrip(t *testing.T) {
 			if !equal(n.Positions()) {
 				t.Error("the positions are shared")
 			}
-			if stored := string(s.winner(k).Data); !strings.HasPrefix(stored, "coordd-positions/1 {") || !strings.HasSuffix(stored, "}\n"+data) {
+			if stored := string(s.winner(k).Data); !strings.HasPrefix(stored, "coordd-positions/1 {") ||
+				!strings.HasSuffix(stored, "}\n"+data) {
 				t.Errorf("%q is stored as %q", data, stored)
 			}
 			// Values without positions round-trip even if they look like a header.
@@ -259,7 +273,8 @@ func TestCheckpointPositionsRoundTrip(t *testing.T) {
 				t.Errorf("plain %q is stored as %q", data, stored)
 			}
 		}
-		if err := k.PutWith(t.Context(), make([]byte, checkpoints.MaxValue), positions); !errors.Is(err, leases.ErrExhausted) {
+		if err := k.PutWith(t.Context(), make([]byte, checkpoints.MaxValue), positions); !errors.Is(err,
+			leases.ErrExhausted) {
 			t.Errorf("a value that is too long with its positions: got %v", err)
 		}
 		release(t, l)
@@ -268,18 +283,24 @@ func TestCheckpointPositionsRoundTrip(t *testing.T) {
 
 func TestSplitValueRejectsMalformedHeader(t *testing.T) {
 	good := `{"stock":"` + vclock.UpTo(vclock.Actor{7}, 9).String() + `"}`
-	if data, positions, err := SplitValue([]byte("coordd-positions/1 " + good + "\nhalf")); err != nil || string(data) != "half" || len(positions) != 1 {
+	if data, positions, err := SplitValue([]byte("coordd-positions/1 " + good + "\nhalf")); err != nil ||
+		string(data) != "half" || len(positions) != 1 {
 		t.Errorf("got %q, %v, %v", data, positions, err)
 	}
 	for _, value := range []string{
-		"coordd-positions/", "coordd-positions/1", "coordd-positions/1 " + good, "coordd-positions/2 " + good + "\nhalf", "coordd-positions/1\n", "coordd-positions/1 null\nx",
-		"coordd-positions/1 []\nx", `coordd-positions/1 {"stock":"x"}` + "\n", `coordd-positions/1 {"stock":1}` + "\n", "coordd-positions/1 " + good + "x\n", "coordd-positions/01 {}\n",
+		"coordd-positions/", "coordd-positions/1", "coordd-positions/1 " + good,
+		"coordd-positions/2 " + good + "\nhalf", "coordd-positions/1\n", "coordd-positions/1 null\nx",
+		"coordd-positions/1 []\nx", `coordd-positions/1 {"stock":"x"}` + "\n", `coordd-positions/1 {"stock":1}` + "\n",
+		"coordd-positions/1 " + good + "x\n", "coordd-positions/01 {}\n",
 	} {
-		if data, positions, err := SplitValue([]byte(value)); !errors.Is(err, leases.ErrInvalid) || data != nil || positions != nil {
+		if data, positions, err := SplitValue([]byte(value)); !errors.Is(err, leases.ErrInvalid) || data != nil ||
+			positions != nil {
 			t.Errorf("%q: got %q, %v, %v, want it rejected", value, data, positions, err)
 		}
 	}
-	for _, value := range []string{"", "coordd-position/1 {}\n", "x coordd-positions/1 {}\n", " coordd-positions/1 {}\n"} {
+	for _, value := range []string{
+		"", "coordd-position/1 {}\n", "x coordd-positions/1 {}\n", " coordd-positions/1 {}\n",
+	} {
 		if data, positions, err := SplitValue([]byte(value)); err != nil || string(data) != value || positions != nil {
 			t.Errorf("%q: got %q, %v, %v, want it plain", value, data, positions, err)
 		}

@@ -44,7 +44,8 @@ func (c *Client) Close(ctx context.Context) error {
 	defer close(c.closed)
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, closeTimeout, fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout))
+		ctx, cancel = context.WithTimeoutCause(ctx, closeTimeout,
+			fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout))
 		defer cancel()
 	}
 	c.cancelCalls(errClosed)
@@ -128,7 +129,8 @@ func (l *Lease) unsettledError() error {
 	case l.holder.Deadline() == 0:
 		reason = "no response to its withdrawal"
 	}
-	return fmt.Errorf("lease %q (token %v) expires within %v: %s", l.Name(), l.holder.Token(), leases.AddDrift(l.req.TTL), reason)
+	return fmt.Errorf("lease %q (token %v) expires within %v: %s",
+		l.Name(), l.holder.Token(), leases.AddDrift(l.req.TTL), reason)
 }
 
 // shutdown abandons the remaining leases and stops all goroutines and timers.

@@ -67,7 +67,8 @@ func TestCloseReleasesLeases(t *testing.T) {
 		a := c.client()
 		l, start := acquire(t, a, "x"), time.Now()
 		if err := a.Close(context.Background()); err != nil || time.Since(start) != 0 || c.holder("x") != 0 {
-			t.Errorf("Close: got %v after %v with the holder %v, want an immediate release", err, time.Since(start), c.holder("x"))
+			t.Errorf("Close: got %v after %v with the holder %v, want an immediate release",
+				err, time.Since(start), c.holder("x"))
 		}
 		mustBe(t, "Err", l.Err(), leases.ErrClosed)
 		release(t, l)
@@ -168,7 +169,8 @@ func TestCloseListsOnlySomeOfManyLeases(t *testing.T) {
 		}
 		c.setFault(everything(fault{dropRequest: true}))
 		err := a.Close(within(t, time.Second))
-		if err == nil || strings.Count(err.Error(), "expires within") != maxListedLeases || !strings.Contains(err.Error(), "and 3 more") {
+		if err == nil || strings.Count(err.Error(), "expires within") != maxListedLeases ||
+			!strings.Contains(err.Error(), "and 3 more") {
 			t.Errorf("Close: got %v, want %d leases and a count of the rest", err, maxListedLeases)
 		}
 	})

@@ -138,7 +138,9 @@ func (c *cluster) since(prefix string, from leases.Position) (b leases.Batch, mo
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if from.Revision < c.floor || from.Epoch != 1 {
-		return b, nil, &leases.MissedError{From: from, Oldest: leases.Position{Epoch: 1, Revision: c.floor}, Newest: c.position()}
+		return b, nil, &leases.MissedError{
+			From: from, Oldest: leases.Position{Epoch: 1, Revision: c.floor}, Newest: c.position(),
+		}
 	}
 	b.At = c.position()
 	for _, change := range c.changes {

@@ -37,7 +37,10 @@ func inStateBubble(t *testing.T, f func(t *testing.T, s *stateCluster, a *Client
 	t.Helper()
 	inBubble(t, func(t *testing.T, c *cluster) {
 		actor := vclock.Actor{1}
-		s := &stateCluster{cluster: c, store: checkpointsync.NewStore(actor, checkpoints.DefaultLimits(), nil), actor: actor, more: make(chan struct{}), severed: make(chan struct{})}
+		s := &stateCluster{
+			cluster: c, store: checkpointsync.NewStore(actor, checkpoints.DefaultLimits(), nil), actor: actor,
+			more: make(chan struct{}), severed: make(chan struct{}),
+		}
 		a := New(s, WithClock(clock.NewRuntime()))
 		defer closeClient(t, a)
 		f(t, s, a)
@@ -83,7 +86,9 @@ func (s *stateCluster) confirm(r peers.Receipt, want peers.Confirmation) (peers.
 	return r, nil
 }
 
-func (s fakeCheckpoints) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (s fakeCheckpoints) Get(
+	ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	return serveState(s.stateCluster, ctx, "read", func() (checkpoints.ReadResult, error) {
 		v := checkpoints.NewView(k, s.store.State(k))
 		if !r.Complete || !s.store.State(k).Context.Covers(r.Seen) {
@@ -122,7 +127,8 @@ func (s fakeTopics) Publish(ctx context.Context, p topics.Publish, want peers.Co
 		if i < 0 {
 			i = len(s.messages)
 			s.messages = append(s.messages, &topics.Message{
-				Topic: p.Topic, Dot: vclock.Dot{Actor: s.actor, Counter: uint64(i + 1)}, After: p.After, ID: p.ID, Payload: p.Payload, Node: "n1", Site: "aws", At: 7,
+				Topic: p.Topic, Dot: vclock.Dot{Actor: s.actor, Counter: uint64(i + 1)}, After: p.After, ID: p.ID,
+				Payload: p.Payload, Node: "n1", Site: "aws", At: 7,
 			})
 			close(s.more)
 			s.more = make(chan struct{})
@@ -142,7 +148,9 @@ func (s *stateCluster) sever() {
 
 var errSevered = errors.New("the connection broke")
 
-func (s fakeTopics) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (s fakeTopics) Subscribe(
+	ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error,
+) error {
 	_, err := serveState(s.stateCluster, ctx, "subscribe", func() (struct{}, error) {
 		s.starts = append(s.starts, from)
 		return struct{}{}, nil

@@ -150,7 +150,9 @@ func (c *cluster) client(opts ...Option) *Client {
 	return New(c, append([]Option{WithClock(clock.NewRuntime())}, opts...)...)
 }
 
-func (c *cluster) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (c *cluster) Open(
+	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	c.mu.Lock()
 	c.opened++
 	try, open := c.opened, c.open
@@ -186,7 +188,10 @@ func (l fakeAsyncSession) StartRelease(h leases.Ref, done func(error)) bool {
 }
 
 func (l *fakeSession) Info() leases.Info {
-	return leases.Info{Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
+	return leases.Info{
+		Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), MaxClockDrift: leases.MaxClockDrift,
+		MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second,
+	}
 }
 
 func (l *fakeSession) Done() <-chan struct{} { return l.done }
@@ -407,7 +412,9 @@ func (c *cluster) insert(session leases.ID, req leases.AcquireRequest, waited bo
 	c.last++
 	c.grants++
 	c.arbiter.closed = true
-	g := &grant{AcquireRequest: req, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now()}
+	g := &grant{
+		AcquireRequest: req, session: session, token: tokens.New(c.epoch, c.last), waited: waited, at: time.Now(),
+	}
 	c.held[req.Name] = g
 	lifetime := req.TTL
 	if waited {
@@ -557,7 +564,9 @@ func (c *cluster) endLease(name string) {
 	defer c.mu.Unlock()
 	g := c.held[name]
 	c.end(g, leases.ChangeBroken)
-	c.notify(g, leases.Ended{Ref: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Reason: leases.ReasonBroken}})
+	c.notify(g, leases.Ended{
+		Ref: g.id(), Err: &leases.NotHeldError{Name: name, Token: g.token, Reason: leases.ReasonBroken},
+	})
 }
 
 // breakLease blocks renewals of a lease, if it is held, and optionally notifies its holder.

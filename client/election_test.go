@@ -23,9 +23,11 @@ func TestElectionYieldsTermsWithIncreasingTokens(t *testing.T) {
 		terms := 0
 		for term := range e.Terms() {
 			if term.Context().Err() != nil || term.Token() != c.holder("x") || term.Token() <= last {
-				t.Errorf("term %d: got %v, token %v, want the current token, above %v", terms, term.Context().Err(), term.Token(), last)
+				t.Errorf("term %d: got %v, token %v, want the current token, above %v",
+					terms, term.Context().Err(), term.Token(), last)
 			}
-			if l, ok := FromContext(term.Context()); !ok || l != term.Lease() || term.Context().Value(key{}) != "value" {
+			if l, ok := FromContext(term.Context()); !ok || l != term.Lease() ||
+				term.Context().Value(key{}) != "value" {
 				t.Errorf("the term's context has lease %v, %v", l, ok)
 			}
 			if c.held["x"].Owner.Label != "candidate" {
@@ -268,7 +270,9 @@ func TestElectionLimitsWaitForRelease(t *testing.T) {
 				break
 			}
 			left = time.Now()
-			c.setFault(func(k call) fault { return fault{dropRequest: k.op == "release" && time.Since(left) < releaseTimeout} })
+			c.setFault(func(k call) fault {
+				return fault{dropRequest: k.op == "release" && time.Since(left) < releaseTimeout}
+			})
 		}
 	})
 }

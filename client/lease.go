@@ -249,7 +249,9 @@ func (l *Lease) renewFailed(err error) {
 }
 
 // eventFor wraps a server notification so that only the holder of ref acts on it.
-func eventFor(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) func(*holder.Holder, clock.Instant) holder.Action {
+func eventFor(
+	ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action,
+) func(*holder.Holder, clock.Instant) holder.Action {
 	return func(h *holder.Holder, now clock.Instant) holder.Action {
 		if h.Ref() != ref {
 			return holder.Ignore
@@ -268,5 +270,8 @@ func (l *Lease) stage() (holder.Stage, error) {
 func (l *Lease) reclaimRequest() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return leases.ReclaimRequest{Ref: l.holder.Ref(), Proof: l.proof, TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes, AcquiredAt: l.acquiredAt}
+	return leases.ReclaimRequest{
+		Ref: l.holder.Ref(), Proof: l.proof, TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes,
+		AcquiredAt: l.acquiredAt,
+	}
 }

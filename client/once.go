@@ -28,7 +28,9 @@ func NoRetry() LeaseOption { return func(lo *leaseOptions) { lo.noRetry = true }
 // that record leads to another attempt, whose Run.Previous is runs.Interrupted. The work must
 // therefore be idempotent, or use NoRetry. If the result cannot be recorded at once, RunOnce logs a
 // warning, keeps the lease and retries, until 30s after ctx ends or until the client is closed.
-func (c *Client) RunOnce(ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts ...LeaseOption) (run runs.Run, ran bool, err error) {
+func (c *Client) RunOnce(
+	ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts ...LeaseOption,
+) (run runs.Run, ran bool, err error) {
 	if err := runs.ValidateKey(key); err != nil {
 		return run, false, err
 	}
@@ -43,7 +45,9 @@ func (c *Client) RunOnce(ctx context.Context, name, key string, f func(context.C
 }
 
 // tryOnce is RunOnce under one grant of the lease.
-func (c *Client) tryOnce(ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts []LeaseOption) (run runs.Run, ran bool, err error) {
+func (c *Client) tryOnce(
+	ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts []LeaseOption,
+) (run runs.Run, ran bool, err error) {
 	err = c.Run(ctx, name, func(work context.Context) (err error) {
 		l, _ := FromContext(work)
 		if run, ran, err = c.StartRun(work, l, key, leaseOptions{}.with(opts).noRetry); !ran {
@@ -83,7 +87,9 @@ func outlast(ctx context.Context, d time.Duration) (context.Context, func()) {
 // StartRun is the first step of RunOnce, for a held lease. It reports whether the caller must do the
 // work and then call FinishRun. If not, the key is completed or there is an error, which matches
 // runs.ErrNotRetried if noRetry applies. It retries until ctx ends.
-func (c *Client) StartRun(ctx context.Context, l *Lease, key string, noRetry bool) (run runs.Run, started bool, err error) {
+func (c *Client) StartRun(
+	ctx context.Context, l *Lease, key string, noRetry bool,
+) (run runs.Run, started bool, err error) {
 	b, err := c.Runs()
 	if err != nil {
 		return run, false, err
@@ -105,9 +111,10 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	if err != nil {
 		return run, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key), func(ctx context.Context) (runs.Run, error) {
-		return b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
-	})
+	return withRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
+		func(ctx context.Context) (runs.Run, error) {
+			return b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
+		})
 }
 
 func (l *Lease) holderOf(key string) runs.Holder {

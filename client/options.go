@@ -71,7 +71,9 @@ func newOptions(opts []Option) options {
 // processOwner describes this process. It falls back to the PID if the names are not valid labels.
 func processOwner() leases.Owner {
 	host, _ := os.Hostname() // informational, so it may stay empty
-	o := leases.Owner{Label: filepath.Base(os.Args[0]), Site: os.Getenv("COORDD_SITE"), Host: host, PID: uint32(os.Getpid())}
+	o := leases.Owner{
+		Label: filepath.Base(os.Args[0]), Site: os.Getenv("COORDD_SITE"), Host: host, PID: uint32(os.Getpid()),
+	}
 	c := leases.AcquireRequest{Name: "any", Attempt: leases.NewID(), TTL: DefaultTTL, Owner: o}
 	if c.Validate() != nil {
 		return leases.Owner{PID: o.PID}

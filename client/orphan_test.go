@@ -99,7 +99,10 @@ func chaos(t *testing.T, c *cluster, seed uint64) {
 		return time.Duration(rnd.Int64N(int64(d)))
 	}
 	c.setFault(func(k call) fault {
-		f := fault{requestDelay: time.Duration(rnd.Int64N(20)) * time.Millisecond, responseDelay: time.Duration(rnd.Int64N(20)) * time.Millisecond}
+		f := fault{
+			requestDelay:  time.Duration(rnd.Int64N(20)) * time.Millisecond,
+			responseDelay: time.Duration(rnd.Int64N(20)) * time.Millisecond,
+		}
 		switch rnd.IntN(40) {
 		case 0:
 			f.dropRequest = true

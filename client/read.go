@@ -28,9 +28,10 @@ func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("queue for lease %q", name), func(ctx context.Context) ([]leases.Waiter, error) {
-		return c.backend.Queue(ctx, name)
-	})
+	return withRetry(ctx, c, fmt.Sprintf("queue for lease %q", name),
+		func(ctx context.Context) ([]leases.Waiter, error) {
+			return c.backend.Queue(ctx, name)
+		})
 }
 
 // List iterates over the held leases whose names start with prefix, sorted by name. An error ends
@@ -55,9 +56,10 @@ func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State
 func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page, error] {
 	return func(yield func(leases.Page, error) bool) {
 		for after := ""; ; {
-			page, err := withRetry(ctx, c, fmt.Sprintf("list leases %q", prefix), func(ctx context.Context) (leases.Page, error) {
-				return c.backend.List(ctx, prefix, after, leases.MaxPage)
-			})
+			page, err := withRetry(ctx, c, fmt.Sprintf("list leases %q", prefix),
+				func(ctx context.Context) (leases.Page, error) {
+					return c.backend.List(ctx, prefix, after, leases.MaxPage)
+				})
 			if !yield(page, err) || err != nil || page.Next == "" {
 				return
 			}
@@ -74,7 +76,8 @@ func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (le
 	if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
 		return leases.CheckResult{}, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name), func(ctx context.Context) (leases.CheckResult, error) {
-		return c.backend.Check(ctx, name, token)
-	})
+	return withRetry(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name),
+		func(ctx context.Context) (leases.CheckResult, error) {
+			return c.backend.Check(ctx, name, token)
+		})
 }

@@ -158,8 +158,12 @@ func TestReadsStopOnPermanentErrorOrTimeout(t *testing.T) {
 			took time.Duration
 			want []error
 		}{
-			"no quorum": {fault{err: leases.ErrNoQuorum}, time.Minute, []error{leases.ErrNoQuorum, context.DeadlineExceeded}},
-			"hung":      {fault{dropRequest: true}, time.Minute, []error{leases.ErrUnknownOutcome, context.DeadlineExceeded}},
+			"no quorum": {
+				fault{err: leases.ErrNoQuorum}, time.Minute, []error{leases.ErrNoQuorum, context.DeadlineExceeded},
+			},
+			"hung": {
+				fault{dropRequest: true}, time.Minute, []error{leases.ErrUnknownOutcome, context.DeadlineExceeded},
+			},
 			"invalid":   {fault{err: &leases.InvalidError{Field: "prefix"}}, 0, []error{leases.ErrInvalid}},
 			"exhausted": {fault{err: &leases.ExhaustedError{Resource: "calls"}}, 0, []error{leases.ErrExhausted}},
 			"closed":    {fault{err: leases.ErrClosed}, 0, []error{leases.ErrClosed}},

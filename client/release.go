@@ -57,8 +57,10 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	case <-settled:
 		return l.transferred, l.outcome
 	case <-ctx.Done():
-		return false, l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v: %w",
-			l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.req.TTL), context.Cause(ctx)))
+		return false,
+			l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; "+
+				"retrying until it expires within %v: %w",
+				l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.req.TTL), context.Cause(ctx)))
 	}
 }
 
@@ -95,7 +97,8 @@ func (r *releaseCall) begin() (send bool, err error) {
 	if !l.releasing {
 		err := l.holder.Err()
 		if errors.Is(err, leases.ErrExpired) {
-			err = fmt.Errorf("%w: %w", &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
+			err = fmt.Errorf("%w: %w",
+				&leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
 		}
 		return false, err
 	}
@@ -116,7 +119,8 @@ func (r *releaseCall) run(ctx context.Context) {
 		}
 	}
 	retry := *r
-	l.client.finalizeAsync(l, retry.send, l.released, leases.AddDrift(l.req.TTL)-l.client.clock.Now().Sub(r.began), tries)
+	l.client.finalizeAsync(l, retry.send, l.released, leases.AddDrift(l.req.TTL)-l.client.clock.Now().Sub(r.began),
+		tries)
 }
 
 // firstTry is sessionKeeper.call for send. In the common case it needs no context or timer.
@@ -124,7 +128,9 @@ func (r *releaseCall) firstTry(ctx context.Context) error {
 	l, timeout := r.lease, requestTimeout(r.lease.req.TTL)
 	s, _, _ := l.sessions.current()
 	async, ok := s.(asyncSession)
-	if !ok || r.unresolved || !r.successor.IsZero() || !async.StartRelease(r.ref, func(err error) { l.respond(response{err: err}) }) {
+	if !ok || r.unresolved || !r.successor.IsZero() || !async.StartRelease(r.ref, func(err error) {
+		l.respond(response{err: err})
+	}) {
 		call := *r
 		err := l.sessions.call(ctx, timeout, call.send)
 		*r = call
@@ -194,7 +200,8 @@ func (l *Lease) released(err error) {
 	case errors.Is(err, leases.ErrNotHeld):
 		err = fmt.Errorf("release: %w: %w", leases.ErrLost, err)
 	case !isFinal(err):
-		err = fmt.Errorf("release lease %q: %w: the lease is left to expire: %w", l.Name(), leases.ErrUnknownOutcome, err)
+		err = fmt.Errorf("release lease %q: %w: the lease is left to expire: %w",
+			l.Name(), leases.ErrUnknownOutcome, err)
 	}
 	l.client.settle(l, l.withBreakError(err))
 }

@@ -111,7 +111,9 @@ func TestReleaseWithCanceledContextRunsInBackground(t *testing.T) {
 
 // The caller's context cancels the first request. The retry runs in the background.
 func TestReleaseOutlivesItsContext(t *testing.T) {
-	for name, f := range map[string]fault{"in transit": {requestDelay: 3 * time.Second}, "applied": {responseDelay: 3 * time.Second}} {
+	for name, f := range map[string]fault{
+		"in transit": {requestDelay: 3 * time.Second}, "applied": {responseDelay: 3 * time.Second},
+	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
@@ -127,7 +129,8 @@ func TestReleaseOutlivesItsContext(t *testing.T) {
 					t.Errorf("another Release: got %v, want nil", err)
 				}
 				if n := len(c.callsOf("release")); n != 2 || c.holder("x") != 0 || c.opened != 1 {
-					t.Errorf("%d releases over %d sessions, held under %v, want 2 over 1, 0", n, c.opened, c.holder("x"))
+					t.Errorf("%d releases over %d sessions, held under %v, want 2 over 1, 0",
+						n, c.opened, c.holder("x"))
 				}
 			})
 		})

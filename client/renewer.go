@@ -179,7 +179,10 @@ func (b renewBatch) send(ctx context.Context, s leases.Session, included []*Leas
 		results, err = s.Reclaim(ctx, b.epoch, reqs)
 	}
 	if err == nil && len(results) != len(included) {
-		err = &leases.UnavailableError{Reason: fmt.Sprintf("sent %d leases to renew or reclaim but received %d results", len(included), len(results))}
+		err = &leases.UnavailableError{
+			Reason: fmt.Sprintf("sent %d leases to renew or reclaim but received %d results",
+				len(included), len(results)),
+		}
 	}
 	return results, err
 }
@@ -194,7 +197,9 @@ func allTransient(results []error) error {
 }
 
 // applyResults updates each lease and returns those that must be reclaimed, grouped by epoch.
-func (r *renewer) applyResults(epoch uint32, sent clock.Instant, included []*Lease, results []error) (todo []renewBatch) {
+func (r *renewer) applyResults(
+	epoch uint32, sent clock.Instant, included []*Lease, results []error,
+) (todo []renewBatch) {
 	byEpoch := map[uint32][]*Lease{}
 	for i, l := range included {
 		err := results[i]

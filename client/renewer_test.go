@@ -285,7 +285,10 @@ func TestEndedEventEndsLease(t *testing.T) {
 			t.Errorf("Err: got %v, want ReasonBroken", err)
 		}
 		// Notifications about another token, or with a transient error, are ignored.
-		a.handleEvent(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token() - 1}, Err: &leases.NotHeldError{Name: "y", Reason: leases.ReasonExpired}})
+		a.handleEvent(leases.Ended{
+			Ref: leases.Ref{Name: "y", Token: other.Token() - 1},
+			Err: &leases.NotHeldError{Name: "y", Reason: leases.ReasonExpired},
+		})
 		a.handleEvent(leases.Ended{Ref: leases.Ref{Name: "y", Token: other.Token()}, Err: leases.ErrUnavailable})
 		if other.Err() != nil {
 			t.Errorf("the other lease: got %v, want nil", other.Err())
@@ -387,7 +390,8 @@ func TestOldSessionDoesNotAffectCurrentOne(t *testing.T) {
 			keeper.onTimeout(old, time.Second)
 		}
 		if s, _ := keeper.get(t.Context()); s != current || keeper.timeouts != 1 || keeper.transientErrors != 0 {
-			t.Errorf("got session %v, %d timeouts, %d strikes, want the current session, 1, 0", s, keeper.timeouts, keeper.transientErrors)
+			t.Errorf("got session %v, %d timeouts, %d strikes, want the current session, 1, 0",
+				s, keeper.timeouts, keeper.transientErrors)
 		}
 	})
 }

@@ -93,7 +93,10 @@ func withTimeout(ctx context.Context, d time.Duration) (context.Context, context
 // stream runs a streaming call and passes each item to deliver. It returns errStopped if deliver
 // returns false. A nonzero limit is the timeout for the first item, which detects hung nodes. The
 // call runs in its own goroutine, so that Close never waits for the caller's loop body.
-func stream[T any](ctx context.Context, t *retrier, limit time.Duration, call func(context.Context, func(T) error) error, deliver func(T) bool) error {
+func stream[T any](
+	ctx context.Context, t *retrier, limit time.Duration, call func(context.Context, func(T) error) error,
+	deliver func(T) bool,
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	items, ended := make(chan T), make(chan error, 1)
@@ -131,7 +134,9 @@ func stream[T any](ctx context.Context, t *retrier, limit time.Duration, call fu
 }
 
 // withRetry repeats call until it succeeds, fails permanently or ctx ends. op prefixes the error.
-func withRetry[T any](ctx context.Context, c *Client, op string, call func(context.Context) (T, error)) (result T, err error) {
+func withRetry[T any](
+	ctx context.Context, c *Client, op string, call func(context.Context) (T, error),
+) (result T, err error) {
 	ctx, cancel := mergeCancel(ctx, c.callsCtx)
 	defer cancel()
 	t := &retrier{client: c, op: op, lastErr: &leases.UnavailableError{Reason: "no node has responded yet"}}
@@ -146,7 +151,8 @@ func withRetry[T any](ctx context.Context, c *Client, op string, call func(conte
 
 // isPermanent reports whether a retry would fail in the same way.
 func isPermanent(err error, also ...error) bool {
-	return matches(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed, checkpoints.ErrStale, checkpoints.ErrStateLost, peers.ErrUnconfirmed) || matches(err, also...)
+	return matches(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed, checkpoints.ErrStale,
+		checkpoints.ErrStateLost, peers.ErrUnconfirmed) || matches(err, also...)
 }
 
 // canceledError returns the error for an operation whose context ended. lastErr may be nil.

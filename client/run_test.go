@@ -88,7 +88,8 @@ func TestRunCombinesWorkAndLeaseErrors(t *testing.T) {
 						t.Errorf("Run: got %v, want none that matches %v", err, never)
 					}
 				}
-				if c.setFault(nil); c.holder("x") != 0 && !strings.HasSuffix(test.name, "release timed out") && test.name != "expired" {
+				if c.setFault(nil); c.holder("x") != 0 && !strings.HasSuffix(test.name, "release timed out") &&
+					test.name != "expired" {
 					t.Error("the lease is held after Run")
 				}
 			})

@@ -11,7 +11,9 @@ import (
 // runs.Job.Due), which runs.ScheduledTime(run.Key) returns. Call it at every site, at each
 // scheduled time or more often. It also records the schedule, so that missed times are reported, and
 // logs a warning if that is refused or another scheduler has a different one.
-func (c *Client) RunScheduled(ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption) (run runs.Run, ran bool, err error) {
+func (c *Client) RunScheduled(
+	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
+) (run runs.Run, ran bool, err error) {
 	now := time.Now()
 	job, err := c.SetSchedule(ctx, name, s)
 	if err != nil {

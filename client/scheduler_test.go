@@ -26,7 +26,8 @@ func TestTimerQueueMatchesModel(t *testing.T) {
 		instant := rapid.Int64Range(0, 100)
 		t.Repeat(map[string]func(*rapid.T){
 			"put": func(t *rapid.T) {
-				one, at := &all[rapid.IntRange(0, len(all)-1).Draw(t, "entry")], far+clock.Instant(instant.Draw(t, "at"))
+				one, at := &all[rapid.IntRange(0, len(all)-1).Draw(t, "entry")],
+					far+clock.Instant(instant.Draw(t, "at"))
 				a.schedule(one, at)
 				due[one] = at
 			},

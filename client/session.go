@@ -47,7 +47,8 @@ func backoff(n int, limit time.Duration) time.Duration {
 
 // isDefinite reports whether err is the server's decision, as opposed to a transient failure.
 func isDefinite(err error) bool {
-	return isFinal(err) || aboveCeiling(err) || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
+	return isFinal(err) || aboveCeiling(err) || !errors.Is(err, leases.ErrUnknownOutcome) &&
+		matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
 }
 
 func aboveCeiling(err error) bool {
@@ -198,10 +199,12 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 			// The backend's error already explains the timeout, so add the sentinel without text.
 			err = errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
 		default:
-			err = errs.Errorf(errors.Join(leases.ErrUnavailable, err), "cannot reach a serving node within %v: %v", limit, err)
+			err = errs.Errorf(errors.Join(leases.ErrUnavailable, err), "cannot reach a serving node within %v: %v",
+				limit, err)
 		}
 		k.failed++
-		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid) || k.domain != "" && errors.Is(err, leases.ErrExhausted)
+		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid) ||
+			k.domain != "" && errors.Is(err, leases.ErrExhausted)
 		level := slog.LevelDebug
 		if k.failed == 1 {
 			level = slog.LevelInfo

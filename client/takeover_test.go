@@ -54,7 +54,8 @@ func TestLeaseSurvivesTakeoverAndFailback(t *testing.T) {
 				a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 				defer closeClient(t, a)
 				time.Sleep(time.Second)
-				l := acquire(t, a, "x", WithAttributes([]byte("blue")), WithLeaseOwner(leases.Owner{Label: "me", PID: 7}))
+				l := acquire(t, a, "x", WithAttributes([]byte("blue")),
+					WithLeaseOwner(leases.Owner{Label: "me", PID: 7}))
 				token, acquired, before := l.Token(), time.Now(), l.Deadline()
 				c.takeOver(grace)
 				if breaks {
@@ -68,8 +69,10 @@ func TestLeaseSurvivesTakeoverAndFailback(t *testing.T) {
 					t.Errorf("its deadline moved by %v in a minute, want it renewed all the time", d)
 				}
 				g := c.held["x"]
-				if g.Owner.Label != "me" || g.Owner.PID != 7 || string(g.Attributes) != "blue" || g.TTL != DefaultTTL || !g.at.Equal(acquired) {
-					t.Errorf("the arbiter has owner %v, attributes %q, TTL %v, acquired at %v", g.Owner, g.Attributes, g.TTL, g.at)
+				if g.Owner.Label != "me" || g.Owner.PID != 7 || string(g.Attributes) != "blue" ||
+					g.TTL != DefaultTTL || !g.at.Equal(acquired) {
+					t.Errorf("the arbiter has owner %v, attributes %q, TTL %v, acquired at %v",
+						g.Owner, g.Attributes, g.TTL, g.at)
 				}
 				c.failBack()
 				time.Sleep(time.Minute)
@@ -177,7 +180,8 @@ func TestTryAcquireRetriesDuringGracePeriod(t *testing.T) {
 		}
 		for i, k := range calls[1:] {
 			if d := k.at.Sub(calls[i].at); d > time.Second || k.attempt != calls[0].attempt {
-				t.Errorf("try %d came %v after the one before, attempt %v, want 1 s at most, %v", i+2, d, k.attempt, calls[0].attempt)
+				t.Errorf("try %d came %v after the one before, attempt %v, want 1 s at most, %v",
+					i+2, d, k.attempt, calls[0].attempt)
 			}
 		}
 		if n := len(c.callsOf("withdraw")); n != 0 {
@@ -418,7 +422,8 @@ func TestReclaimIsRetriedInNewerEpoch(t *testing.T) {
 		c.takeOver(grace)
 		time.Sleep(2 * time.Second)
 		calls := c.callsOf("reclaim")
-		if len(calls) != 2 || calls[0].epoch != 2 || calls[1].epoch != 4 || calls[1].at.Sub(calls[0].at) != time.Second {
+		if len(calls) != 2 || calls[0].epoch != 2 || calls[1].epoch != 4 ||
+			calls[1].at.Sub(calls[0].at) != time.Second {
 			t.Errorf("got %+v, want a reclaim in epoch 2, immediately followed by one in epoch 4", calls)
 		}
 		time.Sleep(time.Minute)
@@ -502,7 +507,8 @@ func TestReclaimsAreBatched(t *testing.T) {
 		}
 		for _, l := range all {
 			if l.Err() != nil || c.holder(l.Name()) != l.Token() || l.Token().Epoch() != 1 {
-				t.Fatalf("lease %s: got %v, held under %v, want it kept under %v", l.Name(), l.Err(), c.holder(l.Name()), l.Token())
+				t.Fatalf("lease %s: got %v, held under %v, want it kept under %v",
+					l.Name(), l.Err(), c.holder(l.Name()), l.Token())
 			}
 			wg.Go(func() { release(t, l) })
 		}

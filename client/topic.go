@@ -168,22 +168,24 @@ func (p *Publisher) send(ctx context.Context, m topics.Publish, want peers.Confi
 		gap         Position // empty unless the members are behind
 		unknown     error    // set if a try may have published m
 	)
-	r, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic), func(try context.Context) (peers.Receipt, error) {
-		r, err := p.backend.Publish(try, m, want)
-		if errors.Is(err, leases.ErrUnknownOutcome) {
-			unknown = leases.ErrUnknownOutcome
-		}
-		if !errors.Is(err, peers.ErrBehind) {
+	r, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic),
+		func(try context.Context) (peers.Receipt, error) {
+			r, err := p.backend.Publish(try, m, want)
+			if errors.Is(err, leases.ErrUnknownOutcome) {
+				unknown = leases.ErrUnknownOutcome
+			}
+			if !errors.Is(err, peers.ErrBehind) {
+				return r, err
+			}
+			if gap.IsEmpty() {
+				behindSince = p.client.clock.Now()
+			}
+			if gap = p.unreachable(try, m.After); !gap.IsEmpty() &&
+				p.client.clock.Now().Sub(behindSince) >= gapTimeout {
+				return r, ErrGap
+			}
 			return r, err
-		}
-		if gap.IsEmpty() {
-			behindSince = p.client.clock.Now()
-		}
-		if gap = p.unreachable(try, m.After); !gap.IsEmpty() && p.client.clock.Now().Sub(behindSince) >= gapTimeout {
-			return r, ErrGap
-		}
-		return r, err
-	})
+		})
 	switch {
 	case err == ErrGap:
 		err = nil
@@ -249,7 +251,8 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 	t := &retrier{client: s.client, op: fmt.Sprintf("subscribe to topic %q", s.topic)}
 	return t.run(ctx, func(time.Duration) (done bool, err error) {
 		from := s.at
-		err = stream(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error { // no timeout: a topic may be idle
+		// no timeout: a topic may be idle
+		err = stream(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error {
 			return b.Subscribe(ctx, s.topic, from, !s.once, on)
 		}, func(e topics.Event) bool {
 			s.at = e.Position
@@ -262,7 +265,8 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 func messageOf(e topics.Event) Message {
 	m := Message{Position: e.Position, Missed: e.Missed, Lost: e.Lost(), message: e.Message}
 	if e.Message != nil {
-		m.ID, m.Payload, m.Node, m.Site, m.At = e.Message.Dot, e.Message.Payload, e.Message.Node, e.Message.Site, time.UnixMilli(e.Message.At)
+		m.ID, m.Payload, m.Node, m.Site, m.At = e.Message.Dot, e.Message.Payload, e.Message.Node, e.Message.Site,
+			time.UnixMilli(e.Message.At)
 	}
 	return m
 }

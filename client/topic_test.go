@@ -37,7 +37,8 @@ func TestPublisherOrdersItsMessages(t *testing.T) {
 				t.Errorf("message %d has the id %v", i+1, m.ID)
 			}
 		}
-		if _, err := a.Publish(t.Context(), "stock", []byte("other")); err != nil || s.arrived[3].ID.Publisher == s.arrived[0].ID.Publisher || s.arrived[3].ID.Count != 1 {
+		if _, err := a.Publish(t.Context(), "stock", []byte("other")); err != nil ||
+			s.arrived[3].ID.Publisher == s.arrived[0].ID.Publisher || s.arrived[3].ID.Count != 1 {
 			t.Errorf("another publisher: got %v and the id %v", err, s.arrived[3].ID)
 		}
 	})
@@ -46,7 +47,8 @@ func TestPublisherOrdersItsMessages(t *testing.T) {
 func TestPublishRetriesAreIdempotent(t *testing.T) {
 	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
 		s.setFault(first(3, "publish", fault{responseDelay: time.Minute}))
-		if _, err := a.Publisher("stock").Publish(within(t, time.Minute), []byte("one")); err != nil || len(s.arrived) != 4 || len(s.messages) != 1 {
+		if _, err := a.Publisher("stock").Publish(within(t, time.Minute), []byte("one")); err != nil ||
+			len(s.arrived) != 4 || len(s.messages) != 1 {
 			t.Errorf("got %v, %d requests and %d messages, want one message", err, len(s.arrived), len(s.messages))
 		}
 	})
@@ -69,8 +71,12 @@ func TestAbandonedPublishResetsPublisherID(t *testing.T) {
 				t.Fatal(err)
 			}
 			m := s.arrived[len(s.arrived)-1]
-			if m.ID.Publisher == s.arrived[0].ID.Publisher || m.ID.Count != uint64(i+1) || !m.After.Has(vclock.Dot{Actor: s.actor, Counter: uint64(i + 1)}) {
-				t.Errorf("message %d has ID %v and follows %v, want a new publisher that follows the last known message", i+1, m.ID, m.After)
+			if m.ID.Publisher == s.arrived[0].ID.Publisher || m.ID.Count != uint64(i+1) ||
+				!m.After.Has(vclock.Dot{Actor: s.actor, Counter: uint64(i + 1)}) {
+				t.Errorf(
+					"message %d has ID %v and follows %v, want a new publisher that follows the last known message",
+					i+1, m.ID, m.After,
+				)
 			}
 		}
 		s.unconfirmed = true
@@ -152,7 +158,8 @@ func TestSubscribeResumesWithoutGapsOrDuplicates(t *testing.T) {
 		if rest := got[21:]; !slices.Equal(rest, []string{"19", "20"}) {
 			t.Errorf("from a position: got %q, want only the later messages", rest)
 		}
-		if last.ID != (vclock.Dot{Actor: s.actor, Counter: 21}) || !last.Position.Equal(vclock.UpTo(s.actor, 21)) || last.Node != "n1" || last.Site != "aws" || !last.At.Equal(time.UnixMilli(7)) {
+		if last.ID != (vclock.Dot{Actor: s.actor, Counter: 21}) || !last.Position.Equal(vclock.UpTo(s.actor, 21)) ||
+			last.Node != "n1" || last.Site != "aws" || !last.At.Equal(time.UnixMilli(7)) {
 			t.Errorf("got %+v", last)
 		}
 	})
@@ -173,7 +180,8 @@ func TestSubscribeReportsDiscardedMessages(t *testing.T) {
 				got = append(got, m)
 			}
 		}
-		if len(got) != 4 || !got[0].Missed.Equal(s.discarded) || got[0].Payload != nil || string(got[1].Payload) != "2" || !got[0].Position.Equal(s.discarded) {
+		if len(got) != 4 || !got[0].Missed.Equal(s.discarded) || got[0].Payload != nil ||
+			string(got[1].Payload) != "2" || !got[0].Position.Equal(s.discarded) {
 			t.Errorf("got %+v, want a gap and then the third message, twice", got)
 		}
 		if got[0].Concurrent(got[1]) || got[1].Concurrent(got[1]) {
@@ -216,9 +224,13 @@ func TestSubscribeEndsOnErrorBreakOrClose(t *testing.T) {
 		took time.Duration
 		want []error
 	}{
-		"unavailable": {fault{err: &leases.UnavailableError{Reason: "starting"}}, time.Minute, []error{leases.ErrUnavailable, context.DeadlineExceeded}},
-		"hung":        {fault{dropRequest: true}, time.Minute, []error{context.DeadlineExceeded}},
-		"invalid":     {fault{err: &leases.InvalidError{Field: "topic"}}, 0, []error{leases.ErrInvalid}},
+		"unavailable": {
+			fault{err: &leases.UnavailableError{Reason: "starting"}},
+			time.Minute,
+			[]error{leases.ErrUnavailable, context.DeadlineExceeded},
+		},
+		"hung":    {fault{dropRequest: true}, time.Minute, []error{context.DeadlineExceeded}},
+		"invalid": {fault{err: &leases.InvalidError{Field: "topic"}}, 0, []error{leases.ErrInvalid}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
@@ -226,7 +238,8 @@ func TestSubscribeEndsOnErrorBreakOrClose(t *testing.T) {
 				start := time.Now()
 				mustBe(t, name, ends(a, within(t, time.Minute), "stock"), test.want...)
 				if took := time.Since(start); took != test.took || len(s.callsOf("subscribe")) > 150 {
-					t.Errorf("took %v and %d requests, want %v and at most 150", took, len(s.callsOf("subscribe")), test.took)
+					t.Errorf("took %v and %d requests, want %v and at most 150",
+						took, len(s.callsOf("subscribe")), test.took)
 				}
 			})
 		})
@@ -269,7 +282,8 @@ func TestPublisherReportsGapOnce(t *testing.T) {
 			s.setFault(nil)
 			position, err := p.Publish(t.Context(), []byte("two"), After(read))
 			if after := s.arrived[len(s.arrived)-1].After; err != nil || !after.IsEmpty() || !position.Covers(read) {
-				t.Errorf("got %v, dependencies %v and position %v, want no dependencies and a position that covers %v", err, after, position, read)
+				t.Errorf("got %v, dependencies %v and position %v, want no dependencies and a position that covers %v",
+					err, after, position, read)
 			}
 		})
 	}

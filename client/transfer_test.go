@@ -45,7 +45,8 @@ func TestTransferBypassesQueue(t *testing.T) {
 		mustBe(t, "Err", w.lease.Err(), leases.ErrReleased)
 		successor := <-w.leases[1]
 		if successor.Token() != c.holder("x") || successor.Token() <= w.lease.Token() {
-			t.Errorf("the successor has token %v, x is held under %v, want the same, higher than %v", successor.Token(), c.holder("x"), w.lease.Token())
+			t.Errorf("the successor has token %v, x is held under %v, want the same, higher than %v",
+				successor.Token(), c.holder("x"), w.lease.Token())
 		}
 		for range 2 {
 			if transferred, err := w.lease.Transfer(t.Context(), w.waiters[0]); !transferred || err != nil {

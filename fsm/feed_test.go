@@ -53,19 +53,23 @@ func (m *feedModel) since(prefix string, from leases.Position) (leases.Batch, er
 func someOp(t *rapid.T, tbl *table.Table) table.Op {
 	op := acquire(rapid.SampledFrom([]string{"a/1", "a/2", "b"}).Draw(t, "name"))
 	op.Epoch = tbl.Epoch()
-	switch epoch := tbl.Epoch() + rapid.SampledFrom([]uint32{0, 1, 1, 1024}).Draw(t, "by"); rapid.IntRange(0, 11).Draw(t, "epoch") {
+	switch epoch := tbl.Epoch() + rapid.SampledFrom([]uint32{0, 1, 1, 1024}).Draw(t,
+		"by"); rapid.IntRange(0, 11).Draw(t, "epoch") {
 	case 0:
 		return table.Op{Kind: table.KindBump, Epoch: epoch}
 	case 1:
-		return part(epoch, rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a/1", "b"}), 0, 2, rapid.ID[string]).Draw(t, "names")...)
+		return part(epoch,
+			rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a/1", "b"}), 0, 2, rapid.ID[string]).Draw(t, "names")...)
 	case 2:
 		return importAll(epoch, rapid.Uint32Range(0, 2).Draw(t, "count"))
 	}
 	if l, ok := tbl.Get(op.Name); ok {
 		op.Kind = rapid.SampledFrom([]table.Kind{
-			table.KindAcquire, table.KindRelease, table.KindExpire, table.KindWithdraw, table.KindBreak, table.KindTransfer,
+			table.KindAcquire, table.KindRelease, table.KindExpire, table.KindWithdraw, table.KindBreak,
+			table.KindTransfer,
 		}).Draw(t, "kind")
-		op.Session, op.Attempt, op.Token, op.Successor, op.Now = l.Session, l.Attempt, l.Token, leases.ID{2}, rapid.Bool().Draw(t, "now")
+		op.Session, op.Attempt, op.Token, op.Successor, op.Now = l.Session, l.Attempt, l.Token, leases.ID{2},
+			rapid.Bool().Draw(t, "now")
 	}
 	return op
 }
@@ -82,7 +86,8 @@ func TestFeedMatchesModel(t *testing.T) {
 			r := f.apply(op)
 			switch now := f.table.Revision(); {
 			case r.Outcome == table.Imported:
-				m.positions, m.changes = []leases.Position{{Epoch: op.Epoch, Revision: before + 1}}, make([]leases.Change, 1)
+				m.positions, m.changes = []leases.Position{{Epoch: op.Epoch, Revision: before + 1}},
+					make([]leases.Change, 1)
 			case now != before:
 				c, _ := table.ChangeOf(r, now)
 				m.positions = append(m.positions, leases.Position{Epoch: f.table.Epoch(), Revision: now})
@@ -105,11 +110,13 @@ func TestFeedMatchesModel(t *testing.T) {
 			"": func(t *rapid.T) {
 				now := f.Position()
 				if now != m.newest() || len(f.feed.ring) > capacity || cap(f.feed.ring) > capacity {
-					t.Fatalf("at %v with room for %d, want %v and at most %d", now, cap(f.feed.ring), m.newest(), capacity)
+					t.Fatalf("at %v with room for %d, want %v and at most %d",
+						now, cap(f.feed.ring), m.newest(), capacity)
 				}
 				positions := slices.Clone(m.retained())
 				for revision := now.Revision - min(now.Revision, capacity+3); revision < now.Revision+3; revision++ {
-					positions = append(positions, at(now.Epoch-1, revision), at(now.Epoch, revision), at(now.Epoch+1, revision))
+					positions = append(positions, at(now.Epoch-1, revision), at(now.Epoch, revision),
+						at(now.Epoch+1, revision))
 				}
 				for _, from := range positions {
 					for _, prefix := range []string{"", "a/"} {
@@ -197,7 +204,8 @@ func TestFeedEvictsOldEpochs(t *testing.T) {
 		f.apply(table.Op{Kind: table.KindBump, Epoch: epoch + 2})
 	}
 	const oldest, newest = 11, RetainedChanges + 11 // each revision equals its epoch
-	if b, err := f.feed.since("", at(oldest, oldest)); err != nil || b.At != at(newest, newest) || len(f.feed.ring) != RetainedChanges {
+	if b, err := f.feed.since("", at(oldest, oldest)); err != nil || b.At != at(newest, newest) ||
+		len(f.feed.ring) != RetainedChanges {
 		t.Errorf("since %v: got %v, %v with %d retained", at(oldest, oldest), b.At, err, len(f.feed.ring))
 	}
 	for _, from := range []leases.Position{at(oldest-1, oldest-1), at(oldest-1, oldest), at(oldest+1, oldest)} {

@@ -30,7 +30,11 @@ func allKinds() []table.Op {
 		{Kind: table.KindBreak, Epoch: 1, Name: "job", Token: 1, Now: true},
 		transfer, part(2, "a", "b"),
 		{Kind: table.KindImport, Epoch: 2, Count: 2},
-		{Kind: table.KindAdopt, Epoch: 1, Shards: leases.Shards{Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes}},
+		{
+			Kind: table.KindAdopt, Epoch: 1, Shards: leases.Shards{
+				Count: leases.DefaultShards, Bytes: leases.DefaultShardBytes,
+			},
+		},
 		{Kind: table.KindRenew, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1},
 		{Kind: table.KindReclaim, Epoch: 1, Name: "job", Session: leases.ID{1}, Token: 1, TTL: time.Second},
 	}
@@ -40,7 +44,8 @@ func allKinds() []table.Op {
 func part(epoch uint32, names ...string) table.Op {
 	op := table.Op{Kind: table.KindImportPart, Epoch: epoch}
 	for i, name := range names {
-		op.Leases = append(op.Leases, &leases.Lease{Name: name, Session: leases.ID{1}, Token: tokens.Token(i + 1), TTL: 15 * time.Second})
+		op.Leases = append(op.Leases,
+			&leases.Lease{Name: name, Session: leases.ID{1}, Token: tokens.Token(i + 1), TTL: 15 * time.Second})
 	}
 	return op
 }
@@ -52,7 +57,8 @@ func importAll(epoch, count uint32) table.Op {
 func TestEntryRoundTrip(t *testing.T) {
 	want := Entry{Term: 7, Ops: allKinds()}
 	got, err := DecodeEntry(want.Encode())
-	if err != nil || got.Term != want.Term || len(got.Ops) != len(want.Ops) || !bytes.Equal(got.Encode(), want.Encode()) {
+	if err != nil || got.Term != want.Term || len(got.Ops) != len(want.Ops) ||
+		!bytes.Equal(got.Encode(), want.Encode()) {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 }

@@ -71,7 +71,9 @@ type proposal struct {
 // Raft may take to accept an entry. maxOpVersion returns the highest op version that all voters
 // support, and the name of a voter that supports no higher one.
 func NewProposer(log Log, term uint64, enqueueTimeout time.Duration, maxOpVersion func() (uint32, string)) *Proposer {
-	return &Proposer{log: log, term: term, enqueueTimeout: enqueueTimeout, maxOpVersion: maxOpVersion, wake: make(chan struct{}, 1)}
+	return &Proposer{
+		log: log, term: term, enqueueTimeout: enqueueTimeout, maxOpVersion: maxOpVersion, wake: make(chan struct{}, 1),
+	}
 }
 
 // SetPrecheck sets a function to call just before each entry is submitted, because the leader's
@@ -205,7 +207,8 @@ func (p *Proposer) submit(ctx context.Context, batch []proposal, data []byte) pe
 // check returns an error if batch must not be submitted now.
 func (p *Proposer) check(ctx context.Context, batch []proposal) error {
 	if version, node := p.maxOpVersion(); !supported(batch, version) {
-		return errs.Errorf(leases.ErrUnavailable, "node %s supports ops only up to version %d; upgrade it first", node, version)
+		return errs.Errorf(leases.ErrUnavailable, "node %s supports ops only up to version %d; upgrade it first",
+			node, version)
 	}
 	if ctx.Err() != nil {
 		return p.termEnded()
@@ -265,7 +268,8 @@ func mapRaftError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress) {
+	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) ||
+		errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, err)

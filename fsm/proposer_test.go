@@ -166,7 +166,9 @@ func TestImportEntriesRespectSizeLimit(t *testing.T) {
 		op := part(2, names...)
 		for _, l := range op.Leases {
 			l.Attributes = make([]byte, leases.MaxAttributes)
-			l.Owner = leases.Owner{Label: names[0][:leases.MaxLabel], Site: names[0][:leases.MaxLabel], Host: names[0][:leases.MaxLabel]}
+			l.Owner = leases.Owner{
+				Label: names[0][:leases.MaxLabel], Site: names[0][:leases.MaxLabel], Host: names[0][:leases.MaxLabel],
+			}
 		}
 		propose(t, p, responses, op)
 	}

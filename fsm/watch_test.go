@@ -53,8 +53,10 @@ func mustBlock(t *testing.T, result <-chan watchResult) {
 func TestChangesComeInOrder(t *testing.T) {
 	f := replica(t)
 	transfer := acquire("a/1")
-	transfer.Kind, transfer.Session, transfer.Token, transfer.Successor = table.KindTransfer, leases.ID{1}, tokens.New(1, 1), leases.ID{2}
-	commit(f, acquire("a/1"), acquire("b"), table.Op{Kind: table.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
+	transfer.Kind, transfer.Session, transfer.Token, transfer.Successor = table.KindTransfer, leases.ID{1},
+		tokens.New(1, 1), leases.ID{2}
+	commit(f, acquire("a/1"), acquire("b"),
+		table.Op{Kind: table.KindBreak, Epoch: 1, Name: "b", Token: tokens.New(1, 2)}, acquire("b"))
 	commit(f, transfer, table.Op{Kind: table.KindBump, Epoch: 2},
 		table.Op{Kind: table.KindExpire, Epoch: 2, Name: "b", Token: tokens.New(1, 2)},
 		table.Op{Kind: table.KindRelease, Epoch: 2, Name: "a/1", Session: leases.ID{2}, Token: tokens.New(1, 3)})
@@ -226,7 +228,9 @@ func TestPositionsLostInRecoveryAreMissed(t *testing.T) {
 	f := replica(t)
 	toggle(f, "job", 4) // up to 1/5
 	commit(f, table.Op{Kind: table.KindBump, Epoch: 1025})
-	for _, from := range []leases.Position{at(1, 6), at(1, 7), at(1, 100), at(2, 6), at(1024, 6), at(1025, 5), at(0, 5), at(2, 2)} {
+	for _, from := range []leases.Position{
+		at(1, 6), at(1, 7), at(1, 100), at(2, 6), at(1024, 6), at(1025, 5), at(0, 5), at(2, 2),
+	} {
 		_, err := f.Changes(t.Context(), "", from)
 		var missed *leases.MissedError
 		if !errors.As(err, &missed) || *missed != (leases.MissedError{From: from, Newest: at(1025, 6)}) {
@@ -247,7 +251,8 @@ func TestRestoreEndsOlderWatches(t *testing.T) {
 		ahead, f := replica(t), replica(t)
 		toggle(ahead, "job", 9) // up to 1/10
 		toggle(f, "job", 3)     // up to 1/4
-		waits, waitsFor10, waitsFor12 := startChanges(t, f, "", at(1, 4)), startChanges(t, f, "", at(1, 10)), startChanges(t, f, "", at(1, 12))
+		waits, waitsFor10, waitsFor12 := startChanges(t, f, "", at(1, 4)), startChanges(t, f, "", at(1, 10)),
+			startChanges(t, f, "", at(1, 12))
 		mustBlock(t, waits)
 		if err := f.Restore(io.NopCloser(bytes.NewReader(snapshotBytes(t, ahead)))); err != nil {
 			t.Fatal(err)

@@ -17,7 +17,9 @@ const (
 	TokenNeverIssued                       // it was never issued for the name
 )
 
-var tokenStates = [...]string{TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never"}
+var tokenStates = [...]string{
+	TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never",
+}
 
 // String returns the state's lowercase name.
 func (s TokenState) String() string {

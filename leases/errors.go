@@ -268,7 +268,10 @@ func (e *MissedError) Error() string {
 	if e.From.Revision >= e.Oldest.Revision {
 		reason = "that position is not in this node's history"
 	}
-	return fmt.Sprintf("changes since %v are not available: %s (now at %v); list the leases again and watch from there", e.From, reason, e.Newest)
+	return fmt.Sprintf(
+		"changes since %v are not available: %s (now at %v); list the leases again and watch from there",
+		e.From, reason, e.Newest,
+	)
 }
 
 // Is matches ErrMissed.
@@ -282,7 +285,8 @@ type GraceError struct {
 }
 
 func (e *GraceError) Error() string {
-	return fmt.Sprintf("grace period after the takeover in epoch %d: new grants resume within %v", e.Epoch, e.Remaining.Round(time.Millisecond))
+	return fmt.Sprintf("grace period after the takeover in epoch %d: new grants resume within %v",
+		e.Epoch, e.Remaining.Round(time.Millisecond))
 }
 
 // Is matches ErrGrace.

@@ -51,9 +51,11 @@ func TestParseIDRejectsMalformedInput(t *testing.T) {
 
 func TestIDFromBytesRejectsWrongLength(t *testing.T) {
 	for n, want := range map[int]string{
-		0: `invalid attempt "0 bytes": want 16 bytes`, 15: `invalid attempt "15 bytes": want 16 bytes`, 17: `invalid attempt "17 bytes": want 16 bytes`,
+		0: `invalid attempt "0 bytes": want 16 bytes`, 15: `invalid attempt "15 bytes": want 16 bytes`,
+		17: `invalid attempt "17 bytes": want 16 bytes`,
 	} {
-		if id, err := IDFromBytes("attempt", make([]byte, n)); !errors.Is(err, ErrInvalid) || err.Error() != want || !id.IsZero() {
+		if id, err := IDFromBytes("attempt", make([]byte, n)); !errors.Is(err, ErrInvalid) || err.Error() != want ||
+			!id.IsZero() {
 			t.Errorf("%d bytes: got %v, %v, want %s", n, id, err, want)
 		}
 	}

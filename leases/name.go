@@ -49,10 +49,14 @@ func ValidateDomain(s string) error {
 // name that starts with "@" must be a domain ("@jobs") or a name in one ("@jobs/42").
 func ValidateName(name string) error {
 	if name == "" || len(name) > MaxName || !printable(name) {
-		return &InvalidError{Field: "name", Value: truncate(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", MaxName)}
+		return &InvalidError{
+			Field: "name", Value: truncate(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", MaxName),
+		}
 	}
 	if domain, rest, slash := strings.Cut(name, "/"); name[0] == '@' && (!IsDomain(domain) || slash && rest == "") {
-		return &InvalidError{Field: "name", Value: truncate(name, 40), Want: wantDomain + " and a name after the /, as in @jobs/42"}
+		return &InvalidError{
+			Field: "name", Value: truncate(name, 40), Want: wantDomain + " and a name after the /, as in @jobs/42",
+		}
 	}
 	return nil
 }
@@ -68,7 +72,9 @@ func ValidateAcquirable(name string) error {
 // ValidatePart is like ValidateName for a prefix or page cursor, which may be empty or incomplete.
 func ValidatePart(field, s string) error {
 	if len(s) > MaxName || !printable(s) {
-		return &InvalidError{Field: field, Value: truncate(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxName)}
+		return &InvalidError{
+			Field: field, Value: truncate(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxName),
+		}
 	}
 	if domain, _, _ := strings.Cut(s, "/"); len(s) > 1 && s[0] == '@' && !IsDomain(domain) {
 		return &InvalidError{Field: field, Value: truncate(s, 40), Want: wantDomain + ", as in @jobs/"}

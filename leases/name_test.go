@@ -27,7 +27,8 @@ func TestNamesAndDomains(t *testing.T) {
 		{s: "@/x", domainOf: "@"},
 	} {
 		if DomainOf(c.s) != c.domainOf || IsDomain(c.s) != c.domain {
-			t.Errorf("%q: got DomainOf %q, IsDomain %v, want %q, %v", c.s, DomainOf(c.s), IsDomain(c.s), c.domainOf, c.domain)
+			t.Errorf("%q: got DomainOf %q, IsDomain %v, want %q, %v",
+				c.s, DomainOf(c.s), IsDomain(c.s), c.domainOf, c.domain)
 		}
 		check := func(what string, err error, valid bool) {
 			if valid && err != nil || !valid && !errors.Is(err, ErrInvalid) {

@@ -20,7 +20,10 @@ func TestChangeNames(t *testing.T) {
 }
 
 func TestTokenStateString(t *testing.T) {
-	for s, want := range map[TokenState]string{0: "token state 0", TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended", TokenNeverIssued: "never", 5: "token state 5"} {
+	for s, want := range map[TokenState]string{
+		0: "token state 0", TokenHeld: "held", TokenSuperseded: "superseded", TokenEnded: "ended",
+		TokenNeverIssued: "never", 5: "token state 5",
+	} {
 		text, err := s.MarshalText()
 		if s.String() != want || string(text) != want || err != nil {
 			t.Errorf("%d: got %q and %q, %v, want %q", s, s, text, err, want)

@@ -11,7 +11,10 @@ type Proof [16]byte
 func ParseProof(s string) (Proof, error) {
 	id, err := ParseID(s)
 	if err != nil {
-		return Proof{}, &InvalidError{Field: "proof", Value: fmt.Sprintf("%d bytes", len(s)), Want: "32 hexadecimal digits, as returned by the acquire"}
+		return Proof{}, &InvalidError{
+			Field: "proof", Value: fmt.Sprintf("%d bytes", len(s)),
+			Want: "32 hexadecimal digits, as returned by the acquire",
+		}
 	}
 	return Proof(id), nil
 }

@@ -13,7 +13,9 @@ import (
 )
 
 func acquireRequest(change func(*AcquireRequest)) AcquireRequest {
-	c := AcquireRequest{Name: "job", Attempt: ID{15: 1}, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12}}
+	c := AcquireRequest{
+		Name: "job", Attempt: ID{15: 1}, TTL: 15 * time.Second, Owner: Owner{Label: "billing", Host: "host7", PID: 12},
+	}
 	change(&c)
 	return c
 }
@@ -33,15 +35,27 @@ func TestAcquireRequestEnforcesLimits(t *testing.T) {
 		{"plain", func(*AcquireRequest) {}, ""},
 		{"no attempt", func(c *AcquireRequest) { c.Attempt = ID{} }, `invalid attempt "none": want 16 random bytes`},
 
-		{"shortest ttl - 1", func(c *AcquireRequest) { c.TTL = MinTTL - time.Millisecond }, `invalid ttl "999ms"` + wantTTL},
+		{
+			"shortest ttl - 1", func(c *AcquireRequest) {
+				c.TTL = MinTTL - time.Millisecond
+			}, `invalid ttl "999ms"` + wantTTL,
+		},
 		{"shortest ttl", func(c *AcquireRequest) { c.TTL = MinTTL }, ""},
 		{"shortest ttl + 1", func(c *AcquireRequest) { c.TTL = MinTTL + time.Millisecond }, ""},
 		{"longest ttl - 1", func(c *AcquireRequest) { c.TTL = MaxTTL - time.Millisecond }, ""},
 		{"longest ttl", func(c *AcquireRequest) { c.TTL = MaxTTL }, ""},
-		{"longest ttl + 1", func(c *AcquireRequest) { c.TTL = MaxTTL + time.Millisecond }, `invalid ttl "5m0.001s"` + wantTTL},
+		{
+			"longest ttl + 1", func(c *AcquireRequest) {
+				c.TTL = MaxTTL + time.Millisecond
+			}, `invalid ttl "5m0.001s"` + wantTTL,
+		},
 		{"no ttl", func(c *AcquireRequest) { c.TTL = 0 }, `invalid ttl "0s"` + wantTTL},
 		{"negative ttl", func(c *AcquireRequest) { c.TTL = -time.Second }, `invalid ttl "-1s"` + wantTTL},
-		{"fractional milliseconds", func(c *AcquireRequest) { c.TTL = 2*time.Second + time.Microsecond }, `invalid ttl "2.000001s"` + wantTTL},
+		{
+			"fractional milliseconds", func(c *AcquireRequest) {
+				c.TTL = 2*time.Second + time.Microsecond
+			}, `invalid ttl "2.000001s"` + wantTTL,
+		},
 
 		{"no wait", func(c *AcquireRequest) { c.Wait = 0 }, ""},
 		{"negative wait", func(c *AcquireRequest) { c.Wait = -1 }, `invalid wait "-1ns": want 0 or more`},
@@ -49,24 +63,50 @@ func TestAcquireRequestEnforcesLimits(t *testing.T) {
 
 		{"max attributes - 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes-1) }, ""},
 		{"max attributes", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes) }, ""},
-		{"max attributes + 1", func(c *AcquireRequest) { c.Attributes = make([]byte, MaxAttributes+1) }, `invalid attributes "513 bytes": want at most 512 bytes`},
+		{
+			"max attributes + 1", func(c *AcquireRequest) {
+				c.Attributes = make([]byte, MaxAttributes+1)
+			}, `invalid attributes "513 bytes": want at most 512 bytes`,
+		},
 
 		{"longest label - 1", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel-1) }, ""},
 		{"longest label", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel) }, ""},
-		{"longest label + 1", func(c *AcquireRequest) { c.Owner.Label = strings.Repeat("l", MaxLabel+1) }, `invalid owner label "` + strings.Repeat("l", 40) + `… (129 bytes)"` + wantLabel},
+		{
+			"longest label + 1", func(c *AcquireRequest) {
+				c.Owner.Label = strings.Repeat("l", MaxLabel+1)
+			}, `invalid owner label "` + strings.Repeat("l", 40) + `… (129 bytes)"` + wantLabel,
+		},
 		{"longest site", func(c *AcquireRequest) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) }, ""},
-		{"longest site + 1", func(c *AcquireRequest) { c.Owner.Site = strings.Repeat("é", MaxLabel/2) + "s" }, `invalid owner site "` + strings.Repeat("é", 20) + `… (129 bytes)"` + wantLabel},
+		{
+			"longest site + 1", func(c *AcquireRequest) {
+				c.Owner.Site = strings.Repeat("é", MaxLabel/2) + "s"
+			}, `invalid owner site "` + strings.Repeat("é", 20) + `… (129 bytes)"` + wantLabel,
+		},
 		{"longest host", func(c *AcquireRequest) { c.Owner.Host = strings.Repeat("h", MaxLabel) }, ""},
-		{"longest host + 1", func(c *AcquireRequest) { c.Owner.Host = strings.Repeat("h", MaxLabel+1) }, `invalid owner host "` + strings.Repeat("h", 40) + `… (129 bytes)"` + wantLabel},
-		{"unprintable label", func(c *AcquireRequest) { c.Owner.Label = "a\nb" }, `invalid owner label "a\nb"` + wantLabel},
+		{
+			"longest host + 1", func(c *AcquireRequest) {
+				c.Owner.Host = strings.Repeat("h", MaxLabel+1)
+			}, `invalid owner host "` + strings.Repeat("h", 40) + `… (129 bytes)"` + wantLabel,
+		},
+		{
+			"unprintable label", func(c *AcquireRequest) { c.Owner.Label = "a\nb" },
+			`invalid owner label "a\nb"` + wantLabel,
+		},
 		{"no owner", func(c *AcquireRequest) { c.Owner = Owner{} }, ""},
 
 		{"no name", func(c *AcquireRequest) { c.Name = "" }, `invalid name ""` + wantName},
 		{"shortest name", func(c *AcquireRequest) { c.Name = "n" }, ""},
 		{"longest name - 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName-1) }, ""},
 		{"longest name", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName) }, ""},
-		{"longest name + 1", func(c *AcquireRequest) { c.Name = strings.Repeat("n", MaxName+1) }, `invalid name "` + strings.Repeat("n", 40) + `… (513 bytes)"` + wantName},
-		{"domain", func(c *AcquireRequest) { c.Name = "@jobs" }, `invalid name "@jobs": want a name in the domain, such as @jobs/42`},
+		{
+			"longest name + 1", func(c *AcquireRequest) {
+				c.Name = strings.Repeat("n", MaxName+1)
+			}, `invalid name "` + strings.Repeat("n", 40) + `… (513 bytes)"` + wantName,
+		},
+		{
+			"domain", func(c *AcquireRequest) { c.Name = "@jobs" },
+			`invalid name "@jobs": want a name in the domain, such as @jobs/42`,
+		},
 		{"delegated name", func(c *AcquireRequest) { c.Name = "@jobs/42" }, ""},
 		{"@ within", func(c *AcquireRequest) { c.Name = "me@home" }, ""},
 		{"spaces within", func(c *AcquireRequest) { c.Name = "nightly job" }, ""},
@@ -74,7 +114,10 @@ func TestAcquireRequestEnforcesLimits(t *testing.T) {
 		{"control character", func(c *AcquireRequest) { c.Name = "a\x00b" }, `invalid name "a\x00b"` + wantName},
 		{"escape sequence", func(c *AcquireRequest) { c.Name = "\x1b[2J" }, `invalid name "\x1b[2J"` + wantName},
 		{"invisible character", func(c *AcquireRequest) { c.Name = "a\u200bb" }, `invalid name "a\u200bb"` + wantName},
-		{"right to left override", func(c *AcquireRequest) { c.Name = "\u202eboj" }, `invalid name "\u202eboj"` + wantName},
+		{
+			"right to left override", func(c *AcquireRequest) { c.Name = "\u202eboj" },
+			`invalid name "\u202eboj"` + wantName,
+		},
 		{"bad UTF-8", func(c *AcquireRequest) { c.Name = "a\xff" }, `invalid name "a\xff"` + wantName},
 		{"replacement character", func(c *AcquireRequest) { c.Name = "a\ufffd" }, ""},
 	} {
@@ -167,7 +210,10 @@ func TestRefRejectsInvalidNameOrToken(t *testing.T) {
 }
 
 func TestReclaimRequestEnforcesLimits(t *testing.T) {
-	good := ReclaimRequest{Ref: Ref{Name: "job", Token: tokens.New(1, 1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"}, Attributes: make([]byte, MaxAttributes), AcquiredAt: noon}
+	good := ReclaimRequest{
+		Ref: Ref{Name: "job", Token: tokens.New(1, 1)}, TTL: MaxTTL, Owner: Owner{Label: "billing"},
+		Attributes: make([]byte, MaxAttributes), AcquiredAt: noon,
+	}
 	for _, c := range []struct {
 		name   string
 		change func(*ReclaimRequest)

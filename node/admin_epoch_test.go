@@ -34,15 +34,22 @@ func TestRaiseEpoch(t *testing.T) {
 	}
 	o := operatorOf(t, configs[follower])
 	current, err := o.raiseEpoch(0)
-	if err != nil || current.GetEpoch() != 1 || current.GetPreviousEpoch() != 1 || current.GetNextToken() != uint64(held.Token)+1 {
+	if err != nil || current.GetEpoch() != 1 || current.GetPreviousEpoch() != 1 ||
+		current.GetNextToken() != uint64(held.Token)+1 {
 		t.Errorf("query: got %v, %v, want epoch 1 and the token after %v", current, err, held.Token)
 	}
 	for i, c := range []struct {
 		at                int
 		to, before, epoch uint32
-	}{{follower, 300, 1, 300}, {follower, 300, 300, 300}, {leader, 299, 300, 300}, {leader, node.MaxRequestedEpoch, 300, node.MaxRequestedEpoch}} {
+	}{
+		{follower, 300, 1, 300},
+		{follower, 300, 300, 300},
+		{leader, 299, 300, 300},
+		{leader, node.MaxRequestedEpoch, 300, node.MaxRequestedEpoch},
+	} {
 		r, err := operatorOf(t, configs[c.at]).raiseEpoch(c.to)
-		if err != nil || r.GetEpoch() != c.epoch || r.GetPreviousEpoch() != c.before || r.GetNextToken() < uint64(c.epoch)<<32+1 {
+		if err != nil || r.GetEpoch() != c.epoch || r.GetPreviousEpoch() != c.before ||
+			r.GetNextToken() < uint64(c.epoch)<<32+1 {
 			t.Errorf("%d, raised to %d: got %v, %v, want from %d to %d", i, c.to, r, err, c.before, c.epoch)
 		}
 	}

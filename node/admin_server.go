@@ -41,7 +41,9 @@ func (a *adminServer) Remove(ctx context.Context, req *adminv1.RemoveRequest) (*
 }
 
 // TransferLeadership implements adminv1.AdminServer.
-func (a *adminServer) TransferLeadership(ctx context.Context, req *adminv1.TransferLeadershipRequest) (*adminv1.TransferLeadershipResponse, error) {
+func (a *adminServer) TransferLeadership(
+	ctx context.Context, req *adminv1.TransferLeadershipRequest,
+) (*adminv1.TransferLeadershipResponse, error) {
 	g := a.local.leadingGroup()
 	if g == nil {
 		resp, err := a.toLeader(ctx, &peerv1.AdminRequest{TransferLeadership: req})
@@ -53,7 +55,8 @@ func (a *adminServer) TransferLeadership(ctx context.Context, req *adminv1.Trans
 
 // Break implements adminv1.AdminServer.
 func (a *adminServer) Break(ctx context.Context, req *adminv1.BreakRequest) (*adminv1.BreakResponse, error) {
-	b, err := a.backend.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())}, req.GetNow())
+	b, err := a.backend.breakLease(ctx, leases.Ref{Name: req.GetName(), Token: tokens.Token(req.GetToken())},
+		req.GetNow())
 	if redirect, ok := err.(*leases.NotLeaderError); ok { // to the leader or the delegate
 		resp, err := a.forward(ctx, redirect, &peerv1.AdminRequest{Break: req})
 		return resp.GetBreak(), err
@@ -62,7 +65,9 @@ func (a *adminServer) Break(ctx context.Context, req *adminv1.BreakRequest) (*ad
 }
 
 // GossipKeys implements adminv1.AdminServer.
-func (a *adminServer) GossipKeys(_ context.Context, req *adminv1.GossipKeysRequest) (*adminv1.GossipKeysResponse, error) {
+func (a *adminServer) GossipKeys(
+	_ context.Context, req *adminv1.GossipKeysRequest,
+) (*adminv1.GossipKeysResponse, error) {
 	var change func(*gossip.Keyring) error
 	switch to := req.GetChange().(type) {
 	case *adminv1.GossipKeysRequest_Add:
@@ -88,7 +93,8 @@ func (a *adminServer) changeGossipKeys(change func(*gossip.Keyring) error) ([]st
 			return nil, err
 		}
 		if err := keys.Save(path); err != nil {
-			return nil, fmt.Errorf("the key change applies only until restart; update the keyring file by hand: %w", err)
+			return nil, fmt.Errorf("the key change applies only until restart; update the keyring file by hand: %w",
+				err)
 		}
 		a.log.Info("changed gossip keys", "keys", keys.Fingerprints())
 	}
@@ -107,7 +113,8 @@ func withKey(k *gossip.Keyring, fingerprint string, f func([]byte) error) error 
 // toLeader forwards a request to the leader.
 func (a *adminServer) toLeader(ctx context.Context, req *peerv1.AdminRequest) (*peerv1.AdminResponse, error) {
 	if root, _ := a.driver.root(); root.Mode == authority.Fallback && a.lessors.active() != nil {
-		return nil, errs.Errorf(leases.ErrUnavailable, "the cluster is in fallback mode; retry after the failback (see coordd status)")
+		return nil, errs.Errorf(leases.ErrUnavailable,
+			"the cluster is in fallback mode; retry after the failback (see coordd status)")
 	}
 	err := a.lessors.notServing()
 	if redirect, ok := err.(*leases.NotLeaderError); ok {
@@ -117,7 +124,9 @@ func (a *adminServer) toLeader(ctx context.Context, req *peerv1.AdminRequest) (*
 }
 
 // forward follows a redirect, unless the request has already been forwarded.
-func (a *adminServer) forward(ctx context.Context, to *leases.NotLeaderError, req *peerv1.AdminRequest) (*peerv1.AdminResponse, error) {
+func (a *adminServer) forward(
+	ctx context.Context, to *leases.NotLeaderError, req *peerv1.AdminRequest,
+) (*peerv1.AdminResponse, error) {
 	if to.Leader == "" || ctx.Value(forwardedKey{}) != nil {
 		return nil, to
 	}
@@ -134,7 +143,9 @@ func (a *adminServer) forward(ctx context.Context, to *leases.NotLeaderError, re
 type forwardedKey struct{}
 
 // serveForwarded handles a request that another member has forwarded.
-func (a *adminServer) serveForwarded(ctx context.Context, req *peerv1.AdminRequest) (_ *peerv1.AdminResponse, err error) {
+func (a *adminServer) serveForwarded(
+	ctx context.Context, req *peerv1.AdminRequest,
+) (_ *peerv1.AdminResponse, err error) {
 	ctx, resp := context.WithValue(ctx, forwardedKey{}, true), &peerv1.AdminResponse{}
 	switch {
 	case req.Remove != nil:
@@ -179,7 +190,9 @@ func (a *adminServer) Takeover(ctx context.Context, _ *adminv1.TakeoverRequest) 
 }
 
 // RaiseEpoch implements adminv1.AdminServer.
-func (a *adminServer) RaiseEpoch(ctx context.Context, req *adminv1.RaiseEpochRequest) (*adminv1.RaiseEpochResponse, error) {
+func (a *adminServer) RaiseEpoch(
+	ctx context.Context, req *adminv1.RaiseEpochRequest,
+) (*adminv1.RaiseEpochResponse, error) {
 	if a.local.leadingGroup() == nil && a.lessors.active() == nil {
 		resp, err := a.toLeader(ctx, &peerv1.AdminRequest{RaiseEpoch: req})
 		return resp.GetRaiseEpoch(), err

@@ -64,7 +64,9 @@ func (o operator) breakLease(h leases.Ref, now bool) (leases.BreakResult, error)
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.Break(ctx, &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now})
-	return leases.BreakResult{Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
+	return leases.BreakResult{
+		Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetMaxRemainingMs()) * time.Millisecond,
+	}, transport.FromGRPC(err)
 }
 
 // makeLeader retries a leadership transfer, which can time out on a busy machine.
@@ -268,7 +270,8 @@ func TestTransferLeadership(t *testing.T) {
 	stop(t, nodes[gone])
 	eventually(t, "a transfer to the stopped member fails", func() bool {
 		_, err = operatorOf(t, configs[leader]).transfer(configs[gone].Name)
-		return errors.Is(err, leases.ErrUnavailable) && strings.Contains(err.Error(), configs[gone].Name+" is unreachable")
+		return errors.Is(err, leases.ErrUnavailable) &&
+			strings.Contains(err.Error(), configs[gone].Name+" is unreachable")
 	})
 	serving(t, nodes)
 }
@@ -296,7 +299,8 @@ func holderOf(t *testing.T, b leases.Backend) *holder {
 func (h *holder) acquire(name string, wait time.Duration) (leases.Ref, error) {
 	ctx, cancel := context.WithTimeout(h.t.Context(), 30*time.Second)
 	defer cancel()
-	g, err := h.session.Acquire(ctx, leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: wait})
+	g, err := h.session.Acquire(ctx,
+		leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: wait})
 	return leases.Ref{Name: name, Token: g.Token}, err
 }
 
@@ -429,7 +433,8 @@ func TestBreakFailsWithoutQuorum(t *testing.T) {
 	stop(t, nodes[third])
 	for _, immediate := range []bool{false, true} {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-		_, err := operatorOf(t, configs[leader]).client.Break(ctx, &adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: immediate})
+		_, err := operatorOf(t, configs[leader]).client.Break(ctx,
+			&adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: immediate})
 		cancel()
 		if err := transport.FromGRPC(err); !isIndeterminate(err) {
 			t.Errorf("break, now %v: got %v, want an indeterminate error", immediate, err)
@@ -447,16 +452,20 @@ func TestAdminAPIIsNotServedOverTCP(t *testing.T) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	if _, err := adminv1.NewAdminClient(conn).Remove(ctx, &adminv1.RemoveRequest{Name: "n1"}); status.Code(err) != codes.Unimplemented {
+	if _, err := adminv1.NewAdminClient(conn).Remove(ctx,
+		&adminv1.RemoveRequest{Name: "n1"}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("remove over TCP: got %v, want %v", err, codes.Unimplemented)
 	}
-	if _, err := adminv1.NewAdminClient(conn).TransferLeadership(ctx, &adminv1.TransferLeadershipRequest{}); status.Code(err) != codes.Unimplemented {
+	if _, err := adminv1.NewAdminClient(conn).TransferLeadership(ctx,
+		&adminv1.TransferLeadershipRequest{}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("transfer over TCP: got %v, want %v", err, codes.Unimplemented)
 	}
-	if _, err := adminv1.NewAdminClient(conn).Break(ctx, &adminv1.BreakRequest{Name: "x", Token: 1}); status.Code(err) != codes.Unimplemented {
+	if _, err := adminv1.NewAdminClient(conn).Break(ctx,
+		&adminv1.BreakRequest{Name: "x", Token: 1}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("break over TCP: got %v, want %v", err, codes.Unimplemented)
 	}
-	if _, err := adminv1.NewAdminClient(conn).RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: 7}); status.Code(err) != codes.Unimplemented {
+	if _, err := adminv1.NewAdminClient(conn).RaiseEpoch(ctx,
+		&adminv1.RaiseEpochRequest{To: 7}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("raise over TCP: got %v, want %v", err, codes.Unimplemented)
 	}
 }
@@ -498,19 +507,24 @@ func TestOnlyMembersCanForwardAdminRequests(t *testing.T) {
 		peer := peerv1.NewPeerClient(conn)
 		for call, try := range map[string]func() error{
 			"remove": func() error {
-				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, Remove: &adminv1.RemoveRequest{Name: configs[follower].Name, Force: true}})
+				_, err := peer.Admin(ctx, &peerv1.AdminRequest{
+					ForwardedBy: c.by, Remove: &adminv1.RemoveRequest{Name: configs[follower].Name, Force: true},
+				})
 				return err
 			},
 			"transfer": func() error {
-				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, TransferLeadership: &adminv1.TransferLeadershipRequest{}})
+				_, err := peer.Admin(ctx,
+					&peerv1.AdminRequest{ForwardedBy: c.by, TransferLeadership: &adminv1.TransferLeadershipRequest{}})
 				return err
 			},
 			"break": func() error {
-				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, Break: &adminv1.BreakRequest{Name: "x", Token: 1}})
+				_, err := peer.Admin(ctx,
+					&peerv1.AdminRequest{ForwardedBy: c.by, Break: &adminv1.BreakRequest{Name: "x", Token: 1}})
 				return err
 			},
 			"raise": func() error {
-				_, err := peer.Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.by, RaiseEpoch: &adminv1.RaiseEpochRequest{To: 7}})
+				_, err := peer.Admin(ctx,
+					&peerv1.AdminRequest{ForwardedBy: c.by, RaiseEpoch: &adminv1.RaiseEpochRequest{To: 7}})
 				return err
 			},
 		} {
@@ -596,7 +610,8 @@ func TestEighthMemberWaitsForVoterSlot(t *testing.T) {
 				return false
 			}
 		}
-		return leader != "" && eighth != "" && strings.Contains(member(nodes[eighth], eighth).Note, "already has 7 voters")
+		return leader != "" && eighth != "" &&
+			strings.Contains(member(nodes[eighth], eighth).Note, "already has 7 voters")
 	})
 	o := operatorOf(t, socket)
 	_, err := o.transfer(eighth)
@@ -658,7 +673,8 @@ func TestOnlyVoterCannotTransferLeadership(t *testing.T) {
 	c := node.Config{Name: "n1", DataDir: filepath.Join(t.TempDir(), "data"), Listen: ports.Address(t), Bootstrap: true}
 	n := start(t, c)
 	serving(t, []*node.Node{n})
-	if _, err := operatorOf(t, c).transfer(""); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "only voter") {
+	if _, err := operatorOf(t, c).transfer(""); !errors.Is(err, leases.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "only voter") {
 		t.Errorf("got %v, want an error about the only voter", err)
 	}
 	if !n.Status().Serving {

@@ -57,7 +57,10 @@ func must[T any](v T, err error) T {
 }
 
 func startSecured(t *testing.T, size int, rules string) *secured {
-	s := &secured{t: t, dir: t.TempDir(), issuer: oidctest.Start(t), policies: map[*node.Node]*auth.Policy{}, logs: map[*node.Node]*testWriter{}}
+	s := &secured{
+		t: t, dir: t.TempDir(), issuer: oidctest.Start(t), policies: map[*node.Node]*auth.Policy{},
+		logs: map[*node.Node]*testWriter{},
+	}
 	must(pki.CreateCA(s.dir, time.Hour))
 	var addresses []string
 	for range size {
@@ -67,15 +70,20 @@ func startSecured(t *testing.T, size int, rules string) *secured {
 		name, log := fmt.Sprintf("n%d", i+1), &testWriter{out: new(strings.Builder)}
 		policy := must(auth.LoadPolicy(s.write(name+".yaml", "issuers: ["+s.issuer.Config("k8s")+"]\nrules:"+rules)))
 		n := start(t, node.Config{
-			Name: name, InMemory: true, Listen: a, HTTP: "127.0.0.1:0", Join: addresses, Bootstrap: true, Reflection: true,
-			TLS: s.member(name), Policy: policy, Metrics: prometheus.NewRegistry(), Log: slog.New(slog.NewTextHandler(log, nil)),
+			Name: name, InMemory: true, Listen: a, HTTP: "127.0.0.1:0", Join: addresses, Bootstrap: true,
+			Reflection: true,
+			TLS:        s.member(name), Policy: policy, Metrics: prometheus.NewRegistry(),
+			Log: slog.New(slog.NewTextHandler(log, nil)),
 		})
 		s.nodes, s.policies[n], s.logs[n] = append(s.nodes, n), policy, log
 	}
 	leader := serving(t, s.nodes)
 	for _, n := range s.nodes {
 		s.awaitLog(n, "fetched the issuer's keys")
-		eventually(t, "the member is ready", func() bool { st := n.Status(); return st.Leader == leader.Status().Node && st.JobState.Synced })
+		eventually(t, "the member is ready", func() bool {
+			st := n.Status()
+			return st.Leader == leader.Status().Node && st.JobState.Synced
+		})
 		eventually(t, "the member serves watches", func() bool {
 			return n.Watch(t.Context(), "", leases.Position{}, func(leases.Batch) error { return io.EOF }) == io.EOF
 		})
@@ -125,7 +133,8 @@ func (s *secured) cert(name string) *transport.TLS {
 
 // token writes the subject's token file, and returns credentials that follow it.
 func (s *secured) token(subject string, lifetime time.Duration) *transport.TLS {
-	return must(transport.LoadTokenTLS(s.write(subject+".jwt", s.issuer.Token(subject, lifetime)), filepath.Join(s.dir, "ca.pem")))
+	return must(transport.LoadTokenTLS(s.write(subject+".jwt", s.issuer.Token(subject, lifetime)),
+		filepath.Join(s.dir, "ca.pem")))
 }
 
 func (s *secured) follower() *node.Node {
@@ -144,8 +153,11 @@ func (s *secured) grpc(creds *transport.TLS, n *node.Node) *grpc.ClientConn {
 	return conn
 }
 
-func (s *secured) http(creds *transport.TLS, n *node.Node, method, path, body string, headers ...string) *http.Response {
-	req := must(http.NewRequestWithContext(timeout(s.t), method, "https://"+n.HTTPAddress()+path, strings.NewReader(body)))
+func (s *secured) http(
+	creds *transport.TLS, n *node.Node, method, path, body string, headers ...string,
+) *http.Response {
+	req := must(http.NewRequestWithContext(timeout(s.t), method, "https://"+n.HTTPAddress()+path,
+		strings.NewReader(body)))
 	req.Header.Set("Content-Type", "application/json")
 	if creds.Token != nil {
 		req.Header.Set("Authorization", "Bearer "+must(creds.Token()))
@@ -166,12 +178,16 @@ func timeout(t *testing.T) context.Context {
 
 // requirements lists what each RPC needs. An RPC that is missing here fails the test.
 var requirements = map[string]string{
-	"known":   "Coordd.Session Health.Check Health.List Health.Watch ServerReflection.ServerReflectionInfo",
-	"read":    "Coordd.Status Coordd.Get Coordd.List Coordd.Queue Coordd.Check Coordd.Watch Checkpoints.GetCheckpoint Checkpoints.ListCheckpoints Checkpoints.WatchCheckpoints Topics.Subscribe Topics.ListTopics Runs.ListRuns Runs.ListJobs",
-	"acquire": "Coordd.Acquire Coordd.Withdraw Coordd.Renew Coordd.Reclaim Coordd.Release Coordd.Transfer Checkpoints.PutCheckpoint Checkpoints.ResolveCheckpoint Runs.StartRun Runs.FinishRun Runs.ScheduleJob",
+	"known": "Coordd.Session Health.Check Health.List Health.Watch ServerReflection.ServerReflectionInfo",
+	"read": "Coordd.Status Coordd.Get Coordd.List Coordd.Queue Coordd.Check Coordd.Watch " +
+		"Checkpoints.GetCheckpoint Checkpoints.ListCheckpoints Checkpoints.WatchCheckpoints Topics.Subscribe " +
+		"Topics.ListTopics Runs.ListRuns Runs.ListJobs",
+	"acquire": "Coordd.Acquire Coordd.Withdraw Coordd.Renew Coordd.Reclaim Coordd.Release Coordd.Transfer " +
+		"Checkpoints.PutCheckpoint Checkpoints.ResolveCheckpoint Runs.StartRun Runs.FinishRun Runs.ScheduleJob",
 	"publish": "Topics.Publish",
 	"break":   "Admin.Break Runs.ClearRun Runs.RemoveJob",
-	"admin":   "Admin.Remove Admin.TransferLeadership Admin.Handover Admin.Takeover Admin.Adopt Admin.RaiseEpoch Admin.GossipKeys Drill.Describe Drill.Inject Drill.Restart Drill.Handover",
+	"admin": "Admin.Remove Admin.TransferLeadership Admin.Handover Admin.Takeover Admin.Adopt Admin.RaiseEpoch " +
+		"Admin.GossipKeys Drill.Describe Drill.Inject Drill.Restart Drill.Handover",
 }
 
 func requirementOf(t *testing.T, service, method string) string {
@@ -231,7 +247,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 		for i := range f.Services().Len() {
 			service := f.Services().Get(i)
 			for j := range service.Methods().Len() {
-				if strings.HasPrefix(string(f.Package()), "coordd.") || service.Name() == "Health" || service.Name() == "ServerReflection" {
+				if strings.HasPrefix(string(f.Package()), "coordd.") || service.Name() == "Health" ||
+					service.Name() == "ServerReflection" {
 					rpcs = append(rpcs, service.Methods().Get(j))
 				}
 			}
@@ -244,7 +261,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 			Parameters  []struct{ Name string }
 		}
 	}
-	if err := json.NewDecoder(s.http(anonymous, n, "GET", "/v1/openapi.json", "").Body).Decode(&api); err != nil || len(api.Paths) < 20 || len(rpcs) < 50 {
+	if err := json.NewDecoder(s.http(anonymous, n, "GET", "/v1/openapi.json", "").Body).Decode(&api); err != nil ||
+		len(api.Paths) < 20 || len(rpcs) < 50 {
 		t.Fatalf("found %d routes and %d RPCs: %v", len(api.Paths), len(rpcs), err)
 	}
 	nameFields := []string{"name", "lease", "topic", "prefix"}
@@ -256,7 +274,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 		for _, rpc := range rpcs {
 			req := must(protoregistry.GlobalTypes.FindMessageByName(rpc.Input().FullName())).New()
 			for _, name := range nameFields {
-				if f := rpc.Input().Fields().ByName(protoreflect.Name(name)); f != nil && f.Kind() == protoreflect.StringKind {
+				if f := rpc.Input().Fields().ByName(protoreflect.Name(name)); f != nil &&
+					f.Kind() == protoreflect.StringKind {
 					req.Set(f, protoreflect.ValueOfString("billing/x"))
 				}
 			}
@@ -264,7 +283,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 				publish.Confirm = coorddv1.Confirmation_CONFIRMATION_LOCAL
 			}
 			ctx, cancel := context.WithCancel(ctx)
-			stream := must(conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, fmt.Sprintf("/%s/%s", rpc.Parent().FullName(), rpc.Name())))
+			stream := must(conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+				fmt.Sprintf("/%s/%s", rpc.Parent().FullName(), rpc.Name())))
 			stream.SendMsg(req.Interface())
 			stream.CloseSend()
 			err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
@@ -275,16 +295,21 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 					got = rejection
 				}
 			}
-			if want := want(c.may, requirementOf(t, string(rpc.Parent().Name()), string(rpc.Name()))); got != want || strings.Contains(fmt.Sprint(err), "does not support") {
+			if want := want(c.may, requirementOf(t, string(rpc.Parent().Name()), string(rpc.Name()))); got != want ||
+				strings.Contains(fmt.Sprint(err), "does not support") {
 				t.Errorf("%s, %s: got %v, want %v", who, rpc.FullName(), err, want)
 			}
 		}
 
 		check := func(need, method, path, body string, headers ...string) {
-			resp := s.http(c.creds, n, method, path, body, append(headers, "Grpc-Metadata-Coordd-Caller-Bin", "bWVtYmVyOm4x")...)
+			resp := s.http(c.creds, n, method, path, body,
+				append(headers, "Grpc-Metadata-Coordd-Caller-Bin", "bWVtYmVyOm4x")...)
 			defer resp.Body.Close()
-			got := map[int]error{http.StatusUnauthorized: leases.ErrUnauthenticated, http.StatusForbidden: leases.ErrDenied}[resp.StatusCode]
-			if want := want(c.may, need); got != want || (got == leases.ErrUnauthenticated) != (resp.Header.Get("WWW-Authenticate") != "") {
+			got := map[int]error{
+				http.StatusUnauthorized: leases.ErrUnauthenticated, http.StatusForbidden: leases.ErrDenied,
+			}[resp.StatusCode]
+			if want := want(c.may, need); got != want ||
+				(got == leases.ErrUnauthenticated) != (resp.Header.Get("WWW-Authenticate") != "") {
 				t.Errorf("%s, %s %s: got %s, want %v", who, method, path, resp.Status, want)
 			}
 		}
@@ -293,12 +318,16 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 				i := slices.IndexFunc(rpcs, func(m protoreflect.MethodDescriptor) bool {
 					return m.ParentFile().Package() == "coordd.v1" && string(m.Name()) == op.OperationID
 				})
-				field := nameFields[slices.IndexFunc(nameFields, func(f string) bool { return rpcs[i].Input().Fields().ByName(protoreflect.Name(f)) != nil })]
+				field := nameFields[slices.IndexFunc(nameFields, func(f string) bool {
+					return rpcs[i].Input().Fields().ByName(protoreflect.Name(f)) != nil
+				})]
 				if need := requirementOf(t, string(rpcs[i].Parent().Name()), op.OperationID); method == "post" {
-					check(need, "POST", path, fmt.Sprintf(`{%q: "billing/x"%s}`, field, map[string]string{"topic": `, "confirm": "CONFIRMATION_LOCAL"`}[field]))
+					check(need, "POST", path, fmt.Sprintf(`{%q: "billing/x"%s}`,
+						field, map[string]string{"topic": `, "confirm": "CONFIRMATION_LOCAL"`}[field]))
 				} else {
 					check(need, "GET", path+"?"+url.Values{field: {"billing/x"}}.Encode(), "")
-					check(need, "GET", path+"?"+url.Values{field: {"billing/x"}}.Encode(), "", "Accept", "text/event-stream")
+					check(need, "GET", path+"?"+url.Values{field: {"billing/x"}}.Encode(),
+						"", "Accept", "text/event-stream")
 				}
 			}
 		}
@@ -316,12 +345,16 @@ func TestSessionChecksEachCall(t *testing.T) {
 	s := startSecured(t, 1, `
   - {subjects: ["k8s:job"], prefixes: [billing/, "@billing/a"], verbs: [acquire]}
   - {subjects: ["k8s:job"], prefixes: [""], verbs: [read]}`)
-	ctx, conn := timeout(t), must(transport.Dial(transport.DialConfig{Addrs: addressesOf(s.nodes), TLS: s.token("job", time.Hour)}))
+	ctx, conn := timeout(t),
+		must(transport.Dial(transport.DialConfig{Addrs: addressesOf(s.nodes), TLS: s.token("job", time.Hour)}))
 	defer conn.Close()
-	if _, err := conn.Open(ctx, leases.NewID(), "@reports", nil); !errors.Is(err, leases.ErrDenied) || len(s.nodes[0].Status().Domains) > 0 {
+	if _, err := conn.Open(ctx, leases.NewID(), "@reports", nil); !errors.Is(err, leases.ErrDenied) ||
+		len(s.nodes[0].Status().Domains) > 0 {
 		t.Errorf("opening another domain: got %v, want a denial that takes no domain", err)
 	}
-	for domain, names := range map[string][2]string{"": {"billing/a", "reports/a"}, "@billing": {"@billing/a", "@billing/b"}} {
+	for domain, names := range map[string][2]string{
+		"": {"billing/a", "reports/a"}, "@billing": {"@billing/a", "@billing/b"},
+	} {
 		session := must(conn.Open(ctx, leases.NewID(), domain, nil))
 		request := leases.AcquireRequest{Name: names[0], Attempt: leases.NewID(), TTL: leases.DefaultTTL}
 		own := leases.Ref{Name: names[0], Token: must(session.Acquire(ctx, request)).Token}
@@ -330,8 +363,12 @@ func TestSessionChecksEachCall(t *testing.T) {
 		_, acquire := session.Acquire(ctx, request)
 		_, transfer := session.Transfer(ctx, other, leases.NewID())
 		renewed := must(session.Renew(ctx, []leases.Ref{other, own}))
-		reclaimed := must(session.Reclaim(ctx, 2, []leases.ReclaimRequest{{Ref: other, TTL: leases.DefaultTTL, Proof: leases.Proof{1}}}))
-		for i, err := range []error{acquire, transfer, renewed[0], reclaimed[0], session.Release(ctx, other), session.Withdraw(ctx, other.Name, request.Attempt)} {
+		reclaimed := must(session.Reclaim(ctx, 2,
+			[]leases.ReclaimRequest{{Ref: other, TTL: leases.DefaultTTL, Proof: leases.Proof{1}}}))
+		for i, err := range []error{
+			acquire, transfer, renewed[0], reclaimed[0], session.Release(ctx, other),
+			session.Withdraw(ctx, other.Name, request.Attempt),
+		} {
 			if !errors.Is(err, leases.ErrDenied) {
 				t.Errorf("%s, call %d: got %v, want a denial", other.Name, i, err)
 			}
@@ -412,7 +449,8 @@ func TestListsAndWatchesOmitOtherNames(t *testing.T) {
 	if _, err := conn.Status(ctx, "a/1"); !errors.Is(err, leases.ErrDenied) {
 		t.Errorf("status of another name: got %v, want a denial", err)
 	}
-	if resp := s.http(s.token("reader", time.Hour), n, "GET", "/v1/subscribe?topic=coordd/journal", ""); resp.StatusCode != http.StatusForbidden {
+	if resp := s.http(s.token("reader", time.Hour), n,
+		"GET", "/v1/subscribe?topic=coordd/journal", ""); resp.StatusCode != http.StatusForbidden {
 		t.Errorf("journal: got %s, want a denial", resp.Status)
 	}
 }
@@ -446,7 +484,8 @@ func TestIdentitySurvivesForwarding(t *testing.T) {
 			t.Errorf("%s over gRPC: got %v and %v, want %v", name, acquire, get, want)
 		}
 		for _, resp := range []*http.Response{
-			s.http(job, follower, "POST", "/v1/acquire", `{"name": "`+name+`http"}`), s.http(job, follower, "GET", "/v1/lease?name="+name+"http", ""),
+			s.http(job, follower, "POST", "/v1/acquire", `{"name": "`+name+`http"}`),
+			s.http(job, follower, "GET", "/v1/lease?name="+name+"http", ""),
 		} {
 			if resp.StatusCode != map[error]int{nil: http.StatusOK, leases.ErrDenied: http.StatusForbidden}[want] {
 				t.Errorf("%s over HTTP: got %s, want %v", name, resp.Status, want)
@@ -456,10 +495,12 @@ func TestIdentitySurvivesForwarding(t *testing.T) {
 	s.awaitLog(leader, "permission denied", "subject=k8s:job", "follower/http")
 
 	held := must(c.Acquire(ctx, "both/broken"))
-	must(adminv1.NewAdminClient(s.grpc(s.cert("ops"), follower)).Break(ctx, &adminv1.BreakRequest{Name: held.Name(), Token: uint64(held.Token())}))
+	must(adminv1.NewAdminClient(s.grpc(s.cert("ops"), follower)).Break(ctx,
+		&adminv1.BreakRequest{Name: held.Name(), Token: uint64(held.Token())}))
 	<-held.Done()
 	s.awaitLog(follower, "admin action", "subject=cert:ops", "method=Break", "both/broken", "result=ok")
-	adminv1.NewAdminClient(s.grpc(s.cert("ops"), follower)).GossipKeys(ctx, &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Add{Add: []byte("secret")}})
+	adminv1.NewAdminClient(s.grpc(s.cert("ops"), follower)).GossipKeys(ctx,
+		&adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Add{Add: []byte("secret")}})
 	s.awaitLog(follower, "method=GossipKeys request=add ")
 }
 
@@ -506,7 +547,8 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	}()
 	grpcWatch := must(coorddv1.NewCoorddClient(s.grpc(expiring, n)).Watch(ctx, &coorddv1.WatchRequest{Prefix: "ax"}))
 	httpWatch := s.http(expiring, n, "GET", "/v1/watch?prefix=ax", "")
-	if waited := s.http(expiring, n, "POST", "/v1/acquire", `{"name": "a", "wait_ms": 600000}`); waited.StatusCode != http.StatusGatewayTimeout {
+	if waited := s.http(expiring, n,
+		"POST", "/v1/acquire", `{"name": "a", "wait_ms": 600000}`); waited.StatusCode != http.StatusGatewayTimeout {
 		t.Errorf("waiting HTTP acquire: got %s, want an unknown outcome", waited.Status)
 	}
 	var err error
@@ -552,9 +594,12 @@ func TestCallersAreRejectedBeforeTheirRequestIsRead(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], prefixes: [a], verbs: [read]}")
 	conn := s.grpc(&transport.TLS{Client: s.token("x", 0).Client}, s.nodes[0])
-	for _, method := range []string{"/coordd.v1.Checkpoints/PutCheckpoint", "/coordd.peer.v1.Peer/Hello", "/grpc.health.v1.Health/Check"} {
+	for _, method := range []string{
+		"/coordd.v1.Checkpoints/PutCheckpoint", "/coordd.peer.v1.Peer/Hello", "/grpc.health.v1.Health/Check",
+	} {
 		stream := must(conn.NewStream(timeout(t), &grpc.StreamDesc{ClientStreams: true}, method))
-		if err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty))); !errors.Is(err, leases.ErrUnauthenticated) && !errors.Is(err, leases.ErrDenied) {
+		if err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty))); !errors.Is(err, leases.ErrUnauthenticated) &&
+			!errors.Is(err, leases.ErrDenied) {
 			t.Errorf("%s: got %v, want a rejection", method, err)
 		}
 	}

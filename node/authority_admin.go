@@ -103,7 +103,9 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 				a.notify()
 			}
 			if names := m.BlockingRebootstrap(); len(names) > 0 && giveUp.Before(now) {
-				blocked = errs.Errorf(leases.ErrUnavailable, "cannot fail back while %s running but unreachable; repair the network partition, or use --force to continue without them", isAre(names))
+				blocked = errs.Errorf(leases.ErrUnavailable,
+					"cannot fail back while %s running but unreachable; "+
+						"repair the network partition, or use --force to continue without them", isAre(names))
 			}
 			if cause := m.FailbackWait(); cause != "" {
 				blocked = errs.Errorf(leases.ErrExhausted, "the cluster stays in fallback mode for now: %s", cause)
@@ -140,7 +142,8 @@ func (ad *authorityAdmin) pin(ctx context.Context) (AuthorityChange, error) {
 	case !root.Pinned:
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "authority changed during the request"}
 	case grace > 0:
-		return AuthorityChange{}, fmt.Errorf("the cluster is now pinned in fallback mode; %w", &leases.GraceError{Epoch: root.Epoch, Remaining: grace})
+		return AuthorityChange{}, fmt.Errorf("the cluster is now pinned in fallback mode; %w",
+			&leases.GraceError{Epoch: root.Epoch, Remaining: grace})
 	}
 	return AuthorityChange{Epoch: root.Epoch}, nil
 }
@@ -162,7 +165,9 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 	case !known:
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "cannot read the root register"}
 	case root.Mode == authority.Fallback:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("the cluster is already in fallback mode (epoch %d)", root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{
+			Reason: fmt.Sprintf("the cluster is already in fallback mode (epoch %d)", root.Epoch),
+		}
 	}
 	if ctx.Err() != nil { // the operator's check of the candidates may be out of date
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "the request ended before the takeover started"}
@@ -182,11 +187,17 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
 	case root.Epoch == before && version == from:
-		return AuthorityChange{}, errs.Errorf(leases.ErrUnknownOutcome, "%v: cannot update the root register within four authority leases; check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
+		return AuthorityChange{}, errs.Errorf(leases.ErrUnknownOutcome,
+			"%v: cannot update the root register within four authority leases; "+
+				"check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
 	case root.Epoch == before:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "the root register changed during the request: a takeover candidate is still running"}
+		return AuthorityChange{}, &leases.UnavailableError{
+			Reason: "the root register changed during the request: a takeover candidate is still running",
+		}
 	case root.Mode != authority.Fallback:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: fmt.Sprintf("authority changed during the request: %s, epoch %d", root.Mode, root.Epoch)}
+		return AuthorityChange{}, &leases.UnavailableError{
+			Reason: fmt.Sprintf("authority changed during the request: %s, epoch %d", root.Mode, root.Epoch),
+		}
 	}
 	return AuthorityChange{Epoch: root.Epoch, Took: ad.clock.Now().Sub(began)}, nil
 }
@@ -204,7 +215,8 @@ func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root
 	if err := fallback.CheckCapacity(ctx, cfg, len(root.Members), held); err != nil {
 		return err
 	}
-	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), ad.driver.scratchKey, root.Epoch, timing.VerifyLimit); err != nil {
+	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), ad.driver.scratchKey, root.Epoch,
+		timing.VerifyLimit); err != nil {
 		return errs.Errorf(leases.ErrExhausted, "cannot switch to fallback mode: %v", err) // clients do not retry it
 	}
 	return nil
@@ -256,7 +268,8 @@ func (ad *authorityAdmin) measurePause(ctx context.Context, before authority.Roo
 		}
 		// A member that is still in the old epoch delays no one: it redirects to the old leader, or
 		// rereads the root register when a request finds a sealed shard.
-		if slices.Min(epochs) > 0 && slices.Max(epochs) > from || clock.Wait(ctx, ad.clock, sent.Add(pausePoll)) != nil {
+		if slices.Min(epochs) > 0 && slices.Max(epochs) > from ||
+			clock.Wait(ctx, ad.clock, sent.Add(pausePoll)) != nil {
 			return ad.clock.Now().Sub(began)
 		}
 	}

@@ -21,7 +21,8 @@ import (
 func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
 	began, a, g := ad.clock.Now(), ad.driver, ad.local.leadingGroup()
 	if a == nil {
-		return AuthorityChange{}, errs.Errorf(leases.ErrInvalid, "the leader has no arbiter to adopt; restart the members with --arbiter")
+		return AuthorityChange{}, errs.Errorf(leases.ErrInvalid,
+			"the leader has no arbiter to adopt; restart the members with --arbiter")
 	}
 	if g == nil {
 		return AuthorityChange{}, ad.lessors.notServing()
@@ -48,9 +49,13 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 		return AuthorityChange{}, err
 	case r.Outcome == table.ShardFull:
 		resource := fmt.Sprintf("bytes per shard, with the current leases in %d shards", shards.Count)
-		return AuthorityChange{}, &leases.ExhaustedError{Resource: resource, Limit: uint64(shards.Bytes), Flag: "--shard-bytes or --shards"}
+		return AuthorityChange{}, &leases.ExhaustedError{
+			Resource: resource, Limit: uint64(shards.Bytes), Flag: "--shard-bytes or --shards",
+		}
 	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
-		return AuthorityChange{}, &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
+		return AuthorityChange{}, &leases.UnavailableError{
+			Reason: "unexpected lease table outcome: " + r.Outcome.String(),
+		}
 	}
 	ad.log.Info("adopted the arbiter", "shards", shards.Count)
 	ad.driver.enableAndRestart()
@@ -82,7 +87,8 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 		if err == nil {
 			err = fmt.Errorf("%w: it belongs to cluster %v", authority.ErrForeign, root.Cluster)
 		}
-		return errs.Errorf(leases.ErrInvalid, "cannot use the name %q in this arbiter: %v; choose another --arbiter-name", ad.cfg.ArbiterName, err)
+		return errs.Errorf(leases.ErrInvalid,
+			"cannot use the name %q in this arbiter: %v; choose another --arbiter-name", ad.cfg.ArbiterName, err)
 	}
 	var unreachable []string
 	for _, s := range g.Servers() {
@@ -102,21 +108,33 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 		unreachable = append(unreachable, ad.cfg.Name)
 	}
 	if len(unreachable) > 0 {
-		return errs.Errorf(leases.ErrUnavailable, "these voters have not reported a successful write to the arbiter: %s; start each with the same --arbiter flags", strings.Join(unreachable, ", "))
+		return errs.Errorf(leases.ErrUnavailable,
+			"these voters have not reported a successful write to the arbiter: %s; "+
+				"start each with the same --arbiter flags", strings.Join(unreachable, ", "))
 	}
 	return nil
 }
 
 // adoptionShards validates a requested shard layout. Zero values select the node's configuration.
 func (ad *authorityAdmin) adoptionShards(count, bytes, lease uint32) (leases.Shards, error) {
-	s := leases.Shards{Count: cmp.Or(count, ad.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, ad.cfg.Authority.Shards.Bytes)}
+	s := leases.Shards{
+		Count: cmp.Or(count, ad.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, ad.cfg.Authority.Shards.Bytes),
+	}
 	switch own := uint32(ad.cfg.Authority.Lease.Milliseconds()); {
 	case s.Count > leases.MaxShards:
-		return s, &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards)}
+		return s, &leases.InvalidError{
+			Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards),
+		}
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return s, &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
+		return s, &leases.InvalidError{
+			Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d",
+				leases.MinShardBytes, leases.MaxShardBytes),
+		}
 	case lease != 0 && lease != own:
-		return s, &leases.InvalidError{Field: "authority lease", Value: fmt.Sprintf("%d ms", lease), Want: fmt.Sprintf("%d ms, as configured on the nodes", own)}
+		return s, &leases.InvalidError{
+			Field: "authority lease", Value: fmt.Sprintf("%d ms", lease),
+			Want: fmt.Sprintf("%d ms, as configured on the nodes", own),
+		}
 	}
 	return s, nil
 }

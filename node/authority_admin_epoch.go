@@ -30,7 +30,9 @@ func (ad *authorityAdmin) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpoch
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
 	if to > MaxRequestedEpoch {
-		return RaiseEpochResult{}, &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRequestedEpoch)}
+		return RaiseEpochResult{}, &leases.InvalidError{
+			Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRequestedEpoch),
+		}
 	}
 	before := ad.local.newestToken().Epoch()
 	raise := ad.raiseTable
@@ -102,9 +104,12 @@ func (ad *authorityAdmin) checkRaise(leads bool) error {
 	case !known:
 		return ad.driver.notRaftError()
 	case root.Mode == authority.Fallback:
-		return errs.Errorf(leases.ErrUnavailable, "the cluster is in fallback mode (epoch %d); run coordd failover --to raft first", root.Epoch)
+		return errs.Errorf(leases.ErrUnavailable,
+			"the cluster is in fallback mode (epoch %d); run coordd failover --to raft first", root.Epoch)
 	case root.Mode == authority.Importing:
-		return errs.Errorf(leases.ErrUnavailable, "%s is importing leases from the arbiter for epoch %d; wait for it with coordd failover --to raft", root.Owner.Node, root.Epoch)
+		return errs.Errorf(leases.ErrUnavailable,
+			"%s is importing leases from the arbiter for epoch %d; wait for it with coordd failover --to raft",
+			root.Owner.Node, root.Epoch)
 	case !leads:
 		return ad.lessors.notServing()
 	}

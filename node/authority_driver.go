@@ -109,7 +109,8 @@ func (a *authorityDriver) init() {
 
 func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
-		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter, Rules: a.cfg.hooks.Rules,
+		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
+		Rules: a.cfg.hooks.Rules,
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: a.cfg.Authority.params(a.cfg.Authority.Shards),
 		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
@@ -117,7 +118,8 @@ func (a *authorityDriver) newMachine() *authority.Machine {
 
 func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
 	return authority.Params{
-		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards, MinGraceMs: a.MinGracePeriod.Milliseconds(),
+		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards,
+		MinGraceMs: a.MinGracePeriod.Milliseconds(),
 	}
 }
 
@@ -239,7 +241,9 @@ func (a *authorityDriver) report() {
 		line = fmt.Sprintf("authority: %s, epoch %d, by %s", root.Mode, root.Epoch, root.Owner.Node)
 	}
 	if self := a.local.identity(); known && (!self.HasArbiter || self.ProofKey != root.ProofKey) {
-		if err := a.local.updateIdentity(func(self *identity.Identity) { self.HasArbiter, self.ProofKey = true, root.ProofKey }); err != nil {
+		if err := a.local.updateIdentity(func(self *identity.Identity) {
+			self.HasArbiter, self.ProofKey = true, root.ProofKey
+		}); err != nil {
 			a.log.Error("failed to record the arbiter in the node identity", "err", err)
 		}
 	}
@@ -328,7 +332,8 @@ func (a *authorityDriver) load() (fresh bool) {
 
 // unreachableError rejects an admin request that needs a fresh read of the root register.
 func (a *authorityDriver) unreachableError() error {
-	return errs.Errorf(leases.ErrUnavailable, "%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
+	return errs.Errorf(leases.ErrUnavailable,
+		"%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {

@@ -71,9 +71,11 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 	})
 	root, _ := a.root()
 	self, began, log := a.local.identity().ServerID(), a.clock.Now(), a.log.With("epoch", action.Epoch)
-	log.Info("surveying the voters' logs to end the grace period early", "voters", len(action.Voters), "needed", survey.Needed(len(action.Voters)))
+	log.Info("surveying the voters' logs to end the grace period early", "voters", len(action.Voters),
+		"needed", survey.Needed(len(action.Voters)))
 	found, err := surveyor.Collect(ctx, surveyor.Config{
-		Cluster: root.Cluster, Self: self, Voters: action.Voters, Timeout: 2 * a.lease(), Clock: a.clock, Rules: a.cfg.hooks.Rules, Log: log,
+		Cluster: root.Cluster, Self: self, Voters: action.Voters, Timeout: 2 * a.lease(), Clock: a.clock,
+		Rules: a.cfg.hooks.Rules, Log: log,
 		Local: func() (survey.Response, error) { return a.local.readLog(root.Cluster, self) },
 		Dial:  a.dir.DialID,
 	})
@@ -86,7 +88,8 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 	switch {
 	case err == nil:
 		outcome = "completed"
-		log.Info("survey completed", "leases", len(found.Leases), "term", found.Last.Term, "index", found.Last.Index, "took", a.clock.Now().Sub(began))
+		log.Info("survey completed", "leases", len(found.Leases), "term", found.Last.Term, "index", found.Last.Index,
+			"took", a.clock.Now().Sub(began))
 	case errors.Is(context.Cause(ctx), errGraceEnded):
 		outcome, err = "canceled", errGraceEnded
 	}
@@ -124,7 +127,9 @@ func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 	}
 }
 
-func (a *authorityDriver) requestPromise(ctx context.Context, name string, p authority.Promise) (promised, reachesArbiter bool) {
+func (a *authorityDriver) requestPromise(
+	ctx context.Context, name string, p authority.Promise,
+) (promised, reachesArbiter bool) {
 	if name == a.cfg.Name {
 		return a.promise(p), false
 	}
@@ -141,7 +146,8 @@ func (a *authorityDriver) requestPromise(ctx context.Context, name string, p aut
 		return false, false
 	}
 	resp, err := client.Promise(ctx, &peerv1.PromiseRequest{
-		Cluster: p.Cluster[:], Group: p.Group[:], ServerId: string(server.ID), Epoch: p.Epoch, Term: p.Term, Sequence: uint64(p.Seq), Nonce: p.Nonce,
+		Cluster: p.Cluster[:], Group: p.Group[:], ServerId: string(server.ID), Epoch: p.Epoch, Term: p.Term,
+		Sequence: uint64(p.Seq), Nonce: p.Nonce,
 	})
 	return err == nil && resp.GetPromised() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
 }
@@ -171,7 +177,8 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 		if s.Suffrage != raft.Voter || !slices.Contains(action.Targets, identity.NameOf(string(s.ID))) {
 			continue
 		}
-		a.log.Warn("authority window is closed; transferring leadership to a member that can reach the arbiter", "to", s.ID)
+		a.log.Warn("authority window is closed; transferring leadership to a member that can reach the arbiter",
+			"to", s.ID)
 		if err := await.Future(ctx, g.Raft.LeadershipTransferToServer(s.ID, s.Address)); err != nil {
 			a.log.Warn("failed to transfer leadership", "err", err)
 		}
@@ -181,7 +188,8 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
-		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(), Rules: a.cfg.hooks.Rules, Log: a.log,
+		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
+		Rules: a.cfg.hooks.Rules, Log: a.log,
 		Peers: fallbackPeers{a},
 		Key:   func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
 	}
@@ -203,7 +211,9 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 	})
 	if limit := action.SealLimit; limit > 0 {
 		defer clock.AfterFunc(a.clock, a.clock.Now().Add(limit), func() {
-			cancel(errs.Errorf(leases.ErrExhausted, "sealing the shards took longer than %v; check the arbiter's latency and capacity", limit.Round(time.Millisecond)))
+			cancel(errs.Errorf(leases.ErrExhausted,
+				"sealing the shards took longer than %v; check the arbiter's latency and capacity",
+				limit.Round(time.Millisecond)))
 		}).Stop()
 	}
 	exported, err := fallback.SealAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, nil)
@@ -224,7 +234,8 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 	if err := cmp.Or(errs...); err != nil {
 		return err
 	}
-	if err := r.apply(table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))}, table.Imported); err != nil {
+	if err := r.apply(table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(len(exported))},
+		table.Imported); err != nil {
 		return err
 	}
 	a.log.Info("imported leases from the arbiter", "epoch", action.Epoch, "leases", len(exported))
@@ -238,7 +249,8 @@ func (a *authorityDriver) raiseEpoch(r *leaderTerm, action authority.RaiseEpoch)
 // drain stops serving before a handover and waits for proposed ops to be applied (S9).
 func (a *authorityDriver) drain(r *leaderTerm) error {
 	limit := a.lease() / 2
-	ctx, cancel := context.WithTimeoutCause(r.ctx, limit, fmt.Errorf("the Raft group did not apply pending ops within %v", limit))
+	ctx, cancel := context.WithTimeoutCause(r.ctx, limit,
+		fmt.Errorf("the Raft group did not apply pending ops within %v", limit))
 	defer cancel()
 	a.termMu.Lock()
 	le := r.lessor
@@ -256,7 +268,8 @@ func (a *authorityDriver) install(r *leaderTerm, action authority.Install) error
 	root, _ := a.root()
 	var held []*leases.Lease
 	a.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
-	ctx, cancel := context.WithTimeoutCause(r.ctx, root.Grace(), fmt.Errorf("the arbiter did not store all leases within the grace period of %v", root.Grace()))
+	ctx, cancel := context.WithTimeoutCause(r.ctx, root.Grace(),
+		fmt.Errorf("the arbiter did not store all leases within the grace period of %v", root.Grace()))
 	defer cancel()
 	return fallback.InstallAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, held)
 }

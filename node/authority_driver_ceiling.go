@@ -84,7 +84,9 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	case outage:
 		return &leases.CeilingError{TTL: ttl, Ceiling: current}
 	case err != nil:
-		return errs.Errorf(leases.ErrUnavailable, "cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; retry, or use a TTL of at most %v", ttl, raiseTimeout, current)
+		return errs.Errorf(leases.ErrUnavailable,
+			"cannot raise the TTL ceiling to %v: the arbiter accepted no write within %v; "+
+				"retry, or use a TTL of at most %v", ttl, raiseTimeout, current)
 	}
 	return nil
 }

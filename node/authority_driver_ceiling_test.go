@@ -17,7 +17,9 @@ import (
 
 func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		own := AuthorityConfig{Lease: time.Second, Shards: leases.Shards{Count: 4, Bytes: 4096}, MinGracePeriod: 30 * time.Second}
+		own := AuthorityConfig{
+			Lease: time.Second, Shards: leases.Shards{Count: 4, Bytes: 4096}, MinGracePeriod: 30 * time.Second,
+		}
 		n := &env{clock: clock.NewRuntime(), ctx: t.Context(), cfg: Config{Name: "n1", Authority: own}}
 		a := &authorityDriver{
 			env: n, wake: make(chan struct{}, 1), changed: make(chan struct{}), writes: &registers.WriteMonitor{},
@@ -27,7 +29,8 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 			t.Errorf("before the root register is known: got %v, want the node's own", got)
 		}
 		root := authority.Root{
-			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 1, RaftEpoch: 1, Mode: authority.Raft, CeilingMs: 30_000, Params: own.params(own.Shards),
+			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 1, RaftEpoch: 1, Mode: authority.Raft,
+			CeilingMs: 30_000, Params: own.params(own.Shards),
 			ProofKey: [32]byte{1},
 		}
 		root.Params.LeaseMs = 10_000
@@ -36,14 +39,16 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		})
 		from := n.clock.Now()
 		err := a.waitForTTL(t.Context(), &leaderTerm{ctx: t.Context()}, time.Minute)
-		if took := n.clock.Now().Sub(from); took != raiseTimeout || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "cannot raise the TTL ceiling") {
+		if took := n.clock.Now().Sub(from); took != raiseTimeout || !errors.Is(err, leases.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "cannot raise the TTL ceiling") {
 			t.Errorf("got %v after %v, want ErrUnavailable after %v", err, took, raiseTimeout)
 		}
 		ctx, cancel := a.callContext()
 		defer cancel()
 		from = n.clock.Now()
 		<-ctx.Done()
-		if took := n.clock.Now().Sub(from); took != 2*time.Second || !strings.Contains(context.Cause(ctx).Error(), "did not respond within 2s") {
+		if took := n.clock.Now().Sub(from); took != 2*time.Second ||
+			!strings.Contains(context.Cause(ctx).Error(), "did not respond within 2s") {
 			t.Errorf("arbiter call: got %v after %v, want a timeout after 2s", context.Cause(ctx), took)
 		}
 	})

@@ -80,7 +80,9 @@ func (a *authorityDriver) awaitAdoption() {
 		a.probe()
 		if a.local.raftGroup() != nil && !warned {
 			warned = true
-			a.log.Warn("ignoring the configured arbiter because the cluster has not adopted it; run coordd arbiter adopt")
+			a.log.Warn(
+				"ignoring the configured arbiter because the cluster has not adopted it; run coordd arbiter adopt",
+			)
 		}
 		a.pause(a.cfg.ElectionTimeout)
 	}
@@ -108,7 +110,8 @@ func (a *authorityDriver) probe() {
 	key := a.cfg.ArbiterName + "/scratch/" + a.cfg.Name
 	reg, err := a.store.Load(ctx, key)
 	if err == nil {
-		err = a.store.CompareAndSwap(ctx, key, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(`{"scratch":true}`), By: a.cfg.Name})
+		err = a.store.CompareAndSwap(ctx, key, reg.Version,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(`{"scratch":true}`), By: a.cfg.Name})
 	}
 	if err == nil {
 		a.probed.Store(int64(a.clock.Now()))

@@ -70,7 +70,10 @@ func (a *authorityDriver) epochConfig(epoch uint32) (r fallback.EpochConfig, ok 
 			ok = false
 			return
 		}
-		r = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, GraceEnd: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling()}
+		r = fallback.EpochConfig{
+			Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone,
+			GraceEnd: now.Add(m.GraceRemaining(now)), Ceiling: root.Ceiling(),
+		}
 	})
 	return r, ok
 }
@@ -118,7 +121,9 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) []authority
 	members := []authority.Member{a.local.asMember()}
 	for _, s := range g.Servers() {
 		if e, ok := a.dir.Get(string(s.ID)); ok && e.Address != "" {
-			members = append(members, authority.Member{Name: identity.NameOf(string(s.ID)), ServerID: string(s.ID), Address: e.Address, Site: e.Site})
+			members = append(members, authority.Member{
+				Name: identity.NameOf(string(s.ID)), ServerID: string(s.ID), Address: e.Address, Site: e.Site,
+			})
 		}
 	}
 	for _, m := range root.Members {
@@ -136,24 +141,32 @@ func (a *authorityDriver) notRaftError() error {
 	name := a.cfg.Name
 	switch {
 	case a.err() != nil:
-		return errs.Errorf(leases.ErrUnavailable, "cannot use the arbiter: %v", a.err()) // no name, so that clients merge equal causes
+		// no name, so that clients merge equal causes
+		return errs.Errorf(leases.ErrUnavailable, "cannot use the arbiter: %v", a.err())
 	case !known:
 		return &leases.UnavailableError{Reason: name + " has not read the arbiter's root register yet"}
 	case root.Mode == authority.Importing:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d", root.Owner.Node, root.Epoch)}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s is importing leases from the arbiter for epoch %d", root.Owner.Node, root.Epoch),
+		}
 	case root.Mode == authority.Fallback:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is starting to serve in fallback mode (epoch %d)", name, root.Epoch)}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s is starting to serve in fallback mode (epoch %d)", name, root.Epoch),
+		}
 	}
 	return nil
 }
 
 func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
-	s := &AuthorityStatus{ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(), Err: cmp.Or(a.err(), a.store.Err())}
+	s := &AuthorityStatus{
+		ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(), Err: cmp.Or(a.err(), a.store.Err()),
+	}
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
 		root.ProofKey = proof.Key{} // status is public
 		s.root, s.Sequence = root, uint64(version)
-		s.Mode, s.Epoch, s.Owner, s.GraceDone, s.History = root.Mode, root.Epoch, root.Owner.Node, root.GraceDone, slices.Clone(root.History)
+		s.Mode, s.Epoch, s.Owner, s.GraceDone, s.History = root.Mode, root.Epoch, root.Owner.Node, root.GraceDone,
+			slices.Clone(root.History)
 		s.WindowRemaining, s.windowSource = m.Window(now, term)
 		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
 		s.GraceRemaining = m.GraceRemaining(now)
@@ -177,7 +190,9 @@ func (a *authorityDriver) checkRestartable() error {
 	var down bool
 	a.view(func(m *authority.Machine, now clock.Instant) { down = m.ArbiterDown(now) })
 	if down || a.writes.ErrAfter(a.lease()) != nil {
-		return errs.Errorf(leases.ErrUnavailable, "%s cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check", a.cfg.Name)
+		return errs.Errorf(leases.ErrUnavailable,
+			"%s cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check",
+			a.cfg.Name)
 	}
 	return nil
 }
@@ -197,7 +212,9 @@ func (a *authorityDriver) peerAddresses() (addresses []string) {
 func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	switch _, known := a.root(); {
 	case a == nil:
-		return nil, errs.Errorf(leases.ErrInvalid, "running once per key needs an arbiter to store its records, and this cluster has none; start the members with --arbiter dynamodb")
+		return nil, errs.Errorf(leases.ErrInvalid,
+			"running once per key needs an arbiter to store its records, and this cluster has none; "+
+				"start the members with --arbiter dynamodb")
 	case !known:
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}

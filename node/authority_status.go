@@ -79,9 +79,12 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	}
 	r := &s.root
 	p := &coorddv1.Authority{
-		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term, Sequence: s.Sequence,
-		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone, GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
-		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift, WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
+		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term,
+		Sequence:           s.Sequence,
+		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone,
+		GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
+		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift,
+		WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
 		Arbiter: healthProto(s.Arbiter), RunsBlocked: s.RunsBlocked,
 		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
@@ -101,7 +104,9 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		}
 	}
 	for _, c := range r.History {
-		p.History = append(p.History, &coorddv1.AuthorityChange{Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Reason: string(c.Reason), AtUnixMs: c.At.UnixMilli()})
+		p.History = append(p.History, &coorddv1.AuthorityChange{
+			Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Reason: string(c.Reason), AtUnixMs: c.At.UnixMilli(),
+		})
 	}
 	return p
 }

@@ -15,7 +15,9 @@ import (
 )
 
 // collectChanges watches until it has received the given number of changes.
-func collectChanges(t *testing.T, d leases.Reader, prefix string, from leases.Position, many int) (all []leases.Change) {
+func collectChanges(
+	t *testing.T, d leases.Reader, prefix string, from leases.Position, many int,
+) (all []leases.Change) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -52,14 +54,18 @@ func TestReadsOnEveryMember(t *testing.T) {
 	if err := a.session.Release(ctx, held[24]); err != nil {
 		t.Fatal(err)
 	}
-	waiter := leases.AcquireRequest{Name: "job-00", Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: leases.Forever, Owner: leases.Owner{Label: "waiter"}}
+	waiter := leases.AcquireRequest{
+		Name: "job-00", Attempt: leases.NewID(), TTL: leases.MaxTTL, Wait: leases.Forever,
+		Owner: leases.Owner{Label: "waiter"},
+	}
 	waiting := make(chan error, 1)
 	go func() { waiting <- failed(b.session.Acquire(ctx, waiter)) }()
 	eventually(t, "the request is queued", func() bool { return leader.Status().Waiters == 1 })
 
 	var from leases.Position
 	for _, n := range nodes {
-		from = checkReads(ctx, t, n, held, leases.Waiter{ID: leases.WaiterID(b.id, waiter.Attempt), Owner: waiter.Owner})
+		from = checkReads(ctx, t, n, held,
+			leases.Waiter{ID: leases.WaiterID(b.id, waiter.Attempt), Owner: waiter.Owner})
 		if n != leader {
 			checkRedirects(ctx, t, n, leader)
 		}
@@ -88,7 +94,8 @@ func TestReadsOnEveryMember(t *testing.T) {
 		t.Fatal(err)
 	}
 	right := func(what string, got []leases.Change) {
-		if got[0].Kind != leases.ChangeReleased || got[0].Token != held[0].Token || got[1].Kind != leases.ChangeGranted || got[1].Token <= held[24].Token || got[1].Owner.Label != "waiter" {
+		if got[0].Kind != leases.ChangeReleased || got[0].Token != held[0].Token ||
+			got[1].Kind != leases.ChangeGranted || got[1].Token <= held[24].Token || got[1].Owner.Label != "waiter" {
 			t.Errorf("%s: got %+v, want a release and a grant to the waiter", what, got)
 		}
 	}
@@ -109,25 +116,32 @@ func TestReadsOnEveryMember(t *testing.T) {
 		for how, d := range map[string]leases.Reader{"in its process": n, "over the network": wire} {
 			right(n.Status().Node+" "+how, collectChanges(t, d, "job-00", from, 2))
 			var missed *leases.MissedError
-			if err := d.Watch(ctx, "", leases.Position{Epoch: 7, Revision: 1}, func(leases.Batch) error { return nil }); !errors.As(err, &missed) || missed.Newest.Epoch != 1 {
-				t.Errorf("%s %s: watch from another history: got %v, want %v", n.Status().Node, how, err, leases.ErrMissed)
+			if err := d.Watch(ctx, "", leases.Position{Epoch: 7, Revision: 1},
+				func(leases.Batch) error { return nil }); !errors.As(err, &missed) || missed.Newest.Epoch != 1 {
+				t.Errorf("%s %s: watch from another history: got %v, want %v",
+					n.Status().Node, how, err, leases.ErrMissed)
 			}
 		}
 	}
 }
 
 // checkReads checks a member's in-process reads and returns the position of its last list.
-func checkReads(ctx context.Context, t *testing.T, n *node.Node, held []leases.Ref, waiter leases.Waiter) (at leases.Position) {
+func checkReads(
+	ctx context.Context, t *testing.T, n *node.Node, held []leases.Ref, waiter leases.Waiter,
+) (at leases.Position) {
 	t.Helper()
 	name := n.Status().Node
 	s, err := n.Get(ctx, "job-00")
-	if err != nil || !s.Held || s.Token != held[0].Token || s.Waiters != 1 || s.MaxRemaining <= 0 || s.MaxRemaining > leases.AddDrift(leases.MaxTTL) {
+	if err != nil || !s.Held || s.Token != held[0].Token || s.Waiters != 1 || s.MaxRemaining <= 0 ||
+		s.MaxRemaining > leases.AddDrift(leases.MaxTTL) {
 		t.Errorf("%s: get: got %+v, %v", name, s, err)
 	}
-	if s, err := n.Get(ctx, "job-24"); err != nil || s.Held || s.Last.Token != held[24].Token || s.Last.Reason != leases.ReasonReleased {
+	if s, err := n.Get(ctx, "job-24"); err != nil || s.Held || s.Last.Token != held[24].Token ||
+		s.Last.Reason != leases.ReasonReleased {
 		t.Errorf("%s: get a free name: got %+v, %v", name, s, err)
 	}
-	if w, err := n.Queue(ctx, "job-00"); err != nil || len(w) != 1 || w[0].ID != waiter.ID || w[0].Owner != waiter.Owner || w[0].Position != 1 {
+	if w, err := n.Queue(ctx, "job-00"); err != nil || len(w) != 1 || w[0].ID != waiter.ID ||
+		w[0].Owner != waiter.Owner || w[0].Position != 1 {
 		t.Errorf("%s: queue: got %+v, %v", name, w, err)
 	}
 	var names []string
@@ -175,14 +189,16 @@ func checkRedirects(ctx context.Context, t *testing.T, n, leader *node.Node) {
 	} {
 		var notLeader *leases.NotLeaderError
 		if err := transport.FromGRPC(err); !errors.As(err, &notLeader) || notLeader.Leader != leader.Address() {
-			t.Errorf("%s on %s: got %v, want %v with the leader's address", call, n.Status().Node, err, leases.ErrNotLeader)
+			t.Errorf("%s on %s: got %v, want %v with the leader's address",
+				call, n.Status().Node, err, leases.ErrNotLeader)
 		}
 	}
 }
 
 // isIndeterminate reports whether err makes no statement about a lease.
 func isIndeterminate(err error) bool {
-	return errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnknownOutcome)
+	return errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrUnavailable) ||
+		errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnknownOutcome)
 }
 
 // Reads fail even before the leader notices that it is isolated.

@@ -34,11 +34,18 @@ func (s *blockingStore) GetUint64(key []byte) (uint64, error) {
 // Closing a node during bootstrap must stop Raft, which would otherwise keep voting.
 func TestCloseWhileTheGroupStarts(t *testing.T) {
 	before := goleak.IgnoreCurrent()
-	store := &blockingStore{InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{})}
+	store := &blockingStore{
+		InmemStore: raft.NewInmemStore(), reached: make(chan struct{}), release: make(chan struct{}),
+	}
 	cfg := node.Config{
 		Name: "n1", Listen: "127.0.0.1:0", Bootstrap: true, ElectionTimeout: node.MinElectionTimeout, Log: testLog(t),
 	}
-	nodehook.Set(&cfg, nodehook.Hooks{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory()}})
+	nodehook.Set(&cfg,
+		nodehook.Hooks{
+			Storage: &nodehook.Storage{
+				Logs: store, Stable: store, Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
+			},
+		})
 	n, err := node.New(cfg)
 	if err != nil {
 		t.Fatal(err)

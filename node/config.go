@@ -212,7 +212,10 @@ func (c *Config) Validate() error {
 	c.validateAuthority(reject)
 	c.validateDomains(reject)
 	problems = append(problems, c.validateGossip()...)
-	for _, err := range []error{c.Checkpoints.Validate(), c.Topics.Validate(), c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes), c.Journal.Validate()} {
+	for _, err := range []error{
+		c.Checkpoints.Validate(), c.Topics.Validate(), c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes),
+		c.Journal.Validate(),
+	} {
 		if err != nil {
 			problems = append(problems, err)
 		}
@@ -221,10 +224,12 @@ func (c *Config) Validate() error {
 		reject("--first-epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
 	}
 	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
-		reject("--election-timeout", c.ElectionTimeout.String(), fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
+		reject("--election-timeout", c.ElectionTimeout.String(),
+			fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
 	}
 	if c.MaxTTL < leases.MinTTL || c.MaxTTL > leases.MaxTTL || c.MaxTTL%time.Millisecond != 0 {
-		reject("--max-ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		reject("--max-ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
+			leases.MinTTL, leases.MaxTTL))
 	}
 	if len(c.Join) > maxJoin {
 		reject("--join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
@@ -274,16 +279,19 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 		reject("--arbiter-name", c.ArbiterName, "1 to 63 letters, digits, - and _")
 	}
 	if a.Lease < authority.MinLease || a.Lease > authority.MaxLease || a.Lease%time.Millisecond != 0 {
-		reject("--authority-lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds", authority.MinLease, authority.MaxLease))
+		reject("--authority-lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
+			authority.MinLease, authority.MaxLease))
 	}
 	if a.Shards.Count < 1 || a.Shards.Count > leases.MaxShards {
 		reject("--shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
 	}
 	if a.Shards.Bytes < leases.MinShardBytes || a.Shards.Bytes > leases.MaxShardBytes {
-		reject("--shard-bytes", fmt.Sprint(a.Shards.Bytes), fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+		reject("--shard-bytes", fmt.Sprint(a.Shards.Bytes),
+			fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
 	}
 	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
-		reject("--min-grace-period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds", leases.MinTTL, leases.MaxTTL))
+		reject("--min-grace-period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
+			leases.MinTTL, leases.MaxTTL))
 	}
 	if c.RunRetention < time.Hour || c.RunRetention > 10*365*24*time.Hour {
 		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
@@ -297,8 +305,10 @@ func (c *Config) validateDomains(reject func(field, value, want string)) {
 	if c.MaxDomains < 1 || c.MaxDomains > 512 { // each of a client's domains needs its own stream
 		reject("--max-domains", fmt.Sprint(c.MaxDomains), "1 to 512")
 	}
-	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL && (ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
-		reject("--max-delegated-ttl", ttl.String(), fmt.Sprintf("%v to %v (--max-ttl), in whole milliseconds", leases.MinTTL, c.MaxTTL))
+	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL &&
+		(ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
+		reject("--max-delegated-ttl", ttl.String(), fmt.Sprintf("%v to %v (--max-ttl), in whole milliseconds",
+			leases.MinTTL, c.MaxTTL))
 	}
 	for _, domain := range slices.Sorted(maps.Keys(c.DomainSites)) {
 		if site := c.DomainSites[domain]; !leases.IsDomain(domain) || site == "" {
@@ -321,7 +331,8 @@ func (c *Config) setDefaults() {
 	c.FirstEpoch = cmp.Or(c.FirstEpoch, 1)
 	c.Checkpoints = cmp.Or(c.Checkpoints, checkpoints.DefaultLimits())
 	c.Topics, c.Journal = cmp.Or(c.Topics, topics.DefaultLimits()), cmp.Or(c.Journal, topics.DefaultLimits())
-	c.MaxTopics, c.MaxTopicBytes = cmp.Or(c.MaxTopics, topics.DefaultTopics), cmp.Or(c.MaxTopicBytes, topics.DefaultTotal)
+	c.MaxTopics, c.MaxTopicBytes = cmp.Or(c.MaxTopics, topics.DefaultTopics), cmp.Or(c.MaxTopicBytes,
+		topics.DefaultTotal)
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
 	c.MaxInflightAcquires = cmp.Or(c.MaxInflightAcquires, DefaultMaxInflightAcquires)
 	c.MaxTTL = cmp.Or(c.MaxTTL, leases.MaxTTL)
@@ -380,7 +391,12 @@ func (c *Config) gossip(cluster leases.ID) gossip.Config {
 func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
-			return []error{&leases.InvalidError{Field: "--gossip", Want: "the IP address and port to listen on, because other gossip options are set"}}
+			return []error{
+				&leases.InvalidError{
+					Field: "--gossip",
+					Want:  "the IP address and port to listen on, because other gossip options are set",
+				},
+			}
 		}
 		return nil
 	}
@@ -388,7 +404,11 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{&leases.InvalidError{Field: "--gossip-keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error()}}
+			return []error{
+				&leases.InvalidError{
+					Field: "--gossip-keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error(),
+				},
+			}
 		}
 		c.gossipKeys = keys
 	}

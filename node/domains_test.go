@@ -54,7 +54,9 @@ func TestAllocationsPerPair(t *testing.T) {
 		client, name string
 		limit        float64
 	}{{"embedded", "@jobs/42", 15}, {"remote", "@jobs/42", 110}, {"remote", "replicated", 190}} {
-		if got := testing.AllocsPerRun(2000, func() { acquireAndRelease(t, clients[c.client], c.name) }); got > c.limit {
+		if got := testing.AllocsPerRun(2000, func() {
+			acquireAndRelease(t, clients[c.client], c.name)
+		}); got > c.limit {
 			t.Errorf("%s %s: got %v allocations, want at most %v", c.client, c.name, got, c.limit)
 		}
 	}

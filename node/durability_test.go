@@ -82,7 +82,8 @@ func newDiskCluster(t *testing.T, early bool) *diskCluster {
 	for i, site := range []string{"east", "east", "west"} {
 		addresses = append(addresses, ports.Address(t))
 		p.configs = append(p.configs, Config{
-			Name: fmt.Sprintf("n%d", i+1), Site: site, DataDir: filepath.Join(t.TempDir(), "data"), Listen: addresses[i],
+			Name: fmt.Sprintf("n%d", i+1), Site: site, DataDir: filepath.Join(t.TempDir(), "data"),
+			Listen:    addresses[i],
 			Bootstrap: true,
 		})
 	}
@@ -106,7 +107,8 @@ func (p *diskCluster) start() {
 		for _, n := range p.nodes {
 			s := n.Status()
 			leader = leader || s.Serving
-			if !s.JobState.Synced || len(s.Members) != 3 || slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
+			if !s.JobState.Synced || len(s.Members) != 3 ||
+				slices.ContainsFunc(s.Members, func(m Member) bool { return !m.Voter }) {
 				return false
 			}
 		}
@@ -180,11 +182,14 @@ func (p *diskCluster) acquire() *client.Lease {
 }
 
 // put saves a checkpoint of the job at a node.
-func (p *diskCluster) put(at int, held *client.Lease, name string, want peers.Confirmation, within time.Duration) error {
+func (p *diskCluster) put(
+	at int, held *client.Lease, name string, want peers.Confirmation, within time.Duration,
+) error {
 	ctx, cancel := context.WithTimeout(p.t.Context(), within)
 	defer cancel()
 	_, err := p.nodes[at].Checkpoints().Put(ctx, checkpoints.Put{
-		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: 1, Data: []byte("value of " + name),
+		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: 1,
+		Data: []byte("value of " + name),
 	}, want)
 	return err
 }
@@ -256,7 +261,8 @@ func (p *diskCluster) delete(held *client.Lease, name string) error {
 		return err
 	}
 	_, err = b.Put(ctx, checkpoints.Put{
-		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: f.View.N + 1, Delete: true, Context: f.View.Context, Read: held.Token(),
+		Key: jobKey(name), Token: held.Token(), Proof: held.Proof(), Writer: checkpoints.Writer{1}, N: f.View.N + 1,
+		Delete: true, Context: f.View.Context, Read: held.Token(),
 	}, peers.TwoSites)
 	return err
 }
@@ -271,7 +277,8 @@ func TestPublishWaitsForDisks(t *testing.T) {
 		return err
 	}
 	p.files[2].gate.Close()
-	if err := publish(peers.TwoSites); !errors.Is(err, peers.ErrUnconfirmed) && !errors.Is(err, leases.ErrUnknownOutcome) {
+	if err := publish(peers.TwoSites); !errors.Is(err, peers.ErrUnconfirmed) &&
+		!errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("the other site's disk hangs: got %v, want no confirmation", err)
 	}
 	p.files[0].gate.Close()
@@ -348,7 +355,8 @@ func TestFullDiskStopsNode(t *testing.T) {
 func TestNodeWithoutClusterDropsCheckpoints(t *testing.T) {
 	t.Parallel()
 	data, _ := populatedDir(t)
-	if err := errors.Join(os.Remove(filepath.Join(data, identity.LogFile)), os.Remove(filepath.Join(data, "identity.json")),
+	if err := errors.Join(os.Remove(filepath.Join(data, identity.LogFile)),
+		os.Remove(filepath.Join(data, "identity.json")),
 		os.RemoveAll(filepath.Join(data, identity.SnapshotsDir))); err != nil {
 		t.Fatal(err)
 	}

@@ -22,7 +22,10 @@ type blockingSnapshots struct {
 	reached, release chan struct{}
 }
 
-func (s *blockingSnapshots) Create(version raft.SnapshotVersion, index, term uint64, configuration raft.Configuration, configurationIndex uint64, trans raft.Transport) (raft.SnapshotSink, error) {
+func (s *blockingSnapshots) Create(
+	version raft.SnapshotVersion, index, term uint64, configuration raft.Configuration, configurationIndex uint64,
+	trans raft.Transport,
+) (raft.SnapshotSink, error) {
 	close(s.reached)
 	<-s.release
 	return s.SnapshotStore.Create(version, index, term, configuration, configurationIndex, trans)
@@ -35,7 +38,11 @@ func TestFailedNodeClosesStorageAfterRaft(t *testing.T) {
 	snapshots := &blockingSnapshots{raft.NewInmemSnapshotStore(), make(chan struct{}), make(chan struct{})}
 	n, err := New(Config{
 		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true,
-		hooks: nodehook.Hooks{Storage: &nodehook.Storage{Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory()}},
+		hooks: nodehook.Hooks{
+			Storage: &nodehook.Storage{
+				Logs: store, Stable: store, Snapshots: snapshots, Identity: identity.NewMemory(),
+			},
+		},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -14,7 +14,9 @@ func (p fallbackPeers) Addresses() (self string, others []string) {
 	return p.driver.cfg.Advertise, p.driver.peerAddresses()
 }
 
-func (p fallbackPeers) Renew(ctx context.Context, address string, session leases.ID, held []leases.Ref) ([]bool, error) {
+func (p fallbackPeers) Renew(
+	ctx context.Context, address string, session leases.ID, held []leases.Ref,
+) ([]bool, error) {
 	client, err := p.driver.dir.Dial(address)
 	if err != nil {
 		return nil, err

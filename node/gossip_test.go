@@ -49,7 +49,9 @@ func waitConnected(t *testing.T, nodes ...*Node) {
 				return false
 			}
 			hints := n.syncer.GossipMembers()
-			if len(hints) != len(nodes) || slices.ContainsFunc(nodes, func(other *Node) bool { return !hasHint(hints, other) }) {
+			if len(hints) != len(nodes) || slices.ContainsFunc(nodes, func(other *Node) bool {
+				return !hasHint(hints, other)
+			}) {
 				return false
 			}
 		}

@@ -63,8 +63,11 @@ func (h *healthChecker) watchCertificate() {
 		switch {
 		case now.Err != nil && last.Err == nil:
 			h.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
-		case now.ReloadErr != nil && (last.ReloadErr == nil || now.ReloadErr.Error() != last.ReloadErr.Error()): //arch:error-text it avoids a repeated log line
-			h.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter, "err", now.ReloadErr)
+		case now.ReloadErr != nil &&
+			(last.ReloadErr == nil ||
+				now.ReloadErr.Error() != last.ReloadErr.Error()): //arch:error-text it avoids a repeated log line
+			h.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter,
+				"err", now.ReloadErr)
 		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
 			h.log.Info("reloaded the certificate", "expires", now.NotAfter)
 		}
@@ -102,7 +105,10 @@ func (h *healthChecker) checkUsable() error {
 	case len(names) == 1 && names[0] == h.cfg.Name:
 		return errs.Errorf(leases.ErrUnavailable, "%s is not a member yet: %v", h.cfg.Name, h.lessors.notServing())
 	case len(names) > 0:
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s", h.cfg.Name, peers.Names(names))}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s is not synced: waiting to exchange checkpoints and messages with %s",
+				h.cfg.Name, peers.Names(names)),
+		}
 	}
 	if err := h.checkPromoted(); err != nil {
 		return err

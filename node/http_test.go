@@ -47,9 +47,17 @@ func TestEveryMemberServesHTTP(t *testing.T) {
 	acquire(t, c, "job")
 	for _, n := range nodes {
 		url := "http://" + n.HTTPAddress()
-		eventually(t, n.Status().Node+" is ready", func() bool { code, _ := get(t, url+"/readyz"); return code == http.StatusOK })
-		for path, want := range map[string]string{"/healthz/renew": `{"renew":true}`, "/healthz/grant": `{"grant":true}`, "/metrics": "\ncoordd_can_grant 1"} {
-			eventually(t, path+" has "+want, func() bool { _, body := get(t, url+path); return strings.Contains(body, want) })
+		eventually(t, n.Status().Node+" is ready", func() bool {
+			code, _ := get(t, url+"/readyz")
+			return code == http.StatusOK
+		})
+		for path, want := range map[string]string{
+			"/healthz/renew": `{"renew":true}`, "/healthz/grant": `{"grant":true}`, "/metrics": "\ncoordd_can_grant 1",
+		} {
+			eventually(t, path+" has "+want, func() bool {
+				_, body := get(t, url+path)
+				return strings.Contains(body, want)
+			})
 		}
 		eventually(t, "the member reports the lease", func() bool {
 			code, body := get(t, url+"/v1/lease?name=job")
@@ -61,7 +69,9 @@ func TestEveryMemberServesHTTP(t *testing.T) {
 		if n.Status().Serving {
 			granted = "coordd_grants_total 1"
 		}
-		for _, want := range []string{granted, "coordd_voters 3", "coordd_apply_duration_seconds_count", "coordd_leases 0"} {
+		for _, want := range []string{
+			granted, "coordd_voters 3", "coordd_apply_duration_seconds_count", "coordd_leases 0",
+		} {
 			if code != http.StatusOK || !strings.Contains(body, want) {
 				t.Errorf("%s: the metrics have no %q:\n%d %s", n.Status().Node, want, code, body)
 			}
@@ -79,7 +89,8 @@ func TestHTTPRequiresLoopback(t *testing.T) {
 	t.Parallel()
 	c := threeConfigs(t)[0]
 	c.HTTP = "0.0.0.0:0"
-	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "http") || !strings.Contains(err.Error(), "loopback") {
+	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "http") ||
+		!strings.Contains(err.Error(), "loopback") {
 		t.Errorf("got %v, want an error about loopback", err)
 	}
 	c.HTTP = "nonsense"

@@ -73,7 +73,10 @@ func (j *joiner) discoverOrBootstrap() error {
 	}
 	if j.cfg.hooks.Rules.On(rules.Bootstrap) {
 		if !j.local.firstStart {
-			j.setState("waiting for its cluster: this node has run before and will not bootstrap; to start a new cluster, empty the data directory")
+			j.setState(
+				"waiting for its cluster: this node has run before and will not bootstrap; " +
+					"to start a new cluster, empty the data directory",
+			)
 			return nil
 		}
 		if len(failed) > 0 {
@@ -116,7 +119,9 @@ func (j *joiner) enterCluster(cluster leases.ID, by *peerv1.HelloResponse) error
 	if copy(key[:], by.GetProofKey()) != len(key) || key.IsZero() {
 		return fmt.Errorf("%s sent no proof key: run the same release on all members", by.GetSelf().GetName())
 	}
-	err = j.local.updateIdentity(func(self *identity.Identity) { self.Cluster, self.Group, self.ProofKey = cluster, group, key })
+	err = j.local.updateIdentity(func(self *identity.Identity) {
+		self.Cluster, self.Group, self.ProofKey = cluster, group, key
+	})
 	if err != nil {
 		return err
 	}
@@ -148,7 +153,9 @@ func (j *joiner) join() error {
 	ctx, cancel := context.WithTimeout(j.ctx, 4*j.cfg.ElectionTimeout)
 	defer cancel()
 	self := j.local.identity()
-	_, err = client.Join(ctx, &peerv1.JoinRequest{Self: j.prober.nodeInfo(), Cluster: self.Cluster[:], MaxOpVersion: table.OpVersion, Group: self.Group[:]})
+	_, err = client.Join(ctx, &peerv1.JoinRequest{
+		Self: j.prober.nodeInfo(), Cluster: self.Cluster[:], MaxOpVersion: table.OpVersion, Group: self.Group[:],
+	})
 	return transport.FromGRPC(err)
 }
 

@@ -112,7 +112,9 @@ func (j *journal) RecordRejected(p checkpoints.Put, err error) {
 	}
 	j.metrics.stalePuts.Inc()
 	if j.allowStale(p.Key.Lease, j.clock.Now()) {
-		j.record(Event{Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known)})
+		j.record(Event{
+			Kind: EventStale, Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Known: uint64(stale.Known),
+		})
 	}
 }
 
@@ -146,7 +148,9 @@ func (j *journal) recordGrantAt(l *leases.Lease, now clock.Instant) {
 		return
 	}
 	owner := l.Owner
-	g.next = append(g.next, Event{Kind: EventGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner})
+	g.next = append(g.next, Event{
+		Kind: EventGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner,
+	})
 }
 
 // take returns and clears the buffered events. The caller must hold journal.mu.
@@ -179,9 +183,12 @@ func (j *journal) changes(history []authority.Transition) (events []Event) {
 		return nil
 	}
 	if j.seen != nil {
-		last := slices.IndexFunc(history, func(c authority.Transition) bool { return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode })
+		last := slices.IndexFunc(history, func(c authority.Transition) bool {
+			return c.Epoch == j.seen.Epoch && c.Mode == j.seen.Mode
+		})
 		for _, c := range history[last+1:] {
-			events = append(events, Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
+			events = append(events,
+				Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
 		}
 	}
 	newest := history[len(history)-1]

@@ -39,7 +39,9 @@ func TestJournalRecordsEachTransitionOnce(t *testing.T) {
 	look(0, 4)
 	look(0, 4)
 	look(2, 5) // the history was truncated
-	want := []string{"2 fallback takeover by n2", "3 importing failback by n3", "3 raft imported by n3", "4 fallback handover by n1"}
+	want := []string{
+		"2 fallback takeover by n2", "3 importing failback by n3", "3 raft imported by n3", "4 fallback handover by n1",
+	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -54,13 +56,20 @@ func TestJournalRateLimitsGrants(t *testing.T) {
 		}
 	}
 	grants(grantBurst + 7)
-	if first := j.granted.next[0]; first.Lease != "job0" || first.Epoch != 4 || first.Token != 4<<32+1 || first.Kind != EventGrant {
+	if first := j.granted.next[0]; first.Lease != "job0" || first.Epoch != 4 || first.Token != 4<<32+1 ||
+		first.Kind != EventGrant {
 		t.Errorf("got %+v, want the lease and its token", first)
 	}
 	for _, c := range []struct {
 		after                         time.Duration
 		granted, recorded, suppressed int
-	}{{0, 0, grantBurst, 0}, {time.Second, 5, 0, 0}, {refillInterval, 1, 1, 12}, {0, 9, 0, 0}, {3 * refillInterval, 4, 3, 10}} {
+	}{
+		{0, 0, grantBurst, 0},
+		{time.Second, 5, 0, 0},
+		{refillInterval, 1, 1, 12},
+		{0, 9, 0, 0},
+		{3 * refillInterval, 4, 3, 10},
+	} {
 		now = now.Add(c.after)
 		grants(c.granted)
 		recorded, suppressed := 0, 0
@@ -70,7 +79,8 @@ func TestJournalRateLimitsGrants(t *testing.T) {
 			}
 		}
 		if recorded != c.recorded || suppressed != c.suppressed {
-			t.Errorf("after %v: got %d recorded and %d suppressed, want %d and %d", c.after, recorded, suppressed, c.recorded, c.suppressed)
+			t.Errorf("after %v: got %d recorded and %d suppressed, want %d and %d",
+				c.after, recorded, suppressed, c.recorded, c.suppressed)
 		}
 	}
 }
@@ -132,7 +142,9 @@ func TestJournalIsNotFlooded(t *testing.T) {
 			j := &all[i]
 			for k := range 3 {
 				lease := fmt.Sprintf("%s%08d", long, 3*minute+k)
-				j.recordGrantAt(&leases.Lease{Name: lease, Token: 1, Owner: leases.Owner{Label: label, Site: label, Host: label}}, now)
+				j.recordGrantAt(&leases.Lease{
+					Name: lease, Token: 1, Owner: leases.Owner{Label: label, Site: label, Host: label},
+				}, now)
 				if j.allowStale(lease, now) {
 					note(Event{Kind: EventStale, Lease: lease, Key: label})
 				}

@@ -41,8 +41,12 @@ func (mgr *lessorManager) active() *lessor.Lessor {
 
 func (mgr *lessorManager) lessorConfig(term uint64, log *slog.Logger) lessor.Config {
 	return lessor.Config{
-		Node: mgr.cfg.Name, Term: term, Clock: mgr.clock, Rules: mgr.cfg.hooks.Rules, Metrics: mgr.metrics.lessor, Log: log, ProofKey: mgr.proofKey(),
-		Limits: lessor.Limits{TTL: mgr.cfg.MaxTTL, Inflight: mgr.cfg.MaxInflightAcquires, Waiters: mgr.cfg.MaxWaiters, WaitersPerName: mgr.cfg.MaxWaitersPerName},
+		Node: mgr.cfg.Name, Term: term, Clock: mgr.clock, Rules: mgr.cfg.hooks.Rules, Metrics: mgr.metrics.lessor,
+		Log: log, ProofKey: mgr.proofKey(),
+		Limits: lessor.Limits{
+			TTL: mgr.cfg.MaxTTL, Inflight: mgr.cfg.MaxInflightAcquires, Waiters: mgr.cfg.MaxWaiters,
+			WaitersPerName: mgr.cfg.MaxWaitersPerName,
+		},
 	}
 }
 

@@ -56,7 +56,9 @@ func (mgr *lessorManager) serveEpoch(epoch uint32) {
 }
 
 func errEpochEnded(node string, epoch uint32) error {
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving epoch %d: authority has moved", node, epoch)}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("%s is no longer serving epoch %d: authority has moved", node, epoch),
+	}
 }
 
 // serveFallback serves leases during each fallback epoch. It runs on every node.

@@ -85,7 +85,10 @@ func (mgr *lessorManager) serve(ctx context.Context, g *group, term uint64, runn
 	proposer := mgr.proposer(g, term)
 	running.Go(func() { proposer.Run(ctx) })
 	if _, ok := mgr.local.adopted(); ok && mgr.driver == nil {
-		return errors.New("the cluster uses an arbiter but this node has none: start it with the same --arbiter flags as the other members")
+		return errors.New(
+			"the cluster uses an arbiter but this node has none: " +
+				"start it with the same --arbiter flags as the other members",
+		)
 	} else if ok {
 		mgr.driver.enable()
 	}
@@ -119,7 +122,8 @@ func (mgr *lessorManager) newRaftLessor(g *group, term uint64, window lessor.Aut
 }
 
 func (mgr *lessorManager) proposer(g *group, term uint64) *fsm.Proposer {
-	p := fsm.NewProposer(measuredLog{mgr.cfg.hooks.WrapLog(g.Group), mgr.metrics}, term, mgr.cfg.ElectionTimeout, func() (uint32, string) { return mgr.minOpVersion(g) })
+	p := fsm.NewProposer(measuredLog{mgr.cfg.hooks.WrapLog(g.Group), mgr.metrics}, term, mgr.cfg.ElectionTimeout,
+		func() (uint32, string) { return mgr.minOpVersion(g) })
 	p.SetRoundTrip(g.QuorumRoundTrip)
 	return p
 }
@@ -131,7 +135,10 @@ func (mgr *lessorManager) completeBootstrap(ctx context.Context, g *group, propo
 	var bootstrapped bool
 	mgr.fsm.View(func(t *table.Table) { bootstrapped = !t.Cluster().IsZero() })
 	if !bootstrapped {
-		op := table.Op{Kind: table.KindBootstrap, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster, InitialVoters: max(self.InitialVoters, 1)}
+		op := table.Op{
+			Kind: table.KindBootstrap, Epoch: max(self.FirstEpoch, 1), Cluster: self.Cluster,
+			InitialVoters: max(self.InitialVoters, 1),
+		}
 		if mgr.driver.inUse() {
 			root, _ := mgr.driver.root()
 			op.Shards = root.Params.Shards
@@ -148,7 +155,8 @@ func (mgr *lessorManager) completeBootstrap(ctx context.Context, g *group, propo
 		initial, isNew = int(t.InitialVoters()), t.Revision() <= 1 && self.Recovered == nil
 	})
 	for isNew && raftgroup.Voters(g.Servers()) < initial/2+1 {
-		mgr.setState(fmt.Sprintf("leading, not serving yet: %d of %d initial members are voters, need %d", raftgroup.Voters(g.Servers()), initial, initial/2+1))
+		mgr.setState(fmt.Sprintf("leading, not serving yet: %d of %d initial members are voters, need %d",
+			raftgroup.Voters(g.Servers()), initial, initial/2+1))
 		if clock.Wait(ctx, mgr.clock, mgr.clock.Now().Add(mgr.cfg.ElectionTimeout/8)) != nil {
 			return nil
 		}
@@ -182,8 +190,14 @@ func (mgr *lessorManager) completeRecovery(ctx context.Context, proposer *fsm.Pr
 	var epoch uint32
 	mgr.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
 	if epoch < recovered.Epoch {
-		if until := mgr.started.Add(leases.AddDrift(leases.MaxTTL)); !recovered.HoldersStopped && mgr.clock.Now().Before(until) {
-			mgr.setState(fmt.Sprintf("leading, not serving yet: waiting %v from startup for leases missing from the recovered log to expire", leases.AddDrift(leases.MaxTTL)))
+		if until := mgr.started.Add(leases.AddDrift(leases.MaxTTL)); !recovered.HoldersStopped &&
+			mgr.clock.Now().Before(until) {
+			mgr.setState(
+				fmt.Sprintf(
+					"leading, not serving yet: waiting %v from startup for leases missing from the recovered "+
+						"log to expire", leases.AddDrift(leases.MaxTTL),
+				),
+			)
 			if clock.Wait(ctx, mgr.clock, until) != nil {
 				return nil
 			}

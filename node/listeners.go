@@ -91,9 +91,11 @@ func (ls *listeners) listen(ctx context.Context) error {
 	}
 	config := server.Config{
 		Listener: listener, TLS: ls.cfg.TLS, Authorizer: ls.authorizer, Log: ls.log,
-		Sessions: ls.backend, Cluster: ls.router, Checkpoints: ls.syncer.Checkpoints(), Topics: ls.syncer.Topics(), Runs: ls.runs,
+		Sessions: ls.backend, Cluster: ls.router, Checkpoints: ls.syncer.Checkpoints(), Topics: ls.syncer.Topics(),
+		Runs:   ls.runs,
 		Status: ls.reporter.serveStatus, Health: ls.health.checks(), Reflection: ls.cfg.Reflection, Drill: ls.drills(),
-		Peer: ls.peers, AcceptRaft: ls.local.acceptRaft, AddressOf: ls.local.addressOf, Members: ls.reporter.memberAddresses,
+		Peer: ls.peers, AcceptRaft: ls.local.acceptRaft, AddressOf: ls.local.addressOf,
+		Members: ls.reporter.memberAddresses,
 	}
 	if ls.cfg.TLS != nil {
 		config.Admin = ls.admin
@@ -126,7 +128,9 @@ func (ls *listeners) listenAdmin() error {
 	}
 	ls.socket = server.NewGRPC(ls.log,
 		grpc.MaxRecvMsgSize(1<<16),
-		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		grpc.ChainUnaryInterceptor(func(
+			ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
+		) (any, error) {
 			resp, err := handle(ctx, req)
 			server.LogAdmin(ls.log, "socket", path, info.FullMethod, req, err)
 			return resp, err
@@ -159,9 +163,12 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	if ls.cfg.HTTP == "" {
 		return nil
 	}
-	ls.service = server.NewService(server.ServiceConfig{Backend: ls.router, Status: ls.reporter.statusAnywhere, Log: ls.log})
+	ls.service = server.NewService(server.ServiceConfig{
+		Backend: ls.router, Status: ls.reporter.statusAnywhere, Log: ls.log,
+	})
 	config := gateway.Config{
-		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()), Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs),
+		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),
+		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs),
 	}
 	if ls.cfg.TLS != nil {
 		config.TLS, config.Authorizer = cmp.Or(ls.cfg.TLS.Server, new(tls.Config)), ls.authorizer // never plaintext

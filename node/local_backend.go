@@ -21,7 +21,9 @@ type localBackend struct {
 }
 
 // Open implements leases.Backend.
-func (b *localBackend) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (b *localBackend) Open(
+	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	if session.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "none", Want: "16 random bytes"}
 	}
@@ -47,7 +49,8 @@ func (b *localBackend) Open(ctx context.Context, session leases.ID, domain strin
 func (b *localBackend) info() leases.Info {
 	root, _ := b.driver.root()
 	return leases.Info{
-		Cluster: b.local.identity().Cluster, Node: b.cfg.Name, MaxClockDrift: leases.MaxClockDrift, MaxTTL: b.cfg.MaxTTL,
+		Cluster: b.local.identity().Cluster, Node: b.cfg.Name, MaxClockDrift: leases.MaxClockDrift,
+		MaxTTL:          b.cfg.MaxTTL,
 		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
 	}
 }
@@ -61,7 +64,9 @@ type reader interface {
 }
 
 // read calls the local reader for a name or prefix, unless invalid is set.
-func read[T any](ctx context.Context, b *localBackend, name string, invalid error, call func(reader) (T, error)) (none T, err error) {
+func read[T any](
+	ctx context.Context, b *localBackend, name string, invalid error, call func(reader) (T, error),
+) (none T, err error) {
 	if invalid != nil {
 		return none, invalid
 	}
@@ -91,17 +96,21 @@ func (b *localBackend) lessorFor(ctx context.Context, name string) (*lessor.Less
 
 // Get implements leases.Reader.
 func (b *localBackend) Get(ctx context.Context, name string) (leases.State, error) {
-	return read(ctx, b, name, leases.ValidateName(name), func(r reader) (leases.State, error) { return r.Get(ctx, name) })
+	return read(ctx, b, name, leases.ValidateName(name),
+		func(r reader) (leases.State, error) { return r.Get(ctx, name) })
 }
 
 // List implements leases.Reader.
 func (b *localBackend) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
-	return read(ctx, b, prefix, leases.ValidateList(prefix, after, limit), func(r reader) (leases.Page, error) { return r.List(ctx, prefix, after, limit) })
+	return read(ctx, b, prefix, leases.ValidateList(prefix, after, limit), func(r reader) (leases.Page, error) {
+		return r.List(ctx, prefix, after, limit)
+	})
 }
 
 // Queue implements leases.Reader.
 func (b *localBackend) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
-	return read(ctx, b, name, leases.ValidateName(name), func(r reader) ([]leases.Waiter, error) { return r.Queue(ctx, name) })
+	return read(ctx, b, name, leases.ValidateName(name),
+		func(r reader) ([]leases.Waiter, error) { return r.Queue(ctx, name) })
 }
 
 // Check implements leases.Reader.
@@ -123,7 +132,9 @@ func (b *localBackend) breakLease(ctx context.Context, h leases.Ref, now bool) (
 }
 
 // Watch implements leases.Reader.
-func (b *localBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (b *localBackend) Watch(
+	ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error,
+) error {
 	if err := leases.ValidatePart("prefix", prefix); err != nil {
 		return err
 	}

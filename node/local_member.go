@@ -110,7 +110,8 @@ func (lm *localMember) lastGroup() *group {
 
 // closeDataDir unlocks the data directory. After a clean stop, it first records the versions of the files.
 func (lm *localMember) closeDataDir(ctx context.Context, clean bool) (err error) {
-	if lm.dirLock == nil || errors.Is(lm.fatalErr(), ErrDiskStalled) { // after a stall, keep the lock until the process exits
+	// after a stall, keep the lock until the process exits
+	if lm.dirLock == nil || errors.Is(lm.fatalErr(), ErrDiskStalled) {
 		return nil
 	}
 	if clean {

@@ -120,7 +120,9 @@ func (lm *localMember) dispatchRaft(from net.Listener) {
 func (lm *localMember) readLog(cluster leases.ID, serverID string) (survey.Response, error) {
 	self, g := lm.identityAndGroup()
 	if g == nil || self.Cluster != cluster || self.ServerID() != serverID {
-		return survey.Response{}, &leases.UnavailableError{Reason: fmt.Sprintf("%s does not have the log of %s", self.ServerID(), truncate(serverID))}
+		return survey.Response{}, &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s does not have the log of %s", self.ServerID(), truncate(serverID)),
+		}
 	}
 	r, err := surveyor.Read(lm.cfg.hooks.Rules, g, lm.fsm)
 	if lm.raftGroup() != g || lm.ctx.Err() != nil { // the log may have been discarded or damaged
@@ -143,7 +145,8 @@ func (lm *localMember) leaveGroup() error {
 	}
 	ctx, cancel := context.WithTimeout(lm.ctx, 10*time.Second)
 	defer cancel()
-	if err := errors.Join(g.Close(ctx), g.CloseConns(ctx), await.Group(ctx, &g.running, "Raft group tasks")); err != nil {
+	if err := errors.Join(g.Close(ctx), g.CloseConns(ctx),
+		await.Group(ctx, &g.running, "Raft group tasks")); err != nil {
 		return err
 	}
 	lm.mu.Lock()

@@ -28,7 +28,9 @@ func (lm *localMember) wipe() error {
 func (lm *localMember) openStorage() (boltstore.Storage, error) {
 	switch s := lm.cfg.hooks.Storage; {
 	case s != nil:
-		return boltstore.Storage{Logs: s.Logs, Stable: s.Stable, Snapshots: s.Snapshots, Close: func() error { return nil }}, nil
+		return boltstore.Storage{
+			Logs: s.Logs, Stable: s.Stable, Snapshots: s.Snapshots, Close: func() error { return nil },
+		}, nil
 	case lm.cfg.InMemory:
 		return boltstore.Memory(), nil
 	}

@@ -43,7 +43,9 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 	server, err := g.ServerByName(name)
 	if former, known := ms.driver.formerMember(name); err != nil && known {
 		if e, alive := ms.prober.isReachable(former); alive && !force {
-			return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force", name, e.Address)
+			return "", errs.Errorf(leases.ErrInvalid,
+				"cannot remove %q of a previous Raft group: it is still reachable at %s; stop it first or use --force",
+				name, e.Address)
 		}
 		return former, ms.removeFormer(ctx, former)
 	}
@@ -55,10 +57,14 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 		return "", errs.Errorf(leases.ErrInvalid, "cannot remove leader %q: run coordd transfer-leadership first", name)
 	}
 	if e, alive := ms.prober.isReachable(id); alive && !force {
-		return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q: it is still reachable at %s; stop it first or use --force%s", name, e.Address, ms.unsyncedWarning(g, id))
+		return "", errs.Errorf(leases.ErrInvalid,
+			"cannot remove %q: it is still reachable at %s; stop it first or use --force%s",
+			name, e.Address, ms.unsyncedWarning(g, id))
 	}
 	if reachable, all := ms.quorumWithout(g, server.ID); reachable < all/2+1 {
-		return "", errs.Errorf(leases.ErrInvalid, "cannot remove %q: only %d of the %d remaining voters are reachable, need %d; restart or remove the unreachable ones first", name, reachable, all, all/2+1)
+		return "", errs.Errorf(leases.ErrInvalid,
+			"cannot remove %q: only %d of the %d remaining voters are reachable, need %d; "+
+				"restart or remove the unreachable ones first", name, reachable, all, all/2+1)
 	}
 	ms.log.Info("removing member", "member", id, "force", force)
 	if err := ms.removeServer(ctx, g, server); err != nil {
@@ -72,11 +78,13 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 // the root register, which is the only lasting record of the removal.
 func (ms *membership) removeFormer(ctx context.Context, id string) error {
 	if root, _ := ms.driver.root(); root.Mode != authority.Raft || !ms.driver.arbiterReachable() {
-		return errs.Errorf(leases.ErrUnavailable, "removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status")
+		return errs.Errorf(leases.ErrUnavailable,
+			"removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status")
 	}
 	ms.log.Info("removing member of a previous Raft group", "member", id)
 	ms.removed.add(id)
-	ctx, cancel := context.WithTimeoutCause(ctx, 2*ms.driver.lease(), errors.New("the arbiter has not recorded the removal; run the command again"))
+	ctx, cancel := context.WithTimeoutCause(ctx, 2*ms.driver.lease(),
+		errors.New("the arbiter has not recorded the removal; run the command again"))
 	defer cancel()
 	err := ms.driver.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
 		root, _, _ := m.Root()
@@ -101,7 +109,8 @@ func (ms *membership) unsyncedWarning(g *group, without string) string {
 		return ""
 	}
 	slices.Sort(names)
-	return fmt.Sprintf(" (it may hold the only copy of confirmed writes: %s not synced yet, see coordd status)", isAre(names))
+	return fmt.Sprintf(" (it may hold the only copy of confirmed writes: %s not synced yet, see coordd status)",
+		isAre(names))
 }
 
 // removedSet holds the server IDs removed through this node, to be dropped from the root register.
@@ -163,7 +172,9 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 		}
 		// Check first, because a leader grants nothing while it attempts a transfer.
 		if e, alive := ms.prober.isReachable(string(server.ID)); !alive {
-			return "", &leases.UnavailableError{Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.Address)}
+			return "", &leases.UnavailableError{
+				Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.Address),
+			}
 		}
 		future = g.Raft.LeadershipTransferToServer(server.ID, server.Address)
 	}
@@ -177,11 +188,15 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 		name := identity.NameOf(string(id))
 		switch {
 		case g.Raft.State() == raft.Leader && g.Raft.CurrentTerm() != term:
-			return "", &leases.UnavailableError{Reason: "leadership was transferred, but " + ms.cfg.Name + " was elected again"}
+			return "", &leases.UnavailableError{
+				Reason: "leadership was transferred, but " + ms.cfg.Name + " was elected again",
+			}
 		case id == "" || string(id) == self: // wait for the new leader's first heartbeat
 			ms.pause(10 * time.Millisecond)
 		case to != "" && name != to:
-			return "", &leases.UnavailableError{Reason: "leadership was transferred, but " + name + " was elected, not " + to}
+			return "", &leases.UnavailableError{
+				Reason: "leadership was transferred, but " + name + " was elected, not " + to,
+			}
 		default:
 			return name, nil
 		}
@@ -241,7 +256,9 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 		ms.changing <- struct{}{}
 		var err error
 		if _, in := g.Server(string(s.ID)); in { // it may have been removed meanwhile
-			err = ms.changeVoters(ctx, func() raft.IndexFuture { return g.Raft.AddVoter(s.ID, s.Address, 0, ms.cfg.ElectionTimeout) })
+			err = ms.changeVoters(ctx, func() raft.IndexFuture {
+				return g.Raft.AddVoter(s.ID, s.Address, 0, ms.cfg.ElectionTimeout)
+			})
 		}
 		<-ms.changing
 		cancel()
@@ -255,7 +272,9 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
 	if req.GetMaxOpVersion() < table.OpVersion {
-		return false, errs.Errorf(leases.ErrInvalid, "%s supports op version %d, but this cluster writes %d; upgrade it first", joiner.GetName(), req.GetMaxOpVersion(), table.OpVersion)
+		return false, errs.Errorf(leases.ErrInvalid,
+			"%s supports op version %d, but this cluster writes %d; upgrade it first",
+			joiner.GetName(), req.GetMaxOpVersion(), table.OpVersion)
 	}
 	for _, s := range g.Servers() {
 		if s.ID == id {
@@ -266,10 +285,12 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 			continue
 		}
 		if s.ID == raft.ServerID(ms.local.identity().ServerID()) {
-			return false, errs.Errorf(leases.ErrInvalid, "the leader at %s uses this name; choose a unique name", ms.cfg.Advertise)
+			return false, errs.Errorf(leases.ErrInvalid, "the leader at %s uses this name; choose a unique name",
+				ms.cfg.Advertise)
 		}
 		if e, alive := ms.dir.Alive(string(s.ID)); alive {
-			return false, errs.Errorf(leases.ErrInvalid, "a live member at %s uses this name; choose a unique name", e.Address)
+			return false, errs.Errorf(leases.ErrInvalid, "a live member at %s uses this name; choose a unique name",
+				e.Address)
 		}
 		ms.log.Info("removing previous incarnation of member", "member", s.ID, "for", id)
 		if err := ms.removeServer(ctx, g, s); err != nil {
@@ -277,7 +298,8 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 		}
 	}
 	if len(g.Servers()) >= MaxMembers {
-		return false, errs.Advise(&leases.ExhaustedError{Resource: "cluster members", Limit: MaxMembers}, "remove dead members first")
+		return false, errs.Advise(&leases.ExhaustedError{Resource: "cluster members", Limit: MaxMembers},
+			"remove dead members first")
 	}
 	ms.dir.RecordContact(joiner, func(e *directory.Peer) { e.MaxOpVersion = req.GetMaxOpVersion() })
 	ms.log.Info("adding member", "member", id, "at", joiner.GetAddress())
@@ -310,7 +332,8 @@ func (ms *membership) changeVoters(ctx context.Context, change func() raft.Index
 		wait, cancel := context.WithTimeout(ctx, a.lease()/2)
 		defer cancel()
 		if a.waitUntil(wait, func(m *authority.Machine, _ clock.Instant) bool { return m.MayChangeVoters() }) != nil {
-			return errs.Errorf(leases.ErrUnavailable, "cannot change the voters while the leader cannot write to the arbiter; run coordd arbiter check")
+			return errs.Errorf(leases.ErrUnavailable,
+				"cannot change the voters while the leader cannot write to the arbiter; run coordd arbiter check")
 		}
 	}
 	return ms.awaitConfigChange(ctx, change())

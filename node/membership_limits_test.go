@@ -42,7 +42,10 @@ func TestHelloDoesNotRecordNonMembers(t *testing.T) {
 	hello := func(i int) *peerv1.HelloResponse {
 		name := fmt.Sprintf("x%d", i)
 		resp, err := nonMember.Hello(ctx, &peerv1.HelloRequest{
-			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420", StartCount: 1},
+			Self: &peerv1.Node{
+				Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420",
+				StartCount: 1,
+			},
 			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 		})
 		if err != nil {
@@ -76,7 +79,9 @@ func TestClientCannotImpersonateMember(t *testing.T) {
 	cluster, client := nodes[leader].Status().Cluster, peerClient(t, configs[leader].Listen, issue("client"))
 	before := member(nodes[leader], configs[other].Name)
 	_, err := client.Hello(ctx, &peerv1.HelloRequest{
-		Self:    &peerv1.Node{Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", StartCount: math.MaxUint64},
+		Self: &peerv1.Node{
+			Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", StartCount: math.MaxUint64,
+		},
 		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 	})
 	checkInvalid(t, "hello as a client", err, "not a member certificate")
@@ -103,7 +108,9 @@ func TestJoinEnforcesMaxMembers(t *testing.T) {
 	for i := 0; i <= node.MaxMembers && err == nil; i++ {
 		name := fmt.Sprintf("x%d", i)
 		_, err = nonMember.Join(ctx, &peerv1.JoinRequest{
-			Self:    &peerv1.Node{Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", StartCount: 1},
+			Self: &peerv1.Node{
+				Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", StartCount: 1,
+			},
 			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
 		})
 	}

@@ -60,8 +60,10 @@ func populatedDir(t *testing.T) (data string, self identity.Identity) {
 		t.Fatal(err)
 	}
 	d := vclock.Dot{Actor: vclock.NewActor(), Counter: 1}
-	state := checkpoints.State{}.Write(vclock.Context{}, d, checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("confirmed")})
-	if err := errors.Join(f.Write(self.ServerID(), []savefile.Record{{Key: jobKey("job"), State: state}}), f.Close()); err != nil {
+	state := checkpoints.State{}.Write(vclock.Context{}, d,
+		checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: []byte("confirmed")})
+	if err := errors.Join(f.Write(self.ServerID(), []savefile.Record{{Key: jobKey("job"), State: state}}),
+		f.Close()); err != nil {
 		t.Fatal(err)
 	}
 	return data, self
@@ -165,7 +167,8 @@ func checkRestart(t *testing.T, data string, want identity.Identity, old bool, t
 	defer shutDown(t, n)
 	got := n.local.identity()
 	if got.ServerID() != want.ServerID() || got.Cluster != want.Cluster || got.Group != want.Group {
-		t.Errorf("got %s in cluster %v and group %v, want %s, %v and %v", got.ServerID(), got.Cluster, got.Group, want.ServerID(), want.Cluster, want.Group)
+		t.Errorf("got %s in cluster %v and group %v, want %s, %v and %v", got.ServerID(), got.Cluster, got.Group,
+			want.ServerID(), want.Cluster, want.Group)
 	}
 	if keys := n.CheckpointStatus().Keys; keys != 1 {
 		t.Errorf("got %d checkpoints, want 1", keys)

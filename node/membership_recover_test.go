@@ -41,7 +41,8 @@ func TestRecoverFromOneLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	slices.Sort(r.Members)
-	if r.Name != "n1" || r.Cluster != cluster || r.Leases != 0 || r.NewEpoch != r.Epoch+1024 || !slices.Equal(r.Members, []string{"n1", "n2", "n3"}) || r.LastIndex == 0 || r.LastTerm == 0 {
+	if r.Name != "n1" || r.Cluster != cluster || r.Leases != 0 || r.NewEpoch != r.Epoch+1024 ||
+		!slices.Equal(r.Members, []string{"n1", "n2", "n3"}) || r.LastIndex == 0 || r.LastTerm == 0 {
 		t.Errorf("got %+v", r)
 	}
 	if err := r.Apply(true); err != nil {
@@ -106,7 +107,9 @@ func TestRecoveredNodeWaits(t *testing.T) {
 		}
 	}
 	n = start(t, configs[0])
-	eventually(t, "the node reports that it is waiting", func() bool { return strings.Contains(n.Status().State, "recovered") })
+	eventually(t, "the node reports that it is waiting", func() bool {
+		return strings.Contains(n.Status().State, "recovered")
+	})
 	ctx, cancel := context.WithTimeout(t.Context(), 10*configs[0].ElectionTimeout)
 	defer cancel()
 	if _, err := dial(t, configs[0].Listen).Acquire(ctx, "job"); !errors.Is(err, leases.ErrUnavailable) {
@@ -114,7 +117,9 @@ func TestRecoveredNodeWaits(t *testing.T) {
 	}
 	configs[1].Bootstrap = false
 	other := start(t, configs[1])
-	never(t, 10*configs[0].ElectionTimeout, "a member joined", func() bool { return len(n.Status().Members) > 1 || other.Status().Serving })
+	never(t, 10*configs[0].ElectionTimeout, "a member joined", func() bool {
+		return len(n.Status().Members) > 1 || other.Status().Serving
+	})
 }
 
 // A cluster can be recovered before its first grant, and to an explicit epoch.
@@ -157,7 +162,9 @@ func TestRecoverWithAnArbiter(t *testing.T) {
 	for i := range configs {
 		configs[i].Bootstrap, configs[i].Join = false, nil
 		configs[i].ElectionTimeout = 300 * time.Millisecond // well below the authority lease
-		configs[i].Arbiter, configs[i].Authority = store, node.AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL}
+		configs[i].Arbiter, configs[i].Authority = store, node.AuthorityConfig{
+			Lease: time.Second, MinGracePeriod: leases.MinTTL,
+		}
 	}
 	n := start(t, configs[0])
 	eventually(t, "the node serves from its log", func() bool { s := n.Status(); return s.Serving && s.Revision > 0 })

@@ -76,7 +76,8 @@ func TestNodeWithoutItsLogIsAnotherServer(t *testing.T) {
 					return s.Leader == s.Node
 				})
 				if got := nodes[1].Status().Revision; got >= acknowledged {
-					t.Errorf("with the handshake off the leader has revision %d of %d: nothing was lost", got, acknowledged)
+					t.Errorf("with the handshake off the leader has revision %d of %d: nothing was lost",
+						got, acknowledged)
 				}
 				return
 			}

@@ -15,7 +15,8 @@ type noDrills struct {
 }
 
 func (d noDrills) reject() error {
-	return errs.Errorf(leases.ErrInvalid, "drills are disabled on %s; start it with coordd serve --enable-drills", d.node)
+	return errs.Errorf(leases.ErrInvalid, "drills are disabled on %s; start it with coordd serve --enable-drills",
+		d.node)
 }
 
 // Describe implements drillv1.DrillServer.

@@ -15,7 +15,9 @@ var _ leases.Backend = (*Node)(nil)
 // Open implements leases.Backend for in-process clients. A node that is not serving forwards the
 // session to the leader or the delegate. It takes a free domain itself, so that its process can
 // acquire those names without a round trip.
-func (n *Node) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (n *Node) Open(
+	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	return n.router.Open(ctx, session, domain, on)
 }
 

@@ -244,7 +244,8 @@ func TestWaitReady(t *testing.T) {
 	lonely := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Join: []string{"127.0.0.1:1"}})
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	if err := lonely.WaitReady(ctx); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, leases.ErrUnavailable) {
+	if err := lonely.WaitReady(ctx); !errors.Is(err, context.DeadlineExceeded) ||
+		!errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("without a cluster: got %v, want a timeout and its cause", err)
 	}
 	if stop(t, lonely); !errors.Is(lonely.WaitReady(t.Context()), leases.ErrClosed) {

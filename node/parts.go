@@ -51,7 +51,8 @@ func newParts(e *env) parts {
 		backend: new(localBackend), router: new(router), watches: new(watchMonitor), prober: new(prober),
 		joiner: new(joiner), members: new(membership), reporter: new(reporter), health: new(healthChecker),
 		listeners: new(listeners), authority: new(authorityAdmin), admin: new(adminServer), peers: new(peerServer),
-		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier), journal: new(journal),
+		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
+		journal: new(journal),
 	}
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)
@@ -92,12 +93,14 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
 	*p.members = membership{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober, reporter: p.reporter,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
+		reporter: p.reporter,
 		changing: make(chan struct{}, 1),
 	}
 	*p.reporter = reporter{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors, backend: p.backend,
-		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
+		backend: p.backend,
+		router:  p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
@@ -107,8 +110,9 @@ func (p *parts) connect(e *env) {
 		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
 	}
 	*p.authority = authorityAdmin{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, reporter: p.reporter,
-		raising: make(chan struct{}, 1),
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors,
+		reporter: p.reporter,
+		raising:  make(chan struct{}, 1),
 	}
 	*p.admin = adminServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, members: p.members,
@@ -146,7 +150,8 @@ func (p *parts) newDomains(e *env) *domains.Manager {
 
 func (p *parts) newRunStore(e *env) *runstore.Store {
 	return runstore.New(runstore.Config{
-		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors}, Retention: e.cfg.RunRetention, Now: time.Now,
+		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
+		Retention: e.cfg.RunRetention, Now: time.Now,
 		LostIn: p.driver.runsLostIn,
 	})
 }

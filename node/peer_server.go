@@ -89,7 +89,8 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	if cluster == self.Cluster {
 		p.dir.ObserveProcesses(p.prober.nodeInfo(), req.GetSelf())
 	}
-	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(), ownDomains(p.domains)
+	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
+		ownDomains(p.domains)
 	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterReachable() && p.driver.writes.Err() == nil
 	resp.FailedStores, resp.StoreErrors = failedStores(p.cfg.Arbiter)
 	if g != nil {
@@ -99,7 +100,11 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		resp.Applied, resp.Term = g.Raft.AppliedIndex(), g.Raft.CurrentTerm()
 		resp.NotMember = g.Excludes(req.GetSelf().GetServerId())
 		for _, m := range p.dir.Members() {
-			resp.Peers = append(resp.Peers, &peerv1.Node{ServerId: m.ServerID, Address: m.Address, StartCount: m.StartCount, Site: m.Site, SiteKnown: m.SiteKnown})
+			resp.Peers = append(resp.Peers,
+				&peerv1.Node{
+					ServerId: m.ServerID, Address: m.Address, StartCount: m.StartCount, Site: m.Site,
+					SiteKnown: m.SiteKnown,
+				})
 		}
 	}
 	return resp, nil
@@ -110,7 +115,8 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 func (p *peerServer) Confirm(_ context.Context, req *peerv1.ConfirmRequest) (*peerv1.ConfirmResponse, error) {
 	self, g := p.local.identityAndGroup()
 	resp := &peerv1.ConfirmResponse{Nonce: req.GetNonce()}
-	if cluster, err := parseID(req.GetCluster()); err != nil || g == nil || cluster != self.Cluster || req.GetServerId() != self.ServerID() {
+	if cluster, err := parseID(req.GetCluster()); err != nil || g == nil || cluster != self.Cluster ||
+		req.GetServerId() != self.ServerID() {
 		return resp, err
 	}
 	resp.Term = g.Raft.CurrentTerm()
@@ -123,11 +129,13 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 	resp := &peerv1.PromiseResponse{Nonce: req.GetNonce()}
 	cluster, err1 := parseID(req.GetCluster())
 	group, err2 := parseID(req.GetGroup())
-	if err := errors.Join(err1, err2); err != nil || !p.driver.inUse() || req.GetServerId() != p.local.identity().ServerID() {
+	if err := errors.Join(err1, err2); err != nil || !p.driver.inUse() ||
+		req.GetServerId() != p.local.identity().ServerID() {
 		return resp, err
 	}
 	resp.Promised = p.driver.promise(authority.Promise{
-		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(), Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
+		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(),
+		Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
 	})
 	resp.ReachesArbiter = p.driver.arbiterReachable()
 	return resp, nil
@@ -171,13 +179,19 @@ func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1
 func validateNode(p *peerv1.Node) error {
 	switch {
 	case !validName.MatchString(p.GetName()):
-		return &leases.InvalidError{Field: "node name", Value: truncate(p.GetName()), Want: "1 to 63 letters, digits, - and _"}
+		return &leases.InvalidError{
+			Field: "node name", Value: truncate(p.GetName()), Want: "1 to 63 letters, digits, - and _",
+		}
 	case len(p.GetServerId()) > 128 || identity.NameOf(p.GetServerId()) != p.GetName():
 		return &leases.InvalidError{Field: "server ID", Value: truncate(p.GetServerId()), Want: "name.incarnation"}
 	case p.GetAddress() == "" || len(p.GetAddress()) > 300:
-		return &leases.InvalidError{Field: "address", Value: truncate(p.GetAddress()), Want: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{
+			Field: "address", Value: truncate(p.GetAddress()), Want: "host:port of at most 300 bytes",
+		}
 	case len(p.GetGossip()) > 300:
-		return &leases.InvalidError{Field: "gossip address", Value: truncate(p.GetGossip()), Want: "host:port of at most 300 bytes"}
+		return &leases.InvalidError{
+			Field: "gossip address", Value: truncate(p.GetGossip()), Want: "host:port of at most 300 bytes",
+		}
 	case len(p.GetSite()) > 63:
 		return &leases.InvalidError{Field: "site", Value: truncate(p.GetSite()), Want: "at most 63 bytes"}
 	}
@@ -200,7 +214,9 @@ func idBytes(id leases.ID) []byte {
 }
 
 // ForwardRenewals handles renewals that another member forwards in fallback mode.
-func (p *peerServer) ForwardRenewals(ctx context.Context, req *peerv1.ForwardRenewalsRequest) (*peerv1.ForwardRenewalsResponse, error) {
+func (p *peerServer) ForwardRenewals(
+	ctx context.Context, req *peerv1.ForwardRenewalsRequest,
+) (*peerv1.ForwardRenewalsResponse, error) {
 	if !p.driver.inUse() {
 		return nil, errNoArbiter()
 	}
@@ -283,9 +299,11 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 	}
 	h := domains.Handover{
 		Ref: leases.Ref{Name: first.GetDomain(), Token: tokens.Token(first.GetToken())},
-		TTL: time.Duration(first.GetTtlMs()) * time.Millisecond, At: leases.Position{Epoch: first.GetEpoch(), Revision: first.GetRevision()},
+		TTL: time.Duration(first.GetTtlMs()) * time.Millisecond,
+		At:  leases.Position{Epoch: first.GetEpoch(), Revision: first.GetRevision()},
 	}
-	if err := errors.Join(p.verifyCluster(first.GetCluster()), leases.ValidateDomain(h.Name), h.Validate()); err != nil {
+	if err := errors.Join(p.verifyCluster(first.GetCluster()), leases.ValidateDomain(h.Name),
+		h.Validate()); err != nil {
 		return err
 	}
 	for len(h.Leases) < min(int(first.GetCount()), table.MaxDomainLeases) {
@@ -294,7 +312,9 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 			return errs.Errorf(errors.Join(leases.ErrUnavailable, err), "incomplete handover: %v", err)
 		}
 		op, _, err := table.DecodeOp(next.GetLeases())
-		if err != nil || slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool { return leases.DomainOf(l.Name) != h.Name }) {
+		if err != nil || slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool {
+			return leases.DomainOf(l.Name) != h.Name
+		}) {
 			return errs.Errorf(leases.ErrInvalid, "invalid leases for domain %s", h.Name)
 		}
 		h.Leases = append(h.Leases, op.Leases...)

@@ -27,7 +27,9 @@ func TestHelloIsConsistentDuringBootstrap(t *testing.T) {
 	defer cancel()
 	wg.Go(func() { // repeat the transition
 		for i := 0; ctx.Err() == nil; i++ {
-			if err := n.local.updateIdentity(func(self *identity.Identity) { self.Cluster = leases.ID{byte(i % 2)} }); err != nil {
+			if err := n.local.updateIdentity(func(self *identity.Identity) {
+				self.Cluster = leases.ID{byte(i % 2)}
+			}); err != nil {
 				t.Error(err)
 				return
 			}

@@ -84,7 +84,8 @@ func (pr *prober) hello(address string) (*peerv1.HelloResponse, error) {
 	joined := pr.local.joined() // read first, because the node may join while the response is in flight
 	sent := pr.clock.Now()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
-		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self), MaxOpVersion: table.OpVersion,
+		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self),
+		MaxOpVersion: table.OpVersion,
 	})
 	if err != nil {
 		return nil, transport.FromGRPC(err)
@@ -104,13 +105,15 @@ func (pr *prober) failIfRemoved(resp *peerv1.HelloResponse) {
 	cluster, err := parseID(resp.GetCluster())
 	group, err2 := parseID(resp.GetGroup())
 	self, g := pr.local.identityAndGroup()
-	if err != nil || err2 != nil || cluster != self.Cluster || !group.IsZero() && group != self.Group || !resp.GetNotMember() {
+	if err != nil || err2 != nil || cluster != self.Cluster || !group.IsZero() && group != self.Group ||
+		!resp.GetNotMember() {
 		return
 	}
 	if g == nil || resp.GetTerm() < g.Raft.CurrentTerm() {
 		return
 	}
-	pr.local.fail(fmt.Errorf("%w by %s: to rejoin, empty the data directory first", ErrRemoved, resp.GetSelf().GetName()))
+	pr.local.fail(fmt.Errorf("%w by %s: to rejoin, empty the data directory first",
+		ErrRemoved, resp.GetSelf().GetName()))
 }
 
 // slowProbeThreshold is how many consecutive slow probes indicate latency rather than brief load.
@@ -125,7 +128,8 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 	pr.dir.ObserveProcesses(pr.nodeInfo(), resp.GetSelf())
 	slow := 0
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
-		e.RoundTrip, e.MaxOpVersion, e.Applied, e.Unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(), resp.GetUnsynced()
+		e.RoundTrip, e.MaxOpVersion, e.Applied, e.Unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(),
+			resp.GetUnsynced()
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
@@ -158,7 +162,10 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	for _, p := range resp.GetPeers() {
 		p.Name = identity.NameOf(p.GetServerId())
 		if validateNode(p) == nil {
-			pr.dir.Hint(identity.Member{ServerID: p.GetServerId(), Address: p.GetAddress(), StartCount: p.GetStartCount(), Site: p.GetSite(), SiteKnown: p.GetSiteKnown()})
+			pr.dir.Hint(identity.Member{
+				ServerID: p.GetServerId(), Address: p.GetAddress(), StartCount: p.GetStartCount(), Site: p.GetSite(),
+				SiteKnown: p.GetSiteKnown(),
+			})
 		}
 	}
 }
@@ -229,7 +236,8 @@ func (pr *prober) seeds() []string {
 func (pr *prober) nodeInfo() *peerv1.Node {
 	self := pr.local.identity()
 	return &peerv1.Node{
-		Name: self.Name, ServerId: self.ServerID(), Address: pr.cfg.Advertise, Site: pr.cfg.Site, StartCount: self.StartCount,
-		Gossip: pr.syncer.GossipAddress(), ProcessId: pr.processID,
+		Name: self.Name, ServerId: self.ServerID(), Address: pr.cfg.Advertise, Site: pr.cfg.Site,
+		StartCount: self.StartCount,
+		Gossip:     pr.syncer.GossipAddress(), ProcessId: pr.processID,
 	}
 }

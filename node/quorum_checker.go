@@ -70,7 +70,8 @@ func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term u
 		}
 	}
 	if confirmed < needed || !g.Leads(term) {
-		return fmt.Errorf("%w: %d of %d voters confirmed term %d of %s, need %d", leases.ErrNoQuorum, confirmed, all, term, self.Name, needed)
+		return fmt.Errorf("%w: %d of %d voters confirmed term %d of %s, need %d", leases.ErrNoQuorum, confirmed, all,
+			term, self.Name, needed)
 	}
 	return nil
 }
@@ -82,6 +83,7 @@ func (q *quorumChecker) confirmTerm(ctx context.Context, id string, term uint64)
 		return false
 	}
 	cluster, nonce := q.local.identity().Cluster, newNonce()
-	resp, err := client.Confirm(ctx, &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: id, Term: term, Nonce: nonce})
+	resp, err := client.Confirm(ctx,
+		&peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: id, Term: term, Nonce: nonce})
 	return err == nil && resp.GetConfirmed() && resp.GetNonce() == nonce && resp.GetTerm() == term
 }

@@ -56,7 +56,8 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 		return nil, err
 	}
 	if !known || self.Log.ID == "" {
-		return nil, errs.Errorf(leases.ErrInvalid, "%s has no identity.json and raft.db; use a member's data directory", dir)
+		return nil, errs.Errorf(leases.ErrInvalid,
+			"%s has no identity.json and raft.db; use a member's data directory", dir)
 	}
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.dir, err = identity.Open(dir, self.Name); err != nil {
@@ -153,7 +154,10 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 // leases.ErrInvalid.
 func (r *Recovery) SetEpoch(epoch uint32) error {
 	if epoch < r.NewEpoch || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))}
+		return &leases.InvalidError{
+			Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d",
+				r.NewEpoch, uint32(tokens.MaxEpoch)),
+		}
 	}
 	r.NewEpoch = epoch
 	return nil

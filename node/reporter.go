@@ -65,7 +65,10 @@ const leaderStatusTimeout = 2 * time.Second
 func (rp *reporter) status() Status {
 	self := rp.local.identity()
 	g, le := rp.local.raftGroup(), rp.lessors.active()
-	s := Status{Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil, ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil}
+	s := Status{
+		Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil,
+		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil,
+	}
 	rp.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
@@ -144,7 +147,9 @@ func (rp *reporter) markDuplicates(members []Member) {
 }
 
 func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
-	m := Member{Name: identity.NameOf(string(server.ID)), ServerID: string(server.ID), Voter: server.Suffrage == raft.Voter}
+	m := Member{
+		Name: identity.NameOf(string(server.ID)), ServerID: string(server.ID), Voter: server.Suffrage == raft.Voter,
+	}
 	if m.ServerID == rp.local.identity().ServerID() {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
@@ -230,12 +235,18 @@ func (rp *reporter) servingView(ctx context.Context, own *coorddv1.ClusterStatus
 func (rp *reporter) domainStatus() (all []Domain) {
 	add := func(member string, held []*peerv1.Domain) {
 		for _, d := range held {
-			all = append(all, Domain{Name: d.GetName(), Delegate: member, Reported: true, Leases: int(d.GetLeases()), Waiters: int(d.GetWaiters())})
+			all = append(all,
+				Domain{
+					Name: d.GetName(), Delegate: member, Reported: true, Leases: int(d.GetLeases()),
+					Waiters: int(d.GetWaiters()),
+				})
 		}
 	}
 	recent := 2 * rp.cfg.ElectionTimeout
 	unreported := func(l *leases.Lease) {
-		all = append(all, Domain{Name: l.Name, Delegate: l.Owner.Label, Blocked: l.Broken || time.Since(l.AcquiredAt) > recent})
+		all = append(all, Domain{
+			Name: l.Name, Delegate: l.Owner.Label, Blocked: l.Broken || time.Since(l.AcquiredAt) > recent,
+		})
 	}
 	add(rp.cfg.Name, ownDomains(rp.domains))
 	for _, e := range rp.dir.Reachable() {

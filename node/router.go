@@ -19,7 +19,9 @@ type router struct {
 }
 
 // Open implements leases.Backend.
-func (r *router) Open(ctx context.Context, session leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (r *router) Open(
+	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	return forward(r, func(to leases.Backend) (leases.Session, error) { return to.Open(ctx, session, domain, on) })
 }
 

@@ -27,10 +27,12 @@ func TestStalledDiskStopsNode(t *testing.T) {
 	store := raft.NewInmemStore()
 	const electionTimeout = 500 * time.Millisecond
 	cfg := node.Config{
-		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true, ElectionTimeout: electionTimeout, Log: testLog(t),
+		Name: "n1", InMemory: true, Listen: ports.Address(t), Bootstrap: true, ElectionTimeout: electionTimeout,
+		Log: testLog(t),
 	}
 	nodehook.Set(&cfg, nodehook.Hooks{Storage: &nodehook.Storage{
-		Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(), Identity: identity.NewMemory(),
+		Logs: gate.Logs(store), Stable: gate.Stable(store), Snapshots: raft.NewInmemSnapshotStore(),
+		Identity: identity.NewMemory(),
 	}})
 	n, err := node.New(cfg)
 	if err != nil {
@@ -93,10 +95,24 @@ func TestConfirmRequiresMatchingIDAndTerm(t *testing.T) {
 		req  *peerv1.ConfirmRequest
 		want bool
 	}{
-		{"matching ID and term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term, Nonce: 7}, true},
-		{"an earlier term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term - 1, Nonce: 7}, false},
-		{"a later term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term + 1, Nonce: 7}, false},
-		{"its predecessor", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: "n1.0123456789abcdef", Term: s.Term, Nonce: 7}, false},
+		{
+			"matching ID and term", &peerv1.ConfirmRequest{
+				Cluster: cluster[:], ServerId: self, Term: s.Term, Nonce: 7,
+			}, true,
+		},
+		{
+			"an earlier term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term - 1, Nonce: 7},
+			false,
+		},
+		{
+			"a later term", &peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: self, Term: s.Term + 1, Nonce: 7},
+			false,
+		},
+		{
+			"its predecessor", &peerv1.ConfirmRequest{
+				Cluster: cluster[:], ServerId: "n1.0123456789abcdef", Term: s.Term, Nonce: 7,
+			}, false,
+		},
 		{"another cluster", &peerv1.ConfirmRequest{Cluster: other[:], ServerId: self, Term: s.Term, Nonce: 7}, false},
 	} {
 		resp, err := peerv1.NewPeerClient(conn).Confirm(t.Context(), c.req)

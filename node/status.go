@@ -80,7 +80,8 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	p := &coorddv1.ClusterStatus{
 		Node: s.Node, Version: version.Release, Leader: s.Leader, LeaderAddress: s.LeaderAddress, Serving: s.Serving,
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
-		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()), Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
+		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()),
+		Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
 	}
 	if s.RenewErr != nil {
 		p.RenewError, _ = errs.Split(s.RenewErr)
@@ -97,7 +98,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		})
 	}
 	for _, d := range s.Domains {
-		p.Domains = append(p.Domains, &coorddv1.Domain{Name: d.Name, Delegate: d.Delegate, Reported: d.Reported, Blocked: d.Blocked, Leases: uint64(d.Leases), Waiters: uint64(d.Waiters)})
+		p.Domains = append(p.Domains,
+			&coorddv1.Domain{
+				Name: d.Name, Delegate: d.Delegate, Reported: d.Reported, Blocked: d.Blocked, Leases: uint64(d.Leases),
+				Waiters: uint64(d.Waiters),
+			})
 	}
 	return p
 }
@@ -109,8 +114,10 @@ func jobStateProto(s JobStateStatus) *coorddv1.JobState {
 		return nil
 	}
 	p := &coorddv1.JobState{
-		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced, Disconnected: c.Disconnected,
-		Compactable: uint64(c.Compactable), CompactionPendingMembers: c.CompactionPendingMembers, Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
+		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced,
+		Disconnected: c.Disconnected,
+		Compactable:  uint64(c.Compactable), CompactionPendingMembers: c.CompactionPendingMembers,
+		Topics: uint64(s.Topics), Messages: uint64(s.Messages), TopicBytes: s.TopicBytes,
 	}
 	if s.Gossip.Enabled {
 		p.GossipMembers = new(uint32(s.Gossip.Members))

@@ -49,7 +49,8 @@ func TestDamagedDataDirectoryIsRefused(t *testing.T) {
 			flip(16, 80)
 			flip(os.Getpagesize()+16, os.Getpagesize()+80)
 			for _, text := range texts {
-				damage["flipped in "+text] = bytes.ReplaceAll(whole, []byte(text), append([]byte{text[0] ^ 1}, text[1:]...))
+				damage["flipped in "+text] = bytes.ReplaceAll(whole, []byte(text),
+					append([]byte{text[0] ^ 1}, text[1:]...))
 			}
 		}
 		if name == identity.LogFile {
@@ -72,7 +73,8 @@ func TestDamagedDataDirectoryIsRefused(t *testing.T) {
 				t.Errorf("recovery with %s %s: got %v, want the file's name", name, what, err)
 			}
 			n := newNode(t, dir)
-			if got := fmt.Sprint(n.Start(t.Context())); !strings.Contains(got, name) || !strings.Contains(got, identity.Remedy) {
+			if got := fmt.Sprint(n.Start(t.Context())); !strings.Contains(got, name) ||
+				!strings.Contains(got, identity.Remedy) {
 				t.Errorf("start with %s %s: got %s, want the file's name and the remedy", name, what, got)
 			}
 			shutDown(t, n)

@@ -50,11 +50,14 @@ func (v *tokenVerifier) VerifyCurrent(ctx context.Context, lease string, token t
 	c, err := v.checkRemote(ctx, lease, token)
 	switch {
 	case err != nil:
-		return errs.Errorf(leases.ErrUnavailable, "checkpoint not saved: cannot verify token %v of lease %q: %v", token, lease, err)
+		return errs.Errorf(leases.ErrUnavailable, "checkpoint not saved: cannot verify token %v of lease %q: %v",
+			token, lease, err)
 	case v.provesNewest(c):
 		return nil
 	case c.TokenState == leases.TokenEnded && c.Newest == token:
-		return errs.Errorf(leases.ErrUnavailable, "checkpoint not saved: cannot verify token %v of lease %q: it ended in epoch %d and later grants are unknown; acquire the lease again", token, lease, token.Epoch())
+		return errs.Errorf(leases.ErrUnavailable,
+			"checkpoint not saved: cannot verify token %v of lease %q: it ended in epoch %d and later grants are "+
+				"unknown; acquire the lease again", token, lease, token.Epoch())
 	}
 	return &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
 }
@@ -128,7 +131,8 @@ func (v *tokenVerifier) Issued(token tokens.Token) (ok bool) {
 
 // ObserveEpoch implements statesync.TokenVerifier.
 func (v *tokenVerifier) ObserveEpoch(epoch uint32) {
-	for before := v.peerEpoch.Load(); epoch > before && !v.peerEpoch.CompareAndSwap(before, epoch); before = v.peerEpoch.Load() {
+	for before := v.peerEpoch.Load(); epoch > before &&
+		!v.peerEpoch.CompareAndSwap(before, epoch); before = v.peerEpoch.Load() {
 	}
 }
 

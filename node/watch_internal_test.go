@@ -51,7 +51,8 @@ func TestWatchAfterARestart(t *testing.T) {
 	if err != nil || len(p.Leases) != 3 {
 		t.Fatalf("list: got %v, %v, want three leases", p, err)
 	}
-	if missed.From != before || missed.Newest != p.At || missed.Oldest.Revision <= before.Revision || missed.Oldest.Revision >= p.At.Revision {
+	if missed.From != before || missed.Newest != p.At || missed.Oldest.Revision <= before.Revision ||
+		missed.Oldest.Revision >= p.At.Revision {
 		t.Errorf("got %+v, want retained history up to %v", missed, p.At)
 	}
 	// Two grants and one release follow the snapshot.

@@ -27,7 +27,9 @@ const isolatedAfter = 8
 // leaderPolls is the number of checks for a leader per election timeout.
 const leaderPolls = 4
 
-func (w *watchMonitor) watchTable(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (w *watchMonitor) watchTable(
+	ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error,
+) error {
 	watchCtx := w.context()
 	switch {
 	case watchCtx != nil:
@@ -76,7 +78,8 @@ func (w *watchMonitor) monitorLeader(g *group) {
 		}
 		if misses == isolatedAfter*leaderPolls && cancel != nil {
 			w.disableWatches()
-			cancel(fmt.Errorf("%w: %s has had no leader for %v", leases.ErrNoQuorum, w.cfg.Name, isolatedAfter*w.cfg.ElectionTimeout))
+			cancel(fmt.Errorf("%w: %s has had no leader for %v",
+				leases.ErrNoQuorum, w.cfg.Name, isolatedAfter*w.cfg.ElectionTimeout))
 			cancel = nil
 		}
 	}

@@ -20,9 +20,13 @@ type window struct {
 
 func (w window) CheckWindow() error {
 	var remaining time.Duration
-	w.driver.view(func(m *authority.Machine, now clock.Instant) { remaining = m.WindowSince(now, w.term.term, w.opened) })
+	w.driver.view(func(m *authority.Machine, now clock.Instant) {
+		remaining = m.WindowSince(now, w.term.term, w.opened)
+	})
 	if remaining <= 0 {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s has no open authority window in term %d", w.driver.cfg.Name, w.term.term)}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s has no open authority window in term %d", w.driver.cfg.Name, w.term.term),
+		}
 	}
 	return nil
 }

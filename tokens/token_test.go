@@ -28,7 +28,8 @@ func TestNew(t *testing.T) {
 			t.Errorf("New(%d, %d): got %d, want %d", c.epoch, c.counter, uint64(got), uint64(c.want))
 		}
 		if got.Epoch() != c.epoch || got.Counter() != c.counter {
-			t.Errorf("%v: got epoch %d and counter %d, want %d and %d", got, got.Epoch(), got.Counter(), c.epoch, c.counter)
+			t.Errorf("%v: got epoch %d and counter %d, want %d and %d",
+				got, got.Epoch(), got.Counter(), c.epoch, c.counter)
 		}
 		if got.String() != c.text {
 			t.Errorf("String: got %q, want %q", got.String(), c.text)
@@ -64,7 +65,8 @@ func TestParse(t *testing.T) {
 		}
 	}
 	for _, s := range []string{
-		"", "0", "00", "01", "+1", "-1", " 1", "1 ", "1_000", "0x1", "1e3", "1.0", "१", "9007199254740992", "18446744073709551615",
+		"", "0", "00", "01", "+1", "-1", " 1", "1 ", "1_000", "0x1", "1e3", "1.0", "१", "9007199254740992",
+		"18446744073709551615",
 		"18446744073709551616", "null", strings.Repeat("9", 1000), "\xff",
 	} {
 		got, err := Parse(s)
@@ -75,7 +77,8 @@ func TestParse(t *testing.T) {
 		}
 	}
 	_, err := Parse("x")
-	if got, want := err.Error(), `invalid fencing token "x": want a decimal number from 1 to 9007199254740991`; got != want {
+	if got, want := err.Error(),
+		`invalid fencing token "x": want a decimal number from 1 to 9007199254740991`; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -32,7 +32,9 @@ func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) }
 
 // isFinalForWrite reports whether a write that failed with err must not be retried elsewhere.
 func isFinalForWrite(err error) bool {
-	for _, sentinel := range []error{checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrRecordsLost, leases.ErrInvalid, leases.ErrExhausted} {
+	for _, sentinel := range []error{
+		checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrRecordsLost, leases.ErrInvalid, leases.ErrExhausted,
+	} {
 		if errors.Is(err, sentinel) && !errors.Is(err, leases.ErrUnknownOutcome) {
 			return true
 		}

@@ -115,7 +115,9 @@ func TestCallsSkipHungNodes(t *testing.T) {
 }
 
 func TestPartialResultsArriveBeforeTheDeadline(t *testing.T) {
-	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"}}
+	receipt := memberpeers.Receipt{
+		Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"},
+	}
 	found := checkpoints.ReadResult{View: someView(), Missing: []string{"n2"}}
 	slow := func() *store {
 		return &store{
@@ -123,7 +125,9 @@ func TestPartialResultsArriveBeforeTheDeadline(t *testing.T) {
 				<-ctx.Done()
 				return receipt, &memberpeers.UnconfirmedError{Receipt: receipt}
 			},
-			get: func(ctx context.Context, _ checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+			get: func(
+				ctx context.Context, _ checkpoints.Key, _ checkpoints.ReadRequest,
+			) (checkpoints.ReadResult, error) {
 				<-ctx.Done()
 				return found, nil
 			},
@@ -135,7 +139,8 @@ func TestPartialResultsArriveBeforeTheDeadline(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
 			var stored *memberpeers.UnconfirmedError
-			if _, err := c.Put(ctx, somePut(), memberpeers.All); !errors.As(err, &stored) || !reflect.DeepEqual(stored.Receipt, receipt) {
+			if _, err := c.Put(ctx, somePut(), memberpeers.All); !errors.As(err, &stored) ||
+				!reflect.DeepEqual(stored.Receipt, receipt) {
 				t.Errorf("Put within %v: got %v, want it unconfirmed with its receipt", limit, err)
 			}
 		}, slow())
@@ -157,20 +162,28 @@ func TestPartialResultsArriveBeforeTheDeadline(t *testing.T) {
 
 func TestIncompleteReadIsRetriedAtAnotherNode(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	whole, part := checkpoints.ReadResult{View: someView(), Complete: true}, checkpoints.ReadResult{View: checkpoints.View{Key: someKey}, Missing: []string{"n3"}}
+	whole, part := checkpoints.ReadResult{View: someView(), Complete: true}, checkpoints.ReadResult{
+		View: checkpoints.View{Key: someKey}, Missing: []string{"n3"},
+	}
 	result := func(f checkpoints.ReadResult) *store {
-		return &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+		return &store{get: func(
+			context.Context, checkpoints.Key, checkpoints.ReadRequest,
+		) (checkpoints.ReadResult, error) {
 			return f, nil
 		}}
 	}
 	reading := checkpoints.ReadRequest{Complete: true}
-	if f, err := dialStores(t, result(part), result(whole)).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, whole) {
+	if f, err := dialStores(t, result(part), result(whole)).Checkpoints().Get(ctx, someKey, reading); err != nil ||
+		!reflect.DeepEqual(f, whole) {
 		t.Errorf("got %+v, %v, want the complete one", f, err)
 	}
-	failing := &store{get: func(context.Context, checkpoints.Key, checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+	failing := &store{get: func(
+		context.Context, checkpoints.Key, checkpoints.ReadRequest,
+	) (checkpoints.ReadResult, error) {
 		return checkpoints.ReadResult{}, leases.ErrClosed
 	}}
-	if f, err := dialStores(t, result(part), failing).Checkpoints().Get(ctx, someKey, reading); err != nil || !reflect.DeepEqual(f, part) {
+	if f, err := dialStores(t, result(part), failing).Checkpoints().Get(ctx, someKey, reading); err != nil ||
+		!reflect.DeepEqual(f, part) {
 		t.Errorf("got %+v, %v, want the partial result", f, err)
 	}
 }
@@ -211,9 +224,15 @@ func withStreams(n, bytes int, err error, note func()) func(*server.Config) {
 		cfg.Checkpoints = &store{watch: func(ctx context.Context, _ string, on func(*checkpoints.View) error) error {
 			return flow(ctx, func() error { return on(&v) })
 		}}
-		cfg.Topics = &topicStore{subscribe: func(ctx context.Context, _ string, _ vclock.Context, _ bool, on func(topics.Event) error) error {
+		cfg.Topics = &topicStore{subscribe: func(
+			ctx context.Context, _ string, _ vclock.Context, _ bool, on func(topics.Event) error,
+		) error {
 			return flow(ctx, func() error {
-				return on(topics.Event{Position: gappedContext, Message: &topics.Message{Topic: "stock", Dot: dot(0, 1), Payload: make([]byte, bytes)}})
+				return on(topics.Event{
+					Position: gappedContext, Message: &topics.Message{
+						Topic: "stock", Dot: dot(0, 1), Payload: make([]byte, bytes),
+					},
+				})
 			})
 		}}
 	}
@@ -222,16 +241,21 @@ func withStreams(n, bytes int, err error, note func()) func(*server.Config) {
 func TestStreamsRotateNodesAfterFailure(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
 	for name, stream := range streams() {
-		for how, err := range map[string]error{"closed": leases.ErrClosed, "stopping": &leases.UnavailableError{Reason: "stopping"}, "a fault": errors.New("boom")} {
+		for how, err := range map[string]error{
+			"closed": leases.ErrClosed, "stopping": &leases.UnavailableError{Reason: "stopping"},
+			"a fault": errors.New("boom"),
+		} {
 			var called []int
 			var addrs []string
 			for i := range 3 {
-				addrs = append(addrs, serve(t, &backend{}, withStreams(2, 10, err, func() { called = append(called, i) })).addr)
+				addrs = append(addrs,
+					serve(t, &backend{}, withStreams(2, 10, err, func() { called = append(called, i) })).addr)
 			}
 			c := dial(t, transport.DialConfig{Addrs: append([]string{ports.Address(t)}, addrs...)})
 			for range 4 {
 				received := 0
-				if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || received != 2 {
+				if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err,
+					leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || received != 2 {
 					t.Errorf("%s, %s: got %v after %d, want unavailable after 2", name, how, err, received)
 				}
 			}
@@ -248,9 +272,13 @@ func TestStreamsReportWhyTheyEnded(t *testing.T) {
 			do   func(n *node, c *transport.Conn, cancel func())
 			want error
 		}{
-			"its context ends":         {func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, context.Canceled},
+			"its context ends": {
+				func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, context.Canceled,
+			},
 			"the connection is closed": {func(_ *node, c *transport.Conn, _ func()) { go c.Close() }, leases.ErrClosed},
-			"the server is closed":     {func(n *node, _ *transport.Conn, _ func()) { n.stop() }, leases.ErrUnavailable},
+			"the server is closed": {
+				func(n *node, _ *transport.Conn, _ func()) { n.stop() }, leases.ErrUnavailable,
+			},
 		} {
 			ctx, cancel := context.WithCancel(timeout(t, 20*time.Second))
 			n := serve(t, &backend{}, withStreams(1, 10, nil, func() {}))
@@ -268,7 +296,8 @@ func TestStreamsReportWhyTheyEnded(t *testing.T) {
 				t.Errorf("%s afterwards: got %v, want closed", name, err)
 			}
 		}
-		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(2, 10, nil, func() {})).addr}})
+		c := dial(t,
+			transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(2, 10, nil, func() {})).addr}})
 		if err := stream(timeout(t, 20*time.Second), c, func() error { return errEnough }); err != errEnough {
 			t.Errorf("%s stopped by its callback: got %v", name, err)
 		}
@@ -279,14 +308,17 @@ func TestSlowStreamDoesNotBlockOthers(t *testing.T) {
 	many := tier.Size(100, 300) // more than the flow control windows hold
 	for name, stream := range streams() {
 		ctx := timeout(t, 60*time.Second)
-		c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}, withStreams(many, 60<<10, leases.ErrClosed, func() {})).addr}})
+		c := dial(t, transport.DialConfig{
+			Addrs: []string{serve(t, &backend{}, withStreams(many, 60<<10, leases.ErrClosed, func() {})).addr},
+		})
 		reading, entered, slow := make(chan struct{}), make(chan struct{}, many), make(chan error, 1)
 		go func() {
 			slow <- stream(ctx, c, func() error { entered <- struct{}{}; <-reading; return nil })
 		}()
 		within(t, "the slow reader's start", entered)
 		received := 0
-		if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err, leases.ErrUnavailable) || received != many {
+		if err := stream(ctx, c, func() error { received++; return nil }); !errors.Is(err, leases.ErrUnavailable) ||
+			received != many {
 			t.Errorf("concurrent %s: got %d and %v, want all %d", name, received, err, many)
 		}
 		select {
@@ -295,7 +327,8 @@ func TestSlowStreamDoesNotBlockOthers(t *testing.T) {
 		default:
 		}
 		close(reading)
-		if err := within(t, "the slow reader's end", slow); !errors.Is(err, leases.ErrUnavailable) || len(entered) != many-1 {
+		if err := within(t, "the slow reader's end", slow); !errors.Is(err, leases.ErrUnavailable) ||
+			len(entered) != many-1 {
 			t.Errorf("%s, slow: got %v after %d, want all %d", name, err, len(entered)+1, many)
 		}
 	}
@@ -328,7 +361,9 @@ func TestNoCallsReachAnotherCluster(t *testing.T) {
 		if name == "impostor" && (put != nil || watch != errEnough || called != 6) {
 			t.Errorf("with an impostor: got %v and %v, and %d calls", put, watch, called)
 		}
-		for what, err := range map[string]error{"Put": put, "Drop": drop, "Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
+		for what, err := range map[string]error{
+			"Put": put, "Drop": drop, "Get": get, "List": list, "Watch": watch, "Subscribe": subscribe,
+		} {
 			if name == "honest" && !errors.Is(err, leases.ErrWrongCluster) {
 				t.Errorf("%s: got %v, want the wrong cluster", what, err)
 			}
@@ -351,27 +386,41 @@ func (s *malformedStateServer) checkpoint() *coorddv1.Checkpoint {
 	return &coorddv1.Checkpoint{Lease: "a", Key: "b", Winner: s.version, Context: s.context}
 }
 
-func (s *malformedStateServer) PutCheckpoint(context.Context, *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
+func (s *malformedStateServer) PutCheckpoint(
+	context.Context, *coorddv1.PutCheckpointRequest,
+) (*coorddv1.PutCheckpointResponse, error) {
 	return &coorddv1.PutCheckpointResponse{Receipt: &coorddv1.Receipt{Dot: s.version.GetDot(), Context: s.context}}, nil
 }
 
-func (s *malformedStateServer) GetCheckpoint(context.Context, *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
+func (s *malformedStateServer) GetCheckpoint(
+	context.Context, *coorddv1.GetCheckpointRequest,
+) (*coorddv1.GetCheckpointResponse, error) {
 	return &coorddv1.GetCheckpointResponse{Checkpoint: s.checkpoint()}, nil
 }
 
-func (s *malformedStateServer) ListCheckpoints(context.Context, *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
+func (s *malformedStateServer) ListCheckpoints(
+	context.Context, *coorddv1.ListCheckpointsRequest,
+) (*coorddv1.ListCheckpointsResponse, error) {
 	return &coorddv1.ListCheckpointsResponse{Checkpoints: []*coorddv1.Checkpoint{s.checkpoint()}}, nil
 }
 
-func (s *malformedStateServer) WatchCheckpoints(_ *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse]) error {
+func (s *malformedStateServer) WatchCheckpoints(
+	_ *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse],
+) error {
 	return stream.Send(&coorddv1.WatchCheckpointsResponse{Checkpoint: s.checkpoint()})
 }
 
-func (s *malformedStateServer) Subscribe(_ *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse]) error {
-	return stream.Send(&coorddv1.SubscribeResponse{Position: s.context, Message: &coorddv1.Message{Id: s.version.GetDot()}})
+func (s *malformedStateServer) Subscribe(
+	_ *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse],
+) error {
+	return stream.Send(&coorddv1.SubscribeResponse{
+		Position: s.context, Message: &coorddv1.Message{Id: s.version.GetDot()},
+	})
 }
 
-func (s *malformedStateServer) ListTopics(context.Context, *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error) {
+func (s *malformedStateServer) ListTopics(
+	context.Context, *coorddv1.ListTopicsRequest,
+) (*coorddv1.ListTopicsResponse, error) {
 	return &coorddv1.ListTopicsResponse{Topics: []*coorddv1.TopicStatus{{Topic: "stock", Position: s.context}}}, nil
 }
 
@@ -394,11 +443,13 @@ func TestMalformedStateResponsesAreRejected(t *testing.T) {
 		watch := c.Checkpoints().Watch(ctx, "", func(*checkpoints.View) error { return nil })
 		subscribe := c.Topics().Subscribe(ctx, "stock", vclock.Context{}, true, func(topics.Event) error { return nil })
 		for what, err := range map[string]error{"Get": get, "List": list, "Watch": watch, "Subscribe": subscribe} {
-			if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "malformed response") {
+			if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrInvalid) ||
+				!strings.Contains(err.Error(), "malformed response") {
 				t.Errorf("%s: %s: got %v, want unavailable", name, what, err)
 			}
 		}
-		if _, err := c.Checkpoints().Put(ctx, somePut(), memberpeers.Local); !errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, leases.ErrInvalid) {
+		if _, err := c.Checkpoints().Put(ctx, somePut(), memberpeers.Local); !errors.Is(err,
+			leases.ErrUnknownOutcome) || errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%s: Put: got %v, want an unknown outcome: it may have been made", name, err)
 		}
 		if _, err := c.Topics().Topics(ctx, ""); s.context != "" && !errors.Is(err, leases.ErrUnavailable) {
@@ -412,8 +463,11 @@ func TestMissingServicesAreUnavailable(t *testing.T) {
 	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{}).addr}})
 	_, put := c.Checkpoints().Put(ctx, somePut(), memberpeers.Local)
 	_, publish := c.Topics().Publish(ctx, topics.Publish{Topic: "stock"}, memberpeers.Local)
-	for what, err := range map[string]error{"Put": put, "Publish": publish, "Watch": c.Checkpoints().Watch(ctx, "", nil)} {
-		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), "unknown service") {
+	for what, err := range map[string]error{
+		"Put": put, "Publish": publish, "Watch": c.Checkpoints().Watch(ctx, "", nil),
+	} {
+		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) ||
+			!strings.Contains(err.Error(), "unknown service") {
 			t.Errorf("%s: got %v, want unavailable", what, err)
 		}
 	}
@@ -447,8 +501,10 @@ func TestTimeoutReportsTheContextCause(t *testing.T) {
 		},
 	} {
 		for _, late := range []time.Duration{0, 100 * time.Millisecond} {
-			ctx, cancel := context.WithTimeoutCause(t.Context(), 200*time.Millisecond+late, errors.New("no response within 200ms"))
-			if err := call(lateContext{ctx, late}); err == nil || !strings.Contains(err.Error(), "no response within 200ms") || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+			ctx, cancel := context.WithTimeoutCause(t.Context(), 200*time.Millisecond+late,
+				errors.New("no response within 200ms"))
+			if err := call(lateContext{ctx, late}); err == nil || !strings.Contains(err.Error(),
+				"no response within 200ms") || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
 				t.Errorf("%s, canceled %v late: got %v, want the context's cause", name, late, err)
 			}
 			cancel()

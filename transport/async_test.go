@@ -24,7 +24,9 @@ type asyncBackend struct {
 	pending []func(error)
 }
 
-func (b *asyncBackend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (b *asyncBackend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	s, err := b.backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err
@@ -122,14 +124,16 @@ func TestAsyncCallsReturnBackendResults(t *testing.T) {
 			return h.Name != "not started"
 		},
 	}
-	n := serve(t, nil, func(cfg *server.Config) { cfg.Sessions = b }, withLimits(server.Limits{SessionAcquires: 1})) // each call must free its slot
+	// each call must free its slot
+	n := serve(t, nil, func(cfg *server.Config) { cfg.Sessions = b }, withLimits(server.Limits{SessionAcquires: 1}))
 	s := open(t, nil, n.addr)
 	for range 3 {
 		for _, c := range []struct {
 			name string
 			want tokens.Token
 		}{{"immediately", tokens.New(1, 2)}, {"later", tokens.New(1, 3)}, {"not started", tokens.New(1, 7)}} {
-			if g, err := s.Acquire(ctx, acquireRequest(c.name)); err != nil || g.Token != c.want || g.Waited != (c.name == "immediately") {
+			if g, err := s.Acquire(ctx, acquireRequest(c.name)); err != nil || g.Token != c.want ||
+				g.Waited != (c.name == "immediately") {
 				t.Errorf("acquire, %s: got %+v, %v, want %v", c.name, g, err, c.want)
 			}
 		}
@@ -172,9 +176,19 @@ func TestAsyncCallsCompleteWhenSessionEnds(t *testing.T) {
 		end  func(n *node, s leases.Session, b *asyncBackend)
 		want error
 	}{
-		{"the session is closed", func(_ *node, s leases.Session, _ *asyncBackend) { s.Close() }, leases.ErrUnknownOutcome},
-		{"the server is closed", func(n *node, _ leases.Session, _ *asyncBackend) { n.stop() }, leases.ErrUnknownOutcome},
-		{"the node stops serving", func(_ *node, _ leases.Session, b *asyncBackend) { b.last().lose(leases.ErrNoQuorum) }, leases.ErrUnknownOutcome},
+		{
+			"the session is closed", func(_ *node, s leases.Session, _ *asyncBackend) { s.Close() },
+			leases.ErrUnknownOutcome,
+		},
+		{
+			"the server is closed", func(n *node, _ leases.Session, _ *asyncBackend) { n.stop() },
+			leases.ErrUnknownOutcome,
+		},
+		{
+			"the node stops serving", func(_ *node, _ leases.Session, b *asyncBackend) {
+				b.last().lose(leases.ErrNoQuorum)
+			}, leases.ErrUnknownOutcome,
+		},
 		{"the node stops serving with known outcomes", func(_ *node, _ leases.Session, b *asyncBackend) {
 			pending := b.take()
 			b.last().lose(leases.ErrNoQuorum)

@@ -39,7 +39,9 @@ func registeredMethods(t *testing.T, conn *grpc.ClientConn) (methods []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stream.Send(&reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
+	stream.Send(&reflectionv1.ServerReflectionRequest{
+		MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{},
+	})
 	resp, err := stream.Recv()
 	if err != nil {
 		t.Fatal(err)
@@ -62,7 +64,8 @@ func denied(t *testing.T, conn *grpc.ClientConn, method string, msg any) bool {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, grpc.WaitForReady(true))
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method,
+		grpc.WaitForReady(true))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,7 +88,8 @@ func TestOnlyMemberCertificatesReachRaftAndInternalMethods(t *testing.T) {
 	n := serve(t, &backend{}, withTLS(own), func(cfg *server.Config) {
 		// Only the authentication matters here, so the handlers may fail.
 		cfg.Cluster = struct{ leases.Backend }{}
-		cfg.Sessions, cfg.Checkpoints, cfg.Topics = cfg.Cluster, struct{ checkpoints.Backend }{}, struct{ topics.Backend }{}
+		cfg.Sessions, cfg.Checkpoints, cfg.Topics = cfg.Cluster, struct{ checkpoints.Backend }{},
+			struct{ topics.Backend }{}
 		cfg.Drill, cfg.Reflection = drillv1.UnimplementedDrillServer{}, true
 	})
 	methods := registeredMethods(t, clientConn(t, n.addr, own))
@@ -108,8 +112,10 @@ func TestOnlyMemberCertificatesReachRaftAndInternalMethods(t *testing.T) {
 			}
 		}
 		if client {
-			_, err := mux.DialRaft(t.Context(), transport.TCP().Dial, n.addr, cert.Client, mux.Hello{To: "n1", From: "n2"})
-			if rejected, ok := errors.AsType[*mux.RejectedError](err); !ok || !strings.Contains(rejected.Reason, "not a member certificate") {
+			_, err := mux.DialRaft(t.Context(), transport.TCP().Dial, n.addr, cert.Client,
+				mux.Hello{To: "n1", From: "n2"})
+			if rejected, ok := errors.AsType[*mux.RejectedError](err); !ok ||
+				!strings.Contains(rejected.Reason, "not a member certificate") {
 				t.Errorf("%s: DialRaft: got %v, want a rejected certificate", name, err)
 			}
 		}
@@ -133,10 +139,12 @@ func TestCertificateMustMatchTheNamedSender(t *testing.T) {
 	conn := clientConn(t, n.addr, ca.load("n2"))
 	for id, address := range addresses {
 		for method, msg := range map[string]any{
-			"Hello":  &peerv1.HelloRequest{Self: &peerv1.Node{Address: address}},
-			"Join":   &peerv1.JoinRequest{Self: &peerv1.Node{Address: address}},
-			"Admin":  &peerv1.AdminRequest{ForwardedBy: id},
-			"Stream": &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{From: id}}},
+			"Hello": &peerv1.HelloRequest{Self: &peerv1.Node{Address: address}},
+			"Join":  &peerv1.JoinRequest{Self: &peerv1.Node{Address: address}},
+			"Admin": &peerv1.AdminRequest{ForwardedBy: id},
+			"Stream": &peerv1.StreamFrame{
+				Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{From: id}},
+			},
 		} {
 			if got, want := denied(t, conn, "/coordd.peer.v1.Peer/"+method, msg), id != "n2"; got != want {
 				t.Errorf("%s as %s denied: %v, want %v", method, id, got, want)
@@ -173,7 +181,8 @@ func TestCheckMemberNamesWhatIsMissing(t *testing.T) {
 func TestClientReturnsToItsMemberAfterPolicyChange(t *testing.T) {
 	ca, file := newTestCA(t), filepath.Join(t.TempDir(), "policy.yaml")
 	write := func(verbs string) {
-		if err := os.WriteFile(file, []byte(`rules: [{subjects: ["cert:c"], prefixes: [""], verbs: [`+verbs+`]}]`), 0o600); err != nil {
+		if err := os.WriteFile(file, []byte(`rules: [{subjects: ["cert:c"], prefixes: [""], verbs: [`+verbs+`]}]`),
+			0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -185,8 +194,11 @@ func TestClientReturnsToItsMemberAfterPolicyChange(t *testing.T) {
 	withPolicy := func(cfg *server.Config) { cfg.Authorizer = server.NewAuthorizer(policy, cfg.Log) }
 	other := &backend{watch: sendBatches(nil, at(1))}
 	c := dial(t, transport.DialConfig{
-		Addrs: []string{serve(t, &backend{}, withTLS(ca.load("n1")), withPolicy).addr, serve(t, other, withTLS(ca.load("n2")), withPolicy).addr},
-		TLS:   ca.load("c", withUsages(x509.ExtKeyUsageClientAuth)),
+		Addrs: []string{
+			serve(t, &backend{}, withTLS(ca.load("n1")), withPolicy).addr,
+			serve(t, other, withTLS(ca.load("n2")), withPolicy).addr,
+		},
+		TLS: ca.load("c", withUsages(x509.ExtKeyUsageClientAuth)),
 	})
 	ctx := timeout(t, 20*time.Second)
 	for _, verbs := range []string{"acquire, publish", "acquire"} {

@@ -42,7 +42,9 @@ type backend struct {
 	sessions []*backendSession
 }
 
-func (b *backend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (b *backend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	if b.open != nil {
 		if err := b.open(ctx); err != nil {
 			return nil, err
@@ -123,7 +125,10 @@ func (s *backendSession) Info() leases.Info {
 	if !s.cluster.IsZero() {
 		c = s.cluster
 	}
-	return leases.Info{Cluster: c, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}
+	return leases.Info{
+		Cluster: c, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
+		ElectionTimeout: time.Second,
+	}
 }
 
 func (s *backendSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
@@ -216,7 +221,9 @@ func launch(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	cfg := server.Config{
 		Listener: l, Sessions: b, Peer: peers{}, Log: slog.New(slog.NewTextHandler(log, nil)),
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-			return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: "n1", Serving: true}}, nil
+			return &coorddv1.StatusResponse{
+				Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: "n1", Serving: true},
+			}, nil
 		},
 		AcceptRaft: func(mux.Hello) error { return nil },
 	}

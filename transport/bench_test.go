@@ -21,7 +21,8 @@ func BenchmarkAcquire(b *testing.B) {
 					server, client = ca.load("n1"), ca.load("client")
 				}
 				n := serve(b, &backend{}, withTLS(server))
-				s, err := dial(b, transport.DialConfig{Addrs: []string{n.addr}, TLS: client}).Open(b.Context(), leases.NewID(), "", nil)
+				s, err := dial(b, transport.DialConfig{Addrs: []string{n.addr}, TLS: client}).Open(b.Context(),
+					leases.NewID(), "", nil)
 				if err != nil {
 					b.Fatal(err)
 				}

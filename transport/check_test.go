@@ -19,16 +19,18 @@ func TestCheckReturnsTheLeadersResult(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	const token = tokens.Token(1<<32 + 7)
 	var result leases.CheckResult
-	leader := serve(t, &backend{check: func(_ context.Context, name string, n tokens.Token) (leases.CheckResult, error) {
-		if name != result.Name || n != token {
-			t.Errorf("the backend got a request for token %v of %q", n, name)
-		}
-		return result, nil
-	}})
+	leader := serve(t,
+		&backend{check: func(_ context.Context, name string, n tokens.Token) (leases.CheckResult, error) {
+			if name != result.Name || n != token {
+				t.Errorf("the backend got a request for token %v of %q", n, name)
+			}
+			return result, nil
+		}})
 	redirect := &leases.NotLeaderError{Node: "n2", Leader: leader.addr}
-	c := dial(t, transport.DialConfig{Addrs: []string{serve(t, &backend{check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
-		return leases.CheckResult{}, redirect
-	}}).addr}})
+	c := dial(t, transport.DialConfig{Addrs: []string{serve(t,
+		&backend{check: func(context.Context, string, tokens.Token) (leases.CheckResult, error) {
+			return leases.CheckResult{}, redirect
+		}}).addr}})
 	for _, result = range []leases.CheckResult{
 		{TokenState: leases.TokenHeld, Newest: token},
 		{TokenState: leases.TokenHeld, Newest: token, Broken: true},
@@ -81,19 +83,38 @@ func TestMalformedCheckResponsesAreRejected(t *testing.T) {
 		{&coorddv1.CheckResponse{TokenState: 5}, "malformed response"},
 		{&coorddv1.CheckResponse{TokenState: -1}, "malformed response"},
 		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD}, "malformed response"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD, NewestToken: 6}, "malformed response"},
+		{
+			&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_HELD, NewestToken: 6},
+			"malformed response",
+		},
 		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED}, "malformed response"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: 5}, "malformed response"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1}, "malformed response"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6}, "malformed response"},
-		{&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6}, "malformed response"},
+		{
+			&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: 5},
+			"malformed response",
+		},
+		{
+			&coorddv1.CheckResponse{
+				TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: uint64(tokens.Max) + 1,
+			}, "malformed response",
+		},
+		{
+			&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_ENDED, NewestToken: 6},
+			"malformed response",
+		},
+		{
+			&coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_NEVER_ISSUED, NewestToken: 6},
+			"malformed response",
+		},
 	} {
 		n.response = tt.response
-		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), tt.wantText) {
+		if _, err := c.Check(ctx, "a", 5); !errors.Is(err, leases.ErrUnavailable) ||
+			!strings.Contains(err.Error(), tt.wantText) {
 			t.Errorf("%v: got %v, want unavailable, and %q", tt.response, err, tt.wantText)
 		}
 	}
-	for _, h := range []leases.Ref{{Name: "@a/", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1}} {
+	for _, h := range []leases.Ref{
+		{Name: "@a/", Token: 1}, {Token: 1}, {Name: "a"}, {Name: "a", Token: tokens.Max + 1},
+	} {
 		if _, err := c.Check(ctx, h.Name, h.Token); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%+v: got %v, want %v", h, err, leases.ErrInvalid)
 		}

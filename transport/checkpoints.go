@@ -21,7 +21,9 @@ var _ checkpoints.Backend = checkpointBackend{}
 // Checkpoints returns a checkpoint backend that uses any available node. It is closed with c.
 func (c *Conn) Checkpoints() checkpoints.Backend { return checkpointBackend{c} }
 
-var largeMessages = []grpc.CallOption{grpc.MaxCallSendMsgSize(wire.MaxPutRequest), grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse)}
+var largeMessages = []grpc.CallOption{
+	grpc.MaxCallSendMsgSize(wire.MaxPutRequest), grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse),
+}
 
 // Put implements checkpoints.Backend. If the response is lost, it retries at the next node. An
 // error from the retry does not rule out that the first request took effect.
@@ -38,8 +40,12 @@ func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 }
 
 // write performs a write at any node.
-func (c *Conn) write(ctx context.Context, final func(error) bool, rpc func(context.Context, *link) (peers.Receipt, error)) (r peers.Receipt, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(ctx context.Context, l *link) (err error) {
+func (c *Conn) write(
+	ctx context.Context, final func(error) bool, rpc func(context.Context, *link) (peers.Receipt, error),
+) (r peers.Receipt, err error) {
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(
+		ctx context.Context, l *link,
+	) (err error) {
 		r, err = rpc(ctx, l)
 		return err
 	}})
@@ -56,7 +62,9 @@ func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 }
 
 // Drop implements checkpoints.Backend.
-func (c checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
+func (c checkpointBackend) Drop(
+	ctx context.Context, d checkpoints.Drop, want peers.Confirmation,
+) (peers.Receipt, error) {
 	request := wire.ToResolveRequest(d, want)
 	return c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
 		resp, err := coorddv1.NewCheckpointsClient(l.cc).ResolveCheckpoint(ctx, request)
@@ -69,28 +77,33 @@ func (c checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want pe
 
 // Get implements checkpoints.Backend. It retries an incomplete read at the other nodes, which may
 // reach more members.
-func (c checkpointBackend) Get(ctx context.Context, k checkpoints.Key, req checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (c checkpointBackend) Get(
+	ctx context.Context, k checkpoints.Key, req checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	timeout := nodeTimeout
 	if req.Complete {
 		timeout = completeReadTimeout
 	}
-	request := &coorddv1.GetCheckpointRequest{Lease: k.Lease, Key: k.Name, Complete: req.Complete, Seen: wire.ToContext(req.Seen)}
+	request := &coorddv1.GetCheckpointRequest{
+		Lease: k.Lease, Key: k.Name, Complete: req.Complete, Seen: wire.ToContext(req.Seen),
+	}
 	var found *checkpoints.ReadResult
-	err := c.callAnyNode(ctx, anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, largeMessages...)
-		if err != nil {
-			return wire.ReadError(err)
-		}
-		v, err := wire.FromView(resp.Checkpoint)
-		if err != nil {
-			return wire.BadResponse(err)
-		}
-		found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost}
-		if req.Complete && !resp.Complete && !resp.Lost {
-			return &checkpoints.IncompleteError{Missing: resp.Missing}
-		}
-		return nil
-	}})
+	err := c.callAnyNode(ctx,
+		anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, largeMessages...)
+			if err != nil {
+				return wire.ReadError(err)
+			}
+			v, err := wire.FromView(resp.Checkpoint)
+			if err != nil {
+				return wire.BadResponse(err)
+			}
+			found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost}
+			if req.Complete && !resp.Complete && !resp.Lost {
+				return &checkpoints.IncompleteError{Missing: resp.Missing}
+			}
+			return nil
+		}})
 	if found != nil && !isFinalForRead(err) {
 		return *found, nil
 	}
@@ -102,15 +115,19 @@ func (c checkpointBackend) List(ctx context.Context, req checkpoints.ListRequest
 	if err := req.Validate(); err != nil {
 		return p, err
 	}
-	request := &coorddv1.ListCheckpointsRequest{Prefix: req.Prefix, AfterLease: req.After.Lease, AfterKey: req.After.Name, Limit: uint32(req.Limit), Deleted: req.Deleted}
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
-		if err != nil {
-			return wire.ReadError(err)
-		}
-		p, err = wire.FromPage(resp)
-		return err
-	}})
+	request := &coorddv1.ListCheckpointsRequest{
+		Prefix: req.Prefix, AfterLease: req.After.Lease, AfterKey: req.After.Name, Limit: uint32(req.Limit),
+		Deleted: req.Deleted,
+	}
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
+			if err != nil {
+				return wire.ReadError(err)
+			}
+			p, err = wire.FromPage(resp)
+			return err
+		}})
 	return p, err
 }
 
@@ -120,8 +137,11 @@ func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*ch
 	if err := leases.ValidateList(prefix, "", 1); err != nil {
 		return err
 	}
-	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
-		return coorddv1.NewCheckpointsClient(cc).WatchCheckpoints(ctx, &coorddv1.WatchCheckpointsRequest{Prefix: prefix}, largeMessages...)
+	open := func(
+		ctx context.Context, cc grpc.ClientConnInterface,
+	) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
+		return coorddv1.NewCheckpointsClient(cc).WatchCheckpoints(ctx,
+			&coorddv1.WatchCheckpointsRequest{Prefix: prefix}, largeMessages...)
 	}
 	return readStream(ctx, c.Conn, c.findAnyNode, open, func(r *coorddv1.WatchCheckpointsResponse) error {
 		if r.Checkpoint == nil {

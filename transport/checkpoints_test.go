@@ -21,20 +21,25 @@ import (
 // somePut has every field.
 func somePut() checkpoints.Put {
 	return checkpoints.Put{
-		Key: someKey, Token: tokens.New(3, 7), Writer: checkpoints.Writer{7, 8}, N: 1 << 50, Data: []byte{0, 255, '\n'}, Context: gappedContext, Read: tokens.New(2, 1),
+		Key: someKey, Token: tokens.New(3, 7), Writer: checkpoints.Writer{7, 8}, N: 1 << 50,
+		Data: []byte{0, 255, '\n'}, Context: gappedContext, Read: tokens.New(2, 1),
 	}
 }
 
 func someVersion(actor int, data []byte) checkpoints.Version {
 	return checkpoints.Version{Dot: dot(actor, 9), Value: checkpoints.Value{
-		Token: tokens.New(3, 7), Writer: checkpoints.Writer{byte(actor + 1)}, N: 4, Data: data, Node: "n1", Site: "aws", At: 1_700_000_000_123,
+		Token: tokens.New(3, 7), Writer: checkpoints.Writer{byte(actor + 1)}, N: 4, Data: data, Node: "n1",
+		Site: "aws", At: 1_700_000_000_123,
 	}}
 }
 
 func someView() checkpoints.View {
 	winner, gone := someVersion(0, []byte("half")), someVersion(1, nil)
 	gone.Value.Deleted = true
-	return checkpoints.View{Key: someKey, Winner: &winner, Others: []checkpoints.Version{gone, someVersion(2, []byte("a third"))}, Context: gappedContext, N: 4}
+	return checkpoints.View{
+		Key: someKey, Winner: &winner, Others: []checkpoints.Version{gone, someVersion(2, []byte("a third"))},
+		Context: gappedContext, N: 4,
+	}
 }
 
 func TestCheckpointCallsRoundTrip(t *testing.T) {
@@ -44,11 +49,16 @@ func TestCheckpointCallsRoundTrip(t *testing.T) {
 
 	deletion := somePut()
 	deletion.Delete, deletion.Data = true, nil
-	first := checkpoints.Put{Key: someKey, Token: 1, Proof: leases.Proof{8}, Writer: checkpoints.Writer{1}, N: 1} // nothing was read
+	// nothing was read
+	first := checkpoints.Put{Key: someKey, Token: 1, Proof: leases.Proof{8}, Writer: checkpoints.Writer{1}, N: 1}
 	for _, p := range []checkpoints.Put{somePut(), deletion, first} {
 		for _, want := range []memberpeers.Confirmation{memberpeers.TwoSites, memberpeers.Local, memberpeers.All} {
-			receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: p.Next(dot(1, 5)), Confirmed: want, Missing: []string{"n2", "n3"}}
-			s.put = func(_ context.Context, got checkpoints.Put, wanted memberpeers.Confirmation) (memberpeers.Receipt, error) {
+			receipt := memberpeers.Receipt{
+				Dot: dot(1, 5), Context: p.Next(dot(1, 5)), Confirmed: want, Missing: []string{"n2", "n3"},
+			}
+			s.put = func(
+				_ context.Context, got checkpoints.Put, wanted memberpeers.Confirmation,
+			) (memberpeers.Receipt, error) {
 				if !reflect.DeepEqual(got, p) || wanted != want {
 					t.Errorf("the backend got %+v, to be confirmed by %v, want %+v by %v", got, wanted, p, want)
 				}
@@ -99,7 +109,9 @@ func TestCheckpointCallsRoundTrip(t *testing.T) {
 			bare.Others = append(bare.Others, v)
 		}
 	}
-	listing := checkpoints.ListRequest{Prefix: "jobs/", After: checkpoints.Key{Lease: "jobs/a", Name: "z"}, Limit: 7, Deleted: true}
+	listing := checkpoints.ListRequest{
+		Prefix: "jobs/", After: checkpoints.Key{Lease: "jobs/a", Name: "z"}, Limit: 7, Deleted: true,
+	}
 	next := checkpoints.Key{Lease: "jobs/ü", Name: "progress"}
 	s.list = func(_ context.Context, l checkpoints.ListRequest) (checkpoints.Page, error) {
 		if l != listing {
@@ -132,7 +144,9 @@ func TestCheckpointCallsRoundTrip(t *testing.T) {
 
 func TestOnlyTransientCheckpointErrorsAreRetried(t *testing.T) {
 	ctx := timeout(t, 60*time.Second)
-	receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: somePut().Next(dot(1, 5)), Confirmed: memberpeers.Local, Missing: []string{"n2", "n3"}}
+	receipt := memberpeers.Receipt{
+		Dot: dot(1, 5), Context: somePut().Next(dot(1, 5)), Confirmed: memberpeers.Local, Missing: []string{"n2", "n3"},
+	}
 	for _, want := range []error{
 		&checkpoints.StaleError{Lease: "jobs/ü", Token: 5, Known: 7},
 		&checkpoints.StaleError{Lease: "jobs/ü", Token: 5},
@@ -175,19 +189,22 @@ func TestOnlyTransientCheckpointErrorsAreRetried(t *testing.T) {
 		if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || other.takeCalls() != 1 {
 			t.Errorf("Put after %v: got %v, want the response of the other node", want, err)
 		}
-		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || other.takeCalls() != 1 {
+		if _, err := dialStores(t, s, other).Checkpoints().Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil ||
+			other.takeCalls() != 1 {
 			t.Errorf("Get after %v: got %v, want the response of the other node", want, err)
 		}
 		alone := dialStores(t, s).Checkpoints()
 		_, put := alone.Put(ctx, somePut(), memberpeers.All)
 		_, get := alone.Get(ctx, someKey, checkpoints.ReadRequest{})
-		if unknown := errors.Is(want, leases.ErrUnknownOutcome) || errors.Is(want, leases.ErrClosed) || want.Error() == "boom"; errors.Is(put, leases.ErrUnknownOutcome) != unknown {
+		if unknown := errors.Is(want, leases.ErrUnknownOutcome) || errors.Is(want, leases.ErrClosed) ||
+			want.Error() == "boom"; errors.Is(put, leases.ErrUnknownOutcome) != unknown {
 			t.Errorf("Put after %v alone: got %v, want an unknown outcome: %v", want, put, unknown)
 		}
 		if errors.Is(get, leases.ErrUnknownOutcome) || get == nil {
 			t.Errorf("Get after %v alone: got %v, want an error other than an unknown outcome", want, get)
 		}
-		if behind := (*memberpeers.BehindError)(nil); errors.Is(want, memberpeers.ErrBehind) && (!errors.As(get, &behind) || behind.Missing[0] != "n2") {
+		if behind := (*memberpeers.BehindError)(nil); errors.Is(want, memberpeers.ErrBehind) &&
+			(!errors.As(get, &behind) || behind.Missing[0] != "n2") {
 			t.Errorf("Get after %v alone: got %#v", want, get)
 		}
 	}
@@ -198,11 +215,14 @@ func TestUnknownOutcomeSurvivesFailedRetries(t *testing.T) {
 	lost := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, leases.ErrUnknownOutcome
 	}}
-	definite := &store{put: func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+	definite := &store{put: func(
+		context.Context, checkpoints.Put, memberpeers.Confirmation,
+	) (memberpeers.Receipt, error) {
 		return memberpeers.Receipt{}, &leases.UnavailableError{Reason: "starting"}
 	}}
 	for name, stores := range map[string][]*store{"before": {lost, definite}, "after": {definite, lost}} {
-		if _, err := dialStores(t, stores...).Checkpoints().Put(ctx, somePut(), memberpeers.All); !errors.Is(err, leases.ErrUnknownOutcome) {
+		if _, err := dialStores(t, stores...).Checkpoints().Put(ctx, somePut(), memberpeers.All); !errors.Is(err,
+			leases.ErrUnknownOutcome) {
 			t.Errorf("%s: got %v, want an unknown outcome", name, err)
 		}
 	}
@@ -211,14 +231,17 @@ func TestUnknownOutcomeSurvivesFailedRetries(t *testing.T) {
 func TestPutIsRetriedUnchangedAfterLostResponse(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	var got []checkpoints.Put
-	note := func(err error) func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+	note := func(
+		err error,
+	) func(context.Context, checkpoints.Put, memberpeers.Confirmation) (memberpeers.Receipt, error) {
 		return func(_ context.Context, p checkpoints.Put, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			got = append(got, p)
 			return memberpeers.Receipt{Dot: dot(0, 1), Confirmed: want}, err
 		}
 	}
 	c := dialStores(t, &store{put: note(leases.ErrUnknownOutcome)}, &store{put: note(nil)}).Checkpoints()
-	if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || len(got) != 2 || !reflect.DeepEqual(got[0], got[1]) || !reflect.DeepEqual(got[0], somePut()) {
+	if _, err := c.Put(ctx, somePut(), memberpeers.All); err != nil || len(got) != 2 ||
+		!reflect.DeepEqual(got[0], got[1]) || !reflect.DeepEqual(got[0], somePut()) {
 		t.Errorf("got %v, and the nodes %+v, want the same Put twice", err, got)
 	}
 	got = nil
@@ -236,8 +259,14 @@ func TestUnconfirmedErrorRestoresLongContext(t *testing.T) {
 	for i := range missing {
 		missing[i] = strings.Repeat("n", 63)
 	}
-	s := &store{put: func(_ context.Context, p checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
-		return memberpeers.Receipt{}, &memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(2, 5), Context: p.Next(dot(2, 5)), Confirmed: memberpeers.Local, Missing: missing}}
+	s := &store{put: func(
+		_ context.Context, p checkpoints.Put, _ memberpeers.Confirmation,
+	) (memberpeers.Receipt, error) {
+		return memberpeers.Receipt{}, &memberpeers.UnconfirmedError{
+			Receipt: memberpeers.Receipt{
+				Dot: dot(2, 5), Context: p.Next(dot(2, 5)), Confirmed: memberpeers.Local, Missing: missing,
+			},
+		}
 	}}
 	_, err := dialStores(t, s).Checkpoints().Put(ctx, p, memberpeers.All)
 	var stored *memberpeers.UnconfirmedError
@@ -276,7 +305,8 @@ func TestLargestCheckpointFitsInAMessage(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, conn *transport.Conn) {
 		ctx, c := t.Context(), conn.Checkpoints()
 		for range 2 {
-			if f, err := c.Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || len(f.View.Others) != 31 || len(f.View.Others[30].Value.Data) != len(value) {
+			if f, err := c.Get(ctx, someKey, checkpoints.ReadRequest{}); err != nil || len(f.View.Others) != 31 ||
+				len(f.View.Others[30].Value.Data) != len(value) {
 				t.Errorf("Get: got %d others, %v, want all 31", len(f.View.Others), err)
 			}
 		}
@@ -290,7 +320,8 @@ func TestLargestCheckpointFitsInAMessage(t *testing.T) {
 		}
 		p := somePut()
 		p.Data, p.Context = value, wide(checkpoints.MaxContext)
-		if r, err := c.Put(ctx, p, memberpeers.Local); err != nil || taken != checkpoints.MaxValue+checkpoints.MaxContext || !r.Context.Equal(p.Context) {
+		if r, err := c.Put(ctx, p, memberpeers.Local); err != nil ||
+			taken != checkpoints.MaxValue+checkpoints.MaxContext || !r.Context.Equal(p.Context) {
 			t.Errorf("Put: got %v, and the node %d bytes and intervals", err, taken)
 		}
 	}, s)
@@ -306,7 +337,8 @@ func TestFullCheckpointPageFitsInAMessage(t *testing.T) {
 		return checkpoints.Page{Entries: listed}, nil
 	}}
 	inVirtualTime(t, func(t *testing.T, conn *transport.Conn) {
-		if p, err := conn.Checkpoints().List(t.Context(), checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Entries) != checkpoints.MaxPage {
+		if p, err := conn.Checkpoints().List(t.Context(),
+			checkpoints.ListRequest{Limit: checkpoints.MaxPage}); err != nil || len(p.Entries) != checkpoints.MaxPage {
 			t.Errorf("got %d keys, %v", len(p.Entries), err)
 		}
 	}, s)
@@ -320,7 +352,9 @@ func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 	alone := func(ctx context.Context, what string) (memberpeers.Receipt, error) {
 		started <- what
 		<-ctx.Done()
-		return memberpeers.Receipt{}, &memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(0, 1), Confirmed: memberpeers.Local, Missing: []string{"n2"}}}
+		return memberpeers.Receipt{}, &memberpeers.UnconfirmedError{
+			Receipt: memberpeers.Receipt{Dot: dot(0, 1), Confirmed: memberpeers.Local, Missing: []string{"n2"}},
+		}
 	}
 	n := serve(t, &backend{}, withCheckpoints(&store{
 		put: func(ctx context.Context, _ checkpoints.Put, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
@@ -329,7 +363,9 @@ func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 		drop: func(ctx context.Context, _ checkpoints.Drop, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
 			return alone(ctx, "drop")
 		},
-	}), withTopics(&topicStore{publish: func(ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation) (memberpeers.Receipt, error) {
+	}), withTopics(&topicStore{publish: func(
+		ctx context.Context, _ topics.Publish, _ memberpeers.Confirmation,
+	) (memberpeers.Receipt, error) {
 		return alone(ctx, "publish")
 	}}))
 	c := dial(t, transport.DialConfig{Addrs: []string{n.addr, serve(t, &backend{}, withCheckpoints(&store{})).addr}})
@@ -337,7 +373,8 @@ func TestClosingNodeRedirectsUnconfirmedWrites(t *testing.T) {
 	calls := map[string]func() error{
 		"Put": func() error { _, err := c.Checkpoints().Put(ctx, somePut(), memberpeers.TwoSites); return err },
 		"Drop": func() error {
-			_, err := c.Checkpoints().Drop(ctx, checkpoints.Drop{Key: someKey, Dots: []vclock.Dot{dot(1, 1)}}, memberpeers.TwoSites)
+			_, err := c.Checkpoints().Drop(ctx, checkpoints.Drop{Key: someKey, Dots: []vclock.Dot{dot(1, 1)}},
+				memberpeers.TwoSites)
 			return err
 		},
 		"PutCheckpoint": func() error { return invoke(ctx, cc, "PutCheckpoint", goodStateRequests()["PutCheckpoint"]) },

@@ -64,7 +64,9 @@ var errConnClosed = fmt.Errorf("%w: connection is no longer usable", leases.ErrC
 // Dial returns a Conn that connects on first use. Its errors are of type *leases.InvalidError.
 func Dial(cfg DialConfig) (*Conn, error) {
 	if len(cfg.Addrs) == 0 || len(cfg.Addrs) > maxAddrs {
-		return nil, &leases.InvalidError{Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Want: fmt.Sprintf("from 1 to %d", maxAddrs)}
+		return nil, &leases.InvalidError{
+			Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Want: fmt.Sprintf("from 1 to %d", maxAddrs),
+		}
 	}
 	for _, addr := range cfg.Addrs {
 		if host, port, err := net.SplitHostPort(addr); err != nil || host == "" || port == "" {
@@ -79,7 +81,10 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	}
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
-	c := &Conn{cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{}, delegates: map[string]string{}, unreachable: map[string]unreachable{}}
+	c := &Conn{
+		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
+		delegates: map[string]string{}, unreachable: map[string]unreachable{},
+	}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }
@@ -147,7 +152,8 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	var best *coorddv1.StatusResponse
 	consider := func(r *coorddv1.StatusResponse) {
 		view := r.GetCluster() // a leader knows best why it is not serving
-		if best == nil || view.GetLeader() != "" && (best.GetCluster().GetLeader() == "" || view.GetLeader() == view.GetNode()) {
+		if best == nil ||
+			view.GetLeader() != "" && (best.GetCluster().GetLeader() == "" || view.GetLeader() == view.GetNode()) {
 			best = r
 		}
 	}
@@ -167,7 +173,8 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			return nil
 		}
 		consider(r)
-		if view := r.GetCluster(); !view.GetServing() && view.GetLeaderAddress() != "" && (view.GetLeader() == "" || view.GetLeader() != view.GetNode()) {
+		if view := r.GetCluster(); !view.GetServing() && view.GetLeaderAddress() != "" &&
+			(view.GetLeader() == "" || view.GetLeader() != view.GetNode()) {
 			return &leases.NotLeaderError{Node: view.GetNode(), Leader: view.GetLeaderAddress()}
 		}
 		s.hint(r.GetCluster().GetLeaderAddress())

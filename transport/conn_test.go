@@ -100,7 +100,8 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 	t.Parallel()
 	gone, hangs := ports.Address(t), hungAddr(t)
 	lost := serve(t, &backend{open: func(context.Context) error { return leases.ErrNoQuorum }}).addr
-	starting := serve(t, &backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
+	starting := serve(t,
+		&backend{open: func(context.Context) error { return &leases.UnavailableError{Reason: "starting"} }}).addr
 	closed := serve(t, &backend{open: func(context.Context) error { return leases.ErrClosed }}).addr
 	idle := serve(t, follower("")).addr
 	web := httptest.NewServer(http.NotFoundHandler())
@@ -118,11 +119,17 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 		{"no quorum", []string{gone, lost, idle}, leases.ErrNoQuorum, []string{gone, lost + " (no quorum", idle}},
 		{"starting", []string{starting}, leases.ErrUnavailable, []string{starting + " (starting)"}},
 		{"closing", []string{closed}, leases.ErrUnavailable, []string{"node is shutting down"}},
-		{"no leader", []string{idle, starting}, leases.ErrNotLeader, []string{"n2 is not the leader and no leader is known"}},
+		{
+			"no leader",
+			[]string{idle, starting},
+			leases.ErrNotLeader,
+			[]string{"n2 is not the leader and no leader is known"},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			_, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil)
+			_, err := dial(t, transport.DialConfig{Addrs: c.addrs}).Open(timeout(t, 10*time.Second),
+				leases.NewID(), "", nil)
 			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrClosed) {
 				t.Fatalf("got %v, want %v", err, c.want)
 			}
@@ -131,7 +138,8 @@ func TestOpenReportsEachNodesFailure(t *testing.T) {
 					t.Errorf("got %q, want it to contain %q", err, s)
 				}
 			}
-			if strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") || strings.Contains(err.Error(), "desc = ") {
+			if strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") ||
+				strings.Contains(err.Error(), "desc = ") {
 				t.Errorf("got %q, want one readable line", err)
 			}
 		})
@@ -294,7 +302,8 @@ func TestWrongClusterDoesNotHideTheRightOne(t *testing.T) {
 	}
 	right.stop()
 	within(t, "Done", s.Done())
-	if _, err = c.Open(ctx, leases.NewID(), "", nil); !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrWrongCluster) {
+	if _, err = c.Open(ctx, leases.NewID(), "", nil); !errors.Is(err, leases.ErrUnavailable) ||
+		errors.Is(err, leases.ErrWrongCluster) {
 		t.Errorf("with the right cluster down: got %v, want unavailable", err)
 	}
 }
@@ -324,7 +333,12 @@ func TestCallsFailAfterConnClose(t *testing.T) {
 func statusOf(serving bool, state, leader, leaderAddr string) func(*server.Config) {
 	return func(cfg *server.Config) {
 		cfg.Status = func(_ context.Context, r *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-			resp := &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: state, Serving: serving, State: state, Leader: leader, LeaderAddress: leaderAddr}}
+			resp := &coorddv1.StatusResponse{
+				Cluster: &coorddv1.ClusterStatus{
+					Cluster: cluster.String(), Node: state, Serving: serving, State: state, Leader: leader,
+					LeaderAddress: leaderAddr,
+				},
+			}
 			switch {
 			case r.Name != "" && !serving:
 				return nil, &leases.NotLeaderError{Node: state, Leader: leaderAddr}
@@ -366,10 +380,12 @@ func TestStatusPrefersTheServingNode(t *testing.T) {
 	}
 	gone, hangs := ports.Address(t), hungAddr(t)
 	_, err := dial(t, transport.DialConfig{Addrs: []string{hangs, gone}}).Status(ctx, "a")
-	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), gone+" (connection refused)") || !strings.Contains(err.Error(), hangs+" (timed out") {
+	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), gone+" (connection refused)") ||
+		!strings.Contains(err.Error(), hangs+" (timed out") {
 		t.Errorf("no reachable node: got %v, want unavailable with each cause", err)
 	}
-	if _, err := dial(t, transport.DialConfig{Addrs: []string{leader}}).Status(ctx, "@a/"); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := dial(t, transport.DialConfig{Addrs: []string{leader}}).Status(ctx, "@a/"); !errors.Is(err,
+		leases.ErrInvalid) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
 }
@@ -448,7 +464,8 @@ func TestBrokenConnectionFailsCallsInFlight(t *testing.T) {
 	relay.cut()
 	within(t, "Done", s.Done())
 	for range 3 {
-		if err := within(t, "a response", results); !errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), "lost connection to node n1") {
+		if err := within(t, "a response", results); !errors.Is(err, leases.ErrUnknownOutcome) ||
+			!strings.Contains(err.Error(), "lost connection to node n1") {
 			t.Errorf("an acquire in flight: got %v, want an unknown outcome", err)
 		}
 	}

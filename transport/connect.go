@@ -126,5 +126,6 @@ func (l *link) silence() time.Duration {
 // stale reports whether a dial that continued in the background should be started again.
 func (l *link) stale() bool {
 	state := l.cc.GetState()
-	return state == connectivity.TransientFailure || state == connectivity.Connecting && time.Since(l.created) > redialAfter
+	return state == connectivity.TransientFailure || state == connectivity.Connecting &&
+		time.Since(l.created) > redialAfter
 }

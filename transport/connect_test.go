@@ -42,14 +42,18 @@ func TestOpenPassesSilentAddresses(t *testing.T) {
 
 // A node's error can quote a lease name, which must not make it a TLS failure or supply a next step.
 func TestNameInErrorDecidesNothing(t *testing.T) {
-	for _, name := range []string{"@certificates/renew", "requires TLS", "a; run coordd x", "cannot fetch the signing keys"} {
+	for _, name := range []string{
+		"@certificates/renew", "requires TLS", "a; run coordd x", "cannot fetch the signing keys",
+	} {
 		bubble.Test(t, func(t *testing.T) {
 			f := memnet.New(1)
 			reason := "cannot look up " + name
 			defer serveOn(t, f.Host("n1"), &backend{open: func(context.Context) error {
 				return &leases.UnavailableError{Reason: reason}
 			}})()
-			c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client"), FailOnTLSError: true})
+			c := dial(t, transport.DialConfig{
+				Addrs: []string{"n1:7420"}, Network: f.Host("client"), FailOnTLSError: true,
+			})
 			defer c.Close()
 			_, err := c.Open(t.Context(), leases.NewID(), "", nil)
 			want := "no serving node at n1:7420 (" + reason + "); see coordd status for the cause"

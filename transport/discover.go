@@ -71,7 +71,8 @@ func (c *Conn) rebalance(l *link) (ready bool) {
 	c.mu.Lock()
 	old := l.replacement.Load()
 	ready = old != nil && old.cc.GetState() == connectivity.Ready
-	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) || old != nil && time.Since(old.created) < directTimeout {
+	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) ||
+		old != nil && time.Since(old.created) < directTimeout {
 		c.mu.Unlock()
 		return current && ready
 	}

@@ -32,12 +32,17 @@ import (
 
 // sentinels lists the errors that have a status code. TestEverySentinelIsListed keeps it complete.
 var sentinels = map[string]error{
-	"ErrHeld": leases.ErrHeld, "ErrNotHeld": leases.ErrNotHeld, "ErrLost": leases.ErrLost, "ErrExpired": leases.ErrExpired,
+	"ErrHeld": leases.ErrHeld, "ErrNotHeld": leases.ErrNotHeld, "ErrLost": leases.ErrLost,
+	"ErrExpired":  leases.ErrExpired,
 	"ErrReleased": leases.ErrReleased, "ErrNotLeader": leases.ErrNotLeader, "ErrNoQuorum": leases.ErrNoQuorum,
-	"ErrUnavailable": leases.ErrUnavailable, "ErrUnknownOutcome": leases.ErrUnknownOutcome, "ErrWrongCluster": leases.ErrWrongCluster,
-	"ErrInvalid": leases.ErrInvalid, "ErrExhausted": leases.ErrExhausted, "ErrClosed": leases.ErrClosed,
-	"ErrMissed": leases.ErrMissed, "ErrGrace": leases.ErrGrace, "ErrUnauthenticated": leases.ErrUnauthenticated, "ErrDenied": leases.ErrDenied,
-	"ErrRecordsLost": runs.ErrRecordsLost, "ErrStale": checkpoints.ErrStale, "ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed, "ErrBehind": memberpeers.ErrBehind,
+	"ErrUnavailable": leases.ErrUnavailable, "ErrUnknownOutcome": leases.ErrUnknownOutcome,
+	"ErrWrongCluster": leases.ErrWrongCluster,
+	"ErrInvalid":      leases.ErrInvalid, "ErrExhausted": leases.ErrExhausted, "ErrClosed": leases.ErrClosed,
+	"ErrMissed": leases.ErrMissed, "ErrGrace": leases.ErrGrace, "ErrUnauthenticated": leases.ErrUnauthenticated,
+	"ErrDenied":      leases.ErrDenied,
+	"ErrRecordsLost": runs.ErrRecordsLost, "ErrStale": checkpoints.ErrStale,
+	"ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed,
+	"ErrBehind": memberpeers.ErrBehind,
 }
 
 // local lists the sentinels that are never sent as errors.
@@ -52,7 +57,8 @@ var unavailable = map[string]error{"ErrNotMember": memberpeers.ErrNotMember}
 
 func TestEverySentinelIsListed(t *testing.T) {
 	var declared []string
-	for _, file := range slices.Concat(parse(t, "../leases"), parse(t, "../vclock/checkpoints"), parse(t, "../vclock/topics"), parse(t, "../vclock/peers")) {
+	for _, file := range slices.Concat(parse(t, "../leases"), parse(t, "../vclock/checkpoints"),
+		parse(t, "../vclock/topics"), parse(t, "../vclock/peers")) {
 		for _, decl := range file.Decls {
 			vars, ok := decl.(*ast.GenDecl)
 			if !ok || vars.Tok != token.VAR {
@@ -130,7 +136,8 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 			"wrapped": fmt.Errorf("lease %q: %w", "a", sentinel),
 			"joined":  errors.Join(sentinel, context.DeadlineExceeded),
 		} {
-			if code := status.Code(wire.ToGRPC(err)); code == codes.OK || code == codes.Unknown || code == codes.Internal {
+			if code := status.Code(wire.ToGRPC(err)); code == codes.OK || code == codes.Unknown ||
+				code == codes.Internal {
 				t.Errorf("%s of %s: gRPC code %v, want a specific code", how, name, code)
 			}
 			for way, got := range roundTrip(t, err) {
@@ -152,7 +159,10 @@ func TestSentinelsCrossTheWire(t *testing.T) {
 
 func TestTypedErrorsCrossTheWire(t *testing.T) {
 	for _, err := range []error{
-		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "billing", Site: "aws", Host: "h7", PID: 12}, Since: time.UnixMilli(1_700_000_000_123), MaxRemaining: 1500 * time.Millisecond, Waiters: 3},
+		&leases.HeldError{
+			Name: "a", Holder: leases.Owner{Label: "billing", Site: "aws", Host: "h7", PID: 12},
+			Since: time.UnixMilli(1_700_000_000_123), MaxRemaining: 1500 * time.Millisecond, Waiters: 3,
+		},
 		&leases.HeldError{Name: "a"},
 		&leases.NotHeldError{Name: "ü", Token: 1<<32 + 5, Reason: leases.ReasonExpired, Next: 1<<32 + 7},
 		&leases.NotHeldError{Name: "a", Reason: leases.ReasonTransferred},
@@ -163,15 +173,23 @@ func TestTypedErrorsCrossTheWire(t *testing.T) {
 		&leases.WrongClusterError{Want: leases.NewID()},
 		&leases.InvalidError{Field: "ttl", Value: "2h", Want: "from 1s to 5m0s"},
 		&leases.ExhaustedError{Resource: "waiters for one name", Limit: 1000, Flag: "--max-waiters-per-name"},
-		&leases.MissedError{From: leases.Position{Epoch: 1, Revision: 5}, Oldest: leases.Position{Epoch: 2, Revision: 70}, Newest: leases.Position{Epoch: 3, Revision: 1 << 60}},
+		&leases.MissedError{
+			From: leases.Position{Epoch: 1, Revision: 5}, Oldest: leases.Position{Epoch: 2, Revision: 70},
+			Newest: leases.Position{Epoch: 3, Revision: 1 << 60},
+		},
 		&leases.GraceError{Epoch: 2, Remaining: 303 * time.Second},
 		&leases.GraceError{},
 		&checkpoints.StaleError{Lease: "ü", Token: 1<<32 + 5, Known: 1<<32 + 7},
 		&checkpoints.StaleError{Lease: "a", Token: 5},
 		&checkpoints.IncompleteError{Missing: []string{"n2", "n3"}},
 		&checkpoints.IncompleteError{},
-		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"}}},
-		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Confirmed: memberpeers.TwoSites}}, // a write without a version
+		&memberpeers.UnconfirmedError{
+			Receipt: memberpeers.Receipt{
+				Dot: dot(1, 5), Context: gappedContext, Confirmed: memberpeers.Local, Missing: []string{"n2"},
+			},
+		},
+		// a write without a version
+		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Confirmed: memberpeers.TwoSites}},
 		&memberpeers.BehindError{Missing: []string{"n2", "n3"}},
 		&memberpeers.BehindError{},
 		&wire.InternalError{Reason: "unexpected failure"},
@@ -217,7 +235,8 @@ func TestUnmappedErrorsKeepTheirText(t *testing.T) {
 		t.Errorf("got code %v, want CODE_INTERNAL", s.Code)
 	}
 	got := wire.FromStatus(&coorddv1.Status{Code: 4711, Reason: "from a later release"})
-	if !errors.Is(got, leases.ErrUnknownOutcome) || !strings.Contains(got.Error(), "4711") || !strings.Contains(got.Error(), "from a later release") {
+	if !errors.Is(got, leases.ErrUnknownOutcome) || !strings.Contains(got.Error(), "4711") ||
+		!strings.Contains(got.Error(), "from a later release") {
 		t.Errorf("unknown code: got %q, want an unknown outcome with code and reason", got)
 	}
 }
@@ -226,7 +245,9 @@ func TestNilErrorRoundTrips(t *testing.T) {
 	if s := wire.ToStatus(nil); s != nil {
 		t.Errorf("ToStatus(nil): got %v, want nil", s)
 	}
-	for _, err := range []error{wire.FromStatus(nil), wire.FromStatus(&coorddv1.Status{}), wire.ToGRPC(nil), wire.FromGRPC(nil)} {
+	for _, err := range []error{
+		wire.FromStatus(nil), wire.FromStatus(&coorddv1.Status{}), wire.ToGRPC(nil), wire.FromGRPC(nil),
+	} {
 		if err != nil {
 			t.Errorf("got %v, want nil", err)
 		}
@@ -234,9 +255,12 @@ func TestNilErrorRoundTrips(t *testing.T) {
 }
 
 func TestContextErrorsAreUnknownOutcomes(t *testing.T) {
-	for _, err := range []error{context.Canceled, context.DeadlineExceeded, fmt.Errorf("reading: %w", context.DeadlineExceeded)} {
+	for _, err := range []error{
+		context.Canceled, context.DeadlineExceeded, fmt.Errorf("reading: %w", context.DeadlineExceeded),
+	} {
 		for way, got := range roundTrip(t, err) {
-			if !errors.Is(got, leases.ErrUnknownOutcome) || got.Error() == err.Error() || !strings.Contains(got.Error(), "response") {
+			if !errors.Is(got, leases.ErrUnknownOutcome) || got.Error() == err.Error() ||
+				!strings.Contains(got.Error(), "response") {
 				t.Errorf("%v as %s: got %q, want an unknown outcome that mentions the missing response", err, way, got)
 			}
 			if bare := errors.Unwrap(err) == nil; bare && strings.Contains(got.Error(), err.Error()) {
@@ -244,8 +268,12 @@ func TestContextErrorsAreUnknownOutcomes(t *testing.T) {
 			}
 		}
 	}
-	for _, err := range []error{context.Canceled, status.FromContextError(context.DeadlineExceeded).Err(), status.Error(codes.Unavailable, "EOF")} {
-		if got := wire.FromGRPC(err); !errors.Is(got, leases.ErrUnknownOutcome) || strings.Contains(got.Error(), "context ") {
+	for _, err := range []error{
+		context.Canceled, status.FromContextError(context.DeadlineExceeded).Err(),
+		status.Error(codes.Unavailable, "EOF"),
+	} {
+		if got := wire.FromGRPC(err); !errors.Is(got, leases.ErrUnknownOutcome) ||
+			strings.Contains(got.Error(), "context ") {
 			t.Errorf("%v: got %q, want an unknown outcome without the raw context error", err, got)
 		}
 	}
@@ -253,8 +281,9 @@ func TestContextErrorsAreUnknownOutcomes(t *testing.T) {
 
 func TestGRPCsOwnErrorsKeepTheirText(t *testing.T) {
 	for code, want := range map[codes.Code]error{
-		codes.ResourceExhausted: leases.ErrExhausted, codes.InvalidArgument: leases.ErrInvalid, codes.Unimplemented: leases.ErrUnavailable,
-		codes.Internal: leases.ErrUnknownOutcome, codes.PermissionDenied: leases.ErrUnknownOutcome,
+		codes.ResourceExhausted: leases.ErrExhausted, codes.InvalidArgument: leases.ErrInvalid,
+		codes.Unimplemented: leases.ErrUnavailable,
+		codes.Internal:      leases.ErrUnknownOutcome, codes.PermissionDenied: leases.ErrUnknownOutcome,
 	} {
 		got := wire.FromGRPC(status.Error(code, "such and such"))
 		if !errors.Is(got, want) || !strings.Contains(got.Error(), "such and such") {
@@ -273,14 +302,21 @@ func TestStatusesAreValidUTF8AndBounded(t *testing.T) {
 		errors.New(bad),
 		fmt.Errorf("%s: %w", bad, leases.ErrNoQuorum),
 		&leases.InvalidError{Field: bad, Value: bad, Want: bad},
-		&leases.HeldError{Name: bad, Holder: leases.Owner{Label: bad, Site: bad, Host: bad}, MaxRemaining: leases.Forever, Waiters: -1},
+		&leases.HeldError{
+			Name: bad, Holder: leases.Owner{Label: bad, Site: bad, Host: bad}, MaxRemaining: leases.Forever,
+			Waiters: -1,
+		},
 		&leases.NotHeldError{Name: bad},
 		&leases.NotLeaderError{Node: bad, Leader: bad},
 		&leases.ExhaustedError{Resource: bad, Flag: bad},
 		&checkpoints.StaleError{Lease: bad},
 		&checkpoints.IncompleteError{Missing: slices.Repeat([]string{bad}, 100)},
 		&memberpeers.BehindError{Missing: slices.Repeat([]string{bad}, 100)},
-		&memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: wide(1000), Missing: slices.Repeat([]string{bad}, 100)}},
+		&memberpeers.UnconfirmedError{
+			Receipt: memberpeers.Receipt{
+				Dot: dot(1, 5), Context: wide(1000), Missing: slices.Repeat([]string{bad}, 100),
+			},
+		},
 	} {
 		b, failed := proto.Marshal(wire.ToStatus(err))
 		if failed != nil {
@@ -321,10 +357,13 @@ func TestMaxRemainingIsRoundedUp(t *testing.T) {
 }
 
 func TestCauseAndNextStepSurviveForwarding(t *testing.T) {
-	for _, match := range []error{leases.CausePolicyChanged, leases.CauseNoIssuerKeys, leases.ErrUnavailable, leases.ErrDenied} {
+	for _, match := range []error{
+		leases.CausePolicyChanged, leases.CauseNoIssuerKeys, leases.ErrUnavailable, leases.ErrDenied,
+	} {
 		sent := errs.Errorf(match, "lease %q failed; try again", "a; b")
 		for how, got := range roundTrip(t, wire.FromGRPC(wire.ToGRPC(sent))) {
-			if cause, next := errs.Split(got); !errors.Is(got, match) || cause != `lease "a; b" failed` || next != "try again" {
+			if cause, next := errs.Split(got); !errors.Is(got, match) || cause != `lease "a; b" failed` ||
+				next != "try again" {
 				t.Errorf("%v (%s): got %q and %q in %#v", match, how, cause, next, got)
 			}
 		}

@@ -100,7 +100,8 @@ func (c *Conn) unreachableError(addr string) error {
 	if !ok || time.Now().After(u.until) {
 		return nil
 	}
-	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready && !errors.Is(u.err, leases.ErrWrongCluster) && !lacksKeys(u.err) {
+	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready &&
+		!errors.Is(u.err, leases.ErrWrongCluster) && !lacksKeys(u.err) {
 		return nil // a dial has completed since
 	}
 	return u.err
@@ -110,6 +111,8 @@ func (c *Conn) unreachableError(addr string) error {
 // opens it.
 func withHeaders(ctx, from context.Context) context.Context {
 	md, _ := metadata.FromOutgoingContext(from)
-	maps.DeleteFunc(md, func(key string, _ []string) bool { return key != wire.ForwardHeader && key != wire.CallerHeader })
+	maps.DeleteFunc(md, func(key string, _ []string) bool {
+		return key != wire.ForwardHeader && key != wire.CallerHeader
+	})
 	return metadata.NewOutgoingContext(ctx, md)
 }

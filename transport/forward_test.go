@@ -27,8 +27,11 @@ func TestMemberForwardsToUnreachableLeader(t *testing.T) {
 			f, ca, leader := memnet.New(1), newTestCA(t), &backend{}
 			secure := withTLS(ca.load("member", func(c *x509.Certificate) { c.DNSNames = []string{"lb"} }))
 			defer serveOn(t, f.Host("n1"), leader, secure)()
-			defer serveOn(t, f.Host("lb"), follower("n1:7420"), secure, func(cfg *server.Config) { cfg.Cluster = leader })()
-			c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, TLS: ca.load("client"), Network: f.Host("client")})
+			defer serveOn(t, f.Host("lb"), follower("n1:7420"), secure,
+				func(cfg *server.Config) { cfg.Cluster = leader })()
+			c := dial(t, transport.DialConfig{
+				Addrs: []string{"lb:7420"}, TLS: ca.load("client"), Network: f.Host("client"),
+			})
 			defer c.Close()
 			block(f)
 			for _, limit := range []time.Duration{600 * time.Millisecond, time.Millisecond} {

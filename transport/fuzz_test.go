@@ -27,8 +27,10 @@ func FuzzPort(f *testing.F) {
 	const http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	hello := append([]byte("coordd-raft/2\n\x00\x24"), make([]byte, 36)...)
 	for _, seed := range []string{
-		"", "P", "GET / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x00\x05hello", "coordd-raft/2\n", "coordd-raft/2\n\xff\xff", "coordd-raft/1\n", string(hello), string(hello[:30]),
-		http2, http2[:20], http2 + "\x00\x00\x00\x04\x00\x00\x00\x00\x00", http2 + "\xff\xff\xff\x04\x00\x00\x00\x00\x00",
+		"", "P", "GET / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x00\x05hello", "coordd-raft/2\n", "coordd-raft/2\n\xff\xff",
+		"coordd-raft/1\n", string(hello), string(hello[:30]),
+		http2, http2[:20], http2 + "\x00\x00\x00\x04\x00\x00\x00\x00\x00",
+		http2 + "\xff\xff\xff\x04\x00\x00\x00\x00\x00",
 		http2 + "\x00\x00\x00\x04\x00\x00\x00\x00\x00" + "\x00\x00\x04\x01\x05\x00\x00\x00\x01\x82\x84\x86\x41",
 	} {
 		f.Add([]byte(seed))
@@ -74,13 +76,28 @@ func FuzzSession(f *testing.F) {
 		{},
 		{Open: &coorddv1.Open{Session: id[:]}},
 		calls(renewal(1)), calls(renewal(2), renewal(1)), calls(&coorddv1.Call{Id: 3}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Acquire{Acquire: &coorddv1.Acquire{Name: "a", Attempt: id[:], TtlMs: 5000, WaitMs: 1<<32 - 1}}}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a", Attempt: id[:]}}}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{
-			{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1}, AcquiredAtUnixMs: 1}, {},
-		}}}}),
+		calls(&coorddv1.Call{
+			Id: 1, Call: &coorddv1.Call_Acquire{
+				Acquire: &coorddv1.Acquire{Name: "a", Attempt: id[:], TtlMs: 5000, WaitMs: 1<<32 - 1},
+			},
+		}),
+		calls(&coorddv1.Call{
+			Id: 1, Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a", Attempt: id[:]}},
+		}),
+		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{
+			Epoch: 2, Leases: []*coorddv1.ReclaimLease{
+				{
+					Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"},
+					Attributes: []byte{1}, AcquiredAtUnixMs: 1,
+				}, {},
+			},
+		}}}),
 		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}),
-		calls(&coorddv1.Call{Id: 1, Call: &coorddv1.Call_Transfer{Transfer: &coorddv1.Transfer{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, To: id[:]}}}),
+		calls(&coorddv1.Call{
+			Id: 1, Call: &coorddv1.Call_Transfer{
+				Transfer: &coorddv1.Transfer{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, To: id[:]},
+			},
+		}),
 	} {
 		b, err := proto.Marshal(m)
 		if err != nil {
@@ -103,7 +120,8 @@ func FuzzSession(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte, opened bool) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(rawCodec{}))
+		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+			coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -127,7 +145,9 @@ func FuzzSession(f *testing.F) {
 // FuzzUnary checks that any unary request either succeeds or is rejected as invalid.
 func FuzzUnary(f *testing.F) {
 	service := server.NewService(server.ServiceConfig{
-		Backend: &backend{get: func(_ context.Context, name string) (leases.State, error) { return leases.State{Name: name}, nil }},
+		Backend: &backend{
+			get: func(_ context.Context, name string) (leases.State, error) { return leases.State{Name: name}, nil },
+		},
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 			return &coorddv1.StatusResponse{}, nil
 		},
@@ -153,9 +173,14 @@ func FuzzUnary(f *testing.F) {
 		add(b.method, b.request)
 	}
 	id := leases.NewID().String()
-	add("Acquire", &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000, WaitMs: 1<<32 - 1, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1}})
+	add("Acquire", &coorddv1.AcquireRequest{
+		Name: "a", TtlMs: 5000, WaitMs: 1<<32 - 1, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1},
+	})
 	add("Renew", &coorddv1.RenewRequest{Name: "a", Session: id, Token: 1})
-	add("Reclaim", &coorddv1.ReclaimRequest{Name: "a", Session: id, Token: 1, Epoch: 2, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"}, Attributes: []byte{1}, AcquiredAtUnixMs: 1})
+	add("Reclaim", &coorddv1.ReclaimRequest{
+		Name: "a", Session: id, Token: 1, Epoch: 2, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "b"},
+		Attributes: []byte{1}, AcquiredAtUnixMs: 1,
+	})
 	add("Transfer", &coorddv1.TransferRequest{Name: "a", Session: id, Token: 1, To: id})
 	f.Fuzz(func(t *testing.T, method uint8, b []byte) {
 		m := methods[int(method)%len(methods)]
@@ -190,7 +215,11 @@ func FuzzResponses(f *testing.F) {
 	f.Cleanup(func() { s.Stop(); serving.Wait() })
 	c := dial(f, transport.DialConfig{Addrs: []string{l.Addr().String()}})
 	for _, r := range []proto.Message{
-		&coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: 1, Last: &coorddv1.NotHeld{Token: 1, Reason: 99}}},
+		&coorddv1.GetResponse{
+			Lease: &coorddv1.LeaseStatus{
+				Name: "a", Held: true, Token: 1, Last: &coorddv1.NotHeld{Token: 1, Reason: 99},
+			},
+		},
 		&coorddv1.ListResponse{Epoch: 1, Leases: []*coorddv1.LeaseStatus{{Name: "a", Held: true, Token: 1 << 60}}},
 		&coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Id: leases.NewID().String(), WaitingMs: 1 << 63}}},
 		&coorddv1.WatchResponse{Revision: 5, Changes: []*coorddv1.Change{{Kind: 300, Name: "a", Token: 1}}},
@@ -266,7 +295,10 @@ func FuzzStatus(f *testing.F) {
 		b, _ := proto.Marshal(wire.ToStatus(err))
 		f.Add(b)
 	}
-	for _, err := range []error{&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}, Waiters: 3}, &leases.GraceError{Epoch: 2, Remaining: time.Minute}} {
+	for _, err := range []error{
+		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}, Waiters: 3},
+		&leases.GraceError{Epoch: 2, Remaining: time.Minute},
+	} {
 		b, _ := proto.Marshal(wire.ToStatus(err))
 		f.Add(b)
 	}

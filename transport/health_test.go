@@ -84,7 +84,9 @@ func TestReflectionIsOptIn(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		stream.Send(&reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
+		stream.Send(&reflectionv1.ServerReflectionRequest{
+			MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{},
+		})
 		return stream.Recv()
 	}
 	if _, err := rpc(serve(t, &backend{})); grpcstatus.Code(err) != codes.Unimplemented {
@@ -115,7 +117,8 @@ func TestHealthWatchFollowsCheck(t *testing.T) {
 			return leases.ErrNoQuorum
 		}}
 	})
-	w, err := healthv1.NewHealthClient(plainConn(t, n.addr)).Watch(timeout(t, 20*time.Second), &healthv1.HealthCheckRequest{Service: "grant"})
+	w, err := healthv1.NewHealthClient(plainConn(t, n.addr)).Watch(timeout(t, 20*time.Second),
+		&healthv1.HealthCheckRequest{Service: "grant"})
 	if err != nil {
 		t.Fatal(err)
 	}

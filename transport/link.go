@@ -87,16 +87,21 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 		// The dialer performs the TLS handshake.
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit},
+			Backoff: backoff.Config{
+				BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit,
+			},
 			MinConnectTimeout: wire.ConnectTimeout,
 		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true,
+		}),
 		grpc.WithIdleTimeout(idle),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithMaxHeaderListSize(wire.MaxHeaders),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow),
 		grpc.WithStaticConnWindowSize(wire.ConnWindow),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(wire.MaxResponse), grpc.MaxCallSendMsgSize(wire.MaxRequest)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(wire.MaxResponse),
+			grpc.MaxCallSendMsgSize(wire.MaxRequest)),
 		grpc.WithChainUnaryInterceptor(l.unary),
 	)...)
 	if err != nil {
@@ -117,7 +122,10 @@ func (l *link) close() {
 	l.cc.Close()
 }
 
-func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (l *link) unary(
+	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	var to peer.Peer // stays empty if the request was never sent
 	err := invoke(ctx, method, req, reply, cc, append(slices.Clip(opts), grpc.Peer(&to))...)
 	switch {
@@ -126,8 +134,10 @@ func (l *link) unary(ctx context.Context, method string, req, reply any, cc *grp
 	case to.Addr == nil:
 		return l.connectError(ctx, err)
 	}
-	if st := status.Convert(err); contextDone(ctx) && len(st.Details()) == 0 && (st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled) {
-		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, wire.DescribeCause(context.Cause(ctx))) // the cause names the timeout
+	if st := status.Convert(err); contextDone(ctx) && len(st.Details()) == 0 &&
+		(st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled) {
+		// the cause names the timeout
+		return fmt.Errorf("%w: %s", leases.ErrUnknownOutcome, wire.DescribeCause(context.Cause(ctx)))
 	}
 	return wire.FromGRPC(err)
 }

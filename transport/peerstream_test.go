@@ -40,7 +40,9 @@ type acceptor struct {
 }
 
 func newAcceptor() *acceptor {
-	return &acceptor{verify: func(server.PeerHandshake) error { return nil }, accepted: make(chan *server.PeerStream, 1)}
+	return &acceptor{
+		verify: func(server.PeerHandshake) error { return nil }, accepted: make(chan *server.PeerStream, 1),
+	}
 }
 
 func (a *acceptor) Stream(stream peerv1.Peer_StreamServer) error {
@@ -127,7 +129,8 @@ func TestPeerStreamKeepsOrder(t *testing.T) {
 						return
 					}
 					if want := message(c, next[c]); !bytes.Equal(got, want) {
-						t.Errorf("channel %d, message %d: got %d bytes of %x, want %d of %x", c, next[c], len(got), got[:2], len(want), want[:2])
+						t.Errorf("channel %d, message %d: got %d bytes of %x, want %d of %x",
+							c, next[c], len(got), got[:2], len(want), want[:2])
 					}
 					next[c]++
 				}
@@ -241,7 +244,8 @@ func TestPeerStreamDeliversEpochs(t *testing.T) {
 		}
 		var epochs []uint32
 		c, m, err := accepting.Receive(func(epoch uint32) { epochs = append(epochs, epoch) })
-		if err != nil || c != server.Topics || string(m) != "x" || fmt.Sprint(epochs) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
+		if err != nil || c != server.Topics || string(m) != "x" ||
+			fmt.Sprint(epochs) != fmt.Sprint([]uint32{5, tokens.MaxEpoch}) {
 			t.Errorf("got %q of channel %d, %v after the epochs %d", m, c, err, epochs)
 		}
 	})
@@ -270,13 +274,19 @@ func TestPeerStreamSurvivesInvalidSends(t *testing.T) {
 }
 
 func handshakeFrame(change func(*peerv1.StreamHandshake)) *peerv1.StreamFrame {
-	o := &peerv1.StreamHandshake{Cluster: cluster[:], From: "a.1", To: "b.2", Actor: bytes.Repeat([]byte{1}, 16), Epoch: 3}
+	o := &peerv1.StreamHandshake{
+		Cluster: cluster[:], From: "a.1", To: "b.2", Actor: bytes.Repeat([]byte{1}, 16), Epoch: 3,
+	}
 	change(o)
 	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: o}}
 }
 
 func fragment(channel uint32, size int) *peerv1.StreamFrame {
-	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Fragment{Fragment: &peerv1.StreamFragment{Channel: channel, Data: make([]byte, size)}}}
+	return &peerv1.StreamFrame{
+		Frame: &peerv1.StreamFrame_Fragment{
+			Fragment: &peerv1.StreamFragment{Channel: channel, Data: make([]byte, size)},
+		},
+	}
 }
 
 var badHandshakes = []struct {
@@ -288,19 +298,49 @@ var badHandshakes = []struct {
 	{"no handshake", fragment(1, 10), leases.ErrInvalid, "first frame"},
 	{"nothing", &peerv1.StreamFrame{}, leases.ErrInvalid, "first frame"},
 	{"no cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = nil }), leases.ErrInvalid, "cluster"},
-	{"a short cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = o.Cluster[1:] }), leases.ErrInvalid, "cluster"},
-	{"zeros for a cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = make([]byte, 16) }), leases.ErrInvalid, "cluster"},
-	{"another cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = bytes.Repeat([]byte{9}, 16) }), leases.ErrWrongCluster, ""},
+	{
+		"a short cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = o.Cluster[1:] }),
+		leases.ErrInvalid, "cluster",
+	},
+	{
+		"zeros for a cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = make([]byte, 16) }),
+		leases.ErrInvalid, "cluster",
+	},
+	{
+		"another cluster", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Cluster = bytes.Repeat([]byte{9}, 16) }),
+		leases.ErrWrongCluster, "",
+	},
 	{"no sender", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = "" }), leases.ErrInvalid, "server ID"},
-	{"a long sender", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = strings.Repeat("a", 129) }), leases.ErrInvalid, "server ID"},
-	{"the node itself", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = "b.2" }), leases.ErrInvalid, "recipient"},
+	{
+		"a long sender", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = strings.Repeat("a", 129) }),
+		leases.ErrInvalid, "server ID",
+	},
+	{
+		"the node itself", handshakeFrame(func(o *peerv1.StreamHandshake) { o.From = "b.2" }), leases.ErrInvalid,
+		"recipient",
+	},
 	{"no recipient", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = "" }), leases.ErrInvalid, "recipient"},
-	{"a long recipient", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = strings.Repeat("b", 500_000) }), leases.ErrInvalid, "recipient"},
-	{"an earlier incarnation", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = "b.1" }), leases.ErrInvalid, "recipient"},
+	{
+		"a long recipient", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = strings.Repeat("b", 500_000) }),
+		leases.ErrInvalid, "recipient",
+	},
+	{
+		"an earlier incarnation", handshakeFrame(func(o *peerv1.StreamHandshake) { o.To = "b.1" }), leases.ErrInvalid,
+		"recipient",
+	},
 	{"no actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = nil }), leases.ErrInvalid, "actor"},
-	{"a long actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = append(o.Actor, 1) }), leases.ErrInvalid, "actor"},
-	{"zeros for an actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = make([]byte, 16) }), leases.ErrInvalid, "actor"},
-	{"an epoch out of range", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Epoch = tokens.MaxEpoch + 1 }), leases.ErrInvalid, "epoch"},
+	{
+		"a long actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = append(o.Actor, 1) }),
+		leases.ErrInvalid, "actor",
+	},
+	{
+		"zeros for an actor", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Actor = make([]byte, 16) }),
+		leases.ErrInvalid, "actor",
+	},
+	{
+		"an epoch out of range", handshakeFrame(func(o *peerv1.StreamHandshake) { o.Epoch = tokens.MaxEpoch + 1 }),
+		leases.ErrInvalid, "epoch",
+	},
 }
 
 func TestPeerStreamRejectsBadHandshakes(t *testing.T) {
@@ -317,7 +357,8 @@ func TestPeerStreamRejectsBadHandshakes(t *testing.T) {
 			}
 			stream.Send(tt.frame)
 			_, err = stream.Recv()
-			if err = wire.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.wantText) || len(err.Error()) > 500 {
+			if err = wire.FromGRPC(err); !errors.Is(err, tt.want) || !strings.Contains(err.Error(), tt.wantText) ||
+				len(err.Error()) > 500 {
 				t.Errorf("%s: got %.600v, want %v that names the %s", tt.name, err, tt.want, tt.wantText)
 			}
 		}
@@ -340,7 +381,8 @@ func TestPeerStreamRejectsBadHandshakeResponses(t *testing.T) {
 				<-stream.Context().Done()
 				return nil
 			}
-			if s, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, tt.want) || s != nil {
+			if s, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, tt.want) ||
+				s != nil {
 				t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
 			}
 		}
@@ -370,7 +412,8 @@ func TestPeerStreamReportsRejectionReason(t *testing.T) {
 		f.Refuse("a", "b")
 		f.Break("a", "b")
 		synctest.Wait()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err,
+			leases.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
 			t.Errorf("unreachable peer: got %v, want connection refused", err)
 		}
 	})
@@ -393,14 +436,16 @@ func TestPeerStreamHandshakeTimesOut(t *testing.T) {
 			return nil
 		}
 		start = time.Now()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err,
+			leases.ErrUnavailable) || time.Since(start) != 5*time.Second {
 			t.Errorf("no response: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 		f.Partition([]string{"a"}, []string{"b"})
 		f.Break("a", "b")
 		synctest.Wait()
 		start = time.Now()
-		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err, leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
+		if _, err := server.OpenPeerStream(t.Context(), conn, callerHandshake); !errors.Is(err,
+			leases.ErrUnavailable) || time.Since(start) > 5*time.Second {
 			t.Errorf("no connection: got %v after %v, want an end after 5s", err, time.Since(start))
 		}
 	})
@@ -419,7 +464,10 @@ func TestPeerStreamEndsOnInvalidFrame(t *testing.T) {
 		{"an enormous channel", fragment(1<<32-1, 1), "channel"},
 		{"no data", fragment(1, 0), "fragment"},
 		{"a long fragment", fragment(1, 64<<10+1), "fragment"},
-		{"an epoch out of range", &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: tokens.MaxEpoch + 1}}, "epoch"},
+		{
+			"an epoch out of range", &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Epoch{Epoch: tokens.MaxEpoch + 1}},
+			"epoch",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			a := newAcceptor()
@@ -433,7 +481,8 @@ func TestPeerStreamEndsOnInvalidFrame(t *testing.T) {
 				stream.Recv()
 				stream.Send(tt.frame)
 				stream.Send(fragment(1, 1))
-				if _, m, err := accepting.Receive(func(uint32) {}); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), tt.wantText) {
+				if _, m, err := accepting.Receive(func(uint32) {}); !errors.Is(err, leases.ErrInvalid) ||
+					!strings.Contains(err.Error(), tt.wantText) {
 					t.Errorf("got the message %q, %v, want one that is invalid and names the %s", m, err, tt.wantText)
 				}
 				_, err = stream.Recv()
@@ -521,7 +570,8 @@ func FuzzPeerStream(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte, opened bool) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, peerv1.Peer_Stream_FullMethodName, grpc.ForceCodec(rawCodec{}))
+		stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+			peerv1.Peer_Stream_FullMethodName, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -57,7 +57,9 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 
 // callServingNode performs a read at the node that serves a name or prefix. It does not retry an
 // invalid request.
-func (c *Conn) callServingNode(ctx context.Context, name string, rpc func(context.Context, coorddv1.CoorddClient) error) error {
+func (c *Conn) callServingNode(
+	ctx context.Context, name string, rpc func(context.Context, coorddv1.CoorddClient) error,
+) error {
 	var rejected error
 	err := c.searchFor(ctx, leases.DomainOf(name), func(ctx context.Context, l *link, _ *search) error {
 		err := rpc(ctx, coorddv1.NewCoorddClient(l.cc))

@@ -25,8 +25,10 @@ import (
 
 func heldState(name string) leases.State {
 	return leases.State{
-		Name: name, Held: true, Token: tokens.New(3, 9), Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7},
-		Attributes: []byte{0, 255}, TTL: 15 * time.Second, AcquiredAt: time.UnixMilli(1_700_000_000_123), MaxRemaining: 9500 * time.Millisecond, Broken: true,
+		Name: name, Held: true, Token: tokens.New(3, 9),
+		Owner:      leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7},
+		Attributes: []byte{0, 255}, TTL: 15 * time.Second, AcquiredAt: time.UnixMilli(1_700_000_000_123),
+		MaxRemaining: 9500 * time.Millisecond, Broken: true,
 	}
 }
 
@@ -35,7 +37,10 @@ func TestReadsFollowRedirectToLeader(t *testing.T) {
 	full := heldState("jobs/ü")
 	full.Waiters, full.Last = 3, leases.EndRecord{Token: 5, Reason: leases.ReasonTransferred, Next: 6}
 	free := leases.State{Name: "free", Last: leases.EndRecord{Token: 5, Reason: leases.ReasonBroken}}
-	page := leases.Page{At: leases.Position{Epoch: 2, Revision: 1 << 40}, Leases: []leases.State{heldState("a"), heldState("b")}, Next: "b"}
+	page := leases.Page{
+		At:     leases.Position{Epoch: 2, Revision: 1 << 40},
+		Leases: []leases.State{heldState("a"), heldState("b")}, Next: "b",
+	}
 	waiters := []leases.Waiter{
 		{Position: 1, ID: leases.NewID(), Owner: full.Owner, Waiting: 90 * time.Minute},
 		{Position: 2, ID: leases.NewID(), Waiting: 7 * time.Millisecond},
@@ -86,7 +91,10 @@ func TestReadsFollowRedirectToLeader(t *testing.T) {
 
 func TestLargestReadResponsesFitInAMessage(t *testing.T) {
 	longest := heldState(strings.Repeat("n", leases.MaxName))
-	longest.Owner = leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32}
+	longest.Owner = leases.Owner{
+		Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel),
+		Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32,
+	}
 	longest.Attributes = make([]byte, leases.MaxAttributes)
 	page := leases.Page{Next: longest.Name, Leases: make([]leases.State, leases.MaxPage)}
 	for i := range page.Leases {
@@ -134,10 +142,12 @@ func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
 		want     error
 		wantText string
 	}{
-		"dead":            {gone, leases.ErrUnavailable, gone + " (connection refused)"},
-		"hanging":         {serve(t, hanging).addr, leases.ErrUnavailable, "timed out"},
-		"no quorum":       {serve(t, failing(leases.ErrNoQuorum)).addr, leases.ErrNoQuorum, "no quorum"},
-		"no leader":       {serve(t, failing(&leases.NotLeaderError{Node: "n1"})).addr, leases.ErrNotLeader, "no leader is known"},
+		"dead":      {gone, leases.ErrUnavailable, gone + " (connection refused)"},
+		"hanging":   {serve(t, hanging).addr, leases.ErrUnavailable, "timed out"},
+		"no quorum": {serve(t, failing(leases.ErrNoQuorum)).addr, leases.ErrNoQuorum, "no quorum"},
+		"no leader": {
+			serve(t, failing(&leases.NotLeaderError{Node: "n1"})).addr, leases.ErrNotLeader, "no leader is known",
+		},
 		"unknown outcome": {serve(t, failing(leases.ErrUnknownOutcome)).addr, leases.ErrUnavailable, ""},
 		"closed":          {serve(t, failing(leases.ErrClosed)).addr, leases.ErrUnavailable, "shutting down"},
 		"internal":        {serve(t, failing(errors.New("boom"))).addr, leases.ErrUnavailable, "boom"},
@@ -146,7 +156,8 @@ func TestReadErrorsAreNeverUnknownOutcomes(t *testing.T) {
 			t.Parallel()
 			conn := dial(t, transport.DialConfig{Addrs: []string{c.addr}})
 			_, err := conn.Get(timeout(t, 20*time.Second), "a")
-			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrUnknownOutcome) || !strings.Contains(err.Error(), c.wantText) {
+			if !errors.Is(err, c.want) || errors.Is(err, leases.ErrUnknownOutcome) ||
+				!strings.Contains(err.Error(), c.wantText) {
 				t.Errorf("got %v, want %v containing %q", err, c.want, c.wantText)
 			}
 		})
@@ -199,7 +210,8 @@ func TestReadsDetectAnotherCluster(t *testing.T) {
 		switch {
 		case name == "impostor" && (err != nil || watched != errEnough):
 			t.Errorf("with an impostor: got %v and %v", err, watched)
-		case name == "honest" && (!errors.As(err, &wrong) || wrong.Got != leases.ID{9} || !errors.Is(watched, leases.ErrWrongCluster)):
+		case name == "honest" &&
+			(!errors.As(err, &wrong) || wrong.Got != leases.ID{9} || !errors.Is(watched, leases.ErrWrongCluster)):
 			t.Errorf("got %v and %v, want the wrong cluster", err, watched)
 		}
 	}
@@ -229,7 +241,9 @@ func (i *malformedServer) Queue(context.Context, *coorddv1.QueueRequest) (*coord
 	return &coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{i.waiter}}, nil
 }
 
-func (i *malformedServer) Watch(_ *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse]) error {
+func (i *malformedServer) Watch(
+	_ *coorddv1.WatchRequest, stream grpc.ServerStreamingServer[coorddv1.WatchResponse],
+) error {
 	for _, r := range i.changes {
 		if err := stream.Send(r); err != nil {
 			return err
@@ -278,20 +292,27 @@ func TestMalformedReadResponsesAreRejected(t *testing.T) {
 			}
 		}
 	}
-	for name, w := range map[string]*coorddv1.Waiter{"without an ID": {Position: 1}, "an ID of zeros": {Id: leases.ID{}.String()}} {
+	for name, w := range map[string]*coorddv1.Waiter{
+		"without an ID": {Position: 1}, "an ID of zeros": {Id: leases.ID{}.String()},
+	} {
 		if _, err := dialFake(t, &malformedServer{waiter: w}).Queue(ctx, "a"); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("a waiter %s: got %v, want unavailable", name, err)
 		}
 	}
 	for name, c := range map[string]*coorddv1.Change{
-		"of no kind": {Name: "a", Token: 1}, "of an oversized kind": {Name: "a", Token: 1, Kind: 256}, "of a negative kind": {Name: "a", Token: 1, Kind: -1},
-		"without a name": {Kind: 1, Token: 1}, "without a token": {Kind: 1, Name: "a"},
-		"a token out of range": {Kind: 1, Name: "a", Token: beyond}, "a next token out of range": {Kind: 6, Name: "a", Token: 1, NextToken: beyond},
+		"of no kind": {Name: "a", Token: 1}, "of an oversized kind": {Name: "a", Token: 1, Kind: 256},
+		"of a negative kind": {Name: "a", Token: 1, Kind: -1},
+		"without a name":     {Kind: 1, Token: 1}, "without a token": {Kind: 1, Name: "a"},
+		"a token out of range":      {Kind: 1, Name: "a", Token: beyond},
+		"a next token out of range": {Kind: 6, Name: "a", Token: 1, NextToken: beyond},
 	} {
-		conn := dialFake(t, &malformedServer{changes: []*coorddv1.WatchResponse{{Epoch: 1}, {Epoch: 1, Revision: 2, Changes: []*coorddv1.Change{c}}}})
+		conn := dialFake(t, &malformedServer{
+			changes: []*coorddv1.WatchResponse{{Epoch: 1}, {Epoch: 1, Revision: 2, Changes: []*coorddv1.Change{c}}},
+		})
 		received := 0
 		err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { received++; return nil })
-		if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "malformed response") || received != 1 {
+		if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "malformed response") ||
+			received != 1 {
 			t.Errorf("a change %s: got %v after %d batches, want unavailable after one", name, err, received)
 		}
 	}

@@ -27,26 +27,32 @@ func isFinalForRun(err error) bool {
 
 // Start implements runs.Backend.
 func (c runBackend) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
-	req := &coorddv1.StartRunRequest{Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(), NoRetry: noRetry}
+	req := &coorddv1.StartRunRequest{
+		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(), NoRetry: noRetry,
+	}
 	var resp *coorddv1.StartRunResponse
-	err := c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) (err error) {
-		resp, err = coorddv1.NewRunsClient(l.cc).StartRun(ctx, req)
-		return err
-	}})
+	err := c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) (err error) {
+			resp, err = coorddv1.NewRunsClient(l.cc).StartRun(ctx, req)
+			return err
+		}})
 	return wire.FromRun(resp.GetRun()), resp.GetStarted() && err == nil, err
 }
 
 // Finish implements runs.Backend.
-func (c runBackend) Finish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (r runs.Run, err error) {
+func (c runBackend) Finish(
+	ctx context.Context, h runs.Holder, attempt uint32, result runs.Result,
+) (r runs.Run, err error) {
 	req := &coorddv1.FinishRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
 		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode),
 	}
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewRunsClient(l.cc).FinishRun(ctx, req)
-		r = wire.FromRun(resp.GetRun())
-		return err
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewRunsClient(l.cc).FinishRun(ctx, req)
+			r = wire.FromRun(resp.GetRun())
+			return err
+		}})
 	return r, err
 }
 
@@ -56,7 +62,9 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 		return page, err
 	}
 	req := &coorddv1.ListRunsRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit)}
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, final: isFinalForRead, call: func(
+		ctx context.Context, l *link,
+	) error {
 		resp, err := coorddv1.NewRunsClient(l.cc).ListRuns(ctx, req)
 		page = runs.Page{Next: resp.GetNext()}
 		for _, run := range resp.GetRuns() {
@@ -71,42 +79,48 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 // run again by then.
 func (c runBackend) Clear(ctx context.Context, lease, key string) (r runs.Run, err error) {
 	final := func(err error) bool { return isFinalForRun(err) || errors.Is(err, leases.ErrUnknownOutcome) }
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: final, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewRunsClient(l.cc).ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
-		r = wire.FromRun(resp.GetRun())
-		return err
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: final, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewRunsClient(l.cc).ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
+			r = wire.FromRun(resp.GetRun())
+			return err
+		}})
 	return r, err
 }
 
 // SetSchedule implements runs.Backend.
 func (c runBackend) SetSchedule(ctx context.Context, lease string, s *runs.Schedule) (j runs.Job, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewRunsClient(l.cc).ScheduleJob(ctx, &coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
-		j = wire.FromJob(resp.GetJob())
-		return err
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewRunsClient(l.cc).ScheduleJob(ctx,
+				&coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
+			j = wire.FromJob(resp.GetJob())
+			return err
+		}})
 	return j, err
 }
 
 // Jobs implements runs.Backend.
 func (c runBackend) Jobs(ctx context.Context, prefix string) (jobs []runs.Job, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewRunsClient(l.cc).ListJobs(ctx, &coorddv1.ListJobsRequest{Prefix: prefix}, grpc.MaxCallRecvMsgSize(maxJobsBytes))
-		for _, j := range resp.GetJobs() {
-			jobs = append(jobs, wire.FromJob(j))
-		}
-		return wire.ReadError(err)
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewRunsClient(l.cc).ListJobs(ctx, &coorddv1.ListJobsRequest{Prefix: prefix},
+				grpc.MaxCallRecvMsgSize(maxJobsBytes))
+			for _, j := range resp.GetJobs() {
+				jobs = append(jobs, wire.FromJob(j))
+			}
+			return wire.ReadError(err)
+		}})
 	return jobs, err
 }
 
 // RemoveJob implements runs.Backend.
 func (c runBackend) RemoveJob(ctx context.Context, lease string) (removed bool, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewRunsClient(l.cc).RemoveJob(ctx, &coorddv1.RemoveJobRequest{Lease: lease})
-		removed = resp.GetRemoved()
-		return err
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewRunsClient(l.cc).RemoveJob(ctx, &coorddv1.RemoveJobRequest{Lease: lease})
+			removed = resp.GetRemoved()
+			return err
+		}})
 	return removed, err
 }

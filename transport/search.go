@@ -163,7 +163,8 @@ func (s *search) err() error {
 			return errs.Errorf(best, "%v", f.err) // the node knows the cause, so the others add nothing
 		case redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable):
 			if s.domain != "" {
-				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%v); %s", s.domain, f.addr, f.err, s.nextStep(best, false))
+				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%v); %s",
+					s.domain, f.addr, f.err, s.nextStep(best, false))
 			}
 			if f.responded {
 				return errs.Errorf(best, "the leader at %s is not serving (%v); %s", f.addr, f.err, seeStatus)
@@ -294,7 +295,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			}
 			limit = min(limit, time.Until(end)/time.Duration(shares))
 		}
-		try, done := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
+		try, done := context.WithTimeoutCause(ctx, limit,
+			fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		faster, skip := c.awaitConnection(try, s, l)
 		switch {
 		case faster != "":
@@ -319,7 +321,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
 		if errors.Is(err, leases.ErrUnauthenticated) && c.pinnedCluster() != nil {
-			return "", errs.Errorf(leases.ErrUnavailable, "%v", err) // a token has worked, and the next may just be late
+			// a token has worked, and the next may just be late
+			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
 		if err == nil || isAccessError(err) {
 			return addr, err

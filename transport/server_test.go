@@ -58,7 +58,9 @@ func openRequest() *coorddv1.SessionRequest {
 func calls(c ...*coorddv1.Call) *coorddv1.SessionRequest { return &coorddv1.SessionRequest{Calls: c} }
 
 func renewal(id uint64) *coorddv1.Call {
-	return &coorddv1.Call{Id: id, Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: []*coorddv1.LeaseRef{{Name: "a", Token: 1}}}}}
+	return &coorddv1.Call{
+		Id: id, Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: []*coorddv1.LeaseRef{{Name: "a", Token: 1}}}},
+	}
 }
 
 // finalStatus reads to the end of the stream and checks that the gRPC status matches the last
@@ -118,16 +120,38 @@ func TestProtocolViolationsEndTheStream(t *testing.T) {
 		{"a short cluster ID", []*coorddv1.SessionRequest{halfPinned}, leases.ErrInvalid, "cluster"},
 		{"another cluster", []*coorddv1.SessionRequest{foreign}, leases.ErrWrongCluster, cluster.String()},
 		{"an id of zero", []*coorddv1.SessionRequest{openRequest(), calls(renewal(0))}, leases.ErrInvalid, "call id"},
-		{"an id twice", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5)), calls(renewal(5))}, leases.ErrInvalid, "greater than 5"},
-		{"an id that goes back", []*coorddv1.SessionRequest{openRequest(), calls(renewal(5), renewal(4))}, leases.ErrInvalid, "greater than 5"},
-		{"too many calls", []*coorddv1.SessionRequest{openRequest(), calls(many...)}, leases.ErrInvalid, "at most 512 calls"},
-		{"a message that is too long", []*coorddv1.SessionRequest{openRequest(), calls(oversized)}, leases.ErrUnknownOutcome, "exceeds the limit of 1048576"},
-		{"a message that is too long for a checkpoint too", []*coorddv1.SessionRequest{openRequest(), calls(long)}, leases.ErrExhausted, "2097152"},
+		{
+			"an id twice",
+			[]*coorddv1.SessionRequest{openRequest(), calls(renewal(5)), calls(renewal(5))},
+			leases.ErrInvalid, "greater than 5",
+		},
+		{
+			"an id that goes back",
+			[]*coorddv1.SessionRequest{openRequest(), calls(renewal(5), renewal(4))},
+			leases.ErrInvalid, "greater than 5",
+		},
+		{
+			"too many calls",
+			[]*coorddv1.SessionRequest{openRequest(), calls(many...)},
+			leases.ErrInvalid,
+			"at most 512 calls",
+		},
+		{
+			"a message that is too long",
+			[]*coorddv1.SessionRequest{openRequest(), calls(oversized)},
+			leases.ErrUnknownOutcome, "exceeds the limit of 1048576",
+		},
+		{
+			"a message that is too long for a checkpoint too",
+			[]*coorddv1.SessionRequest{openRequest(), calls(long)},
+			leases.ErrExhausted, "2097152",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			// Lift the client's own send limit.
 			cc := clientConn(t, n.addr, nil)
-			stream, err := coorddv1.NewCoorddClient(cc).Session(timeout(t, 20*time.Second), grpc.MaxCallSendMsgSize(8<<20))
+			stream, err := coorddv1.NewCoorddClient(cc).Session(timeout(t, 20*time.Second),
+				grpc.MaxCallSendMsgSize(8<<20))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -158,7 +182,8 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 	for name, msg := range map[string][]byte{"garbage": {0xff, 0xff, 0xff}, "a name that is not UTF-8": badUTF8} {
 		cc := clientConn(t, n.addr, nil)
 		desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-		stream, err := cc.NewStream(timeout(t, 10*time.Second), desc, coorddv1.Coordd_Session_FullMethodName, grpc.ForceCodec(rawCodec{}))
+		stream, err := cc.NewStream(timeout(t, 10*time.Second), desc, coorddv1.Coordd_Session_FullMethodName,
+			grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -172,7 +197,8 @@ func TestUndecodableMessagesEndTheStream(t *testing.T) {
 			t.Errorf("%s: got %v, want an unmarshal error", name, got)
 		}
 	}
-	if _, err := open(t, nil, n.addr).Renew(timeout(t, 10*time.Second), []leases.Ref{{Name: "a", Token: 1}}); err != nil {
+	if _, err := open(t, nil, n.addr).Renew(timeout(t, 10*time.Second),
+		[]leases.Ref{{Name: "a", Token: 1}}); err != nil {
 		t.Errorf("the node afterwards: %v", err)
 	}
 }
@@ -205,7 +231,11 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		bad := &coorddv1.ReclaimLease{Lease: &coorddv1.LeaseRef{Name: "a", Token: 1}, TtlMs: 5000}
 		good := proto.CloneOf(bad)
 		change(bad)
-		return &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{good, bad}}}}
+		return &coorddv1.Call{
+			Call: &coorddv1.Call_Reclaim{
+				Reclaim: &coorddv1.Reclaim{Epoch: 2, Leases: []*coorddv1.ReclaimLease{good, bad}},
+			},
+		}
 	}
 	reclaim := func(epoch uint32, n int) *coorddv1.Call {
 		c := badLease(func(*coorddv1.ReclaimLease) {})
@@ -226,7 +256,11 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		{"an attempt of zeros", "attempt", acquire(func(a *coorddv1.Acquire) { a.Attempt = make([]byte, 16) })},
 		{"no TTL", "ttl", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 0 })},
 		{"a long TTL", "ttl", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 300_001 })},
-		{"a long label", "owner label", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Label: strings.Repeat("l", 129)} })},
+		{
+			"a long label", "owner label", acquire(func(a *coorddv1.Acquire) {
+				a.Owner = &coorddv1.Owner{Label: strings.Repeat("l", 129)}
+			}),
+		},
 		{"long attributes", "attributes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
 		{"nothing to renew", "leases", renew()},
 		{"too much to renew", "leases", renew(make([]*coorddv1.LeaseRef, wire.MaxRenewLeases+1)...)},
@@ -241,20 +275,45 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 		{"a reclaim without a name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "" })},
 		{"a reclaim of an invalid name", "name", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Name = "@a/" })},
 		{"a reclaim without a token", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 0 })},
-		{"a reclaim of a token out of range", "token", badLease(func(c *coorddv1.ReclaimLease) { c.Lease.Token = uint64(tokens.Max) + 1 })},
+		{
+			"a reclaim of a token out of range", "token", badLease(func(c *coorddv1.ReclaimLease) {
+				c.Lease.Token = uint64(tokens.Max) + 1
+			}),
+		},
 		{"a reclaim without a TTL", "ttl", badLease(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 })},
 		{"a reclaim with a long TTL", "ttl", badLease(func(c *coorddv1.ReclaimLease) { c.TtlMs = 300_001 })},
-		{"a reclaim with a long host", "owner host", badLease(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)} })},
-		{"a reclaim with long attributes", "attributes", badLease(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) })},
-		{"a reclaim of before 1970", "acquired at", badLease(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 })},
-		{"a reclaim of after 9999", "acquired at", badLease(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = 1<<63 - 1 })},
+		{
+			"a reclaim with a long host", "owner host", badLease(func(c *coorddv1.ReclaimLease) {
+				c.Owner = &coorddv1.Owner{Host: strings.Repeat("h", 129)}
+			}),
+		},
+		{
+			"a reclaim with long attributes", "attributes", badLease(func(c *coorddv1.ReclaimLease) {
+				c.Attributes = make([]byte, 513)
+			}),
+		},
+		{
+			"a reclaim of before 1970", "acquired at",
+			badLease(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 }),
+		},
+		{
+			"a reclaim of after 9999", "acquired at", badLease(func(c *coorddv1.ReclaimLease) {
+				c.AcquiredAtUnixMs = 1<<63 - 1
+			}),
+		},
 		{"a release of nothing", "name", &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{}}}},
 		{"a transfer of nothing", "name", transfer(nil, id)},
 		{"a transfer without a token", "token", transfer(&coorddv1.LeaseRef{Name: "a"}, id)},
 		{"a transfer without a successor", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, nil)},
 		{"a transfer to zeros", "to", transfer(&coorddv1.LeaseRef{Name: "a", Token: 1}, make([]byte, 16))},
-		{"a withdrawal of nothing", "attempt", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a"}}}},
-		{"a withdrawal without a name", "name", &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Attempt: id}}}},
+		{
+			"a withdrawal of nothing", "attempt",
+			&coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: "a"}}},
+		},
+		{
+			"a withdrawal without a name", "name",
+			&coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Attempt: id}}},
+		},
 		{"a call of no kind", "call", &coorddv1.Call{}},
 	}
 	stream := rawSession(t, n.addr)
@@ -276,7 +335,8 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 			t.Fatalf("%s: got %v, %v, want one reply", c.name, r, err)
 		}
 		var invalid *leases.InvalidError
-		if err := wire.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field || invalid.Want == "" {
+		if err := wire.FromStatus(r.Replies[0].Status); !errors.As(err, &invalid) || invalid.Field != c.field ||
+			invalid.Want == "" {
 			t.Errorf("%s: got %v, want field %s reported as invalid with its limits", c.name, err, c.field)
 		}
 	}
@@ -307,13 +367,16 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 		t.Errorf("a bad name: got %v, want invalid", err)
 	}
 	var internal *wire.InternalError
-	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "panic"}); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
+	if _, err := client.Status(ctx, &coorddv1.StatusRequest{Name: "panic"}); !errors.As(err, &internal) ||
+		!strings.Contains(err.Error(), "ouch") {
 		t.Errorf("a panic: got %v, want an internal error containing ouch", err)
 	}
-	if r, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Hello(ctx, &peerv1.HelloRequest{}); err != nil || r.Version != "test" {
+	if r, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Hello(ctx, &peerv1.HelloRequest{}); err != nil ||
+		r.Version != "test" {
 		t.Errorf("the peer service: got %v, %v", r, err)
 	}
-	if _, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Join(ctx, &peerv1.JoinRequest{}); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "another release") {
+	if _, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Join(ctx, &peerv1.JoinRequest{}); !errors.Is(err,
+		leases.ErrUnavailable) || !strings.Contains(err.Error(), "another release") {
 		t.Errorf("a call that the node does not know: got %v, want unavailable", err)
 	}
 }
@@ -328,7 +391,8 @@ func TestUnaryErrorsDistinguishUnsentRequests(t *testing.T) {
 		}
 	})
 	for name, addr := range map[string]string{"rejected": ports.Address(t), "hanging": hungAddr(t)} {
-		_, err := coorddv1.NewCoorddClient(clientConn(t, addr, nil)).Status(timeout(t, 100*time.Millisecond), &coorddv1.StatusRequest{})
+		_, err := coorddv1.NewCoorddClient(clientConn(t, addr, nil)).Status(timeout(t, 100*time.Millisecond),
+			&coorddv1.StatusRequest{})
 		if !errors.Is(err, leases.ErrUnavailable) || strings.Contains(err.Error(), "rpc error") {
 			t.Errorf("%s: got %v, want unavailable", name, err)
 		}
@@ -350,7 +414,8 @@ func TestUnknownMethodAndNoQuorumAreUnavailable(t *testing.T) {
 			return nil, leases.ErrNoQuorum
 		}
 	})
-	err := clientConn(t, n.addr, nil).Invoke(timeout(t, 10*time.Second), "/coordd.v1.Coordd/Nonsense", &coorddv1.StatusRequest{}, &coorddv1.StatusResponse{})
+	err := clientConn(t, n.addr, nil).Invoke(timeout(t, 10*time.Second),
+		"/coordd.v1.Coordd/Nonsense", &coorddv1.StatusRequest{}, &coorddv1.StatusResponse{})
 	if !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("an unknown method: got %v, want unavailable", err)
 	}
@@ -420,12 +485,14 @@ func TestRaftConnectionsAreVerifiedAndClosed(t *testing.T) {
 		}
 	})
 	ctx := timeout(t, 10*time.Second)
-	_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil, mux.Hello{Cluster: cluster, Group: cluster, To: "n1.0", From: "n2.1"})
+	_, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil,
+		mux.Hello{Cluster: cluster, Group: cluster, To: "n1.0", From: "n2.1"})
 	var rejected *mux.RejectedError
 	if !errors.As(err, &rejected) || rejected.Reason != "this is n1.1" {
 		t.Errorf("for another server: got %v, want it rejected", err)
 	}
-	conn, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil, mux.Hello{Cluster: cluster, Group: cluster, To: "n1.1", From: "n2.1"})
+	conn, err := mux.DialRaft(ctx, transport.TCP().Dial, n.addr, nil,
+		mux.Hello{Cluster: cluster, Group: cluster, To: "n1.1", From: "n2.1"})
 	if err != nil {
 		t.Fatal(err)
 	}

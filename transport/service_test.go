@@ -23,7 +23,9 @@ import (
 // embed serves b on an in-memory gRPC server, as the gateway does.
 func embed(t *testing.T, b *backend) (*server.Service, coorddv1.CoorddClient) {
 	t.Helper()
-	service := server.NewService(server.ServiceConfig{Backend: b, Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	service := server.NewService(server.ServiceConfig{Backend: b, Status: func(
+		context.Context, *coorddv1.StatusRequest,
+	) (*coorddv1.StatusResponse, error) {
 		return &coorddv1.StatusResponse{}, nil
 	}})
 	log := slog.New(slog.DiscardHandler)
@@ -65,7 +67,11 @@ func TestServiceCloseEndsCallsWithoutStoppingGRPC(t *testing.T) {
 		},
 		watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 			for { // the client does not read
-				if err := on(leases.Batch{Changes: []leases.Change{{Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 512)}}}); err != nil {
+				if err := on(leases.Batch{
+					Changes: []leases.Change{
+						{Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 512)},
+					},
+				}); err != nil {
 					return err
 				}
 			}
@@ -106,11 +112,13 @@ func TestServiceCloseEndsCallsWithoutStoppingGRPC(t *testing.T) {
 	if err := within(t, "the end of Close", closed); err != nil {
 		t.Errorf("Close: %v", err)
 	}
-	if err := finalStatus(t, unopened); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+	if err := finalStatus(t, unopened); !errors.Is(err, leases.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "node is shutting down") {
 		t.Errorf("the session: got %v, want a shutdown error", err)
 	}
 	_, err = c.Get(ctx, &coorddv1.GetRequest{Name: "a"})
-	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "node is shutting down") {
 		t.Errorf("a call afterwards: got %v, want a shutdown error", err)
 	}
 	late, err := c.Session(ctx)
@@ -137,7 +145,8 @@ func TestServiceCloseHonorsItsDeadline(t *testing.T) {
 	within(t, "the call's arrival", entered)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if err := service.Close(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "to finish") {
+	if err := service.Close(ctx); !errors.Is(err, context.DeadlineExceeded) ||
+		!strings.Contains(err.Error(), "to finish") {
 		t.Errorf("got %v, want an error about the unfinished calls", err)
 	}
 	close(stuck)

@@ -80,7 +80,9 @@ type callResult struct {
 	err   error
 }
 
-func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, on func(leases.Event)) (*session, error) {
+func (c *Conn) open(
+	ctx context.Context, l *link, id leases.ID, domain string, on func(leases.Event),
+) (*session, error) {
 	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
@@ -110,13 +112,17 @@ func (c *Conn) open(ctx context.Context, l *link, id leases.ID, domain string, o
 }
 
 // openStream opens the stream and reads the first response.
-func (c *Conn) openStream(ctx context.Context, l *link, id leases.ID, domain string) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
+func (c *Conn) openStream(
+	ctx context.Context, l *link, id leases.ID, domain string,
+) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	// A failed Send returns only EOF. Recv returns the real error.
-	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster(), Domain: domain}})
+	stream.Send(&coorddv1.SessionRequest{
+		Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster(), Domain: domain},
+	})
 	first, err := stream.Recv()
 	switch {
 	case err != nil:
@@ -206,7 +212,8 @@ func (s *session) Withdraw(ctx context.Context, name string, id leases.ID) error
 	if err := wire.ValidateAttempt(name, id); err != nil {
 		return err
 	}
-	_, err := s.do(ctx, &coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: name, Attempt: id[:]}}})
+	_, err := s.do(ctx,
+		&coorddv1.Call{Call: &coorddv1.Call_Withdraw{Withdraw: &coorddv1.Withdraw{Name: name, Attempt: id[:]}}})
 	return err
 }
 
@@ -291,7 +298,9 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 		}
 		want := len(c.msg.GetRenew().GetLeases()) + len(c.msg.GetReclaim().GetLeases())
 		if len(r.Renewed) != want {
-			return nil, &wire.InternalError{Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want)}
+			return nil, &wire.InternalError{
+				Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want),
+			}
 		}
 		for _, st := range r.Renewed {
 			each = append(each, wire.FromStatus(st))
@@ -419,7 +428,9 @@ func (s *session) hasUnsent() bool { return len(s.urgent)+len(s.unsent) > 0 || s
 
 // nextMessage batches queued calls and marks them in flight. The caller must hold mu.
 func (s *session) nextMessage() *coorddv1.SessionRequest {
-	msg, size := &coorddv1.SessionRequest{Calls: make([]*coorddv1.Call, 0, min(len(s.urgent)+len(s.unsent), wire.MaxCalls))}, 0
+	msg, size := &coorddv1.SessionRequest{
+		Calls: make([]*coorddv1.Call, 0, min(len(s.urgent)+len(s.unsent), wire.MaxCalls)),
+	}, 0
 	msg.AuthToken, s.token = s.token, ""
 	for _, queue := range []*[]*call{&s.urgent, &s.unsent} {
 		n := 0
@@ -490,7 +501,9 @@ func (s *session) streamError(err error) error {
 	if errors.Is(err, io.EOF) {
 		return &leases.UnavailableError{Reason: fmt.Sprintf("node %s closed the session", s.info.Node)}
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node %s: %s", s.info.Node, status.Convert(err).Message())}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("lost connection to node %s: %s", s.info.Node, status.Convert(err).Message()),
+	}
 }
 
 // end ends the session with err, unless it has already ended. Calls in flight may have arrived, so

@@ -42,7 +42,10 @@ func TestSessionCallsAndEventsRoundTrip(t *testing.T) {
 		return []error{nil, lost}, nil
 	}
 	reclaims := []leases.ReclaimRequest{
-		{Ref: held, TTL: 15 * time.Second, Owner: want.Owner, Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123)},
+		{
+			Ref: held, TTL: 15 * time.Second, Owner: want.Owner, Attributes: []byte{0, 255},
+			AcquiredAt: time.UnixMilli(1_700_000_000_123),
+		},
 		{Ref: leases.Ref{Name: "other", Token: 5}, TTL: time.Second},
 	}
 	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
@@ -73,14 +76,19 @@ func TestSessionCallsAndEventsRoundTrip(t *testing.T) {
 	events := make(chan leases.Event, 10)
 	s := open(t, func(e leases.Event) { events <- e }, serve(t, b).addr)
 
-	if got, want := s.Info(), (leases.Info{Cluster: cluster, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second}); got != want {
+	if got, want := s.Info(),
+		(leases.Info{
+			Cluster: cluster, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
+			ElectionTimeout: time.Second,
+		}); got != want {
 		t.Errorf("Info: got %+v, want %+v", got, want)
 	}
 	g, err := s.Acquire(ctx, want)
 	if err != nil || g.Token != held.Token || !g.AcquiredAt.Equal(time.UnixMilli(1_700_000_000_123)) || !g.Waited {
 		t.Errorf("Acquire: got %+v, %v", g, err)
 	}
-	if got, want := within(t, "the event", events), (leases.Queued{Name: want.Name, Attempt: want.Attempt, Position: 3}); got != want {
+	if got, want := within(t, "the event", events),
+		(leases.Queued{Name: want.Name, Attempt: want.Attempt, Position: 3}); got != want {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
 	each, err := s.Renew(ctx, []leases.Ref{held, {Name: "other", Token: 5}})
@@ -110,7 +118,8 @@ func TestSessionCallsAndEventsRoundTrip(t *testing.T) {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
 	b.last().on(leases.Ended{Ref: held, Err: lost})
-	if got, want := within(t, "the event", events), (leases.Ended{Ref: held, Err: lost}); !reflect.DeepEqual(got, leases.Event(want)) {
+	if got, want := within(t, "the event", events), (leases.Ended{Ref: held, Err: lost}); !reflect.DeepEqual(got,
+		leases.Event(want)) {
 		t.Errorf("got the event %+v, want %+v", got, want)
 	}
 	if s.Err() != nil {
@@ -121,15 +130,16 @@ func TestSessionCallsAndEventsRoundTrip(t *testing.T) {
 func TestRepliesMayArriveOutOfOrder(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	first := make(chan struct{})
-	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
-		if c.Name == "first" {
-			select {
-			case <-first:
-			case <-ctx.Done():
+	s := open(t, nil,
+		serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
+			if c.Name == "first" {
+				select {
+				case <-first:
+				case <-ctx.Done():
+				}
 			}
-		}
-		return leases.Grant{Token: tokens.New(1, uint32(len(c.Name)))}, nil
-	}}).addr)
+			return leases.Grant{Token: tokens.New(1, uint32(len(c.Name)))}, nil
+		}}).addr)
 	responded := make(chan leases.Grant, 1)
 	go func() {
 		g, _ := s.Acquire(ctx, acquireRequest("first"))
@@ -157,18 +167,19 @@ func TestManyConcurrentAcquires(t *testing.T) {
 	const callers = 512
 	var arrived atomic.Int32
 	all := make(chan struct{})
-	s := open(t, nil, serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
-		if arrived.Add(1) == callers {
-			close(all)
-		}
-		select {
-		case <-all:
-		case <-ctx.Done():
-		}
-		var n uint32
-		fmt.Sscan(c.Name, &n)
-		return leases.Grant{Token: tokens.New(1, n+1)}, nil
-	}}).addr)
+	s := open(t, nil,
+		serve(t, &backend{acquire: func(ctx context.Context, c leases.AcquireRequest) (leases.Grant, error) {
+			if arrived.Add(1) == callers {
+				close(all)
+			}
+			select {
+			case <-all:
+			case <-ctx.Done():
+			}
+			var n uint32
+			fmt.Sscan(c.Name, &n)
+			return leases.Grant{Token: tokens.New(1, n+1)}, nil
+		}}).addr)
 	var callersDone sync.WaitGroup
 	for i := range uint32(callers) {
 		callersDone.Go(func() {
@@ -210,7 +221,8 @@ func TestWaitingAcquiresDoNotBlockOtherCalls(t *testing.T) {
 		if each, err := s.Renew(ctx, []leases.Ref{held}); err != nil || each[0] != nil {
 			t.Errorf("Renew: got %v, %v", each, err)
 		}
-		if each, err := s.Reclaim(ctx, 2, []leases.ReclaimRequest{{Ref: held, TTL: time.Second}}); err != nil || each[0] != nil {
+		if each, err := s.Reclaim(ctx, 2, []leases.ReclaimRequest{{Ref: held, TTL: time.Second}}); err != nil ||
+			each[0] != nil {
 			t.Errorf("Reclaim: got %v, %v", each, err)
 		}
 		if err := s.Withdraw(ctx, "a", leases.NewID()); err != nil {
@@ -261,7 +273,9 @@ func TestLargeRenewalsAreSplit(t *testing.T) {
 	}}
 	s := open(t, nil, serve(t, b).addr)
 	longest := strings.Repeat("n", leases.MaxName)
-	for n, name := range map[int]string{0: "a", 1: "a", wire.MaxRenewLeases: longest, wire.MaxRenewLeases + 1: "a", 3*wire.MaxRenewLeases + 7: "a"} {
+	for n, name := range map[int]string{
+		0: "a", 1: "a", wire.MaxRenewLeases: longest, wire.MaxRenewLeases + 1: "a", 3*wire.MaxRenewLeases + 7: "a",
+	} {
 		held := make([]leases.Ref, n)
 		for i := range held {
 			held[i] = leases.Ref{Name: name, Token: tokens.Token(i + 1)}
@@ -282,8 +296,10 @@ func TestLargeReclaimsAreSplit(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	long := strings.Repeat("l", leases.MaxLabel)
 	full := leases.ReclaimRequest{
-		Ref: leases.Ref{Name: strings.Repeat("n", leases.MaxName)}, TTL: leases.MaxTTL, AcquiredAt: time.UnixMilli(253402300799999),
-		Owner: leases.Owner{Label: long, Site: long, Host: long, PID: 1<<32 - 1}, Attributes: make([]byte, leases.MaxAttributes),
+		Ref: leases.Ref{Name: strings.Repeat("n", leases.MaxName)}, TTL: leases.MaxTTL,
+		AcquiredAt: time.UnixMilli(253402300799999),
+		Owner:      leases.Owner{Label: long, Site: long, Host: long, PID: 1<<32 - 1},
+		Attributes: make([]byte, leases.MaxAttributes),
 	}
 	minimal := leases.ReclaimRequest{Ref: leases.Ref{Name: "a"}, TTL: leases.MinTTL}
 	var largest atomic.Int32
@@ -306,7 +322,10 @@ func TestLargeReclaimsAreSplit(t *testing.T) {
 		return each, nil
 	}}
 	s := open(t, nil, serve(t, b).addr)
-	for n, lease := range map[int]leases.ReclaimRequest{0: minimal, 1: minimal, wire.MaxReclaimLeases: full, wire.MaxReclaimLeases + 1: minimal, 3*wire.MaxReclaimLeases + 7: full} {
+	for n, lease := range map[int]leases.ReclaimRequest{
+		0: minimal, 1: minimal, wire.MaxReclaimLeases: full, wire.MaxReclaimLeases + 1: minimal,
+		3*wire.MaxReclaimLeases + 7: full,
+	} {
 		held := make([]leases.ReclaimRequest, n)
 		for i := range held {
 			held[i] = lease
@@ -330,9 +349,12 @@ func TestLargeReclaimsAreSplit(t *testing.T) {
 func TestEachLeaseHasItsOwnError(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	want := []error{
-		nil, &leases.GraceError{Epoch: 2, Remaining: time.Minute}, &leases.NotHeldError{Name: "a", Token: 2, Reason: leases.ReasonBroken},
-		&leases.UnavailableError{Reason: "the register cannot be reached"}, leases.ErrNoQuorum, &leases.NotLeaderError{Node: "n1"},
-		&leases.InvalidError{Field: "ttl", Value: "5m0s", Want: "at most 1m0s"}, &leases.ExhaustedError{Resource: "bytes of a shard", Limit: 65536}, leases.ErrUnknownOutcome,
+		nil, &leases.GraceError{Epoch: 2, Remaining: time.Minute},
+		&leases.NotHeldError{Name: "a", Token: 2, Reason: leases.ReasonBroken},
+		&leases.UnavailableError{Reason: "the register cannot be reached"}, leases.ErrNoQuorum,
+		&leases.NotLeaderError{Node: "n1"},
+		&leases.InvalidError{Field: "ttl", Value: "5m0s", Want: "at most 1m0s"},
+		&leases.ExhaustedError{Resource: "bytes of a shard", Limit: 65536}, leases.ErrUnknownOutcome,
 	}
 	b := &backend{
 		renew:   func(context.Context, []leases.Ref) ([]error, error) { return want, nil },
@@ -354,7 +376,10 @@ func TestEachLeaseHasItsOwnError(t *testing.T) {
 
 func TestRenewFailsAsAWhole(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	reclaims := []leases.ReclaimRequest{{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second}, {Ref: leases.Ref{Name: "b", Token: 2}, TTL: time.Second}}
+	reclaims := []leases.ReclaimRequest{
+		{Ref: leases.Ref{Name: "a", Token: 1}, TTL: time.Second},
+		{Ref: leases.Ref{Name: "b", Token: 2}, TTL: time.Second},
+	}
 	for _, c := range []struct {
 		name string
 		each []error
@@ -374,7 +399,8 @@ func TestRenewFailsAsAWhole(t *testing.T) {
 		if each, err := s.Reclaim(ctx, 2, reclaims); each != nil || !errors.Is(err, c.want) {
 			t.Errorf("%s, reclaimed: got %v, %v, want nothing and %v", c.name, each, err, c.want)
 		}
-		if each, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}, {Name: "b", Token: 2}}); each != nil || !errors.Is(err, c.want) {
+		if each, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}, {Name: "b", Token: 2}}); each != nil ||
+			!errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, %v, want nothing and %v", c.name, each, err, c.want)
 		}
 	}
@@ -445,12 +471,14 @@ func TestContextEndsACall(t *testing.T) {
 	if !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) || errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("Acquire: got %v, want an unknown outcome with the context's cause", err)
 	}
-	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnknownOutcome) || !errors.Is(err, cause) {
+	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnknownOutcome) ||
+		!errors.Is(err, cause) {
 		t.Errorf("Renew under an ended context: got %v, want an unknown outcome with the cause", err)
 	}
 	late, cancelLate := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancelLate()
-	if _, err := s.Acquire(late, acquireRequest("c")); !errors.Is(err, context.DeadlineExceeded) || err.Error() == context.DeadlineExceeded.Error() {
+	if _, err := s.Acquire(late, acquireRequest("c")); !errors.Is(err, context.DeadlineExceeded) ||
+		err.Error() == context.DeadlineExceeded.Error() {
 		t.Errorf("Acquire beyond its deadline: got %v, want it joined with the deadline", err)
 	}
 }
@@ -464,8 +492,16 @@ func TestEndedSessionFailsItsCalls(t *testing.T) {
 		"the node stops serving": func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) {
 			b.lose(&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"})
 		},
-		"the node stops serving without an error": func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(nil) },
-		"the node is closed":                      func(_ *node, _ *transport.Conn, _ leases.Session, b *backendSession) { b.lose(leases.ErrClosed) },
+		"the node stops serving without an error": func(
+			_ *node, _ *transport.Conn, _ leases.Session, b *backendSession,
+		) {
+			b.lose(nil)
+		},
+		"the node is closed": func(
+			_ *node, _ *transport.Conn, _ leases.Session, b *backendSession,
+		) {
+			b.lose(leases.ErrClosed)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := &backend{}
@@ -494,10 +530,12 @@ func TestEndedSessionFailsItsCalls(t *testing.T) {
 			if !errors.Is(s.Err(), want) {
 				t.Errorf("Err: got %v, want %v", s.Err(), want)
 			}
-			if _, err := s.Acquire(timeout(t, time.Second), acquireRequest("a")); !errors.Is(err, leases.ErrUnavailable) {
+			if _, err := s.Acquire(timeout(t, time.Second), acquireRequest("a")); !errors.Is(err,
+				leases.ErrUnavailable) {
 				t.Errorf("an acquire afterwards: got %v, want unavailable", err)
 			}
-			if _, err := s.Renew(timeout(t, time.Second), []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err, leases.ErrUnavailable) {
+			if _, err := s.Renew(timeout(t, time.Second), []leases.Ref{{Name: "a", Token: 1}}); !errors.Is(err,
+				leases.ErrUnavailable) {
 				t.Errorf("a renewal afterwards: got %v, want unavailable", err)
 			}
 			s.Close()
@@ -521,7 +559,8 @@ func TestFinalRepliesArriveBeforeSessionEnds(t *testing.T) {
 	}()
 	within(t, "the acquire's arrival", arrived)
 	b.last().lose(leases.ErrNoQuorum)
-	if err := within(t, "the response", result); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "never proposed") {
+	if err := within(t, "the response", result); !errors.Is(err, leases.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "never proposed") {
 		t.Errorf("got %v, want the backend's error", err)
 	}
 	within(t, "Done", s.Done())
@@ -536,7 +575,8 @@ func TestSessionPanicsBecomeErrors(t *testing.T) {
 	n := serve(t, b)
 	s := open(t, nil, n.addr)
 	var internal *wire.InternalError
-	if _, err := s.Acquire(ctx, acquireRequest("a")); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
+	if _, err := s.Acquire(ctx, acquireRequest("a")); !errors.As(err, &internal) ||
+		!strings.Contains(err.Error(), "ouch") {
 		t.Errorf("Acquire: got %v, want an internal error containing ouch", err)
 	}
 	if _, err := s.Renew(ctx, []leases.Ref{{Name: "a", Token: 1}}); err != nil {

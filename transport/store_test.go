@@ -17,7 +17,8 @@ var (
 	actors  = []vclock.Actor{{1}, {2}, {3}}
 	someKey = checkpoints.Key{Lease: "jobs/ü", Name: "progress"}
 	// gappedContext is a context with a gap.
-	gappedContext = vclock.NewContext(vclock.Interval{Actor: actors[0], From: 1, To: 4}, vclock.Interval{Actor: actors[0], From: 6, To: 9}, vclock.Interval{Actor: actors[1], From: 3, To: 3})
+	gappedContext = vclock.NewContext(vclock.Interval{Actor: actors[0], From: 1, To: 4},
+		vclock.Interval{Actor: actors[0], From: 6, To: 9}, vclock.Interval{Actor: actors[1], From: 3, To: 3})
 )
 
 func dot(actor int, n uint64) vclock.Dot { return vclock.Dot{Actor: actors[actor], Counter: n} }
@@ -26,7 +27,9 @@ func dot(actor int, n uint64) vclock.Dot { return vclock.Dot{Actor: actors[actor
 func wide(n int) vclock.Context {
 	all := make([]vclock.Interval, n)
 	for i := range all {
-		all[i] = vclock.Interval{Actor: vclock.Actor{byte(i >> 8), byte(i), 1}, From: vclock.MaxCounter - 1, To: vclock.MaxCounter}
+		all[i] = vclock.Interval{
+			Actor: vclock.Actor{byte(i >> 8), byte(i), 1}, From: vclock.MaxCounter - 1, To: vclock.MaxCounter,
+		}
 	}
 	return vclock.NewContext(all...)
 }
@@ -63,7 +66,9 @@ func (c *callCounter) takeCalls() int {
 	return n
 }
 
-func (s *store) Put(ctx context.Context, p checkpoints.Put, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+func (s *store) Put(
+	ctx context.Context, p checkpoints.Put, want memberpeers.Confirmation,
+) (memberpeers.Receipt, error) {
 	s.count()
 	if s.put == nil {
 		return memberpeers.Receipt{Dot: dot(0, p.N), Context: p.Next(dot(0, p.N)), Confirmed: want}, nil
@@ -71,7 +76,9 @@ func (s *store) Put(ctx context.Context, p checkpoints.Put, want memberpeers.Con
 	return s.put(ctx, p, want)
 }
 
-func (s *store) Drop(ctx context.Context, d checkpoints.Drop, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+func (s *store) Drop(
+	ctx context.Context, d checkpoints.Drop, want memberpeers.Confirmation,
+) (memberpeers.Receipt, error) {
 	s.count()
 	if s.drop == nil {
 		return memberpeers.Receipt{Confirmed: want}, nil
@@ -110,13 +117,17 @@ func (s *store) Watch(ctx context.Context, prefix string, on func(*checkpoints.V
 // topicStore is a fake topics.Backend. Calls whose function is nil succeed.
 type topicStore struct {
 	publish   func(context.Context, topics.Publish, memberpeers.Confirmation) (memberpeers.Receipt, error)
-	subscribe func(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error
-	topics    func(ctx context.Context, prefix string) ([]topics.Topic, error)
+	subscribe func(
+		ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error,
+	) error
+	topics func(ctx context.Context, prefix string) ([]topics.Topic, error)
 
 	callCounter
 }
 
-func (b *topicStore) Publish(ctx context.Context, p topics.Publish, want memberpeers.Confirmation) (memberpeers.Receipt, error) {
+func (b *topicStore) Publish(
+	ctx context.Context, p topics.Publish, want memberpeers.Confirmation,
+) (memberpeers.Receipt, error) {
 	b.count()
 	if b.publish == nil {
 		return memberpeers.Receipt{Dot: dot(0, 1), Context: p.After.Union(vclock.Dots(dot(0, 1))), Confirmed: want}, nil
@@ -124,7 +135,9 @@ func (b *topicStore) Publish(ctx context.Context, p topics.Publish, want memberp
 	return b.publish(ctx, p, want)
 }
 
-func (b *topicStore) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (b *topicStore) Subscribe(
+	ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error,
+) error {
 	b.count()
 	if b.subscribe != nil {
 		return b.subscribe(ctx, topic, from, follow, on)

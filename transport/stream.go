@@ -117,5 +117,7 @@ func (s *responseStream[R]) streamError(err error) error {
 	case !errors.Is(remoteErr, leases.ErrUnknownOutcome):
 		return wire.ReadError(remoteErr)
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("lost connection to node at %s: %s", s.link.addr, status.Convert(err).Message())}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("lost connection to node at %s: %s", s.link.addr, status.Convert(err).Message()),
+	}
 }

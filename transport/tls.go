@@ -47,7 +47,10 @@ func (t *TLS) CheckMember(host string) error {
 		err = cert.Leaf.VerifyHostname(host)
 	}
 	if err != nil {
-		return &leases.InvalidError{Field: "--cert", Value: t.pair.certFile, Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err)}
+		return &leases.InvalidError{
+			Field: "--cert", Value: t.pair.certFile,
+			Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err),
+		}
 	}
 	return nil
 }
@@ -176,7 +179,8 @@ func checkValidity(cert *x509.Certificate) error {
 	case now.After(cert.NotAfter):
 		return fmt.Errorf("the certificate of %q expired on %s", cert.Subject, cert.NotAfter.UTC().Format(time.RFC3339))
 	case now.Before(cert.NotBefore):
-		return fmt.Errorf("the certificate of %q is not valid before %s", cert.Subject, cert.NotBefore.UTC().Format(time.RFC3339))
+		return fmt.Errorf("the certificate of %q is not valid before %s",
+			cert.Subject, cert.NotBefore.UTC().Format(time.RFC3339))
 	}
 	return nil
 }
@@ -243,7 +247,10 @@ func readKeyPair(certFile, keyFile string) (*tls.Certificate, error) {
 	}
 	cert, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
-		return nil, fmt.Errorf("certificate file %s with key file %s: %w; use a PEM certificate and the key that it was issued for", certFile, keyFile, err)
+		return nil, fmt.Errorf(
+			"certificate file %s with key file %s: %w; use a PEM certificate and the key that it was issued for",
+			certFile, keyFile, err,
+		)
 	}
 	return &cert, nil
 }

@@ -81,7 +81,9 @@ func TestMutualTLSCarriesGRPCAndRaft(t *testing.T) {
 func TestTLSMismatchesAreExplained(t *testing.T) {
 	ca, other := newTestCA(t), newTestCA(t)
 	secure, plain := serve(t, &backend{}, withTLS(ca.load("n1"))).addr, serve(t, &backend{}).addr
-	elsewhere := serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"n2.example"} }))).addr
+	elsewhere := serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) {
+		c.IPAddresses, c.DNSNames = nil, []string{"n2.example"}
+	}))).addr
 	mine := ca.load("client")
 	half := func(certs ...tls.Certificate) *transport.TLS {
 		return &transport.TLS{Client: &tls.Config{RootCAs: mine.Client.RootCAs, Certificates: certs}}
@@ -89,11 +91,15 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 	foreign := other.load("outsider")
 	foreign.Client.RootCAs = mine.Client.RootCAs // it trusts the server, not the other way round
 	old := ca.load("old", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(time.Hour) })
-	expired, err := tls.LoadX509KeyPair(ca.issue("expired", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }))
+	expired, err := tls.LoadX509KeyPair(ca.issue("expired", func(c *x509.Certificate) {
+		c.NotAfter = time.Now().Add(-time.Minute)
+	}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	old.Client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &expired, nil }
+	old.Client.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		return &expired, nil
+	}
 
 	for _, c := range []struct {
 		name     string
@@ -105,7 +111,10 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 		{"a plaintext server", mine, plain, "the server uses plaintext, but the client requires TLS"},
 		{"no certificate", half(), secure, "requires a client certificate issued by its CA"},
 		{"no client config", &transport.TLS{}, secure, "was not issued by the configured CA"},
-		{"a certificate of another CA", foreign, secure, "rejected the client certificate because another CA issued it"},
+		{
+			"a certificate of another CA", foreign, secure,
+			"rejected the client certificate because another CA issued it",
+		},
 		{"a certificate that has expired", old, secure, "rejected the client certificate because it has expired"},
 		{"a server of another CA", other.load("lost"), secure, "was not issued by the configured CA"},
 		{"a server of another name", mine, elsewhere, "127.0.0.1"},
@@ -113,7 +122,8 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			check := func(what string, err error) {
 				t.Helper()
-				if err == nil || !strings.Contains(err.Error(), c.wantText) || strings.Contains(err.Error(), "\n") || strings.Contains(err.Error(), "rpc error") {
+				if err == nil || !strings.Contains(err.Error(), c.wantText) || strings.Contains(err.Error(), "\n") ||
+					strings.Contains(err.Error(), "rpc error") {
 					t.Errorf("%s: got %v, want one line containing %q", what, err, c.wantText)
 				}
 			}
@@ -153,7 +163,8 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 		if addr == secure {
 			t1 = mine
 		}
-		if _, err := dial(t, transport.DialConfig{Addrs: []string{addr}, TLS: t1}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err != nil {
+		if _, err := dial(t, transport.DialConfig{Addrs: []string{addr}, TLS: t1}).Open(timeout(t, 10*time.Second),
+			leases.NewID(), "", nil); err != nil {
 			t.Errorf("the server afterwards: %v", err)
 		}
 	}
@@ -162,7 +173,10 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 func TestServerNameIsTheDialedHost(t *testing.T) {
 	ca := newTestCA(t)
 	n := newNetwork()
-	n.point("n2.example:7420", serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"n2.example"} }))).addr)
+	n.point("n2.example:7420",
+		serve(t, &backend{}, withTLS(ca.load("n2", func(c *x509.Certificate) {
+			c.IPAddresses, c.DNSNames = nil, []string{"n2.example"}
+		}))).addr)
 	c := dial(t, transport.DialConfig{Addrs: []string{"n2.example:7420"}, TLS: ca.load("client"), Network: n})
 	if _, err := c.Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err != nil {
 		t.Errorf("by its DNS name: %v", err)
@@ -171,7 +185,8 @@ func TestServerNameIsTheDialedHost(t *testing.T) {
 
 func TestMissingServerConfigDoesNotAllowPlaintext(t *testing.T) {
 	n := serve(t, &backend{}, withTLS(&transport.TLS{}))
-	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second), leases.NewID(), "", nil); err == nil {
+	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second),
+		leases.NewID(), "", nil); err == nil {
 		t.Error("a server without TLS.Server accepted plaintext")
 	}
 }
@@ -199,7 +214,10 @@ func TestLoadTLSErrorsNameTheFile(t *testing.T) {
 		{"no key there", cert, "/nowhere/k", ca.caFile, []string{"key", "/nowhere/k", "no such file"}},
 		{"no CA there", cert, key, "/nowhere/ca", []string{"CA", "/nowhere/ca", "no such file"}},
 		{"a key for a certificate", key, key, ca.caFile, []string{key}},
-		{"a key that does not fit", cert, otherKey, ca.caFile, []string{cert, otherKey, "does not match", "; use a PEM"}},
+		{
+			"a key that does not fit", cert, otherKey, ca.caFile,
+			[]string{cert, otherKey, "does not match", "; use a PEM"},
+		},
 		{"a certificate that has expired", expired, expiredKey, ca.caFile, []string{expired, "expired on", "n3"}},
 		{"a certificate that is not yet valid", early, earlyKey, ca.caFile, []string{early, "not valid before"}},
 		{"a key for a CA", cert, key, key, []string{key, "no certificate in PEM form"}},

@@ -33,15 +33,22 @@ func (c topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 		if err != nil {
 			return peers.Receipt{}, err
 		}
-		return wire.FromReceipt(&coorddv1.Receipt{Dot: resp.Id, Context: resp.Position, Confirmed: resp.Confirmed, Missing: resp.Missing})
+		return wire.FromReceipt(&coorddv1.Receipt{
+			Dot: resp.Id, Context: resp.Position, Confirmed: resp.Confirmed, Missing: resp.Missing,
+		})
 	})
 	return r, restoreContext(err, func(d vclock.Dot) vclock.Context { return p.After.Union(vclock.Dots(d)) })
 }
 
 // Subscribe implements topics.Backend.
-func (c topicBackend) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
-	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
-		return coorddv1.NewTopicsClient(cc).Subscribe(ctx, &coorddv1.SubscribeRequest{Topic: topic, From: wire.ToContext(from), Follow: follow})
+func (c topicBackend) Subscribe(
+	ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error,
+) error {
+	open := func(
+		ctx context.Context, cc grpc.ClientConnInterface,
+	) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
+		return coorddv1.NewTopicsClient(cc).Subscribe(ctx,
+			&coorddv1.SubscribeRequest{Topic: topic, From: wire.ToContext(from), Follow: follow})
 	}
 	return readStream(ctx, c.Conn, c.findAnyNode, open, func(r *coorddv1.SubscribeResponse) error {
 		e, err := wire.FromSubscribeResponse(topic, r)
@@ -57,13 +64,14 @@ func (c topicBackend) Subscribe(ctx context.Context, topic string, from vclock.C
 
 // Topics implements topics.Backend.
 func (c topicBackend) Topics(ctx context.Context, prefix string) (all []topics.Topic, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-		resp, err := coorddv1.NewTopicsClient(l.cc).ListTopics(ctx, &coorddv1.ListTopicsRequest{Prefix: prefix})
-		if err != nil {
-			return wire.ReadError(err)
-		}
-		all, err = wire.FromTopics(resp)
-		return err
-	}})
+	err = c.callAnyNode(ctx,
+		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
+			resp, err := coorddv1.NewTopicsClient(l.cc).ListTopics(ctx, &coorddv1.ListTopicsRequest{Prefix: prefix})
+			if err != nil {
+				return wire.ReadError(err)
+			}
+			all, err = wire.FromTopics(resp)
+			return err
+		}})
 	return all, err
 }

@@ -15,8 +15,9 @@ import (
 
 func someMessage() *topics.Message {
 	return &topics.Message{
-		Topic: "stock", Dot: dot(1, 8), After: gappedContext, ID: topics.ID{Publisher: [16]byte{7}, Count: 3}, Payload: []byte{0, 255},
-		Node: "n1", Site: "aws", At: 1_700_000_000_123,
+		Topic: "stock", Dot: dot(1, 8), After: gappedContext, ID: topics.ID{Publisher: [16]byte{7}, Count: 3},
+		Payload: []byte{0, 255},
+		Node:    "n1", Site: "aws", At: 1_700_000_000_123,
 	}
 }
 
@@ -25,12 +26,20 @@ func TestTopicCallsRoundTrip(t *testing.T) {
 	b := &topicStore{}
 	c := dialTopicStores(t, b).Topics()
 	for _, p := range []topics.Publish{
-		{Topic: "stock/ü"[:5], Payload: []byte{0, 255}, After: gappedContext, ID: topics.ID{Publisher: [16]byte{7}, Count: 3}},
+		{
+			Topic: "stock/ü"[:5], Payload: []byte{0, 255}, After: gappedContext,
+			ID: topics.ID{Publisher: [16]byte{7}, Count: 3},
+		},
 		{Topic: "stock"},
 	} {
 		for _, want := range []memberpeers.Confirmation{memberpeers.TwoSites, memberpeers.Local, memberpeers.All} {
-			receipt := memberpeers.Receipt{Dot: dot(1, 5), Context: p.After.Union(vclock.Dots(dot(1, 5))), Confirmed: want, Missing: []string{"n2"}}
-			b.publish = func(_ context.Context, got topics.Publish, wanted memberpeers.Confirmation) (memberpeers.Receipt, error) {
+			receipt := memberpeers.Receipt{
+				Dot: dot(1, 5), Context: p.After.Union(vclock.Dots(dot(1, 5))), Confirmed: want,
+				Missing: []string{"n2"},
+			}
+			b.publish = func(
+				_ context.Context, got topics.Publish, wanted memberpeers.Confirmation,
+			) (memberpeers.Receipt, error) {
 				if !reflect.DeepEqual(got, p) || wanted != want {
 					t.Errorf("the backend got %+v, to be confirmed by %v, want %+v by %v", got, wanted, p, want)
 				}
@@ -42,10 +51,16 @@ func TestTopicCallsRoundTrip(t *testing.T) {
 		}
 	}
 	plain := &topics.Message{Topic: "stock", Dot: dot(2, 1)}
-	events := []topics.Event{{Position: gappedContext, Missed: gappedContext}, {Position: gappedContext, Message: someMessage()}, {Position: gappedContext, Message: plain}}
+	events := []topics.Event{
+		{Position: gappedContext, Missed: gappedContext},
+		{Position: gappedContext, Message: someMessage()},
+		{Position: gappedContext, Message: plain},
+	}
 	for _, topic := range []string{"stock", topics.Journal} {
 		for _, follow := range []bool{true, false} {
-			b.subscribe = func(_ context.Context, got string, from vclock.Context, followed bool, on func(topics.Event) error) error {
+			b.subscribe = func(
+				_ context.Context, got string, from vclock.Context, followed bool, on func(topics.Event) error,
+			) error {
 				if got != topic || !from.Equal(gappedContext) || followed != follow {
 					t.Errorf("the backend got a request for %q from %v, follow %v", got, from, followed)
 				}
@@ -91,13 +106,20 @@ func TestOnlyTransientPublishErrorsAreRetried(t *testing.T) {
 	p := topics.Publish{Topic: "stock", After: wide(1000), ID: topics.ID{Publisher: [16]byte{7}, Count: 3}}
 	position := p.After.Union(vclock.Dots(dot(1, 5)))
 	failing := func(err error) *topicStore {
-		return &topicStore{publish: func(context.Context, topics.Publish, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+		return &topicStore{publish: func(
+			context.Context, topics.Publish, memberpeers.Confirmation,
+		) (memberpeers.Receipt, error) {
 			return memberpeers.Receipt{}, err
 		}}
 	}
-	unconfirmed := &memberpeers.UnconfirmedError{Receipt: memberpeers.Receipt{Dot: dot(1, 5), Context: position, Confirmed: memberpeers.Local, Missing: []string{"n2"}}}
+	unconfirmed := &memberpeers.UnconfirmedError{
+		Receipt: memberpeers.Receipt{
+			Dot: dot(1, 5), Context: position, Confirmed: memberpeers.Local, Missing: []string{"n2"},
+		},
+	}
 	for _, want := range []error{
-		unconfirmed, &leases.InvalidError{Field: "position", Value: "x", Want: "y"}, &leases.ExhaustedError{Resource: "bytes in a message", Limit: 9},
+		unconfirmed, &leases.InvalidError{Field: "position", Value: "x", Want: "y"},
+		&leases.ExhaustedError{Resource: "bytes in a message", Limit: 9},
 	} {
 		other := &topicStore{}
 		_, err := dialTopicStores(t, failing(want), other).Topics().Publish(ctx, p, memberpeers.All)
@@ -106,11 +128,14 @@ func TestOnlyTransientPublishErrorsAreRetried(t *testing.T) {
 		}
 	}
 	other := &topicStore{}
-	if _, err := dialTopicStores(t, failing(&memberpeers.BehindError{Missing: []string{"n2"}}), other).Topics().Publish(ctx, p, memberpeers.All); err != nil || other.takeCalls() != 1 {
+	if _, err := dialTopicStores(t, failing(&memberpeers.BehindError{Missing: []string{"n2"}}), other).Topics().Publish(
+		ctx, p, memberpeers.All,
+	); err != nil || other.takeCalls() != 1 {
 		t.Errorf("behind: got %v, want the other node's response", err)
 	}
 	down, behind := failing(&leases.UnavailableError{Reason: "down"}), failing(&memberpeers.BehindError{})
-	if _, err := dialTopicStores(t, down, behind).Topics().Publish(ctx, p, memberpeers.All); !errors.Is(err, memberpeers.ErrBehind) {
+	if _, err := dialTopicStores(t, down, behind).Topics().Publish(ctx, p, memberpeers.All); !errors.Is(err,
+		memberpeers.ErrBehind) {
 		t.Errorf("down and behind: got %v, want ErrBehind", err)
 	}
 }
@@ -118,14 +143,20 @@ func TestOnlyTransientPublishErrorsAreRetried(t *testing.T) {
 func TestOnlyMessagesWithAnIDAreRetried(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	for name, id := range map[string]topics.ID{"with": {Publisher: [16]byte{7}, Count: 1}, "without": {}} {
-		for how, err := range map[string]error{"lost": leases.ErrUnknownOutcome, "rejected": &leases.UnavailableError{Reason: "starting"}} {
+		for how, err := range map[string]error{
+			"lost": leases.ErrUnknownOutcome, "rejected": &leases.UnavailableError{Reason: "starting"},
+		} {
 			first, second := &topicStore{}, &topicStore{}
-			first.publish = func(context.Context, topics.Publish, memberpeers.Confirmation) (memberpeers.Receipt, error) {
+			first.publish = func(
+				context.Context, topics.Publish, memberpeers.Confirmation,
+			) (memberpeers.Receipt, error) {
 				return memberpeers.Receipt{}, err
 			}
-			_, got := dialTopicStores(t, first, second).Topics().Publish(ctx, topics.Publish{Topic: "stock", ID: id}, memberpeers.Local)
+			_, got := dialTopicStores(t, first, second).Topics().Publish(ctx, topics.Publish{Topic: "stock", ID: id},
+				memberpeers.Local)
 			repeated := second.takeCalls() == 1
-			if want := name == "with" || how == "rejected"; repeated != want || (got == nil) != want || !want && !errors.Is(got, leases.ErrUnknownOutcome) {
+			if want := name == "with" || how == "rejected"; repeated != want || (got == nil) != want ||
+				!want && !errors.Is(got, leases.ErrUnknownOutcome) {
 				t.Errorf("%s an ID, %s: got %v, repeated: %v, want %v", name, how, got, repeated, want)
 			}
 		}

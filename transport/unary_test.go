@@ -43,7 +43,9 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 			t.Errorf("the backend got the request %+v, want %+v", c, want)
 		}
 		b.last().on(leases.Queued{Name: c.Name, Attempt: c.Attempt, Position: 3}) // ignored without a stream
-		return leases.Grant{Token: held.Token, Proof: leases.Proof{8}, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true}, nil
+		return leases.Grant{
+			Token: held.Token, Proof: leases.Proof{8}, AcquiredAt: time.UnixMilli(1_700_000_000_123), Waited: true,
+		}, nil
 	}
 	b.withdraw = func(_ context.Context, name string, a leases.ID) error {
 		if name != held.Name || a != attempt {
@@ -65,7 +67,8 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 	}
 	reclaims := leases.ReclaimRequest{
 		Proof: leases.Proof{8},
-		Ref:   held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, Attributes: []byte{0, 255},
+		Ref:   held, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7},
+		Attributes: []byte{0, 255},
 		AcquiredAt: time.UnixMilli(1_700_000_000_123),
 	}
 	b.reclaim = func(_ context.Context, epoch uint32, c []leases.ReclaimRequest) ([]error, error) {
@@ -80,8 +83,9 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 	c := client(t, serve(t, b))
 
 	got, err := c.Acquire(ctx, &coorddv1.AcquireRequest{
-		Name: held.Name, Session: session.String(), Attempt: strings.ToUpper(attempt.String()), TtlMs: 15_000, WaitMs: 1<<32 - 1,
-		Owner: &coorddv1.Owner{Label: "billing", Site: "aws", Host: "h1", Pid: 7}, Attributes: []byte{0, 255},
+		Name: held.Name, Session: session.String(), Attempt: strings.ToUpper(attempt.String()), TtlMs: 15_000,
+		WaitMs: 1<<32 - 1,
+		Owner:  &coorddv1.Owner{Label: "billing", Site: "aws", Host: "h1", Pid: 7}, Attributes: []byte{0, 255},
 	})
 	want := &coorddv1.AcquireResponse{
 		Name: held.Name, Session: session.String(), Attempt: attempt.String(), Token: uint64(held.Token), TtlMs: 15_000,
@@ -90,24 +94,30 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 	if err != nil || !proto.Equal(got, want) {
 		t.Errorf("Acquire: got %v, %v, want %v", got, err, want)
 	}
-	if _, err := c.Withdraw(ctx, &coorddv1.WithdrawRequest{Name: held.Name, Session: session.String(), Attempt: attempt.String()}); err != nil {
+	if _, err := c.Withdraw(ctx,
+		&coorddv1.WithdrawRequest{Name: held.Name, Session: session.String(), Attempt: attempt.String()}); err != nil {
 		t.Errorf("Withdraw: %v", err)
 	}
-	if _, err := c.Renew(ctx, &coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}); err != nil {
+	if _, err := c.Renew(ctx,
+		&coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}); err != nil {
 		t.Errorf("Renew: %v", err)
 	}
 	if _, err := c.Reclaim(ctx, &coorddv1.ReclaimRequest{
 		Proof: reclaims.Proof.String(),
 		Name:  held.Name, Session: session.String(), Token: uint64(held.Token), Epoch: 2, TtlMs: 15_000,
-		Owner: &coorddv1.Owner{Label: "billing", Site: "aws", Host: "h1", Pid: 7}, Attributes: []byte{0, 255}, AcquiredAtUnixMs: 1_700_000_000_123,
+		Owner: &coorddv1.Owner{Label: "billing", Site: "aws", Host: "h1", Pid: 7}, Attributes: []byte{0, 255},
+		AcquiredAtUnixMs: 1_700_000_000_123,
 	}); err != nil {
 		t.Errorf("Reclaim: %v", err)
 	}
-	if _, err := c.Release(ctx, &coorddv1.ReleaseRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}); err != nil {
+	if _, err := c.Release(ctx,
+		&coorddv1.ReleaseRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}); err != nil {
 		t.Errorf("Release: %v", err)
 	}
 	for to, want := range map[leases.ID]bool{successor: true, attempt: false} {
-		r, err := c.Transfer(ctx, &coorddv1.TransferRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token), To: to.String()})
+		r, err := c.Transfer(ctx, &coorddv1.TransferRequest{
+			Name: held.Name, Session: session.String(), Token: uint64(held.Token), To: to.String(),
+		})
 		if err != nil || r.Transferred != want {
 			t.Errorf("Transfer: got %v, %v, want %v", r, err, want)
 		}
@@ -126,7 +136,10 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	c := client(t, serve(t, b))
 	id := leases.NewID().String()
 	calls := map[string]func() error{
-		"Acquire": func() error { _, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000}); return err },
+		"Acquire": func() error {
+			_, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000})
+			return err
+		},
 		"Withdraw": func() error {
 			_, err := c.Withdraw(ctx, &coorddv1.WithdrawRequest{Name: "a", Session: id, Attempt: id})
 			return err
@@ -168,8 +181,10 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	}
 	reads := []string{"Get", "List", "Queue", "Check"}
 	for _, want := range []error{
-		&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"}, &leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonBroken},
-		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}}, leases.ErrNoQuorum, &leases.UnavailableError{Reason: "starting"},
+		&leases.NotLeaderError{Node: "n1", Leader: "127.0.0.1:1"},
+		&leases.NotHeldError{Name: "a", Token: 1, Reason: leases.ReasonBroken},
+		&leases.HeldError{Name: "a", Holder: leases.Owner{Label: "b"}}, leases.ErrNoQuorum,
+		&leases.UnavailableError{Reason: "starting"},
 		&leases.GraceError{Epoch: 2, Remaining: time.Minute},
 	} {
 		fail(want)
@@ -181,8 +196,10 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	}
 	fail(leases.ErrClosed) // the node closed, not the client
 	for name, call := range calls {
-		if want := slices.Contains(reads, name); errors.Is(call(), leases.ErrUnavailable) != want || errors.Is(call(), leases.ErrUnknownOutcome) == want {
-			t.Errorf("%s of a node that is closed: got %v, want it unavailable: %v, else an unknown outcome", name, call(), want)
+		if want := slices.Contains(reads, name); errors.Is(call(), leases.ErrUnavailable) != want ||
+			errors.Is(call(), leases.ErrUnknownOutcome) == want {
+			t.Errorf("%s of a node that is closed: got %v, want it unavailable: %v, else an unknown outcome",
+				name, call(), want)
 		}
 	}
 	result := func(each ...error) {
@@ -202,7 +219,8 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	}
 	b.open = func(context.Context) error { return leases.ErrClosed }
 	for name, call := range calls {
-		if err := call(); !slices.Contains(reads, name) && (!errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down")) {
+		if err := call(); !slices.Contains(reads, name) &&
+			(!errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down")) {
 			t.Errorf("%s, nothing opened: got %v, want unavailable", name, err)
 		}
 	}
@@ -286,55 +304,81 @@ func badRequests() []badRequest {
 		// An explicit attempt requires a session.
 		add("Acquire", "session", "32 hexadecimal digits", acquire(func(r *coorddv1.AcquireRequest) { r.Session = x }))
 		if x != "" { // an empty attempt is generated
-			add("Acquire", "attempt", "32 hexadecimal digits", acquire(func(r *coorddv1.AcquireRequest) { r.Attempt = x }))
+			add("Acquire",
+				"attempt", "32 hexadecimal digits", acquire(func(r *coorddv1.AcquireRequest) { r.Attempt = x }))
 		}
-		add("Withdraw", "session", "32 hexadecimal digits", &coorddv1.WithdrawRequest{Name: "a", Session: x, Attempt: id})
-		add("Withdraw", "attempt", "32 hexadecimal digits", &coorddv1.WithdrawRequest{Name: "a", Session: id, Attempt: x})
+		add("Withdraw",
+			"session", "32 hexadecimal digits", &coorddv1.WithdrawRequest{Name: "a", Session: x, Attempt: id})
+		add("Withdraw",
+			"attempt", "32 hexadecimal digits", &coorddv1.WithdrawRequest{Name: "a", Session: id, Attempt: x})
 		add("Reclaim", "session", "32 hexadecimal digits", reclaim(func(r *coorddv1.ReclaimRequest) { r.Session = x }))
 		add("Renew", "session", "32 hexadecimal digits", &coorddv1.RenewRequest{Name: "a", Session: x, Token: 1})
 		add("Release", "session", "32 hexadecimal digits", &coorddv1.ReleaseRequest{Name: "a", Session: x, Token: 1})
-		add("Transfer", "session", "32 hexadecimal digits", &coorddv1.TransferRequest{Name: "a", Session: x, Token: 1, To: id})
-		add("Transfer", "to", "32 hexadecimal digits", &coorddv1.TransferRequest{Name: "a", Session: id, Token: 1, To: x})
+		add("Transfer", "session", "32 hexadecimal digits", &coorddv1.TransferRequest{
+			Name: "a", Session: x, Token: 1, To: id,
+		})
+		add("Transfer", "to", "32 hexadecimal digits", &coorddv1.TransferRequest{
+			Name: "a", Session: id, Token: 1, To: x,
+		})
 	}
 	for _, token := range []uint64{0, uint64(tokens.Max) + 1, 1<<64 - 1} {
 		add("Reclaim", "token", "1 to 9007199254740991", reclaim(func(r *coorddv1.ReclaimRequest) { r.Token = token }))
 		add("Check", "token", "1 to 9007199254740991", &coorddv1.CheckRequest{Name: "a", Token: token})
 		add("Renew", "token", "1 to 9007199254740991", &coorddv1.RenewRequest{Name: "a", Session: id, Token: token})
 		add("Release", "token", "1 to 9007199254740991", &coorddv1.ReleaseRequest{Name: "a", Session: id, Token: token})
-		add("Transfer", "token", "1 to 9007199254740991", &coorddv1.TransferRequest{Name: "a", Session: id, Token: token, To: id})
+		add("Transfer", "token", "1 to 9007199254740991", &coorddv1.TransferRequest{
+			Name: "a", Session: id, Token: token, To: id,
+		})
 	}
 	for _, ttl := range []uint32{1, 999, 300_001, 1<<32 - 1} {
-		add("Acquire", "ttl_ms", "from 1000 to 300000, or 0 for 20000", acquire(func(r *coorddv1.AcquireRequest) { r.TtlMs = ttl }))
+		add("Acquire", "ttl_ms", "from 1000 to 300000, or 0 for 20000",
+			acquire(func(r *coorddv1.AcquireRequest) { r.TtlMs = ttl }))
 	}
 	for _, ttl := range []uint32{0, 999, 300_001, 1<<32 - 1} {
-		add("Reclaim", "ttl_ms", "from 1000 to 300000, as returned by the acquire", reclaim(func(r *coorddv1.ReclaimRequest) { r.TtlMs = ttl }))
+		add("Reclaim", "ttl_ms", "from 1000 to 300000, as returned by the acquire",
+			reclaim(func(r *coorddv1.ReclaimRequest) { r.TtlMs = ttl }))
 	}
 	for _, epoch := range []uint32{0, tokens.MaxEpoch + 1, 1<<32 - 1} {
 		add("Reclaim", "epoch", "from 1 to 2097151", reclaim(func(r *coorddv1.ReclaimRequest) { r.Epoch = epoch }))
 	}
 	for _, at := range []int64{-1, -1 << 63, 253402300799999 + 1, 1<<63 - 1} {
-		add("Reclaim", "acquired_at_unix_ms", "at most 253402300799999", reclaim(func(r *coorddv1.ReclaimRequest) { r.AcquiredAtUnixMs = at }))
+		add("Reclaim", "acquired_at_unix_ms", "at most 253402300799999",
+			reclaim(func(r *coorddv1.ReclaimRequest) { r.AcquiredAtUnixMs = at }))
 	}
 	for _, label := range []string{strings.Repeat("l", 129), "a\x00b"} {
-		add("Reclaim", "owner.label", "at most 128 bytes", reclaim(func(r *coorddv1.ReclaimRequest) { r.Owner = &coorddv1.Owner{Label: label} }))
-		add("Acquire", "owner.label", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Owner = &coorddv1.Owner{Label: label} }))
-		add("Acquire", "owner.site", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Owner = &coorddv1.Owner{Site: label} }))
-		add("Acquire", "owner.host", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Owner = &coorddv1.Owner{Host: label} }))
+		add("Reclaim", "owner.label", "at most 128 bytes", reclaim(func(r *coorddv1.ReclaimRequest) {
+			r.Owner = &coorddv1.Owner{Label: label}
+		}))
+		add("Acquire", "owner.label", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) {
+			r.Owner = &coorddv1.Owner{Label: label}
+		}))
+		add("Acquire", "owner.site", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) {
+			r.Owner = &coorddv1.Owner{Site: label}
+		}))
+		add("Acquire", "owner.host", "at most 128 bytes", acquire(func(r *coorddv1.AcquireRequest) {
+			r.Owner = &coorddv1.Owner{Host: label}
+		}))
 	}
-	add("Acquire", "attributes", "at most 512 bytes", acquire(func(r *coorddv1.AcquireRequest) { r.Attributes = make([]byte, 513) }))
+	add("Acquire", "attributes", "at most 512 bytes", acquire(func(r *coorddv1.AcquireRequest) {
+		r.Attributes = make([]byte, 513)
+	}))
 	add("Reclaim", "proof", "32 hexadecimal digits", reclaim(func(r *coorddv1.ReclaimRequest) { r.Proof = "abc" }))
-	add("Reclaim", "attributes", "at most 512 bytes", reclaim(func(r *coorddv1.ReclaimRequest) { r.Attributes = make([]byte, 513) }))
+	add("Reclaim", "attributes", "at most 512 bytes", reclaim(func(r *coorddv1.ReclaimRequest) {
+		r.Attributes = make([]byte, 513)
+	}))
 	add("List", "prefix", "at most 512 bytes", &coorddv1.ListRequest{Prefix: longer, After: long})
 	add("List", "after", "at most 512 bytes", &coorddv1.ListRequest{Prefix: long, After: longer})
 	add("List", "limit", "from 1 to 1000", &coorddv1.ListRequest{Limit: 1001}, &coorddv1.ListRequest{Limit: 1<<32 - 1})
 	add("Watch", "prefix", "at most 512 bytes", &coorddv1.WatchRequest{Prefix: longer})
-	add("Watch", "epoch", "from 1 to 2097151", &coorddv1.WatchRequest{Epoch: tokens.MaxEpoch + 1}, &coorddv1.WatchRequest{Revision: 5})
+	add("Watch", "epoch", "from 1 to 2097151", &coorddv1.WatchRequest{Epoch: tokens.MaxEpoch + 1},
+		&coorddv1.WatchRequest{Revision: 5})
 	return all
 }
 
 // anyValue lists the fields that accept any value.
 var anyValue = map[string]bool{
-	"AcquireRequest.wait_ms": true, "AcquireRequest.owner": true, "ReclaimRequest.owner": true, "Owner.pid": true, "WatchRequest.revision": true,
+	"AcquireRequest.wait_ms": true, "AcquireRequest.owner": true, "ReclaimRequest.owner": true, "Owner.pid": true,
+	"WatchRequest.revision": true,
 }
 
 func TestInvalidUnaryRequestsAreRejected(t *testing.T) {
@@ -369,8 +413,10 @@ func TestInvalidUnaryRequestsAreRejected(t *testing.T) {
 		covered[fieldOf(c.request, c.field)] = true
 		_, err := callMethod(ctx, cc, c.method, c.request)
 		var invalid *leases.InvalidError
-		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.limits) || len(invalid.Value) > 100 {
-			t.Errorf("case %d, %s of %v: got %v, want field %s reported as invalid with its limits %q", i, c.method, c.request, err, c.field, c.limits)
+		if !errors.As(err, &invalid) || invalid.Field != c.field || !strings.Contains(invalid.Want, c.limits) ||
+			len(invalid.Value) > 100 {
+			t.Errorf("case %d, %s of %v: got %v, want field %s reported as invalid with its limits %q",
+				i, c.method, c.request, err, c.field, c.limits)
 		}
 	}
 	for _, m := range unaryMethods() {
@@ -427,10 +473,13 @@ func callMethod(ctx context.Context, cc *grpc.ClientConn, method string, req pro
 		return r, wire.FromGRPC(err)
 	}
 	resp := map[string]proto.Message{
-		"Acquire": &coorddv1.AcquireResponse{}, "Withdraw": &coorddv1.WithdrawResponse{}, "Renew": &coorddv1.RenewResponse{},
+		"Acquire": &coorddv1.AcquireResponse{}, "Withdraw": &coorddv1.WithdrawResponse{},
+		"Renew":   &coorddv1.RenewResponse{},
 		"Reclaim": &coorddv1.ReclaimResponse{},
-		"Release": &coorddv1.ReleaseResponse{}, "Transfer": &coorddv1.TransferResponse{}, "Get": &coorddv1.GetResponse{},
-		"List": &coorddv1.ListResponse{}, "Queue": &coorddv1.QueueResponse{}, "Check": &coorddv1.CheckResponse{}, "Status": &coorddv1.StatusResponse{},
+		"Release": &coorddv1.ReleaseResponse{}, "Transfer": &coorddv1.TransferResponse{},
+		"Get":  &coorddv1.GetResponse{},
+		"List": &coorddv1.ListResponse{}, "Queue": &coorddv1.QueueResponse{}, "Check": &coorddv1.CheckResponse{},
+		"Status": &coorddv1.StatusResponse{},
 	}[method]
 	if resp == nil {
 		return nil, fmt.Errorf("no such method: %s", method)
@@ -467,7 +516,8 @@ func TestUnaryPanicsBecomeErrors(t *testing.T) {
 		"Renew": &coorddv1.RenewRequest{Name: "a", Session: leases.NewID().String(), Token: 1},
 	} {
 		var internal *wire.InternalError
-		if _, err := callMethod(ctx, cc, method, r); !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
+		if _, err := callMethod(ctx, cc, method, r); !errors.As(err, &internal) ||
+			!strings.Contains(err.Error(), "ouch") {
 			t.Errorf("%s: got %v, want an internal error containing ouch", method, err)
 		}
 	}

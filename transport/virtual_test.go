@@ -79,7 +79,8 @@ func TestStreamWithoutOpenTimesOut(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := finalStatus(t, stream); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "an Open within 5s") {
+		if err := finalStatus(t, stream); !errors.Is(err, leases.ErrInvalid) ||
+			!strings.Contains(err.Error(), "an Open within 5s") {
 			t.Errorf("got %v, want a missing Open error", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
@@ -175,9 +176,11 @@ func TestSearchErrorStatesEachCauseOnce(t *testing.T) {
 			}})()
 		}
 		for addrs, want := range map[string]string{
-			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, n6:7420 (starting); see coordd status for the cause",
-			"n2:7420":                 "cannot reach the leader at n1:7420 (timed out after 500ms)" + advice,
-			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), n1:7420 (timed out after 1s)" + advice,
+			"n3:7420 n5:7420 n6:7420": "no serving node at n3:7420 (connection refused), n5:7420, " +
+				"n6:7420 (starting); see coordd status for the cause",
+			"n2:7420": "cannot reach the leader at n1:7420 (timed out after 500ms)" + advice,
+			"n3:7420 n1:7420 n4:7420": "no serving node at n3:7420, n4:7420 (connection refused), " +
+				"n1:7420 (timed out after 1s)" + advice,
 		} {
 			c := dial(t, transport.DialConfig{Addrs: strings.Fields(addrs), Network: f.Host("client")})
 			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil || err.Error() != want {

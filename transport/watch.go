@@ -19,8 +19,11 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	if err := wire.ValidateWatch(prefix, from); err != nil {
 		return err
 	}
-	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
-		return coorddv1.NewCoorddClient(cc).Watch(ctx, &coorddv1.WatchRequest{Prefix: prefix, Epoch: from.Epoch, Revision: from.Revision})
+	open := func(
+		ctx context.Context, cc grpc.ClientConnInterface,
+	) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
+		return coorddv1.NewCoorddClient(cc).Watch(ctx,
+			&coorddv1.WatchRequest{Prefix: prefix, Epoch: from.Epoch, Revision: from.Revision})
 	}
 	w := &watch{conn: c, domain: leases.DomainOf(prefix)}
 	stopped := false

@@ -28,7 +28,9 @@ var errEnough = errors.New("enough")
 
 // sendBatches returns a fake Watch that sends batches and then fails with err, or stays open if err
 // is nil.
-func sendBatches(err error, batches ...leases.Batch) func(context.Context, string, leases.Position, func(leases.Batch) error) error {
+func sendBatches(
+	err error, batches ...leases.Batch,
+) func(context.Context, string, leases.Position, func(leases.Batch) error) error {
 	return func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
 		for _, b := range batches {
 			if err := on(b); err != nil {
@@ -50,7 +52,9 @@ func at(revision uint64) leases.Batch {
 // largeBatch is a batch of 64 KiB.
 func largeBatch(revision uint64) leases.Batch {
 	b := at(revision)
-	b.Changes = []leases.Change{{Revision: revision, Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 64<<10)}}
+	b.Changes = []leases.Change{
+		{Revision: revision, Kind: leases.ChangeGranted, Name: "a", Token: 1, Attributes: make([]byte, 64<<10)},
+	}
 	return b
 }
 
@@ -60,24 +64,31 @@ func TestWatchBatchesRoundTrip(t *testing.T) {
 	want := []leases.Batch{{At: from}, {At: leases.Position{Epoch: 2, Revision: 9}, Changes: []leases.Change{
 		{
 			Revision: 6, Kind: leases.ChangeGranted, Name: "jobs/ü", Token: tokens.New(1, 7),
-			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, TTL: 15 * time.Second, Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123),
+			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "h1", PID: 7}, TTL: 15 * time.Second,
+			Attributes: []byte{0, 255}, AcquiredAt: time.UnixMilli(1_700_000_000_123),
 		},
-		{Revision: 7, Kind: leases.ChangeTransferred, Name: "jobs/ü", Token: tokens.New(1, 7), Next: tokens.New(1, 8), TTL: time.Second},
+		{
+			Revision: 7, Kind: leases.ChangeTransferred, Name: "jobs/ü", Token: tokens.New(1, 7),
+			Next: tokens.New(1, 8), TTL: time.Second,
+		},
 		{Revision: 9, Kind: leases.ChangeBroken, Name: "jobs/a", Token: 3, Free: true},
 	}}}
-	b := &backend{watch: func(ctx context.Context, prefix string, p leases.Position, on func(leases.Batch) error) error {
+	b := &backend{watch: func(
+		ctx context.Context, prefix string, p leases.Position, on func(leases.Batch) error,
+	) error {
 		if prefix != "jobs/" || p != from {
 			t.Errorf("the backend got a request for the changes of %q since %v", prefix, p)
 		}
 		return sendBatches(nil, want...)(ctx, prefix, p, on)
 	}}
 	var got []leases.Batch
-	err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Watch(ctx, "jobs/", from, func(b leases.Batch) error {
-		if got = append(got, b); len(got) == len(want) {
-			return errEnough
-		}
-		return nil
-	})
+	err := dial(t, transport.DialConfig{Addrs: []string{serve(t, b).addr}}).Watch(ctx, "jobs/", from,
+		func(b leases.Batch) error {
+			if got = append(got, b); len(got) == len(want) {
+				return errEnough
+			}
+			return nil
+		})
 	if err != errEnough || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v and %v, want %+v and the error of its function", got, err, want)
 	}
@@ -97,7 +108,10 @@ func TestEveryKindOfChangeCrossesTheWire(t *testing.T) {
 }
 
 func TestWatchReportsWhyItEnded(t *testing.T) {
-	missed := &leases.MissedError{From: leases.Position{Epoch: 1, Revision: 1}, Oldest: leases.Position{Epoch: 1, Revision: 50}, Newest: leases.Position{Epoch: 1, Revision: 90}}
+	missed := &leases.MissedError{
+		From: leases.Position{Epoch: 1, Revision: 1}, Oldest: leases.Position{Epoch: 1, Revision: 50},
+		Newest: leases.Position{Epoch: 1, Revision: 90},
+	}
 	for _, c := range []struct {
 		name     string
 		end      func(n *node, conn *transport.Conn, cancel func())
@@ -105,12 +119,24 @@ func TestWatchReportsWhyItEnded(t *testing.T) {
 		want     error
 		wantText string
 	}{
-		{"its context ends", func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, nil, context.Canceled, "watch stopped"},
-		{"the connection is closed", func(_ *node, conn *transport.Conn, _ func()) { go conn.Close() }, nil, leases.ErrClosed, "connection is no longer usable"},
-		{"the server is closed", func(n *node, _ *transport.Conn, _ func()) { n.stop() }, nil, leases.ErrUnavailable, "node is shutting down"},
+		{
+			"its context ends", func(_ *node, _ *transport.Conn, cancel func()) { cancel() }, nil, context.Canceled,
+			"watch stopped",
+		},
+		{
+			"the connection is closed", func(_ *node, conn *transport.Conn, _ func()) { go conn.Close() }, nil,
+			leases.ErrClosed, "connection is no longer usable",
+		},
+		{
+			"the server is closed", func(n *node, _ *transport.Conn, _ func()) { n.stop() }, nil,
+			leases.ErrUnavailable, "node is shutting down",
+		},
 		{"it falls behind", nil, missed, leases.ErrMissed, "list the leases again"},
 		{"the node is closed", nil, leases.ErrClosed, leases.ErrUnavailable, "node is shutting down"},
-		{"the node stops", nil, &leases.UnavailableError{Reason: "n1 is stopping"}, leases.ErrUnavailable, "n1 is stopping"},
+		{
+			"the node stops", nil, &leases.UnavailableError{Reason: "n1 is stopping"}, leases.ErrUnavailable,
+			"n1 is stopping",
+		},
 		{"the node has a fault", nil, errors.New("boom"), leases.ErrUnavailable, "boom"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -137,7 +163,8 @@ func TestWatchReportsWhyItEnded(t *testing.T) {
 			if !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.wantText) {
 				t.Errorf("got %v, want %v containing %q", err, c.want, c.wantText)
 			}
-			if c.want != leases.ErrUnavailable && errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) {
+			if c.want != leases.ErrUnavailable && errors.Is(err, leases.ErrUnavailable) ||
+				errors.Is(err, leases.ErrUnknownOutcome) {
 				t.Errorf("got %v, which wrongly matches unavailable or unknown outcome", err)
 			}
 			if !reflect.DeepEqual(received, []leases.Batch{at(5), at(6)}) {
@@ -167,7 +194,8 @@ func TestNextWatchPrefersAnotherNode(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			return sendBatches(&leases.UnavailableError{Reason: name + " breaks"}, at(uint64(10*i)))(ctx, prefix, from, on)
+			return sendBatches(&leases.UnavailableError{Reason: name + " breaks"}, at(uint64(10*i)))(ctx,
+				prefix, from, on)
 		}
 		n.point(name, serve(t, b).addr)
 	}
@@ -187,7 +215,10 @@ func TestNextWatchPrefersAnotherNode(t *testing.T) {
 	watch(leases.ErrUnavailable, "n2:1")
 	watch(leases.ErrUnavailable, "n1:1")
 	// If one node lacks the history, the others are tried.
-	missed := &leases.MissedError{From: leases.Position{Epoch: 1, Revision: 3}, Oldest: leases.Position{Epoch: 1, Revision: 7}, Newest: leases.Position{Epoch: 1, Revision: 9}}
+	missed := &leases.MissedError{
+		From: leases.Position{Epoch: 1, Revision: 3}, Oldest: leases.Position{Epoch: 1, Revision: 7},
+		Newest: leases.Position{Epoch: 1, Revision: 9},
+	}
 	errs["n2:1"] = missed
 	watch(leases.ErrUnavailable, "n2:1", "n3:1")
 	errs["n1:1"] = &leases.UnavailableError{Reason: "starting"}
@@ -195,7 +226,8 @@ func TestNextWatchPrefersAnotherNode(t *testing.T) {
 	watch(leases.ErrMissed, "n1:1", "n2:1", "n3:1")
 	errs["n2:1"], errs["n3:1"] = errs["n1:1"], errs["n1:1"]
 	err := c.Watch(ctx, "", leases.Position{}, nil)
-	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no available node") || !strings.Contains(err.Error(), "n1:1, n2:1, n3:1 (starting)") {
+	if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "no available node") ||
+		!strings.Contains(err.Error(), "n1:1, n2:1, n3:1 (starting)") {
 		t.Errorf("all nodes starting: got %v, want unavailable with the cause", err)
 	}
 }
@@ -204,7 +236,10 @@ func TestWatchFindsAReachableNode(t *testing.T) {
 	t.Parallel()
 	c := dial(t, transport.DialConfig{Addrs: []string{ports.Address(t), hungAddr(t), serve(t, &backend{}).addr}})
 	received := 0
-	if err := c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error { received++; return errEnough }); err != errEnough || received != 1 {
+	if err := c.Watch(timeout(t, 20*time.Second), "", leases.Position{}, func(b leases.Batch) error {
+		received++
+		return errEnough
+	}); err != errEnough || received != 1 {
 		t.Errorf("got %v after %d batches, want one of the third node", err, received)
 	}
 }
@@ -252,7 +287,9 @@ func TestSlowWatcherDoesNotBlockOthers(t *testing.T) {
 	const fills = 200 // far more batches than the buffers hold
 	missed := &leases.MissedError{Newest: leases.Position{Epoch: 1, Revision: fills}}
 	called := make(chan uint64, 2*fills)
-	b := &backend{watch: func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+	b := &backend{watch: func(
+		ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error,
+	) error {
 		for r := range uint64(fills) {
 			if prefix == "slow" {
 				called <- r
@@ -277,7 +314,10 @@ func TestSlowWatcherDoesNotBlockOthers(t *testing.T) {
 	within(t, "the slow reader's first batch", entered)
 	for range 3 {
 		received := 0
-		if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { received++; return nil }); !errors.Is(err, leases.ErrMissed) || received != fills {
+		if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error {
+			received++
+			return nil
+		}); !errors.Is(err, leases.ErrMissed) || received != fills {
 			t.Fatalf("concurrent watch: got %d batches and %v, want all %d", received, err, fills)
 		}
 		if _, err := conn.Get(ctx, "a"); err == nil || !errors.Is(err, leases.ErrUnavailable) { // the fake has no name
@@ -306,13 +346,17 @@ func TestWatchesAreLimited(t *testing.T) {
 	started, ended := make(chan struct{}), make(chan error, 2)
 	for range 2 {
 		go func() {
-			ended <- conn.Watch(watching, "", leases.Position{}, func(leases.Batch) error { started <- struct{}{}; return nil })
+			ended <- conn.Watch(watching, "", leases.Position{}, func(leases.Batch) error {
+				started <- struct{}{}
+				return nil
+			})
 		}()
 	}
 	within(t, "a watch", started)
 	within(t, "a watch", started)
 	err := conn.Watch(ctx, "", leases.Position{}, nil)
-	if exhausted := (*leases.ExhaustedError)(nil); !errors.As(err, &exhausted) || exhausted.Limit != 2 || exhausted.Resource != "watches" {
+	if exhausted := (*leases.ExhaustedError)(nil); !errors.As(err, &exhausted) || exhausted.Limit != 2 ||
+		exhausted.Resource != "watches" {
 		t.Errorf("one watch too many: got %v, want an error that names the limit of 2", err)
 	}
 	stop()
@@ -364,7 +408,8 @@ func TestIdleWatchLastsUntilPartition(t *testing.T) {
 		}
 		time.Sleep(50 * time.Second) // less than the idle timeout
 		go func() {
-			watched <- c.Watch(t.Context(), "", leases.Position{}, func(b leases.Batch) error { received <- b; return nil })
+			watched <- c.Watch(t.Context(), "", leases.Position{},
+				func(b leases.Batch) error { received <- b; return nil })
 		}()
 		<-received
 		for i := range 3 {
@@ -404,11 +449,15 @@ func TestServerCloseEndsWaitingCalls(t *testing.T) {
 	c := client(t, n)
 	ctx := timeout(t, 60*time.Second)
 	started, closed := make(chan struct{}, 2*each), make(chan struct{})
-	watches, idle, acquires, sessionAcquires := make(chan error, each), make(chan error, each), make(chan error, each), make(chan error, each)
+	watches, idle, acquires, sessionAcquires := make(chan error, each), make(chan error, each), make(chan error, each),
+		make(chan error, each)
 	conn := dial(t, transport.DialConfig{Addrs: []string{n.addr}})
 	for i := range each {
 		go func() {
-			watches <- conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { started <- struct{}{}; return nil })
+			watches <- conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error {
+				started <- struct{}{}
+				return nil
+			})
 		}()
 		go func() {
 			stream, err := c.Watch(ctx, &coorddv1.WatchRequest{})
@@ -444,7 +493,8 @@ func TestServerCloseEndsWaitingCalls(t *testing.T) {
 	close(closed)
 	for range each {
 		for what, ended := range map[string]<-chan error{"a watch": watches, "a watch that is not read": idle} {
-			if err := within(t, what, ended); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "node is shutting down") {
+			if err := within(t, what, ended); !errors.Is(err, leases.ErrUnavailable) ||
+				!strings.Contains(err.Error(), "node is shutting down") {
 				t.Fatalf("%s: got %v, want a shutdown error", what, err)
 			}
 		}
@@ -465,16 +515,17 @@ func TestServerCloseEndsWaitingCalls(t *testing.T) {
 func TestStalledWatchersDoNotBlockServerClose(t *testing.T) {
 	t.Parallel()
 	full := make(chan struct{}, 1)
-	n := serve(t, &backend{watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
-		for r := uint64(0); ; r++ {
-			if err := on(largeBatch(r)); err != nil {
-				return err
+	n := serve(t,
+		&backend{watch: func(ctx context.Context, _ string, _ leases.Position, on func(leases.Batch) error) error {
+			for r := uint64(0); ; r++ {
+				if err := on(largeBatch(r)); err != nil {
+					return err
+				}
+				if r == 10 {
+					full <- struct{}{}
+				}
 			}
-			if r == 10 {
-				full <- struct{}{}
-			}
-		}
-	}})
+		}})
 	for range 5 {
 		stream, err := client(t, n).Watch(timeout(t, 60*time.Second), &coorddv1.WatchRequest{})
 		if err != nil {

@@ -14,14 +14,16 @@ import (
 func TestBinaryEncodingIsCanonical(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := drawClock(t), drawClock(t)
-		if got, rest, err := ReadClock(append(a.AppendBinary(nil), 7), MaxEntries); err != nil || !equal(got, a) || len(rest) != 1 {
+		if got, rest, err := ReadClock(append(a.AppendBinary(nil), 7), MaxEntries); err != nil || !equal(got, a) ||
+			len(rest) != 1 {
 			t.Errorf("got %v, %v, %v, want %v", got, rest, err, a)
 		}
 		if equal(a, b) != bytes.Equal(a.AppendBinary(nil), b.AppendBinary(nil)) {
 			t.Errorf("%v and %v: got %x and %x", a, b, a.AppendBinary(nil), b.AppendBinary(nil))
 		}
 		c, d := drawContext(t), drawContext(t)
-		if got, rest, err := ReadContext(append(c.AppendBinary(nil), 7), MaxEntries); err != nil || !got.Equal(c) || len(rest) != 1 {
+		if got, rest, err := ReadContext(append(c.AppendBinary(nil), 7), MaxEntries); err != nil || !got.Equal(c) ||
+			len(rest) != 1 {
 			t.Errorf("got %v, %v, %v, want %v", list(got), rest, err, list(c))
 		}
 		if c.Equal(d) != bytes.Equal(c.AppendBinary(nil), d.AppendBinary(nil)) {
@@ -60,7 +62,10 @@ func TestReadContextRejectsMalformedInput(t *testing.T) {
 		{"truncated varint", []byte{0x80}},
 		{"overlong varint", encode([]byte{0x81, 0}, a, 1, 0)},
 		{"a number of 70 bits", bytes.Repeat([]byte{0xff}, 11)},
-		{"too many", NewContext(Interval{a, 1, 1}, Interval{a, 3, 3}, Interval{a, 5, 5}, Interval{a, 7, 7}, Interval{b, 1, 1}).AppendBinary(nil)},
+		{
+			"too many", NewContext(Interval{a, 1, 1}, Interval{a, 3, 3}, Interval{a, 5, 5}, Interval{a, 7, 7},
+				Interval{b, 1, 1}).AppendBinary(nil),
+		},
 		{"far too many", encode(math.MaxInt, a, 1, 0)},
 		{"missing interval", encode(2, a, 1, 0)},
 		{"half an actor", encode(1, a)[:9]},
@@ -119,7 +124,8 @@ func TestReadLimitIsClamped(t *testing.T) {
 	for i := range all {
 		all[i] = Interval{Actor{}, uint64(2*i + 1), uint64(2*i + 1)}
 	}
-	if c, _, err := ReadContext(NewContext(all[:MaxEntries]...).AppendBinary(nil), math.MaxInt); err != nil || c.Len() != MaxEntries {
+	if c, _, err := ReadContext(NewContext(all[:MaxEntries]...).AppendBinary(nil), math.MaxInt); err != nil ||
+		c.Len() != MaxEntries {
 		t.Errorf("MaxEntries: got %d intervals, %v", c.Len(), err)
 	}
 	if _, _, err := ReadContext(NewContext(all...).AppendBinary(nil), math.MaxInt); !errors.Is(err, ErrMalformed) {
@@ -158,7 +164,8 @@ func allocatedBytes(t *testing.T, read func() error) uint64 {
 func FuzzReadContext(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(Context{}.AppendBinary(nil))
-	f.Add(NewContext(Interval{Actor{1}, 1, 4}, Interval{Actor{1}, 6, 300}, Interval{Actor{2}, 7, MaxCounter}).AppendBinary(nil))
+	f.Add(NewContext(Interval{Actor{1}, 1, 4}, Interval{Actor{1}, 6, 300},
+		Interval{Actor{2}, 7, MaxCounter}).AppendBinary(nil))
 	f.Add(encode(2, Actor{1}, 1, 2, Actor{1}, 4, 0))
 	f.Add(encode(math.MaxInt, Actor{1}))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -166,7 +173,8 @@ func FuzzReadContext(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if again := c.AppendBinary(nil); c.Len() > 16 || !bytes.Equal(again, b[:len(b)-len(rest)]) || !NewContext(list(c)...).Equal(c) {
+		if again := c.AppendBinary(nil); c.Len() > 16 || !bytes.Equal(again, b[:len(b)-len(rest)]) ||
+			!NewContext(list(c)...).Equal(c) {
 			t.Errorf("%v: got %x from %x", list(c), again, b)
 		}
 	})
@@ -183,7 +191,8 @@ func FuzzReadClock(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if again := c.AppendBinary(nil); c.Len() > 16 || !bytes.Equal(again, b[:len(b)-len(rest)]) || !equal(NewClock(c.entries...), c) {
+		if again := c.AppendBinary(nil); c.Len() > 16 || !bytes.Equal(again, b[:len(b)-len(rest)]) ||
+			!equal(NewClock(c.entries...), c) {
 			t.Errorf("%v: got %x from %x", c, again, b)
 		}
 	})

@@ -7,7 +7,8 @@ import "pgregory.net/rapid"
 func drawActor(t *rapid.T) Actor { return Actor{byte(rapid.IntRange(0, 5).Draw(t, "actor"))} }
 
 func drawCounter(t *rapid.T) uint64 {
-	return rapid.OneOf(rapid.Uint64Range(1, 6), rapid.Uint64Range(1, MaxCounter), rapid.Just(uint64(MaxCounter))).Draw(t, "counter")
+	return rapid.OneOf(rapid.Uint64Range(1, 6), rapid.Uint64Range(1, MaxCounter),
+		rapid.Just(uint64(MaxCounter))).Draw(t, "counter")
 }
 
 func drawClock(t *rapid.T) Clock {

@@ -44,7 +44,8 @@ func (p *Process) Receive(c Clock) (Clock, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if local, remote := p.clock.Get(p.actor), c.Get(p.actor); remote > local {
-		return Clock{}, fmt.Errorf("%w clock: counter %d for local actor %v exceeds %d; use a new actor at each start", ErrMalformed, remote, p.actor, local)
+		return Clock{}, fmt.Errorf("%w clock: counter %d for local actor %v exceeds %d; use a new actor at each start",
+			ErrMalformed, remote, p.actor, local)
 	}
 	p.clock = p.clock.Merge(c)
 	return p.advance(), nil

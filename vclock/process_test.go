@@ -54,7 +54,8 @@ func TestProcessClocksMatchEventGraph(t *testing.T) {
 					want = After
 				}
 				if got := a.clock.Compare(b.clock); got != want {
-					t.Fatalf("seed %d: event %d, %v, to %d, %v: got %v, want %v", seed, i, a.clock, j, b.clock, got, want)
+					t.Fatalf("seed %d: event %d, %v, to %d, %v: got %v, want %v",
+						seed, i, a.clock, j, b.clock, got, want)
 				}
 			}
 		}
@@ -71,7 +72,8 @@ func TestReceiveRejectsFutureLocalEvents(t *testing.T) {
 	if got := p.Clock(); got.Compare(before) != Equal {
 		t.Errorf("got %v, want %v", got, before)
 	}
-	if got, err := p.Receive(NewClock(Entry{Actor{1}, 1}, Entry{Actor{2}, 5})); err != nil || got.Compare(clock(0, 2, 5)) != Equal {
+	if got, err := p.Receive(NewClock(Entry{Actor{1}, 1}, Entry{Actor{2}, 5})); err != nil ||
+		got.Compare(clock(0, 2, 5)) != Equal {
 		t.Errorf("got %v, %v", got, err)
 	}
 }

@@ -210,7 +210,8 @@ func (w *simulation) write(client, node, key int, deleted, acked bool) {
 	d := w.dot(n, key)
 	v := a.testValue
 	v.event = w.addEvent(event{a.before, v.n})
-	w.logf("client %d writes key %d at node %d: event %d, %v, having seen %v; n %d, deleted %v, acked %v", client, key, node, v.event, d, list(a.context), v.n, v.deleted, acked)
+	w.logf("client %d writes key %d at node %d: event %d, %v, having seen %v; n %d, deleted %v, acked %v",
+		client, key, node, v.event, d, list(a.context), v.n, v.deleted, acked)
 	h.state = h.state.Write(a.context, d, v)
 	h.known = h.known.or(a.before).with(v.event)
 	w.check(node, key)

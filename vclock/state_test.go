@@ -13,7 +13,8 @@ func TestCompactRemovesRetiredActors(t *testing.T) {
 	if want := UpTo(y, 5).Union(UpTo(z, 2)); !got.Context.Equal(want) || !slices.Equal(got.Versions, s.Versions) {
 		t.Errorf("got %v and %v, want %v and %v", list(got.Context), got.Versions, list(want), s.Versions)
 	}
-	if got := s.Drop(s.Context).Compact(func(a Actor) bool { return a != z }); !got.Context.Equal(UpTo(z, 2)) || len(got.Versions) != 0 || got.IsZero() {
+	if got := s.Drop(s.Context).Compact(func(a Actor) bool { return a != z }); !got.Context.Equal(UpTo(z, 2)) ||
+		len(got.Versions) != 0 || got.IsZero() {
 		t.Errorf("got %v and %v, want only the dots of z", list(got.Context), got.Versions)
 	}
 	if got := s.Drop(s.Context).Compact(func(Actor) bool { return true }); !got.IsZero() {

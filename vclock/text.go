@@ -45,7 +45,8 @@ func ParseDot(s string) (Dot, error) {
 func parseCounter(s string) (uint64, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || n == 0 || n > MaxCounter || s[0] == '0' {
-		return 0, fmt.Errorf("%w counter %.40q: want a decimal number from 1 to %d", ErrMalformed, s, uint64(MaxCounter))
+		return 0, fmt.Errorf("%w counter %.40q: want a decimal number from 1 to %d",
+			ErrMalformed, s, uint64(MaxCounter))
 	}
 	return n, nil
 }
@@ -130,7 +131,8 @@ func ParseContext(s string, limit int) (Context, error) {
 	// The decoder would skip line breaks.
 	b, err := contextText.DecodeString(encoded)
 	if err != nil || strings.ContainsAny(encoded, "\r\n") {
-		return Context{}, fmt.Errorf("context: %w text %.40q: want URL-safe base64 without padding after %q", ErrMalformed, s, contextVersion)
+		return Context{}, fmt.Errorf("context: %w text %.40q: want URL-safe base64 without padding after %q",
+			ErrMalformed, s, contextVersion)
 	}
 	c, rest, err := ReadContext(b, MaxEntries)
 	if err != nil {

@@ -68,26 +68,32 @@ func TestParseRejectsMalformedText(t *testing.T) {
 			t.Errorf("%s of %d bytes: error message has %d bytes", what, len(s), len(err.Error()))
 		}
 	}
-	for _, s := range []string{"", "0", text1[1:], text1 + "0", strings.ToUpper(text2), "0x" + text1[2:], strings.Repeat("é", 16), strings.Repeat("f", 1e6)} {
+	for _, s := range []string{
+		"", "0", text1[1:], text1 + "0", strings.ToUpper(text2), "0x" + text1[2:], strings.Repeat("é", 16),
+		strings.Repeat("f", 1e6),
+	} {
 		_, err := ParseActor(s)
 		rejected("actor", s, err)
 	}
 	for _, s := range []string{
-		"", ":", text1, text1 + ":", text1 + ":0", text1 + ":01", text1 + ":+1", text1 + ":1 ", text1 + ":1:1", text1 + ":1e3", text1 + ":-1",
+		"", ":", text1, text1 + ":", text1 + ":0", text1 + ":01", text1 + ":+1", text1 + ":1 ", text1 + ":1:1",
+		text1 + ":1e3", text1 + ":-1",
 		text1 + ":9007199254740992", text1 + ":18446744073709551617", ":1", strings.Repeat("1", 1e6),
 	} {
 		_, err := ParseDot(s)
 		rejected("dot", s, err)
 	}
 	for _, s := range []string{
-		",", text1, text1 + ":1,", "," + text1 + ":1", text1 + ":1, " + text2 + ":1", text2 + ":1," + text1 + ":1", text1 + ":1," + text1 + ":2",
+		",", text1, text1 + ":1,", "," + text1 + ":1", text1 + ":1, " + text2 + ":1", text2 + ":1," + text1 + ":1",
+		text1 + ":1," + text1 + ":2",
 		strings.Repeat(",", 1e6), strings.Repeat(",", 3),
 	} {
 		_, err := ParseClock(s, 4)
 		rejected("clock", s, err)
 	}
 	for _, s := range []string{
-		"", "1", "1.", "AA", "2.AA", "1.AA=", "1.AA==", "1.AB", "1.AAA", "1.AA\n", "1.\r\nAA", "1.A", "1.AQEAAAAAAAAAAAAAAAAAAAAB", "1.+/8", " 1.AA",
+		"", "1", "1.", "AA", "2.AA", "1.AA=", "1.AA==", "1.AB", "1.AAA", "1.AA\n", "1.\r\nAA", "1.A",
+		"1.AQEAAAAAAAAAAAAAAAAAAAAB", "1.+/8", " 1.AA",
 		"1." + strings.Repeat("A", 1e6),
 	} {
 		_, err := ParseContext(s, 100)
@@ -103,7 +109,8 @@ func TestLargestContextRoundTripsAsText(t *testing.T) {
 	c := NewContext(all...)
 	var got Context
 	text, _ := c.MarshalText()
-	if err := got.UnmarshalText(text); err != nil || !got.Equal(c) || len(text) > maxContextText || len(text) < maxContextText-4 {
+	if err := got.UnmarshalText(text); err != nil || !got.Equal(c) || len(text) > maxContextText ||
+		len(text) < maxContextText-4 {
 		t.Errorf("got %d bytes of at most %d, %v", len(text), maxContextText, err)
 	}
 }
@@ -116,15 +123,22 @@ func TestJSONRoundTrip(t *testing.T) {
 		Context Context     `json:"context"`
 		Of      map[Dot]int `json:"of"`
 	}
-	want := doc{Actor{1}, Dot{Actor{255}, 2}, NewClock(Entry{Actor{255}, MaxCounter}, Entry{Actor{1}, 1}), UpTo(Actor{1}, 3), map[Dot]int{{Actor{1}, 1}: 7}}
-	text := `{"actor":"` + text1 + `","dot":"` + text2 + `:2","clock":{"` + text1 + `":1,"` + text2 + `":9007199254740991},` +
+	want := doc{
+		Actor{1},
+		Dot{Actor{255}, 2},
+		NewClock(Entry{Actor{255}, MaxCounter}, Entry{Actor{1}, 1}), UpTo(Actor{1}, 3),
+		map[Dot]int{{Actor{1}, 1}: 7},
+	}
+	text := `{"actor":"` + text1 + `","dot":"` + text2 + `:2","clock":{"` + text1 + `":1,"` + text2 +
+		`":9007199254740991},` +
 		`"context":"1.AQEAAAAAAAAAAAAAAAAAAAABAg","of":{"` + text1 + `:1":7}}`
 	b, err := json.Marshal(want)
 	if err != nil || string(b) != text {
 		t.Fatalf("got %s, %v, want %s", b, err, text)
 	}
 	var got doc
-	if err := json.Unmarshal(b, &got); err != nil || got.Actor != want.Actor || got.Dot != want.Dot || !equal(got.Clock, want.Clock) || !got.Context.Equal(want.Context) || got.Of[Dot{Actor{1}, 1}] != 7 {
+	if err := json.Unmarshal(b, &got); err != nil || got.Actor != want.Actor || got.Dot != want.Dot ||
+		!equal(got.Clock, want.Clock) || !got.Context.Equal(want.Context) || got.Of[Dot{Actor{1}, 1}] != 7 {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 	if b, err := json.Marshal(Clock{}); err != nil || string(b) != "{}" {
@@ -146,7 +160,8 @@ func TestClockValidatesJSON(t *testing.T) {
 	}
 	one := `{"` + text1 + `":`
 	for _, in := range []string{
-		`[]`, `1`, `"x"`, `true`, `{"":1}`, `{"x":1}`, one + `0}`, one + `-1}`, one + `1.0}`, one + `1e3}`, one + `9007199254740992}`, one + `"1"}`, one + `null}`, one + `[1]}`, one + `{}}`,
+		`[]`, `1`, `"x"`, `true`, `{"":1}`, `{"x":1}`, one + `0}`, one + `-1}`, one + `1.0}`, one + `1e3}`,
+		one + `9007199254740992}`, one + `"1"}`, one + `null}`, one + `[1]}`, one + `{}}`,
 		one + `1,"` + text1 + `":2}`, one + `1,"` + text1 + `":1}`,
 	} {
 		got := clock(9)

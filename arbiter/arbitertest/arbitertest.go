@@ -43,7 +43,8 @@ var checks = []check{
 func Run(t *testing.T, open func(*testing.T) arbiter.Store) {
 	for _, c := range checks {
 		t.Run(c.name, func(t *testing.T) {
-			ctx, cancel := context.WithTimeoutCause(t.Context(), checkTimeout, fmt.Errorf("the check took longer than %v", checkTimeout))
+			ctx, cancel := context.WithTimeoutCause(t.Context(), checkTimeout,
+				fmt.Errorf("the check took longer than %v", checkTimeout))
 			defer cancel()
 			if err := c.run(ctx, open(t)); err != nil {
 				t.Fatal(err)

@@ -48,7 +48,9 @@ func alterLoads(m *arbiter.Memory, f func(r *arbiter.Register)) *buggyStore {
 
 // alterErrors returns a store that passes each CompareAndSwap error through f.
 func alterErrors(m *arbiter.Memory, f func(error) error) *buggyStore {
-	return &buggyStore{Memory: m, swap: func(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	return &buggyStore{Memory: m, swap: func(
+		ctx context.Context, key string, from arbiter.Version, w arbiter.Write,
+	) error {
 		if err := m.CompareAndSwap(ctx, key, from, w); err != nil {
 			return f(err)
 		}
@@ -78,7 +80,9 @@ func TestEachCheckDetectsABug(t *testing.T) {
 				return err
 			})
 		}},
-		{"a conflict is reported as unreachable", "conflict reports the current state", func(m *arbiter.Memory) *buggyStore {
+		{"a conflict is reported as unreachable", "conflict reports the current state", func(
+			m *arbiter.Memory,
+		) *buggyStore {
 			return alterErrors(m, func(err error) error { return arbiter.Unreachable("k", err) })
 		}},
 		{"space is trimmed", "data round-trips", func(m *arbiter.Memory) *buggyStore {
@@ -87,7 +91,9 @@ func TestEachCheckDetectsABug(t *testing.T) {
 		{"the caller's buffer is kept", "caller's buffer is not retained", aliased},
 		{"read, then write", "one concurrent writer wins", nonAtomic},
 		{"a retry is a conflict", "retry is recognized by its nonce", func(m *arbiter.Memory) *buggyStore {
-			return &buggyStore{Memory: m, swap: func(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+			return &buggyStore{Memory: m, swap: func(
+				ctx context.Context, key string, from arbiter.Version, w arbiter.Write,
+			) error {
 				if r, err := m.Load(ctx, key); err == nil && r.Version == from+1 {
 					return &arbiter.ConflictError{Key: key, From: from, Found: r}
 				}
@@ -103,7 +109,9 @@ func TestEachCheckDetectsABug(t *testing.T) {
 			})
 		}},
 		{"oversized data is truncated", "invalid writes are rejected", func(m *arbiter.Memory) *buggyStore {
-			return &buggyStore{Memory: m, swap: func(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+			return &buggyStore{Memory: m, swap: func(
+				ctx context.Context, key string, from arbiter.Version, w arbiter.Write,
+			) error {
 				w.Data = w.Data[:min(len(w.Data), 10)]
 				return m.CompareAndSwap(ctx, key, from, w)
 			}}
@@ -168,7 +176,9 @@ func aliased(m *arbiter.Memory) *buggyStore {
 
 // nonAtomic compares and writes in two steps, like a store without conditional writes.
 func nonAtomic(m *arbiter.Memory) *buggyStore {
-	return &buggyStore{Memory: m, swap: func(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	return &buggyStore{Memory: m, swap: func(
+		ctx context.Context, key string, from arbiter.Version, w arbiter.Write,
+	) error {
 		r, err := m.Load(ctx, key)
 		if err != nil {
 			return err

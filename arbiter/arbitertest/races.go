@@ -113,7 +113,8 @@ func (o *observer) load(ctx context.Context) (arbiter.Register, error) {
 		return r, fmt.Errorf("load started after version %d was seen, but returned version %d", floor, r.Version)
 	}
 	if nonce, ok := o.nonces.Load(r.Version); ok && nonce != r.Nonce {
-		return r, fmt.Errorf("version %d: loaded nonce %v, but the acknowledged write had nonce %v", r.Version, r.Nonce, nonce)
+		return r, fmt.Errorf("version %d: loaded nonce %v, but the acknowledged write had nonce %v",
+			r.Version, r.Nonce, nonce)
 	}
 	o.observe(r.Version)
 	return r, nil

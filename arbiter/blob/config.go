@@ -80,7 +80,9 @@ func open(c Config, base *http.Transport) (*Store, error) {
 
 // client returns a cache of clients, each with a fixed key or token. The SDK's own cache would fetch
 // a token within a call, whose deadline may be too short for that.
-func (c Config) client(address string, options *container.ClientOptions, base *http.Transport) *remote.Credential[*container.Client] {
+func (c Config) client(
+	address string, options *container.ClientOptions, base *http.Transport,
+) *remote.Credential[*container.Client] {
 	if c.KeyFile != "" || os.Getenv(keyVariable) != "" {
 		source, read := keyVariable, func() (string, error) { return os.Getenv(keyVariable), nil }
 		if c.KeyFile != "" {
@@ -123,7 +125,9 @@ func fetchToken(ctx context.Context, workload bool, o azcore.ClientOptions) (_ a
 		identity, err = azidentity.NewWorkloadIdentityCredential(
 			&azidentity.WorkloadIdentityCredentialOptions{ClientOptions: o, DisableInstanceDiscovery: true})
 	} else {
-		identity, err = azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{ClientOptions: o})
+		identity, err = azidentity.NewDefaultAzureCredential(
+			&azidentity.DefaultAzureCredentialOptions{ClientOptions: o},
+		)
 	}
 	if err != nil {
 		return azcore.AccessToken{}, err

@@ -13,7 +13,9 @@ import (
 )
 
 // admin makes one container management call.
-func admin[Options, Out any](ctx context.Context, s *Store, call func(*container.Client, context.Context, *Options) (Out, error)) (out Out, _ error) {
+func admin[Options, Out any](
+	ctx context.Context, s *Store, call func(*container.Client, context.Context, *Options) (Out, error),
+) (out Out, _ error) {
 	err := s.calls.Admin(ctx, s.request(func(ctx context.Context, c *container.Client) (err error) {
 		out, err = call(c, ctx, nil)
 		return err

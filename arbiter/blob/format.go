@@ -46,7 +46,8 @@ func parse(content []byte) (r arbiter.Register, checksum string, _ error) {
 	var nonce []byte
 	line, data, _ := bytes.Cut(content, []byte("\n"))
 	if _, err := fmt.Sscanf(string(line)+"\n", header, &r.Version, &nonce, &checksum); err != nil || r.Version == 0 {
-		return arbiter.Register{}, "", fmt.Errorf("blob is %w: another program wrote it, so use a different container", arbiter.ErrNotRegister)
+		return arbiter.Register{}, "", fmt.Errorf("blob is %w: another program wrote it, so use a different container",
+			arbiter.ErrNotRegister)
 	}
 	copy(r.Nonce[:], nonce)
 	r.Data = data

@@ -100,7 +100,8 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 				}
 			}
 			// The ETag can change while the version does not, for example after a copy.
-			if outcome, err := s.get(key, &found)(ctx); err != nil || found.err != nil || !remote.Matches(found.Register, from, w) {
+			if outcome, err := s.get(key, &found)(ctx); err != nil || found.err != nil ||
+				!remote.Matches(found.Register, from, w) {
 				return outcome, err
 			}
 		}

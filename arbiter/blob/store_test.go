@@ -72,7 +72,9 @@ func TestConformance(t *testing.T) {
 
 func TestNetworkFaults(t *testing.T) {
 	u, _ := url.Parse(azuritelocal.Endpoint(t))
-	remotetest.Run(t, u.Host, func(t *testing.T, via, name string) remotetest.Store { return openLocal(t, "http://"+via, name) })
+	remotetest.Run(t, u.Host, func(t *testing.T, via, name string) remotetest.Store {
+		return openLocal(t, "http://"+via, name)
+	})
 }
 
 func TestChangedBlobs(t *testing.T) {
@@ -129,7 +131,8 @@ func TestWriteAfterLoadTakesOneRequest(t *testing.T) {
 		}
 	})
 	_, err := s.Load(t.Context(), "k")
-	must(t, errors.Join(err, s.CompareAndSwap(t.Context(), "k", 7, write("a")), s.CompareAndSwap(t.Context(), "k", 8, write("b"))))
+	must(t, errors.Join(err, s.CompareAndSwap(t.Context(), "k", 7, write("a")),
+		s.CompareAndSwap(t.Context(), "k", 8, write("b"))))
 	if n := requests.Load(); n != 3 {
 		t.Errorf("got %d requests, want 3", n)
 	}
@@ -154,7 +157,8 @@ func TestResponseDeterminesOutcome(t *testing.T) {
 			tries.Add(1)
 			fail(w, tt.status, tt.code)
 		})
-		if err := s.CompareAndSwap(t.Context(), "k", tt.from, write("x")); !errors.Is(err, tt.want) || tries.Load() != tt.tries {
+		if err := s.CompareAndSwap(t.Context(), "k", tt.from, write("x")); !errors.Is(err, tt.want) ||
+			tries.Load() != tt.tries {
 			t.Errorf("%+v: got %v after %d tries", tt, err, tries.Load())
 		}
 	}
@@ -174,7 +178,8 @@ func TestReplacedKeyFileIsRead(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
 	must(t, os.WriteFile(file, []byte(base64.StdEncoding.EncodeToString([]byte("old"))), 0o600))
 	s := openStore(t, Config{Endpoint: azuritelocal.Endpoint(t), Container: name, KeyFile: file}, new(http.Transport))
-	if _, err := s.Load(t.Context(), "k"); err == nil || !strings.Contains(err.Error(), "credentials from key file "+file) {
+	if _, err := s.Load(t.Context(), "k"); err == nil ||
+		!strings.Contains(err.Error(), "credentials from key file "+file) {
 		t.Errorf("got %v, want an error that names the file", err)
 	}
 	must(t, os.WriteFile(file, []byte(azuritelocal.Key+"\n"), 0o600))
@@ -189,7 +194,9 @@ func TestWorkloadIdentityWithShortDeadlines(t *testing.T) {
 		w.Header().Set("Content-Type", "application/json")
 		switch tenant := "https://" + r.Host + "/tenant"; {
 		case strings.HasSuffix(r.URL.Path, "/openid-configuration"):
-			fmt.Fprintf(w, `{"issuer":"%s/v2.0","authorization_endpoint":"%[1]s/authorize","token_endpoint":"%[1]s/token"}`, tenant)
+			fmt.Fprintf(w,
+				`{"issuer":"%s/v2.0","authorization_endpoint":"%[1]s/authorize","token_endpoint":"%[1]s/token"}`,
+				tenant)
 		case r.FormValue("client_assertion") == "new":
 			_, _ = io.WriteString(w, `{"access_token":"granted","expires_in":3600}`)
 		case r.Header.Get("Authorization") == "Bearer granted":
@@ -212,7 +219,8 @@ func TestWorkloadIdentityWithShortDeadlines(t *testing.T) {
 	}
 	must(t, os.WriteFile(file, []byte("old"), 0o600))
 	s := openStore(t, Config{Endpoint: server.URL, Container: "coordd"}, server.Client().Transport.(*http.Transport))
-	if _, err := s.Load(t.Context(), "k"); err == nil || !strings.Contains(err.Error(), "credentials from Microsoft Entra") || strings.Contains(err.Error(), "\n") {
+	if _, err := s.Load(t.Context(), "k"); err == nil ||
+		!strings.Contains(err.Error(), "credentials from Microsoft Entra") || strings.Contains(err.Error(), "\n") {
 		t.Errorf("got %v, want one line that names the source", err)
 	}
 	must(t, os.WriteFile(file, []byte("new"), 0o600))

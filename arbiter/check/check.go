@@ -41,7 +41,9 @@ func Run(ctx context.Context, s Store, limits Limits) Report {
 	defer cancel()
 	r := Report{Findings: s.Settings(limited)}
 	if errors.Is(limited.Err(), context.DeadlineExceeded) {
-		r.Findings = []Finding{Fail("settings", "no response within %v; check the address and the network", settingsTimeout)}
+		r.Findings = []Finding{
+			Fail("settings", "no response within %v; check the address and the network", settingsTimeout),
+		}
 	}
 	r.Findings = append(r.Findings, checkReads(ctx, s, limits, &r))
 	if r.Reads > 0 {

@@ -23,10 +23,14 @@ func (s slowStore) Load(ctx context.Context, key string) (arbiter.Register, erro
 }
 
 func TestRunRatesRoundTrips(t *testing.T) {
-	for delay, want := range map[time.Duration]Severity{time.Second: OK, 2 * time.Second: Warning, 3 * time.Second: Failed} {
+	for delay, want := range map[time.Duration]Severity{
+		time.Second: OK, 2 * time.Second: Warning, 3 * time.Second: Failed,
+	} {
 		bubble.Test(t, func(t *testing.T) {
-			r := Run(t.Context(), slowStore{arbiter.NewMemory(), delay}, Limits{time.Second, 2 * time.Second, "of a reason"})
-			if r.Severity() != want || r.Median != delay || strings.Contains(r.Findings[0].Detail, "because of a reason") == (want == OK) {
+			r := Run(t.Context(), slowStore{arbiter.NewMemory(), delay},
+				Limits{time.Second, 2 * time.Second, "of a reason"})
+			if r.Severity() != want || r.Median != delay ||
+				strings.Contains(r.Findings[0].Detail, "because of a reason") == (want == OK) {
 				t.Errorf("delay %v: got %+v, want %s", delay, r, want)
 			}
 		})

@@ -20,10 +20,13 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 		return []check.Finding{check.Fail(findingTable, "not found in this account and region")}
 	}
 	if err != nil {
-		return []check.Finding{unchecked(findingTable, "dynamodb:DescribeTable", err), s.checkTTL(ctx), s.checkRecovery(ctx)}
+		return []check.Finding{
+			unchecked(findingTable, "dynamodb:DescribeTable", err), s.checkTTL(ctx), s.checkRecovery(ctx),
+		}
 	}
 	return []check.Finding{
-		tableStatus(t), tableKey(t), tableRegions(t), tableBilling(t), tableProtection(t), s.checkTTL(ctx), s.checkRecovery(ctx),
+		tableStatus(t), tableKey(t), tableRegions(t), tableBilling(t), tableProtection(t), s.checkTTL(ctx),
+		s.checkRecovery(ctx),
 	}
 }
 
@@ -48,9 +51,12 @@ func tableRegions(t *types.TableDescription) check.Finding {
 	case len(t.Replicas) == 0 && t.GlobalTableVersion == nil:
 		return check.Pass(name, "one")
 	case t.MultiRegionConsistency == types.MultiRegionConsistencyStrong:
-		return check.Warn(name, "global table with strong consistency: each write waits for another region; check the round-trip times")
+		return check.Warn(name,
+			"global table with strong consistency: each write waits for another region; check the round-trip times")
 	default:
-		return check.Fail(name, "global table with last-writer-wins replication: conditional writes are safe in one region only; use a table without replicas")
+		return check.Fail(name,
+			"global table with last-writer-wins replication: conditional writes are safe in one region only; "+
+				"use a table without replicas")
 	}
 }
 
@@ -60,7 +66,9 @@ func tableBilling(t *types.TableDescription) check.Finding {
 		return check.Pass(name, "on demand")
 	}
 	if p := t.ProvisionedThroughput; p != nil {
-		return check.Warn(name, "provisioned at %d reads and %d writes per second, which may throttle a takeover; switch to on-demand billing",
+		return check.Warn(name,
+			"provisioned at %d reads and %d writes per second, which may throttle a takeover; "+
+				"switch to on-demand billing",
 			aws.ToInt64(p.ReadCapacityUnits), aws.ToInt64(p.WriteCapacityUnits))
 	}
 	return check.Warn(name, "not on demand")
@@ -68,7 +76,8 @@ func tableBilling(t *types.TableDescription) check.Finding {
 
 func tableProtection(t *types.TableDescription) check.Finding {
 	if !aws.ToBool(t.DeletionProtectionEnabled) {
-		return check.Warn(findingProtection, "off: deleting the table would lose the cluster's state; run coordd arbiter create-table to enable it")
+		return check.Warn(findingProtection,
+			"off: deleting the table would lose the cluster's state; run coordd arbiter create-table to enable it")
 	}
 	return check.Pass(findingProtection, "on")
 }
@@ -80,8 +89,10 @@ func (s *Store) checkTTL(ctx context.Context) check.Finding {
 	if err != nil {
 		return unchecked(name, "dynamodb:DescribeTimeToLive", err)
 	}
-	if d := out.TimeToLiveDescription; d != nil && d.TimeToLiveStatus != types.TimeToLiveStatusDisabled && d.TimeToLiveStatus != "" {
-		return check.Fail(name, "%s on attribute %s; disable it, because registers must never be deleted", d.TimeToLiveStatus, aws.ToString(d.AttributeName))
+	if d := out.TimeToLiveDescription; d != nil && d.TimeToLiveStatus != types.TimeToLiveStatusDisabled &&
+		d.TimeToLiveStatus != "" {
+		return check.Fail(name, "%s on attribute %s; disable it, because registers must never be deleted",
+			d.TimeToLiveStatus, aws.ToString(d.AttributeName))
 	}
 	return check.Pass(name, "off")
 }

@@ -41,7 +41,9 @@ func Open(ctx context.Context, c Config) (*Store, error) {
 }
 
 // open is Open with an optional HTTP transport and SDK options, for tests.
-func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*config.LoadOptions) error) (*Store, error) {
+func open(
+	ctx context.Context, c Config, rt http.RoundTripper, more ...func(*config.LoadOptions) error,
+) (*Store, error) {
 	switch {
 	case c.Table == "":
 		return nil, errors.New("DynamoDB table name is required")
@@ -56,7 +58,8 @@ func open(ctx context.Context, c Config, rt http.RoundTripper, more ...func(*con
 		}
 		at = " at " + u.Host
 	}
-	more = append(more, config.WithRegion(c.Region), config.WithSharedConfigProfile(c.Profile), config.WithLogger(logging.Nop{}))
+	more = append(more, config.WithRegion(c.Region), config.WithSharedConfigProfile(c.Profile),
+		config.WithLogger(logging.Nop{}))
 	sdkConfig, err := config.LoadDefaultConfig(ctx, more...)
 	if err != nil {
 		return nil, fmt.Errorf("cannot load the AWS configuration: %w", err)

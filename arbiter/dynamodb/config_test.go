@@ -79,10 +79,12 @@ func TestCredentialsComeFromDefaultChain(t *testing.T) {
 	t.Run("profile", func(t *testing.T) {
 		dir := withoutAWS(t)
 		put(t, filepath.Join(dir, "config"), "[profile cluster]\nregion = eu-north-1\n")
-		put(t, filepath.Join(dir, "credentials"), "[cluster]\naws_access_key_id = OFPROFILE\naws_secret_access_key = s\n")
+		put(t, filepath.Join(dir, "credentials"),
+			"[cluster]\naws_access_key_id = OFPROFILE\naws_secret_access_key = s\n")
 		url, signed := dynamo(t)
 		swap(t, Config{Table: "t", Endpoint: url, Profile: "cluster"})
-		if got := signed(); len(got) != 1 || !strings.Contains(got[0], "Credential=OFPROFILE/") || !strings.Contains(got[0], "/eu-north-1/dynamodb/") {
+		if got := signed(); len(got) != 1 || !strings.Contains(got[0], "Credential=OFPROFILE/") ||
+			!strings.Contains(got[0], "/eu-north-1/dynamodb/") {
 			t.Errorf("got %q, want it signed with the profile's key for its region", got)
 		}
 	})
@@ -145,12 +147,14 @@ func TestTransportUsesHTTP1WithoutRedirects(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "OFENVIRONMENT")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "s")
 
-	s, err := Open(t.Context(), Config{Table: "t", Endpoint: server.URL, Region: "eu-central-1", Timeout: 20 * time.Second})
+	s, err := Open(t.Context(),
+		Config{Table: "t", Endpoint: server.URL, Region: "eu-central-1", Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	if err := s.CompareAndSwap(t.Context(), "k", 0, write("{}")); !errors.Is(err, arbiter.ErrUnknown) || len(protocols) != maxTries {
+	if err := s.CompareAndSwap(t.Context(), "k", 0, write("{}")); !errors.Is(err, arbiter.ErrUnknown) ||
+		len(protocols) != maxTries {
 		t.Fatalf("got %v after %d requests, want ErrUnknown after %d", err, len(protocols), maxTries)
 	}
 	if got := elsewhere.Load(); got != 0 {

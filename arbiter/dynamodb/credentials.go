@@ -45,21 +45,22 @@ func newCredentials(first aws.Config, options []func(*config.LoadOptions) error)
 		config.WithHTTPClient(client),
 		config.WithEndpointCredentialOptions(func(o *endpointcreds.Options) { o.HTTPClient = client }),
 		config.WithProcessCredentialOptions(func(o *processcreds.Options) { o.Timeout = 2 * identityTimeout }))
-	return remote.NewCredential(sourceName(first), func(ctx context.Context) (c aws.Credentials, expires time.Time, _ error) {
-		loaded, err := config.LoadDefaultConfig(ctx, options...)
-		if err == nil {
-			c, err = loaded.Credentials.Retrieve(ctx)
-		}
-		if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-			err = exit
-		} else if _, ok := errors.AsType[*processcreds.ProviderError](err); ok {
-			err = errors.New("the process printed no valid credentials") // the SDK's error quotes the output
-		}
-		if c.CanExpire {
-			expires = c.Expires
-		}
-		return c, expires, err
-	})
+	return remote.NewCredential(sourceName(first),
+		func(ctx context.Context) (c aws.Credentials, expires time.Time, _ error) {
+			loaded, err := config.LoadDefaultConfig(ctx, options...)
+			if err == nil {
+				c, err = loaded.Credentials.Retrieve(ctx)
+			}
+			if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+				err = exit
+			} else if _, ok := errors.AsType[*processcreds.ProviderError](err); ok {
+				err = errors.New("the process printed no valid credentials") // the SDK's error quotes the output
+			}
+			if c.CanExpire {
+				expires = c.Expires
+			}
+			return c, expires, err
+		})
 }
 
 func sourceName(c aws.Config) string {
@@ -79,6 +80,8 @@ func sourceName(c aws.Config) string {
 
 // rejectsCredentials reports whether other credentials might succeed.
 func rejectsCredentials(err error) bool {
-	codes := []string{"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException", codeAccessDenied}
+	codes := []string{
+		"ExpiredTokenException", "UnrecognizedClientException", "InvalidSignatureException", codeAccessDenied,
+	}
 	return slices.ContainsFunc(codes, func(code string) bool { return hasCode(err, code) })
 }

@@ -48,7 +48,8 @@ func briefLoad(ctx context.Context, s *Store) error {
 // awaitLoad waits for less than FetchTimeout, so that it passes only if the provider itself gives up.
 func awaitLoad(t *testing.T, s *Store) {
 	t.Helper()
-	remotetest.Eventually(t, remote.FetchTimeout-time.Second, time.Second, func(ctx context.Context) error { return briefLoad(ctx, s) })
+	remotetest.Eventually(t, remote.FetchTimeout-time.Second, time.Second,
+		func(ctx context.Context) error { return briefLoad(ctx, s) })
 }
 
 // The first request to each source hangs forever.
@@ -63,15 +64,26 @@ func TestEverySourceOfCredentialsRecovers(t *testing.T) {
 			<SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></%[1]sResult></R>`
 	)
 	for _, tt := range []struct{ source, variable, profile, response string }{
-		{"STS AssumeRoleWithWebIdentity", "AWS_ENDPOINT_URL_STS", role + "web_identity_token_file = DIR/keys", fmt.Sprintf(sts, "AssumeRoleWithWebIdentity")},
-		{"STS AssumeRole", "AWS_ENDPOINT_URL_STS", role + "source_profile = default\naws_access_key_id = a\naws_secret_access_key = s", fmt.Sprintf(sts, "AssumeRole")},
+		{
+			"STS AssumeRoleWithWebIdentity", "AWS_ENDPOINT_URL_STS", role + "web_identity_token_file = DIR/keys",
+			fmt.Sprintf(sts, "AssumeRoleWithWebIdentity"),
+		},
+		{
+			"STS AssumeRole", "AWS_ENDPOINT_URL_STS",
+			role + "source_profile = default\naws_access_key_id = a\naws_secret_access_key = s",
+			fmt.Sprintf(sts, "AssumeRole"),
+		},
 		{"container credentials", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "", keys},
 		{"instance metadata", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "", keys},
 		{
-			"AWS SSO", "AWS_ENDPOINT_URL_SSO", "sso_start_url = start\nsso_region = r\nsso_account_id = 1\nsso_role_name = r",
+			"AWS SSO", "AWS_ENDPOINT_URL_SSO",
+			"sso_start_url = start\nsso_region = r\nsso_account_id = 1\nsso_role_name = r",
 			`{"roleCredentials":{"accessKeyId":"NEW","secretAccessKey":"s","sessionToken":"t","expiration":32000000000000}}`,
 		},
-		{"credential_process", "UNUSED", "credential_process = mkdir DIR/once 2>/dev/null && exec sleep 60 || cat DIR/keys", ""},
+		{
+			"credential_process", "UNUSED",
+			"credential_process = mkdir DIR/once 2>/dev/null && exec sleep 60 || cat DIR/keys", "",
+		},
 	} {
 		t.Run(tt.source, func(t *testing.T) {
 			var hung atomic.Bool
@@ -112,7 +124,8 @@ func TestReplacedKeyFileIsRead(t *testing.T) {
 	file := filepath.Join(withoutAWS(t), "credentials")
 	put(t, file, "[default]\naws_access_key_id = OLD\naws_secret_access_key = s\n")
 	s := tableFor(t, "NEW")
-	if _, err := s.Load(t.Context(), "k"); err == nil || !strings.Contains(err.Error(), "credentials from the AWS profile") {
+	if _, err := s.Load(t.Context(), "k"); err == nil ||
+		!strings.Contains(err.Error(), "credentials from the AWS profile") {
 		t.Errorf("got %v, want an error that names the source", err)
 	}
 	put(t, file, "[default]\naws_access_key_id = NEW\naws_secret_access_key = s\n")

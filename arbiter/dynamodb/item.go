@@ -84,7 +84,9 @@ func decode(key string, i item) (arbiter.Register, error) {
 }
 
 func invalidAttribute(i item, attribute, want string) error {
-	return errs.Errorf(arbiter.ErrNotRegister, "item is %v: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name", arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
+	return errs.Errorf(arbiter.ErrNotRegister,
+		"item is %v: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name",
+		arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
 }
 
 func describe(a types.AttributeValue) string {

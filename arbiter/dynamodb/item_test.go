@@ -29,7 +29,8 @@ func TestItemRoundTrip(t *testing.T) {
 
 func TestChangedItemIsDamaged(t *testing.T) {
 	for attribute, value := range (item{
-		versionAttribute: number(5), nonceAttribute: text(arbiter.NewNonce().String()), valueAttribute: text("qayroll"), checksumAttribute: nil,
+		versionAttribute: number(5), nonceAttribute: text(arbiter.NewNonce().String()),
+		valueAttribute: text("qayroll"), checksumAttribute: nil,
 	}) {
 		i := encode("k", 4, write("payroll"))
 		i[attribute] = value

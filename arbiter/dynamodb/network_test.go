@@ -64,14 +64,17 @@ func createLocal(t *testing.T, faults *network) *Store {
 }
 
 func TestNetworkFaults(t *testing.T) {
-	remotetest.Run(t, strings.TrimPrefix(dynamolocal.Endpoint(t), "http://"), func(t *testing.T, via, name string) remotetest.Store {
-		s, err := open(t.Context(), Config{Table: name, Endpoint: "http://" + via, Region: "r", Timeout: 20 * time.Second}, nil, staticCredentials)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(s.Close)
-		return s
-	})
+	remotetest.Run(t, strings.TrimPrefix(dynamolocal.Endpoint(t), "http://"),
+		func(t *testing.T, via, name string) remotetest.Store {
+			s, err := open(t.Context(), Config{
+				Table: name, Endpoint: "http://" + via, Region: "r", Timeout: 20 * time.Second,
+			}, nil, staticCredentials)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(s.Close)
+			return s
+		})
 }
 
 // openFake opens a store whose requests are all handled by n.

@@ -124,7 +124,10 @@ func TestThrottledReadIsRetried(t *testing.T) {
 		if l.n < 4 {
 			return l.exception(400, "ThrottlingException")
 		}
-		return l.respond(200, `{"Item":{"Version":{"N":"7"},"Nonce":{"S":"000102030405060708090a0b0c0d0e0f"},"Value":{"S":"seven"},"Checksum":{"S":"25c3a5a8"}}}`)
+		return l.respond(
+			200,
+			`{"Item":{"Version":{"N":"7"},"Nonce":{"S":"000102030405060708090a0b0c0d0e0f"},"Value":{"S":"seven"},"Checksum":{"S":"25c3a5a8"}}}`,
+		)
 	}, func(t *testing.T, s *Store, _ *network, c clock.Clock) {
 		begin := c.Now()
 		r, err := s.Load(t.Context(), "k")
@@ -138,30 +141,33 @@ func TestThrottledReadIsRetried(t *testing.T) {
 }
 
 func TestCallsRespectTimeouts(t *testing.T) {
-	inBubble(t, func(l call) (*http.Response, error) { return l.hang() }, func(t *testing.T, s *Store, n *network, c clock.Clock) {
-		begin := c.Now()
-		err := s.CompareAndSwap(t.Context(), "k", 0, write("x"))
-		if took := c.Now().Sub(begin); took != DefaultTimeout || !errors.Is(err, arbiter.ErrUnknown) {
-			t.Errorf("got %v after %v, want ErrUnknown after %v", err, took, DefaultTimeout)
-		}
-		if got := n.count("PutItem"); got != 1 {
-			t.Errorf("got %d tries, want 1 that uses all of the time", got)
-		}
+	inBubble(t, func(l call) (*http.Response, error) { return l.hang() },
+		func(t *testing.T, s *Store, n *network, c clock.Clock) {
+			begin := c.Now()
+			err := s.CompareAndSwap(t.Context(), "k", 0, write("x"))
+			if took := c.Now().Sub(begin); took != DefaultTimeout || !errors.Is(err, arbiter.ErrUnknown) {
+				t.Errorf("got %v after %v, want ErrUnknown after %v", err, took, DefaultTimeout)
+			}
+			if got := n.count("PutItem"); got != 1 {
+				t.Errorf("got %d tries, want 1 that uses all of the time", got)
+			}
 
-		begin = c.Now()
-		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-		defer cancel()
-		_, err = s.Load(ctx, "k")
-		if took := c.Now().Sub(begin); took != 100*time.Millisecond || !errors.Is(err, arbiter.ErrUnreachable) || !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v after %v, want ErrUnreachable at the context's deadline", err, took)
-		}
-		if want := "timed out waiting for a response"; !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
-			t.Errorf("got %q, want %q instead of the standard context error", err, want)
-		}
-		if got := n.count("GetItem"); got != 1 {
-			t.Errorf("got %d tries, want 1", got)
-		}
-	})
+			begin = c.Now()
+			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+			defer cancel()
+			_, err = s.Load(ctx, "k")
+			if took := c.Now().Sub(begin); took != 100*time.Millisecond || !errors.Is(err, arbiter.ErrUnreachable) ||
+				!errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("got %v after %v, want ErrUnreachable at the context's deadline", err, took)
+			}
+			if want := "timed out waiting for a response"; !strings.Contains(err.Error(), want) ||
+				strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+				t.Errorf("got %q, want %q instead of the standard context error", err, want)
+			}
+			if got := n.count("GetItem"); got != 1 {
+				t.Errorf("got %d tries, want 1", got)
+			}
+		})
 }
 
 func TestTimeoutsDoNotBlockLaterCalls(t *testing.T) {
@@ -183,7 +189,9 @@ func TestTimeoutsDoNotBlockLaterCalls(t *testing.T) {
 }
 
 func TestInvalidWritesAreNotSent(t *testing.T) {
-	inBubble(t, func(l call) (*http.Response, error) { return l.respond(200, `{}`) }, func(t *testing.T, s *Store, n *network, _ clock.Clock) {
+	inBubble(t, func(l call) (*http.Response, error) {
+		return l.respond(200, `{}`)
+	}, func(t *testing.T, s *Store, n *network, _ clock.Clock) {
 		for _, tt := range []struct {
 			key, data string
 			want      error
@@ -199,7 +207,8 @@ func TestInvalidWritesAreNotSent(t *testing.T) {
 		if got := n.count("PutItem"); got != 0 {
 			t.Errorf("%d requests were sent", got)
 		}
-		if err := s.CompareAndSwap(t.Context(), "k", 0, write(strings.Repeat("x", arbiter.MaxStored))); err != nil || n.count("PutItem") != 1 {
+		if err := s.CompareAndSwap(t.Context(), "k", 0, write(strings.Repeat("x", arbiter.MaxStored))); err != nil ||
+			n.count("PutItem") != 1 {
 			t.Errorf("got %v and %d requests for the largest data", err, n.count("PutItem"))
 		}
 	})
@@ -217,7 +226,8 @@ func TestLogsAndErrorsOmitCredentials(t *testing.T) {
 		if !strings.Contains(logged.String(), "arbiter request failed") {
 			t.Errorf("log lacks the expected line: %s", logged.String())
 		}
-		if all := logged.String() + fmt.Sprint(err); strings.Contains(all, secret) || strings.Contains(all, "Signature") {
+		if all := logged.String() + fmt.Sprint(err); strings.Contains(all, secret) ||
+			strings.Contains(all, "Signature") {
 			t.Errorf("credentials leaked: %s", all)
 		}
 	})

@@ -111,13 +111,16 @@ func setCondition(in *sdk.PutItemInput, from arbiter.Version, nonce arbiter.Nonc
 	in.ExpressionAttributeValues = item{":from": number(from)}
 	if nonce != (arbiter.Nonce{}) {
 		*in.ConditionExpression += " AND #nonce = :nonce"
-		in.ExpressionAttributeNames["#nonce"], in.ExpressionAttributeValues[":nonce"] = nonceAttribute, text(nonce.String())
+		in.ExpressionAttributeNames["#nonce"], in.ExpressionAttributeValues[":nonce"] = nonceAttribute,
+			text(nonce.String())
 	}
 }
 
 // Keys implements arbiter.Lister with a strongly consistent scan. It needs dynamodb:Scan.
 func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
-	in := &sdk.ScanInput{TableName: &s.table, ConsistentRead: aws.Bool(true), ProjectionExpression: aws.String(keyAttribute)}
+	in := &sdk.ScanInput{
+		TableName: &s.table, ConsistentRead: aws.Bool(true), ProjectionExpression: aws.String(keyAttribute),
+	}
 	for {
 		page, err := admin(ctx, s.client.Scan, in)
 		if err != nil {

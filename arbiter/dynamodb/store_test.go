@@ -71,12 +71,34 @@ func TestOutcomeAfterLostTriesAndCompetingWrites(t *testing.T) {
 		{"the request is lost once", []func(call) (*http.Response, error){before, pass}, 0, nil, 2, true},
 		{"the response is lost once", []func(call) (*http.Response, error){n.dropResponse, pass}, 0, nil, 2, true},
 		{"the response is lost, then throttled", []func(call) (*http.Response, error){
-			n.dropResponse, func(l call) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
+			n.dropResponse, func(l call) (*http.Response, error) {
+				return l.exception(400, "ThrottlingException")
+			}, pass,
 		}, 0, nil, 2, true},
-		{"two responses are lost", []func(call) (*http.Response, error){n.dropResponse, n.dropResponse, pass}, 0, nil, 2, true},
-		{"the request is lost, another wins", []func(call) (*http.Response, error){before, pass}, 1, arbiter.ErrConflict, 2, false},
-		{"the request is lost, two others win", []func(call) (*http.Response, error){before, pass}, 2, arbiter.ErrUnknown, 3, false},
-		{"the response is lost, another overwrites", []func(call) (*http.Response, error){n.dropResponse, pass}, 1, arbiter.ErrUnknown, 3, false},
+		{
+			"two responses are lost",
+			[]func(call) (*http.Response, error){n.dropResponse, n.dropResponse, pass},
+			0,
+			nil, 2, true,
+		},
+		{
+			"the request is lost, another wins",
+			[]func(call) (*http.Response, error){before, pass},
+			1,
+			arbiter.ErrConflict, 2, false,
+		},
+		{
+			"the request is lost, two others win",
+			[]func(call) (*http.Response, error){before, pass},
+			2,
+			arbiter.ErrUnknown, 3, false,
+		},
+		{
+			"the response is lost, another overwrites",
+			[]func(call) (*http.Response, error){n.dropResponse, pass},
+			1,
+			arbiter.ErrUnknown, 3, false,
+		},
 		{"nothing is lost, two others win", []func(call) (*http.Response, error){
 			func(l call) (*http.Response, error) { return l.exception(400, "ThrottlingException") }, pass,
 		}, 2, arbiter.ErrConflict, 3, false},
@@ -108,7 +130,8 @@ func TestOutcomeAfterLostTriesAndCompetingWrites(t *testing.T) {
 			}
 			r, loadErr := direct.Load(t.Context(), key)
 			if loadErr != nil || r.Version != tt.version || (r.Nonce == mine.Nonce) != tt.mine {
-				t.Errorf("got version %d, mine %v, %v, want %d, %v", r.Version, r.Nonce == mine.Nonce, loadErr, tt.version, tt.mine)
+				t.Errorf("got version %d, mine %v, %v, want %d, %v", r.Version, r.Nonce == mine.Nonce, loadErr,
+					tt.version, tt.mine)
 			}
 			if u, ok := errors.AsType[*arbiter.UnknownError](err); ok && u.Found.Version != tt.version {
 				t.Errorf("got an unknown outcome with version %d found, want %d", u.Found.Version, tt.version)
@@ -121,7 +144,9 @@ func TestOutcomeAfterLostTriesAndCompetingWrites(t *testing.T) {
 }
 
 func TestDialFailureIsUnreachable(t *testing.T) {
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: "http://" + ports.Address(t), Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+	s, err := open(t.Context(), Config{
+		Table: "t", Region: "eu-central-1", Endpoint: "http://" + ports.Address(t), Timeout: 400 * time.Millisecond,
+	}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +166,9 @@ func TestNoResponseIsUnknown(t *testing.T) {
 		<-r.Context().Done()
 	}))
 	defer server.Close()
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+	s, err := open(t.Context(), Config{
+		Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond,
+	}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -149,7 +176,8 @@ func TestNoResponseIsUnknown(t *testing.T) {
 	if err := s.CompareAndSwap(t.Context(), "k", 0, write("x")); !errors.Is(err, arbiter.ErrUnknown) {
 		t.Errorf("got %v, want ErrUnknown", err)
 	}
-	if _, err := s.Load(t.Context(), "k"); !errors.Is(err, arbiter.ErrUnreachable) || !strings.Contains(err.Error(), "call timed out after 400ms") {
+	if _, err := s.Load(t.Context(), "k"); !errors.Is(err, arbiter.ErrUnreachable) ||
+		!strings.Contains(err.Error(), "call timed out after 400ms") {
 		t.Errorf("got %v, want ErrUnreachable naming the timeout", err)
 	}
 }
@@ -162,7 +190,9 @@ func TestClosedConnectionIsUnknown(t *testing.T) {
 		}
 	}))
 	defer server.Close()
-	s, err := open(t.Context(), Config{Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond}, nil, staticCredentials)
+	s, err := open(t.Context(), Config{
+		Table: "t", Region: "eu-central-1", Endpoint: server.URL, Timeout: 400 * time.Millisecond,
+	}, nil, staticCredentials)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -191,18 +221,34 @@ func TestMalformedItemsAreReported(t *testing.T) {
 		{"no version", itemWith(versionAttribute, nil), "attribute Version is missing, want a positive integer"},
 		{"a string version", itemWith(versionAttribute, text("1")), `attribute Version is the string "1"`},
 		{"version 0", itemWith(versionAttribute, number(0)), "attribute Version is the number 0"},
-		{"a negative version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "-1"}), "attribute Version is the number -1"},
-		{"a fractional version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "1.5"}), "attribute Version is the number 1.5"},
+		{
+			"a negative version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "-1"}),
+			"attribute Version is the number -1",
+		},
+		{
+			"a fractional version", itemWith(versionAttribute, &types.AttributeValueMemberN{Value: "1.5"}),
+			"attribute Version is the number 1.5",
+		},
 		{"no nonce", itemWith(nonceAttribute, nil), "attribute Nonce is missing"},
-		{"a short nonce", itemWith(nonceAttribute, text("abc")), `attribute Nonce is the string "abc", want a string of 32`},
-		{"a non-hexadecimal nonce", itemWith(nonceAttribute, text(strings.Repeat("z", 32))), "attribute Nonce is the string"},
+		{
+			"a short nonce", itemWith(nonceAttribute, text("abc")),
+			`attribute Nonce is the string "abc", want a string of 32`,
+		},
+		{
+			"a non-hexadecimal nonce", itemWith(nonceAttribute, text(strings.Repeat("z", 32))),
+			"attribute Nonce is the string",
+		},
 		{"no value", itemWith(valueAttribute, nil), "attribute Value is missing"},
-		{"a binary value", itemWith(valueAttribute, &types.AttributeValueMemberB{Value: []byte("{}")}), "attribute Value is of type B"},
+		{
+			"a binary value", itemWith(valueAttribute, &types.AttributeValueMemberB{Value: []byte("{}")}),
+			"attribute Value is of type B",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			key := t.Name()
 			tt.item[keyAttribute] = text(key)
-			if _, err := s.client.PutItem(t.Context(), &sdk.PutItemInput{TableName: &s.table, Item: tt.item}); err != nil {
+			if _, err := s.client.PutItem(t.Context(),
+				&sdk.PutItemInput{TableName: &s.table, Item: tt.item}); err != nil {
 				t.Fatal(err)
 			}
 			_, err := s.Load(t.Context(), key)
@@ -210,7 +256,8 @@ func TestMalformedItemsAreReported(t *testing.T) {
 				t.Errorf("load: got %v, want it to contain %q", err, tt.want)
 			}
 			err = s.CompareAndSwap(t.Context(), key, 0, write("x"))
-			if !errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrUnknown) || !strings.Contains(err.Error(), tt.want) {
+			if !errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrUnknown) ||
+				!strings.Contains(err.Error(), tt.want) {
 				t.Errorf("compare and swap: got %v, want it to contain %q", err, tt.want)
 			}
 		})
@@ -227,7 +274,8 @@ func TestDeletedRegisterIsReportedAsRolledBack(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := s.client.DeleteItem(t.Context(), &sdk.DeleteItemInput{TableName: aws.String(s.table), Key: keyOf("k")}); err != nil {
+	if _, err := s.client.DeleteItem(t.Context(),
+		&sdk.DeleteItemInput{TableName: aws.String(s.table), Key: keyOf("k")}); err != nil {
 		t.Fatal(err)
 	}
 	err := s.CompareAndSwap(t.Context(), "k", 3, write("x"))

@@ -36,8 +36,11 @@ const (
 func withRetries(o *sdk.Options) { o.Retryer = retry.NewStandard() }
 
 // admin makes one table management call, with the SDK's retries.
-func admin[In, Out any](ctx context.Context, call func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In) (Out, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, remote.AdminTimeout, fmt.Errorf("timed out after %v", remote.AdminTimeout))
+func admin[In, Out any](
+	ctx context.Context, call func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In,
+) (Out, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, remote.AdminTimeout,
+		fmt.Errorf("timed out after %v", remote.AdminTimeout))
 	defer cancel()
 	return call(ctx, in, withRetries)
 }
@@ -49,13 +52,18 @@ func admin[In, Out any](ctx context.Context, call func(context.Context, In, ...f
 func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []check.Finding, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))
 	defer cancel()
-	for _, step := range []func(context.Context) (check.Finding, error){s.create, s.checkKey, s.enableProtection, s.enableRecovery} {
+	for _, step := range []func(context.Context) (check.Finding, error){
+		s.create, s.checkKey, s.enableProtection, s.enableRecovery,
+	} {
 		f, err := step(ctx)
 		switch {
 		case emulator && hasCode(err, codeUnknownOperation):
 			f = check.Warn(f.Check, "skipped: not supported by this emulator")
 		case hasCode(err, codeUnknownOperation):
-			return done, fmt.Errorf("table %s: %s is not supported by this endpoint (for an emulator, pass --emulator): %w", s.table, f.Check, err)
+			return done, fmt.Errorf(
+				"table %s: %s is not supported by this endpoint (for an emulator, pass --emulator): %w",
+				s.table, f.Check, err,
+			)
 		case err != nil:
 			return done, fmt.Errorf("table %s: %s: %w", s.table, f.Check, err)
 		}
@@ -84,8 +92,12 @@ func (s *Store) create(ctx context.Context) (check.Finding, error) {
 			TableName:                 &s.table,
 			BillingMode:               types.BillingModePayPerRequest,
 			DeletionProtectionEnabled: aws.Bool(true),
-			AttributeDefinitions:      []types.AttributeDefinition{{AttributeName: aws.String(keyAttribute), AttributeType: types.ScalarAttributeTypeS}},
-			KeySchema:                 []types.KeySchemaElement{{AttributeName: aws.String(keyAttribute), KeyType: types.KeyTypeHash}},
+			AttributeDefinitions: []types.AttributeDefinition{
+				{AttributeName: aws.String(keyAttribute), AttributeType: types.ScalarAttributeTypeS},
+			},
+			KeySchema: []types.KeySchemaElement{
+				{AttributeName: aws.String(keyAttribute), KeyType: types.KeyTypeHash},
+			},
 		})
 		if _, raced := errors.AsType[*types.ResourceInUseException](err); raced {
 			f, err = check.Pass(findingTable, "created concurrently by another client"), nil
@@ -116,7 +128,8 @@ func (s *Store) enableProtection(ctx context.Context) (check.Finding, error) {
 		return f, err
 	}
 	f.Detail = "enabled"
-	_, err = admin(ctx, s.client.UpdateTable, &sdk.UpdateTableInput{TableName: &s.table, DeletionProtectionEnabled: aws.Bool(true)})
+	_, err = admin(ctx, s.client.UpdateTable,
+		&sdk.UpdateTableInput{TableName: &s.table, DeletionProtectionEnabled: aws.Bool(true)})
 	return f, err
 }
 
@@ -131,8 +144,10 @@ func (s *Store) enableRecovery(ctx context.Context) (check.Finding, error) {
 	f.Detail = "enabled"
 	return f, s.poll(ctx, func() (bool, error) {
 		_, err := admin(ctx, s.client.UpdateContinuousBackups, &sdk.UpdateContinuousBackupsInput{
-			TableName:                        &s.table,
-			PointInTimeRecoverySpecification: &types.PointInTimeRecoverySpecification{PointInTimeRecoveryEnabled: aws.Bool(true)},
+			TableName: &s.table,
+			PointInTimeRecoverySpecification: &types.PointInTimeRecoverySpecification{
+				PointInTimeRecoveryEnabled: aws.Bool(true),
+			},
 		})
 		if _, early := errors.AsType[*types.ContinuousBackupsUnavailableException](err); early {
 			return false, nil
@@ -167,7 +182,8 @@ func (s *Store) describe(ctx context.Context) (*types.TableDescription, error) {
 
 func (s *Store) recoveryEnabled(ctx context.Context) (bool, error) {
 	out, err := admin(ctx, s.client.DescribeContinuousBackups, &sdk.DescribeContinuousBackupsInput{TableName: &s.table})
-	if err != nil || out.ContinuousBackupsDescription == nil || out.ContinuousBackupsDescription.PointInTimeRecoveryDescription == nil {
+	if err != nil || out.ContinuousBackupsDescription == nil ||
+		out.ContinuousBackupsDescription.PointInTimeRecoveryDescription == nil {
 		return false, err
 	}
 	status := out.ContinuousBackupsDescription.PointInTimeRecoveryDescription.PointInTimeRecoveryStatus
@@ -186,7 +202,8 @@ func validateKey(t *types.TableDescription) error {
 	}
 	got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", keyAttribute)
 	if got != want {
-		return errs.Errorf(nil, "key is %s, want %s; a table's key cannot be changed, so use a different table", got, want)
+		return errs.Errorf(nil, "key is %s, want %s; a table's key cannot be changed, so use a different table",
+			got, want)
 	}
 	return nil
 }

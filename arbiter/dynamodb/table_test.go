@@ -41,7 +41,8 @@ func TestCreateTableIsIdempotent(t *testing.T) {
 		if f := findingFor(t, done, findingProtection); f.Severity != check.OK {
 			t.Errorf("run %d: got %v", run, f)
 		}
-		if f := findingFor(t, done, findingRecovery); f.Severity != check.Warning || !strings.Contains(f.Detail, "emulator") {
+		if f := findingFor(t, done, findingRecovery); f.Severity != check.Warning ||
+			!strings.Contains(f.Detail, "emulator") {
 			t.Errorf("run %d: got %v, want the step skipped", run, f)
 		}
 		if err := s.CompareAndSwap(t.Context(), "k", arbiter.Version(run), write("x")); err != nil {
@@ -52,8 +53,10 @@ func TestCreateTableIsIdempotent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if d.BillingModeSummary == nil || d.BillingModeSummary.BillingMode != types.BillingModePayPerRequest || !aws.ToBool(d.DeletionProtectionEnabled) {
-		t.Errorf("got billing %+v, deletion protection %v", d.BillingModeSummary, aws.ToBool(d.DeletionProtectionEnabled))
+	if d.BillingModeSummary == nil || d.BillingModeSummary.BillingMode != types.BillingModePayPerRequest ||
+		!aws.ToBool(d.DeletionProtectionEnabled) {
+		t.Errorf("got billing %+v, deletion protection %v",
+			d.BillingModeSummary, aws.ToBool(d.DeletionProtectionEnabled))
 	}
 }
 
@@ -103,7 +106,8 @@ func TestCreateTableRejectsWrongKey(t *testing.T) {
 		if _, err := s.CreateTable(t.Context(), true); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("got %v, want it to contain %q", err, tt.want)
 		}
-		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, findingKey); f.Severity != check.Failed || !strings.Contains(f.Detail, tt.want) {
+		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings,
+			findingKey); f.Severity != check.Failed || !strings.Contains(f.Detail, tt.want) {
 			t.Errorf("got %v, want it to contain %q", f, tt.want)
 		}
 	}
@@ -113,10 +117,12 @@ func TestCreateTableRejectsWrongKey(t *testing.T) {
 func createPlainTable(t *testing.T, s *Store, key string, kind types.ScalarAttributeType) {
 	t.Helper()
 	if _, err := s.client.CreateTable(t.Context(), &sdk.CreateTableInput{
-		TableName:             &s.table,
-		ProvisionedThroughput: &types.ProvisionedThroughput{ReadCapacityUnits: aws.Int64(5), WriteCapacityUnits: aws.Int64(6)},
-		AttributeDefinitions:  []types.AttributeDefinition{{AttributeName: &key, AttributeType: kind}},
-		KeySchema:             []types.KeySchemaElement{{AttributeName: &key, KeyType: types.KeyTypeHash}},
+		TableName: &s.table,
+		ProvisionedThroughput: &types.ProvisionedThroughput{
+			ReadCapacityUnits: aws.Int64(5), WriteCapacityUnits: aws.Int64(6),
+		},
+		AttributeDefinitions: []types.AttributeDefinition{{AttributeName: &key, AttributeType: kind}},
+		KeySchema:            []types.KeySchemaElement{{AttributeName: &key, KeyType: types.KeyTypeHash}},
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -134,9 +140,15 @@ func backups(n *network, more func(call) (*http.Response, error)) func(call) (*h
 			on = true
 			return l.respond(200, `{}`)
 		case l.op == "DescribeContinuousBackups" && on:
-			return l.respond(200, `{"ContinuousBackupsDescription":{"PointInTimeRecoveryDescription":{"PointInTimeRecoveryStatus":"ENABLED"}}}`)
+			return l.respond(
+				200,
+				`{"ContinuousBackupsDescription":{"PointInTimeRecoveryDescription":{"PointInTimeRecoveryStatus":"ENABLED"}}}`,
+			)
 		case l.op == "DescribeContinuousBackups":
-			return l.respond(200, `{"ContinuousBackupsDescription":{"PointInTimeRecoveryDescription":{"PointInTimeRecoveryStatus":"DISABLED"}}}`)
+			return l.respond(
+				200,
+				`{"ContinuousBackupsDescription":{"PointInTimeRecoveryDescription":{"PointInTimeRecoveryStatus":"DISABLED"}}}`,
+			)
 		case more != nil:
 			if resp, err := more(l); resp != nil || err != nil {
 				return resp, err
@@ -204,8 +216,10 @@ func TestCheckRatesTableSettings(t *testing.T) {
 		s := openLocal(t, nil, "registers-"+rand.Text())
 		createPlainTable(t, s, keyAttribute, types.ScalarAttributeTypeS)
 		if _, err := s.client.UpdateTimeToLive(t.Context(), &sdk.UpdateTimeToLiveInput{
-			TableName:               &s.table,
-			TimeToLiveSpecification: &types.TimeToLiveSpecification{AttributeName: aws.String("Expires"), Enabled: aws.Bool(true)},
+			TableName: &s.table,
+			TimeToLiveSpecification: &types.TimeToLiveSpecification{
+				AttributeName: aws.String("Expires"), Enabled: aws.Bool(true),
+			},
 		}); err != nil {
 			t.Fatal(err)
 		}
@@ -216,7 +230,8 @@ func TestCheckRatesTableSettings(t *testing.T) {
 			"time to live":    {Severity: check.Failed, Detail: "on attribute Expires"},
 			"write":           {Severity: check.OK, Detail: "was rejected"},
 		} {
-			if f := findingFor(t, r.Findings, name); f.Severity != want.Severity || !strings.Contains(f.Detail, want.Detail) {
+			if f := findingFor(t, r.Findings, name); f.Severity != want.Severity ||
+				!strings.Contains(f.Detail, want.Detail) {
 				t.Errorf("got %v, want %s with %q", f, want.Severity, want.Detail)
 			}
 		}
@@ -225,7 +240,8 @@ func TestCheckRatesTableSettings(t *testing.T) {
 		n := &network{}
 		s := createLocal(t, n)
 		n.handle(backups(n, nil))
-		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, findingRecovery); f.Severity != check.Warning || !strings.Contains(f.Detail, "off") {
+		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings,
+			findingRecovery); f.Severity != check.Warning || !strings.Contains(f.Detail, "off") {
 			t.Errorf("got %v", f)
 		}
 	})
@@ -252,7 +268,8 @@ func TestCheckWithoutPermissions(t *testing.T) {
 		t.Errorf("got %v, want the permission named", f)
 	}
 	n.handle(denied("PutItem"))
-	if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, "write"); f.Severity != check.Failed || !strings.Contains(f.Detail, "AccessDenied") {
+	if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, "write"); f.Severity != check.Failed ||
+		!strings.Contains(f.Detail, "AccessDenied") {
 		t.Errorf("got %v", f)
 	}
 	n.handle(denied("GetItem"))
@@ -270,14 +287,19 @@ func TestCheckFindsIgnoredConditions(t *testing.T) {
 		}
 		return n.next.RoundTrip(l.Request)
 	})
-	if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, "write"); f.Severity != check.Failed || !strings.Contains(f.Detail, "ignores write conditions") {
+	if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, "write"); f.Severity != check.Failed ||
+		!strings.Contains(f.Detail, "ignores write conditions") {
 		t.Errorf("got %v", f)
 	}
 }
 
 func TestCheckDetectsWrongEndpoint(t *testing.T) {
-	inBubble(t, func(l call) (*http.Response, error) { return l.respond(200, `{}`) }, func(t *testing.T, s *Store, _ *network, _ clock.Clock) {
-		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings, findingTable); f.Severity != check.Failed || !strings.Contains(f.Detail, "check that the endpoint is DynamoDB") {
+	inBubble(t, func(l call) (*http.Response, error) {
+		return l.respond(200, `{}`)
+	}, func(t *testing.T, s *Store, _ *network, _ clock.Clock) {
+		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings,
+			findingTable); f.Severity != check.Failed ||
+			!strings.Contains(f.Detail, "check that the endpoint is DynamoDB") {
 			t.Errorf("got %v", f)
 		}
 	})
@@ -304,9 +326,15 @@ func TestCheckRatesGlobalTables(t *testing.T) {
 	}{
 		{types.TableDescription{}, check.OK},
 		{types.TableDescription{Replicas: replicas}, check.Failed},
-		{types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyEventual}, check.Failed},
+		{
+			types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyEventual},
+			check.Failed,
+		},
 		{types.TableDescription{GlobalTableVersion: aws.String("2017.11.29")}, check.Failed},
-		{types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyStrong}, check.Warning},
+		{
+			types.TableDescription{Replicas: replicas, MultiRegionConsistency: types.MultiRegionConsistencyStrong},
+			check.Warning,
+		},
 	} {
 		if f := tableRegions(&tt.table); f.Severity != tt.want {
 			t.Errorf("%+v: got %v, want %s", tt.table, f, tt.want)
@@ -337,7 +365,8 @@ func TestCheckGivesUpOnSilentStore(t *testing.T) {
 	inBubble(t, silent, func(t *testing.T, s *Store, _ *network, c clock.Clock) {
 		begin := c.Now()
 		r := check.Run(t.Context(), s, check.Limits{})
-		if took := c.Now().Sub(begin); took > DefaultTimeout+7*time.Second || r.Severity() != check.Failed || len(r.Findings) != 2 {
+		if took := c.Now().Sub(begin); took > DefaultTimeout+7*time.Second || r.Severity() != check.Failed ||
+			len(r.Findings) != 2 {
 			t.Errorf("got %v after %v", r.Findings, took)
 		}
 	})

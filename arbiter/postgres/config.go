@@ -61,14 +61,18 @@ func Open(c Config) (*Store, error) {
 	if c.PasswordFile != "" {
 		source = "password file " + c.PasswordFile
 	}
-	s := &Store{table: pgx.Identifier(strings.Split(c.Table, ".")).Sanitize(), login: remote.NewCredential(source, c.load)}
-	config.MaxConns, config.MaxConnIdleTime, config.MaxConnLifetimeJitter = maxConns, time.Minute, config.MaxConnLifetime/2
+	s := &Store{
+		table: pgx.Identifier(strings.Split(c.Table, ".")).Sanitize(), login: remote.NewCredential(source, c.load),
+	}
+	config.MaxConns, config.MaxConnIdleTime, config.MaxConnLifetimeJitter = maxConns, time.Minute,
+		config.MaxConnLifetime/2
 	config.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false } // it costs a round trip
 	config.BeforeConnect = s.beforeConnect
 	if s.pool, err = pgxpool.NewWithConfig(context.Background(), config); err != nil {
 		return nil, err
 	}
-	name := fmt.Sprintf("PostgreSQL table %s in %s at %s", c.Table, c.Database, net.JoinHostPort(strings.ToLower(c.Host), c.Port))
+	name := fmt.Sprintf("PostgreSQL table %s in %s at %s",
+		c.Table, c.Database, net.JoinHostPort(strings.ToLower(c.Host), c.Port))
 	s.calls = remote.NewCaller(remote.Options{Name: name, Timeout: c.Timeout, Log: c.Log, DropIdle: s.pool.Reset})
 	return s, nil
 }

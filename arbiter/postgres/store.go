@@ -85,7 +85,9 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	}
 	next := arbiter.Register{Version: cmp.Or(w.Version, from+1), Nonce: w.Nonce, Data: w.Data}
 	checksum := []byte(remote.Checksum(key, next))
-	sql, args := insertSQL, [][]byte{[]byte(key), fmt.Append(nil, next.Version), w.Nonce[:], append([]byte{}, w.Data...), checksum}
+	sql, args := insertSQL, [][]byte{
+		[]byte(key), fmt.Append(nil, next.Version), w.Nonce[:], append([]byte{}, w.Data...), checksum,
+	}
 	if from > 0 {
 		var replaces []byte // NULL
 		if w.Replaces != (arbiter.Nonce{}) {
@@ -177,7 +179,8 @@ func classify(err error) remote.Outcome {
 		return remote.Succeeded
 	case hasCode(err, "40001", "40P01", "55P03"): // serialization failure, deadlock, lock timeout
 		return remote.Retryable
-	case hasCode(err, "22", "23", "25006", "3F", "42"): // bad data, constraint, read-only, no schema, no table or access
+	// bad data, constraint, read-only, no schema, no table or access
+	case hasCode(err, "22", "23", "25006", "3F", "42"):
 		return remote.Rejected
 	}
 	return remote.Lost

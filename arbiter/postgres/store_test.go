@@ -71,7 +71,9 @@ func TestConformance(t *testing.T) {
 }
 
 func TestNetworkFaults(t *testing.T) {
-	remotetest.Run(t, address(t), func(t *testing.T, via, name string) remotetest.Store { return openAt(t, via, Config{Table: name}) })
+	remotetest.Run(t, address(t), func(t *testing.T, via, name string) remotetest.Store {
+		return openAt(t, via, Config{Table: name})
+	})
 }
 
 func TestChangedRowIsDamaged(t *testing.T) {
@@ -121,7 +123,9 @@ func TestStandbyIsRefused(t *testing.T) {
 
 func TestTLSIsVerifiedBeyondLoopback(t *testing.T) {
 	t.Setenv("PGSSLMODE", "")
-	for host, want := range map[string]bool{"db.example.com": true, "10.0.0.1": true, "127.0.0.1": false, "::1": false} {
+	for host, want := range map[string]bool{
+		"db.example.com": true, "10.0.0.1": true, "127.0.0.1": false, "::1": false,
+	} {
 		c, _, err := Config{Host: host, Port: "5432", Database: "d"}.load(t.Context())
 		must(t, err)
 		if got := c.TLSConfig != nil && !c.TLSConfig.InsecureSkipVerify && len(c.Fallbacks) == 0; got != want {
@@ -174,7 +178,8 @@ func TestReplacedPasswordIsReadInTheBackground(t *testing.T) {
 		address, _ := fakeServer(t, 2*timeout)
 		must(t, os.WriteFile(file, []byte(prefix+"hunter2\n"), 0o600))
 		s := openAt(t, address, c)
-		if _, err := s.Load(t.Context(), "k"); err == nil || !strings.Contains(err.Error(), "password file") || strings.Contains(err.Error(), "hunter2") {
+		if _, err := s.Load(t.Context(), "k"); err == nil || !strings.Contains(err.Error(), "password file") ||
+			strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("got %v, want an error that names the file", err)
 		}
 		must(t, os.WriteFile(file, []byte(prefix+"new\n"), 0o600))

@@ -150,10 +150,20 @@ func TestRejectedChanges(t *testing.T) {
 		{"already has 3 stores", []int{a, b, c}, func(l *lab) error { return l.add(d, a, b, c) }},
 		{"must be empty", []int{a, b}, func(l *lab) error { plain(l, c); return l.add(c, a, b) }},
 		{"belongs to another arbiter", []int{a, b}, func(l *lab) error { l.must(l.init(c)); return l.add(c, a, b) }},
-		{"belongs to another arbiter than", []int{a, b}, func(l *lab) error { l.must(l.init(d)); return l.add(c, a, b, d) }},
+		{
+			"belongs to another arbiter than", []int{a, b}, func(l *lab) error {
+				l.must(l.init(d))
+				return l.add(c, a, b, d)
+			},
+		},
 		{"also has store B", []int{a, b, c}, func(l *lab) error { return l.remove(c, a) }},
 		{"also has store C", []int{a, b, c}, func(l *lab) error { return l.remove(d, a, b) }},
-		{"the other store was removed first", []int{a, b}, func(l *lab) error { l.must(l.remove(a, b)); return l.remove(b, a) }},
+		{
+			"the other store was removed first", []int{a, b}, func(l *lab) error {
+				l.must(l.remove(a, b))
+				return l.remove(b, a)
+			},
+		},
 		{"already continued without the other store", []int{a, b}, func(l *lab) error {
 			l.only(b, b, func() { l.must(l.remove(a, b)) })
 			return l.remove(b, a)
@@ -186,7 +196,8 @@ func TestDeclinedChangeChangesNothing(t *testing.T) {
 		}
 		o, ctx := Options{Confirm: func(Plan) error { return declined }}, l.Context()
 		for _, err := range []error{
-			Init(ctx, replicas[c:], o), Add(ctx, replicas[:c], replicas[c], o), Remove(ctx, replicas[:b], replicas[b], o),
+			Init(ctx, replicas[c:], o), Add(ctx, replicas[:c], replicas[c], o),
+			Remove(ctx, replicas[:b], replicas[b], o),
 		} {
 			if err != declined {
 				t.Errorf("got %v", err)
@@ -307,7 +318,8 @@ func TestStoreFailsDuringTheRemovalOfAnother(t *testing.T) {
 				})
 				replicas := l.replicas(a, b)
 				linkOf(replicas[b]).before = func(_ string, write bool) bool { return !early || !write }
-				if Remove(l.Context(), replicas, l.replica(c), Options{Progress: func(int, int) { l.sites[b].wipe() }}) == nil {
+				if Remove(l.Context(), replicas, l.replica(c),
+					Options{Progress: func(int, int) { l.sites[b].wipe() }}) == nil {
 					t.Fatal("the removal succeeded")
 				}
 				if l.sites[b].down.Store(true); !early {

@@ -34,7 +34,9 @@ func (s *store) keys(ctx context.Context) ([]string, error) {
 }
 
 // forEach calls f for every key concurrently, with retries. progress may be nil.
-func forEach(ctx context.Context, keys []string, progress func(done, total int), f func(context.Context, string) error) error {
+func forEach(
+	ctx context.Context, keys []string, progress func(done, total int), f func(context.Context, string) error,
+) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(concurrency)
 	var mu sync.Mutex // guards done and serializes progress
@@ -56,7 +58,10 @@ func forEach(ctx context.Context, keys []string, progress func(done, total int),
 }
 
 // scan calls f for every register, concurrently. It passes a damaged one as its version without data.
-func (s *store) scan(ctx context.Context, progress func(int, int), f func(_ context.Context, key string, _ arbiter.Register, damaged bool) error) error {
+func (s *store) scan(
+	ctx context.Context, progress func(int, int),
+	f func(_ context.Context, key string, _ arbiter.Register, damaged bool) error,
+) error {
 	keys, err := s.keys(ctx)
 	if err != nil {
 		return err

@@ -270,7 +270,8 @@ func TestHistoriesAreLinearizable(t *testing.T) {
 				}
 				writes, changes = writes+w, changes+c
 			}
-			if t.Logf("%d writes and %d changes succeeded", writes, changes); writes == 0 || sc.changes && changes == 0 {
+			if t.Logf("%d writes and %d changes succeeded", writes, changes); writes == 0 ||
+				sc.changes && changes == 0 {
 				t.Error("the histories show nothing")
 			}
 		})

@@ -40,7 +40,8 @@ func (m marker) replaceWith(next marker) arbiter.Write {
 
 // same reports whether two markers describe one set.
 func (m marker) same(o marker) bool {
-	return m.Generation != 0 && m.Generation == o.Generation && m.Arbiter == o.Arbiter && slices.Equal(m.Members, o.Members)
+	return m.Generation != 0 && m.Generation == o.Generation && m.Arbiter == o.Arbiter &&
+		slices.Equal(m.Members, o.Members)
 }
 
 // votesIn reports whether the store with this marker has a vote in a set.

@@ -69,9 +69,13 @@ func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 		opt(l)
 	}
 	if l.identity == "" {
-		return nil, &leases.InvalidError{Field: "identity", Value: "", Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel)}
+		return nil, &leases.InvalidError{
+			Field: "identity", Value: "", Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel),
+		}
 	}
-	req := leases.AcquireRequest{Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity}}
+	req := leases.AcquireRequest{
+		Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity},
+	}
 	if err := req.Validate(); err != nil {
 		return nil, err
 	}
@@ -125,7 +129,9 @@ func (l *Lock) Update(ctx context.Context, r resourcelock.LeaderElectionRecord) 
 	case r.HolderIdentity == "":
 		return t.release(ctx)
 	case r.HolderIdentity != l.identity:
-		return &leases.InvalidError{Field: "holder identity", Value: r.HolderIdentity, Want: "the lock's identity, " + l.identity}
+		return &leases.InvalidError{
+			Field: "holder identity", Value: r.HolderIdentity, Want: "the lock's identity, " + l.identity,
+		}
 	case t == nil:
 		return l.acquire(ctx, r)
 	default:

@@ -115,7 +115,8 @@ func TestGetReflectsLeaseState(t *testing.T) {
 		start := time.Now()
 		a.lead(6)
 		r, raw := b.mustGet()
-		if r.HolderIdentity != "a" || r.LeaseDurationSeconds != 15 || r.LeaderTransitions != 6 || !r.AcquireTime.Time.Equal(start) {
+		if r.HolderIdentity != "a" || r.LeaseDurationSeconds != 15 || r.LeaderTransitions != 6 ||
+			!r.AcquireTime.Time.Equal(start) {
 			t.Errorf("another candidate leads: got %+v", r)
 		}
 		time.Sleep(leaseDuration / 2)
@@ -147,7 +148,8 @@ func TestGetReportsForeignHolderAsLeader(t *testing.T) {
 		a, b := c.candidate(t, "a"), c.candidate(t, "b")
 		owner := leases.Owner{Label: "by hand", Host: "h", PID: 7}
 		for _, attributes := range []string{"", "anything", "{}", `{"leaderTransitions":"x"}`} {
-			lease, err := a.client.TryAcquire(t.Context(), "x", client.WithTTL(1500*time.Millisecond), client.WithLeaseOwner(owner), client.WithAttributes([]byte(attributes)))
+			lease, err := a.client.TryAcquire(t.Context(), "x", client.WithTTL(1500*time.Millisecond),
+				client.WithLeaseOwner(owner), client.WithAttributes([]byte(attributes)))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -194,9 +196,12 @@ func TestUpdateAcquiresLease(t *testing.T) {
 		if s.Owner.Label != "a" || s.TTL != leaseDuration || s.Token != a.Token() || s.Token == 0 {
 			t.Errorf("got %+v with token %v", s, a.Token())
 		}
-		for what, write := range map[string]func(context.Context, resourcelock.LeaderElectionRecord) error{"create": b.Create, "update": b.Update} {
+		for what, write := range map[string]func(context.Context, resourcelock.LeaderElectionRecord) error{
+			"create": b.Create, "update": b.Update,
+		} {
 			var held *leases.HeldError
-			if err := write(t.Context(), b.record(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) || held.Holder.Label != "a" {
+			if err := write(t.Context(), b.record(1)); !apierrors.IsConflict(err) || !errors.As(err, &held) ||
+				held.Holder.Label != "a" {
 				t.Errorf("%s by another: got %v, want a conflict that says who holds the lease", what, err)
 			}
 		}
@@ -319,7 +324,9 @@ func TestLostLeaseIsNotReacquiredInSameTerm(t *testing.T) {
 					if _, _, err := a.Get(t.Context()); err == nil || apierrors.IsNotFound(err) {
 						t.Errorf("Get: got %v, want a lost-lease error", err)
 					}
-					for _, write := range []func(context.Context, resourcelock.LeaderElectionRecord) error{a.Update, a.Create} {
+					for _, write := range []func(context.Context, resourcelock.LeaderElectionRecord) error{
+						a.Update, a.Create,
+					} {
 						if err := write(t.Context(), a.record(1)); err == nil || errors.Is(err, leases.ErrHeld) {
 							t.Errorf("got %v, want a lost-lease error", err)
 						}
@@ -332,7 +339,8 @@ func TestLostLeaseIsNotReacquiredInSameTerm(t *testing.T) {
 					t.Errorf("token: got %v, want %v", got, before)
 				}
 				a.RecordEvent(stoppedLeading)
-				if err := a.Update(t.Context(), a.record(1)); err != nil && !errors.Is(err, leases.ErrLost) { // may fail once
+				// may fail once
+				if err := a.Update(t.Context(), a.record(1)); err != nil && !errors.Is(err, leases.ErrLost) {
 					t.Error(err)
 				}
 				a.RecordEvent(stoppedLeading)
@@ -461,7 +469,8 @@ func TestEachTermHasNewToken(t *testing.T) {
 			t.Errorf("the next term: got token %v, want more than %v", got, first)
 		}
 		if ctx.Err() == nil || a.Context().Err() != nil {
-			t.Errorf("the terms' contexts: got %v and %v, want only the first to have ended", ctx.Err(), a.Context().Err())
+			t.Errorf("the terms' contexts: got %v and %v, want only the first to have ended",
+				ctx.Err(), a.Context().Err())
 		}
 		if lease, ok := client.FromContext(a.Context()); !ok || lease.Token() != a.Token() {
 			t.Error("the lease is not found in its context")
@@ -488,7 +497,8 @@ func TestBindCancelsOnLoss(t *testing.T) {
 				})
 				lose(c, a)
 				synctest.Wait()
-				if cause, want := context.Cause(ctx), context.Cause(a.Context()); want == nil || !errors.Is(cause, want) {
+				if cause, want := context.Cause(ctx), context.Cause(a.Context()); want == nil ||
+					!errors.Is(cause, want) {
 					t.Errorf("it has ended with %v, want the lease's %v", cause, want)
 				}
 				a.RecordEvent(stoppedLeading)

@@ -21,7 +21,9 @@ var noWait = func() context.Context {
 	return ctx
 }()
 
-var errUnsafeRelease = errors.New("not releasing the lease: renewal timed out and the leader may still be working; it will expire")
+var errUnsafeRelease = errors.New(
+	"not releasing the lease: renewal timed out and the leader may still be working; it will expire",
+)
 
 // term is one period of leadership, from the grant until leaderelection reports that it has stopped
 // leading. The lease is never reacquired within a term. Only leaderelection's goroutine uses it.
@@ -60,7 +62,8 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 	if err := l.releasePrevious(limited); err != nil {
 		return err
 	}
-	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity), client.WithAttributes(attributesOf(r)),
+	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity),
+		client.WithAttributes(attributesOf(r)),
 		client.WithManualRelease()) // the leader may still be working when the client closes
 	switch {
 	case errors.Is(err, leases.ErrHeld):
@@ -109,7 +112,8 @@ func (l *Lock) awaitRenewal(ctx context.Context, t *term) error {
 		case err != nil:
 			return err
 		case ctx.Err() != nil: // leaderelection calls Update again after a timeout
-			return fmt.Errorf("lease %q (token %v) was not renewed in time: %w", l.name, t.lease.Token(), context.Cause(ctx))
+			return fmt.Errorf("lease %q (token %v) was not renewed in time: %w",
+				l.name, t.lease.Token(), context.Cause(ctx))
 		case t.lease.Deadline().Sub(l.clock.Now()) >= required:
 			return nil
 		}

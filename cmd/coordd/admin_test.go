@@ -36,7 +36,8 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		got result
 		led admincmd.LeaderView
 	)
-	eventually(t, 20*time.Second, "the leadership is transferred", func() bool { // a transfer can time out on a loaded machine
+	// a transfer can time out on a loaded machine
+	eventually(t, 20*time.Second, "the leadership is transferred", func() bool {
 		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(removed), "-o", "json")
 		return got.code != cli.ExitUnavailable
 	})
@@ -47,20 +48,25 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
-	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage, `"n9"`, "[n1 n2 n3]")
-	wantFailure(t, command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
+	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage,
+		`"n9"`, "[n1 n2 n3]")
+	wantFailure(t,
+		command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
 		cli.ExitUsage, s.name(removed), s.addrs[removed], "force")
-	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage, "transfer-leadership first")
+	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage,
+		"transfer-leadership first")
 
 	s.members[removed].signal(syscall.SIGKILL)
 	s.members[removed].wait(5 * time.Second)
-	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable, "nothing is listening on "+s.data(removed))
+	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable,
+		"nothing is listening on "+s.data(removed))
 	setenv(t, "COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
 		got = command(t, "remove", s.name(removed))
 		return got.code == 0
 	})
-	if want := "removed " + s.name(removed) + " (server ID " + s.name(removed) + "."; !strings.HasPrefix(got.stdout, want) {
+	if want := "removed " + s.name(removed) + " (server ID " + s.name(removed) + "."; !strings.HasPrefix(got.stdout,
+		want) {
 		t.Errorf("got %q, want %q", got.stdout, want)
 	}
 	if view, ok := clusterStatus(t, s.all()); !ok || len(view.Members) != 2 || voters(view) != 2 {
@@ -104,7 +110,8 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 		return view.Node == s.name(by) && view.Leader == ""
 	})
 	startTime := time.Now()
-	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"), cli.ExitUnavailable, "no quorum", "gave up after 1s (--timeout)")
+	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"),
+		cli.ExitUnavailable, "no quorum", "gave up after 1s (--timeout)")
 	if took := time.Since(startTime); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
 	}
@@ -113,7 +120,11 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 func TestAdminCommandsReportMissingNode(t *testing.T) {
 	dir := t.TempDir()
 	for _, args := range [][]string{
-		{"remove", "n3"}, {"transfer-leadership"}, {"failover", "--to", "raft"}, {"takeover", "--force"}, {"arbiter", "adopt"},
+		{"remove", "n3"},
+		{"transfer-leadership"},
+		{"failover", "--to", "raft"},
+		{"takeover", "--force"},
+		{"arbiter", "adopt"},
 	} {
 		wantFailure(t, inProcess(t, args...), cli.ExitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
 		wantFailure(t, inProcess(t, append(args, "--data-dir", dir)...), cli.ExitUnavailable,
@@ -127,7 +138,8 @@ func TestAdminCommandsReportMissingNode(t *testing.T) {
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), cli.ExitUnavailable, "permission denied for "+dir, "as root")
+	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), cli.ExitUnavailable,
+		"permission denied for "+dir, "as root")
 }
 
 func TestCopyToInstallsBinary(t *testing.T) {
@@ -158,7 +170,8 @@ func TestCopyToInstallsBinary(t *testing.T) {
 	}
 	var view runcmd.CopiedView
 	got := command(t, "copy-to", dir, "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &view); err != nil || view.Path != target || view.Bytes != int64(len(want)) || view.Release != "0.1.0" {
+	if err := json.Unmarshal([]byte(got.stdout), &view); err != nil || view.Path != target ||
+		view.Bytes != int64(len(want)) || view.Release != "0.1.0" {
 		t.Errorf("got %+v (%v), want %s of %d bytes", got, err, target, len(want))
 	}
 

@@ -31,7 +31,8 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 		t.Errorf("got %+v, want a missing table", got)
 	}
 	got = command(t, "arbiter", "create-table")
-	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "point-in-time recovery") || !strings.Contains(got.stdout, "created") {
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "point-in-time recovery") ||
+		!strings.Contains(got.stdout, "created") {
 		t.Errorf("got %+v, want the completed steps and the unsupported one", got)
 	}
 	for range 2 {
@@ -43,7 +44,8 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 	}
 	var report admincmd.ReportView
 	got = command(t, "arbiter", "check", "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &report); got.code != 0 || err != nil || report.Result == "failed" || report.Stores[0].MedianUS == 0 {
+	if err := json.Unmarshal([]byte(got.stdout), &report); got.code != 0 || err != nil || report.Result == "failed" ||
+		report.Stores[0].MedianUS == 0 {
 		t.Errorf("got %+v (%v), want a usable table and round-trip times", got, err)
 	}
 	got = command(t, "arbiter", "show")
@@ -79,7 +81,8 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 	_, addr := startWithArbiter(t, table{proxy.URL})
 	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
 	ended := filepath.Join(t.TempDir(), "ended")
-	job := launch(t, "run", "nightly", "--addr", addr, "--", "sh", "-c", `echo started; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
+	job := launch(t, "run", "nightly", "--addr", addr,
+		"--", "sh", "-c", `echo started; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 	job.waitOutput("started", 20*time.Second)
 
 	forward(local)
@@ -87,7 +90,9 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		return strings.Contains(command(t, "status", "--addr", addr).stdout, "does not exist")
 	})
 	args := []string{"arbiter", "recover", "--endpoint", proxy.URL, "--max-ttl", "20s"}
-	if got := command(t, append(args, "--yes", "--last-epoch", "7", "--members", "n1")...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "pass --create-table") {
+	if got := command(
+		t, append(args, "--yes", "--last-epoch", "7", "--members", "n1")...,
+	); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "pass --create-table") {
 		t.Fatalf("got %+v, want a refusal to create the table", got)
 	}
 	args = append(args, "--create-table")
@@ -99,7 +104,8 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		{"--check", "does not exist", cli.ExitUnavailable},
 		{"--yes", "Done.", 0},
 	} {
-		if got := command(t, append(args, step.flag)...); got.code != step.code || !strings.Contains(got.stderr, step.want) {
+		if got := command(t, append(args, step.flag)...); got.code != step.code ||
+			!strings.Contains(got.stderr, step.want) {
 			t.Fatalf("%s: got %+v, want code %d and %q", step.flag, got, step.code, step.want)
 		}
 	}
@@ -156,8 +162,10 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 	}
 	var shown admincmd.RegistersView
 	got := command(t, "arbiter", "show", "--name", "billing", "--leases", "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &shown); got.code != 0 || err != nil || shown.Root.Mode != authority.Fallback ||
-		len(shown.Shards) != 1 || shown.Shards[0].Held[0].Name != "nightly" || !strings.Contains(job.out.String(), shown.Shards[0].Held[0].Token.String()) {
+	if err := json.Unmarshal([]byte(got.stdout), &shown); got.code != 0 || err != nil ||
+		shown.Root.Mode != authority.Fallback ||
+		len(shown.Shards) != 1 || shown.Shards[0].Held[0].Name != "nightly" ||
+		!strings.Contains(job.out.String(), shown.Shards[0].Held[0].Token.String()) {
 		t.Errorf("got %+v (%v), want the job's lease and token in a shard", got, err)
 	}
 
@@ -212,11 +220,13 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	})
 	eventually(t, 20*time.Second, "a leader serves in the new epoch", func() bool {
 		view, ok := clusterStatus(t, s.all())
-		return ok && view.Authority != nil && view.Authority.Mode == string(authority.Raft) && view.Epoch == adopted.Epoch
+		return ok && view.Authority != nil && view.Authority.Mode == string(authority.Raft) &&
+			view.Epoch == adopted.Epoch
 	})
 	var shown admincmd.RegistersView
 	got := command(t, "arbiter", "show", "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &shown); err != nil || shown.Root.Epoch != adopted.Epoch || shown.Root.Params.Shards.Count != 8 {
+	if err := json.Unmarshal([]byte(got.stdout), &shown); err != nil || shown.Root.Epoch != adopted.Epoch ||
+		shown.Root.Params.Shards.Count != 8 {
 		t.Errorf("got %+v (%v), want the cluster in epoch %d", got, err, adopted.Epoch)
 	}
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
@@ -236,8 +246,10 @@ func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
 	}))
 	defer silent.Close()
 	for lease, limit := range map[string]string{"5s": "1s", "2s": "400ms"} {
-		got := inProcess(t, "arbiter", "check", "--endpoint", silent.URL, "--region", "local", "--authority-lease", lease)
-		if words := "call timed out after " + limit; got.code != cli.ExitUnavailable || !strings.Contains(got.stdout, words) {
+		got := inProcess(t, "arbiter", "check", "--endpoint", silent.URL,
+			"--region", "local", "--authority-lease", lease)
+		if words := "call timed out after " + limit; got.code != cli.ExitUnavailable ||
+			!strings.Contains(got.stdout, words) {
 			t.Errorf("--authority-lease %s: got %+v, want code %d and %q", lease, got, cli.ExitUnavailable, words)
 		}
 	}
@@ -249,7 +261,8 @@ func TestArbiterCommandsShareServeVariables(t *testing.T) {
 	t.Setenv("COORDD_NAME", "n1")
 	got := inProcess(t, "arbiter", "show")
 	wantFailure(t, got, cli.ExitUsage, "invalid endpoint", "want a URL")
-	if help := inProcess(t, "arbiter", "show", "--help").stdout; !strings.Contains(help, "[COORDD_ARBITER_NAME]") || strings.Contains(help, "[COORDD_NAME]") {
+	if help := inProcess(t, "arbiter", "show", "--help").stdout; !strings.Contains(help, "[COORDD_ARBITER_NAME]") ||
+		strings.Contains(help, "[COORDD_NAME]") {
 		t.Errorf("got %s, want the variables of serve's flags", help)
 	}
 }

@@ -47,7 +47,8 @@ func startPolicyCluster(t *testing.T) *policyCluster {
 	s.https = httpsClient(t, s.member.load(t))
 	policy := s.writePolicy("acquire")
 	for i := range s.members {
-		s.flags = append(s.member.flags(), "--data-dir", s.data(i), "--join", s.all(), "--bootstrap", "--policy", policy)
+		s.flags = append(s.member.flags(), "--data-dir", s.data(i), "--join", s.all(),
+			"--bootstrap", "--policy", policy)
 		s.testCluster.start(i)
 	}
 	s.leader = slices.Index(s.addrs, s.waitHealthy().GetLeaderAddress())
@@ -97,7 +98,9 @@ func (s *policyCluster) check(err error) {
 }
 
 func httpsClient(t *testing.T, tls *transport.TLS) *http.Client {
-	c := &http.Client{Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: tls.Client, MaxIdleConnsPerHost: 64}}
+	c := &http.Client{
+		Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: tls.Client, MaxIdleConnsPerHost: 64},
+	}
 	t.Cleanup(c.CloseIdleConnections)
 	return c
 }
@@ -172,8 +175,10 @@ func TestAuthenticatedClientsKeepLeases(t *testing.T) {
 			heap[i] = append(heap[i], m["go_memstats_next_gc_bytes"]/2e6)
 			goroutines[i] = append(goroutines[i], m["go_goroutines"])
 			if second%rotation == rotation-1 {
-				t.Logf("%d s, %s: heap %.1f MB, RSS %.0f MB, %.0f goroutines, %.0f files, %.0f s of CPU", second+1, s.name(i),
-					m["go_memstats_next_gc_bytes"]/2e6, m["process_resident_memory_bytes"]/1e6, m["go_goroutines"], m["process_open_fds"], m["process_cpu_seconds_total"])
+				t.Logf("%d s, %s: heap %.1f MB, RSS %.0f MB, %.0f goroutines, %.0f files, %.0f s of CPU",
+					second+1, s.name(i),
+					m["go_memstats_next_gc_bytes"]/2e6, m["process_resident_memory_bytes"]/1e6, m["go_goroutines"],
+					m["process_open_fds"], m["process_cpu_seconds_total"])
 			}
 		}
 	}
@@ -182,10 +187,12 @@ func TestAuthenticatedClientsKeepLeases(t *testing.T) {
 		t.Errorf("%d leases were lost, the first with: %v", len(lost), lost[0].Err())
 	}
 	if m := s.metrics(s.leader); m["coordd_leases"] != clients*leasesEach || m["process_open_fds"] < clients {
-		t.Errorf("the leader has %v leases and %v files, want every lease and connection", m["coordd_leases"], m["process_open_fds"])
+		t.Errorf("the leader has %v leases and %v files, want every lease and connection",
+			m["coordd_leases"], m["process_open_fds"])
 	}
 	if m := s.metrics(0, 1, 2); m["coordd_auth_rejected_total"] != 0 || m["coordd_policy_healthy"] != 3 {
-		t.Errorf("got %v rejections and %v healthy policies, want 0 and 3", m["coordd_auth_rejected_total"], m["coordd_policy_healthy"])
+		t.Errorf("got %v rejections and %v healthy policies, want 0 and 3",
+			m["coordd_auth_rejected_total"], m["coordd_policy_healthy"])
 	}
 	for i := range s.members {
 		for what, samples := range map[string][]float64{"heap in MB": heap[i], "goroutines": goroutines[i]} {
@@ -222,7 +229,10 @@ func TestAuthorizationCost(t *testing.T) {
 			return l.Release(t.Context())
 		}
 		get[side] = func(name string) error { _, err := c.Get(t.Context(), name); return err }
-		https[side] = func(name string) error { _, err := s.get(web, s.leader, "/v1/lease?name="+name, header); return err }
+		https[side] = func(name string) error {
+			_, err := s.get(web, s.leader, "/v1/lease?name="+name, header)
+			return err
+		}
 	}
 	for _, w := range []struct {
 		name, prefix string
@@ -246,7 +256,8 @@ func TestAuthorizationCost(t *testing.T) {
 		slices.Sort(rates)
 		slices.Sort(costs)
 		n := len(rates)
-		t.Logf("%s: throughput ×%.3f (quartiles %.2f, %.2f), CPU ×%.3f (%.2f, %.2f); last certificate round: %.0f/s, %.0f µs of CPU each",
+		t.Logf("%s: throughput ×%.3f (quartiles %.2f, %.2f), CPU ×%.3f (%.2f, %.2f); last certificate round: "+
+			"%.0f/s, %.0f µs of CPU each",
 			w.name, rates[n/2], rates[n/4], rates[n*3/4], costs[n/2], costs[n/4], costs[n*3/4], rate[0], cost[0]*1e6)
 		// CPU time limits the throughput, and depends less on other processes than the rate does. Two
 		// thirds of the rounds must miss the goal, so that noise cannot fail the test.
@@ -265,7 +276,8 @@ func (s *policyCluster) measure(prefix string, op func(name string) error) (rate
 	before, start := s.cpuTime(), time.Now()
 	for i := range errs {
 		workers.Go(func() {
-			for name := fmt.Sprint(prefix, i); errs[i] == nil && time.Since(start) < 200*time.Millisecond; count.Add(1) {
+			for name := fmt.Sprint(prefix, i); errs[i] == nil &&
+				time.Since(start) < 200*time.Millisecond; count.Add(1) {
 				errs[i] = op(name)
 			}
 		})

@@ -46,20 +46,24 @@ func TestRaiseEpochRaisesTokens(t *testing.T) {
 		wantFailure(t, command(t, append(raise, "--to", to)...), cli.ExitUsage, "--to "+to, "1 to 1048575")
 	}
 	wantFailure(t, command(t, raise...), cli.ExitUsage, "--to (or COORDD_TO) is required")
-	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"), cli.ExitUnavailable, "check --data-dir and that the member is running")
+	wantFailure(t, command(t, "authority", "raise-epoch", "--to", "9", "--data-dir", t.TempDir(), "--timeout", "1s"),
+		cli.ExitUnavailable, "check --data-dir and that the member is running")
 
 	var view admincmd.RaisedView
 	got := command(t, append(raise, "--to", "700", "-o", "json")...)
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view != (admincmd.RaisedView{Epoch: 700, Before: 1, Next: tokens.New(700, 1)}) {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil ||
+		view != (admincmd.RaisedView{Epoch: 700, Before: 1, Next: tokens.New(700, 1)}) {
 		t.Errorf("got %+v (%v), want epoch 700 after 1", got, err)
 	}
-	if got := command(t, append(raise, "--to", "700")...); got.code != 0 || got.stdout != "nothing to do: the epoch is already 700; the next token is at least 3006477107201\n" {
+	if got := command(t, append(raise, "--to", "700")...); got.code != 0 ||
+		got.stdout != "nothing to do: the epoch is already 700; the next token is at least 3006477107201\n" {
 		t.Errorf("got %+v, want no change", got)
 	}
 	if got := s.grant("x"); got != tokens.New(700, 1) {
 		t.Errorf("got token %v, want the first of epoch 700", got)
 	}
-	if got := command(t, append(raise, "--to", "701")...); got.code != 0 || got.stdout != "epoch raised to 701 (was 700); the next token is at least 3010772074497\n" {
+	if got := command(t, append(raise, "--to", "701")...); got.code != 0 ||
+		got.stdout != "epoch raised to 701 (was 700); the next token is at least 3010772074497\n" {
 		t.Errorf("got %+v, want epoch 701", got)
 	}
 }

@@ -113,10 +113,19 @@ var someID = strings.Repeat("0f", 16)
 
 // calls lists the methods of the Coordd service, except Session.
 var calls = []apiMethod{
-	{"Acquire", "POST", "/v1/acquire", &coorddv1.AcquireRequest{Name: "a", Session: someID, Attempt: someID, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"}}},
+	{
+		"Acquire", "POST", "/v1/acquire", &coorddv1.AcquireRequest{
+			Name: "a", Session: someID, Attempt: someID, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"},
+		},
+	},
 	{"Withdraw", "POST", "/v1/withdraw", &coorddv1.WithdrawRequest{Name: "a", Session: someID, Attempt: someID}},
 	{"Renew", "POST", "/v1/renew", &coorddv1.RenewRequest{Name: "a", Session: someID, Token: 1}},
-	{"Reclaim", "POST", "/v1/reclaim", &coorddv1.ReclaimRequest{Name: "a", Session: someID, Token: 1, Epoch: 1, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"}, AcquiredAtUnixMs: 1}},
+	{
+		"Reclaim", "POST", "/v1/reclaim", &coorddv1.ReclaimRequest{
+			Name: "a", Session: someID, Token: 1, Epoch: 1, TtlMs: 5000, Owner: &coorddv1.Owner{Label: "l"},
+			AcquiredAtUnixMs: 1,
+		},
+	},
 	{"Release", "POST", "/v1/release", &coorddv1.ReleaseRequest{Name: "a", Session: someID, Token: 1}},
 	{"Transfer", "POST", "/v1/transfer", &coorddv1.TransferRequest{Name: "a", Session: someID, Token: 1, To: someID}},
 	{"Get", "GET", "/v1/lease", &coorddv1.GetRequest{Name: "a"}},
@@ -152,8 +161,17 @@ func (s invalidSet) all() iter.Seq2[any, string] {
 }
 
 var (
-	wrongParts  = invalidSet{"printable UTF-8", []any{strings.Repeat("n", 513), badDomain, "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085"}}
-	wrongIDs    = invalidSet{"32 hexadecimal digits", []any{"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32), strings.Repeat("f", 60_000)}}
+	wrongParts = invalidSet{
+		"printable UTF-8", []any{
+			strings.Repeat("n", 513), badDomain, "a\x00", "a\nb", "a\x1b[0m", "a\u202eb", "a\ufeff", "\u0085",
+		},
+	}
+	wrongIDs = invalidSet{
+		"32 hexadecimal digits", []any{
+			"abc", strings.Repeat("0", 31), strings.Repeat("f", 33), strings.Repeat("x", 32), strings.Repeat("0", 32),
+			strings.Repeat("f", 60_000),
+		},
+	}
 	wrongProofs = invalidSet{wrongIDs.valid, []any{"abc", strings.Repeat("x", 32), strings.Repeat("f", 60_000)}}
 	wrongWords  = invalidSet{"at most 128 bytes", []any{strings.Repeat("l", 129), "a\x00", "a\tb"}}
 	wrongValue  = map[string]invalidSet{
@@ -177,7 +195,9 @@ var (
 )
 
 // eachField calls f for each scalar field of m, recursively.
-func eachField(m protoreflect.Message, prefix string, f func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor)) {
+func eachField(
+	m protoreflect.Message, prefix string, f func(name string, m protoreflect.Message, fd protoreflect.FieldDescriptor),
+) {
 	all := m.Descriptor().Fields()
 	for i := range all.Len() {
 		fd := all.Get(i)
@@ -204,25 +224,27 @@ func withField(m proto.Message, field string, value any) proto.Message {
 func (b *badInput) values(t *testing.T) {
 	sent := 0
 	for _, c := range calls {
-		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
-			w, known := wrongValue[field]
-			if known == slices.Contains(uncheckedFields, field) {
-				t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
-			}
-			for value, valid := range w.all() {
-				if c.name == "Status" && value == "" {
-					continue // an empty name selects the cluster status
+		eachField(proto.Clone(c.request).ProtoReflect(),
+			"", func(field string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+				w, known := wrongValue[field]
+				if known == slices.Contains(uncheckedFields, field) {
+					t.Errorf("%s: add invalid values for field %s to this test", c.name, field)
 				}
-				sent++
-				r := withField(c.request, field, value)
-				what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
-				invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
-				if !ok || invalid.Field != field || !strings.Contains(invalid.Want, valid) || len(invalid.Error()) > 1000 {
-					t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, valid)
+				for value, valid := range w.all() {
+					if c.name == "Status" && value == "" {
+						continue // an empty name selects the cluster status
+					}
+					sent++
+					r := withField(c.request, field, value)
+					what := fmt.Sprintf("%s with %s %.60q", c.name, field, fmt.Sprint(value))
+					invalid, ok := errors.AsType[*leases.InvalidError](b.call(t, c.name, r))
+					if !ok || invalid.Field != field || !strings.Contains(invalid.Want, valid) ||
+						len(invalid.Error()) > 1000 {
+						t.Errorf("%s over gRPC: got %v, want invalid %s with range %s", what, invalid, field, valid)
+					}
+					b.wantInvalid(t, what, b.callHTTP(t, c, r), 400, field, valid)
 				}
-				b.wantInvalid(t, what, b.callHTTP(t, c, r), 400, field, valid)
-			}
-		})
+			})
 	}
 	if sent < 150 {
 		t.Errorf("sent only %d invalid values", sent)
@@ -322,9 +344,11 @@ func (b *badInput) request(t *testing.T, method, path, body string, changes ...f
 func (b *badInput) wantInvalid(t *testing.T, what string, a response, status int, field, valid string) {
 	t.Helper()
 	f := a.apiError()
-	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field || !strings.Contains(fmt.Sprint(f.Details["expected"]), valid) ||
+	if a.status != status || f.Code != "INVALID" || f.Details["field"] != field ||
+		!strings.Contains(fmt.Sprint(f.Details["expected"]), valid) ||
 		!strings.Contains(f.Message, field) || !strings.Contains(f.Message, valid) || len(a.body) > 4000 {
-		t.Errorf("%s over HTTP: got %d %.300s, want %d INVALID: %s must be %s", what, a.status, a.body, status, field, valid)
+		t.Errorf("%s over HTTP: got %d %.300s, want %d INVALID: %s must be %s",
+			what, a.status, a.body, status, field, valid)
 	}
 }
 
@@ -332,19 +356,20 @@ func (b *badInput) wantInvalid(t *testing.T, what string, a response, status int
 func (b *badInput) wire(t *testing.T) {
 	for _, c := range calls {
 		// Invalid UTF-8 in each string field.
-		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
-			if fd.Kind() != protoreflect.StringKind {
-				return
-			}
-			raw := protowire.AppendString(protowire.AppendTag(nil, fd.Number(), protowire.BytesType), "a\xff")
-			if owner, _, within := strings.Cut(field, "."); within {
-				number := c.request.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(owner)).Number()
-				raw = protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), raw)
-			}
-			if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "UTF-8") {
-				t.Errorf("%s with invalid UTF-8 in %s: got %v, want a UTF-8 error", c.name, field, err)
-			}
-		})
+		eachField(proto.Clone(c.request).ProtoReflect(),
+			"", func(field string, m protoreflect.Message, fd protoreflect.FieldDescriptor) {
+				if fd.Kind() != protoreflect.StringKind {
+					return
+				}
+				raw := protowire.AppendString(protowire.AppendTag(nil, fd.Number(), protowire.BytesType), "a\xff")
+				if owner, _, within := strings.Cut(field, "."); within {
+					number := c.request.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(owner)).Number()
+					raw = protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), raw)
+				}
+				if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "UTF-8") {
+					t.Errorf("%s with invalid UTF-8 in %s: got %v, want a UTF-8 error", c.name, field, err)
+				}
+			})
 		good, err := proto.Marshal(c.request)
 		if err != nil {
 			t.Fatal(err)
@@ -356,11 +381,13 @@ func (b *badInput) wire(t *testing.T) {
 			"a group":             {0x0b},
 			"field 0":             {0x00, 0x00},
 		} {
-			if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "unmarshal") && !strings.Contains(err.Error(), "invalid") {
+			if err := b.raw(t, c.name, raw); err == nil || !strings.Contains(err.Error(), "unmarshal") &&
+				!strings.Contains(err.Error(), "invalid") {
 				t.Errorf("%s with %s: got %v, want a decoding error", c.name, what, err)
 			}
 		}
-		if err := b.raw(t, c.name, make([]byte, 10<<20)); status.Code(err) != codes.ResourceExhausted && !errors.Is(err, leases.ErrExhausted) {
+		if err := b.raw(t, c.name, make([]byte, 10<<20)); status.Code(err) != codes.ResourceExhausted &&
+			!errors.Is(err, leases.ErrExhausted) {
 			t.Errorf("%s with 10 MB: got %v, want a size error", c.name, err)
 		}
 	}
@@ -372,7 +399,8 @@ func (b *badInput) wire(t *testing.T) {
 		t.Errorf("unknown method: got %v, want ErrUnavailable", err)
 	}
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "x", strings.Repeat("x", 1<<20))
-	if err := b.conn.Invoke(ctx, "/coordd.v1.Coordd/Get", &coorddv1.GetRequest{Name: "a"}, &coorddv1.GetResponse{}); err == nil {
+	if err := b.conn.Invoke(ctx, "/coordd.v1.Coordd/Get", &coorddv1.GetRequest{Name: "a"},
+		&coorddv1.GetResponse{}); err == nil {
 		t.Error("headers of a megabyte: got no error")
 	}
 }
@@ -382,7 +410,8 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/coordd.v1.Coordd/"+name, grpc.ForceCodec(rawCodec{}), grpc.MaxCallSendMsgSize(64<<20))
+	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true},
+		"/coordd.v1.Coordd/"+name, grpc.ForceCodec(rawCodec{}), grpc.MaxCallSendMsgSize(64<<20))
 	if err != nil {
 		return transport.FromGRPC(err)
 	}
@@ -392,7 +421,9 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 }
 
 // openStream opens a session stream and sends first, unless it is nil.
-func (b *badInput) openStream(t *testing.T, first *coorddv1.SessionRequest) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.SessionResponse) {
+func (b *badInput) openStream(
+	t *testing.T, first *coorddv1.SessionRequest,
+) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.SessionResponse) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	t.Cleanup(cancel)
@@ -464,9 +495,21 @@ func (b *badInput) streamCalls(t *testing.T) {
 		{"ttl", "1s to 5m0s", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 999 })},
 		{"ttl", "1s to 5m0s", acquire(func(a *coorddv1.Acquire) { a.TtlMs = 1<<32 - 1 })},
 		{"attributes", "at most 512 bytes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
-		{"owner label", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Label: long} })},
-		{"owner site", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Site: "\x07"} })},
-		{"owner host", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) { a.Owner = &coorddv1.Owner{Host: long} })},
+		{
+			"owner label", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) {
+				a.Owner = &coorddv1.Owner{Label: long}
+			}),
+		},
+		{
+			"owner site", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) {
+				a.Owner = &coorddv1.Owner{Site: "\x07"}
+			}),
+		},
+		{
+			"owner host", "at most 128 bytes", acquire(func(a *coorddv1.Acquire) {
+				a.Owner = &coorddv1.Owner{Host: long}
+			}),
+		},
 		{"leases", "1 to 1024 leases", renew()},
 		{"leases", "1 to 1024 leases", renew(slices.Repeat([]*coorddv1.LeaseRef{held}, 1025)...)},
 		{"name", "1 to 512 bytes", renew(held, &coorddv1.LeaseRef{Token: 1})},
@@ -474,13 +517,28 @@ func (b *badInput) streamCalls(t *testing.T) {
 		{"epoch", "1 to 2097151", reclaim(0, claimed(func(*coorddv1.ReclaimLease) {}))},
 		{"epoch", "1 to 2097151", reclaim(1<<32-1, claimed(func(*coorddv1.ReclaimLease) {}))},
 		{"leases", "1 to 256 leases", reclaim(1)},
-		{"leases", "1 to 256 leases", reclaim(1, slices.Repeat([]*coorddv1.ReclaimLease{claimed(func(*coorddv1.ReclaimLease) {})}, 257)...)},
+		{
+			"leases", "1 to 256 leases",
+			reclaim(1, slices.Repeat([]*coorddv1.ReclaimLease{claimed(func(*coorddv1.ReclaimLease) {})}, 257)...),
+		},
 		{"name", "1 to 512 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Lease = nil }))},
-		{"token", "1 to 9007199254740991", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 1 << 53 }))},
+		{
+			"token", "1 to 9007199254740991",
+			reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Lease.Token = 1 << 53 })),
+		},
 		{"ttl", "1s to 5m0s", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.TtlMs = 0 }))},
-		{"attributes", "at most 512 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) }))},
-		{"owner label", "at most 128 bytes", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Label: long} }))},
-		{"acquired at", "milliseconds since 1970", reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 }))},
+		{
+			"attributes", "at most 512 bytes",
+			reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Attributes = make([]byte, 513) })),
+		},
+		{
+			"owner label", "at most 128 bytes",
+			reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.Owner = &coorddv1.Owner{Label: long} })),
+		},
+		{
+			"acquired at", "milliseconds since 1970",
+			reclaim(1, claimed(func(c *coorddv1.ReclaimLease) { c.AcquiredAtUnixMs = -1 })),
+		},
 		{"name", "1 to 512 bytes", release(nil)},
 		{"token", "1 to 9007199254740991", release(&coorddv1.LeaseRef{Name: "a"})},
 		{"token", "1 to 9007199254740991", release(&coorddv1.LeaseRef{Name: "a", Token: 1<<64 - 1})},
@@ -506,14 +564,18 @@ func (b *badInput) streamCalls(t *testing.T) {
 		}
 		reply := resp.Replies[0]
 		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(reply.Status))
-		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" || !strings.Contains(invalid.Want, c.valid) || len(reply.Status.Reason) > 1000 {
+		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" ||
+			!strings.Contains(invalid.Want, c.valid) || len(reply.Status.Reason) > 1000 {
 			t.Errorf("%.100v: got %v, want invalid %s with range %s", c.call, reply, c.field, c.valid)
 		}
 	}
-	if err := stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1000, Call: withdraw("a", id[:]).Call}}}); err != nil {
+	if err := stream.Send(&coorddv1.SessionRequest{
+		Calls: []*coorddv1.Call{{Id: 1000, Call: withdraw("a", id[:]).Call}},
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if resp, err := stream.Recv(); err != nil || resp.GetReplies()[0].GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED {
+	if resp, err := stream.Recv(); err != nil ||
+		resp.GetReplies()[0].GetStatus().GetCode() != coorddv1.Code_CODE_UNSPECIFIED {
 		t.Errorf("valid call: got %v and %v, want success", resp, err)
 	}
 }
@@ -527,7 +589,10 @@ func (b *badInput) streamViolations(t *testing.T) {
 	}{
 		{"nothing", "first message", &coorddv1.SessionRequest{}},
 		{"calls before Open", "first message", &coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1}}}},
-		{"calls together with Open", "first message", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}, Calls: []*coorddv1.Call{{Id: 1}}}},
+		{
+			"calls together with Open", "first message",
+			&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}, Calls: []*coorddv1.Call{{Id: 1}}},
+		},
 		{"no session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{}}},
 		{"a short session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:15]}}},
 		{"a long session", "session", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: make([]byte, 100_000)}}},
@@ -544,7 +609,8 @@ func (b *badInput) streamViolations(t *testing.T) {
 		}
 	}
 	_, first := b.openStream(t, &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: other[:]}})
-	if err := transport.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) || !strings.Contains(err.Error(), other.String()) {
+	if err := transport.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) ||
+		!strings.Contains(err.Error(), other.String()) {
 		t.Errorf("another cluster: got %v, want ErrWrongCluster", first)
 	}
 
@@ -552,11 +618,17 @@ func (b *badInput) streamViolations(t *testing.T) {
 		field    string
 		messages []*coorddv1.SessionRequest
 	}{
-		"second Open":        {"message", []*coorddv1.SessionRequest{openRequest()}},
-		"too many calls":     {"message", []*coorddv1.SessionRequest{{Calls: slices.Repeat([]*coorddv1.Call{{Id: 1}}, 513)}}},
-		"call ID 0":          {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{}}}}},
-		"duplicate call ID":  {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}, {Id: 7}}}}},
-		"decreasing call ID": {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}}}, {Calls: []*coorddv1.Call{{Id: 6}}}}},
+		"second Open": {"message", []*coorddv1.SessionRequest{openRequest()}},
+		"too many calls": {
+			"message", []*coorddv1.SessionRequest{{Calls: slices.Repeat([]*coorddv1.Call{{Id: 1}}, 513)}},
+		},
+		"call ID 0":         {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{}}}}},
+		"duplicate call ID": {"call id", []*coorddv1.SessionRequest{{Calls: []*coorddv1.Call{{Id: 7}, {Id: 7}}}}},
+		"decreasing call ID": {
+			"call id", []*coorddv1.SessionRequest{
+				{Calls: []*coorddv1.Call{{Id: 7}}}, {Calls: []*coorddv1.Call{{Id: 6}}},
+			},
+		},
 	} {
 		stream, _ := b.openStream(t, openRequest())
 		for _, m := range c.messages {
@@ -566,7 +638,8 @@ func (b *badInput) streamViolations(t *testing.T) {
 		for err == nil {
 			_, err = stream.Recv()
 		}
-		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok || invalid.Field != c.field || invalid.Want == "" {
+		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok ||
+			invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want invalid %s", what, err, c.field)
 		}
 	}
@@ -592,86 +665,116 @@ func (b *badInput) json(t *testing.T) {
 			continue
 		}
 		bodies := map[string]string{ // body to expected error text
-			`null`: "unexpected token", `[]`: "unexpected token", `"a"`: "unexpected token", `7`: "unexpected token", `name=a`: "invalid value",
-			`{`: "unexpected EOF", `{}{}`: "unexpected token", `{"name":"a"`: "unexpected EOF", `{"name":"a",}`: "unexpected token", "\xff": "invalid",
-			`{"nonsense":1}`: `unknown field "nonsense"`, `{"NAME":"a"}`: `unknown field "NAME"`, `{"name":"a","name":"a"}`: `duplicate field "name"`,
-			`{"name":"\ud800"}`: "unexpected EOF", "{\"name\":\"\xff\"}": "UTF-8", "{\"name\":\"a\nb\"}": "invalid character",
+			`null`: "unexpected token", `[]`: "unexpected token", `"a"`: "unexpected token", `7`: "unexpected token",
+			`name=a`: "invalid value",
+			`{`:      "unexpected EOF", `{}{}`: "unexpected token", `{"name":"a"`: "unexpected EOF",
+			`{"name":"a",}`: "unexpected token", "\xff": "invalid",
+			`{"nonsense":1}`: `unknown field "nonsense"`, `{"NAME":"a"}`: `unknown field "NAME"`,
+			`{"name":"a","name":"a"}`: `duplicate field "name"`,
+			`{"name":"\ud800"}`:       "unexpected EOF", "{\"name\":\"\xff\"}": "UTF-8",
+			"{\"name\":\"a\nb\"}": "invalid character",
 			strings.Repeat(`{"owner":`, 6000) + `1` + strings.Repeat(`}`, 6000): `field "owner"`,
 			strings.Repeat(`[`, 60_000):                                         "unexpected token",
 		}
-		eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
-			types := []string{`{}`, `[]`, `[1]`, `true`, `{"a":1}`}
-			switch fd.Kind() {
-			case protoreflect.StringKind, protoreflect.BytesKind:
-				types = append(types, `1`, `1.5`)
-			case protoreflect.Int64Kind:
-				types = append(types, `"x"`, `""`, `1.5`, `1e999`, `"0x1"`, `9223372036854775808`)
-			default:
-				types = append(types, `"x"`, `""`, `-1`, `1.5`, `1e999`, `"0x1"`, `" 1"`, `18446744073709551616`, `"99999999999999999999999999"`)
-			}
-			for _, value := range types {
-				body := fmt.Sprintf(`{%q:%s}`, field, value)
-				if object, inner, within := strings.Cut(field, "."); within {
-					body = fmt.Sprintf(`{%q:{%q:%s}}`, object, inner, value)
+		eachField(proto.Clone(c.request).ProtoReflect(),
+			"", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
+				types := []string{`{}`, `[]`, `[1]`, `true`, `{"a":1}`}
+				switch fd.Kind() {
+				case protoreflect.StringKind, protoreflect.BytesKind:
+					types = append(types, `1`, `1.5`)
+				case protoreflect.Int64Kind:
+					types = append(types, `"x"`, `""`, `1.5`, `1e999`, `"0x1"`, `9223372036854775808`)
+				default:
+					types = append(types, `"x"`, `""`, `-1`, `1.5`, `1e999`, `"0x1"`, `" 1"`, `18446744073709551616`,
+						`"99999999999999999999999999"`)
 				}
-				bodies[body] = fd.JSONName()
-			}
-		})
+				for _, value := range types {
+					body := fmt.Sprintf(`{%q:%s}`, field, value)
+					if object, inner, within := strings.Cut(field, "."); within {
+						body = fmt.Sprintf(`{%q:{%q:%s}}`, object, inner, value)
+					}
+					bodies[body] = fd.JSONName()
+				}
+			})
 		for _, body := range slices.Sorted(maps.Keys(bodies)) {
 			a := b.request(t, c.method, c.path, body)
 			f := a.apiError()
-			if a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "body" || !strings.HasPrefix(f.Message, "invalid body: ") || !strings.Contains(f.Message, bodies[body]) {
-				t.Errorf("%s %.100q: got %d %s, want 400 INVALID containing %q", c.path, body, a.status, a.body, bodies[body])
+			if a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "body" ||
+				!strings.HasPrefix(f.Message, "invalid body: ") || !strings.Contains(f.Message, bodies[body]) {
+				t.Errorf("%s %.100q: got %d %s, want 400 INVALID containing %q",
+					c.path, body, a.status, a.body, bodies[body])
 			}
 		}
-		b.wantInvalid(t, c.path+" with an empty body", b.request(t, "POST", c.path, ""), 415, "content-type", "application/json")
+		b.wantInvalid(t, c.path+" with an empty body", b.request(t, "POST", c.path, ""), 415,
+			"content-type", "application/json")
 		long := `{"name":"` + strings.Repeat("n", 10<<20) + `"}`
 		b.wantInvalid(t, c.path+" with 10 MB", b.request(t, "POST", c.path, long), 413, "body", "at most 65536 bytes")
 		inChunks := func(r *http.Request) { r.ContentLength = -1 }
-		b.wantInvalid(t, c.path+" with 10 MB in chunks", b.request(t, "POST", c.path, long, inChunks), 413, "body", "at most 65536 bytes")
-		for _, kind := range []string{"", "text/plain", "text/json", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "application/jsonp", "application/json, x", "\t;;;", strings.Repeat("x", 8000)} {
+		b.wantInvalid(t, c.path+" with 10 MB in chunks", b.request(t, "POST", c.path, long, inChunks), 413,
+			"body", "at most 65536 bytes")
+		for _, kind := range []string{
+			"", "text/plain", "text/json", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x",
+			"application/jsonp", "application/json, x", "\t;;;", strings.Repeat("x", 8000),
+		} {
 			as := func(r *http.Request) { r.Header.Set("Content-Type", kind) }
-			b.wantInvalid(t, fmt.Sprintf("%s as %.40q", c.path, kind), b.request(t, "POST", c.path, `{"name":"a"}`, as), 415, "content-type", "application/json")
+			b.wantInvalid(t, fmt.Sprintf("%s as %.40q", c.path, kind),
+				b.request(t, "POST", c.path, `{"name":"a"}`, as), 415, "content-type", "application/json")
 		}
-		b.wantInvalid(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400, "query parameter", "no parameters")
+		b.wantInvalid(t, c.path+" with a query", b.request(t, "POST", c.path+"?name=a", `{}`), 400,
+			"query parameter", "no parameters")
 	}
 }
 
 // queries sends malformed query strings.
 func (b *badInput) queries(t *testing.T, c apiMethod) {
 	for query, field := range map[string]string{
-		"nonsense=1": "query parameter", "NAME=a": "query parameter", "a;b": "query", "%zz": "query", "&&&x": "query parameter",
+		"nonsense=1": "query parameter", "NAME=a": "query parameter", "a;b": "query", "%zz": "query",
+		"&&&x":                     "query parameter",
 		strings.Repeat("x&", 5000): "query parameter", strings.Repeat("=&", 5000): "query parameter",
 	} {
 		b.wantInvalid(t, c.path+"?"+query, b.request(t, "GET", c.path+"?"+query, ""), 400, field, "")
 	}
-	eachField(proto.Clone(c.request).ProtoReflect(), "", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
-		b.wantInvalid(t, field+" twice", b.request(t, "GET", c.path+"?"+field+"=a&"+field+"=a", ""), 400, field, "one value")
-		if fd.Kind() == protoreflect.StringKind {
-			b.wantInvalid(t, field+" not UTF-8", b.request(t, "GET", c.path+"?"+field+"=%ff", ""), 400, field, "UTF-8")
-			return
-		}
-		for _, value := range []string{"", "x", "-1", "1.5", "0x1", "1e3", "%201", "18446744073709551616"} {
-			a := b.request(t, "GET", c.path+"?"+field+"="+value, "")
-			if f := a.apiError(); a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "query" || !strings.Contains(f.Message, field) {
-				t.Errorf("%s with %s=%s: got %d %s, want 400 INVALID that names it", c.path, field, value, a.status, a.body)
+	eachField(proto.Clone(c.request).ProtoReflect(),
+		"", func(field string, _ protoreflect.Message, fd protoreflect.FieldDescriptor) {
+			b.wantInvalid(t, field+" twice", b.request(t, "GET", c.path+"?"+field+"=a&"+field+"=a", ""), 400, field,
+				"one value")
+			if fd.Kind() == protoreflect.StringKind {
+				b.wantInvalid(t, field+" not UTF-8", b.request(t, "GET", c.path+"?"+field+"=%ff", ""), 400,
+					field, "UTF-8")
+				return
 			}
-		}
-	})
+			for _, value := range []string{"", "x", "-1", "1.5", "0x1", "1e3", "%201", "18446744073709551616"} {
+				a := b.request(t, "GET", c.path+"?"+field+"="+value, "")
+				if f := a.apiError(); a.status != 400 || f.Code != "INVALID" || f.Details["field"] != "query" ||
+					!strings.Contains(f.Message, field) {
+					t.Errorf("%s with %s=%s: got %d %s, want 400 INVALID that names it",
+						c.path, field, value, a.status, a.body)
+				}
+			}
+		})
 	b.wantInvalid(t, c.path+" with a body", b.request(t, "GET", c.path, `{"name":"a"}`), 400, "body", "none with GET")
 }
 
 // requests sends unknown methods, paths and hosts.
 func (b *badInput) requests(t *testing.T) {
-	pages := []apiMethod{{method: "GET", path: "/healthz"}, {method: "GET", path: "/readyz"}, {method: "GET", path: "/metrics"}, {method: "GET", path: "/v1/openapi.json"}}
+	pages := []apiMethod{
+		{method: "GET", path: "/healthz"},
+		{method: "GET", path: "/readyz"},
+		{method: "GET", path: "/metrics"},
+		{method: "GET", path: "/v1/openapi.json"},
+	}
 	for _, c := range slices.Concat(calls, pages) {
 		for _, method := range []string{"GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "FOO"} {
 			if method != c.method {
 				b.wantInvalid(t, method+" "+c.path, b.request(t, method, c.path, ""), 405, "method", c.method)
 			}
 		}
-		for _, path := range []string{c.path + "/", "/" + c.path, c.path + "x", strings.ToUpper(c.path), c.path + "%2f", c.path + "/..", "/v2" + c.path, c.path + strings.Repeat("/x", 4000)} {
-			b.wantInvalid(t, fmt.Sprintf("%.40s", path), b.request(t, c.method, path, ""), 404, "path", "/v1/openapi.json")
+		for _, path := range []string{
+			c.path + "/", "/" + c.path, c.path + "x", strings.ToUpper(c.path), c.path + "%2f", c.path + "/..",
+			"/v2" + c.path, c.path + strings.Repeat("/x", 4000),
+		} {
+			b.wantInvalid(t, fmt.Sprintf("%.40s", path), b.request(t, c.method, path, ""), 404,
+				"path", "/v1/openapi.json")
 		}
 		for _, host := range []string{"example.com", "localhost.example.com", "10.0.0.1:7421", "0"} {
 			as := func(r *http.Request) { r.Host = host }
@@ -687,28 +790,47 @@ func (b *badInput) connections(t *testing.T) {
 		sent   string
 		status int // 0 if the connection is closed
 	}{
-		"a long header":       {"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 1<<20) + "\r\n\r\n", 431},
-		"many headers":        {"GET / HTTP/1.1\r\nHost: localhost\r\n" + strings.Repeat("X: y\r\n", 100_000) + "\r\n", 431},
-		"a long line":         {"GET /v1/lease?name=" + strings.Repeat("n", 1<<20) + " HTTP/1.1\r\nHost: localhost\r\n\r\n", 431},
+		"a long header": {
+			"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 1<<20) + "\r\n\r\n", 431,
+		},
+		"many headers": {
+			"GET / HTTP/1.1\r\nHost: localhost\r\n" + strings.Repeat("X: y\r\n", 100_000) + "\r\n", 431,
+		},
+		"a long line": {
+			"GET /v1/lease?name=" + strings.Repeat("n", 1<<20) + " HTTP/1.1\r\nHost: localhost\r\n\r\n", 431,
+		},
 		"nonsense":            {"nonsense\r\n\r\n", 400},
 		"bytes":               {"\x00\x01\x02\x03\r\n\r\n", 400},
 		"TLS":                 {"\x16\x03\x01\x00\x05hello\r\n\r\n", 400},
 		"no Host":             {"GET /healthz HTTP/1.1\r\n\r\n", 400},
 		"a control character": {"GET /v1/lease?name=\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n", 400},
 		"a length below 0":    {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n", 400},
-		"two lengths":         {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n{}", 400},
-		"a length and chunks": {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
-		"malformed chunks":    {"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nzzz\r\n", 400},
-		"gRPC without HTTP/2": {"POST /coordd.v1.Coordd/Get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/grpc\r\n\r\n", 404},
-		"HTTP/2":              {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 403},
-		"HTTP/1.0":            {"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n", 200},
+		"two lengths": {
+			"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n{}", 400,
+		},
+		"a length and chunks": {
+			"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 5\r\n" +
+				"Transfer-Encoding: chunked\r\n\r\nzzz\r\n", 400,
+		},
+		"malformed chunks": {
+			"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: " +
+				"chunked\r\n\r\nzzz\r\n", 400,
+		},
+		"gRPC without HTTP/2": {
+			"POST /coordd.v1.Coordd/Get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/grpc\r\n\r\n", 404,
+		},
+		"HTTP/2":   {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 403},
+		"HTTP/1.0": {"GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n", 200},
 	} {
 		if got := sendRaw(t, port, c.sent); got != c.status {
 			t.Errorf("%s: got %d, want %d", what, got, c.status)
 		}
 	}
 	// The gRPC and Raft port must reject other protocols.
-	for _, sent := range []string{"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", "nonsense\r\n\r\n", strings.Repeat("\x00", 1<<16), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense", "\x16\x03\x01\x00\x05hello"} {
+	for _, sent := range []string{
+		"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", "nonsense\r\n\r\n", strings.Repeat("\x00", 1<<16),
+		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense", "\x16\x03\x01\x00\x05hello",
+	} {
 		if got := sendRaw(t, b.addr, sent); got == 200 {
 			t.Errorf("%.20q to the clients' port: got %d", sent, got)
 		}

@@ -116,8 +116,10 @@ func (j *billingJob) start(addrs []string, date string, ttl time.Duration, at bl
 		source = mutate(j.t, source, `schedule="0 2 * * *"`, fmt.Sprintf("key=%q", date))
 	}
 	cmd.Stdin = strings.NewReader(source)
-	cmd.Env = append(environ(j.t), "COORDD_ADDR="+strings.Join(addrs, ","), "COORDD_TTL="+ttl.String(), "COORDD_TIMEOUT="+changeTimeout.String(),
-		"AWS_ENDPOINT_URL="+proxy.URL, "AWS_DEFAULT_REGION=local", "COSMOS_ENDPOINT="+proxy.URL, "COSMOS_KEY="+cosmoslocal.Key, "no_proxy=*")
+	cmd.Env = append(environ(j.t), "COORDD_ADDR="+strings.Join(addrs, ","), "COORDD_TTL="+ttl.String(),
+		"COORDD_TIMEOUT="+changeTimeout.String(),
+		"AWS_ENDPOINT_URL="+proxy.URL, "AWS_DEFAULT_REGION=local", "COSMOS_ENDPOINT="+proxy.URL,
+		"COSMOS_KEY="+cosmoslocal.Key, "no_proxy=*")
 	w.process = startProcess(j.t, cmd)
 	j.workers = append(j.workers, w)
 	return w
@@ -162,7 +164,9 @@ func (w *billingWorker) skips() {
 // resumeStale pauses a worker for date in its second charge, lets a successor bill the next date,
 // and resumes the worker. It returns an error unless the store rejected that charge. Nobody else has
 // made the charge, so idempotence cannot hide a missing fence.
-func (j *billingJob) resumeStale(stale, successor []string, date, next string, charged func(date, customer string) bool) error {
+func (j *billingJob) resumeStale(
+	stale, successor []string, date, next string, charged func(date, customer string) bool,
+) error {
 	j.t.Helper()
 	w := j.startBlocked(stale, date, victimTTL, beforeWrite)
 	w.signal(syscall.SIGSTOP)
@@ -201,15 +205,18 @@ func (j *billingJob) call(method, path, body string, out any, headers ...string)
 
 func (j *billingJob) dynamoDB(operation, body string, out any) {
 	j.t.Helper()
-	j.call(http.MethodPost, "/", body, out, "X-Amz-Target", "DynamoDB_20120810."+operation, "Content-Type", "application/x-amz-json-1.0",
-		"Authorization", "AWS4-HMAC-SHA256 Credential=local/20260101/local/dynamodb/aws4_request, SignedHeaders=host, Signature=0")
+	j.call(http.MethodPost, "/", body, out, "X-Amz-Target", "DynamoDB_20120810."+operation,
+		"Content-Type", "application/x-amz-json-1.0",
+		"Authorization",
+		"AWS4-HMAC-SHA256 Credential=local/20260101/local/dynamodb/aws4_request, SignedHeaders=host, Signature=0")
 }
 
 // number returns a numeric attribute of an item in the billing table, or 0.
 func (j *billingJob) number(id, attribute string) int {
 	j.t.Helper()
 	var got struct{ Item map[string]struct{ N string } }
-	j.dynamoDB("GetItem", fmt.Sprintf(`{"TableName": "billing", "Key": {"id": {"S": %q}}, "ConsistentRead": true}`, id), &got)
+	j.dynamoDB("GetItem",
+		fmt.Sprintf(`{"TableName": "billing", "Key": {"id": {"S": %q}}, "ConsistentRead": true}`, id), &got)
 	n, err := strconv.Atoi(cmp.Or(got.Item[attribute].N, "0"))
 	if err != nil {
 		j.t.Fatal(err)
@@ -258,7 +265,8 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	j.startNormal(west, "2026-12-03").succeeds("attempt 2")
 
 	t.Log("the same without fencing")
-	j.source = mutate(t, source, `"ConditionExpression": "last_fencing_token = :t"`, `"ConditionExpression": "last_fencing_token >= :t"`)
+	j.source = mutate(t, source,
+		`"ConditionExpression": "last_fencing_token = :t"`, `"ConditionExpression": "last_fencing_token >= :t"`)
 	if j.resumeStale(west, east, "2026-12-05", "2026-12-06", charged) == nil {
 		t.Error("the stale charge was rejected without fencing, so the check proves nothing")
 	}
@@ -268,7 +276,9 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	t.Log("a site is lost with its worker, while the other site's worker waits")
 	a = j.startBlocked(east, "2026-12-07", victimTTL, afterWrite)
 	b = j.startNormal(east, "2026-12-07") // it must fail over
-	eventually(t, changeTimeout, "the second worker waits", func() bool { return len(queueAt(t, q.url(2), "billing")) == 1 })
+	eventually(t, changeTimeout, "the second worker waits", func() bool {
+		return len(queueAt(t, q.url(2), "billing")) == 1
+	})
 	a.signal(syscall.SIGKILL)
 	q.kill(0, 1)
 	b.succeeds("attempt 2")
@@ -282,8 +292,12 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	q.kill(0, 1, 2, 3)
 	q.start(0, 1, 2, 3)
 	b = j.startNormal(east, "2026-12-08")
-	q.waitFor("the members serve in a new epoch", q.nodes[:1], func(c *coorddv1.ClusterStatus) bool { return uint64(c.GetEpoch()) > token>>32 })
-	eventually(t, changeTimeout, "the lease is reclaimed", func() bool { return leaseAt(t, q.url(0), "billing").GetToken() == token })
+	q.waitFor("the members serve in a new epoch", q.nodes[:1], func(c *coorddv1.ClusterStatus) bool {
+		return uint64(c.GetEpoch()) > token>>32
+	})
+	eventually(t, changeTimeout, "the lease is reclaimed", func() bool {
+		return leaseAt(t, q.url(0), "billing").GetToken() == token
+	})
 	a.unblock()
 	a.succeeds("billed 2026-12-08")
 	b.skips()
@@ -327,13 +341,15 @@ func TestPythonWorkerBillsInCosmosDB(t *testing.T) {
 	j := &billingJob{t: t, source: source, store: cosmoslocal.Endpoint(t)}
 	j.call(http.MethodPost, "/dbs", `{"id": "billing"}`, nil)
 	t.Cleanup(func() { j.call(http.MethodDelete, "/dbs/billing", "", nil) })
-	j.call(http.MethodPost, "/dbs/billing/colls", `{"id": "accounts", "partitionKey": {"paths": ["/id"], "kind": "Hash"}}`, nil)
+	j.call(http.MethodPost,
+		"/dbs/billing/colls", `{"id": "accounts", "partitionKey": {"paths": ["/id"], "kind": "Hash"}}`, nil)
 	type account struct {
 		Balance int
 		Billed  []string
 	}
 	read := func(id string) (a account) {
-		j.call(http.MethodGet, "/dbs/billing/colls/accounts/docs/"+id, "", &a, "x-ms-documentdb-partitionkey", `["`+id+`"]`)
+		j.call(http.MethodGet, "/dbs/billing/colls/accounts/docs/"+id, "", &a,
+			"x-ms-documentdb-partitionkey", `["`+id+`"]`)
 		return a
 	}
 	charged := func(date, customer string) bool { return slices.Contains(read(customer).Billed, date) }

@@ -16,7 +16,8 @@ func testConcurrentNodesBootstrapOneCluster(t *testing.T) {
 			q := newTwoSites(t, at).startAll()
 			_, leading := q.leader()
 			q.waitFor("all belong to the leader's cluster and group", q.nodes, func(c *coorddv1.ClusterStatus) bool {
-				return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() && len(c.GetMembers()) == len(q.nodes)
+				return c.GetCluster() == leading.GetCluster() && c.GetLeader() == leading.GetLeader() &&
+					len(c.GetMembers()) == len(q.nodes)
 			})
 			q.wantChanges(authority.Bootstrap, authority.Imported)
 			if got := command(t, "run", "--addr", q.addrs[0], "job", "true"); got != (result{}) {

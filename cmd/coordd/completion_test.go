@@ -21,12 +21,17 @@ func completions(t *testing.T, words ...string) string {
 }
 
 func TestCompletionScripts(t *testing.T) {
-	for shell, want := range map[string]string{"bash": "__start_coordd", "zsh": "#compdef coordd", "fish": "complete -c coordd", "powershell": "Register-ArgumentCompleter"} {
-		if got := inProcess(t, "completion", shell); got.code != 0 || got.stderr != "" || !strings.Contains(got.stdout, want) {
+	for shell, want := range map[string]string{
+		"bash": "__start_coordd", "zsh": "#compdef coordd", "fish": "complete -c coordd",
+		"powershell": "Register-ArgumentCompleter",
+	} {
+		if got := inProcess(t, "completion", shell); got.code != 0 || got.stderr != "" ||
+			!strings.Contains(got.stdout, want) {
 			t.Errorf("%s: got %d, %q and %d bytes, want a script", shell, got.code, got.stderr, len(got.stdout))
 		}
 	}
-	wantFailure(t, inProcess(t, "completion", "tcsh"), cli.ExitUsage, `unknown command "tcsh"; did you mean bash`, "coordd completion --help")
+	wantFailure(t, inProcess(t, "completion", "tcsh"), cli.ExitUsage,
+		`unknown command "tcsh"; did you mean bash`, "coordd completion --help")
 }
 
 func TestBashCompletion(t *testing.T) {

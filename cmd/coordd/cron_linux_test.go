@@ -60,7 +60,8 @@ func (k *ticker) write(file string) {
 func (k *ticker) log() string { return readText(k.t, filepath.Join(k.dir, "log")) }
 
 func (k *ticker) start(site int) {
-	cmd := exec.Command(k.program, "cron", "tick", everySecond, "--addr", k.addrs[site], "--ttl", "8s", "--timeout", "3s",
+	cmd := exec.Command(k.program, "cron", "tick", everySecond, "--addr", k.addrs[site],
+		"--ttl", "8s", "--timeout", "3s",
 		"--", "sh", "-c", tickScript, k.dir, fmt.Sprint(site))
 	cmd.Env = environ(k.t)
 	k.schedulers[site] = startProcess(k.t, cmd)
@@ -72,7 +73,9 @@ func (k *ticker) start(site int) {
 func (k *ticker) progress(what string) {
 	k.t.Helper()
 	start, before := time.Now(), strings.Count(k.log(), "end")
-	eventually(k.t, 2*changeTimeout, what+": the job runs", func() bool { return strings.Count(k.log(), "end") >= before+5 })
+	eventually(k.t, 2*changeTimeout, what+": the job runs", func() bool {
+		return strings.Count(k.log(), "end") >= before+5
+	})
 	k.t.Logf("%5.1f s: %s: the job runs", time.Since(start).Seconds(), what)
 }
 
@@ -163,7 +166,8 @@ func (k *ticker) check() (outcomes map[runs.Outcome]int, violations []string) {
 			problem = "not recorded"
 		}
 		if problem != "" {
-			violations = append(violations, fmt.Sprintf("%s: %s: started with %v, ended with %v, listed as %+v", problem, key, starts[key], ends[key], r))
+			violations = append(violations, fmt.Sprintf("%s: %s: started with %v, ended with %v, listed as %+v",
+				problem, key, starts[key], ends[key], r))
 		}
 	}
 	return outcomes, violations
@@ -171,7 +175,8 @@ func (k *ticker) check() (outcomes map[runs.Outcome]int, violations []string) {
 
 func listRuns(t *testing.T, addr, job string) []runs.Run {
 	t.Helper()
-	got := command(t, "runs", "list", job, "--addr", addr, "--limit", "0", "--timeout", changeTimeout.String(), "-o", "json")
+	got := command(t, "runs", "list", job, "--addr", addr, "--limit", "0", "--timeout", changeTimeout.String(),
+		"-o", "json")
 	var page runs.Page
 	if err := json.Unmarshal([]byte(got.stdout), &page); err != nil {
 		t.Fatalf("runs list: %v in %+v", err, got)
@@ -183,7 +188,8 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 	integration(t, light)
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at).startAll()
-	k := startTicker(t, binary(t), strings.Join(q.listen, ","), strings.Join(slices.Concat(q.listen[2:], q.listen[:2]), ","))
+	k := startTicker(t, binary(t), strings.Join(q.listen, ","),
+		strings.Join(slices.Concat(q.listen[2:], q.listen[:2]), ","))
 	start := time.Now()
 
 	_, _, resume := k.hold()
@@ -241,9 +247,15 @@ func TestCronCheckerNeedsEachRule(t *testing.T) {
 	tier.Require(t, tier.Soak)
 	const runstore = "../../internal/state/runstore/"
 	mutations := []struct{ problem, file, from, to string }{
-		{"repeated", runstore + "store.go", "case started, old.Outcome == runs.Completed:", "case started:\nreturn old, nil\ncase old.Outcome == runs.Completed:\ncase false:"},
+		{
+			"repeated", runstore + "store.go", "case started, old.Outcome == runs.Completed:",
+			"case started:\nreturn old, nil\ncase old.Outcome == runs.Completed:\ncase false:",
+		},
 		{"repeated", runstore + "admit.go", "r.Outcome == runs.Completed || noRetry && r.Attempt > 0", "false"},
-		{"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)", "code, _ := j.classify(r); j.signaled = false"},
+		{
+			"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)",
+			"code, _ := j.classify(r); j.signaled = false",
+		},
 		{"not reported", runstore + "job.go", "!keys[key]", "false"},
 	}
 	replace := map[string]string{}
@@ -253,7 +265,8 @@ func TestCronCheckerNeedsEachRule(t *testing.T) {
 	}
 	overlay, _ := json.Marshal(map[string]any{"Replace": replace})
 	program := filepath.Join(t.TempDir(), "coordd")
-	if out, err := exec.Command("go", "build", "-overlay", tempFile(t, string(overlay)), "-o", program, ".").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-overlay", tempFile(t, string(overlay)), "-o", program,
+		".").CombinedOutput(); err != nil {
 		t.Fatalf("go build: %v\n%s", err, out)
 	}
 	addr := ports.Loopback(freePorts(t, devSize))
@@ -277,10 +290,13 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	addr := devCluster(t)
 	var schedulers []*process
 	for range 2 {
-		schedulers = append(schedulers, launch(t, "cron", "job", "*/2 * * * * *", "--addr", addr, "--max-attempts", "3", "--catch-up", "100", "--", "sh", "-c", "exit 3"))
+		schedulers = append(schedulers, launch(t, "cron", "job", "*/2 * * * * *", "--addr", addr,
+			"--max-attempts", "3", "--catch-up", "100", "--", "sh", "-c", "exit 3"))
 	}
 	for _, s := range schedulers {
-		eventually(t, changeTimeout, "a scheduler gives up twice", func() bool { return strings.Count(s.out.String(), "giving up after 3 attempts") >= 2 })
+		eventually(t, changeTimeout, "a scheduler gives up twice", func() bool {
+			return strings.Count(s.out.String(), "giving up after 3 attempts") >= 2
+		})
 	}
 	listed := listRuns(t, addr, "job")
 	for _, r := range listed {
@@ -293,14 +309,16 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	}
 
 	// Once its pager has exited, a scheduler must not use up the attempts of the others.
-	piped := exec.CommandContext(t.Context(), "sh", "-c", `"$0" cron piped '* * * * * *' --addr "$1" -- yes | head -1`, binary(t), addr)
+	piped := exec.CommandContext(t.Context(),
+		"sh", "-c", `"$0" cron piped '* * * * * *' --addr "$1" -- yes | head -1`, binary(t), addr)
 	if p := startProcess(t, piped); p.wait(time.Minute) != 0 || !strings.Contains(p.out.String(), "SIGPIPE") {
 		t.Errorf("got %q, want a scheduler that exits", p.out.String())
 	}
 
 	addr = ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
-	if got := command(t, "cron", "job", "@yearly", "--addr", addr, "--", "true"); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "needs an arbiter") {
+	if got := command(t, "cron", "job", "@yearly", "--addr", addr, "--", "true"); got.code != cli.ExitUsage ||
+		!strings.Contains(got.stderr, "needs an arbiter") {
 		t.Errorf("without an arbiter: got %+v, want code %d", got, cli.ExitUsage)
 	}
 }
@@ -311,7 +329,8 @@ func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
 	var schedulers []*process
 	for _, schedule := range []string{"0/4 * * * * *", "1/4 * * * * *"} {
 		schedulers = append(schedulers,
-			launch(t, "cron", "billing", schedule, "--addr", addr, "--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log))
+			launch(t, "cron", "billing", schedule, "--addr", addr,
+				"--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log))
 	}
 	var keys []string
 	eventually(t, time.Minute, "three runs", func() bool {

@@ -48,7 +48,10 @@ func TestDevServesAndFailsOver(t *testing.T) {
 		})
 	})
 	t.Run("short TTL", func(t *testing.T) {
-		for _, args := range [][]string{{"run", "--addr", addr, "--ttl", "5s", "short", "true"}, {"lease", "acquire", "--addr", addr, "--ttl", "5s", "shorter"}} {
+		for _, args := range [][]string{
+			{"run", "--addr", addr, "--ttl", "5s", "short", "true"},
+			{"lease", "acquire", "--addr", addr, "--ttl", "5s", "shorter"},
+		} {
 			if got := command(t, args...); strings.Count(got.stderr, "may not survive a takeover") != 1 {
 				t.Errorf("%s: got %+v, want one warning", args[0], got)
 			}
@@ -61,7 +64,8 @@ func TestDevServesAndFailsOver(t *testing.T) {
 		if got := second.wait(10 * time.Second); got != cli.ExitInternal {
 			t.Errorf("got code %d, want %d", got, cli.ExitInternal)
 		}
-		if got, want := second.out.String(), ports.Loopback(port+portStep)+" is in use"; !strings.Contains(got, want) || strings.Count(got, "\n") != 1 {
+		if got, want := second.out.String(), ports.Loopback(port+portStep)+" is in use"; !strings.Contains(got,
+			want) || strings.Count(got, "\n") != 1 {
 			t.Errorf("got %q, want one line containing %q", got, want)
 		}
 	})
@@ -73,7 +77,8 @@ func TestDevServesAndFailsOver(t *testing.T) {
 	if _, err := os.Stat(filepath.Dir(socketIn(dev.out.String()))); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("got %v, want the socket directory removed", err)
 	}
-	if got := dev.out.String(); strings.Contains(got, "coordd: ") || strings.Contains(got, "level=ERROR") || strings.Contains(got, "failed to transfer leadership") {
+	if got := dev.out.String(); strings.Contains(got, "coordd: ") || strings.Contains(got, "level=ERROR") ||
+		strings.Contains(got, "failed to transfer leadership") {
 		t.Errorf("got %q, want no error or warning at shutdown", got)
 	}
 }
@@ -102,24 +107,29 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Fatal(err)
 	}
 
-	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable, "the root register changed", "is still running")
+	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable,
+		"the root register changed", "is still running")
 	var switched admincmd.FailoverView
 	failover := func(to string) {
 		t.Helper()
 		got := command(t, "failover", "--to", to, "-o", "json")
 		before := switched.Epoch
-		if err := json.Unmarshal([]byte(got.stdout), &switched); got.code != 0 || err != nil || switched.To != to || switched.Epoch <= before {
+		if err := json.Unmarshal([]byte(got.stdout), &switched); got.code != 0 || err != nil || switched.To != to ||
+			switched.Epoch <= before {
 			t.Fatalf("failover to %s: got %+v (%v), want a greater epoch than %d", to, got, err, before)
 		}
-		if token := command(t, "lease", "get", "weekly", "-o", "json"); !strings.Contains(token.stdout, `"token": "`+lease.Token().String()+`"`) {
+		if token := command(t, "lease", "get", "weekly", "-o", "json"); !strings.Contains(token.stdout,
+			`"token": "`+lease.Token().String()+`"`) {
 			t.Errorf("after a failover to %s: got %+v, want the lease under its token, %v", to, token, lease.Token())
 		}
 	}
 	failover("fallback")
-	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, "in fallback mode") || !strings.Contains(got.stdout, "run coordd failover --to raft") {
+	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout,
+		"in fallback mode") || !strings.Contains(got.stdout, "run coordd failover --to raft") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
-	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable, "in fallback mode", "at most 30s")
+	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable,
+		"in fallback mode", "at most 30s")
 	standby := launch(t, "run", "long", "--ttl", "5m", "--wait", "forever", "--", "echo", "started")
 	standby.waitOutput("TTL ceiling", 30*time.Second)
 	if got := command(t, "failover", "--to", "fallback"); got.code != 0 {
@@ -127,7 +137,8 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	}
 	failover("raft")
 	standby.waitOutput("started", 30*time.Second)
-	if got := waitHealthyStatus(t, "--verbose"); strings.Contains(got.stdout, "fallback mode") || !strings.Contains(got.stdout, "window ") {
+	if got := waitHealthyStatus(t, "--verbose"); strings.Contains(got.stdout, "fallback mode") ||
+		!strings.Contains(got.stdout, "window ") {
 		t.Errorf("got %+v, want a serving leader", got)
 	}
 	if err := lease.Release(t.Context()); err != nil {
@@ -143,7 +154,8 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	for _, c := range history.Changes {
 		reason = append(reason, string(c.Reason))
 	}
-	if want := "bootstrap imported handover failback imported"; strings.Join(reason, " ") != want || history.Epoch != switched.Epoch {
+	if want := "bootstrap imported handover failback imported"; strings.Join(reason, " ") != want ||
+		history.Epoch != switched.Epoch {
 		t.Errorf("got %v in epoch %d, want %s in epoch %d", reason, history.Epoch, want, switched.Epoch)
 	}
 }
@@ -172,22 +184,26 @@ func testStatusOfLease(t *testing.T, addr string) {
 			t.Errorf("close: %v", err)
 		}
 	}()
-	lease, err := c.TryAcquire(t.Context(), "nightly", client.WithTTL(20*time.Second), client.WithAttributes([]byte("v=1")))
+	lease, err := c.TryAcquire(t.Context(), "nightly", client.WithTTL(20*time.Second),
+		client.WithAttributes([]byte("v=1")))
 	if err != nil {
 		t.Fatal(err)
 	}
 	got := status()
 	if !got.Held || got.Token != lease.Token() || got.Owner.Label != "backup" || got.TTLMS != 20000 ||
-		*got.MaxRemainingMS == 0 || *got.MaxRemainingMS > 20200 || got.AcquiredAt == nil || string(got.Attributes) != "v=1" {
+		*got.MaxRemainingMS == 0 || *got.MaxRemainingMS > 20200 || got.AcquiredAt == nil ||
+		string(got.Attributes) != "v=1" {
 		t.Errorf("got %+v, want it held by backup under %v", got, lease.Token())
 	}
-	if got := command(t, "status", "nightly", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, "backup on host7 (pid 12)") {
+	if got := command(t, "status", "nightly", "--addr", addr); got.code != 0 ||
+		!strings.Contains(got.stdout, "backup on host7 (pid 12)") {
 		t.Errorf("got %+v, want the holder", got)
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if got := status(); got.Held || got.Last == nil || got.Last.Token != lease.Token() || got.Last.Reason != "released" {
+	if got := status(); got.Held || got.Last == nil || got.Last.Token != lease.Token() ||
+		got.Last.Reason != "released" {
 		t.Errorf("got %+v, want token %v released", got, lease.Token())
 	}
 }

@@ -20,7 +20,8 @@ func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*p
 	for i, name := range []string{"n1", "n2", "n3"} {
 		addrs = append(addrs, ports.Loopback(port+i*portStep))
 		line := []string{
-			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
+			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint,
+			"--shards", "8",
 			"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
 			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String(),
 		}
@@ -58,13 +59,17 @@ func runDrills(t *testing.T, addr string, names ...string) (view drillcmd.DrillV
 }
 
 func TestEnableDrillsNeedsTLS(t *testing.T) {
-	line := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills", "--insecure", "--listen"}
+	line := []string{
+		"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills",
+		"--insecure", "--listen",
+	}
 	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
 		t.Errorf("on loopback: got %+v, want success", got)
 	}
 	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), cli.ExitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
-	if got := inProcess(t, append(line, "10.0.0.1:1", "--advertise", "127.0.0.1:1", "--cert", pki.cert, "--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
+	if got := inProcess(t, append(line, "10.0.0.1:1", "--advertise", "127.0.0.1:1", "--cert", pki.cert,
+		"--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
 		t.Errorf("with TLS: got %+v, want success", got)
 	}
 }
@@ -72,7 +77,8 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 func TestStagingClusterRecoversFromDrills(t *testing.T) {
 	integration(t, heavy)
 	addrs, members := startStaging(t, "n1", "n2", "n3")
-	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") || !strings.Contains(members[0].out.String(), "DRILLS: coordd drill can") {
+	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") ||
+		!strings.Contains(members[0].out.String(), "DRILLS: coordd drill can") {
 		t.Errorf("got %+v, want a warning that drills are enabled", text)
 	}
 	view, got := runDrills(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
@@ -94,11 +100,13 @@ func TestStagingClusterRecoversFromDrills(t *testing.T) {
 func TestStagingDrillNeedsAllMembers(t *testing.T) {
 	integration(t, light)
 	addrs, members := startStaging(t, "n1", "n2")
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage ||
+		!strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
 		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, cli.ExitUsage)
 	}
 	members[2].signal(syscall.SIGKILL)
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, "n3 at "+addrs[2]) {
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable ||
+		!strings.Contains(got.stderr, "n3 at "+addrs[2]) {
 		t.Errorf("got %+v, want code %d because n3 is down", got, cli.ExitUnavailable)
 	}
 	for _, m := range members[:2] {
@@ -112,11 +120,13 @@ func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 	integration(t, light)
 	addrs, members := startStaging(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
-		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
+		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage ||
+			!strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
 			t.Errorf("got %+v, want code %d and the reason", got, cli.ExitUsage)
 		}
 	}
-	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0], "--seed", "1"))
+	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0],
+		"--seed", "1"))
 	for _, m := range members {
 		m.waitOutput("DRILL: faults", 30*time.Second)
 	}

@@ -46,7 +46,10 @@ func TestDrillUsage(t *testing.T) {
 		{[]string{"planned", "--arbiter", "none"}, "want memory or dynamodb"},
 		{[]string{"planned", "--cluster", "127.0.0.1:1", "--default-timings"}, "has its own timings"},
 		{[]string{"planned", "--seed", "-1"}, "--seed"},
-		{[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"}, "--cluster and --arbiter are mutually exclusive"},
+		{
+			[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"},
+			"--cluster and --arbiter are mutually exclusive",
+		},
 	} {
 		got := inProcess(t, append([]string{"drill", "run"}, tt.args...)...)
 		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, tt.wantText) {
@@ -56,7 +59,8 @@ func TestDrillUsage(t *testing.T) {
 }
 
 func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
-	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint", "http://127.0.0.1:1")
+	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb", "--arbiter-region", "local",
+		"--arbiter-endpoint", "http://127.0.0.1:1")
 	if got.code != cli.ExitUnavailable || got.stdout != "" {
 		t.Errorf("got %+v, want code %d", got, cli.ExitUnavailable)
 	}
@@ -68,7 +72,8 @@ func TestDrillInterrupted(t *testing.T) {
 	m.waitOutput("serving", 20*time.Second)
 	m.signal(syscall.SIGINT)
 	m.wait(20 * time.Second)
-	if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() || status.Signal() != syscall.SIGINT {
+	if status := m.cmd.ProcessState.Sys().(syscall.WaitStatus); !status.Signaled() ||
+		status.Signal() != syscall.SIGINT {
 		t.Errorf("got %v, want death by SIGINT", status)
 	}
 }
@@ -105,7 +110,8 @@ func runLocalDrills(t *testing.T, name string, count int, more ...string) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
-	cmd := soakRaceCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"}, more...)...)
+	cmd := soakRaceCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"},
+		more...)...)
 	var stdout, stderr strings.Builder
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Start(); err != nil {
@@ -141,7 +147,8 @@ func checkDrill(t *testing.T, s drill.Summary) {
 		t.Errorf("%s: %q, %+v\n%+v", s.Name, r.Failure, r.Verdicts, r.Events)
 	}
 	for _, p := range s.Phases {
-		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)", s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
+		t.Logf("%s, %s: grants paused for %d ms, limit %+v, within it %v (stalled for %d ms)",
+			s.Name, p.Name, p.WithoutGrants.MaxMS, p.Limit, p.WithinLimit, r.StallMS)
 	}
 	minimum := map[string]int64{
 		"quorum-lost":               s.Timings.AuthorityLeaseMS / 2,
@@ -158,7 +165,9 @@ func checkDrill(t *testing.T, s drill.Summary) {
 	}
 	if drifts := s.Name == "clock-drift"; (drifts || s.Name == "zombie-worker") && r.Counts.Rejected == 0 {
 		t.Errorf("%s: no stale write was rejected", s.Name)
-	} else if drifts && !slices.ContainsFunc(r.Verdicts, func(v drill.Verdict) bool { return v.Invariant == drill.Exclusion && len(v.Evidence) > 0 }) {
+	} else if drifts && !slices.ContainsFunc(r.Verdicts, func(v drill.Verdict) bool {
+		return v.Invariant == drill.Exclusion && len(v.Evidence) > 0
+	}) {
 		t.Errorf("%s: got %+v, want overlapping holders", s.Name, r.Verdicts)
 	}
 	if r.Counts.Grants < 50 {

@@ -55,7 +55,8 @@ func TestElectedCommandsNeverOverlap(t *testing.T) {
 	fourth := e.waitElected("a successor runs after the candidate was stopped", third.token)
 	stopped.signal(unix.SIGCONT)
 	eventually(t, 20*time.Second, "the stopped candidate campaigns again", func() bool {
-		return strings.Contains(stopped.stderr.String(), "not renewed in time: lease expired") && strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
+		return strings.Contains(stopped.stderr.String(), "not renewed in time: lease expired") &&
+			strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
 	})
 
 	for _, m := range s.members {
@@ -93,8 +94,10 @@ func newElection(t *testing.T, addr string, candidates int) *election {
 	t.Helper()
 	e := &election{t: t, journal: filepath.Join(t.TempDir(), "journal")}
 	for i := range candidates {
-		e.candidates = append(e.candidates, startRun(t, addr, "--elect", "--ttl", "5s", "--timeout", "5s", "leader", "--",
-			"sh", "-c", `while :; do echo "$COORDD_FENCING_TOKEN/$1" >> "$0"; sleep 0.02; done`, e.journal, strconv.Itoa(i)))
+		e.candidates = append(e.candidates,
+			startRun(t, addr, "--elect", "--ttl", "5s", "--timeout", "5s", "leader", "--",
+				"sh", "-c", `while :; do echo "$COORDD_FENCING_TOKEN/$1" >> "$0"; sleep 0.02; done`, e.journal,
+				strconv.Itoa(i)))
 	}
 	return e
 }
@@ -150,7 +153,8 @@ func (e *election) end(except int) {
 		case i == 0 || m.token > all[i-1].token:
 			terms++
 		case m.token < all[i-1].token:
-			e.t.Fatalf("candidate %d wrote under token %v after candidate %d under %v", m.by, m.token, all[i-1].by, all[i-1].token)
+			e.t.Fatalf("candidate %d wrote under token %v after candidate %d under %v",
+				m.by, m.token, all[i-1].by, all[i-1].token)
 		case m.by != all[i-1].by:
 			e.t.Fatalf("candidates %d and %d wrote under token %v", m.by, all[i-1].by, m.token)
 		}
@@ -182,7 +186,8 @@ func TestRunElect(t *testing.T) {
 
 // A failing command restarts with a new token and a growing delay. The lease is free in between.
 func testElectAgain(t *testing.T, addr string) {
-	h := startRun(t, addr, "--elect", "again", "--", "sh", "-c", `read up rest < /proc/uptime; echo "$COORDD_FENCING_TOKEN $up"; exit 3`)
+	h := startRun(t, addr,
+		"--elect", "again", "--", "sh", "-c", `read up rest < /proc/uptime; echo "$COORDD_FENCING_TOKEN $up"; exit 3`)
 	var (
 		token  tokens.Token
 		uptime float64
@@ -199,7 +204,9 @@ func testElectAgain(t *testing.T, addr string) {
 			t.Errorf("it runs again after %v s, want %v s at least", uptime-startTime, pause)
 		}
 	}
-	eventually(t, 20*time.Second, "the third delay is reported", func() bool { return strings.Contains(h.stderr.String(), "campaigning again in 4s\n") })
+	eventually(t, 20*time.Second, "the third delay is reported", func() bool {
+		return strings.Contains(h.stderr.String(), "campaigning again in 4s\n")
+	})
 	if got := command(t, "run", "--addr", addr, "again", "true"); got != (result{}) {
 		t.Errorf("between terms: got %+v, want a free lease", got)
 	}
@@ -270,7 +277,9 @@ func testElectWaiting(t *testing.T, addr string) {
 	startRun(t, addr, append([]string{"elect-waiting"}, held...)...).line()
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT} {
 		h := startRun(t, addr, "--elect", "elect-waiting", "false")
-		eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
+		eventually(t, 20*time.Second, "it waits", func() bool {
+			return strings.Contains(h.stderr.String(), "waiting for lease")
+		})
 		h.signal(sig)
 		if got := h.code(); got != 128+int(sig) {
 			t.Errorf("%v: got code %d, want %d", sig, got, 128+int(sig))
@@ -305,7 +314,8 @@ func testElectHangup(t *testing.T, addr string) {
 }
 
 func testElectAtMost(t *testing.T, addr string) {
-	h := startRun(t, addr, "--elect", "--at-most", "1s", "-q", "elect-at-most", "--", "sh", "-c", `echo $COORDD_FENCING_TOKEN; exec sleep 300`)
+	h := startRun(t, addr, "--elect", "--at-most", "1s", "-q", "elect-at-most", "--", "sh", "-c",
+		`echo $COORDD_FENCING_TOKEN; exec sleep 300`)
 	if first, second := h.line(), h.line(); second == "" || second == first {
 		t.Errorf("got tokens %q and %q, want two terms", first, second)
 	}
@@ -313,7 +323,8 @@ func testElectAtMost(t *testing.T, addr string) {
 	if got := h.code(); got != 128+15 && got != cli.ExitLost {
 		t.Errorf("got code %d, want %d", got, 128+15)
 	}
-	if got, want := h.stderr.String(), "ran longer than --at-most 1s; campaigning again in 1s\n"; !strings.Contains(got, want) {
+	if got, want := h.stderr.String(),
+		"ran longer than --at-most 1s; campaigning again in 1s\n"; !strings.Contains(got, want) {
 		t.Errorf("got %q, want it to contain %q despite -q", got, want)
 	}
 }
@@ -321,7 +332,9 @@ func testElectAtMost(t *testing.T, addr string) {
 // A signal during --at-least ends the campaign too.
 func testElectAtLeast(t *testing.T, addr string) {
 	h := startRun(t, addr, "--elect", "--at-least", "5m", "elect-at-least", "sh", "-c", "exit 3")
-	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
+	eventually(t, 20*time.Second, "the lease is kept", func() bool {
+		return strings.Contains(h.stderr.String(), keepingLease)
+	})
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 3 {
 		t.Errorf("got code %d, want the command's, 3", got)

@@ -38,7 +38,8 @@ func TestFenceCheckUsage(t *testing.T) {
 		{[]string{"a", "1", "-o", "xml"}, "text or json"},
 	} {
 		got := inProcess(t, append(append([]string{"fence", "check"}, tt.args...), "--addr", nowhere)...)
-		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, tt.wantText) || got.stdout != "" || len(got.stderr) > 1000 {
+		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, tt.wantText) || got.stdout != "" ||
+			len(got.stderr) > 1000 {
 			t.Errorf("%.100q: got %+v, want code %d containing %q", tt.args, got, cli.ExitUsage, tt.wantText)
 		}
 	}
@@ -63,7 +64,8 @@ func TestFenceCheckTracksTokenState(t *testing.T) {
 	check(cli.ExitLost, "1", "is not held: it has ended or was never issued")
 	first := leaseJSON[leasecmd.AcquiredView](s, "acquire", "guarded", "--ttl", "5m")
 	check(0, first.Token.String(), "is current")
-	check(cli.ExitNeverIssued, (first.Token + 1).String(), "was never issued by this cluster; the newest known is "+first.Token.String())
+	check(cli.ExitNeverIssued, (first.Token + 1).String(),
+		"was never issued by this cluster; the newest known is "+first.Token.String())
 	check(cli.ExitNeverIssued, tokens.Max.String(), `"token_state": "never"`, "-o", "json")
 	if got := s.lease(append([]string{"release"}, holderArgs(first)...)...); got.code != 0 {
 		t.Fatalf("release: got %+v", got)

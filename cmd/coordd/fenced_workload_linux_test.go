@@ -163,7 +163,8 @@ func (w *writer) write(l *client.Lease) {
 	valid := w.load.valid(l)
 	taken := w.load.resource.write(w.name, l.Name(), l.Token())
 	if valid && !taken && w.load.valid(l) {
-		w.workload.t.Errorf("%s considers %q valid with token %v, but a higher token was used", w.name, l.Name(), l.Token())
+		w.workload.t.Errorf("%s considers %q valid with token %v, but a higher token was used",
+			w.name, l.Name(), l.Token())
 	}
 	w.load.writes.Add(1)
 }
@@ -239,7 +240,8 @@ func (b *fencedWorkload) finish(q *twoSites) {
 		t.Error(err)
 	}
 	counts := h.Counts()
-	t.Logf("checked in %v: %+v; %d writes, %d rejected as stale", time.Since(startTime).Round(time.Millisecond), counts, b.writes.Load(), b.resource.rejected)
+	t.Logf("checked in %v: %+v; %d writes, %d rejected as stale", time.Since(startTime).Round(time.Millisecond),
+		counts, b.writes.Load(), b.resource.rejected)
 	for _, wrong := range b.resource.violations {
 		t.Error(wrong)
 	}

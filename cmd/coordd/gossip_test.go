@@ -32,20 +32,39 @@ func TestGossipFlags(t *testing.T) {
 	if err := os.Chmod(wide, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	base := []string{"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:7420", "--bootstrap"}
+	base := []string{
+		"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:7420", "--bootstrap",
+	}
 	for _, c := range []struct {
 		name     string
 		flags    []string
 		wantText string // empty if the flags are valid
 	}{
 		{"on loopback", []string{"--gossip", "127.0.0.1:7422"}, ""},
-		{"with keys", []string{"--gossip", "0.0.0.0:7422", "--gossip-advertise", "n1.example:7422", "--gossip-keyring", ring, "--gossip-wan"}, ""},
+		{
+			"with keys", []string{
+				"--gossip", "0.0.0.0:7422", "--gossip-advertise", "n1.example:7422", "--gossip-keyring", ring,
+				"--gossip-wan",
+			}, "",
+		},
 		{"insecure", []string{"--gossip", "10.0.0.1:7422", "--insecure"}, ""},
-		{"without keys", []string{"--gossip", "10.0.0.1:7422"}, `invalid --gossip "10.0.0.1:7422": want a loopback address, --gossip-keyring, or --insecure (which lets anyone`},
-		{"no advertised address", []string{"--gossip", "0.0.0.0:7422", "--insecure"}, "--gossip-advertise (or COORDD_GOSSIP_ADVERTISE) is required"},
+		{
+			"without keys",
+			[]string{"--gossip", "10.0.0.1:7422"},
+			`invalid --gossip "10.0.0.1:7422": want a loopback address, --gossip-keyring, or --insecure (which lets anyone`,
+		},
+		{
+			"no advertised address",
+			[]string{"--gossip", "0.0.0.0:7422", "--insecure"},
+			"--gossip-advertise (or COORDD_GOSSIP_ADVERTISE) is required",
+		},
 		{"keyring without gossip", []string{"--gossip-keyring", ring}, "--gossip (or COORDD_GOSSIP) is required"},
 		{"world-readable keyring", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", wide}, "0600"},
-		{"no file", []string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", ring + ".none"}, "invalid --gossip-keyring"},
+		{
+			"no file",
+			[]string{"--gossip", "127.0.0.1:7422", "--gossip-keyring", ring + ".none"},
+			"invalid --gossip-keyring",
+		},
 		{"a host name", []string{"--gossip", "localhost:7422"}, "an IP address"},
 	} {
 		got := inProcess(t, append(base, c.flags...)...)
@@ -85,7 +104,8 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 		t.Fatalf("got keys %v, want one", old)
 	}
 	wantFailure(t, command(t, "gossip", "key", "remove", old[0], "--data-dir", data), cli.ExitUsage, "not in use")
-	wantFailure(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), cli.ExitUsage, "0123456789abcdef", old[0])
+	wantFailure(t, command(t, "gossip", "key", "use", "0123456789abcdef", "--data-dir", data), cli.ExitUsage,
+		"0123456789abcdef", old[0])
 	wantFailure(t, command(t, "gossip", "key", "add", ring+".none", "--data-dir", data), cli.ExitUsage, "key file")
 	both := key("add", gossipKey(t, "new", 2))
 	if len(both) != 2 || both[0] != old[0] {
@@ -111,7 +131,8 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 func TestGossipKeyNeedsKeyring(t *testing.T) {
 	integration(t, light)
 	data := filepath.Join(t.TempDir(), "data")
-	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)), "--bootstrap")
+	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)),
+		"--bootstrap")
 	m.waitOutput("serving", 20*time.Second)
 	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", data), cli.ExitUsage, "keyring")
 }

@@ -31,7 +31,9 @@ const longTTLMS = 300_000
 func TestHTTPDisconnectLeavesNoOrphans(t *testing.T) {
 	integration(t, heavy)
 	s := startStable(t)
-	h := &disconnects{t: t, addrs: s.addrs, urls: urlsLeaderFirst(t, s.addrs), random: rand.New(rand.NewPCG(randomSeed(t), 1))}
+	h := &disconnects{
+		t: t, addrs: s.addrs, urls: urlsLeaderFirst(t, s.addrs), random: rand.New(rand.NewPCG(randomSeed(t), 1)),
+	}
 	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs})
 	if err != nil {
 		t.Fatal(err)
@@ -50,7 +52,8 @@ func TestHTTPDisconnectLeavesNoOrphans(t *testing.T) {
 		t.Errorf("got %v, want nothing left", list.Leases)
 	}
 	counted := metrics(t, s.addrs)
-	if grants, ended := counted["coordd_grants_total"], counted.total("coordd_leases_ended_total"); grants != ended || grants == 0 {
+	if grants, ended := counted["coordd_grants_total"], counted.total("coordd_leases_ended_total"); grants != ended ||
+		grants == 0 {
 		t.Errorf("got %v grants and %v ends, want the same", grants, ended)
 	}
 	if counted["coordd_waiters"] != 0 || counted["coordd_watchers"] != 0 {
@@ -100,8 +103,11 @@ func (h *disconnects) hold(t *testing.T, name string) (release func()) {
 // acquireBodies returns two requests: one lets the node generate the attempt, and one supplies it.
 func acquireBodies(name string, wait uint32) map[string]fields {
 	return map[string]fields{
-		"node's attempt":   {"name": name, "ttl_ms": longTTLMS, "wait_ms": wait},
-		"client's attempt": {"name": name, "ttl_ms": longTTLMS, "wait_ms": wait, "session": leases.NewID().String(), "attempt": leases.NewID().String()},
+		"node's attempt": {"name": name, "ttl_ms": longTTLMS, "wait_ms": wait},
+		"client's attempt": {
+			"name": name, "ttl_ms": longTTLMS, "wait_ms": wait, "session": leases.NewID().String(),
+			"attempt": leases.NewID().String(),
+		},
 	}
 }
 
@@ -125,9 +131,12 @@ func (h *disconnects) whileQueued(t *testing.T) {
 			}
 			eventually(t, 20*time.Second, "it waits", func() bool { return len(queueAt(t, h.urls[0], name)) == 1 })
 			kill(t, cmd)
-			eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, h.urls[0], name)) == 0 })
+			eventually(t, 20*time.Second, "the queue is empty", func() bool {
+				return len(queueAt(t, h.urls[0], name)) == 0
+			})
 			release()
-			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 || l.Last.Reason != coorddv1.EndReason_END_REASON_RELEASED {
+			if l := leaseAt(t, h.urls[0], name); l.Held || l.Last.GetNextToken() != 0 ||
+				l.Last.Reason != coorddv1.EndReason_END_REASON_RELEASED {
 				t.Errorf("%s, at member %d: got %v, want no successor", source, i, l)
 			}
 		}
@@ -141,7 +150,8 @@ func (h *disconnects) manyQueued(t *testing.T) {
 	release := h.hold(t, name)
 	all, left := make([]*exec.Cmd, many), new(bytes.Buffer)
 	for i := range all {
-		all[i] = curlCommand(t, postArgs(h.urls[i%len(h.urls)]+"/v1/acquire", fields{"name": name, "ttl_ms": longTTLMS, "wait_ms": waitForever})...)
+		all[i] = curlCommand(t, postArgs(h.urls[i%len(h.urls)]+"/v1/acquire",
+			fields{"name": name, "ttl_ms": longTTLMS, "wait_ms": waitForever})...)
 		if i == many/2 {
 			all[i].Stdout = left
 		}
@@ -174,7 +184,9 @@ type killed struct {
 
 // killDuring sends a request through a proxy, calls meanwhile and kills curl. It returns the grant
 // that the node sent, if any.
-func (h *disconnects) killDuring(t *testing.T, url string, req fields, meanwhile func()) (grant *coorddv1.AcquireResponse) {
+func (h *disconnects) killDuring(
+	t *testing.T, url string, req fields, meanwhile func(),
+) (grant *coorddv1.AcquireResponse) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -273,7 +285,10 @@ func (h *disconnects) settle(t *testing.T, k killed, f *outcomes) {
 		post(t, url+"/v1/release", holderFields(k.grant)).ok()
 	case k.attempt == nil:
 		var l *coorddv1.LeaseStatus
-		eventually(t, 20*time.Second, "the orphan is withdrawn", func() bool { l = leaseAt(t, url, k.name); return !l.Held })
+		eventually(t, 20*time.Second, "the orphan is withdrawn", func() bool {
+			l = leaseAt(t, url, k.name)
+			return !l.Held
+		})
 		if l.Last.GetReason() == coorddv1.EndReason_END_REASON_WITHDRAWN {
 			f.withdrawn++
 		} else {
@@ -305,7 +320,9 @@ const maxKills = 600
 
 // rounds calls try until the kills have hit every phase. try calls pass before it kills, which
 // sleeps for a random time around aim.
-func (h *disconnects) rounds(t *testing.T, aim time.Duration, try func(i int, req fields, pass func()) (grant *coorddv1.AcquireResponse)) {
+func (h *disconnects) rounds(
+	t *testing.T, aim time.Duration, try func(i int, req fields, pass func()) (grant *coorddv1.AcquireResponse),
+) {
 	var f outcomes
 	for i := 0; i < maxKills && !f.enough() && !t.Failed(); i++ {
 		for _, req := range acquireBodies(h.name(), 0) {
@@ -313,7 +330,9 @@ func (h *disconnects) rounds(t *testing.T, aim time.Duration, try func(i int, re
 			if req["attempt"] != nil {
 				k.attempt = req
 			}
-			k.grant = try(i, req, func() { cli.Sleep(t.Context(), time.Duration((0.5+h.random.Float64())*float64(aim))) })
+			k.grant = try(i, req, func() {
+				cli.Sleep(t.Context(), time.Duration((0.5+h.random.Float64())*float64(aim)))
+			})
 			h.settle(t, k, &f)
 			switch { // steer towards the interval between request and response
 			case f.responded > before.responded:
@@ -361,12 +380,16 @@ func (h *disconnects) afterResponse(t *testing.T) {
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, 20*time.Second, "it has the lease, and watches over the same connection", func() bool { return strings.Contains(logs.String(), `{"result":`) })
+			eventually(t, 20*time.Second, "it has the lease, and watches over the same connection", func() bool {
+				return strings.Contains(logs.String(), `{"result":`)
+			})
 			kill(t, cmd)
 			text, _, _ := strings.Cut(logs.String(), "\n")
 			g := new(coorddv1.AcquireResponse)
 			response{t, 200, text}.into(g)
-			eventually(t, 20*time.Second, "the watch ends", func() bool { return metrics(t, h.addrs)["coordd_watchers"] == 0 })
+			eventually(t, 20*time.Second, "the watch ends", func() bool {
+				return metrics(t, h.addrs)["coordd_watchers"] == 0
+			})
 			if l := leaseAt(t, h.urls[0], name); !l.Held || l.Token != g.Token {
 				t.Errorf("%s, at member %d: got %v, want it held under %d", source, i, l, g.Token)
 			}

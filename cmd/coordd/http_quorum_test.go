@@ -163,7 +163,8 @@ func testHTTPElection(t *testing.T, s *testCluster) {
 				code = ready.apiError().Code
 			}
 			counts[code]++
-			if ready.status != 200 && (ready.status != 503 || !slices.Contains([]string{"NO_QUORUM", "UNAVAILABLE", "NOT_LEADER"}, code)) {
+			if ready.status != 200 &&
+				(ready.status != 503 || !slices.Contains([]string{"NO_QUORUM", "UNAVAILABLE", "NOT_LEADER"}, code)) {
 				t.Errorf("/readyz: got %d %s, want 200, or 503 and the cause", ready.status, ready.body)
 			}
 			renewed := post(t, s.url(i)+"/v1/renew", holderFields(g))
@@ -185,7 +186,10 @@ func testHTTPLeaderStopped(t *testing.T, s *testCluster) {
 	leader := s.waitLeader()
 	follower := (leader + 1) % 3
 	g := mustAcquire(t, s.url(leader), fields{"name": "stopped"})
-	req := fields{"name": "stopped", "session": leases.NewID().String(), "attempt": leases.NewID().String(), "ttl_ms": 60_000, "wait_ms": 120_000}
+	req := fields{
+		"name": "stopped", "session": leases.NewID().String(), "attempt": leases.NewID().String(), "ttl_ms": 60_000,
+		"wait_ms": 120_000,
+	}
 	waiting := make(chan response, 1)
 	go func() { waiting <- post(t, s.url(follower)+"/v1/acquire", req) }()
 	eventually(t, 20*time.Second, "it waits", func() bool { return len(queueAt(t, s.url(leader), "stopped")) == 1 })
@@ -213,7 +217,10 @@ func testHTTPNoMajority(t *testing.T, s *testCluster) {
 	url := s.url(leader)
 	g := mustAcquire(t, url, fields{"name": "majority"})
 	generated := fields{"name": "majority/generated", "ttl_ms": 5000} // short, in case the node gives up withdrawing it
-	own := fields{"name": "majority/mine", "session": leases.NewID().String(), "attempt": leases.NewID().String(), "ttl_ms": 300_000}
+	own := fields{
+		"name": "majority/mine", "session": leases.NewID().String(), "attempt": leases.NewID().String(),
+		"ttl_ms": 300_000,
+	}
 	s.signalOthers(syscall.SIGSTOP, leader)
 	responses := make([]response, 3)
 	var all sync.WaitGroup
@@ -247,7 +254,9 @@ func testHTTPNoMajority(t *testing.T, s *testCluster) {
 
 	s.signalOthers(syscall.SIGCONT, leader)
 	s.waitAllReady()
-	eventually(t, 20*time.Second, "the node-generated attempt holds no lease", func() bool { return !leaseAt(t, url, "majority/generated").Held })
+	eventually(t, 20*time.Second, "the node-generated attempt holds no lease", func() bool {
+		return !leaseAt(t, url, "majority/generated").Held
+	})
 	if slices.Contains(unchanged, 1) && leaseAt(t, url, "majority/mine").Held {
 		t.Error("a rejected acquire was granted")
 	}
@@ -295,7 +304,9 @@ func testHTTPClosing(t *testing.T, s *testCluster) {
 	if logs := s.members[ending].out.String(); strings.Contains(logs, "cannot withdraw") {
 		t.Errorf("got %s, want no failed withdrawal", logs)
 	}
-	eventually(t, 20*time.Second, "the queue is empty", func() bool { return len(queueAt(t, s.url(leader), "closing")) == 0 })
+	eventually(t, 20*time.Second, "the queue is empty", func() bool {
+		return len(queueAt(t, s.url(leader), "closing")) == 0
+	})
 	post(t, s.url(leader)+"/v1/release", holderFields(g)).ok()
 	if l := leaseAt(t, s.url(leader), "closing"); l.Held {
 		t.Errorf("got %v, want a free lease", l)

@@ -110,7 +110,8 @@ type apiError struct {
 func (a response) apiError() apiError {
 	a.t.Helper()
 	var body struct{ Error apiError }
-	if err := json.Unmarshal([]byte(a.body), &body); err != nil || body.Error.Code == "" || body.Error.Message == "" || body.Error.Details == nil {
+	if err := json.Unmarshal([]byte(a.body), &body); err != nil || body.Error.Code == "" || body.Error.Message == "" ||
+		body.Error.Details == nil {
 		a.t.Fatalf("got %d %q (%v), want a standard error body", a.status, a.body, err)
 	}
 	return body.Error
@@ -257,19 +258,25 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		name := fmt.Sprint("errors/", i)
 		acquire := url + "/v1/acquire"
 		session, attempt := leases.NewID().String(), leases.NewID().String()
-		req := fields{"name": name, "session": session, "attempt": attempt, "ttl_ms": 60_000, "owner": fields{"label": "errors", "host": "host7", "pid": 7}}
+		req := fields{
+			"name": name, "session": session, "attempt": attempt, "ttl_ms": 60_000,
+			"owner": fields{"label": "errors", "host": "host7", "pid": 7},
+		}
 		g := mustAcquire(t, url, req)
 
 		for _, wait := range []int{0, 50} {
-			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409, "HELD", `is held by errors on host7 (pid 7)`, "expires within ")
-			if ms, ok := f.Details["max_remaining_ms"].(float64); !ok || ms <= 0 || ms > 60_600 || f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
+			f := post(t, acquire, fields{"name": name, "ttl_ms": 5000, "wait_ms": wait}).wantError(409,
+				"HELD", `is held by errors on host7 (pid 7)`, "expires within ")
+			if ms, ok := f.Details["max_remaining_ms"].(float64); !ok || ms <= 0 || ms > 60_600 ||
+				f.Details["name"] != name || f.Details["waiters"] != 0.0 || f.Details["since_unix_ms"] == "0" {
 				t.Errorf("got %v, want the holder and the remaining time", f.Details)
 			}
 		}
 		other := holderFields(g)
 		other["token"] = g.Token - 1
 		for _, call := range []string{"/v1/renew", "/v1/release"} {
-			post(t, url+call, other).wantError(404, "NOT_HELD", fmt.Sprintf("is not held under token %d", g.Token-1), `"next_token":`)
+			post(t, url+call, other).wantError(404, "NOT_HELD", fmt.Sprintf("is not held under token %d", g.Token-1),
+				`"next_token":`)
 		}
 		foreign := holderFields(g)
 		foreign["session"] = leases.NewID().String()
@@ -279,7 +286,8 @@ func testHTTPErrors(t *testing.T, urls []string) {
 		post(t, acquire, req).wantError(400, "INVALID", "ttl", "the attempt")
 
 		post(t, url+"/v1/release", holderFields(g)).ok()
-		post(t, url+"/v1/release", holderFields(g)).wantError(404, "NOT_HELD", "it was released", `"reason":"END_REASON_RELEASED"`)
+		post(t, url+"/v1/release", holderFields(g)).wantError(404,
+			"NOT_HELD", "it was released", `"reason":"END_REASON_RELEASED"`)
 		post(t, url+"/v1/renew", holderFields(g)).wantError(404, "NOT_HELD", "it was released")
 		transfer := holderFields(g)
 		transfer["to"] = attempt
@@ -291,9 +299,11 @@ func testHTTPErrors(t *testing.T, urls []string) {
 
 		expiring := mustAcquire(t, url, fields{"name": name, "ttl_ms": 1000})
 		eventually(t, 20*time.Second, "it has expired", func() bool { return !leaseAt(t, url, name).Held })
-		post(t, url+"/v1/renew", holderFields(expiring)).wantError(404, "NOT_HELD", "it has expired", `"reason":"END_REASON_EXPIRED"`)
+		post(t, url+"/v1/renew", holderFields(expiring)).wantError(404,
+			"NOT_HELD", "it has expired", `"reason":"END_REASON_EXPIRED"`)
 
-		get(t, url+"/v1/watch", "epoch=7", "revision=1").wantError(410, "MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
+		get(t, url+"/v1/watch", "epoch=7", "revision=1").wantError(410,
+			"MISSED", `"from":{"epoch":7,"revision":"1"}`, `"newest":`, "list the leases again")
 	}
 }
 
@@ -307,7 +317,9 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 		status, list := new(coorddv1.StatusResponse), new(coorddv1.ListResponse)
 		get(t, url+"/v1/status", "name="+name).into(status)
 		get(t, url+"/v1/leases", "prefix=any", "limit=5").into(list)
-		for what, l := range map[string]*coorddv1.LeaseStatus{"lease": l, "status": status.Lease, "leases": list.Leases[0]} {
+		for what, l := range map[string]*coorddv1.LeaseStatus{
+			"lease": l, "status": status.Lease, "leases": list.Leases[0],
+		} {
 			if !l.Held || l.Token != g.Token || l.Owner.GetLabel() != "any" || string(l.Attributes) != "v1" {
 				t.Errorf("%s at %s: got %v, want token %d", what, url, l, g.Token)
 			}
@@ -318,7 +330,8 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 	waiter := leases.WaiterID(attempt, attempt).String()
 	waiting := make(chan response, 1)
 	go func() {
-		waiting <- post(t, other+"/v1/acquire", fields{"name": name, "session": attempt, "attempt": attempt, "ttl_ms": 60_000, "wait_ms": waitForever})
+		waiting <- post(t, other+"/v1/acquire",
+			fields{"name": name, "session": attempt, "attempt": attempt, "ttl_ms": 60_000, "wait_ms": waitForever})
 	}()
 	for _, url := range urls {
 		eventually(t, 20*time.Second, "it waits", func() bool {
@@ -356,7 +369,8 @@ func churn(t *testing.T, addrs []string, leasesInAll int, name func(int) string)
 	for worker := range atOnce {
 		all.Go(func() {
 			for i := worker; i < leasesInAll; i += atOnce {
-				g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: name(i), Attempt: leases.NewID(), TTL: time.Minute})
+				g, err := s.Acquire(t.Context(),
+					leases.AcquireRequest{Name: name(i), Attempt: leases.NewID(), TTL: time.Minute})
 				if err == nil {
 					err = s.Release(t.Context(), leases.Ref{Name: name(i), Token: g.Token})
 				}
@@ -385,14 +399,17 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 			return r.Cluster.Revision >= from.Revision+remembered+2
 		})
 		f := get(t, httpURL(addr)+"/v1/watch", position...).wantError(410, "MISSED", "are not available")
-		if got := fmt.Sprint(f.Details["from"]); got != fmt.Sprintf("map[epoch:%d revision:%d]", from.Epoch, from.Revision) {
+		if got := fmt.Sprint(f.Details["from"]); got != fmt.Sprintf("map[epoch:%d revision:%d]",
+			from.Epoch, from.Revision) {
 			t.Errorf("got details %v, want the requested position", f.Details)
 		}
 	}
 	testHTTPSlowWatcher(t, addrs)
 	get(t, url+"/v1/leases").into(from) // the documented way to recover
-	out, err := curlCommand(t, "-N", "--max-time", "1", "-G", url+"/v1/watch", "-d", fmt.Sprint("epoch=", from.Epoch), "-d", fmt.Sprint("revision=", from.Revision)).Output()
-	if err == nil || !strings.HasPrefix(string(out), fmt.Sprintf(`{"result":{"epoch":%d,"revision":"%d","changes":[]}}`, from.Epoch, from.Revision)) {
+	out, err := curlCommand(t, "-N", "--max-time", "1", "-G", url+"/v1/watch", "-d", fmt.Sprint("epoch=", from.Epoch),
+		"-d", fmt.Sprint("revision=", from.Revision)).Output()
+	if err == nil || !strings.HasPrefix(string(out),
+		fmt.Sprintf(`{"result":{"epoch":%d,"revision":"%d","changes":[]}}`, from.Epoch, from.Revision)) {
 		t.Errorf("got %s (%v), want an open watch from that position", out, err)
 	}
 }
@@ -417,7 +434,8 @@ func testHTTPSlowWatcher(t *testing.T, addrs []string) {
 	}
 	all := strings.TrimSpace(stream.String())
 	last := all[strings.LastIndexByte(all, '\n')+1:]
-	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"changes since `) || !strings.HasPrefix(all, `{"result":`) {
+	if !strings.HasPrefix(last, `{"error":{"code":"MISSED","message":"changes since `) ||
+		!strings.HasPrefix(all, `{"result":`) {
 		t.Errorf("got %d bytes ending in %.300s, want results followed by MISSED", len(all), last)
 	}
 }
@@ -462,7 +480,8 @@ func (s sums) add(t *testing.T, page string) {
 func (s sums) since(before sums, prefixes ...string) map[string]float64 {
 	grown := map[string]float64{}
 	for name, value := range s {
-		if slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(name, p) }) && value != before[name] {
+		if slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(name, p) }) &&
+			value != before[name] {
 			grown[name] = value - before[name]
 		}
 	}
@@ -493,8 +512,10 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 		default:
 		}
 		now := metrics(t, addrs)
-		if now["coordd_grants_total"] < last["coordd_grants_total"] || now["coordd_leases"] < 0 || now["coordd_waiters"] != 0 {
-			t.Errorf("got %v grants after %v, %v leases and %v waiters", now["coordd_grants_total"], last["coordd_grants_total"], now["coordd_leases"], now["coordd_waiters"])
+		if now["coordd_grants_total"] < last["coordd_grants_total"] || now["coordd_leases"] < 0 ||
+			now["coordd_waiters"] != 0 {
+			t.Errorf("got %v grants after %v, %v leases and %v waiters",
+				now["coordd_grants_total"], last["coordd_grants_total"], now["coordd_leases"], now["coordd_waiters"])
 		}
 		last = now
 	}
@@ -513,14 +534,17 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 	if before["coordd_term"] != after["coordd_term"] {
 		t.Skip("the leader changed, so the counts may be inexact")
 	}
-	got := after.since(before, "coordd_grants_total", "coordd_leases_ended_total", "coordd_acquire_failures_total", "coordd_renewals_total", "coordd_watchers", "coordd_breaks_total")
+	got := after.since(before, "coordd_grants_total", "coordd_leases_ended_total", "coordd_acquire_failures_total",
+		"coordd_renewals_total", "coordd_watchers", "coordd_breaks_total")
 	if !maps.Equal(got, done) {
 		t.Errorf("got %v\nwant %v", got, done)
 	}
-	if grants, ended := after["coordd_grants_total"], after.total("coordd_leases_ended_total"); grants != ended || grants < 5000 {
+	if grants, ended := after["coordd_grants_total"], after.total("coordd_leases_ended_total"); grants != ended ||
+		grants < 5000 {
 		t.Errorf("got %v grants and %v ends, want the same, since all are released", grants, ended)
 	}
-	if after["coordd_serving"] != 1 || after["coordd_voters"] != devSize*devSize || after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
+	if after["coordd_serving"] != 1 || after["coordd_voters"] != devSize*devSize ||
+		after["coordd_quorum_checks_total{outcome=\"confirmed\"}"] == 0 ||
 		after["coordd_commit_duration_seconds_count"] == 0 || after["go_goroutines"] == 0 {
 		t.Errorf("got %v, want one serving node, three voters and non-zero measurements", after)
 	}
@@ -537,12 +561,16 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 	}
 	g := mustAcquire(t, url(0), fields{"name": "counted"})
 	for i := range 6 { // rejected
-		post(t, url(i)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 5000, "wait_ms": i % 2}).wantError(409, "HELD")
+		post(t, url(i)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 5000, "wait_ms": i % 2}).wantError(409,
+			"HELD")
 	}
-	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).wantError(400, "INVALID") // never reaches the leader
+	// never reaches the leader
+	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "ttl_ms": 1}).wantError(400, "INVALID")
 	undone := fields{"name": "counted", "session": g.Session, "attempt": g.Attempt}
 	post(t, url(1)+"/v1/withdraw", undone).ok()
-	post(t, url(1)+"/v1/acquire", fields{"name": "counted", "session": g.Session, "attempt": g.Attempt, "ttl_ms": 60_000}).wantError(404, "NOT_HELD")
+	post(t, url(1)+"/v1/acquire", fields{
+		"name": "counted", "session": g.Session, "attempt": g.Attempt, "ttl_ms": 60_000,
+	}).wantError(404, "NOT_HELD")
 	mustAcquire(t, url(2), fields{"name": "counted", "ttl_ms": 1000}) // expires
 	get(t, url(1)+"/v1/watch", "epoch=9", "revision=1").wantError(410, "MISSED")
 	return map[string]float64{
@@ -562,14 +590,19 @@ func TestServeHTTPFlag(t *testing.T) {
 	integration(t, light)
 	port := freePorts(t, 1)
 	line := func(http string, more ...string) []string {
-		return append([]string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap", "--http", http}, more...)
+		return append([]string{
+			"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap",
+			"--http", http,
+		}, more...)
 	}
 	got := command(t, line("0.0.0.0:80")...)
-	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, `--http "0.0.0.0:80": want a loopback address`) || !strings.Contains(got.stderr, "--insecure") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, `--http "0.0.0.0:80": want a loopback address`) ||
+		!strings.Contains(got.stderr, "--insecure") {
 		t.Errorf("got %+v, want an error that names --insecure", got)
 	}
 	for _, bad := range []string{"", "nonsense", "80", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000"} {
-		if got := command(t, line(bad)...); got.code != cli.ExitUsage || !strings.Contains(got.stderr, fmt.Sprintf("invalid --http %q", bad)) {
+		if got := command(t, line(bad)...); got.code != cli.ExitUsage ||
+			!strings.Contains(got.stderr, fmt.Sprintf("invalid --http %q", bad)) {
 			t.Errorf("--http %q: got %+v, want an error that names it", bad, got)
 		}
 	}
@@ -579,7 +612,9 @@ func TestServeHTTPFlag(t *testing.T) {
 	}
 	defer l.Close()
 	got = command(t, line(l.Addr().String())...)
-	if want := l.Addr().String() + " is in use; stop the other process or change --listen, --http or --metrics"; got.code != cli.ExitInternal || !strings.Contains(got.stderr, want) {
+	if want := l.Addr().String() +
+		" is in use; stop the other process or change --listen, --http or --metrics"; got.code != cli.ExitInternal ||
+		!strings.Contains(got.stderr, want) {
 		t.Errorf("got %+v, want %q", got, want)
 	}
 
@@ -600,17 +635,22 @@ func TestServeHTTPFlag(t *testing.T) {
 func TestMetricsListenerServesNothingElse(t *testing.T) {
 	integration(t, light)
 	port := freePorts(t, 3)
-	args := []string{"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap"}
+	args := []string{
+		"serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--bootstrap",
+	}
 	if got := command(t, append(args, "--metrics", "0.0.0.0:7423", "--check")...); got.code != 0 {
 		t.Errorf("beyond loopback without --insecure: got %+v, want success", got)
 	}
 	launch(t, append(args, "--metrics", ports.Loopback(port+2))...)
 	url := "http://" + ports.Loopback(port+2)
-	for _, path := range []string{"/healthz", "/healthz/renew", "/healthz/grant", "/healthz/ready", "/readyz", "/metrics"} {
+	for _, path := range []string{
+		"/healthz", "/healthz/renew", "/healthz/grant", "/healthz/ready", "/readyz", "/metrics",
+	} {
 		eventually(t, 20*time.Second, path, func() bool { return curl(t, url+path).status == 200 })
 	}
 	var api struct{ Paths map[string]any }
-	if err := json.Unmarshal([]byte(curl(t, httpURL(ports.Loopback(port))+"/v1/openapi.json").body), &api); err != nil || len(api.Paths) == 0 {
+	if err := json.Unmarshal([]byte(curl(t, httpURL(ports.Loopback(port))+"/v1/openapi.json").body),
+		&api); err != nil || len(api.Paths) == 0 {
 		t.Fatalf("the HTTP port lists no paths: %v", err)
 	}
 	for _, path := range append(slices.Collect(maps.Keys(api.Paths)), "/", "/v1/openapi.json", "/debug/pprof/") {

@@ -31,7 +31,9 @@ func newLocks(t *testing.T, s *testCluster, name string) *locks {
 
 func (l *locks) runImport(flags ...string) result {
 	l.t.Helper()
-	line := []string{"import", "dynamodb-locks", "--table", l.Name, "--endpoint", dynamolocal.Endpoint(l.t), "--region", "local"}
+	line := []string{
+		"import", "dynamodb-locks", "--table", l.Name, "--endpoint", dynamolocal.Endpoint(l.t), "--region", "local",
+	}
 	return command(l.t, append(line, flags...)...)
 }
 
@@ -65,14 +67,19 @@ func (l *locks) wantTokensAbove(highest uint64) {
 
 func (l *locks) setCounter(to uint64) {
 	l.t.Helper()
-	l.Put(locktabletest.Item{"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N(strconv.FormatUint(to, 10))})
+	l.Put(locktabletest.Item{
+		"LockKey": locktabletest.S("FencingTokenGenerator"), "TokenValue": locktabletest.N(strconv.FormatUint(to, 10)),
+	})
 }
 
 // putExpired adds a lock that expired an hour ago.
 func (l *locks) putExpired(key, token string) {
 	l.t.Helper()
 	expiry := strconv.FormatInt(time.Now().Add(-time.Hour).UnixMilli(), 10)
-	l.Put(locktabletest.Item{"LockKey": locktabletest.S(key), "FencingToken": locktabletest.N(token), "ExpirationTime": locktabletest.N(expiry)})
+	l.Put(locktabletest.Item{
+		"LockKey": locktabletest.S(key), "FencingToken": locktabletest.N(token),
+		"ExpirationTime": locktabletest.N(expiry),
+	})
 }
 
 func TestImportDynamoDBLocks(t *testing.T) {
@@ -89,7 +96,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			before = before.Add(time.Minute)
 		}
 		view := l.importJSON(0)
-		if view.Raised || view.Locks != 3 || view.MaxToken != last || view.Counter != last || view.Cluster.Epoch != 1 || view.Units[0] != "seconds" {
+		if view.Raised || view.Locks != 3 || view.MaxToken != last || view.Counter != last ||
+			view.Cluster.Epoch != 1 || view.Units[0] != "seconds" {
 			t.Errorf("got %+v, want nothing to do for token %d", view, last)
 		}
 		l.wantTokensAbove(last)
@@ -120,7 +128,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			t.Fatal(err)
 		}
 		var view admincmd.ImportedView
-		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || !view.Raised || view.Cluster.Epoch != 3 || view.MaxTokenKey != "FencingTokenGenerator" {
+		if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || !view.Raised ||
+			view.Cluster.Epoch != 3 || view.MaxTokenKey != "FencingTokenGenerator" {
 			t.Errorf("got %+v (%v), want epoch 3, for the generator's token", got, err)
 		}
 		l.wantTokensAbove(last)
@@ -129,7 +138,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l := newLocks(t, s, "margin")
 		next := uint64(s.grant("x")) + 1
 		l.setCounter(next - 10)
-		if view := l.importJSON(0, "--dry-run"); view.Raised || view.RequiredEpoch != tokens.Token(next).Epoch()+1 || !view.DryRun {
+		if view := l.importJSON(0, "--dry-run"); view.Raised || view.RequiredEpoch != tokens.Token(next).Epoch()+1 ||
+			!view.DryRun {
 			t.Errorf("got %+v, want only a report", view)
 		}
 		if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != tokens.Token(next).Epoch()+1 {
@@ -146,11 +156,13 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		}
 		l.Acquire("nightly", "worker 8", now, now.Add(10*time.Minute)) // fails, but consumes a token
 		view := l.importJSON(cli.ExitHeld)
-		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" || view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
+		if view.Raised || view.Live != 1 || view.LiveLocks[0].Key != "nightly" ||
+			view.LiveLocks[0].Session != "worker 7" || view.Cluster.Epoch >= 400 {
 			t.Errorf("got %+v, want the lock that is held", view)
 		}
 		got := l.runImport("--data-dir", s.data(0))
-		if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "stop the old workers first") || !strings.Contains(got.stdout, "worker 7") {
+		if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "stop the old workers first") ||
+			!strings.Contains(got.stdout, "worker 7") {
 			t.Errorf("got %+v, want the holder and the next step", got)
 		}
 		if got := s.grant("x"); got.Epoch() >= 400 {
@@ -164,7 +176,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.putExpired("job", strconv.FormatUint(ms, 10))
 		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, "--generator", "epoch unchanged")
 		view := l.importJSON(0, "--generator", "")
-		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Invalid != 1 || view.InvalidKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
+		if !view.Raised || view.Cluster.Epoch != uint32(ms>>32)+1 || view.Invalid != 1 ||
+			view.InvalidKeys[0].Key != "@job" || view.Units[0] != "milliseconds" {
 			t.Errorf("got %+v, want the epoch above %d", view, ms)
 		}
 		if got := s.grant("x"); uint64(got) <= ms {
@@ -177,7 +190,8 @@ func TestImportDynamoDBLocks(t *testing.T) {
 		l.putExpired("job", ns)
 		l.setCounter(1)
 		before := l.Content()
-		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, ns, "must be at most 4503595331354623", "epoch unchanged")
+		wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitBadData, ns,
+			"must be at most 4503595331354623", "epoch unchanged")
 		if l.Content() != before {
 			t.Error("the table has changed")
 		}
@@ -190,9 +204,14 @@ func TestImportDynamoDBLocks(t *testing.T) {
 			t.Errorf("got %+v, want the epoch", got)
 		}
 		wantFailure(t, l.runImport(), cli.ExitUsage, "--data-dir")
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), cli.ExitUsage, "--table (or COORDD_TABLE) is required")
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint", "nowhere"), cli.ExitUsage, `"nowhere"`)
-		wantFailure(t, command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint", dynamolocal.Endpoint(t)), cli.ExitUnavailable, "ResourceNotFoundException")
+		wantFailure(t, command(t, "import", "dynamodb-locks", "--data-dir", s.data(0)), cli.ExitUsage,
+			"--table (or COORDD_TABLE) is required")
+		wantFailure(t,
+			command(t, "import", "dynamodb-locks", "--dry-run", "--table", "x", "--region", "local", "--endpoint",
+				"nowhere"), cli.ExitUsage, `"nowhere"`)
+		wantFailure(t,
+			command(t, "import", "dynamodb-locks", "--dry-run", "--table", "none", "--region", "local", "--endpoint",
+				dynamolocal.Endpoint(t)), cli.ExitUnavailable, "ResourceNotFoundException")
 	})
 }
 
@@ -204,7 +223,10 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	}
 	s := newTestCluster(t)
 	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.flags = []string{"--data-dir", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8", "--election-timeout", "300ms"}
+	s.flags = []string{
+		"--data-dir", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8",
+		"--election-timeout", "300ms",
+	}
 	s.start(0)
 	s.ready(30 * time.Second)
 	l := newLocks(t, s, "locks")
@@ -224,7 +246,8 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	l.wantTokensAbove(500 << 32)
 	var history admincmd.HistoryView
 	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 || history.Changes[len(history.Changes)-1].Reason != "raised" {
+	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 ||
+		history.Changes[len(history.Changes)-1].Reason != "raised" {
 		t.Errorf("got %+v (%v), want a final raise to epoch 501", got, err)
 	}
 }

@@ -16,7 +16,8 @@ func TestBreakNowNeedsConfirmation(t *testing.T) {
 		{"\x04", "the name did not match", cli.ExitUsage}, // Ctrl-D
 		{"nightly\n", "check --data-dir and that the member is running", cli.ExitUnavailable},
 	} {
-		p := startOnPTY(t, binary(t), "lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
+		p := startOnPTY(t, binary(t),
+			"lease", "break", "nightly", "--token", "4294967297", "--now", "--data-dir", t.TempDir())
 		p.waitOutput("only stores that check fencing tokens are protected")
 		p.waitOutput("Type the lease's name to free it now: ")
 		p.send(c.typed)

@@ -104,14 +104,18 @@ func testLeaseHeld(t *testing.T, s *testCluster) {
 		t.Errorf("got %+v, want a lease that is valid for a minute at most", held)
 	}
 	state := leaseJSON[leasecmd.LeaseView](s, "get", "held")
-	if !state.Held || state.Token != held.Token || state.Owner.Label != "a script" || string(state.Attributes) != "v=1" {
+	if !state.Held || state.Token != held.Token || state.Owner.Label != "a script" ||
+		string(state.Attributes) != "v=1" {
 		t.Errorf("got %+v, want it held under %v", state, held.Token)
 	}
 	wantFailure(t, s.lease("acquire", "held"), cli.ExitHeld, `lease "held" is held by a script on `)
-	wantFailure(t, s.lease("acquire", "held", "--session", held.Session.String()), cli.ExitHeld) // leases are not reentrant within a session
-	wantFailure(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()), cli.ExitLost)
+	// leases are not reentrant within a session
+	wantFailure(t, s.lease("acquire", "held", "--session", held.Session.String()), cli.ExitHeld)
+	wantFailure(t, s.lease("renew", "held", "--session", leases.ID{1}.String(), "--token", held.Token.String()),
+		cli.ExitLost)
 	got := s.lease("acquire", "held", "--wait", "500ms")
-	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "waiting for lease") || !strings.Contains(got.stderr, "is held by a script") {
+	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, "waiting for lease") ||
+		!strings.Contains(got.stderr, "is held by a script") {
 		t.Errorf("got %+v, want a wait that ends with the holder's name", got)
 	}
 	if got := s.lease(append([]string{"release"}, holderArgs(held)...)...); got.code != 0 {
@@ -123,11 +127,13 @@ func testLeaseHeld(t *testing.T, s *testCluster) {
 func testLeaseRepeat(t *testing.T, s *testCluster) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
 	first := leaseJSON[leasecmd.AcquiredView](s, args...)
-	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...) // from another parent process
+	// from another parent process
+	sh := exec.Command("sh", append([]string{"-c", `"$coordd" lease "$@" -o json; exit $?`, "sh"}, args...)...)
 	sh.Env = append(environ(t), "coordd="+binary(t), "COORDD_ADDR="+s.all())
 	out, err := sh.CombinedOutput()
 	var second leasecmd.AcquiredView
-	if err := errors.Join(err, json.Unmarshal(out, &second)); err != nil || first.Token != second.Token || first.Attempt != second.Attempt {
+	if err := errors.Join(err, json.Unmarshal(out, &second)); err != nil || first.Token != second.Token ||
+		first.Attempt != second.Attempt {
 		t.Errorf("got %+v and %s (%v), want the same lease", first, out, err)
 	}
 	if state := leaseJSON[leasecmd.LeaseView](s, "get", "repeat"); !state.Held || state.Token != first.Token {
@@ -138,9 +144,12 @@ func testLeaseRepeat(t *testing.T, s *testCluster) {
 
 func testLeaseTransfer(t *testing.T, s *testCluster) {
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "transfer", "--ttl", "1m")
-	waiters := []*process{s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json")}
+	waiters := []*process{
+		s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json"),
+	}
 	queue := leaseJSON[leasecmd.QueueView](s, "queue", "transfer")
-	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" || queue.Waiters[1].Owner.Label != "second" {
+	if len(queue.Waiters) != 2 || queue.Waiters[0].Position != 1 || queue.Waiters[0].Owner.Label != "first" ||
+		queue.Waiters[1].Owner.Label != "second" {
 		t.Fatalf("got %+v, want both waiters in order", queue)
 	}
 	transfer := append(append([]string{"transfer"}, holderArgs(held)...), "--to", queue.Waiters[1].ID.String())
@@ -151,7 +160,8 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 		t.Errorf("successor exited with %d, want 0", got)
 	}
 	state := leaseJSON[leasecmd.LeaseView](s, "get", "transfer")
-	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Reason != "transferred" || state.Last.NextToken != state.Token {
+	if !state.Held || state.Owner.Label != "second" || state.Waiters != 1 || state.Last.Reason != "transferred" ||
+		state.Last.NextToken != state.Token {
 		t.Errorf("got %+v, want the second to hold it before the first", state)
 	}
 	if got := leaseJSON[leasecmd.TransferredView](s, transfer...); !got.Transferred {
@@ -160,11 +170,13 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 	wantFailure(t, s.lease(append([]string{"release"}, holderArgs(held)...)...), cli.ExitLost, "it was transferred")
 	_, lines, _ := strings.Cut(waiters[1].out.String(), "\n") // skip the queue position
 	var successor leasecmd.AcquiredView
-	if err := json.Unmarshal([]byte(lines), &successor); err != nil || successor.Token != state.Token || !successor.Waited {
+	if err := json.Unmarshal([]byte(lines), &successor); err != nil || successor.Token != state.Token ||
+		!successor.Waited {
 		t.Fatalf("got %s (%v), want the token %v", lines, err, state.Token)
 	}
 	to := []string{"--to", leases.NewID().String()}
-	if got := s.lease(append(append([]string{"transfer"}, holderArgs(successor)...), to...)...); got.code != 0 || !strings.Contains(got.stdout, "released (token") {
+	if got := s.lease(append(append([]string{"transfer"}, holderArgs(successor)...), to...)...); got.code != 0 ||
+		!strings.Contains(got.stdout, "released (token") {
 		t.Errorf("got %+v, want a release because the attempt is unknown", got)
 	}
 	if got := waiters[0].wait(20 * time.Second); got != 0 {
@@ -180,7 +192,8 @@ func testLeaseSignals(t *testing.T, s *testCluster) {
 		m.signal(sig)
 		m.wait(20 * time.Second)
 		status := m.cmd.ProcessState.Sys().(syscall.WaitStatus)
-		if sig == syscall.SIGINT && (!status.Signaled() || status.Signal() != sig) || sig == syscall.SIGTERM && status.ExitStatus() != 143 {
+		if sig == syscall.SIGINT && (!status.Signaled() || status.Signal() != sig) ||
+			sig == syscall.SIGTERM && status.ExitStatus() != 143 {
 			t.Errorf("%v: got %v, want its code", sig, m.cmd.ProcessState)
 		}
 		m.waitOutput(`before lease "signals" was acquired`, time.Second)
@@ -208,10 +221,12 @@ func testLeaseNotPrinted(t *testing.T, s *testCluster) {
 	cmd.Stdout, cmd.Stderr = w, &stderr
 	_ = cmd.Run() // the exit code is checked below
 	w.Close()
-	if got := cmd.ProcessState.ExitCode(); got != cli.ExitInternal || !strings.Contains(stderr.String(), "broken pipe") {
+	if got := cmd.ProcessState.ExitCode(); got != cli.ExitInternal ||
+		!strings.Contains(stderr.String(), "broken pipe") {
 		t.Errorf("got code %d and %q, want %d and the cause", got, stderr.String(), cli.ExitInternal)
 	}
-	if got := leaseJSON[leasecmd.LeaseView](s, "get", "pipe"); got.Held || got.Last == nil || got.Last.Reason != "withdrawn" {
+	if got := leaseJSON[leasecmd.LeaseView](s, "get", "pipe"); got.Held || got.Last == nil ||
+		got.Last.Reason != "withdrawn" {
 		t.Errorf("got %+v, want a withdrawn lease", got)
 	}
 }
@@ -262,26 +277,31 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 	wantFailure(t, breaks("--token", held.Token.String(), "--now"), cli.ExitUsage, "--yes", "fencing")
 	var view leasecmd.BrokenView
 	got := breaks("--token", held.Token.String(), "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended || view.MaxRemainingMS == 0 || view.MaxRemainingMS > 61000 {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Ended ||
+		view.MaxRemainingMS == 0 || view.MaxRemainingMS > 61000 {
 		t.Errorf("got %+v (%v), want a broken lease with at most a minute left", got, err)
 	}
-	wantFailure(t, s.lease(append([]string{"renew"}, holderArgs(held)...)...), cli.ExitLost, "; stop working, then release the lease")
+	wantFailure(t, s.lease(append([]string{"renew"}, holderArgs(held)...)...), cli.ExitLost,
+		"; stop working, then release the lease")
 	if state := leaseJSON[leasecmd.LeaseView](s, "get", "break"); !state.Held || !state.Broken {
 		t.Errorf("got %+v, want it broken", state)
 	}
 	if got := s.lease("get", "break"); !strings.Contains(got.stdout, "broken by an operator") {
 		t.Errorf("got %+v, want a broken lease", got)
 	}
-	if got := breaks("--token", held.Token.String(), "--now", "--yes"); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
+	if got := breaks("--token", held.Token.String(), "--now", "--yes"); got.code != 0 ||
+		!strings.Contains(got.stdout, "is broken and has ended") {
 		t.Errorf("got %+v, want an ended lease", got)
 	}
-	if got := breaks("--token", held.Token.String()); got.code != 0 || !strings.Contains(got.stdout, "is broken and has ended") {
+	if got := breaks("--token", held.Token.String()); got.code != 0 ||
+		!strings.Contains(got.stdout, "is broken and has ended") {
 		t.Errorf("repeated break: got %+v, want the same result", got)
 	}
 	if state := leaseJSON[leasecmd.LeaseView](s, "get", "break"); state.Held || state.Last.Reason != "broken" {
 		t.Errorf("got %+v, want a free lease", state)
 	}
-	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want || !strings.Contains(got.stdout, "broken") {
+	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want ||
+		!strings.Contains(got.stdout, "broken") {
 		t.Errorf("status: got %+v, want the same as of lease get, %+v", got, want)
 	}
 }
@@ -335,7 +355,8 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	}
 	want := []string{
 		fmt.Sprintf("held watch/before %v", before.Token), "watching  ",
-		fmt.Sprintf("granted watch/first %v", first.Token), fmt.Sprintf("released watch/first %v", first.Token), fmt.Sprintf("granted watch/second %v", second.Token),
+		fmt.Sprintf("granted watch/first %v", first.Token), fmt.Sprintf("released watch/first %v", first.Token),
+		fmt.Sprintf("granted watch/second %v", second.Token),
 	}
 	changes = slices.DeleteFunc(changes, func(s string) bool { return s == "watching  0" })
 	want = slices.DeleteFunc(want, func(s string) bool { return s == "watching  " })

@@ -29,14 +29,18 @@ func TestLeaseUsage(t *testing.T) {
 		{"lease list --limit -1", "invalid --limit -1"},
 		{"lease watch --from 12", `invalid --from "12": want EPOCH/REVISION`},
 		{"lease watch --from 1/2 --list", "--list and --from are mutually exclusive"},
-		{"lease renew job --token 1 --reclaim 1m --session " + session, "--proof (or COORDD_PROOF) is required with --reclaim"},
+		{
+			"lease renew job --token 1 --reclaim 1m --session " + session,
+			"--proof (or COORDD_PROOF) is required with --reclaim",
+		},
 		{"checkpoint put job --token 1", "--proof (or COORDD_PROOF) is required"},
 		{"lease break job", "--token (or COORDD_FENCING_TOKEN) is required: coordd lease get job shows it"},
 		{"lease break job --token " + token, "--data-dir (or COORDD_DATA_DIR) is required"},
 		{"lease break job --token " + token + " --now --data-dir x", "pass --yes"},
 	} {
 		got := inProcess(t, strings.Fields(c.args)...)
-		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, c.want) || strings.Count(got.stderr, "\n") != 1 || got.stdout != "" {
+		if got.code != cli.ExitUsage || !strings.Contains(got.stderr, c.want) ||
+			strings.Count(got.stderr, "\n") != 1 || got.stdout != "" {
 			t.Errorf("%s: got %+v, want code %d and one line with %q", c.args, got, cli.ExitUsage, c.want)
 		}
 	}
@@ -48,7 +52,9 @@ func TestLeaseUsage(t *testing.T) {
 func TestTokenFromEnvironment(t *testing.T) {
 	t.Setenv("COORDD_FENCING_TOKEN", "0x1")
 	t.Setenv("COORDD_SESSION", "01000000000000000000000000000000")
-	wantFailure(t, inProcess(t, "lease", "renew", "job"), cli.ExitUsage, `COORDD_FENCING_TOKEN="0x1": want a decimal number`)
+	wantFailure(t, inProcess(t, "lease", "renew", "job"), cli.ExitUsage,
+		`COORDD_FENCING_TOKEN="0x1": want a decimal number`)
 	t.Setenv("COORDD_FENCING_TOKEN", "4294967297")
-	wantFailure(t, inProcess(t, "lease", "renew", "job", "--addr", nowhere, "--timeout", "100ms"), cli.ExitUnavailable, nowhere, "gave up after 100ms (--timeout)")
+	wantFailure(t, inProcess(t, "lease", "renew", "job", "--addr", nowhere, "--timeout", "100ms"), cli.ExitUnavailable,
+		nowhere, "gave up after 100ms (--timeout)")
 }

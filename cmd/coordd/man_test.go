@@ -31,7 +31,8 @@ func TestManPages(t *testing.T) {
 			root.Long += "# " + strings.ToUpper(strings.ReplaceAll(topic.Name(), "-", " ")) + "\n" + manText(topic.Long)
 		}
 	}
-	if err := doc.GenManTree(root, &doc.GenManHeader{Section: "1", Source: "coordd", Manual: "coordd manual"}, dir); err != nil {
+	if err := doc.GenManTree(root, &doc.GenManHeader{Section: "1", Source: "coordd", Manual: "coordd manual"},
+		dir); err != nil {
 		t.Fatal(err)
 	}
 	if *manDir != "" {

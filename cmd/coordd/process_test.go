@@ -179,7 +179,8 @@ func freePorts(t *testing.T, n int) int {
 // wantFailure checks the exit code, and that stderr is one line that contains all of the texts.
 func wantFailure(t *testing.T, got result, code int, wantText ...string) {
 	t.Helper()
-	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 || strings.Contains(got.stderr, "context deadline") {
+	if got.code != code || got.stdout != "" || strings.Count(got.stderr, "\n") != 1 ||
+		strings.Contains(got.stderr, "context deadline") {
 		t.Errorf("got %+v, want code %d and one line on stderr", got, code)
 	}
 	for _, want := range wantText {

@@ -53,8 +53,14 @@ func startClouds(t *testing.T, stores int) *clouds {
 	}
 	setenv(t, "AZURE_STORAGE_KEY", azuritelocal.Key)
 	c.providers = []provider{
-		{"east", eastNodes, fmt.Sprintf("dynamodb://%s?site=east&region=local&endpoint=%s", c.table, through("east", dynamolocal.Endpoint(t)))},
-		{"west", westNodes, fmt.Sprintf("azblob://%s/%s?site=west&endpoint=%s", azuritelocal.Account, c.table, through("west", azuritelocal.Endpoint(t)))},
+		{
+			"east", eastNodes, fmt.Sprintf("dynamodb://%s?site=east&region=local&endpoint=%s",
+				c.table, through("east", dynamolocal.Endpoint(t))),
+		},
+		{
+			"west", westNodes, fmt.Sprintf("azblob://%s/%s?site=west&endpoint=%s",
+				azuritelocal.Account, c.table, through("west", azuritelocal.Endpoint(t))),
+		},
 		{"third", nil, through("third", sqllocal.Postgres(t)) + "&site=third&table=" + c.table},
 	}[:stores]
 	for _, p := range c.providers {
@@ -88,7 +94,9 @@ func (c *clouds) waitRedundant() {
 func (c *clouds) cutOff(p provider) {
 	inside := append([]string{p.site}, p.nodes...)
 	all := slices.Concat(c.nodes, []string{anyClient, "east", "west", "third"})
-	c.network.partition(inside, slices.DeleteFunc(all, func(name string) bool { return slices.Contains(inside, name) })...)
+	c.network.partition(inside, slices.DeleteFunc(all, func(name string) bool {
+		return slices.Contains(inside, name)
+	})...)
 }
 
 // bill runs the billing job for a date, checks that it has then run exactly once, and returns its token.
@@ -116,9 +124,12 @@ type providerLoss struct {
 func (l providerLoss) test(t *testing.T) {
 	c := startClouds(t, 3)
 	lost := c.providers[l.provider]
-	others := slices.DeleteFunc(slices.Clone(c.nodes), func(name string) bool { return slices.Contains(lost.nodes, name) })
+	others := slices.DeleteFunc(slices.Clone(c.nodes), func(name string) bool {
+		return slices.Contains(lost.nodes, name)
+	})
 	nodes := slices.Concat(lost.nodes, others)
-	if got := c.status(nodes); !strings.Contains(got.stdout, "loss of east") || strings.Contains(got.stdout, "does not survive") {
+	if got := c.status(nodes); !strings.Contains(got.stdout, "loss of east") ||
+		strings.Contains(got.stdout, "does not survive") {
 		t.Errorf("got status:\n%swant every loss to be survived", got.stdout)
 	}
 	c.bill(nodes, "monday")
@@ -189,7 +200,8 @@ func testOperatorContinuesWithOneOfTwoStores(t *testing.T) {
 	east := c.providers[0]
 	before := c.bill(eastNodes, "monday")
 	c.cutOff(east)
-	if got := command(t, slices.Concat([]string{"arbiter", "remove", east.url}, c.stores)...); got.code != cli.ExitUsage ||
+	if got := command(t,
+		slices.Concat([]string{"arbiter", "remove", east.url}, c.stores)...); got.code != cli.ExitUsage ||
 		!strings.Contains(got.stderr, "BOTH SITES WILL RUN EVERY JOB") {
 		t.Fatalf("got %+v, want a warning and a request for confirmation", got)
 	}

@@ -14,7 +14,8 @@ func TestDocumentedCommandsExist(t *testing.T) {
 		flag  = regexp.MustCompile(`--([a-z][a-z-]+)`)
 	)
 	for _, file := range []string{
-		"README.md", "docs/guides/operations.md", "docs/guides/tls.md", "docs/guides/security.md", "docs/guides/once.md",
+		"README.md", "docs/guides/operations.md", "docs/guides/tls.md", "docs/guides/security.md",
+		"docs/guides/once.md",
 		"docs/guides/jobs.md", "deploy/systemd/coordd.service", "deploy/systemd/nightly-job.service",
 	} {
 		b, err := os.ReadFile("../../" + file)

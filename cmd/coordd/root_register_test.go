@@ -40,7 +40,8 @@ func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr 
 	t.Helper()
 	addr = ports.Loopback(freePorts(t, 1))
 	return launch(t, append([]string{
-		"serve", "--name", "n1", "--listen", addr, "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint, "--shards", "8",
+		"serve", "--name", "n1", "--listen", addr, "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint,
+		"--shards", "8",
 		"--authority-lease", "1s", "--election-timeout", "300ms",
 	}, more...)...), addr
 }
@@ -54,11 +55,13 @@ func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 		item     fake.Item
 		wantText []string
 	}{
-		"not JSON":        {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
-		"other JSON":      {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
-		"empty":           {rootItem(""), []string{`cannot parse ""`}},
-		"a later release": {rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"}},
-		"not a register":  {another, []string{"attribute Version is", "another program wrote it"}},
+		"not JSON":   {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
+		"other JSON": {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
+		"empty":      {rootItem(""), []string{`cannot parse ""`}},
+		"a later release": {
+			rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"},
+		},
+		"not a register": {another, []string{"attribute Version is", "another program wrote it"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			at, table := emptyTable(t)
@@ -109,7 +112,10 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	root.Epoch += 5
 	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
 	table.Put(withChecksum(foreign))
-	wantText := []string{"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " + root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table"}
+	wantText := []string{
+		"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " +
+			root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table",
+	}
 	m.waitOutput(wantText[2], 20*time.Second)
 	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := clusterStatus(t, addr); return !ok })
 	wantNotServing(t, addr, wantText)
@@ -124,7 +130,9 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
 		t.Errorf("got %v, want the unchanged %v", got, foreign)
 	}
-	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool { return strings.Contains(k, root.Cluster.String()) }) {
+	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool {
+		return strings.Contains(k, root.Cluster.String())
+	}) {
 		t.Errorf("got the keys %q, want none of the other cluster's", keys)
 	}
 }
@@ -134,12 +142,15 @@ func TestArbiterRecover(t *testing.T) {
 	at, table := emptyTable(t)
 	run := func(code int, text string, args ...string) {
 		t.Helper()
-		got := command(t, append([]string{"arbiter", "recover", "--endpoint", at.endpoint, "--max-ttl", "1s"}, args...)...)
+		got := command(t, append([]string{"arbiter", "recover", "--endpoint", at.endpoint, "--max-ttl", "1s"},
+			args...)...)
 		if got.code != code || !strings.Contains(got.stdout+got.stderr, text) {
 			t.Fatalf("%q: got %+v, want code %d and %q", args, got, code, text)
 		}
 	}
-	known := []string{"--last-epoch", "7", "--members", "n1", "--shards", "2", "--authority-lease", "1s", "--min-grace-period", "1s"}
+	known := []string{
+		"--last-epoch", "7", "--members", "n1", "--shards", "2", "--authority-lease", "1s", "--min-grace-period", "1s",
+	}
 	run(cli.ExitUsage, "--last-epoch", "--yes")
 	run(cli.ExitUsage, "canceled", known...)
 	run(cli.ExitUsage, "shards", append(known, "--shards", "0", "--yes")...)
@@ -151,7 +162,8 @@ func TestArbiterRecover(t *testing.T) {
 
 	run(0, "creates two clusters", "--name", "warned", "--last-epoch", "7", "--members", "n1", "--shards", "2", "--yes")
 	for _, text := range []string{"accepted:", "nothing to accept"} {
-		if got := command(t, "arbiter", "accept-lost-runs", "--endpoint", at.endpoint); got.code != 0 || !strings.Contains(got.stdout, text) {
+		if got := command(t, "arbiter", "accept-lost-runs", "--endpoint", at.endpoint); got.code != 0 ||
+			!strings.Contains(got.stdout, text) {
 			t.Fatalf("got %+v, want %q", got, text)
 		}
 	}
@@ -161,7 +173,8 @@ func TestArbiterRecover(t *testing.T) {
 	item[fake.Key] = fake.Value{"S": fmt.Sprintf("coordd/runs/%x/7", job[:16])}
 	table.Put(item)
 	for _, text := range []string{"accepted:", "nothing to accept"} {
-		if got := command(t, "arbiter", "accept-lost-runs", "billing", "--endpoint", at.endpoint); got.code != 0 || !strings.Contains(got.stdout, text) {
+		if got := command(t, "arbiter", "accept-lost-runs", "billing", "--endpoint", at.endpoint); got.code != 0 ||
+			!strings.Contains(got.stdout, text) {
 			t.Fatalf("got %+v, want %q", got, text)
 		}
 	}

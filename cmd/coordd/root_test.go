@@ -29,14 +29,16 @@ func TestEveryFlagHasEnv(t *testing.T) {
 			}
 			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) {
 				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
-					t.Errorf("%s --%s: got %v and %q, want no variable", cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
+					t.Errorf("%s --%s: got %v and %q, want no variable",
+						cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
 				}
 				return
 			}
 			if got := f.Annotations[cli.EnvAnnotation]; len(got) != 1 || got[0] != name {
 				t.Errorf("%s --%s: got %v, want %s", cmd.CommandPath(), f.Name, got, name)
 			}
-			if regular := "COORDD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")); name != regular && !strings.Contains(f.Usage, "["+name+"]") {
+			if regular := "COORDD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")); name != regular &&
+				!strings.Contains(f.Usage, "["+name+"]") {
 				t.Errorf("%s --%s: its help %q does not say %s", cmd.CommandPath(), f.Name, f.Usage, name)
 			}
 		})
@@ -59,69 +61,242 @@ func TestUsageErrors(t *testing.T) {
 		args string
 		want []string
 	}{
-		{name: "unknown command", args: "stats", want: []string{`unknown command "stats"`, "did you mean status?", "coordd --help"}},
-		{name: "unknown flag", args: "status --adr x", want: []string{"unknown flag: --adr", "did you mean --addr?", "coordd status --help"}},
-		{name: "unknown flag without a suggestion", args: "status --zzzzzzzz", want: []string{"unknown flag: --zzzzzzzz ("}},
+		{
+			name: "unknown command", args: "stats", want: []string{
+				`unknown command "stats"`, "did you mean status?", "coordd --help",
+			},
+		},
+		{
+			name: "unknown flag", args: "status --adr x",
+			want: []string{"unknown flag: --adr", "did you mean --addr?", "coordd status --help"},
+		},
+		{
+			name: "unknown flag without a suggestion", args: "status --zzzzzzzz",
+			want: []string{"unknown flag: --zzzzzzzz ("},
+		},
 		{name: "unknown short flag", args: "status -z", want: []string{"unknown shorthand flag: 'z'"}},
-		{name: "bad duration", args: "status --timeout soon", want: []string{`invalid --timeout "soon": want a duration such as 500ms, 15s or 2m (see`}},
-		{name: "duration without a unit", args: "run --ttl 5 job true", want: []string{`invalid --ttl "5": want a duration such as`}},
-		{name: "not a number", args: "run --held-exit x job true", want: []string{`invalid --held-exit "x": want an integer`}},
-		{name: "number too large", args: "serve --max-waiters 99999999999999999999", want: []string{"number is out of range"}},
+		{
+			name: "bad duration", args: "status --timeout soon",
+			want: []string{`invalid --timeout "soon": want a duration such as 500ms, 15s or 2m (see`},
+		},
+		{
+			name: "duration without a unit", args: "run --ttl 5 job true",
+			want: []string{`invalid --ttl "5": want a duration such as`},
+		},
+		{
+			name: "not a number", args: "run --held-exit x job true",
+			want: []string{`invalid --held-exit "x": want an integer`},
+		},
+		{
+			name: "number too large", args: "serve --max-waiters 99999999999999999999",
+			want: []string{"number is out of range"},
+		},
 		{name: "negative number", args: "serve --first-epoch -1", want: []string{"want a non-negative integer"}},
-		{name: "not a boolean", env: [2]string{"COORDD_QUIET", "maybe"}, args: "run job true", want: []string{`COORDD_QUIET="maybe": want true or false`}},
+		{
+			name: "not a boolean", env: [2]string{"COORDD_QUIET", "maybe"}, args: "run job true",
+			want: []string{`COORDD_QUIET="maybe": want true or false`},
+		},
 		{name: "zero duration", args: "status --timeout 0s", want: []string{"--timeout"}},
-		{name: "bad address", args: "status --addr 127.0.0.1", want: []string{"--addr", "host:port", "a port from 1 to 65535"}},
-		{name: "bad address among others", args: "status --addr a:1,b:0", want: []string{`invalid --addr "a:1,b:0": "b:0": want host:port`}},
+		{
+			name: "bad address", args: "status --addr 127.0.0.1",
+			want: []string{"--addr", "host:port", "a port from 1 to 65535"},
+		},
+		{
+			name: "bad address among others", args: "status --addr a:1,b:0",
+			want: []string{`invalid --addr "a:1,b:0": "b:0": want host:port`},
+		},
 		{name: "bad output", args: "status -o xml", want: []string{"text or json"}},
-		{name: "too many arguments", args: "status a b", want: []string{`unexpected arguments ["a" "b"]; usage: coordd status [NAME]`}},
+		{
+			name: "too many arguments", args: "status a b",
+			want: []string{`unexpected arguments ["a" "b"]; usage: coordd status [NAME]`},
+		},
 		{name: "too few arguments", args: "remove", want: []string{"missing argument; usage: coordd remove NAME"}},
-		{name: "unknown help topic", args: "help stats", want: []string{`unknown command "stats"`, "did you mean status?"}},
-		{name: "unexpected argument", args: "version now", want: []string{`unexpected arguments ["now"]; usage: coordd version`}},
-		{name: "argument with a secret", args: "arbiter init password=x", want: []string{"unexpected arguments; usage: coordd arbiter init"}},
-		{name: "half of a URL", args: "serve --arbiter postgres://u:a b@h/db", want: []string{"unexpected arguments; usage: coordd serve"}},
+		{
+			name: "unknown help topic", args: "help stats",
+			want: []string{`unknown command "stats"`, "did you mean status?"},
+		},
+		{
+			name: "unexpected argument", args: "version now",
+			want: []string{`unexpected arguments ["now"]; usage: coordd version`},
+		},
+		{
+			name: "argument with a secret", args: "arbiter init password=x",
+			want: []string{"unexpected arguments; usage: coordd arbiter init"},
+		},
+		{
+			name: "half of a URL", args: "serve --arbiter postgres://u:a b@h/db",
+			want: []string{"unexpected arguments; usage: coordd serve"},
+		},
 		{name: "command with a secret", args: "arbiter password=x", want: []string{"unknown command (see"}},
 		{name: "bad lease name", args: "status @eu/", want: []string{`invalid name "@eu/"`}},
-		{name: "bad environment", env: [2]string{"COORDD_TIMEOUT", "soon"}, args: "status", want: []string{`COORDD_TIMEOUT="soon"`}},
-		{name: "bad address in the environment", env: [2]string{"COORDD_ADDR", "nowhere"}, args: "status", want: []string{"COORDD_ADDR", "host:port"}},
-		{name: "out of range in the environment", env: [2]string{"COORDD_TTL", "1s"}, args: "run job true", want: []string{"invalid --ttl 1s: want from 3s", "(--ttl is from COORDD_TTL)"}},
-		{name: "incomplete TLS in the environment", env: [2]string{"COORDD_CERT", "c.pem"}, args: "status", want: []string{"(--cert is from COORDD_CERT)"}},
-		{name: "incomplete TLS", args: "status --cert c.pem", want: []string{"--cert, --key and --ca must be used together"}},
-		{name: "certificate missing", args: "status --cert /nowhere/c --key /nowhere/k --ca /nowhere/a", want: []string{"/nowhere/"}},
-		{name: "certificate without a lifetime", args: "cert client a --days 0", want: []string{"invalid --days 0: want 1 to"}},
+		{
+			name: "bad environment", env: [2]string{"COORDD_TIMEOUT", "soon"}, args: "status",
+			want: []string{`COORDD_TIMEOUT="soon"`},
+		},
+		{
+			name: "bad address in the environment", env: [2]string{"COORDD_ADDR", "nowhere"}, args: "status",
+			want: []string{"COORDD_ADDR", "host:port"},
+		},
+		{
+			name: "out of range in the environment", env: [2]string{"COORDD_TTL", "1s"}, args: "run job true",
+			want: []string{"invalid --ttl 1s: want from 3s", "(--ttl is from COORDD_TTL)"},
+		},
+		{
+			name: "incomplete TLS in the environment", env: [2]string{"COORDD_CERT", "c.pem"}, args: "status",
+			want: []string{"(--cert is from COORDD_CERT)"},
+		},
+		{
+			name: "incomplete TLS", args: "status --cert c.pem",
+			want: []string{"--cert, --key and --ca must be used together"},
+		},
+		{
+			name: "certificate missing", args: "status --cert /nowhere/c --key /nowhere/k --ca /nowhere/a",
+			want: []string{"/nowhere/"},
+		},
+		{
+			name: "certificate without a lifetime", args: "cert client a --days 0",
+			want: []string{"invalid --days 0: want 1 to"},
+		},
 		{name: "certificate for a bad host", args: "cert member n1 --host a,b:1", want: []string{`invalid host "b:1"`}},
-		{name: "serve without a name", args: "serve", want: []string{"--name (or COORDD_NAME)", "--data-dir (or COORDD_DATA_DIR)"}},
-		{name: "serve with a zero", args: "serve --name n1 --data-dir d --first-epoch 0", want: []string{"--first-epoch 0: want more than 0"}},
-		{name: "serve without an election timeout", args: "serve --name n1 --data-dir d --election-timeout 0", want: []string{"want more than 0 (the default is 1s)"}},
-		{name: "serve on all interfaces", args: "serve --name n1 --data-dir d --insecure --listen :7420", want: []string{"--advertise (or COORDD_ADVERTISE) is required"}},
-		{name: "serve plaintext publicly", args: "serve --name n1 --data-dir d --listen 0.0.0.0:0", want: []string{"0.0.0.0:0", "--cert, --key and --ca", "--insecure"}},
-		{name: "serve with a wrong log level", args: "serve --log-level loud", want: []string{"debug or info or warn or error"}},
-		{name: "serve in memory without an arbiter", args: "serve --name n1 --memory", want: []string{"--memory requires --arbiter dynamodb", "use --data-dir"}},
-		{name: "serve in memory and on disk", args: "serve --name n1 --memory --data-dir d --arbiter dynamodb", want: []string{"--memory and --data-dir are mutually exclusive"}},
-		{name: "serve with bootstrap and an arbiter", args: "serve --name n1 --bootstrap --arbiter dynamodb", want: []string{"--bootstrap and --arbiter are mutually exclusive", "remove --bootstrap"}},
-		{name: "serve with a first epoch and an arbiter", args: "serve --name n1 --first-epoch 7 --arbiter dynamodb", want: []string{"--first-epoch and --arbiter are mutually exclusive", "coordd arbiter adopt"}},
-		{name: "serve with a table and no arbiter", args: "serve --name n1 --data-dir d --arbiter-table leases --arbiter-region x", want: []string{"--arbiter-table, --arbiter-region set without --arbiter; add --arbiter dynamodb or --arbiter none"}},
-		{name: "serve with a table in the environment and no arbiter", env: [2]string{"COORDD_ARBITER_TABLE", "leases"}, args: "serve --name n1 --data-dir d", want: []string{"(--arbiter-table is from COORDD_ARBITER_TABLE)"}},
-		{name: "serve with an unknown arbiter", args: "serve --arbiter etcd", want: []string{`invalid --arbiter: want none or dynamodb or a URL`}},
-		{name: "serve with an arbiter in memory", args: "serve --arbiter memory", want: []string{"want none or dynamodb"}},
-		{name: "serve with a bad endpoint", args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-endpoint nowhere", want: []string{"invalid arbiter configuration", "want a URL"}},
-		{name: "serve with a bad cluster name", args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-name a/b", want: []string{`invalid --arbiter-name "a/b": want 1 to 63 letters`}},
-		{name: "serve with a short authority lease", args: "serve --name n1 --data-dir d --authority-lease 10ms", want: []string{`invalid --authority-lease "10ms": want 1s to 1m0s`}},
-		{name: "serve without an authority lease", args: "serve --name n1 --data-dir d --authority-lease 0s", want: []string{"invalid --authority-lease 0: want more than 0"}},
-		{name: "serve without shards", args: "serve --name n1 --data-dir d --shards 0", want: []string{"invalid --shards 0: want more than 0"}},
-		{name: "serve with too many shards", args: "serve --name n1 --data-dir d --shards 4097", want: []string{`invalid --shards "4097": want 1 to 4096`}},
-		{name: "serve with small shards", args: "serve --name n1 --data-dir d --shard-bytes 10", want: []string{`invalid --shard-bytes "10": want 1024 to`}},
-		{name: "serve with a long grace period", args: "serve --name n1 --data-dir d --min-grace-period 10m", want: []string{`invalid --min-grace-period "10m0s": want 1s to 5m0s`}},
-		{name: "serve with a short rebootstrap delay", args: "serve --name n1 --data-dir d --rebootstrap-after 1ms", want: []string{`invalid --rebootstrap-after "1ms": want 1s to 1h`}},
-		{name: "dev in a real cluster", args: "dev --arbiter dynamodb --arbiter-name billing", want: []string{`invalid --arbiter-name "billing": it must start with dev-`}},
-		{name: "failover without a target", args: "failover --data-dir d", want: []string{"--to (or COORDD_TO) is required: pass fallback", "or raft"}},
-		{name: "forced failover to fallback", args: "failover --to fallback --force --data-dir d", want: []string{"--force requires --to raft"}},
-		{name: "failover to an unknown target", args: "failover --to etcd --data-dir d", want: []string{`invalid --to "etcd": want fallback or raft`}},
-		{name: "takeover without force", args: "takeover --data-dir d", want: []string{"--force is required", "coordd arbiter show"}},
-		{name: "adopt with too many shards", args: "arbiter adopt --data-dir d --shards 5000", want: []string{"invalid --shards 5000: want 1 to 4096"}},
-		{name: "adopt with small shards", args: "arbiter adopt --data-dir d --shard-bytes 1", want: []string{"invalid --shard-bytes 1: want 1024 to"}},
-		{name: "adopt with a long lease", args: "arbiter adopt --data-dir d --authority-lease 1h", want: []string{"invalid --authority-lease 1h0m0s: want 1s to 1m0s"}},
-		{name: "check with a short lease", args: "arbiter check --authority-lease 10ms", want: []string{"invalid --authority-lease 10ms: want 1s to 1m0s"}},
-		{name: "renew with a TTL out of range", args: "lease renew a --session 0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f --token 1 --reclaim 1ms", want: []string{"1ms"}},
+		{
+			name: "serve without a name", args: "serve",
+			want: []string{"--name (or COORDD_NAME)", "--data-dir (or COORDD_DATA_DIR)"},
+		},
+		{
+			name: "serve with a zero", args: "serve --name n1 --data-dir d --first-epoch 0",
+			want: []string{"--first-epoch 0: want more than 0"},
+		},
+		{
+			name: "serve without an election timeout", args: "serve --name n1 --data-dir d --election-timeout 0",
+			want: []string{"want more than 0 (the default is 1s)"},
+		},
+		{
+			name: "serve on all interfaces", args: "serve --name n1 --data-dir d --insecure --listen :7420",
+			want: []string{"--advertise (or COORDD_ADVERTISE) is required"},
+		},
+		{
+			name: "serve plaintext publicly", args: "serve --name n1 --data-dir d --listen 0.0.0.0:0",
+			want: []string{"0.0.0.0:0", "--cert, --key and --ca", "--insecure"},
+		},
+		{
+			name: "serve with a wrong log level", args: "serve --log-level loud",
+			want: []string{"debug or info or warn or error"},
+		},
+		{
+			name: "serve in memory without an arbiter", args: "serve --name n1 --memory",
+			want: []string{"--memory requires --arbiter dynamodb", "use --data-dir"},
+		},
+		{
+			name: "serve in memory and on disk", args: "serve --name n1 --memory --data-dir d --arbiter dynamodb",
+			want: []string{"--memory and --data-dir are mutually exclusive"},
+		},
+		{
+			name: "serve with bootstrap and an arbiter", args: "serve --name n1 --bootstrap --arbiter dynamodb",
+			want: []string{"--bootstrap and --arbiter are mutually exclusive", "remove --bootstrap"},
+		},
+		{
+			name: "serve with a first epoch and an arbiter",
+			args: "serve --name n1 --first-epoch 7 --arbiter dynamodb",
+			want: []string{"--first-epoch and --arbiter are mutually exclusive", "coordd arbiter adopt"},
+		},
+		{
+			name: "serve with a table and no arbiter",
+			args: "serve --name n1 --data-dir d --arbiter-table leases --arbiter-region x", want: []string{
+				"--arbiter-table, --arbiter-region set without --arbiter; add --arbiter dynamodb or --arbiter none",
+			},
+		},
+		{
+			name: "serve with a table in the environment and no arbiter",
+			env:  [2]string{"COORDD_ARBITER_TABLE", "leases"}, args: "serve --name n1 --data-dir d",
+			want: []string{"(--arbiter-table is from COORDD_ARBITER_TABLE)"},
+		},
+		{
+			name: "serve with an unknown arbiter", args: "serve --arbiter etcd",
+			want: []string{`invalid --arbiter: want none or dynamodb or a URL`},
+		},
+		{
+			name: "serve with an arbiter in memory", args: "serve --arbiter memory",
+			want: []string{"want none or dynamodb"},
+		},
+		{
+			name: "serve with a bad endpoint",
+			args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-endpoint nowhere",
+			want: []string{"invalid arbiter configuration", "want a URL"},
+		},
+		{
+			name: "serve with a bad cluster name",
+			args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-name a/b",
+			want: []string{`invalid --arbiter-name "a/b": want 1 to 63 letters`},
+		},
+		{
+			name: "serve with a short authority lease", args: "serve --name n1 --data-dir d --authority-lease 10ms",
+			want: []string{`invalid --authority-lease "10ms": want 1s to 1m0s`},
+		},
+		{
+			name: "serve without an authority lease", args: "serve --name n1 --data-dir d --authority-lease 0s",
+			want: []string{"invalid --authority-lease 0: want more than 0"},
+		},
+		{
+			name: "serve without shards", args: "serve --name n1 --data-dir d --shards 0",
+			want: []string{"invalid --shards 0: want more than 0"},
+		},
+		{
+			name: "serve with too many shards", args: "serve --name n1 --data-dir d --shards 4097",
+			want: []string{`invalid --shards "4097": want 1 to 4096`},
+		},
+		{
+			name: "serve with small shards", args: "serve --name n1 --data-dir d --shard-bytes 10",
+			want: []string{`invalid --shard-bytes "10": want 1024 to`},
+		},
+		{
+			name: "serve with a long grace period", args: "serve --name n1 --data-dir d --min-grace-period 10m",
+			want: []string{`invalid --min-grace-period "10m0s": want 1s to 5m0s`},
+		},
+		{
+			name: "serve with a short rebootstrap delay", args: "serve --name n1 --data-dir d --rebootstrap-after 1ms",
+			want: []string{`invalid --rebootstrap-after "1ms": want 1s to 1h`},
+		},
+		{
+			name: "dev in a real cluster", args: "dev --arbiter dynamodb --arbiter-name billing",
+			want: []string{`invalid --arbiter-name "billing": it must start with dev-`},
+		},
+		{
+			name: "failover without a target", args: "failover --data-dir d",
+			want: []string{"--to (or COORDD_TO) is required: pass fallback", "or raft"},
+		},
+		{
+			name: "forced failover to fallback", args: "failover --to fallback --force --data-dir d",
+			want: []string{"--force requires --to raft"},
+		},
+		{
+			name: "failover to an unknown target", args: "failover --to etcd --data-dir d",
+			want: []string{`invalid --to "etcd": want fallback or raft`},
+		},
+		{
+			name: "takeover without force", args: "takeover --data-dir d",
+			want: []string{"--force is required", "coordd arbiter show"},
+		},
+		{
+			name: "adopt with too many shards", args: "arbiter adopt --data-dir d --shards 5000",
+			want: []string{"invalid --shards 5000: want 1 to 4096"},
+		},
+		{
+			name: "adopt with small shards", args: "arbiter adopt --data-dir d --shard-bytes 1",
+			want: []string{"invalid --shard-bytes 1: want 1024 to"},
+		},
+		{
+			name: "adopt with a long lease", args: "arbiter adopt --data-dir d --authority-lease 1h",
+			want: []string{"invalid --authority-lease 1h0m0s: want 1s to 1m0s"},
+		},
+		{
+			name: "check with a short lease", args: "arbiter check --authority-lease 10ms",
+			want: []string{"invalid --authority-lease 10ms: want 1s to 1m0s"},
+		},
+		{
+			name: "renew with a TTL out of range",
+			args: "lease renew a --session 0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f --token 1 --reclaim 1ms",
+			want: []string{"1ms"},
+		},
 		{name: "dev with too high a port", args: "dev --listen 127.0.0.1:65530", want: []string{"--listen"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -195,7 +370,8 @@ func TestHelpShowsTopicsAndFlags(t *testing.T) {
 }
 
 func TestVersion(t *testing.T) {
-	if got := inProcess(t, "version"); got.code != 0 || !strings.HasPrefix(got.stdout, "coordd    0.1.0\n") || !strings.Contains(got.stdout, "ops up to version") {
+	if got := inProcess(t, "version"); got.code != 0 || !strings.HasPrefix(got.stdout, "coordd    0.1.0\n") ||
+		!strings.Contains(got.stdout, "ops up to version") {
 		t.Errorf("got %d and %q, want 0 and the release", got.code, got.stdout)
 	}
 	if got := inProcess(t, "--version"); got.code != 0 || !strings.HasPrefix(got.stdout, "coordd 0.1.0") {
@@ -203,7 +379,8 @@ func TestVersion(t *testing.T) {
 	}
 	var view versionView
 	got := inProcess(t, "version", "-o", "json")
-	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Release != "0.1.0" || view.MaxVersions.Op == 0 || view.MaxVersions.Snapshot == 0 {
+	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Release != "0.1.0" ||
+		view.MaxVersions.Op == 0 || view.MaxVersions.Snapshot == 0 {
 		t.Errorf("got %d, %q (%v), want 0 and the release as JSON", got.code, got.stdout, err)
 	}
 }

@@ -37,7 +37,8 @@ exit "$3"`
 func startCounter(t *testing.T, addr, lease, dir string, more, code int, flags ...string) *wrapper {
 	t.Helper()
 	args := append([]string{lease, "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
-	return startRun(t, addr, append(args, "--", "sh", "-c", counterScript, "sh", dir, strconv.Itoa(more), strconv.Itoa(code))...)
+	return startRun(t, addr, append(args, "--", "sh", "-c", counterScript, "sh", dir, strconv.Itoa(more),
+		strconv.Itoa(code))...)
 }
 
 // resumedFrom returns the counter's starting value. In a consistent snapshot, b is at most one
@@ -132,12 +133,14 @@ func testCheckpointEnd(t *testing.T, addr string) {
 		}
 	}
 	dir := filepath.Join(t.TempDir(), "state")
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "at-the-end", "--", "sh", "-c", `cd "$1"; chmod 750 a; (sleep 0.3; echo late > late) &`, "sh", dir)
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+		"at-the-end", "--", "sh", "-c", `cd "$1"; chmod 750 a; (sleep 0.3; echo late > late) &`, "sh", dir)
 	if got != (result{}) {
 		t.Errorf("got %+v, want success without output", got)
 	}
 	dir = filepath.Join(t.TempDir(), "state")
-	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "at-the-end", "--", "sh", "-c", `cd "$1"; cat a b late; stat -c %a a`, "sh", dir)
+	got = command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+		"at-the-end", "--", "sh", "-c", `cd "$1"; cat a b late; stat -c %a a`, "sh", dir)
 	if got.code != 0 || got.stdout != "15\n15\nlate\n750\n" {
 		t.Errorf("got %+v, want the files of the command and its child", got)
 	}
@@ -148,7 +151,8 @@ func testCheckpointEmptied(t *testing.T, addr string) {
 	dir := filepath.Join(t.TempDir(), "state")
 	run := func(script string) result {
 		t.Helper()
-		return command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "--checkpoint-key", "k", "emptied", "--", "sh", "-c", script, "sh", dir)
+		return command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+			"--checkpoint-key", "k", "emptied", "--", "sh", "-c", script, "sh", dir)
 	}
 	for i, script := range []string{`echo 1 > "$1/a"`, `rm "$1/a"`, `[ ! -e "$1/a" ]`} {
 		if got := run(script); got != (result{}) {
@@ -173,9 +177,11 @@ func testCheckpointNeverSaved(t *testing.T, addr string) {
 	if err := os.WriteFile(filepath.Join(dir, "mine"), []byte("mine"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "never-saved", "--", "sh", "-c", `ls "$1"; echo $COORDD_FENCING_TOKEN`, "sh", dir)
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+		"never-saved", "--", "sh", "-c", `ls "$1"; echo $COORDD_FENCING_TOKEN`, "sh", dir)
 	kept := filepath.Join(dir, ".before-"+strings.TrimSpace(got.stdout))
-	if text, err := os.ReadFile(filepath.Join(kept, "mine")); err != nil || string(text) != "mine" || got.code != 0 || !strings.Contains(got.stderr, kept) {
+	if text, err := os.ReadFile(filepath.Join(kept, "mine")); err != nil || string(text) != "mine" || got.code != 0 ||
+		!strings.Contains(got.stderr, kept) {
 		t.Errorf("got %+v and %q, %v, want an empty directory and the backup's path", got, text, err)
 	}
 }
@@ -197,7 +203,9 @@ func testCheckpointSpecialFiles(t *testing.T, addr string) {
 	holder := startRun(t, addr, append([]string{"odd"}, held...)...)
 	holder.line()
 	h := startRun(t, addr, "--wait", "1m", "--checkpoint-dir", dir, "odd", "touch", filepath.Join(dir, "ran"))
-	eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
+	eventually(t, 20*time.Second, "it waits", func() bool {
+		return strings.Contains(h.stderr.String(), "waiting for lease")
+	})
 	if err := unix.Mkfifo(filepath.Join(dir, "pipe"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -216,21 +224,38 @@ func testCheckpointSpecialFiles(t *testing.T, addr string) {
 // An oversized directory is reported once and saved when it fits again. At exit it causes code 74.
 func testCheckpointTooLarge(t *testing.T, addr string) {
 	dir := filepath.Join(t.TempDir(), "state")
-	h := startRun(t, addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c",
-		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`, "sh", dir)
+	h := startRun(
+		t,
+		addr,
+		"--checkpoint-dir",
+		dir,
+		"too-large",
+		"--",
+		"sh",
+		"-c",
+		`cd "$1"; head -c 2000000 /dev/zero > big.tmp; mv big.tmp big; echo large; while [ ! -e .go ]; do sleep 0.05; done; echo 1 > big.tmp; mv big.tmp big; echo small; sleep 300`,
+		"sh",
+		dir,
+	)
 	h.line()
-	eventually(t, 20*time.Second, "the size is reported", func() bool { return strings.Contains(h.stderr.String(), "larger than 1048576 bytes") })
+	eventually(t, 20*time.Second, "the size is reported", func() bool {
+		return strings.Contains(h.stderr.String(), "larger than 1048576 bytes")
+	})
 	if err := os.WriteFile(filepath.Join(dir, ".go"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	h.line()
-	eventually(t, 20*time.Second, "it is saved", func() bool { return strings.Contains(h.stderr.String(), "is saved again") })
+	eventually(t, 20*time.Second, "it is saved", func() bool {
+		return strings.Contains(h.stderr.String(), "is saved again")
+	})
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 || strings.Count(h.stderr.String(), "larger than 1048576 bytes") != 1 {
 		t.Errorf("got code %d, want %d and one warning", got, 128+15)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", dir)
-	if got.code != cli.ExitUnsaved || got.stdout != "1\n" || !strings.Contains(got.stderr, "final state of "+dir+" is not saved") {
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+		"too-large", "--", "sh", "-c", `cat "$1/big"; head -c 2000000 /dev/zero > "$1/big"`, "sh", dir)
+	if got.code != cli.ExitUnsaved || got.stdout != "1\n" ||
+		!strings.Contains(got.stderr, "final state of "+dir+" is not saved") {
 		t.Errorf("got %+v, want code %d and a message", got, cli.ExitUnsaved)
 	}
 }
@@ -242,7 +267,8 @@ func testCheckpointReplaced(t *testing.T, addr string) {
 	if got := startCounter(t, addr, "replaced", dir, 2, 0).code(); got != 0 {
 		t.Fatalf("got code %d", got)
 	}
-	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir, "replaced", "--", "sh", "-c", `mv "$1" "$1.old"; mkdir "$1"`, "sh", dir)
+	got := command(t, "run", "--addr", addr, "--checkpoint-dir", dir,
+		"replaced", "--", "sh", "-c", `mv "$1" "$1.old"; mkdir "$1"`, "sh", dir)
 	if got.code != cli.ExitUnsaved || !strings.Contains(got.stderr, "another directory") {
 		t.Errorf("got %+v, want code %d and the cause", got, cli.ExitUnsaved)
 	}
@@ -258,13 +284,15 @@ func testCheckpointDropFindsAProof(t *testing.T, addr string) {
 	inJob := func(lease string) []string { return []string{"run", "--addr", addr, lease, "--", binary(t)} }
 	var puts [2]statecmd.CheckpointView
 	for i := range puts {
-		got := command(t, append(inJob("drop"), "checkpoint", "put", "drop", tempFile(t, "37"), "--confirm", "all", "-o", "json")...)
+		got := command(t,
+			append(inJob("drop"), "checkpoint", "put", "drop", tempFile(t, "37"), "--confirm", "all", "-o", "json")...)
 		if err := json.Unmarshal([]byte(got.stdout), &puts[i]); err != nil {
 			t.Fatalf("got %+v, want it put", got)
 		}
 	}
 	for _, prefix := range [][]string{inJob("drop"), inJob("another lease"), nil} {
-		if got := command(t, append(prefix, "checkpoint", "resolve", "drop", "--drop", puts[0].Winner.Version, "--addr", addr)...); got.code != 0 {
+		if got := command(t, append(prefix, "checkpoint", "resolve", "drop", "--drop", puts[0].Winner.Version,
+			"--addr", addr)...); got.code != 0 {
 			t.Errorf("under %q: got %+v, want success", prefix, got)
 		}
 	}
@@ -277,7 +305,8 @@ func testCheckpointMalformed(t *testing.T, addr string) {
 	if err := os.WriteFile(forged, []byte("\x01\x01\x04../x\x00\x01y"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	got := command(t, "run", "--addr", addr, "malformed", "--", binary(t), "checkpoint", "put", "malformed", forged, "--name", "dir", "--addr", addr)
+	got := command(t, "run", "--addr", addr, "malformed", "--", binary(t), "checkpoint", "put", "malformed", forged,
+		"--name", "dir", "--addr", addr)
 	if got.code != 0 {
 		t.Fatalf("got %+v, want it put", got)
 	}
@@ -308,7 +337,8 @@ func testCheckpointInUse(t *testing.T, addr string) {
 func testCheckpointRestoreKilled(t *testing.T, addr string) {
 	run := func(dir, script string) result {
 		t.Helper()
-		got := command(t, "run", "--addr", addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir, "cut-off", "--", "sh", "-c", script, "sh", dir)
+		got := command(t, "run", "--addr", addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir,
+			"cut-off", "--", "sh", "-c", script, "sh", dir)
 		if got.code != 0 {
 			t.Fatalf("%q: got %+v", script, got)
 		}
@@ -324,7 +354,8 @@ func testCheckpointRestoreKilled(t *testing.T, addr string) {
 	for ; ; number++ {
 		saves(filepath.Join(t.TempDir(), "state"), number) // as on another machine
 		begun := watchRename(t, dir, "100")
-		h := startRun(t, addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir, "cut-off", "--", "echo", "started")
+		h := startRun(t, addr, "--wait", "1m", "--ttl", "3s", "--checkpoint-dir", dir,
+			"cut-off", "--", "echo", "started")
 		begun()
 		h.signal(unix.SIGKILL)
 		h.code()
@@ -413,7 +444,8 @@ func testCheckpointSignaled(t *testing.T, addr string) {
 // A failed save is reported without replacing the command's exit code.
 func testCheckpointOtherCode(t *testing.T, addr string) {
 	dir := filepath.Join(t.TempDir(), "state")
-	got := command(t, "run", "--addr", addr, "-q", "--checkpoint-dir", dir, "other-code", "--", "sh", "-c", `mkdir "$1/x"; exit 3`, "sh", dir)
+	got := command(t, "run", "--addr", addr, "-q", "--checkpoint-dir", dir,
+		"other-code", "--", "sh", "-c", `mkdir "$1/x"; exit 3`, "sh", dir)
 	if got.code != 3 || !strings.Contains(got.stderr, "x is a directory") {
 		t.Errorf("got %+v, want code 3 and why it is not saved", got)
 	}
@@ -434,14 +466,16 @@ func TestRunCheckpointLosesCluster(t *testing.T) {
 	if got := h.code(); got != cli.ExitLost {
 		t.Errorf("got code %d, want %d", got, cli.ExitLost)
 	}
-	if got := h.stderr.String(); strings.Count(got, "final state of "+dir+" is not saved") != 1 || !strings.Contains(got, "lease lost") {
+	if got := h.stderr.String(); strings.Count(got, "final state of "+dir+" is not saved") != 1 ||
+		!strings.Contains(got, "lease lost") {
 		t.Errorf("got %q, want one line about the failed save", got)
 	}
 	left, err := os.ReadFile(filepath.Join(dir, "a"))
 	if err != nil || len(left) == 0 {
 		t.Errorf("got %q, %v, want the command's file", left, err)
 	}
-	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", dir, "lost", "true"); got.code != cli.ExitUnavailable {
+	if got := command(t, "run", "--addr", addr, "--timeout", "500ms", "--checkpoint-dir", dir,
+		"lost", "true"); got.code != cli.ExitUnavailable {
 		t.Errorf("got %+v, want code %d", got, cli.ExitUnavailable)
 	}
 	if again, err := os.ReadFile(filepath.Join(dir, "a")); err != nil || string(again) != string(left) {

@@ -61,7 +61,9 @@ func testAtLeastSkewed(t *testing.T, addr string) {
 	journal, job := loggingCommand(t)
 	args := append([]string{"skewed", "--at-least", "5m", "--"}, job...)
 	first := startRun(t, addr, args...)
-	eventually(t, 20*time.Second, "the first keeps the lease", func() bool { return strings.Contains(first.stderr.String(), keepingLease) })
+	eventually(t, 20*time.Second, "the first keeps the lease", func() bool {
+		return strings.Contains(first.stderr.String(), keepingLease)
+	})
 	if got := startRun(t, addr, args...).code(); got != cli.ExitHeld {
 		t.Errorf("the second exited with %d, want %d", got, cli.ExitHeld)
 	}
@@ -75,7 +77,9 @@ func testAtLeastOver(t *testing.T, addr string) {
 	journal, job := loggingCommand(t)
 	for _, quiet := range []bool{false, true} {
 		startTime := clock.System().Now()
-		h := startRun(t, addr, slices.Concat([]string{"over", "--at-least", "2s", "--at-most", "1h", "--quiet=" + strconv.FormatBool(quiet), "--"}, job)...)
+		h := startRun(t, addr, slices.Concat([]string{
+			"over", "--at-least", "2s", "--at-most", "1h", "--quiet=" + strconv.FormatBool(quiet), "--",
+		}, job)...)
 		if got := h.code(); got != 3 {
 			t.Errorf("got code %d, want the command's, 3", got)
 		}
@@ -88,7 +92,8 @@ func testAtLeastOver(t *testing.T, addr string) {
 		switch got := h.stderr.String(); {
 		case quiet && got != "":
 			t.Errorf("with -q: got %q, want no output", got)
-		case !quiet && (strings.Count(got, keepingLease) != 1 || !strings.Contains(got, "(--at-least 2s)\n") || strings.Count(got, "\n") != 2):
+		case !quiet && (strings.Count(got, keepingLease) != 1 || !strings.Contains(got, "(--at-least 2s)\n") ||
+			strings.Count(got, "\n") != 2):
 			t.Errorf("got %q, want one line about --at-least and one with the code", got)
 		}
 	}
@@ -106,11 +111,15 @@ func testAtLeastLonger(t *testing.T, addr string) {
 
 // A signal during --at-least ends the process and leaves the lease to expire.
 func testAtLeastSignals(t *testing.T, addr string) {
-	for sig, want := range map[syscall.Signal]int{unix.SIGTERM: 3, unix.SIGHUP: 3, unix.SIGQUIT: 3, unix.SIGINT: 128 + 2} {
+	for sig, want := range map[syscall.Signal]int{
+		unix.SIGTERM: 3, unix.SIGHUP: 3, unix.SIGQUIT: 3, unix.SIGINT: 128 + 2,
+	} {
 		name := "kept-" + unix.SignalName(sig)
 		h := startRun(t, addr, "--at-least", "5m", name, "--", "sh", "-c", "echo $COORDD_FENCING_TOKEN; exit 3")
 		token := h.line()
-		eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
+		eventually(t, 20*time.Second, "the lease is kept", func() bool {
+			return strings.Contains(h.stderr.String(), keepingLease)
+		})
 		h.signal(unix.SIGUSR1) // ignored after the command has exited
 		h.signal(sig)
 		if got := h.code(); got != want {
@@ -119,7 +128,8 @@ func testAtLeastSignals(t *testing.T, addr string) {
 		if got := leaseStatus(t, addr, name); !got.Held || got.Token.String() != token {
 			t.Errorf("%v: got %+v, want the lease left to expire", sig, got)
 		}
-		if got := h.stderr.String(); !strings.Contains(got, "before --at-least 5m0s; it expires within 20s") || strings.Count(got, "\n") != 3 {
+		if got := h.stderr.String(); !strings.Contains(got, "before --at-least 5m0s; it expires within 20s") ||
+			strings.Count(got, "\n") != 3 {
 			t.Errorf("%v: got %q, want a message that the lease was not released", sig, got)
 		}
 	}
@@ -127,7 +137,8 @@ func testAtLeastSignals(t *testing.T, addr string) {
 
 // If a signal stopped the command, the process does not wait for --at-least.
 func testAtLeastTerminated(t *testing.T, addr string) {
-	h := startRun(t, addr, "--at-least", "5m", "--ttl", "3s", "-q", "terminated", "--", "sh", "-c", `trap "exit 4" TERM; echo ready; while :; do sleep 0.05; done`)
+	h := startRun(t, addr, "--at-least", "5m", "--ttl", "3s", "-q", "terminated", "--", "sh", "-c",
+		`trap "exit 4" TERM; echo ready; while :; do sleep 0.05; done`)
 	h.line()
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 4 {
@@ -161,12 +172,15 @@ func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("in two other terminals", 30*time.Second)
 	h := startRun(t, addr, "kept", "--ttl", "3s", "--at-least", "5m", "--", "sh", "-c", "exit 3")
-	eventually(t, 20*time.Second, "the lease is kept", func() bool { return strings.Contains(h.stderr.String(), keepingLease) })
+	eventually(t, 20*time.Second, "the lease is kept", func() bool {
+		return strings.Contains(h.stderr.String(), keepingLease)
+	})
 	dev.signal(unix.SIGKILL)
 	if got := h.code(); got != 3 {
 		t.Errorf("got code %d, want the command's, 3", got)
 	}
-	if got := h.stderr.String(); !strings.Contains(got, "run kept: lease lost before --at-least 5m0s elapsed: lease expired") {
+	if got := h.stderr.String(); !strings.Contains(got,
+		"run kept: lease lost before --at-least 5m0s elapsed: lease expired") {
 		t.Errorf("got %q, want the loss and its cause", got)
 	}
 }
@@ -174,7 +188,8 @@ func TestLossDuringAtLeastKeepsExitCode(t *testing.T) {
 func TestAtMostKillsProcessTree(t *testing.T) {
 	integration(t, light)
 	victim := filepath.Join(t.TempDir(), "victim")
-	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
+	if out, err := exec.Command("gcc", "-O1", "-o", victim,
+		"internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	addr := devCluster(t)
@@ -184,14 +199,20 @@ func TestAtMostKillsProcessTree(t *testing.T) {
 		command  []string
 		wantText []string
 	}{
-		"handles SIGTERM":      {"5s", []string{"sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`}, []string{"ready", "terminated"}},
+		"handles SIGTERM": {
+			"5s", []string{
+				"sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`,
+			}, []string{"ready", "terminated"},
+		},
 		"deaf":                 {"500ms", []string{victim, "ignore-signals"}, []string{"ready"}},
 		"a daemon that writes": {"500ms", []string{victim, "writer", written}, []string{"ready"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			startTime := clock.System().Now()
-			h := startRun(t, addr, slices.Concat([]string{"-q", "--at-most", "3s", "--ttl", "1m", "--kill-after", c.grace, name}, c.command)...)
+			h := startRun(t, addr, slices.Concat([]string{
+				"-q", "--at-most", "3s", "--ttl", "1m", "--kill-after", c.grace, name,
+			}, c.command)...)
 			for _, want := range c.wantText {
 				if got := h.line(); got != want {
 					t.Errorf("command printed %q, want %q", got, want)

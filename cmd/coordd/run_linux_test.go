@@ -127,7 +127,10 @@ func untilRemoved(t *testing.T) (file string, command []string) {
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	return file, []string{"sh", "-c", `echo $COORDD_FENCING_TOKEN; i=0; while [ -e "$0" ] && [ $i -lt 3000 ]; do i=$((i+1)); sleep 0.05; done`, file}
+	return file, []string{
+		"sh", "-c",
+		`echo $COORDD_FENCING_TOKEN; i=0; while [ -e "$0" ] && [ $i -lt 3000 ]; do i=$((i+1)); sleep 0.05; done`, file,
+	}
 }
 
 func TestRunHoldsLeaseForCommand(t *testing.T) {
@@ -160,13 +163,15 @@ func testRunCommand(t *testing.T, addr string) {
 		t.Errorf("got code %d, want 7", got)
 	}
 	fields := strings.Fields(string(out))
-	if len(fields) != 6 || fields[0] != "command" || fields[2] != addr || fields[3]+" "+fields[4] != "--an argument" || fields[5] != "input" {
+	if len(fields) != 6 || fields[0] != "command" || fields[2] != addr || fields[3]+" "+fields[4] != "--an argument" ||
+		fields[5] != "input" {
 		t.Fatalf("got %q, want lease, token, address, argument and input", out)
 	}
 	if _, err := tokens.Parse(fields[1]); err != nil {
 		t.Errorf("got token %q: %v", fields[1], err)
 	}
-	if got := stderr.String(); !strings.HasPrefix(got, "oops\ncoordd: ") || !strings.Contains(got, "code 7") || strings.Count(got, "\n") != 2 {
+	if got := stderr.String(); !strings.HasPrefix(got, "oops\ncoordd: ") || !strings.Contains(got, "code 7") ||
+		strings.Count(got, "\n") != 2 {
 		t.Errorf("got %q, want the command's line and ours", got)
 	}
 	if got := command(t, "run", "--addr", addr, "command", "true"); got != (result{}) {
@@ -183,7 +188,8 @@ func testRunHeld(t *testing.T, addr string) {
 	h := startRun(t, addr, append([]string{"held"}, held...)...)
 	h.line()
 	got := command(t, "run", "--addr", addr, "--wait", "0", "held", "true")
-	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, `lease "held" is held by held on `) || strings.Count(got.stderr, "\n") != 1 {
+	if got.code != cli.ExitHeld || !strings.Contains(got.stderr, `lease "held" is held by held on `) ||
+		strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names the holder", got, cli.ExitHeld)
 	}
 	if got := command(t, "run", "--addr", addr, "--held-exit", "0", "held", "-q", "false"); got != (result{}) {
@@ -206,8 +212,11 @@ func testRunQueue(t *testing.T, addr string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	second := startRun(t, addr, "queue", "--wait", "30s", "--", "sh", "-c", `[ -e "$0" ] && echo overlap; echo $COORDD_FENCING_TOKEN`, file)
-	eventually(t, 20*time.Second, "the second waits", func() bool { return strings.Contains(second.stderr.String(), "waiting for lease") })
+	second := startRun(t, addr,
+		"queue", "--wait", "30s", "--", "sh", "-c", `[ -e "$0" ] && echo overlap; echo $COORDD_FENCING_TOKEN`, file)
+	eventually(t, 20*time.Second, "the second waits", func() bool {
+		return strings.Contains(second.stderr.String(), "waiting for lease")
+	})
 	os.Remove(file)
 	after, err := tokens.Parse(second.line())
 	if err != nil {
@@ -225,7 +234,9 @@ func testRunQueue(t *testing.T, addr string) {
 
 // Signals to the wrapper reach the command's process group.
 func testRunSignals(t *testing.T, addr string) {
-	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2} {
+	for _, sig := range []syscall.Signal{
+		unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
+	} {
 		name := "signal-" + strings.ToLower(strings.TrimPrefix(unix.SignalName(sig), "SIG"))
 		h := startRun(t, addr, name, "--", "sh", "-c", "echo ready; exec sleep 300")
 		h.line()
@@ -252,7 +263,9 @@ func testRunSignalsWhileWaiting(t *testing.T, addr string) {
 	startRun(t, addr, append([]string{"waiting"}, held...)...).line()
 	for _, sig := range []syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT} {
 		h := startRun(t, addr, "--wait", "forever", "waiting", "false")
-		eventually(t, 20*time.Second, "it waits", func() bool { return strings.Contains(h.stderr.String(), "waiting for lease") })
+		eventually(t, 20*time.Second, "it waits", func() bool {
+			return strings.Contains(h.stderr.String(), "waiting for lease")
+		})
 		h.signal(unix.SIGUSR1) // ignored before the command starts
 		h.signal(sig)
 		if got := h.code(); got != 128+int(sig) {
@@ -276,14 +289,18 @@ func leaseStatus(t *testing.T, addr, name string) (view leasecmd.LeaseView) {
 // The lease is released if exec fails.
 func testRunNoInterpreter(t *testing.T, addr string) {
 	script := filepath.Join(t.TempDir(), "script")
-	for text, want := range map[string]int{"#!/no/such/interpreter\n": cli.ExitNotFound, "neither script nor program": cli.ExitNotExecutable} {
+	for text, want := range map[string]int{
+		"#!/no/such/interpreter\n": cli.ExitNotFound, "neither script nor program": cli.ExitNotExecutable,
+	} {
 		if err := os.WriteFile(script, []byte(text), 0o755); err != nil {
 			t.Fatal(err)
 		}
-		if got := command(t, "run", "--addr", addr, "script", script); got.code != want || strings.Count(got.stderr, "\n") != 1 {
+		if got := command(t, "run", "--addr", addr, "script", script); got.code != want ||
+			strings.Count(got.stderr, "\n") != 1 {
 			t.Errorf("%q: got %+v, want code %d and one line", text, got, want)
 		}
-		if got := command(t, "run", "--addr", addr, "-q", "--elect", "script", script); got.code != want || strings.Count(got.stderr, "\n") != 1 {
+		if got := command(t, "run", "--addr", addr, "-q", "--elect", "script", script); got.code != want ||
+			strings.Count(got.stderr, "\n") != 1 {
 			t.Errorf("%q, with --elect: got %+v, want code %d and one line", text, got, want)
 		}
 		if got := leaseStatus(t, addr, "script"); got.Held {
@@ -301,7 +318,8 @@ func TestRunWithoutCluster(t *testing.T) {
 	}
 	h := startRun(t, nowhere, "--timeout", "100ms", "--wait", "forever", "job", "true")
 	eventually(t, 30*time.Second, "the retry is reported", func() bool {
-		return strings.Contains(h.stderr.String(), "(connection refused); check the nodes, their addresses and the network; retrying\n")
+		return strings.Contains(h.stderr.String(),
+			"(connection refused); check the nodes, their addresses and the network; retrying\n")
 	})
 	h.signal(unix.SIGTERM)
 	if got := h.code(); got != 128+15 {
@@ -312,9 +330,11 @@ func TestRunWithoutCluster(t *testing.T) {
 func TestRunWarnsAboutShortTTL(t *testing.T) {
 	integration(t, light)
 	addr := ports.Loopback(freePorts(t, 1))
-	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap", "--election-timeout", "400ms")
+	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr,
+		"--bootstrap", "--election-timeout", "400ms")
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
-	if got.code != 0 || !strings.Contains(got.stderr, "--ttl 3s is short") || !strings.Contains(got.stderr, "3.2s") || strings.Count(got.stderr, "\n") != 1 {
+	if got.code != 0 || !strings.Contains(got.stderr, "--ttl 3s is short") || !strings.Contains(got.stderr, "3.2s") ||
+		strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want success and a warning that names 3.2s", got)
 	}
 	if got := command(t, "run", "--addr", addr, "-q", "--ttl", "3s", "job", "true"); got != (result{}) {
@@ -333,7 +353,8 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	addr := ports.Loopback(freePorts(t, devSize))
 	dev := launch(t, "dev", "--listen", addr)
 	dev.waitOutput("in two other terminals", 30*time.Second)
-	h := startRun(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c", `trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
+	h := startRun(t, addr, "lost", "--ttl", "5s", "-q", "--", "sh", "-c",
+		`trap "echo terminated; exit 0" TERM; echo ready; while :; do sleep 0.05; done`)
 	if got := h.line(); got != "ready" {
 		t.Fatalf("command printed %q", got)
 	}
@@ -344,7 +365,8 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	if got := h.code(); got != cli.ExitLost {
 		t.Errorf("got code %d, want %d", got, cli.ExitLost)
 	}
-	if got := h.stderr.String(); !strings.Contains(got, `run lost: command terminated: lease lost`) || !strings.Contains(got, "connection refused") || strings.Count(got, "coordd: ") != 1 {
+	if got := h.stderr.String(); !strings.Contains(got, `run lost: command terminated: lease lost`) ||
+		!strings.Contains(got, "connection refused") || strings.Count(got, "coordd: ") != 1 {
 		t.Errorf("got %q, want one line with the loss and its cause despite -q", got)
 	}
 }
@@ -352,7 +374,8 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 func TestRunTerminatesCommandOnBreak(t *testing.T) {
 	integration(t, light)
 	addr, data := ports.Loopback(freePorts(t, 1)), t.TempDir()
-	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr, "--bootstrap", "--election-timeout", "300ms")
+	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr,
+		"--bootstrap", "--election-timeout", "300ms")
 	h := startRun(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
 		`trap "echo terminated; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
 	token := h.line()
@@ -378,7 +401,8 @@ func TestRunTerminatesCommandOnBreak(t *testing.T) {
 func TestRunLeavesNoWriter(t *testing.T) {
 	integration(t, light)
 	victim := filepath.Join(t.TempDir(), "victim")
-	if out, err := exec.Command("gcc", "-O1", "-o", victim, "internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
+	if out, err := exec.Command("gcc", "-O1", "-o", victim,
+		"internal/supervisor/testdata/victim.c").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	addr := devCluster(t)
@@ -388,7 +412,8 @@ func TestRunLeavesNoWriter(t *testing.T) {
 		code  int
 		lines int // on stderr
 	}{
-		"wrapper killed": {"5s", func(t *testing.T, h *wrapper) { h.signal(unix.SIGKILL) }, 128 + 9, 1}, // the TTL warning
+		// the TTL warning
+		"wrapper killed": {"5s", func(t *testing.T, h *wrapper) { h.signal(unix.SIGKILL) }, 128 + 9, 1},
 		"supervisor killed": {"15s", func(t *testing.T, h *wrapper) {
 			unix.Kill(child(t, h.Process.Pid), unix.SIGKILL)
 		}, 128 + 9, 1},
@@ -406,7 +431,9 @@ func TestRunLeavesNoWriter(t *testing.T) {
 				t.Fatalf("writer printed %q", got)
 			}
 			second := startRun(t, addr, "--wait", "80s", name, victim, "stamp", started)
-			eventually(t, 20*time.Second, "the second waits", func() bool { return strings.Contains(second.stderr.String(), "waiting for lease") })
+			eventually(t, 20*time.Second, "the second waits", func() bool {
+				return strings.Contains(second.stderr.String(), "waiting for lease")
+			})
 			before := instant(t, written)
 			eventually(t, 20*time.Second, "the writer writes", func() bool { return instant(t, written) > before })
 			c.fault(t, first)

@@ -55,11 +55,15 @@ func TestRunOnce(t *testing.T) {
 	want(command(t, args("d", "sleep 300 &", "--linger", "100ms")...), cli.ExitUnsaved, "d 1 .", "terminated processes")
 	want(command(t, args("d", "(sleep 1.5; echo late) &")...), 0, "d 2 interrupted.\nlate", "")
 
-	if got := command(t, "runs", "list", "billing", "--addr", addr); !regexp.MustCompile(`\nb +interrupted +2 .*\na +completed +3 .* billing on `).MatchString(got.stdout) {
+	if got := command(
+		t, "runs", "list", "billing", "--addr", addr,
+	); !regexp.MustCompile(`\nb +interrupted +2 .*\na +completed +3 .* billing on `).MatchString(got.stdout) {
 		t.Errorf("runs list: got %+v", got)
 	}
 	want(command(t, args("c", "exit 3")...), 3, "c 1 .", "")
-	if got := command(t, "runs", "list", "--addr", addr); !regexp.MustCompile(`\nbilling +FAILING +- +c +failed \(exit 3\) +- +20`).MatchString(got.stdout) {
+	if got := command(
+		t, "runs", "list", "--addr", addr,
+	); !regexp.MustCompile(`\nbilling +FAILING +- +c +failed \(exit 3\) +- +20`).MatchString(got.stdout) {
 		t.Errorf("runs list: got %+v", got)
 	}
 	if got := command(t, "status", "--addr", addr); !strings.Contains(got.stdout, "1, 0 OVERDUE, 1 FAILING") {
@@ -67,7 +71,9 @@ func TestRunOnce(t *testing.T) {
 	}
 	const night = "2026-01-02T02:00:00Z"
 	want(command(t, args(night, "echo $COORDD_SCHEDULED_TIME")...), 0, night+" 1 .\n"+night, "")
-	if got := command(t, "runs", "list", "billing", "2026-01-02", "--addr", addr); !regexp.MustCompile(`^KEY.*\n` + night + ` +completed.*\n$`).MatchString(got.stdout) {
+	if got := command(
+		t, "runs", "list", "billing", "2026-01-02", "--addr", addr,
+	); !regexp.MustCompile(`^KEY.*\n` + night + ` +completed.*\n$`).MatchString(got.stdout) {
 		t.Errorf("runs list with a date: got %+v", got)
 	}
 	want(command(t, "runs", "remove", "billing", "--addr", addr), 0, `removed job "billing"`, "")

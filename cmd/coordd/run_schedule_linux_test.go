@@ -47,9 +47,11 @@ func TestRunSchedule(t *testing.T) {
 
 	// Only a Job that a CronJob created may skip the command and succeed.
 	for name, want := range map[string]int{
-		fmt.Sprint("billing-", due.Unix()/60): 0, fmt.Sprint("billing-", due.Unix()): 73, "billing-20261225": 73, "now": 73,
+		fmt.Sprint("billing-", due.Unix()/60): 0, fmt.Sprint("billing-", due.Unix()): 73,
+		"billing-20261225": 73, "now": 73,
 	} {
-		got := command(t, "run", "billing", "--addr", addr, "--schedule", nightly, "--kubernetes-job", name, "--", "false")
+		got := command(t, "run", "billing", "--addr", addr, "--schedule", nightly, "--kubernetes-job", name,
+			"--", "false")
 		if got.code != want || strings.Contains(got.stderr, "coordd runs clear") != (want != 0) {
 			t.Errorf("Job %s: got %+v, want code %d", name, got, want)
 		}
@@ -66,7 +68,9 @@ func TestDocumentedSchedules(t *testing.T) {
 	if err := os.WriteFile(bill, []byte("#!/bin/sh\necho billed $COORDD_SCHEDULED_TIME\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	recipe := regexp.MustCompile(`(?m)^(?:ExecStart=|(?:[*/\d]+ ){5})?(coordd (?:cron|run) billing .*'0 2 \* \* \*' -- \S+bill)$`)
+	recipe := regexp.MustCompile(
+		`(?m)^(?:ExecStart=|(?:[*/\d]+ ){5})?(coordd (?:cron|run) billing .*'0 2 \* \* \*' -- \S+bill)$`,
+	)
 	for i, c := range []struct {
 		file    string
 		recipes int
@@ -79,7 +83,8 @@ func TestDocumentedSchedules(t *testing.T) {
 			if strings.Contains(m[1], "%") {
 				t.Errorf("%s: cron and systemd would replace the %% in %s", c.file, m[1])
 			}
-			line := strings.NewReplacer("billing", fmt.Sprintf("billing%d-%d", i, n), "/usr/local/bin/bill", bill).Replace(m[1])
+			line := strings.NewReplacer("billing", fmt.Sprintf("billing%d-%d", i, n),
+				"/usr/local/bin/bill", bill).Replace(m[1])
 			var output string
 			for range 2 {
 				cmd := exec.Command("/bin/sh", "-c", "exec "+line)

@@ -90,7 +90,8 @@ func TestRunUsage(t *testing.T) {
 		}
 	}
 	t.Setenv("COORDD_WAIT", "1m")
-	if got := inProcess(t, "run", "--elect", "job", "true"); got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--wait is from COORDD_WAIT") {
+	if got := inProcess(t, "run", "--elect", "job", "true"); got.code != cli.ExitUsage ||
+		!strings.Contains(got.stderr, "--wait is from COORDD_WAIT") {
 		t.Errorf("got %+v, want code %d and where --wait comes from", got, cli.ExitUsage)
 	}
 }
@@ -115,7 +116,8 @@ func TestRunChecksCommandBeforeAcquire(t *testing.T) {
 		{filepath.Join(plain, "missing"), cli.ExitNotFound},
 	} {
 		got := inProcess(t, "run", "--addr", nowhere, "job", "--", c.command)
-		if got.code != c.want || strings.Count(got.stderr, "\n") != 1 || !strings.Contains(got.stderr, filepath.Base(c.command)) {
+		if got.code != c.want || strings.Count(got.stderr, "\n") != 1 ||
+			!strings.Contains(got.stderr, filepath.Base(c.command)) {
 			t.Errorf("%s: got %+v, want code %d and one line", c.command, got, c.want)
 		}
 	}

@@ -67,7 +67,8 @@ func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	s := newTestCluster(t)
 	s.start(0)
 	s.members[0].waitOutput("waiting to bootstrap a cluster", 10*time.Second)
-	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != cli.ExitUnavailable || got.stderr == "" {
+	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != cli.ExitUnavailable ||
+		got.stderr == "" {
 		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, cli.ExitUnavailable)
 	}
 	s.start(1)
@@ -145,11 +146,13 @@ func serverIDs(view *coorddv1.ClusterStatus) []string {
 func TestServeNeedsJoinOrBootstrap(t *testing.T) {
 	integration(t, light)
 	got := command(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0")
-	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--join") || !strings.Contains(got.stderr, "bootstrap") {
+	if got.code != cli.ExitUsage || !strings.Contains(got.stderr, "--join") ||
+		!strings.Contains(got.stderr, "bootstrap") {
 		t.Errorf("got %+v, want a usage error that names --join and --bootstrap", got)
 	}
 	port := freePorts(t, 1)
-	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port), "--join", nowhere)
+	alone := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", ports.Loopback(port),
+		"--join", nowhere)
 	alone.waitOutput("waiting for a cluster: no response from "+nowhere+" (", 10*time.Second)
 }
 
@@ -196,7 +199,8 @@ func TestStatusWithoutCluster(t *testing.T) {
 	addr := ports.Loopback(freePorts(t, 1))
 	startTime := time.Now()
 	got := inProcess(t, "status", "--addr", addr, "--timeout", "500ms")
-	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) || strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
+	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) ||
+		strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
 	}
 	if !strings.HasPrefix(got.stdout, "UNAVAILABLE: no member responded") {
@@ -212,7 +216,9 @@ func TestRejectedCertificateIsNotRetried(t *testing.T) {
 	own := newCertAuthority(t).issue("node")
 	_, addr := serveTLS(t, own)
 	foreign := newCertAuthority(t).issue("outsider")
-	for name, value := range map[string]string{"ADDR": addr, "TIMEOUT": "1m", "CERT": foreign.cert, "KEY": foreign.key, "CA": own.ca} {
+	for name, value := range map[string]string{
+		"ADDR": addr, "TIMEOUT": "1m", "CERT": foreign.cert, "KEY": foreign.key, "CA": own.ca,
+	} {
 		setenv(t, "COORDD_"+name, value)
 	}
 	for _, args := range []string{"status", "run x true", "lease get x", "lease acquire x", "checkpoint list"} {

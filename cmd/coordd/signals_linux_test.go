@@ -52,7 +52,8 @@ func TestBrokenOutputStopsNeitherMembersNorJobs(t *testing.T) {
 				args = []string{"serve", "--name", "n1", "--bootstrap", "--data-dir", filepath.Join(t.TempDir(), "d")}
 			}
 			member := start(append(args, "--listen", addr)...)
-			job := start("run", "job", "--addr", addr, "--timeout", "1m", "--at-least", "100ms", "--", "sh", "-c", "exit 3")
+			job := start("run", "job", "--addr", addr,
+				"--timeout", "1m", "--at-least", "100ms", "--", "sh", "-c", "exit 3")
 			if code := job.wait(2 * time.Minute); code != 3 {
 				t.Errorf("run exited with %d, want 3", code)
 			}

@@ -65,7 +65,8 @@ func (d *deployment) startJobs(nodes []string) (jobs []*process) {
 			d.wantRunning(jobs, time.Now().Add(timing.RenewInterval(leases.DefaultTTL)/time.Duration(n)))
 		}
 		first := i % len(nodes)
-		jobs = append(jobs, launch(d.t, d.run(slices.Concat(nodes[first:], nodes[:first]), "echo started; exec sleep 900")...))
+		jobs = append(jobs,
+			launch(d.t, d.run(slices.Concat(nodes[first:], nodes[:first]), "echo started; exec sleep 900")...))
 	}
 	for _, job := range jobs {
 		job.waitOutput("started", changeTimeout)

@@ -84,7 +84,11 @@ func (q *twoSites) put(addr string, g grant, key, value string, flags ...string)
 	if err := os.WriteFile(file, []byte(value), 0o600); err != nil {
 		q.t.Fatal(err)
 	}
-	return command(q.t, append([]string{"checkpoint", "put", nightly, file, "--name", key, "--token", g.token.String(), "--proof", g.proof, "--addr", addr}, flags...)...)
+	return command(q.t,
+		append([]string{
+			"checkpoint", "put", nightly, file, "--name", key, "--token", g.token.String(), "--proof", g.proof,
+			"--addr", addr,
+		}, flags...)...)
 }
 
 // acquire acquires the lease through node i, without renewing it.
@@ -118,7 +122,8 @@ done`
 func (q *twoSites) startCounting(i int, gates string) *wrapper {
 	q.t.Helper()
 	dir := filepath.Join(q.t.TempDir(), "state")
-	return startRun(q.t, q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir, nightly, "--", "sh", "-c", countTo100, "sh", dir, gates)
+	return startRun(q.t, q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir,
+		nightly, "--", "sh", "-c", countTo100, "sh", dir, gates)
 }
 
 // startState returns the starting value and the grant. In a consistent snapshot, b is at most one
@@ -226,7 +231,8 @@ func testJobResumesAfterSiteLoss(t *testing.T) {
 	if next.token <= old.token {
 		t.Errorf("got token %v after %v", next.token, old.token)
 	}
-	if got := q.put(q.addrs[2], old, "dir", "late"); got.code != cli.ExitLost || !strings.Contains(got.stderr, next.token.String()) {
+	if got := q.put(q.addrs[2], old, "dir", "late"); got.code != cli.ExitLost ||
+		!strings.Contains(got.stderr, next.token.String()) {
 		t.Errorf("late: got %+v, want code %d and token %v", got, cli.ExitLost, next.token)
 	}
 
@@ -290,7 +296,9 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 		t.Fatalf("got %+v, want it saved", got)
 	}
 	_, leading := q.waitLeader("the lease is granted")
-	q.waitFor("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool { return c.GetRevision() >= leading.GetRevision() })
+	q.waitFor("n3 has applied the grant", []string{"n3"}, func(c *coorddv1.ClusterStatus) bool {
+		return c.GetRevision() >= leading.GetRevision()
+	})
 
 	q.network.partition([]string{"n3"}, "n1", "n2", theArbiter)
 	q.waitLeader("n3 is cut off", 2)
@@ -299,9 +307,18 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 		t.Errorf("the next holder: got %+v, want it saved", got)
 	}
 	// The command would move to another node after its incomplete read, so use n3's HTTP API.
-	body := fmt.Sprintf(`{"lease": %q, "key": "value", "token": "%d", "proof": %q, "writer": "%032x", "n": 2, "data": %q, "context": %q}`,
-		nightly, uint64(old.token), old.proof, 1, base64.StdEncoding.EncodeToString([]byte("zombie")), q.checkpoint(2, "value").Context)
-	resp, err := (&http.Client{Transport: q.http.Transport, Timeout: changeTimeout}).Post(q.url(2)+"/v1/checkpoint/put", "application/json", strings.NewReader(body))
+	body := fmt.Sprintf(
+		`{"lease": %q, "key": "value", "token": "%d", "proof": %q, "writer": "%032x", "n": 2, "data": %q, "context": %q}`,
+		nightly,
+		uint64(old.token),
+		old.proof,
+		1,
+		base64.StdEncoding.EncodeToString([]byte("zombie")),
+		q.checkpoint(2,
+			"value").Context,
+	)
+	resp, err := (&http.Client{Transport: q.http.Transport, Timeout: changeTimeout}).Post(q.url(2)+
+		"/v1/checkpoint/put", "application/json", strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -317,7 +334,8 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	q.waitAgreement("zombie", []int{0, 1, 2}, "two", "zombie")
 	for i, name := range q.nodes {
 		got := command(t, "checkpoint", "get", nightly, "--name", "value", "--complete", "--addr", q.addrs[i])
-		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") || !strings.Contains(got.stderr, old.token.String()) {
+		if got.code != 0 || got.stdout != "two" || !strings.Contains(got.stderr, "in conflict") ||
+			!strings.Contains(got.stderr, old.token.String()) {
 			t.Errorf("%s: got %+v, want two and a conflict with token %s", name, got, old.token)
 		}
 		if got := q.put(q.addrs[i], old, "value", "late"); got.code != cli.ExitLost {
@@ -326,7 +344,10 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 	}
 
 	version := q.checkpoint(1, "value").Others[0].Version
-	drop := []string{"checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.addrs[2], "--token", next.token.String()}
+	drop := []string{
+		"checkpoint", "resolve", nightly, "--name", "value", "--drop", version, "--addr", q.addrs[2], "--token",
+		next.token.String(),
+	}
 	if got := command(t, drop...); got.code != cli.ExitHeld {
 		t.Errorf("resolve without the holder's proof: got %+v, want code %d", got, cli.ExitHeld)
 	}
@@ -341,7 +362,9 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 func (q *twoSites) runInEmptyDir(i int, script string, flags ...string) (got result, dir string) {
 	q.t.Helper()
 	dir = filepath.Join(q.t.TempDir(), "state")
-	args := append([]string{"run", nightly, "--addr", q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir}, flags...)
+	args := append([]string{
+		"run", nightly, "--addr", q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir,
+	}, flags...)
 	startTime := time.Now()
 	got = command(q.t, append(args, "--", "sh", "-c", script, "sh", dir)...)
 	q.t.Logf("%5.1f s: run with %q", time.Since(startTime).Seconds(), flags)
@@ -400,7 +423,8 @@ func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
 	q.kill(2, 3)
 	q.start(0, 1, 2, 3)
 	q.countRun(2, cli.ExitStateLost, "", "may have been lost")
-	if got := command(t, "checkpoint", "get", nightly, "--name", "dir", "--complete", "--addr", q.addrs[0]); got.code != cli.ExitStateLost {
+	if got := command(t, "checkpoint", "get", nightly,
+		"--name", "dir", "--complete", "--addr", q.addrs[0]); got.code != cli.ExitStateLost {
 		t.Errorf("get: got %+v, want code %d", got, cli.ExitStateLost)
 	}
 	q.countRun(2, 0, "1\n", "may have been lost", "--restore", "any")
@@ -419,7 +443,8 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 	q.kill(0, 1, 2)
 	q.start(0)
 	got, dir := run(`echo started`, "--restore-wait", "4s", "--wait", "10s")
-	if got.code != cli.ExitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") || !strings.Contains(got.stderr, "--restore any") {
+	if got.code != cli.ExitUnavailable || got.stdout != "" || !strings.Contains(got.stderr, "n2, n3") ||
+		!strings.Contains(got.stderr, "--restore any") {
 		t.Errorf("got %+v, want code %d with n2 and n3 missing", got, cli.ExitUnavailable)
 	}
 	if all, _ := filepath.Glob(filepath.Join(dir, "[^.]*")); len(all) > 0 {
@@ -433,9 +458,11 @@ func testRestoreNeedsCompleteRead(t *testing.T) {
 		t.Errorf("got %+v, want a warning and code %d, because n1 cannot confirm a save alone", got, cli.ExitUnsaved)
 	}
 	got = command(t, "run", nightly, "--addr", q.addrs[0], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--",
-		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0], "--confirm", "local", "-o", "json")
+		binary(t), "checkpoint", "put", nightly, tempFile(t, "38"), "--addr", q.addrs[0],
+		"--confirm", "local", "-o", "json")
 	var put statecmd.CheckpointView
-	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || !put.Complete || string(put.Winner.Data) != "38" {
+	if err := json.Unmarshal([]byte(got.stdout), &put); err != nil || got.code != 0 || !put.Complete ||
+		string(put.Winner.Data) != "38" {
 		t.Errorf("put: got %+v, want success: the arbiter shows that this key was never saved", got)
 	}
 	if left := q.members[0]; left.cmd.ProcessState != nil {

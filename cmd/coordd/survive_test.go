@@ -274,7 +274,8 @@ func memoryDir(t *testing.T) string {
 
 func (s *tlsCluster) start(i int) {
 	s.t.Helper()
-	s.members[i] = startProcess(s.t, selfCommand(s.t, slices.Concat(s.args(i), s.tls, []string{"--election-timeout", tlsElection.String()})...))
+	s.members[i] = startProcess(s.t,
+		selfCommand(s.t, slices.Concat(s.args(i), s.tls, []string{"--election-timeout", tlsElection.String()})...))
 }
 
 // waitServing waits for a serving leader, in the last seen term or later, whose status satisfies
@@ -358,12 +359,19 @@ func testUntrustedClients(t *testing.T, ca *certAuthority, own *transport.TLS, a
 		wantText string
 	}{
 		{"a plain client", nil, "the server requires TLS, but the client uses plaintext"},
-		{"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: own.Client.RootCAs}}, "the server requires a client certificate issued by its CA"},
-		{"a client with a certificate of another CA", trusting, "the server rejected the client certificate because another CA issued it"},
+		{
+			"a client without certificate", &transport.TLS{Client: &tls.Config{RootCAs: own.Client.RootCAs}},
+			"the server requires a client certificate issued by its CA",
+		},
+		{
+			"a client with a certificate of another CA", trusting,
+			"the server rejected the client certificate because another CA issued it",
+		},
 		{"a client of another CA", foreign, "was not issued by the configured CA"},
 	} {
 		all.Go(func() {
-			if err := tryAcquire(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), c.wantText) {
+			if err := tryAcquire(t.Context(), addrs, c.tls); err == nil || !errors.Is(err, leases.ErrUnavailable) ||
+				!strings.Contains(err.Error(), c.wantText) {
 				t.Errorf("%s: got %v, want ErrUnavailable with %q", c.who, err, c.wantText)
 			}
 		})

@@ -178,7 +178,8 @@ func testLeaderServesDuringArbiterOutage(t *testing.T) {
 	})
 	b.runFor(3 * testAuthorityLease)
 	_, during := q.waitLeader("still")
-	if during.GetTerm() != before.GetTerm() || during.GetAuthority().GetWindowSource() != string(authority.ByUnanimity) {
+	if during.GetTerm() != before.GetTerm() ||
+		during.GetAuthority().GetWindowSource() != string(authority.ByUnanimity) {
 		t.Errorf("got %v, want the leader of term %d by unanimity", during, before.GetTerm())
 	}
 	q.network.heal()

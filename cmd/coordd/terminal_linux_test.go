@@ -58,7 +58,9 @@ func (p *ptySession) send(text string) { fmt.Fprint(p.screen, text) }
 
 func (p *ptySession) waitOutput(text string) {
 	p.t.Helper()
-	eventually(p.t, 20*time.Second, "the terminal shows "+text, func() bool { return strings.Contains(p.shown.String(), text) })
+	eventually(p.t, 20*time.Second, "the terminal shows "+text, func() bool {
+		return strings.Contains(p.shown.String(), text)
+	})
 }
 
 func (p *ptySession) foreground() int {
@@ -72,7 +74,9 @@ func (p *ptySession) foreground() int {
 
 func (p *ptySession) waitForeground(group int) {
 	p.t.Helper()
-	eventually(p.t, 20*time.Second, fmt.Sprintf("group %d is in the foreground", group), func() bool { return p.foreground() == group })
+	eventually(p.t, 20*time.Second, fmt.Sprintf("group %d is in the foreground", group), func() bool {
+		return p.foreground() == group
+	})
 }
 
 func (p *ptySession) waitSuspended() {
@@ -160,7 +164,8 @@ func testTerminalPager(t *testing.T, addr string) {
 
 // The foreground passes to the command and then back to the enclosing script.
 func testTerminalForeground(t *testing.T, addr string) {
-	p := startOnPTY(t, "sh", "-c", `"$0" run --addr "$1" foreground -- sh -c 'echo "command $$"; read x; echo "got $x"; exit 3'
+	p := startOnPTY(t,
+		"sh", "-c", `"$0" run --addr "$1" foreground -- sh -c 'echo "command $$"; read x; echo "got $x"; exit 3'
 		echo "code $?"; read y; echo "the script got $y"`, binary(t), addr)
 	p.waitOutput("command ")
 	var command int

@@ -20,7 +20,9 @@ import (
 // serveTLS starts a one-member cluster.
 func serveTLS(t *testing.T, own certFiles, flags ...string) (*process, string) {
 	addr := ports.Loopback(freePorts(t, 1))
-	return launch(t, append([]string{"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d")}, append(own.flags(), flags...)...)...), addr
+	return launch(t, append([]string{
+		"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d"),
+	}, append(own.flags(), flags...)...)...), addr
 }
 
 func TestPolicyAppliesToCommandsAndReloads(t *testing.T) {
@@ -46,31 +48,36 @@ rules:
 	token, _ := filepath.Rel(dir, tempFile(t, issuer.Token("job", time.Hour)+"\n"))
 	job := []string{"--addr", addr, "--ca", own.ca, "--auth-token-file", token}
 	run := func(name string) result { // the nested command needs the settings, from another directory
-		return command(t, slices.Concat([]string{"run", name}, job, []string{"--", "sh", "-c", `cd /dev && "$0" lease get ` + name, binary(t)})...)
+		return command(t, slices.Concat([]string{"run", name}, job,
+			[]string{"--", "sh", "-c", `cd /dev && "$0" lease get ` + name, binary(t)})...)
 	}
 	wantFailure(t, run("reports/daily"), cli.ExitDenied, `k8s:job lacks acquire on "reports/daily"`)
 	reload("rules: [", "the previous one stays in effect")
 	if got := run("billing/nightly"); got.code != 0 {
 		t.Errorf("after an invalid policy: got %+v, want success", got)
 	}
-	holder := launch(t, slices.Concat([]string{"run", "billing/long", "--ttl", "6s"}, job, []string{"--", "sh", "-c", "echo started; exec sleep 900"})...)
+	holder := launch(t, slices.Concat([]string{"run", "billing/long", "--ttl", "6s"}, job,
+		[]string{"--", "sh", "-c", "echo started; exec sleep 900"})...)
 	holder.waitOutput("started", time.Minute)
 	reload(policy("reports/"), "reloaded the policy")
 	holder.waitOutput("not renewed in time: permission denied", time.Minute)
 	wantFailure(t, run("billing/nightly"), cli.ExitDenied, "lacks acquire")
 
-	wantFailure(t, command(t, append([]string{"transfer-leadership", "n1"}, job...)...), cli.ExitDenied, "lacks admin on all names")
+	wantFailure(t, command(t, append([]string{"transfer-leadership", "n1"}, job...)...), cli.ExitDenied,
+		"lacks admin on all names")
 	ops, err := pki.Client(ca.dir, "ops", time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
-	admin := selfCommand(t, "transfer-leadership", "n1", "--addr", ports.Address(t)+","+addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA)
+	admin := selfCommand(t, "transfer-leadership", "n1", "--addr", ports.Address(t)+","+addr, "--cert", ops.Cert,
+		"--key", ops.Key, "--ca", ops.CA)
 	admin.Env = append(admin.Env, "COORDD_AUTH_TOKEN_FILE="+token) // the flags override it
 	if out, err := admin.CombinedOutput(); err != nil {
 		t.Errorf("remote admin command: %v: %s", err, out)
 	}
 	secret := issuer.Token("job", time.Hour)
-	if got := command(t, "status", "--ca", own.ca, "--auth-token-file", secret); got.code != cli.ExitUsage || strings.Contains(got.stderr, secret[:40]) {
+	if got := command(t, "status", "--ca", own.ca, "--auth-token-file", secret); got.code != cli.ExitUsage ||
+		strings.Contains(got.stderr, secret[:40]) {
 		t.Errorf("a token instead of its file: got %+v, want a usage error without the token", got)
 	}
 	member.waitOutput("subject=cert:ops", time.Minute)
@@ -85,10 +92,13 @@ func TestExpiredCertificateIsReported(t *testing.T) {
 	member, addr := serveTLS(t, own, "--metrics", monitor)
 	waitReadiness := func(want int) {
 		t.Helper()
-		eventually(t, time.Minute, "readiness to change", func() bool { return get(t, "http://"+monitor+"/readyz").status == want })
+		eventually(t, time.Minute, "readiness to change", func() bool {
+			return get(t, "http://"+monitor+"/readyz").status == want
+		})
 	}
 	waitReadiness(http.StatusOK)
-	if body := get(t, "http://"+monitor+"/metrics").body; !strings.Contains(body, "coordd_certificate_expiry_timestamp_seconds ") ||
+	if body := get(t, "http://"+monitor+"/metrics").body; !strings.Contains(body,
+		"coordd_certificate_expiry_timestamp_seconds ") ||
 		strings.Contains(body, "coordd_certificate_expiry_timestamp_seconds 0\n") {
 		t.Error("the metrics lack the time of expiry")
 	}
@@ -98,7 +108,8 @@ func TestExpiredCertificateIsReported(t *testing.T) {
 	waitReadiness(http.StatusServiceUnavailable)
 	member.waitOutput("replace its files", time.Minute)
 	member.waitOutput("use a PEM certificate", time.Minute)
-	wantFailure(t, command(t, append([]string{"lease", "get", "x", "--addr", addr}, clientFiles.flags()...)...), cli.ExitUsage, `certificate "CN=n1" expired on`)
+	wantFailure(t, command(t, append([]string{"lease", "get", "x", "--addr", addr}, clientFiles.flags()...)...),
+		cli.ExitUsage, `certificate "CN=n1" expired on`)
 
 	if err := errors.Join(os.Remove(own.cert), os.Remove(own.key)); err != nil {
 		t.Fatal(err)

@@ -87,14 +87,16 @@ var (
 func newTwoSites(t *testing.T, at table) *twoSites {
 	t.Helper()
 	q := &twoSites{
-		t: t, at: at, socketDir: memoryDir(t), rebootstrapAfter: testRebootstrap, electionTimeout: testElection, network: newNetwork(t), nodes: slices.Concat(eastNodes, westNodes), members: make([]*process, 4),
+		t: t, at: at, socketDir: memoryDir(t), rebootstrapAfter: testRebootstrap, electionTimeout: testElection,
+		network: newNetwork(t), nodes: slices.Concat(eastNodes, westNodes), members: make([]*process, 4),
 		http: http.Client{Timeout: time.Second, Transport: &http.Transport{DisableKeepAlives: true}},
 	}
 	port := freePorts(t, len(q.nodes))
 	for i, name := range q.nodes {
 		q.listen = append(q.listen, ports.Loopback(port+i*portStep))
 		q.addrs = append(q.addrs, q.network.nodeProxy(name, q.listen[i]))
-		q.arbiter = append(q.arbiter, "http://"+q.network.arbiterProxy(name, strings.TrimPrefix(at.endpoint, "http://")))
+		q.arbiter = append(q.arbiter,
+			"http://"+q.network.arbiterProxy(name, strings.TrimPrefix(at.endpoint, "http://")))
 	}
 	return q
 }
@@ -214,7 +216,8 @@ func (q *twoSites) waitFor(what string, nodes []string, wanted func(*coorddv1.Cl
 func (q *twoSites) leader() (int, *coorddv1.ClusterStatus) {
 	q.t.Helper()
 	for i := range q.nodes {
-		if c := q.view(i); c != nil && c.GetServing() && c.GetLeader() == q.nodes[i] && c.GetAuthority().GetMode() == string(authority.Raft) {
+		if c := q.view(i); c != nil && c.GetServing() && c.GetLeader() == q.nodes[i] &&
+			c.GetAuthority().GetMode() == string(authority.Raft) {
 			return i, c
 		}
 	}
@@ -229,7 +232,8 @@ func (q *twoSites) waitLeader(what string, except ...int) (leader int, c *coordd
 		leader, c = q.leader()
 		return leader >= 0 && !slices.Contains(except, leader)
 	})
-	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
+	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader],
+		c.GetEpoch(), c.GetTerm())
 	return leader, c
 }
 
@@ -240,11 +244,13 @@ func (q *twoSites) waitHealthy(what string) (leader int, c *coorddv1.ClusterStat
 	startTime := time.Now()
 	eventually(q.t, changeTimeout, what+": all nodes vote and one serves", func() bool {
 		leader, c = q.leader()
-		return leader >= 0 && len(c.GetMembers()) == len(q.nodes) && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool {
-			return !m.GetVoter() || !m.GetReachable()
-		})
+		return leader >= 0 && len(c.GetMembers()) == len(q.nodes) &&
+			!slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool {
+				return !m.GetVoter() || !m.GetReachable()
+			})
 	})
-	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader], c.GetEpoch(), c.GetTerm())
+	q.t.Logf("%5.1f s: %s: %s leads in epoch %d, term %d", time.Since(startTime).Seconds(), what, q.nodes[leader],
+		c.GetEpoch(), c.GetTerm())
 	return leader, c
 }
 

@@ -57,5 +57,6 @@ func (v versionView) WriteText(w io.Writer) {
 		"coordd", v.Release,
 		"commit", v.Commit,
 		"built by", v.Go+" for "+v.Platform,
-		"reads", fmt.Sprintf("ops up to version %d, snapshots up to version %d", v.MaxVersions.Op, v.MaxVersions.Snapshot))
+		"reads", fmt.Sprintf("ops up to version %d, snapshots up to version %d",
+			v.MaxVersions.Op, v.MaxVersions.Snapshot))
 }

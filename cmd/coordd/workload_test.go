@@ -109,7 +109,9 @@ func (g *recordedClient) crash() {
 }
 
 // hold acquires a lease and records that the client considers it valid.
-func (g *recordedClient) hold(ctx context.Context, name string, queue bool) (*client.Lease, *history.ActiveHold, error) {
+func (g *recordedClient) hold(
+	ctx context.Context, name string, queue bool,
+) (*client.Lease, *history.ActiveHold, error) {
 	acquire := g.TryAcquire
 	if queue {
 		acquire = g.Acquire
@@ -166,7 +168,9 @@ func upTo(r *rand.Rand, d time.Duration) time.Duration { return time.Duration(r.
 
 // expect fails the test on an unexpected acquire error.
 func (g *recordedClient) expect(err error) {
-	for _, may := range []error{leases.ErrHeld, leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrNotLeader, leases.ErrNoQuorum} {
+	for _, may := range []error{
+		leases.ErrHeld, leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrNotLeader, leases.ErrNoQuorum,
+	} {
 		if errors.Is(err, may) {
 			return
 		}

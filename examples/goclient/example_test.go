@@ -117,10 +117,11 @@ func ExampleClient_RunScheduled() {
 		log.Fatal(err)
 	}
 	for _, site := range []string{"aws", "azure"} {
-		_, ran, err := c.RunScheduled(context.Background(), "billing", nightly, func(ctx context.Context, run runs.Run) error {
-			fmt.Println("billing for", runs.ScheduledTime(run.Key).Format("15:04 MST"))
-			return nil
-		})
+		_, ran, err := c.RunScheduled(context.Background(), "billing", nightly,
+			func(ctx context.Context, run runs.Run) error {
+				fmt.Println("billing for", runs.ScheduledTime(run.Key).Format("15:04 MST"))
+				return nil
+			})
 		fmt.Println(site, "ran:", ran, "error:", err)
 	}
 	// Output:

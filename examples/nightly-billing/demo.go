@@ -63,7 +63,9 @@ func startCluster(ctx context.Context, coordd string) (cluster *child, addr stri
 		}
 		cluster, err = start(io.Discard, exec.Command(coordd, "dev", "--listen", addrs[0]))
 		if err != nil {
-			return nil, "", fmt.Errorf("%w; pass --coordd with the path of the binary, or --addr for a running cluster", err)
+			return nil, "", fmt.Errorf(
+				"%w; pass --coordd with the path of the binary, or --addr for a running cluster", err,
+			)
 		}
 		if _, err = cluster.waitForLine(ctx, addrs[0]); err == nil { // printed once the cluster is ready
 			return cluster, strings.Join(addrs, ","), nil
@@ -161,7 +163,10 @@ func check(all []invoice) error {
 			by, same = "B", all[pausedAt-1]
 		}
 		if i.Customer != n+1 || i.By != by || i.Token != same.Token {
-			return fmt.Errorf("invoice %d is for customer %d by %s with token %v, want customer %d by %s with token %v", n+1, i.Customer, i.By, i.Token, n+1, by, same.Token)
+			return fmt.Errorf(
+				"invoice %d is for customer %d by %s with token %v, want customer %d by %s with token %v",
+				n+1, i.Customer, i.By, i.Token, n+1, by, same.Token,
+			)
 		}
 	}
 	if all[0].Token >= all[pausedAt-1].Token {

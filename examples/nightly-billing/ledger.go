@@ -88,7 +88,8 @@ func (l *ledger) next(ctx context.Context) (int, error) {
 		return 0, err
 	}
 	var last int
-	err := l.db.QueryRowContext(ctx, l.query(`SELECT COALESCE(MAX(customer), 0) FROM invoice WHERE night = ?`), l.night).Scan(&last)
+	err := l.db.QueryRowContext(ctx, l.query(`SELECT COALESCE(MAX(customer), 0) FROM invoice WHERE night = ?`),
+		l.night).Scan(&last)
 	return last + 1, err
 }
 
@@ -99,17 +100,21 @@ func (l *ledger) bill(ctx context.Context, customer int, by string) error {
 		return err
 	}
 	return l.guard.WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
-		if _, err := tx.ExecContext(ctx, l.query(`INSERT INTO invoice (night, customer, billed_by, token) VALUES (?, ?, ?, ?)`), l.night, customer, by, int64(f.Token)); err != nil {
+		if _, err := tx.ExecContext(ctx,
+			l.query(`INSERT INTO invoice (night, customer, billed_by, token) VALUES (?, ?, ?, ?)`), l.night, customer,
+			by, int64(f.Token)); err != nil {
 			return err
 		}
-		_, err := tx.ExecContext(ctx, l.query(`INSERT INTO letter (night, customer, content) VALUES (?, ?, ?)`), l.night, customer, "Please pay.")
+		_, err := tx.ExecContext(ctx, l.query(`INSERT INTO letter (night, customer, content) VALUES (?, ?, ?)`),
+			l.night, customer, "Please pay.")
 		return err
 	})
 }
 
 // invoices returns this night's invoices. It needs no token.
 func (l *ledger) invoices(ctx context.Context) (all []invoice, err error) {
-	rows, err := l.db.QueryContext(ctx, l.query(`SELECT customer, billed_by, token FROM invoice WHERE night = ? ORDER BY customer, token`), l.night)
+	rows, err := l.db.QueryContext(ctx,
+		l.query(`SELECT customer, billed_by, token FROM invoice WHERE night = ? ORDER BY customer, token`), l.night)
 	if err != nil {
 		return nil, err
 	}

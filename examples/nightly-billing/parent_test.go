@@ -31,7 +31,8 @@ func TestChildrenExitWhenDemoIsKilled(t *testing.T) {
 	if err := r.SetReadDeadline(time.Now().Add(20 * time.Second)); err != nil {
 		t.Fatal(err)
 	}
-	demo := exec.CommandContext(t.Context(), self, "--coordd", cluster, "--at", sqliteFile(filepath.Join(t.TempDir(), "x.db")))
+	demo := exec.CommandContext(t.Context(), self, "--coordd", cluster,
+		"--at", sqliteFile(filepath.Join(t.TempDir(), "x.db")))
 	demo.Stderr = w // inherited by the demo's child
 	err = demo.Start()
 	w.Close()

@@ -81,9 +81,12 @@ func overTCP(t *testing.T, o *options, _ writeState) interceptor {
 func inProcess(t *testing.T, _ *options, f writeState) interceptor {
 	trace := filepath.Join(t.TempDir(), "trace")
 	b := interceptor{
-		env:           []string{traceVariable + "=" + trace},
-		hold:          func() {},
-		held:          func(ctx context.Context, a *child) error { _, err := a.waitForLine(ctx, heldMessage); return err },
+		env:  []string{traceVariable + "=" + trace},
+		hold: func() {},
+		held: func(ctx context.Context, a *child) error {
+			_, err := a.waitForLine(ctx, heldMessage)
+			return err
+		},
 		release:       (*child).enter, // the worker reads the line when it resumes
 		checkRejected: func(newer tokens.Token) error { return rejectedBySQL(trace, newer) },
 	}
@@ -104,7 +107,8 @@ func rejectedBySQL(trace string, newer tokens.Token) error {
 	got := lines[max(len(lines)-3, 0):]
 	query, _, _ := strings.Cut(got[min(1, len(got)-1)], ": ")
 	found := regexp.MustCompile(fmt.Sprintf(`: \[%v[ \]]`, newer)) // PostgreSQL also returns a transaction ID
-	if len(got) != 3 || got[0] != "BEGIN" || !isFenceCheck(query) || !found.MatchString(got[1]) || got[2] != "ROLLBACK" {
+	if len(got) != 3 || got[0] != "BEGIN" || !isFenceCheck(query) || !found.MatchString(got[1]) ||
+		got[2] != "ROLLBACK" {
 		return fmt.Errorf("the last transaction was %q, want a fence check that returns %v and a ROLLBACK", got, newer)
 	}
 	return nil

@@ -147,7 +147,8 @@ func (s *scenario) verify(o *options, newer tokens.Token) error {
 	all, err := l.invoices(s.ctx)
 	s.must(err)
 	err = check(all)
-	if want := fmt.Sprintf("(fence is at %v)", newer); !strings.Contains(s.output.String(), "worker A was REJECTED by ") || !strings.Contains(s.output.String(), want) {
+	if want := fmt.Sprintf("(fence is at %v)", newer); !strings.Contains(s.output.String(),
+		"worker A was REJECTED by ") || !strings.Contains(s.output.String(), want) {
 		err = errors.Join(err, fmt.Errorf("worker A did not report a rejection with %s", want))
 	}
 	return err

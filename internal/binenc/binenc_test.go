@@ -16,7 +16,8 @@ func TestFieldsRoundTrip(t *testing.T) {
 		t.Fatalf("encoded %x, want %x", b, want)
 	}
 	r := NewReader(b, errCorrupt)
-	got := fmt.Sprintln(r.Byte("a"), r.Uint32("b"), r.Bool("c"), r.Bool("d"), r.String("e", 2), r.Bytes("f", 2) == nil, r.Finish())
+	got := fmt.Sprintln(r.Byte("a"), r.Uint32("b"), r.Bool("c"), r.Bool("d"), r.String("e", 2),
+		r.Bytes("f", 2) == nil, r.Finish())
 	if want := "7 300 true false ab true <nil>\n"; got != want {
 		t.Errorf("decoded %q, want %q", got, want)
 	}
@@ -34,7 +35,10 @@ func TestReaderKeepsFirstError(t *testing.T) {
 		{"", func(r *Reader) { r.Byte("x") }, "corrupt: truncated x"},
 		{"\x80", func(r *Reader) { r.Uint32("x") }, "corrupt: truncated x"},
 		{"\x81\x00", func(r *Reader) { r.Bool("x") }, "corrupt: x is not a canonical varint"},
-		{"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02", func(r *Reader) { r.Uint32("x") }, "corrupt: x is not a canonical varint"},
+		{
+			"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02", func(r *Reader) { r.Uint32("x") },
+			"corrupt: x is not a canonical varint",
+		},
 		{"\x02", func(r *Reader) { r.Bool("x") }, "corrupt: x 2 exceeds the limit of 1"},
 		{"\x03abc", func(r *Reader) { r.Bytes("x", 2) }, "corrupt: x length 3 exceeds the limit of 2"},
 		{"\x03ab", func(r *Reader) { *r = r.Record("x", 3) }, "corrupt: truncated x"},

@@ -234,7 +234,9 @@ func TestTimeoutInFlightIsUnknown(t *testing.T) {
 
 func TestConcurrentUse(t *testing.T) {
 	s := faulty.New(arbiter.NewMemory())
-	kinds := []faulty.Kind{faulty.None, faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, faulty.Throttled}
+	kinds := []faulty.Kind{
+		faulty.None, faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, faulty.Throttled,
+	}
 	var wg sync.WaitGroup
 	for i := range 8 {
 		wg.Go(func() {

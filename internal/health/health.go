@@ -69,7 +69,8 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 		v.members = append(v.members, member{m, slices.Contains(v.Authority.GetPartitioned(), m.Name)})
 	}
 	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
-	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()), (*coorddv1.ArbiterHealth).GetUnused)
+	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
+		(*coorddv1.ArbiterHealth).GetUnused)
 	verdict := v.verdict()
 	if v.granting {
 		verdict.Survival = v.survival()
@@ -122,7 +123,8 @@ func (v view) verdict() *coorddv1.Verdict {
 	case !v.granting:
 		return &coorddv1.Verdict{Health: Unavailable, Problems: problems}
 	case a != nil && a.Pinned:
-		add("an operator pinned the cluster in fallback mode", "run coordd failover --to raft when the maintenance is done")
+		add("an operator pinned the cluster in fallback mode",
+			"run coordd failover --to raft when the maintenance is done")
 	case a.GetFailbackWait() != "":
 		add("in fallback mode, and failback is postponed: "+a.FailbackWait, cmp.Or(a.FailbackNextStep, checkArbiter))
 	case a != nil && v.mode() == authority.Fallback:
@@ -136,7 +138,9 @@ func (v view) verdict() *coorddv1.Verdict {
 // blockedDomains omits those beyond a partition, where their delegates may still be serving.
 func (v view) blockedDomains() (names []string) {
 	for _, d := range v.Domains {
-		if d.Blocked && !slices.ContainsFunc(v.members, func(m member) bool { return m.Name == d.Delegate && m.partitioned }) {
+		if d.Blocked && !slices.ContainsFunc(v.members, func(m member) bool {
+			return m.Name == d.Delegate && m.partitioned
+		}) {
 			names = append(names, d.Name)
 		}
 	}
@@ -178,7 +182,9 @@ func (v view) outage() (cause, next string) {
 	case v.Leader == "" && v.arbiterFailing():
 		cause, next = v.arbiterProblem()
 		return "no leader" + v.quorum() + "; " + cause, next
-	case v.Leader == "" && slices.ContainsFunc(v.members, func(m member) bool { return m.Reachable && slices.Contains(a.TakeoverCandidates, m.Name) }):
+	case v.Leader == "" && slices.ContainsFunc(v.members, func(m member) bool {
+		return m.Reachable && slices.Contains(a.TakeoverCandidates, m.Name)
+	}):
 		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
 	case v.Leader == "":
 		// A candidate that is cut off or has no DNS record looks like a lost one, and may be serving.
@@ -194,7 +200,8 @@ func (v view) outage() (cause, next string) {
 	case v.isLeader():
 		return "the leader is not serving yet" + state, checkAgain
 	}
-	return v.Leader + " at " + v.LeaderAddress + " is the leader but does not respond", "check that member and this machine's connection to it"
+	return v.Leader + " at " + v.LeaderAddress +
+		" is the leader but does not respond", "check that member and this machine's connection to it"
 }
 
 // arbiterProblem explains why the reporting member cannot use the arbiter.
@@ -226,12 +233,14 @@ func (v view) storeProblems() (problems []*coorddv1.Problem) {
 			return
 		}
 		names := v.names(func(m member) bool { return m.Reachable && slices.Contains(m.FailedStores, store) })
-		cause := fmt.Sprintf("%s cannot use a store of the arbiter (%s): %s", cmp.Or(names, v.Node), store, cmp.Or(reason, "no response"))
+		cause := fmt.Sprintf("%s cannot use a store of the arbiter (%s): %s",
+			cmp.Or(names, v.Node), store, cmp.Or(reason, "no response"))
 		problems, seen = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}), append(seen, store)
 	}
 	for _, s := range v.stores {
 		if !s.Reachable {
-			add(s.Store, s.Error, cmp.Or(s.NextStep, checkArbiter+"; if the store is permanently lost, see coordd arbiter add --help"))
+			add(s.Store, s.Error,
+				cmp.Or(s.NextStep, checkArbiter+"; if the store is permanently lost, see coordd arbiter add --help"))
 		}
 	}
 	for _, m := range v.members {

@@ -18,7 +18,8 @@ func cluster(members, stores string) *coorddv1.ClusterStatus {
 	for i, m := range strings.Fields(members) {
 		site, down := strings.CutSuffix(m, "!")
 		name := fmt.Sprintf("n%d", i+1)
-		c.Members = append(c.Members, &coorddv1.Member{Name: name, Site: strings.Trim(site, "-"), Voter: true, Reachable: !down})
+		c.Members = append(c.Members,
+			&coorddv1.Member{Name: name, Site: strings.Trim(site, "-"), Voter: true, Reachable: !down})
 		a.TakeoverCandidates = append(a.TakeoverCandidates, name)
 	}
 	up := 0
@@ -26,7 +27,8 @@ func cluster(members, stores string) *coorddv1.ClusterStatus {
 		s, down := strings.CutSuffix(s, "!")
 		kind, site, _ := strings.Cut(s, "@")
 		provider := map[string]string{"table": "aws", "blob": "azure"}[kind]
-		a.Arbiter.Stores = append(a.Arbiter.Stores, &coorddv1.ArbiterHealth{Store: s, Site: site, Provider: provider, Reachable: !down})
+		a.Arbiter.Stores = append(a.Arbiter.Stores,
+			&coorddv1.ArbiterHealth{Store: s, Site: site, Provider: provider, Reachable: !down})
 		if !down {
 			up++
 		}
@@ -48,8 +50,14 @@ func TestSurvival(t *testing.T) {
 		change                func(*status)
 		want                  string
 	}{
-		{"one table", twoClouds, "table", nil, "survives: any one member, loss of azure; does not survive: loss of aws"},
-		{"sites in capitals", "AWS aws Azure", "table", nil, "survives: any one member, loss of Azure; does not survive: loss of AWS"},
+		{
+			"one table", twoClouds, "table", nil,
+			"survives: any one member, loss of azure; does not survive: loss of aws",
+		},
+		{
+			"sites in capitals", "AWS aws Azure", "table", nil,
+			"survives: any one member, loss of Azure; does not survive: loss of AWS",
+		},
 		{
 			"a Raft quorum does not replace the table", twoClouds + " gcp", "table", nil,
 			"survives: any one member, loss of azure, loss of gcp; does not survive: loss of aws",
@@ -70,7 +78,8 @@ func TestSurvival(t *testing.T) {
 		},
 		{
 			"tables labeled by region", twoClouds, "table@r1 table@r2 blob", nil,
-			"survives: any one member, any one store, loss of azure, loss of r1, loss of r2; does not survive: loss of aws",
+			"survives: any one member, any one store, loss of azure, loss of r1, loss of r2; " +
+				"does not survive: loss of aws",
 		},
 		{
 			"the only store is at a third site", twoClouds, "pg@gcp", nil,
@@ -78,7 +87,8 @@ func TestSurvival(t *testing.T) {
 		},
 		{
 			"unlabeled PostgreSQL", twoClouds, "table blob pg", nil,
-			"survives: any one member, any one store; unknown: loss of aws, loss of azure (add site= to the --arbiter URL of pg)",
+			"survives: any one member, any one store; unknown: " +
+				"loss of aws, loss of azure (add site= to the --arbiter URL of pg)",
 		},
 		{
 			"sites that name no provider", "east west", "table", nil,
@@ -86,18 +96,32 @@ func TestSurvival(t *testing.T) {
 		},
 		{
 			"sites that mention a provider", "aws-eu aws-us azure-eu", "table", nil,
-			"survives: any one member, loss of azure-eu; unknown: loss of aws-eu, loss of aws-us (add site= to the --arbiter URL of table)",
+			"survives: any one member, loss of azure-eu; unknown: " +
+				"loss of aws-eu, loss of aws-us (add site= to the --arbiter URL of table)",
 		},
 		{
 			"a provider includes its regions", "aws-eu aws-us", "table@aws blob@azure pg@gcp", nil,
-			"survives: any one member, any one store, loss of aws-eu, loss of aws-us, loss of azure, loss of gcp; does not survive: loss of aws",
+			"survives: any one member, any one store, loss of aws-eu, loss of aws-us, loss of azure, loss of gcp; " +
+				"does not survive: loss of aws",
 		},
-		{"labeled table", "east west", "table@east", nil, "survives: any one member, loss of west; does not survive: loss of east"},
+		{
+			"labeled table", "east west", "table@east", nil,
+			"survives: any one member, loss of west; does not survive: loss of east",
+		},
 		{"one site", "dev dev dev", "memory", nil, "survives: any one member; does not survive: loss of dev"},
-		{"no sites", "- - -", "table", nil, "survives: any one member; unknown: loss of a site (set --site on n1, n2, n3)"},
-		{"one member without a site", "azure -", "table", nil, "survives: any one member; unknown: loss of azure (set --site on n2)"},
+		{
+			"no sites", "- - -", "table", nil,
+			"survives: any one member; unknown: loss of a site (set --site on n1, n2, n3)",
+		},
+		{
+			"one member without a site", "azure -", "table", nil,
+			"survives: any one member; unknown: loss of azure (set --site on n2)",
+		},
 		{"one member", "-", "table", nil, "does not survive: loss of a member"},
-		{"Raft on two sites", twoClouds, "", nil, "survives: any one member; does not survive: loss of aws, loss of azure"},
+		{
+			"Raft on two sites", twoClouds, "", nil,
+			"survives: any one member; does not survive: loss of aws, loss of azure",
+		},
 		{"Raft on three sites", "a b c", "", nil, "survives: any one member, loss of a, loss of b, loss of c"},
 		{"Raft with a member down", "a b c!", "", nil, "does not survive: loss of a member, loss of a, loss of b"},
 		{
@@ -108,7 +132,10 @@ func TestSurvival(t *testing.T) {
 			"a store is down", twoClouds, "table! blob pg@gcp", nil,
 			"survives: any one member, loss of aws; does not survive: loss of a store, loss of azure, loss of gcp",
 		},
-		{"the table is down", twoClouds, "table!", nil, "does not survive: loss of a member, loss of aws, loss of azure"},
+		{
+			"the table is down", twoClouds, "table!", nil,
+			"does not survive: loss of a member, loss of aws, loss of azure",
+		},
 		{
 			"a cloud is down", "azure azure aws! aws!", "table! blob pg@gcp", nil,
 			"survives: any one member; does not survive: loss of a store, loss of azure, loss of gcp",
@@ -121,14 +148,22 @@ func TestSurvival(t *testing.T) {
 			"survives: any one member, any one store, loss of azure, loss of gcp; does not survive: loss of aws",
 		},
 		{
-			"only the leader reaches the table", "azure aws", "table", func(c *status) { c.Members[1].NoArbiter = true },
+			"only the leader reaches the table", "azure aws", "table", func(c *status) {
+				c.Members[1].NoArbiter = true
+			},
 			"does not survive: loss of n1, loss of aws, loss of azure",
 		},
 		{
-			"the other site may not take over", "azure aws", "table", func(c *status) { c.Authority.TakeoverCandidates = []string{"n1"} },
+			"the other site may not take over", "azure aws", "table", func(c *status) {
+				c.Authority.TakeoverCandidates = []string{"n1"}
+			},
 			"does not survive: loss of n1, loss of aws, loss of azure",
 		},
-		{"an unused store", twoClouds, threeStores + " pg@old!", func(c *status) { c.Authority.Arbiter.Stores[3].Unused = true }, everything},
+		{
+			"an unused store", twoClouds, threeStores + " pg@old!", func(c *status) {
+				c.Authority.Arbiter.Stores[3].Unused = true
+			}, everything,
+		},
 	} {
 		s := cluster(c.members, c.stores)
 		if c.change != nil {
@@ -178,14 +213,18 @@ func TestStoreProblems(t *testing.T) {
 		{all, "n1, n2, n3, n4 cannot use a store of the arbiter (table)", "coordd arbiter add"},
 		{some, "n3, n4 cannot use a store of the arbiter (table): wrong password", "coordd arbiter check"},
 		{down("table!", "refused", false), "n1 cannot use the arbiter (stores): refused", "coordd arbiter check"},
-		{down("table!", "refused", true), "n1, n2, n3, n4 cannot use the arbiter (stores), so run --once is stopped", "coordd arbiter check"},
+		{
+			down("table!", "refused", true),
+			"n1, n2, n3, n4 cannot use the arbiter (stores), so run --once is stopped", "coordd arbiter check",
+		},
 		{down("table! blob! pg", "no majority (a; b)", false), "no majority (a; b)", "coordd arbiter check"},
 		{down("table!", arbiter.ErrNoStore.Error(), false), "does not exist", "coordd arbiter init"},
 		{blocked, "run --once starts no key", "coordd arbiter accept-lost-runs"},
 		{cluster(twoClouds, "table! blob"), "n1 cannot use the arbiter", "coordd arbiter remove"},
 	} {
 		got := Assess(c.status)
-		if p := got.Problems; got.Health != Degraded || len(p) != 1 || !strings.Contains(p[0].Cause, c.cause) || !strings.Contains(p[0].NextStep, c.next) {
+		if p := got.Problems; got.Health != Degraded || len(p) != 1 || !strings.Contains(p[0].Cause, c.cause) ||
+			!strings.Contains(p[0].NextStep, c.next) {
 			t.Errorf("got %+v, want one problem with %q and %q", got, c.cause, c.next)
 		}
 	}

@@ -49,7 +49,9 @@ func (v view) survival() *coorddv1.Survival {
 	lists := [...]*[]string{survived: &s.Survives, needsRemove: &s.NeedsRemove, outage: &s.DoesNotSurvive}
 	add := func(o outcome, name string) { *lists[o] = append(*lists[o], name) }
 
-	critical := v.names(func(m member) bool { return m.Reachable && v.after(failure{members: []string{m.Name}}) != survived })
+	critical := v.names(func(m member) bool {
+		return m.Reachable && v.after(failure{members: []string{m.Name}}) != survived
+	})
 	switch critical {
 	case "":
 		add(survived, "any one member")
@@ -102,7 +104,9 @@ func (v view) survival() *coorddv1.Survival {
 
 // after returns the effect of a failure.
 func (v view) after(f failure) outcome {
-	left := slices.DeleteFunc(slices.Clone(v.members), func(m member) bool { return !m.Reachable || slices.Contains(f.members, m.Name) })
+	left := slices.DeleteFunc(slices.Clone(v.members), func(m member) bool {
+		return !m.Reachable || slices.Contains(f.members, m.Name)
+	})
 	if v.Authority == nil {
 		if 2*countVoters(left) > countVoters(v.members) {
 			return survived
@@ -112,7 +116,8 @@ func (v view) after(f failure) outcome {
 	// With an arbiter, Raft's quorum is neither needed nor enough. One member must be able to take over.
 	best := outage
 	for _, m := range left {
-		if m.NoArbiter || v.arbiterFailing() || v.mode() == authority.Raft && !slices.Contains(v.Authority.TakeoverCandidates, m.Name) {
+		if m.NoArbiter || v.arbiterFailing() || v.mode() == authority.Raft &&
+			!slices.Contains(v.Authority.TakeoverCandidates, m.Name) {
 			continue
 		}
 		switch n := v.storesLeft(m, f); {

@@ -29,7 +29,8 @@ import (
 // Check returns an error if it exceeds the timeout. Call it outside any synctest bubble, because
 // the timeout does not work in one.
 func (h History) Check(timeout time.Duration) error {
-	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkHolds(), h.checkRenewals(), h.checkLinearizable(timeout))
+	return errors.Join(h.checkTokens(), h.checkOrder(), h.checkReclaims(), h.checkHolds(), h.checkRenewals(),
+		h.checkLinearizable(timeout))
 }
 
 // ViolationKind classifies a violation.
@@ -104,7 +105,9 @@ func (h History) checkOrder() error {
 // with that grant. events must be in invocation order.
 func (h History) superseded(events []*Event) iter.Seq2[*Event, *Event] {
 	return func(yield func(e, grant *Event) bool) {
-		returned := slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
+		returned := slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int {
+			return cmp.Compare(a.returned, b.returned)
+		})
 		highest := map[string]*Event{} // among the completed grants
 		for _, e := range events {
 			for len(returned) > 0 && returned[0].returned < e.invoked {
@@ -133,7 +136,8 @@ func (h History) checkReclaims() error {
 			errs = append(errs, violation(NotExclusive, "a lease was reclaimed but never granted", e))
 		}
 		if e.Token.Epoch() >= e.Epoch {
-			errs = append(errs, violation(NotExclusive, fmt.Sprintf("a lease of epoch %d was reclaimed in epoch %d", e.Token.Epoch(), e.Epoch), e))
+			errs = append(errs, violation(NotExclusive, fmt.Sprintf("a lease of epoch %d was reclaimed in epoch %d",
+				e.Token.Epoch(), e.Epoch), e))
 		}
 		if _, ok := freed[e.Token]; !ok {
 			reclaims = append(reclaims, e)

@@ -96,7 +96,8 @@ type Hold struct {
 }
 
 func (h *Hold) String() string {
-	return fmt.Sprintf("[%v–%v, deadline %v] %s held %q with token %v", at(h.From), at(h.Until), at(h.Deadline), h.Client, h.Name, h.Token)
+	return fmt.Sprintf("[%v–%v, deadline %v] %s held %q with token %v", at(h.From), at(h.Until), at(h.Deadline),
+		h.Client, h.Name, h.Token)
 }
 
 // at converts an instant to the time since the clock's origin, for printing.

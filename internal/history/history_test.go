@@ -54,7 +54,10 @@ func record(ops []op, holds []hold) History {
 	}
 	var moments []moment
 	for _, o := range ops {
-		e := Event{Kind: o.kind, Client: string(o.client), Session: leases.ID{o.client}, Name: cmp.Or(o.name, "x"), Now: o.now, Epoch: o.epoch}
+		e := Event{
+			Kind: o.kind, Client: string(o.client), Session: leases.ID{o.client}, Name: cmp.Or(o.name, "x"),
+			Now: o.now, Epoch: o.epoch,
+		}
 		if o.attempt != 0 {
 			e.Attempt = leases.ID{o.client, o.attempt}
 		}
@@ -106,13 +109,15 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 	}{
 		{name: "empty history"},
 		{
-			name:  "sequential holders",
-			ops:   append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			name: "sequential holders",
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
 			holds: []hold{aStops, {from: 5, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
-			name:  "waiter is granted a released lease",
-			ops:   append(aHas5, aReleases, op{from: 2, to: 3.2, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
+			name: "waiter is granted a released lease",
+			ops: append(aHas5, aReleases,
+				op{from: 2, to: 3.2, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
 			holds: []hold{aStops, {from: 3.2, until: 12, deadline: 12, client: 'B', token: 6}},
 		},
 		{
@@ -123,7 +128,10 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 				op{from: 11, to: 14.5, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done},
 				op{from: 15, to: 16, client: 'A', kind: Renew, token: 5, outcome: NotHeld},
 				op{from: 17, to: 18, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 14.5, until: 20, deadline: 20, client: 'B', token: 6}},
+			holds: []hold{
+				{from: 1, until: 14, deadline: 14, client: 'A', token: 5},
+				{from: 14.5, until: 20, deadline: 20, client: 'B', token: 6},
+			},
 		},
 		{
 			name: "retry gets the same token",
@@ -187,8 +195,9 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			holds: []hold{aHolds},
 		},
 		{
-			name:  "transfer to a waiter while a third client acquires",
-			ops:   append(aHas5, aTransfers, bWaits, op{from: 3.1, to: 3.9, client: 'C', kind: Acquire, attempt: 1, outcome: Held}),
+			name: "transfer to a waiter while a third client acquires",
+			ops: append(aHas5, aTransfers, bWaits,
+				op{from: 3.1, to: 3.9, client: 'C', kind: Acquire, attempt: 1, outcome: Held}),
 			holds: []hold{aStops, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
 		},
 		{
@@ -207,9 +216,13 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 
 		{
 			name: "broken, renewal rejected, released, granted again",
-			ops: append(aHas5, broken, aIsRejected, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
+			ops: append(aHas5, broken, aIsRejected,
+				op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
 				op{from: 3.5, to: 7.5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			holds: []hold{{from: 1, until: 6, deadline: 10, client: 'A', token: 5}, {from: 7.5, until: 17, deadline: 17, client: 'B', token: 6}},
+			holds: []hold{
+				{from: 1, until: 6, deadline: 10, client: 'A', token: 5},
+				{from: 7.5, until: 17, deadline: 17, client: 'B', token: 6},
+			},
 		},
 		{
 			name: "broken lease is held until its deadline",
@@ -232,9 +245,13 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			holds: []hold{aStops},
 		},
 		{
-			name:  "immediate break allows an overlap",
-			ops:   append(aHas5, brokenNow, bHas6, aIsRejected, op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
-			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}, {from: 3.8, until: 13, deadline: 13, client: 'B', token: 6}},
+			name: "immediate break allows an overlap",
+			ops: append(aHas5, brokenNow, bHas6, aIsRejected,
+				op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: NotHeld}),
+			holds: []hold{
+				{from: 1, until: 5, deadline: 10, client: 'A', token: 5},
+				{from: 3.8, until: 13, deadline: 13, client: 'B', token: 6},
+			},
 		},
 		{
 			name: "break with unknown outcome takes effect",
@@ -271,7 +288,8 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "a break of an older lease",
-			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'O', kind: Break, token: 5, now: true, outcome: NotHeld},
 				op{from: 8, to: 9, client: 'B', kind: Renew, token: 6, outcome: Done}),
 			holds: []hold{aStops, {from: 5, until: 18, deadline: 18, client: 'B', token: 6}},
@@ -282,11 +300,15 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'A', kind: Renew, token: 5, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Release, token: 5, outcome: Done},
 				op{from: 6.5, to: 8, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			holds: []hold{{from: 1, until: 6, deadline: 14, client: 'A', token: 5}, {from: 8, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{
+				{from: 1, until: 6, deadline: 14, client: 'A', token: 5},
+				{from: 8, until: 18, deadline: 18, client: 'B', token: 6},
+			},
 		},
 		{
 			name: "reclaimed twice, in two epochs",
-			ops: append(aHas5, aReclaims, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 4, outcome: Done},
+			ops: append(aHas5, aReclaims,
+				op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 4, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
 			holds: []hold{aHoldsLonger},
 		},
@@ -305,13 +327,15 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "takeover loses a break",
-			ops: append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
+			ops: append(aHas5, broken,
+				op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Renew, token: 5, outcome: Done}),
 			holds: []hold{{from: 1, until: 16, deadline: 16, client: 'A', token: 5}},
 		},
 		{
 			name: "handover preserves a break",
-			ops: append(aHas5, broken, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
+			ops: append(aHas5, broken,
+				op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
 				op{from: 5.5, to: 6, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 6.5, to: 7, client: 'A', kind: Release, token: 5, outcome: Done}),
 			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
@@ -324,21 +348,27 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "takeover loses an immediate break",
-			ops: append(aHas5, brokenNow, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
+			ops: append(aHas5, brokenNow,
+				op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
 			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}},
 		},
 		{
 			name: "both leases are reclaimed after an immediate break and a new grant",
-			ops: append(aHas5, brokenNow, bHas6, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
+			ops: append(aHas5, brokenNow, bHas6,
+				op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Reclaim, token: 6, epoch: 2, outcome: Done},
 				op{from: 7.5, to: 8, client: 'A', kind: Renew, token: 5, outcome: NotHeld},
 				op{from: 8.5, to: 9, client: 'B', kind: Renew, token: 6, outcome: Done}),
-			holds: []hold{{from: 1, until: 8, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
+			holds: []hold{
+				{from: 1, until: 8, deadline: 14, client: 'A', token: 5},
+				{from: 3.8, until: 18, deadline: 18, client: 'B', token: 6},
+			},
 		},
 		{
 			name: "a reclaim that arrives after the release leaves an orphan",
-			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}, aReleases,
+			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
+				aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held},
 				op{from: 8, to: 12, client: 'B', kind: Acquire, attempt: 2, token: 6, outcome: Done}),
 			holds: []hold{aStops, {from: 12, until: 18, deadline: 18, client: 'B', token: 6}},
@@ -361,7 +391,8 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 
 		{
 			name: "reclaim after a newer grant",
-			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'B', kind: Release, token: 6, outcome: Done},
 				op{from: 8, to: 9, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
 			holds: []hold{aStops, {from: 5, until: 6, deadline: 15, client: 'B', token: 6}},
@@ -369,7 +400,8 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "a reclaim during another grant",
-			ops: append(aHas5, aReleases, op{from: 4, to: 6, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 6, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
 			holds: []hold{aStops, {from: 6, until: 15, deadline: 15, client: 'B', token: 6}},
 			want:  "not linearizable",
@@ -378,8 +410,11 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			name: "grant while a reclaimed lease is held",
 			ops: append(aHas5, op{from: 4, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 				op{from: 8, to: 11, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done}),
-			holds: []hold{{from: 1, until: 14, deadline: 14, client: 'A', token: 5}, {from: 11, until: 18, deadline: 18, client: 'B', token: 6}},
-			want:  "two clients held one lease at once",
+			holds: []hold{
+				{from: 1, until: 14, deadline: 14, client: 'A', token: 5},
+				{from: 11, until: 18, deadline: 18, client: 'B', token: 6},
+			},
+			want: "two clients held one lease at once",
 		},
 		{
 			name: "grant before the deadline of an abandoned reclaimed lease",
@@ -395,8 +430,9 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			want:  "a lease was reclaimed but never granted",
 		},
 		{
-			name:  "a forged reclaim",
-			ops:   append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
+			name: "a forged reclaim",
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
 			holds: []hold{aStops},
 			want:  "a lease was reclaimed but never granted",
 		},
@@ -421,28 +457,35 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "older lease is reclaimed after the newer one",
-			ops: append(aHas5, brokenNow, bHas6, op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 6, epoch: 2, outcome: Done},
+			ops: append(aHas5, brokenNow, bHas6,
+				op{from: 4, to: 5, client: 'B', kind: Reclaim, token: 6, epoch: 2, outcome: Done},
 				op{from: 6, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done}),
-			holds: []hold{{from: 1, until: 7, deadline: 14, client: 'A', token: 5}, {from: 3.8, until: 18, deadline: 18, client: 'B', token: 6}},
-			want:  "not linearizable",
+			holds: []hold{
+				{from: 1, until: 7, deadline: 14, client: 'A', token: 5},
+				{from: 3.8, until: 18, deadline: 18, client: 'B', token: 6},
+			},
+			want: "not linearizable",
 		},
 		{
 			name: "rejected reclaim does not explain a rejected acquire",
-			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld}, aReleases,
+			ops: append(aHas5, op{from: 2, to: 5, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
+				aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
 			holds: []hold{aStops},
 			want:  "not linearizable",
 		},
 		{
 			name: "forged reclaim does not explain a rejected acquire",
-			ops: append(aHas5, op{from: 2, to: 5, client: 'C', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}, aReleases,
+			ops: append(aHas5, op{from: 2, to: 5, client: 'C', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown},
+				aReleases,
 				op{from: 6, to: 7, client: 'B', kind: Acquire, attempt: 1, outcome: Held}),
 			holds: []hold{aStops},
 			want:  "not linearizable",
 		},
 		{
-			name:  "later reclaim does not explain the renewal of a released lease",
-			ops:   append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done}, op{from: 6.5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}),
+			name: "later reclaim does not explain the renewal of a released lease",
+			ops: append(aHas5, aReleases, op{from: 5, to: 6, client: 'A', kind: Renew, token: 5, outcome: Done},
+				op{from: 6.5, to: 7, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Unknown}),
 			holds: []hold{aStops},
 			want:  "not linearizable",
 		},
@@ -472,8 +515,9 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			want:  "not linearizable",
 		},
 		{
-			name:  "a transfer without effect",
-			ops:   append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: NoEffect}, bWaits),
+			name: "a transfer without effect",
+			ops: append(aHas5, op{from: 3, to: 3.5, client: 'A', kind: Transfer, token: 5, outcome: NoEffect},
+				bWaits),
 			holds: []hold{aStops},
 			want:  "not linearizable",
 		},
@@ -531,8 +575,9 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			want:  "a lease was lost before its holder's deadline",
 		},
 		{
-			name:  "renewal rejected after a failed break",
-			ops:   append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NoEffect}, aIsRejected),
+			name: "renewal rejected after a failed break",
+			ops: append(aHas5, op{from: 2, to: 3, client: 'O', kind: Break, token: 5, outcome: NoEffect},
+				aIsRejected),
 			holds: []hold{{from: 1, until: 5, deadline: 10, client: 'A', token: 5}},
 			want:  "a lease was lost before its holder's deadline",
 		},
@@ -543,14 +588,16 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			want:  "not linearizable",
 		},
 		{
-			name:  "an overlap from before the break",
-			ops:   append(aHas5, bWaits, op{from: 5, to: 6, client: 'O', kind: Break, token: 5, now: true, outcome: Done}),
+			name: "an overlap from before the break",
+			ops: append(aHas5, bWaits,
+				op{from: 5, to: 6, client: 'O', kind: Break, token: 5, now: true, outcome: Done}),
 			holds: []hold{aHolds, {from: 4, until: 14, deadline: 14, client: 'B', token: 6}},
 			want:  "two clients held one lease at once",
 		},
 		{
 			name: "overlap between later holders after a break",
-			ops:  append(aHas5, brokenNow, bHas6, op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
+			ops: append(aHas5, brokenNow, bHas6,
+				op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
 			holds: []hold{
 				aHolds,
 				{from: 3.8, until: 13, deadline: 13, client: 'B', token: 6},
@@ -560,7 +607,8 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 		},
 		{
 			name: "a break of an older lease frees nothing",
-			ops: append(aHas5, aReleases, op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
+			ops: append(aHas5, aReleases,
+				op{from: 4, to: 5, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 6, to: 7, client: 'O', kind: Break, token: 5, now: true, outcome: Done},
 				op{from: 8, to: 9, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
 			holds: []hold{aStops, {from: 5, until: 5.5, deadline: 15, client: 'B', token: 6}},
@@ -577,8 +625,12 @@ func TestCheckAcceptsOnlyValidHistories(t *testing.T) {
 			name: "long hold overlaps several others",
 			ops: append(aHas5, op{from: 2, to: 3, client: 'B', kind: Acquire, attempt: 1, token: 6, outcome: Done},
 				op{from: 5, to: 6, client: 'C', kind: Acquire, attempt: 1, token: 7, outcome: Done}),
-			holds: []hold{aHolds, {from: 3, until: 4, deadline: 12, client: 'B', token: 6}, {from: 6, until: 8, deadline: 14, client: 'C', token: 7}},
-			want:  "C held",
+			holds: []hold{
+				aHolds,
+				{from: 3, until: 4, deadline: 12, client: 'B', token: 6},
+				{from: 6, until: 8, deadline: 14, client: 'C', token: 7},
+			},
+			want: "C held",
 		},
 		{
 			name:  "grant before an unreleased lease expires",
@@ -740,7 +792,10 @@ func TestCountsTallyEvents(t *testing.T) {
 		{from: 16, to: 17, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: Done},
 		{from: 18, to: 19, client: 'A', kind: Reclaim, token: 5, epoch: 2, outcome: NotHeld},
 	}, nil)
-	want := Counts{Events: 11, Grants: 1, Rejections: 1, Renewals: 1, Releases: 1, Transfers: 1, Breaks: 1, Reclaims: 1, NoResponse: 1}
+	want := Counts{
+		Events: 11, Grants: 1, Rejections: 1, Renewals: 1, Releases: 1, Transfers: 1, Breaks: 1, Reclaims: 1,
+		NoResponse: 1,
+	}
 	if got := h.Counts(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -756,7 +811,9 @@ type fakeBackend struct {
 	on     func(leases.Event)
 }
 
-func (a *fakeBackend) Open(_ context.Context, _ leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (a *fakeBackend) Open(
+	_ context.Context, _ leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	a.on = on
 	return a, nil
 }
@@ -871,8 +928,10 @@ func TestBreakIsRecorded(t *testing.T) {
 	}
 	for i, e := range r.History().Events {
 		want := Event{
-			Kind: Break, Client: "operator", Name: "x", Token: 7, Now: i == 0, Outcome: []Outcome{Done, NotHeld, Unknown}[i],
-			Invoke: instant(float64(i)), Return: instant(float64(i) + 0.5), Err: []error{nil, rejected, leases.ErrUnknownOutcome}[i],
+			Kind: Break, Client: "operator", Name: "x", Token: 7, Now: i == 0,
+			Outcome: []Outcome{Done, NotHeld, Unknown}[i],
+			Invoke:  instant(float64(i)), Return: instant(float64(i) + 0.5),
+			Err:     []error{nil, rejected, leases.ErrUnknownOutcome}[i],
 			invoked: 2*i + 1, returned: 2*i + 2,
 		}
 		if *e != want {

@@ -122,7 +122,9 @@ func (h History) operations() []porcupine.Operation {
 	firstSent := map[tokens.Token]int{}     // order of the first Acquire that returned each token
 	owner := map[tokens.Token]leases.ID{}   // session that received each token
 	before, last := map[tokens.Token]tokens.Token{}, map[string]tokens.Token{}
-	for _, e := range slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int { return cmp.Compare(a.Token, b.Token) }) {
+	for _, e := range slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int {
+		return cmp.Compare(a.Token, b.Token)
+	}) {
 		if last[e.Name] != e.Token {
 			before[e.Token], last[e.Name] = last[e.Name], e.Token
 		}
@@ -288,7 +290,8 @@ func step(deadlines map[tokens.Token]*Hold, s state, r request) (bool, state) {
 	}
 	// The name is available if it is free or its holder's deadline has passed.
 	available := s.token == 0 || expired(deadlines, s.token, r.Return)
-	mine := s.token != 0 && s.session == r.Session && (s.token == r.Token || r.Kind == Withdraw && s.attempt == r.Attempt)
+	mine := s.token != 0 && s.session == r.Session &&
+		(s.token == r.Token || r.Kind == Withdraw && s.attempt == r.Attempt)
 	switch {
 	case r.Kind == Acquire && r.Outcome == Done:
 		if s.token == r.Token && s.attempt == r.Attempt {
@@ -316,7 +319,8 @@ func step(deadlines map[tokens.Token]*Hold, s state, r request) (bool, state) {
 	case mine:
 		return true, s.free()
 	default: // no matching lease to end
-		return (r.Kind == Withdraw || r.unknown) && r.Outcome == Done || r.Outcome == Unknown && (s.closed || s.last > r.last), s
+		return (r.Kind == Withdraw || r.unknown) && r.Outcome == Done ||
+			r.Outcome == Unknown && (s.closed || s.last > r.last), s
 	}
 }
 

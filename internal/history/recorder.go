@@ -124,7 +124,9 @@ type backend struct {
 	client string
 }
 
-func (b *backend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (b *backend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	s := &session{backend: b, id: id}
 	inner, err := b.Backend.Open(ctx, id, domain, func(e leases.Event) {
 		if x, ok := e.(leases.Ended); ok {

@@ -80,13 +80,16 @@ const simTTL = 10 * time.Second
 
 // simulate runs the given number of steps over the given number of names.
 func simulate(seed uint64, steps, names int) History {
-	s := &simulation{rand: rand.New(rand.NewPCG(seed, 0)), names: make([]simName, names), epoch: 1, last: tokens.New(1, 0)}
+	s := &simulation{
+		rand: rand.New(rand.NewPCG(seed, 0)), names: make([]simName, names), epoch: 1, last: tokens.New(1, 0),
+	}
 	s.delivered = 12 + s.rand.IntN(9)
 	s.rec = NewRecorder(&s.clock)
 	for i := range s.names {
 		s.names[i].name = fmt.Sprintf("n%d", i)
 		for range 2 + s.rand.IntN(4) {
-			s.names[i].clients = append(s.names[i].clients, &simClient{name: fmt.Sprintf("c%d", s.ids), session: s.id()})
+			s.names[i].clients = append(s.names[i].clients,
+				&simClient{name: fmt.Sprintf("c%d", s.ids), session: s.id()})
 		}
 	}
 	for range steps {
@@ -307,7 +310,8 @@ func (s *simulation) respond(f *flight) {
 		}
 	case e.Kind == Acquire && f.outcome == Held && c.attempt == e.Attempt && c.holding == nil:
 		c.forget()
-	case (e.Kind == Renew || e.Kind == Reclaim) && c.holding != nil && c.token == e.Token && s.clock.now.Before(c.deadline):
+	case (e.Kind == Renew || e.Kind == Reclaim) && c.holding != nil && c.token == e.Token &&
+		s.clock.now.Before(c.deadline):
 		switch {
 		case f.outcome == Done:
 			c.deadline = max(c.deadline, deadline)
@@ -332,7 +336,8 @@ func TestLegalHistoriesAreAccepted(t *testing.T) {
 }
 
 func drawLegal(t *rapid.T) History {
-	return simulate(rapid.Uint64().Draw(t, "seed"), rapid.IntRange(100, 600).Draw(t, "steps"), rapid.IntRange(1, 4).Draw(t, "names"))
+	return simulate(rapid.Uint64().Draw(t, "seed"), rapid.IntRange(100, 600).Draw(t, "steps"),
+		rapid.IntRange(1, 4).Draw(t, "names"))
 }
 
 // mutations each add a violation to a valid history, and report whether they found a place for it.
@@ -360,7 +365,8 @@ var mutations = map[string]func(History) bool{
 	"an overlap": func(h History) bool {
 		for _, a := range h.Holds {
 			for _, b := range h.Holds {
-				if a.Name == b.Name && a.From < b.From && b.From < b.Until && !h.affectedBy(a.Token, Break) && !h.affectedBy(b.Token, Break) {
+				if a.Name == b.Name && a.From < b.From && b.From < b.Until && !h.affectedBy(a.Token, Break) &&
+					!h.affectedBy(b.Token, Break) {
 					a.Until = b.From + 1
 					return true
 				}
@@ -371,7 +377,8 @@ var mutations = map[string]func(History) bool{
 	"a lost grant": func(h History) bool {
 		for _, b := range h.Holds {
 			for _, e := range h.Events {
-				if e.Kind == Renew && e.Outcome == Done && e.Token == b.Token && b.From < e.Invoke && e.Return < b.Until && !h.affectedBy(e.Token, Break) {
+				if e.Kind == Renew && e.Outcome == Done && e.Token == b.Token && b.From < e.Invoke &&
+					e.Return < b.Until && !h.affectedBy(e.Token, Break) {
 					e.Outcome = NotHeld
 					return true
 				}
@@ -382,7 +389,8 @@ var mutations = map[string]func(History) bool{
 	"a renewal after a break": func(h History) bool {
 		for _, b := range h.Events {
 			for _, e := range h.Events {
-				if b.Kind == Break && b.Outcome == Done && e.Kind == Renew && e.Outcome == NotHeld && e.Token == b.Token && b.returned < e.invoked && !h.affectedBy(e.Token, Reclaim) {
+				if b.Kind == Break && b.Outcome == Done && e.Kind == Renew && e.Outcome == NotHeld &&
+					e.Token == b.Token && b.returned < e.invoked && !h.affectedBy(e.Token, Reclaim) {
 					e.Outcome = Done
 					return true
 				}
@@ -392,7 +400,8 @@ var mutations = map[string]func(History) bool{
 	},
 	"a plain break that ends the lease": func(h History) bool {
 		for _, e := range h.Events {
-			if e.Kind == Break && e.Now && e.Outcome == Done && h.regrantedEarly(e.Token) && !h.affectedBy(e.Token, Release, Transfer) {
+			if e.Kind == Break && e.Now && e.Outcome == Done && h.regrantedEarly(e.Token) &&
+				!h.affectedBy(e.Token, Release, Transfer) {
 				for _, other := range h.Events {
 					if other.Token == e.Token {
 						other.Now = false
@@ -406,7 +415,8 @@ var mutations = map[string]func(History) bool{
 	"a lost reclaim": func(h History) bool {
 		for _, b := range h.Holds {
 			for _, e := range h.Events {
-				if e.Kind == Reclaim && e.Outcome == Done && e.Token == b.Token && e.Return < b.Until && !h.affectedBy(e.Token, Break) {
+				if e.Kind == Reclaim && e.Outcome == Done && e.Token == b.Token && e.Return < b.Until &&
+					!h.affectedBy(e.Token, Break) {
 					e.Outcome = NotHeld
 					return true
 				}
@@ -428,9 +438,11 @@ var mutations = map[string]func(History) bool{
 	"a reclaim after a newer grant": func(h History) bool {
 		for e, g := range h.superseded(h.Events) {
 			for _, first := range h.grants() {
-				if e.Kind == Acquire && e.Outcome == Held && e.Name == first.Name && e.Session == first.Session && first.Token < g.Token && !h.affectedBy(first.Token, Break) {
+				if e.Kind == Acquire && e.Outcome == Held && e.Name == first.Name && e.Session == first.Session &&
+					first.Token < g.Token && !h.affectedBy(first.Token, Break) {
 					*e = Event{
-						Kind: Reclaim, Client: e.Client, Session: e.Session, Name: e.Name, Token: first.Token, Epoch: tokens.MaxEpoch, Outcome: Done,
+						Kind: Reclaim, Client: e.Client, Session: e.Session, Name: e.Name, Token: first.Token,
+						Epoch: tokens.MaxEpoch, Outcome: Done,
 						Invoke: e.Invoke, Return: e.Return, invoked: e.invoked, returned: e.returned,
 					}
 					return true
@@ -441,7 +453,8 @@ var mutations = map[string]func(History) bool{
 	},
 	"a transfer without effect": func(h History) bool {
 		for _, e := range h.Events {
-			if e.Kind == Transfer && e.Outcome == Done && h.regrantedEarly(e.Token) && !h.affectedBy(e.Token, Break, Release) {
+			if e.Kind == Transfer && e.Outcome == Done && h.regrantedEarly(e.Token) &&
+				!h.affectedBy(e.Token, Break, Release) {
 				e.Outcome = NoEffect
 				return true
 			}
@@ -512,7 +525,8 @@ func TestSimulationCoversAllRequestKinds(t *testing.T) {
 			unknown++
 		}
 	}
-	if c := h.Counts(); c.Grants < 50 || c.Rejections < 20 || c.Transfers < 10 || c.Breaks < 20 || c.Reclaims < 20 || unknown < 100 || len(h.Holds) < 30 {
+	if c := h.Counts(); c.Grants < 50 || c.Rejections < 20 || c.Transfers < 10 || c.Breaks < 20 || c.Reclaims < 20 ||
+		unknown < 100 || len(h.Holds) < 30 {
 		t.Errorf("too little activity: %+v, %d unknown outcomes, %d holds", c, unknown, len(h.Holds))
 	}
 }

@@ -62,7 +62,8 @@ func (id Identity) Validate() error {
 	if err := ValidateName(id.Name); err != nil {
 		return err
 	}
-	if b, err := hex.DecodeString(id.Incarnation); err != nil || len(b) != 8 || hex.EncodeToString(b) != id.Incarnation {
+	if b, err := hex.DecodeString(id.Incarnation); err != nil || len(b) != 8 ||
+		hex.EncodeToString(b) != id.Incarnation {
 		return fmt.Errorf("invalid incarnation %.40q: want 16 lowercase hexadecimal digits", id.Incarnation)
 	}
 	for _, m := range id.Members {
@@ -80,7 +81,8 @@ func ValidateName(name string) error {
 		ok = ok && unicode.IsPrint(r) && r != ' ' && r != '/'
 	}
 	if !ok {
-		return fmt.Errorf("invalid node name %.40q: want 1 to %d bytes of printable UTF-8 without spaces or slashes", name, MaxName)
+		return fmt.Errorf("invalid node name %.40q: want 1 to %d bytes of printable UTF-8 without spaces or slashes",
+			name, MaxName)
 	}
 	return nil
 }

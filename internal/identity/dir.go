@@ -22,7 +22,8 @@ const (
 )
 
 // Remedy tells the operator what to do about a damaged data directory.
-const Remedy = "if files were moved, put them back (never restore an older copy); otherwise move the data directory away and restart to join as a new member"
+const Remedy = "if files were moved, put them back (never restore an older copy); " +
+	"otherwise move the data directory away and restart to join as a new member"
 
 // maxFile is the size limit for an identity file in bytes.
 const maxFile = 1 << 20
@@ -77,7 +78,8 @@ func (e *UnusableError) Unwrap() error { return e.Cause }
 type NameError struct{ Want, Found string }
 
 func (e *NameError) Error() string {
-	return fmt.Sprintf("the data directory belongs to node %q, not %q: use that name or another directory", e.Found, e.Want)
+	return fmt.Sprintf("the data directory belongs to node %q, not %q: use that name or another directory",
+		e.Found, e.Want)
 }
 
 // Is matches ErrName.
@@ -172,7 +174,9 @@ func (d *Dir) check(name string) error {
 	case !found && hasLog:
 		return &UnusableError{Dir: d.dir, Cause: fmt.Errorf("it has a log (%s) but no %s", LogFile, identityFile)}
 	case !found && hasSnapshots:
-		return &UnusableError{Dir: d.dir, Cause: fmt.Errorf("it has snapshots (%s) but no %s", SnapshotsDir, identityFile)}
+		return &UnusableError{
+			Dir: d.dir, Cause: fmt.Errorf("it has snapshots (%s) but no %s", SnapshotsDir, identityFile),
+		}
 	case !found:
 		return nil
 	}
@@ -198,7 +202,9 @@ func (d *Dir) Load() (Identity, bool, error) {
 		id, err = decode(b)
 	}
 	if err != nil {
-		return Identity{}, false, &UnusableError{Dir: d.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err)}
+		return Identity{}, false, &UnusableError{
+			Dir: d.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err),
+		}
 	}
 	return id, true, nil
 }

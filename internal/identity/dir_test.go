@@ -18,7 +18,9 @@ const helperDir = "COORDD_TEST_LOCK_DIR"
 func member() Identity {
 	id := New("a")
 	id.Cluster, id.Group, id.InitialVoters, id.FirstEpoch, id.StartCount = leases.NewID(), leases.NewID(), 3, 7, 4
-	id.Members = []Member{{"b.0123456789abcdef", "10.0.0.2:7420", 9, "aws", true}, {"c.0123456789abcdef", "10.0.0.3:7420", 1, "", false}}
+	id.Members = []Member{
+		{"b.0123456789abcdef", "10.0.0.2:7420", 9, "aws", true}, {"c.0123456789abcdef", "10.0.0.3:7420", 1, "", false},
+	}
 	return id
 }
 
@@ -101,7 +103,10 @@ func TestIdentitySurvivesReopen(t *testing.T) {
 }
 
 func TestEncodingIsIndentedJSON(t *testing.T) {
-	id := Identity{Name: "a", Incarnation: "00000000000000ff", StartCount: 1, Members: []Member{{ServerID: "b.01", Address: "10.0.0.2:7420", StartCount: 2}}}
+	id := Identity{
+		Name: "a", Incarnation: "00000000000000ff", StartCount: 1,
+		Members: []Member{{ServerID: "b.01", Address: "10.0.0.2:7420", StartCount: 2}},
+	}
 	got, err := encode(id)
 	if err != nil {
 		t.Fatal(err)
@@ -173,16 +178,51 @@ func TestOpenRejectsUnusableDirectory(t *testing.T) {
 		want    error
 		message []string
 	}{
-		{"log without identity", map[string]string{LogFile: "log"}, ErrUnusable, []string{LogFile, "no identity.json", "move the data directory away"}},
-		{"snapshots without identity", map[string]string{SnapshotsDir + "/1/meta.json": ""}, ErrUnusable, []string{SnapshotsDir, "no identity.json"}},
-		{"not JSON", map[string]string{identityFile: "name = a"}, ErrUnusable, []string{"identity.json cannot be read"}},
+		{
+			"log without identity",
+			map[string]string{LogFile: "log"},
+			ErrUnusable,
+			[]string{LogFile, "no identity.json", "move the data directory away"},
+		},
+		{
+			"snapshots without identity",
+			map[string]string{SnapshotsDir + "/1/meta.json": ""},
+			ErrUnusable,
+			[]string{SnapshotsDir, "no identity.json"},
+		},
+		{
+			"not JSON",
+			map[string]string{identityFile: "name = a"},
+			ErrUnusable,
+			[]string{"identity.json cannot be read"},
+		},
 		{"empty", map[string]string{identityFile: ""}, ErrUnusable, nil},
 		{"cut off", map[string]string{identityFile: good[:len(good)/2]}, ErrUnusable, nil},
 		{"trailing", map[string]string{identityFile: good + "{}"}, ErrUnusable, nil},
-		{"too long", map[string]string{identityFile: good + strings.Repeat(" ", maxFile)}, ErrUnusable, []string{"longer than"}},
-		{"newer version", map[string]string{identityFile: `{"version": 3, "soul": "x"}`}, ErrVersion, []string{"unknown version 3", "reads version 2"}},
-		{"unknown field", map[string]string{identityFile: strings.Replace(good, `"starts"`, `"begins"`, 1)}, ErrUnusable, []string{"begins"}},
-		{"bad incarnation", map[string]string{identityFile: encoded(Identity{Name: "a", Incarnation: "XYZ"})}, ErrUnusable, []string{"incarnation", "XYZ"}},
+		{
+			"too long",
+			map[string]string{identityFile: good + strings.Repeat(" ", maxFile)},
+			ErrUnusable,
+			[]string{"longer than"},
+		},
+		{
+			"newer version",
+			map[string]string{identityFile: `{"version": 3, "soul": "x"}`},
+			ErrVersion,
+			[]string{"unknown version 3", "reads version 2"},
+		},
+		{
+			"unknown field",
+			map[string]string{identityFile: strings.Replace(good, `"starts"`, `"begins"`, 1)},
+			ErrUnusable,
+			[]string{"begins"},
+		},
+		{
+			"bad incarnation",
+			map[string]string{identityFile: encoded(Identity{Name: "a", Incarnation: "XYZ"})},
+			ErrUnusable,
+			[]string{"incarnation", "XYZ"},
+		},
 		{"other name", map[string]string{identityFile: encoded(New("b"))}, ErrName, []string{`"a"`, `"b"`}},
 	}
 	for _, tt := range tests {

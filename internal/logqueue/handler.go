@@ -42,7 +42,8 @@ func (q *queue) logger(root slog.Handler) *slog.Logger {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.reportGap = func(lines uint64) error {
-		r := slog.NewRecord(time.Now(), slog.LevelWarn, "dropped log lines because the output was blocked or failing", 0)
+		r := slog.NewRecord(time.Now(), slog.LevelWarn,
+			"dropped log lines because the output was blocked or failing", 0)
 		r.Add("lines", lines)
 		return root.Handle(context.Background(), r)
 	}

@@ -31,7 +31,9 @@ type snapshot struct {
 }
 
 // Create starts a snapshot, which becomes visible when it is closed.
-func (s *Store) Create(v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (s *Store) Create(
+	v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport,
+) (raft.SnapshotSink, error) {
 	content := raft.NewInmemSnapshotStore()
 	sink, err := content.Create(v, index, term, config, configIndex, t)
 	if err != nil {

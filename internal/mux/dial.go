@@ -102,7 +102,8 @@ func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	}
 	err = readResponse(conn)
 	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("the server closed the connection after the handshake and may not support %s: %w", ProtoRaft, err)
+		return fmt.Errorf("the server closed the connection after the handshake and may not support %s: %w",
+			ProtoRaft, err)
 	}
 	return err
 }
@@ -145,7 +146,8 @@ func explain(err error) error {
 	case errors.As(err, &untrusted):
 		return errs.Errorf(ErrTLS, "the server's certificate was not issued by the configured CA")
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
-		return errs.Errorf(ErrTLS, "the server's certificate %q expired on %s", invalid.Cert.Subject, invalid.Cert.NotAfter.UTC().Format(time.RFC3339))
+		return errs.Errorf(ErrTLS, "the server's certificate %q expired on %s",
+			invalid.Cert.Subject, invalid.Cert.NotAfter.UTC().Format(time.RFC3339))
 	case errors.As(err, &rejected):
 		return errs.Errorf(errors.Join(ErrTLS, err), "%v", err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):

@@ -31,5 +31,6 @@ func VerifyMember(chains [][]*x509.Certificate) error {
 
 func forbidsServerAuth(ca *x509.Certificate) bool {
 	usages := ca.ExtKeyUsage
-	return len(usages) > 0 && !slices.Contains(usages, x509.ExtKeyUsageServerAuth) && !slices.Contains(usages, x509.ExtKeyUsageAny)
+	return len(usages) > 0 && !slices.Contains(usages, x509.ExtKeyUsageServerAuth) &&
+		!slices.Contains(usages, x509.ExtKeyUsageAny)
 }

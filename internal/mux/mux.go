@@ -211,7 +211,8 @@ func (m *Mux) open(conn net.Conn) {
 	conn.SetDeadline(time.Now().Add(openTimeout))
 	defer func() {
 		if p := recover(); p != nil {
-			m.cfg.Log.Error("opening a connection panicked", "remote", conn.RemoteAddr(), "panic", p, "stack", string(debug.Stack()))
+			m.cfg.Log.Error("opening a connection panicked", "remote", conn.RemoteAddr(), "panic", p,
+				"stack", string(debug.Stack()))
 			m.untrack(conn)
 			conn.Close()
 		}
@@ -264,7 +265,8 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
 	case bytes.HasPrefix(head, []byte(raftFamily)) && !hasPrefix(raftPreface, head):
-		m.log.Warn("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head), "err", errRaftVersion)
+		m.log.Warn("raft connection rejected", "remote", conn.RemoteAddr(), "protocol", string(head),
+			"err", errRaftVersion)
 		writeResponse(conn, errRaftVersion)
 		m.reject(conn)
 	case bytes.HasPrefix(head, tlsHandshake):
@@ -312,7 +314,8 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.log.Warn("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From, "to", hello.To, "err", err)
+		m.log.Warn("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From,
+			"to", hello.To, "err", err)
 		writeResponse(conn, err)
 		m.reject(raw)
 		return

@@ -113,7 +113,8 @@ func TestLongServerIDsAreRejected(t *testing.T) {
 	_, addr := start(t, func(mux.Hello) error { return errors.New("it arrived") })
 	long := strings.Repeat("n", 256)
 	for _, h := range []mux.Hello{{To: long}, {From: long}} {
-		if _, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, h); err == nil || !strings.Contains(err.Error(), "256 bytes exceeds the limit of 255") {
+		if _, err := mux.DialRaft(timeout(t, 10*time.Second), dialTCP, addr, nil, h); err == nil ||
+			!strings.Contains(err.Error(), "256 bytes exceeds the limit of 255") {
 			t.Errorf("got %v, want the limit", err)
 		}
 	}
@@ -123,7 +124,8 @@ func TestUnknownProtocolsAreClosed(t *testing.T) {
 	m, addr := start(t, func(mux.Hello) error { t.Error("an invalid hello reached AcceptRaft"); return nil })
 	for _, input := range []string{
 		"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "PRI * HTTP/1.0\r\n\r\n", "\x00", "\x16\x04", "PX",
-		"coordd-raft/2\n\xff\xff", "coordd-raft/2\n\x00\x00", "coordd-raft/2\n\x00\x02ab", "coordd-raft/2\n\x00\x23" + strings.Repeat("x", 35),
+		"coordd-raft/2\n\xff\xff", "coordd-raft/2\n\x00\x00", "coordd-raft/2\n\x00\x02ab",
+		"coordd-raft/2\n\x00\x23" + strings.Repeat("x", 35),
 	} {
 		conn, err := net.Dial("tcp", addr)
 		if err != nil {
@@ -196,10 +198,12 @@ func TestDialRaftHonorsItsContext(t *testing.T) {
 	cause := errors.New("enough")
 	canceled, cancel := context.WithCancelCause(t.Context())
 	time.AfterFunc(20*time.Millisecond, func() { cancel(cause) })
-	if _, err := mux.DialRaft(canceled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) || !strings.Contains(err.Error(), "no response to the handshake") {
+	if _, err := mux.DialRaft(canceled, dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, cause) ||
+		!strings.Contains(err.Error(), "no response to the handshake") {
 		t.Errorf("got %v, want a missing response and the cause", err)
 	}
-	if _, err := mux.DialRaft(timeout(t, 20*time.Millisecond), dialTCP, addr, nil, mux.Hello{}); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), addr) {
+	if _, err := mux.DialRaft(timeout(t, 20*time.Millisecond), dialTCP, addr, nil, mux.Hello{}); !errors.Is(err,
+		context.DeadlineExceeded) || !strings.Contains(err.Error(), addr) {
 		t.Errorf("got %v, want a timeout at %s", err, addr)
 	}
 }

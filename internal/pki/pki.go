@@ -58,7 +58,8 @@ func (f Files) exist() bool {
 func CreateCA(dir string, lifetime time.Duration) (Files, error) {
 	f := paths(dir, "ca")
 	if f.exist() {
-		return Files{}, errs.Errorf(leases.ErrInvalid, "%s or %s already exists; use that CA or another directory", f.Cert, f.Key)
+		return Files{}, errs.Errorf(leases.ErrInvalid, "%s or %s already exists; use that CA or another directory",
+			f.Cert, f.Key)
 	}
 	if err := os.MkdirAll(filepath.Dir(f.Cert), 0o700); err != nil {
 		return Files{}, errs.Errorf(leases.ErrInvalid, "%v", err)
@@ -85,13 +86,15 @@ func Client(dir, name string, lifetime time.Duration) (Files, error) {
 
 func issue(dir, name string, lifetime time.Duration, member bool, hosts []string) (Files, error) {
 	if !validName.MatchString(name) || strings.EqualFold(name, "ca") {
-		return Files{}, errs.Errorf(leases.ErrInvalid, `invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
+		return Files{}, errs.Errorf(leases.ErrInvalid,
+			`invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
 	}
 	f, cert := paths(dir, name), template(name, lifetime)
 	for _, host := range hosts {
 		switch ip := net.ParseIP(host); {
 		case hostaddr.Wildcard(host) || ip == nil && !validHost.MatchString(host):
-			return Files{}, errs.Errorf(leases.ErrInvalid, "invalid host %q: want a DNS name or IP address without a port or wildcard", host)
+			return Files{}, errs.Errorf(leases.ErrInvalid,
+				"invalid host %q: want a DNS name or IP address without a port or wildcard", host)
 		case ip != nil:
 			cert.IPAddresses = append(cert.IPAddresses, ip)
 		default:
@@ -101,9 +104,11 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	ca, err := tls.LoadX509KeyPair(f.CA, paths(dir, "ca").Key)
 	switch {
 	case err != nil:
-		return Files{}, errs.Errorf(leases.ErrInvalid, "cannot load the CA: %v; run coordd cert ca first, or set --dir", err)
+		return Files{}, errs.Errorf(leases.ErrInvalid,
+			"cannot load the CA: %v; run coordd cert ca first, or set --dir", err)
 	case !ca.Leaf.IsCA || time.Now().After(ca.Leaf.NotAfter):
-		return Files{}, errs.Errorf(leases.ErrInvalid, "%s has expired or is not a CA; run coordd cert ca in another directory", f.CA)
+		return Files{}, errs.Errorf(leases.ErrInvalid,
+			"%s has expired or is not a CA; run coordd cert ca in another directory", f.CA)
 	case cert.NotAfter.After(ca.Leaf.NotAfter):
 		cert.NotAfter = ca.Leaf.NotAfter
 	}
@@ -111,11 +116,14 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	if f.Renewed = f.exist(); f.Renewed {
 		old, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 		// A renewal must not give a client's key the rights of a member or of another name.
-		if err == nil && (old.Leaf.Subject.CommonName != name || slices.Contains(old.Leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) != member) {
+		if err == nil &&
+			(old.Leaf.Subject.CommonName != name ||
+				slices.Contains(old.Leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) != member) {
 			err = errors.New("it has another role or name")
 		}
 		if err != nil {
-			return Files{}, errs.Errorf(leases.ErrInvalid, "cannot renew %s: %v; choose another name, or remove it and %s", f.Cert, err, f.Key)
+			return Files{}, errs.Errorf(leases.ErrInvalid,
+				"cannot renew %s: %v; choose another name, or remove it and %s", f.Cert, err, f.Key)
 		}
 		key = old.PrivateKey.(crypto.Signer)
 		if member && len(hosts) == 0 {
@@ -129,7 +137,8 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if member {
 		if len(f.Hosts) == 0 {
-			return Files{}, errs.Errorf(leases.ErrInvalid, "member %q has no host; pass its advertised host with --host", name)
+			return Files{}, errs.Errorf(leases.ErrInvalid,
+				"member %q has no host; pass its advertised host with --host", name)
 		}
 		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}

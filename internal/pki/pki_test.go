@@ -53,7 +53,9 @@ func TestFilesWorkInHandshakes(t *testing.T) {
 	member := load(must(pki.Member(dir, "n1", time.Hour, "10.0.0.1", "n1.example.com")))
 	client := load(must(pki.Client(dir, "billing", time.Hour)))
 
-	for host, want := range map[string]bool{"10.0.0.1": true, "n1.example.com": true, "127.0.0.1": false, "localhost": false} {
+	for host, want := range map[string]bool{
+		"10.0.0.1": true, "n1.example.com": true, "127.0.0.1": false, "localhost": false,
+	} {
 		if err := member.CheckMember(host); (err == nil) != want {
 			t.Errorf("CheckMember(%q) = %v, want success: %v", host, err, want)
 		}

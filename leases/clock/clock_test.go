@@ -209,7 +209,8 @@ func TestWaitEndsAtDeadlineOrCancel(t *testing.T) {
 				ctx, cancel := context.WithCancelCause(t.Context())
 				timer := time.AfterFunc(c.cancel, func() { cancel(cause) })
 				defer timer.Stop()
-				if err := Wait(ctx, clock, clock.Now().Add(c.in)); !errors.Is(err, c.err) || (err == nil) != (c.err == nil) {
+				if err := Wait(ctx, clock, clock.Now().Add(c.in)); !errors.Is(err, c.err) ||
+					(err == nil) != (c.err == nil) {
 					t.Errorf("got %v, want %v", err, c.err)
 				}
 				within(t, "waited", time.Since(start), c.want, c.want)

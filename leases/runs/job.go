@@ -58,6 +58,7 @@ func (j Job) Warning() string {
 	case j.OtherSchedule == "":
 		return ""
 	}
-	return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers the same one, or it may run at the times of both",
+	return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; "+
+		"give all of its schedulers the same one, or it may run at the times of both",
 		j.Lease, j.Schedule, j.OtherSchedule)
 }

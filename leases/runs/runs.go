@@ -77,7 +77,8 @@ func (r Run) String() string {
 	case Started, Interrupted:
 		what, at = "has no result from the attempt started", r.StartedAt
 	}
-	return fmt.Sprintf("key %q %s at %s by %v with token %v", r.Key, what, at.UTC().Format(time.RFC3339), r.Owner, r.Token)
+	return fmt.Sprintf("key %q %s at %s by %v with token %v", r.Key, what, at.UTC().Format(time.RFC3339),
+		r.Owner, r.Token)
 }
 
 // Holder identifies a key and the holder of its job's lease.
@@ -98,8 +99,12 @@ func (h Holder) Validate() error {
 // ValidateKey returns a *leases.InvalidError unless key is 1 to MaxKey bytes of printable ASCII. It
 // may not start or end with a space, which would make two keys look the same.
 func ValidateKey(key string) error {
-	if key == "" || len(key) > MaxKey || key != strings.TrimSpace(key) || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%.40s", key), Want: fmt.Sprintf("1 to %d printable ASCII characters without outer spaces, such as 2026-12-25", MaxKey)}
+	if key == "" || len(key) > MaxKey || key != strings.TrimSpace(key) ||
+		strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return &leases.InvalidError{
+			Field: "key", Value: fmt.Sprintf("%.40s", key),
+			Want: fmt.Sprintf("1 to %d printable ASCII characters without outer spaces, such as 2026-12-25", MaxKey),
+		}
 	}
 	return nil
 }
@@ -115,7 +120,9 @@ type ListRequest struct {
 // Validate returns a *leases.InvalidError for the first invalid field.
 func (r ListRequest) Validate() error {
 	if r.Limit < 1 || r.Limit > MaxPage {
-		return &leases.InvalidError{Field: "limit", Value: strconv.Itoa(r.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage)}
+		return &leases.InvalidError{
+			Field: "limit", Value: strconv.Itoa(r.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage),
+		}
 	}
 	if err := ValidateKey(r.Key); r.Key != "" && err != nil {
 		return err

@@ -55,7 +55,9 @@ func TestNext(t *testing.T) {
 
 // These zones change by half an hour, at midnight, and in both hemispheres.
 func TestDailyJobHasOneKeyPerDayInEveryZone(t *testing.T) {
-	for _, zone := range strings.Fields("America/New_York Australia/Lord_Howe America/Santiago America/Havana Africa/Cairo") {
+	for _, zone := range strings.Fields(
+		"America/New_York Australia/Lord_Howe America/Santiago America/Havana Africa/Cairo",
+	) {
 		for _, clock := range []string{"0 0", "30 0", "45 1", "15 2", "30 23"} {
 			s := mustParse(t, "CRON_TZ="+zone+" "+clock+" * * *")
 			first, n := s.Next(at("2026-01-01 00:00:00")), 0
@@ -91,7 +93,10 @@ func TestDue(t *testing.T) {
 }
 
 func TestInvalidSchedules(t *testing.T) {
-	for _, expr := range []string{"", "* * * *", "60 * * * *", "0 0 30 2 *", "@every 1h", "@reboot", "TZ=Local 0 2 * * *", "TZ=Mars 0 2 * * *", "TZ=UTC", "H * * * *"} {
+	for _, expr := range []string{
+		"", "* * * *", "60 * * * *", "0 0 30 2 *", "@every 1h", "@reboot", "TZ=Local 0 2 * * *", "TZ=Mars 0 2 * * *",
+		"TZ=UTC", "H * * * *",
+	} {
 		if _, err := ParseSchedule(expr); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%q: got %v, want an invalid schedule", expr, err)
 		}

@@ -46,7 +46,9 @@ func BenchmarkApply(b *testing.B) {
 // This includes shard size accounting.
 func BenchmarkApplyWithShards(b *testing.B) {
 	table := filled(manyLeases)
-	if r := table.Apply(adopt(1, leases.Shards{Count: leases.MaxShards, Bytes: leases.MaxShardBytes})); r.Outcome != Adopted {
+	if r := table.Apply(
+		adopt(1, leases.Shards{Count: leases.MaxShards, Bytes: leases.MaxShardBytes}),
+	); r.Outcome != Adopted {
 		b.Fatal(r.Outcome)
 	}
 	ops := make([]Op, 1000)

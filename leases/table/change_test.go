@@ -12,7 +12,8 @@ import (
 
 func TestChangeOfMapsOutcomesToEvents(t *testing.T) {
 	held, successor := acquire("job", alice, try1), acquire("job", bob, try2)
-	successor.TTL, successor.Owner, successor.Attributes, successor.AcquiredAt = time.Minute, leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
+	successor.TTL, successor.Owner, successor.Attributes, successor.AcquiredAt = time.Minute,
+		leases.Owner{Label: "successor"}, []byte("v=2"), noon.Add(time.Hour)
 	for _, c := range []struct {
 		name   string
 		before []Op
@@ -34,16 +35,46 @@ func TestChangeOfMapsOutcomesToEvents(t *testing.T) {
 		{name: "absent", before: []Op{bootstrap(1)}, op: release("job", alice, token(1))},
 
 		{name: "granted", before: []Op{bootstrap(1)}, op: held, kind: leases.ChangeGranted, token: token(1), of: held},
-		{name: "released", before: []Op{bootstrap(1), held}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
-		{name: "expired", before: []Op{bootstrap(1), held}, op: expire("job", token(1)), kind: leases.ChangeExpired, token: token(1), free: true, of: held},
-		{name: "withdrawn", before: []Op{bootstrap(1), held}, op: withdraw("job", alice, try1), kind: leases.ChangeWithdrawn, token: token(1), free: true, of: held},
-		{name: "broken", before: []Op{bootstrap(1), held}, op: breakOp("job", token(1)), kind: leases.ChangeBroken, token: token(1), of: held},
-		{name: "broken again", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: breakOp("job", token(1))},
-		{name: "broken now", before: []Op{bootstrap(1), held}, op: breakNow("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
-		{name: "broken and expired", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: expire("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held},
-		{name: "broken and released", before: []Op{bootstrap(1), held, breakOp("job", token(1))}, op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held},
-		{name: "transferred", before: []Op{bootstrap(1), held}, op: transfer(alice, token(1), successor), kind: leases.ChangeTransferred, token: token(1), next: token(2), of: successor},
-		{name: "transferred twice", before: []Op{bootstrap(1), held, transfer(alice, token(1), successor)}, op: transfer(alice, token(1), successor)},
+		{
+			name: "released", before: []Op{bootstrap(1), held}, op: release("job", alice, token(1)),
+			kind: leases.ChangeReleased, token: token(1), free: true, of: held,
+		},
+		{
+			name: "expired", before: []Op{bootstrap(1), held}, op: expire("job", token(1)), kind: leases.ChangeExpired,
+			token: token(1), free: true, of: held,
+		},
+		{
+			name: "withdrawn", before: []Op{bootstrap(1), held}, op: withdraw("job", alice, try1),
+			kind: leases.ChangeWithdrawn, token: token(1), free: true, of: held,
+		},
+		{
+			name: "broken", before: []Op{bootstrap(1), held}, op: breakOp("job", token(1)), kind: leases.ChangeBroken,
+			token: token(1), of: held,
+		},
+		{
+			name: "broken again", before: []Op{bootstrap(1), held, breakOp("job", token(1))},
+			op: breakOp("job", token(1)),
+		},
+		{
+			name: "broken now", before: []Op{bootstrap(1), held}, op: breakNow("job", token(1)),
+			kind: leases.ChangeBroken, token: token(1), free: true, of: held,
+		},
+		{
+			name: "broken and expired", before: []Op{bootstrap(1), held, breakOp("job", token(1))},
+			op: expire("job", token(1)), kind: leases.ChangeBroken, token: token(1), free: true, of: held,
+		},
+		{
+			name: "broken and released", before: []Op{bootstrap(1), held, breakOp("job", token(1))},
+			op: release("job", alice, token(1)), kind: leases.ChangeReleased, token: token(1), free: true, of: held,
+		},
+		{
+			name: "transferred", before: []Op{bootstrap(1), held}, op: transfer(alice, token(1), successor),
+			kind: leases.ChangeTransferred, token: token(1), next: token(2), of: successor,
+		},
+		{
+			name: "transferred twice", before: []Op{bootstrap(1), held, transfer(alice, token(1), successor)},
+			op: transfer(alice, token(1), successor),
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := New(rules.Set{})
@@ -76,7 +107,8 @@ func TestChangeOfReportsFailedTransferAsRelease(t *testing.T) {
 	apply(table, bootstrap(1), acquire("job", alice, try1))
 	table.counter = tokens.MaxCounter
 	r := table.Apply(transfer(alice, token(1), acquire("job", bob, try2)))
-	if c, ok := ChangeOf(r, 3); !ok || c.Kind != leases.ChangeReleased || !c.Free || c.Token != token(1) || c.Next != 0 {
+	if c, ok := ChangeOf(r, 3); !ok || c.Kind != leases.ChangeReleased || !c.Free || c.Token != token(1) ||
+		c.Next != 0 {
 		t.Errorf("got %+v, %v, want a release of token %v", c, ok, token(1))
 	}
 }

@@ -13,7 +13,8 @@ import (
 )
 
 func TestCheckClassifiesTokens(t *testing.T) {
-	grants := func(more ...Op) []Op { return append([]Op{bootstrap(1), acquire("a", alice, try1)}, more...) } // a under token 1
+	// a under token 1
+	grants := func(more ...Op) []Op { return append([]Op{bootstrap(1), acquire("a", alice, try1)}, more...) }
 	for _, tt := range []struct {
 		what  string
 		ops   []Op
@@ -22,29 +23,106 @@ func TestCheckClassifiesTokens(t *testing.T) {
 		want  leases.CheckResult
 	}{
 		{"held", grants(), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
-		{"held and broken", grants(breakOp("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1), Broken: true}},
-		{"held through a bump", grants(bump(2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)}},
-		{"released", grants(release("a", alice, token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonReleased}},
-		{"expired", grants(expire("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonExpired}},
-		{"broken immediately", grants(breakNow("a", token(1))), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonBroken}},
-		{"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonWithdrawn}},
-		{"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
-		{"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonTransferred}},
-		{"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2), expire("a", token(2))), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
-		{"lower token of another name", []Op{bootstrap(1), acquire("b", bob, try2), acquire("a", alice, try1)}, "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2)}},
-		{"higher token of another name", grants(acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"higher token of another name, after release", grants(release("a", alice, token(1)), acquire("b", bob, try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{
+			"held and broken", grants(breakOp("a", token(1))), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1), Broken: true},
+		},
+		{
+			"held through a bump", grants(bump(2)), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenHeld, Newest: token(1)},
+		},
+		{
+			"released", grants(release("a", alice, token(1))), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonReleased},
+		},
+		{
+			"expired", grants(expire("a", token(1))), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonExpired},
+		},
+		{
+			"broken immediately", grants(breakNow("a", token(1))), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonBroken},
+		},
+		{
+			"withdrawn", grants(withdraw("a", alice, try1)), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1), Reason: leases.ReasonWithdrawn},
+		},
+		{
+			"released, then held by another", grants(release("a", alice, token(1)), acquire("a", bob, try2)), "a",
+			token(1),
+			leases.CheckResult{
+				TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased,
+			},
+		},
+		{
+			"transferred", grants(transfer(alice, token(1), acquire("a", bob, try2))), "a", token(1),
+			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonTransferred},
+		},
+		{
+			"superseded by one that has ended", grants(release("a", alice, token(1)), acquire("a", bob, try2),
+				expire("a", token(2))), "a", token(1), leases.CheckResult{
+				TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased,
+			},
+		},
+		{
+			"lower token of another name",
+			[]Op{bootstrap(1), acquire("b", bob, try2), acquire("a", alice, try1)},
+			"a",
+			token(1),
+			leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2)},
+		},
+		{
+			"higher token of another name", grants(acquire("b", bob, try2)), "a", token(2),
+			leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)},
+		},
+		{
+			"higher token of another name, after release", grants(release("a", alice, token(1)), acquire("b", bob,
+				try2)), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)},
+		},
 		{"name that was never held", grants(), "b", token(1), leases.CheckResult{TokenState: leases.TokenEnded}},
-		{"next token", grants(), "a", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
+		{
+			"next token", grants(), "a", token(2), leases.CheckResult{
+				TokenState: leases.TokenNeverIssued, Newest: token(1),
+			},
+		},
 		{"next token, free name", grants(), "b", token(2), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"token of the next epoch", grants(), "b", tokens.New(2, 0), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"maximum token", grants(), "a", tokens.Max, leases.CheckResult{TokenState: leases.TokenNeverIssued, Newest: token(1)}},
-		{"first token of a new epoch", grants(bump(2)), "b", tokens.New(2, 1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
-		{"earlier epoch, no history", grants(bump(2)), "b", token(7), leases.CheckResult{TokenState: leases.TokenEnded}},
-		{"earlier epoch, above the held token", grants(bump(2)), "a", token(7), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
-		{"fallback epoch before an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a", tokens.New(2, 8), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)}},
-		{"superseded by a lease with no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(1), leases.CheckResult{TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased}},
-		{"no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a", token(2), leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)}},
+		{
+			"token of the next epoch", grants(), "b", tokens.New(2, 0),
+			leases.CheckResult{TokenState: leases.TokenNeverIssued},
+		},
+		{
+			"maximum token", grants(), "a", tokens.Max, leases.CheckResult{
+				TokenState: leases.TokenNeverIssued, Newest: token(1),
+			},
+		},
+		{
+			"first token of a new epoch", grants(bump(2)), "b", tokens.New(2, 1),
+			leases.CheckResult{TokenState: leases.TokenNeverIssued},
+		},
+		{
+			"earlier epoch, no history", grants(bump(2)), "b", token(7),
+			leases.CheckResult{TokenState: leases.TokenEnded},
+		},
+		{
+			"earlier epoch, above the held token", grants(bump(2)), "a", token(7),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)},
+		},
+		{
+			"fallback epoch before an import", grants(release("a", alice, token(1)), importAll(3, 0)), "a",
+			tokens.New(2, 8),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(1)},
+		},
+		{
+			"superseded by a lease with no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2),
+				importAll(3, 0)), "a", token(1), leases.CheckResult{
+				TokenState: leases.TokenSuperseded, Newest: token(2), Reason: leases.ReasonReleased,
+			},
+		},
+		{
+			"no end record", grants(release("a", alice, token(1)), acquire("a", bob, try2), importAll(3, 0)), "a",
+			token(2),
+			leases.CheckResult{TokenState: leases.TokenEnded, Newest: token(2)},
+		},
 		{"not bootstrapped", nil, "a", token(1), leases.CheckResult{TokenState: leases.TokenNeverIssued}},
 	} {
 		table := New(rules.Set{})
@@ -69,16 +147,19 @@ func TestCheckClassifiesShardTokens(t *testing.T) {
 	old.Token = token(5)
 	table := OpenShard(rules.Set{}, Shard{Epoch: epoch, Leases: []*leases.Lease{old}}, index, shards, 1)
 	for n, want := range map[tokens.Token]leases.TokenState{
-		token(5): leases.TokenHeld, token(4): leases.TokenSuperseded, token(6): leases.TokenEnded, tokens.New(2, 1): leases.TokenEnded,
+		token(5): leases.TokenHeld, token(4): leases.TokenSuperseded, token(6): leases.TokenEnded,
+		tokens.New(2, 1):           leases.TokenEnded,
 		tokens.New(epoch, 4+index): leases.TokenNeverIssued, tokens.New(epoch+1, 0): leases.TokenNeverIssued,
 	} {
 		if got := table.Check("a", n); got.TokenState != want {
 			t.Errorf("token %v with a reclaimed lease: got %v, want %v", n, got.TokenState, want)
 		}
 	}
-	apply(table, with(release("a", alice, token(5)), func(op *Op) { op.Epoch = epoch }), with(acquire("a", bob, try2), func(op *Op) { op.Epoch = epoch }))
+	apply(table, with(release("a", alice, token(5)), func(op *Op) { op.Epoch = epoch }),
+		with(acquire("a", bob, try2), func(op *Op) { op.Epoch = epoch }))
 	for n, want := range map[tokens.Token]leases.TokenState{
-		token(5): leases.TokenSuperseded, tokens.New(epoch, 4+index): leases.TokenHeld, tokens.New(epoch, 5+index): leases.TokenNeverIssued, tokens.New(epoch, 8+index): leases.TokenNeverIssued,
+		token(5): leases.TokenSuperseded, tokens.New(epoch, 4+index): leases.TokenHeld,
+		tokens.New(epoch, 5+index): leases.TokenNeverIssued, tokens.New(epoch, 8+index): leases.TokenNeverIssued,
 	} {
 		if got := table.Check("a", n); got.TokenState != want {
 			t.Errorf("token %v with a new lease: got %v, want %v", n, got.TokenState, want)
@@ -164,7 +245,9 @@ func TestCheckAgreesWithGrantHistory(t *testing.T) {
 func (w *clusterModel) checkAll(t *rapid.T, name string) {
 	table := w.serving()
 	l, held := table.Get(name)
-	near := map[tokens.Token]bool{1: true, tokens.Max: true, tokens.New(table.Epoch()+1, 1): true, table.Newest(): true, table.Newest() + 1: true}
+	near := map[tokens.Token]bool{
+		1: true, tokens.Max: true, tokens.New(table.Epoch()+1, 1): true, table.Newest(): true, table.Newest() + 1: true,
+	}
 	for _, all := range w.granted {
 		for n := range all {
 			near[n-1], near[n], near[n+1] = true, true, true
@@ -172,13 +255,17 @@ func (w *clusterModel) checkAll(t *rapid.T, name string) {
 	}
 	for n := range near {
 		c := table.Check(name, n)
-		newer := slices.ContainsFunc(slices.Collect(maps.Keys(w.granted[name])), func(m tokens.Token) bool { return m > n })
+		newer := slices.ContainsFunc(slices.Collect(maps.Keys(w.granted[name])),
+			func(m tokens.Token) bool { return m > n })
 		holds := held && l.Token == n
 		ok := map[leases.TokenState]bool{
-			leases.TokenHeld: holds, leases.TokenSuperseded: newer && !holds, leases.TokenEnded: !holds, leases.TokenNeverIssued: !w.granted[name][n],
+			leases.TokenHeld: holds, leases.TokenSuperseded: newer && !holds, leases.TokenEnded: !holds,
+			leases.TokenNeverIssued: !w.granted[name][n],
 		}[c.TokenState]
-		if !ok || holds != (c.TokenState == leases.TokenHeld) || c.Newest != 0 && !w.granted[name][c.Newest] || c.Name != name || c.Token != n {
-			t.Fatalf("token %v of %q: got %+v, where %v were granted and %v is held (%v)", n, name, c, w.granted[name], l, held)
+		if !ok || holds != (c.TokenState == leases.TokenHeld) || c.Newest != 0 && !w.granted[name][c.Newest] ||
+			c.Name != name || c.Token != n {
+			t.Fatalf("token %v of %q: got %+v, where %v were granted and %v is held (%v)",
+				n, name, c, w.granted[name], l, held)
 		}
 		if n > table.Newest() && c.TokenState != leases.TokenNeverIssued {
 			t.Fatalf("future token %v of %q: got %+v", n, name, c)

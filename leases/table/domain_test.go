@@ -20,8 +20,10 @@ func TestDomainGrantsFromBlocksInOrder(t *testing.T) {
 		blocks []Block
 		want   []tokens.Token
 	}{
-		"empty block":          {[]Block{{}}, nil},
-		"strides":              {[]Block{a, {token(16), 2, 1}}, []tokens.Token{token(11), token(15), token(16), token(17)}},
+		"empty block": {[]Block{{}}, nil},
+		"strides": {
+			[]Block{a, {token(16), 2, 1}}, []tokens.Token{token(11), token(15), token(16), token(17)},
+		},
 		"duplicate or overlap": {[]Block{a, a, {token(15), 2, 1}}, []tokens.Token{token(11), token(15)}},
 		"delegation's token":   {[]Block{{token(10), 2, 1}}, nil},
 		"later epoch":          {[]Block{a, {later, 2, 1}, {token(20), 1, 1}}, []tokens.Token{later, later + 1}},
@@ -54,7 +56,8 @@ func TestDomainHoldsOnlyItsOwnNames(t *testing.T) {
 	table.AddBlock(Block{token(11), 9, 1})
 	ownName := func(op *Op) { op.Name = "@d/x" }
 	for _, op := range []Op{
-		acquire("job", alice, try1), acquire("@d", alice, try1), acquire("@dd/x", alice, try1), acquire("@e/x", alice, try1),
+		acquire("job", alice, try1), acquire("@d", alice, try1), acquire("@dd/x", alice, try1),
+		acquire("@e/x", alice, try1),
 		bump(2), with(delegate(alice, 0), ownName), with(reserve(alice, token(10), 1), ownName),
 	} {
 		if r := table.Apply(op); r.Outcome != Ignored {

@@ -16,7 +16,10 @@ import (
 
 // imported returns a lease for an import.
 func imported(name string, session leases.ID, token tokens.Token) *leases.Lease {
-	return &leases.Lease{Name: name, Session: session, Attempt: try1, Token: token, TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing"}, Attributes: []byte("v=1"), AcquiredAt: noon}
+	return &leases.Lease{
+		Name: name, Session: session, Attempt: try1, Token: token, TTL: 15 * time.Second,
+		Owner: leases.Owner{Label: "billing"}, Attributes: []byte("v=1"), AcquiredAt: noon,
+	}
 }
 
 // held lists a table's leases and tokens.
@@ -50,35 +53,113 @@ func TestImportOutcomes(t *testing.T) {
 		{name: "an empty part", before: begun, op: part(2), want: Staged, held: before, epoch: 1},
 		{name: "part of the same epoch", before: begun, op: part(1, a), want: StaleEpoch, held: before, epoch: 1},
 		{name: "part with no epoch", before: begun, op: part(0), want: StaleEpoch, held: before, epoch: 1},
-		{name: "part of the last epoch", before: begun, op: part(tokens.MaxEpoch, a), want: Staged, held: before, epoch: 1, staged: 1},
-		{name: "part beyond the last epoch", before: begun, op: part(tokens.MaxEpoch+1, a), want: TokensExhausted, held: before, epoch: 1},
-		{name: "second part", before: after(part(2, a)), op: part(2, b), want: Staged, held: before, epoch: 1, staged: 2},
-		{name: "the same part again", before: after(part(2, a, b)), op: part(2, a, b), want: Staged, held: before, epoch: 1, staged: 2},
-		{name: "part of a higher epoch", before: after(part(2, a, b)), op: part(3, b), want: Staged, held: before, epoch: 1, staged: 1},
-		{name: "part of a lower epoch", before: after(part(3, a)), op: part(2, b), want: StaleEpoch, held: before, epoch: 1, staged: 1},
-		{name: "part of a reserved name", before: after(part(2, a)), op: part(2, b, imported("@b/x", bob, token(2))), want: Ignored, held: before, epoch: 1, staged: 1},
-		{name: "part with a future token", before: begun, op: part(2, imported("b", bob, tokens.New(2, 0))), want: Ignored, held: before, epoch: 1},
-		{name: "part with a token of a former fallback", before: begun, op: part(3, imported("b", bob, tokens.New(2, 5))), want: Staged, held: before, epoch: 1, staged: 1},
+		{
+			name: "part of the last epoch", before: begun, op: part(tokens.MaxEpoch, a), want: Staged, held: before,
+			epoch: 1, staged: 1,
+		},
+		{
+			name: "part beyond the last epoch", before: begun, op: part(tokens.MaxEpoch+1, a), want: TokensExhausted,
+			held: before, epoch: 1,
+		},
+		{
+			name: "second part", before: after(part(2, a)), op: part(2, b), want: Staged, held: before,
+			epoch: 1, staged: 2,
+		},
+		{
+			name: "the same part again", before: after(part(2, a, b)), op: part(2, a, b), want: Staged, held: before,
+			epoch: 1, staged: 2,
+		},
+		{
+			name: "part of a higher epoch", before: after(part(2, a, b)), op: part(3, b), want: Staged, held: before,
+			epoch: 1, staged: 1,
+		},
+		{
+			name: "part of a lower epoch", before: after(part(3, a)), op: part(2, b), want: StaleEpoch, held: before,
+			epoch: 1, staged: 1,
+		},
+		{
+			name: "part of a reserved name", before: after(part(2, a)),
+			op: part(2, b, imported("@b/x", bob, token(2))), want: Ignored, held: before, epoch: 1, staged: 1,
+		},
+		{
+			name: "part with a future token", before: begun, op: part(2, imported("b", bob, tokens.New(2, 0))),
+			want: Ignored, held: before, epoch: 1,
+		},
+		{
+			name: "part with a token of a former fallback", before: begun,
+			op: part(3, imported("b", bob, tokens.New(2, 5))), want: Staged, held: before, epoch: 1, staged: 1,
+		},
 
-		{name: "import", before: after(part(2, a), part(2, b)), op: importAll(2, 2), want: Imported, held: []string{"a 1.1", "b 1.2"}, epoch: 2},
+		{
+			name: "import", before: after(part(2, a), part(2, b)), op: importAll(2, 2), want: Imported,
+			held: []string{"a 1.1", "b 1.2"}, epoch: 2,
+		},
 		{name: "import of nothing", before: begun, op: importAll(2, 0), want: Imported, epoch: 2},
-		{name: "import across many epochs", before: after(part(1025, a)), op: importAll(1025, 1), want: Imported, held: []string{"a 1.1"}, epoch: 1025},
-		{name: "import beyond the last epoch", before: begun, op: importAll(tokens.MaxEpoch+1, 0), want: TokensExhausted, held: before, epoch: 1},
-		{name: "import with a part missing", before: after(part(2, a)), op: importAll(2, 2), want: Mismatch, field: "count", held: before, epoch: 1, staged: 1},
-		{name: "import with a part too many", before: after(part(2, a, b)), op: importAll(2, 1), want: Mismatch, field: "count", held: before, epoch: 1, staged: 2},
-		{name: "import without its parts", before: after(part(3, a)), op: importAll(4, 1), want: Mismatch, field: "count", held: before, epoch: 1, staged: 1},
-		{name: "empty import discards older parts", before: after(part(3, a)), op: importAll(4, 0), want: Imported, epoch: 4},
-		{name: "empty import superseded by newer parts", before: after(part(3, a)), op: importAll(2, 0), want: StaleEpoch, held: before, epoch: 1, staged: 1},
-		{name: "import with a duplicate name", before: after(part(2, older), part(2, b), part(2, a)), op: importAll(2, 2), want: Imported, held: []string{"a 1.1", "b 1.2"}, epoch: 2},
-		{name: "import over a name that is held", before: after(part(2, imported("gone", bob, token(9)))), op: importAll(2, 1), want: Imported, held: []string{"gone 1.9"}, epoch: 2},
-		{name: "import twice", before: after(part(2, a), importAll(2, 1)), op: importAll(2, 1), want: StaleEpoch, held: []string{"a 1.1"}, epoch: 2},
-		{name: "import of nothing twice", before: after(importAll(2, 0)), op: importAll(2, 0), want: StaleEpoch, epoch: 2},
-		{name: "a part after its import", before: after(part(2, a), importAll(2, 1)), op: part(2, b), want: StaleEpoch, held: []string{"a 1.1"}, epoch: 2},
-		{name: "import after a bump", before: after(part(2, a), bump(2)), op: importAll(2, 1), want: StaleEpoch, held: before, epoch: 2},
+		{
+			name: "import across many epochs", before: after(part(1025, a)), op: importAll(1025, 1), want: Imported,
+			held: []string{"a 1.1"}, epoch: 1025,
+		},
+		{
+			name: "import beyond the last epoch", before: begun, op: importAll(tokens.MaxEpoch+1, 0),
+			want: TokensExhausted, held: before, epoch: 1,
+		},
+		{
+			name: "import with a part missing", before: after(part(2, a)), op: importAll(2, 2), want: Mismatch,
+			field: "count", held: before, epoch: 1, staged: 1,
+		},
+		{
+			name: "import with a part too many", before: after(part(2, a, b)), op: importAll(2, 1), want: Mismatch,
+			field: "count", held: before, epoch: 1, staged: 2,
+		},
+		{
+			name: "import without its parts", before: after(part(3, a)), op: importAll(4, 1), want: Mismatch,
+			field: "count", held: before, epoch: 1, staged: 1,
+		},
+		{
+			name: "empty import discards older parts", before: after(part(3, a)), op: importAll(4, 0),
+			want: Imported, epoch: 4,
+		},
+		{
+			name: "empty import superseded by newer parts", before: after(part(3, a)), op: importAll(2, 0),
+			want: StaleEpoch, held: before, epoch: 1, staged: 1,
+		},
+		{
+			name: "import with a duplicate name", before: after(part(2, older), part(2, b), part(2, a)),
+			op: importAll(2, 2), want: Imported, held: []string{"a 1.1", "b 1.2"}, epoch: 2,
+		},
+		{
+			name: "import over a name that is held", before: after(part(2, imported("gone", bob, token(9)))),
+			op: importAll(2, 1), want: Imported, held: []string{"gone 1.9"}, epoch: 2,
+		},
+		{
+			name: "import twice", before: after(part(2, a), importAll(2, 1)), op: importAll(2, 1), want: StaleEpoch,
+			held: []string{"a 1.1"}, epoch: 2,
+		},
+		{
+			name: "import of nothing twice", before: after(importAll(2, 0)), op: importAll(2, 0),
+			want: StaleEpoch, epoch: 2,
+		},
+		{
+			name: "a part after its import", before: after(part(2, a), importAll(2, 1)), op: part(2, b),
+			want: StaleEpoch, held: []string{"a 1.1"}, epoch: 2,
+		},
+		{
+			name: "import after a bump", before: after(part(2, a), bump(2)), op: importAll(2, 1), want: StaleEpoch,
+			held: before, epoch: 2,
+		},
 		{name: "a bump beyond the parts", before: after(part(2, a)), op: bump(5), want: Bumped, held: before, epoch: 5},
-		{name: "bump below the staged epoch", before: after(part(4, a)), op: bump(3), want: Bumped, held: before, epoch: 3, staged: 1},
-		{name: "import after a lower bump", before: after(part(4, a), bump(3)), op: importAll(4, 1), want: Imported, held: []string{"a 1.1"}, epoch: 4},
-		{name: "a bump after the import", before: after(part(2, a), importAll(2, 1)), op: bump(2), want: StaleEpoch, held: []string{"a 1.1"}, epoch: 2},
+		{
+			name: "bump below the staged epoch", before: after(part(4, a)), op: bump(3), want: Bumped, held: before,
+			epoch: 3, staged: 1,
+		},
+		{
+			name: "import after a lower bump", before: after(part(4, a), bump(3)), op: importAll(4, 1), want: Imported,
+			held: []string{"a 1.1"}, epoch: 4,
+		},
+		{
+			name: "a bump after the import", before: after(part(2, a), importAll(2, 1)), op: bump(2), want: StaleEpoch,
+			held: []string{"a 1.1"}, epoch: 2,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := New(rules.Set{})
@@ -134,10 +215,12 @@ func TestImportKeepsLeases(t *testing.T) {
 	if r := table.Apply(with(acquire("job", bob, try1), inEpoch5)); r.Outcome != Mismatch {
 		t.Errorf("a retry of the attempt: got %v, want it recognized", r.Outcome)
 	}
-	if r := table.Apply(with(acquire("new", bob, try2), inEpoch5)); r.Outcome != Granted || r.Lease.Token != tokens.New(5, 1) {
+	if r := table.Apply(with(acquire("new", bob, try2), inEpoch5)); r.Outcome != Granted ||
+		r.Lease.Token != tokens.New(5, 1) {
 		t.Errorf("the next grant: got %v of %+v", r.Outcome, r.Lease)
 	}
-	if r := table.Apply(with(expire("job", tokens.New(4, 7)), inEpoch5)); r.Outcome != Freed || r.End.Reason != leases.ReasonBroken {
+	if r := table.Apply(with(expire("job", tokens.New(4, 7)), inEpoch5)); r.Outcome != Freed ||
+		r.End.Reason != leases.ReasonBroken {
 		t.Errorf("its expiry: got %v, %+v, want it broken", r.Outcome, r.End)
 	}
 }
@@ -174,13 +257,18 @@ func TestImportDropsContradictedEndRecords(t *testing.T) {
 	}
 	apply(table, acquire("other", alice, try1), release("other", alice, token(6)))
 	apply(table, part(3, imported("job", alice, token(4))), importAll(3, 1))
-	want := []leases.EndRecord{{Name: "job", Token: token(3), Reason: leases.ReasonReleased, Next: token(4)}, {Name: "other", Token: token(6), Reason: leases.ReasonReleased}}
+	want := []leases.EndRecord{
+		{Name: "job", Token: token(3), Reason: leases.ReasonReleased, Next: token(4)},
+		{Name: "other", Token: token(6), Reason: leases.ReasonReleased},
+	}
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	inEpoch3 := func(op *Op) { op.Epoch = 3 }
 	apply(table, with(release("job", alice, token(4)), inEpoch3), with(acquire("job", bob, try1), inEpoch3))
-	want = append(want, leases.EndRecord{Name: "job", Token: token(4), Reason: leases.ReasonReleased, Next: tokens.New(3, 1)})
+	want = append(want, leases.EndRecord{
+		Name: "job", Token: token(4), Reason: leases.ReasonReleased, Next: tokens.New(3, 1),
+	})
 	if got := table.ended.list(); !slices.Equal(got, want) {
 		t.Errorf("after its end: got %+v, want %+v", got, want)
 	}
@@ -222,7 +310,8 @@ func TestImportIgnoresShardLimit(t *testing.T) {
 func TestAdoptCountsStagedLeases(t *testing.T) {
 	table := New(rules.Set{})
 	shards := leases.Shards{Count: 2, Bytes: leases.MinShardBytes}
-	apply(table, bootstrap(1), part(3, imported("a", alice, token(1)), imported("b", alice, token(2))), adopt(1, shards), part(3, imported("c", alice, token(3))))
+	apply(table, bootstrap(1), part(3, imported("a", alice, token(1)), imported("b", alice, token(2))),
+		adopt(1, shards), part(3, imported("c", alice, token(3))))
 	if r := table.Apply(importAll(3, 3)); r.Outcome != Imported {
 		t.Fatalf("got %v", r.Outcome)
 	}

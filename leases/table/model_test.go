@@ -129,7 +129,8 @@ func (m *model) fits(op Op) bool {
 func validOp(op Op) bool {
 	name := len(op.Name) > 0 && len(op.Name) <= 512
 	token := op.Token > 0 && op.Token < 1<<53
-	terms := op.TTL > 0 && op.TTL%1e6 == 0 && op.TTL/1e6 < 1<<32 && len(op.Attributes) <= 512 && len(op.Owner.Label) <= 128
+	terms := op.TTL > 0 && op.TTL%1e6 == 0 && op.TTL/1e6 < 1<<32 && len(op.Attributes) <= 512 &&
+		len(op.Owner.Label) <= 128
 	shards := op.Shards.Count > 0 && op.Shards.Count <= 4096 && op.Shards.Bytes >= 1024 && op.Shards.Bytes <= 256*1024
 	switch op.Kind {
 	case KindBootstrap:
@@ -141,7 +142,8 @@ func validOp(op Op) bool {
 	case KindRelease, KindRenew:
 		return name && token && op.Session != leases.ID{}
 	case KindTransfer:
-		return name && token && terms && op.Session != leases.ID{} && op.Successor != leases.ID{} && op.Attempt != leases.ID{}
+		return name && token && terms && op.Session != leases.ID{} && op.Successor != leases.ID{} &&
+			op.Attempt != leases.ID{}
 	case KindReclaim:
 		return name && token && terms && op.Session != leases.ID{}
 	case KindDelegate:
@@ -154,7 +156,8 @@ func validOp(op Op) bool {
 		return shards
 	case KindImportPart:
 		return !slices.ContainsFunc(op.Leases, func(l *leases.Lease) bool {
-			return l.Name == "" || l.Session == leases.ID{} || l.Token == 0 || l.Token >= 1<<53 || l.TTL <= 0 || l.TTL%1e6 != 0 || len(l.Attributes) > 512
+			return l.Name == "" || l.Session == leases.ID{} || l.Token == 0 || l.Token >= 1<<53 || l.TTL <= 0 ||
+				l.TTL%1e6 != 0 || len(l.Attributes) > 512
 		})
 	}
 	return op.Kind == KindBump || op.Kind == KindImport
@@ -324,12 +327,16 @@ func (m *model) reclaim(op Op) Result {
 		l = m.held[at]
 		return Result{Outcome: Rejected, Lease: &l}
 	case m.held[at].Broken:
-		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token, Reason: leases.ReasonBroken}}
+		return Result{
+			Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token, Reason: leases.ReasonBroken},
+		}
 	default:
 		m.held[at].Stamp = m.shard.stamp
 		l = m.held[at]
 	}
-	m.ended = slices.DeleteFunc(m.ended, func(e leases.EndRecord) bool { return e.Name == l.Name && e.Token >= l.Token })
+	m.ended = slices.DeleteFunc(m.ended, func(e leases.EndRecord) bool {
+		return e.Name == l.Name && e.Token >= l.Token
+	})
 	m.revision++
 	return Result{Outcome: Reclaimed, Lease: &l}
 }
@@ -488,7 +495,8 @@ func (m *model) block(n uint32) (b Block) {
 func (m *model) grant(op Op, session leases.ID) leases.Lease {
 	m.counter++
 	l := leases.Lease{
-		Name: op.Name, Session: session, Attempt: op.Attempt, Token: tokens.Token(m.epoch*(1<<32) + m.number(m.counter)), TTL: op.TTL,
+		Name: op.Name, Session: session, Attempt: op.Attempt,
+		Token: tokens.Token(m.epoch*(1<<32) + m.number(m.counter)), TTL: op.TTL,
 		Owner: op.Owner, Attributes: op.Attributes, AcquiredAt: storedTime(op.AcquiredAt), Stamp: m.revision,
 	}
 	if m.shard != nil {
@@ -524,24 +532,37 @@ func storedTime(at time.Time) time.Time {
 }
 
 var (
-	someNames  = mostly([]string{"a", "b", "@a"}, []string{"c", "d", "", "@", "@b", "@a/x", "@a b", "a@", "ä", "\x00", "\xff"})
+	someNames = mostly([]string{"a", "b", "@a"},
+		[]string{"c", "d", "", "@", "@b", "@a/x", "@a b", "a@", "ä", "\x00", "\xff"})
 	someIDs    = mostly([]leases.ID{{1}}, []leases.ID{{2}, {15: 1}, {}})
 	someTTLs   = mostly([]time.Duration{5 * time.Second}, []time.Duration{time.Minute, time.Millisecond, 0, -1, 1})
 	someOwners = mostly([]leases.Owner{{Label: "x"}}, []leases.Owner{{}, {Site: "s", Host: "h", PID: 1}})
 	someBytes  = mostly([][]byte{nil}, [][]byte{{}, {1}, make([]byte, 512), make([]byte, 513)})
 	someTimes  = rapid.SampledFrom([]time.Time{{}, noon, noon.Add(1234567), time.Unix(0, 0), time.Unix(-5, 0)})
 	someKinds  = mostly(
-		[]Kind{KindAcquire, KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindImportPart, KindImport, KindDelegate, KindDelegate, KindReserve},
+		[]Kind{
+			KindAcquire, KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer,
+			KindTransfer, KindImportPart, KindImport, KindDelegate, KindDelegate, KindReserve,
+		},
 		[]Kind{KindBump, KindAdopt, KindAdopt, KindBootstrap, KindRenew, KindReclaim, 0, KindReserve + 1})
 	someShardKinds = mostly(
 		[]Kind{
-			KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer, KindRenew, KindRenew,
+			KindAcquire, KindAcquire, KindWithdraw, KindRelease, KindExpire, KindBreak, KindTransfer, KindTransfer,
+			KindRenew, KindRenew,
 			KindReclaim, KindReclaim, KindReclaim, KindDelegate, KindDelegate, KindReserve,
 		},
 		[]Kind{KindBump, KindAdopt, KindBootstrap, KindImportPart, KindImport, 0, KindReserve + 1})
 	someLimits      = rapid.SampledFrom([]uint64{1 << 32, 3 << 30}) // of the counter, for grants and blocks
 	someVoterCounts = mostly([]uint32{1, 3}, []uint32{0})
-	someShards      = mostly([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}, []leases.Shards{{Count: 2, Bytes: 1025}, {}, {Count: 0, Bytes: 1024}, {Count: 4097, Bytes: 1024}, {Count: 1, Bytes: 1023}, {Count: 1, Bytes: 256*1024 + 1}})
+	someShards      = mostly([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}},
+		[]leases.Shards{
+			{Count: 2, Bytes: 1025},
+			{},
+			{Count: 0, Bytes: 1024},
+			{Count: 4097, Bytes: 1024},
+			{Count: 1, Bytes: 1023},
+			{Count: 1, Bytes: 256*1024 + 1},
+		})
 )
 
 // mostly usually draws from often, and occasionally from seldom.
@@ -564,7 +585,9 @@ func someEpoch(t *rapid.T, kind Kind, m *model) uint32 {
 		}
 		fallthrough
 	case KindBootstrap, KindBump:
-		return rapid.SampledFrom([]uint32{now + 1, now + 1, now + 3, now + 1024, now, 0, 1, tokens.MaxEpoch, tokens.MaxEpoch + 1}).Draw(t, "new epoch")
+		return rapid.SampledFrom([]uint32{
+			now + 1, now + 1, now + 3, now + 1024, now, 0, 1, tokens.MaxEpoch, tokens.MaxEpoch + 1,
+		}).Draw(t, "new epoch")
 	}
 	return now - mostly([]uint32{0}, []uint32{0, 1}).Draw(t, "epochs ago")
 }
@@ -575,10 +598,14 @@ func someOp(t *rapid.T, m *model) Op {
 		kinds = someShardKinds
 	}
 	op := Op{
-		Kind: kinds.Draw(t, "kind"), Name: someNames.Draw(t, "name"), Session: someIDs.Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"),
-		TTL: someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"), Attributes: someBytes.Draw(t, "attributes"), AcquiredAt: someTimes.Draw(t, "timestamp"),
-		Successor: someIDs.Draw(t, "successor"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"), InitialVoters: someVoterCounts.Draw(t, "initial voters"),
-		Shards: someShards.Draw(t, "shards"),
+		Kind: kinds.Draw(t, "kind"), Name: someNames.Draw(t, "name"), Session: someIDs.Draw(t, "session"),
+		Attempt: someIDs.Draw(t, "attempt"),
+		TTL:     someTTLs.Draw(t, "ttl"), Owner: someOwners.Draw(t, "owner"),
+		Attributes: someBytes.Draw(t, "attributes"),
+		AcquiredAt: someTimes.Draw(t, "timestamp"),
+		Successor:  someIDs.Draw(t, "successor"), Now: rapid.Bool().Draw(t, "now"), Cluster: someIDs.Draw(t, "cluster"),
+		InitialVoters: someVoterCounts.Draw(t, "initial voters"),
+		Shards:        someShards.Draw(t, "shards"),
 	}
 	op.Epoch = someEpoch(t, op.Kind, m)
 	if op.Kind == KindDelegate || op.Kind == KindReserve {
@@ -637,9 +664,11 @@ func someLease(t *rapid.T, m *model, op Op) *leases.Lease {
 	op.Name = mostly([]string{"a", "b", "c", "d", "e", "f"}, []string{"@a", "@a/x", ""}).Draw(t, "name")
 	op.Kind = KindImportPart
 	return &leases.Lease{
-		Name: op.Name, Session: mostly([]leases.ID{{1}, {2}}, []leases.ID{{}}).Draw(t, "session"), Attempt: someIDs.Draw(t, "attempt"), Token: someToken(t, m, op),
-		TTL: mostly([]time.Duration{5 * time.Second, time.Minute}, []time.Duration{0}).Draw(t, "ttl"), Owner: op.Owner, Broken: rapid.Bool().Draw(t, "broken"),
-		Stamp: rapid.Uint64().Draw(t, "old stamp"),
+		Name: op.Name, Session: mostly([]leases.ID{{1}, {2}}, []leases.ID{{}}).Draw(t, "session"),
+		Attempt: someIDs.Draw(t, "attempt"), Token: someToken(t, m, op),
+		TTL: mostly([]time.Duration{5 * time.Second, time.Minute}, []time.Duration{0}).Draw(t, "ttl"), Owner: op.Owner,
+		Broken: rapid.Bool().Draw(t, "broken"),
+		Stamp:  rapid.Uint64().Draw(t, "old stamp"),
 	}
 }
 
@@ -698,7 +727,8 @@ func compareSums(t *rapid.T, table *Table, m *model) {
 		}
 	}
 	newest := tokens.Token(m.epoch<<32 + m.number(m.counter))
-	if table.MaxTTL() != longest || !slices.Equal(table.Fill(), fill) || table.Shards() != m.shards || table.Newest() != newest {
+	if table.MaxTTL() != longest || !slices.Equal(table.Fill(), fill) || table.Shards() != m.shards ||
+		table.Newest() != newest {
 		t.Fatalf("got longest ttl %v, fill %v of %v, newest token %v, want %v, %v of %v, %v",
 			table.MaxTTL(), table.Fill(), table.Shards(), table.Newest(), longest, fill, m.shards, newest)
 	}
@@ -760,7 +790,9 @@ func TestTableMatchesModel(t *testing.T) {
 		const kept = 3
 		m, table, twin := &model{historySize: kept}, newTable(kept), newTable(kept)
 		if op := bootstrap(someEpoch(t, KindBootstrap, m)); rapid.IntRange(0, 9).Draw(t, "not bootstrapped") > 0 {
-			op.Shards = rapid.SampledFrom([]leases.Shards{{}, {Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}).Draw(t, "shards")
+			op.Shards = rapid.SampledFrom([]leases.Shards{{}, {Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}}).Draw(
+				t, "shards",
+			)
 			table.Apply(op)
 			twin.Apply(op)
 			m.apply(op)
@@ -797,8 +829,14 @@ func TestTableMatchesModel(t *testing.T) {
 // This also round-trips ops and the register, and moves the shard to later epochs.
 func TestShardMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		shards := rapid.SampledFrom([]leases.Shards{{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}, {Count: 3, Bytes: 2048}}).Draw(t, "shards")
-		m := &model{historySize: maxEndRecords, shards: shards, shard: &modelShard{index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1}}
+		shards := rapid.SampledFrom([]leases.Shards{
+			{Count: 1, Bytes: 1024}, {Count: 2, Bytes: 1024}, {Count: 3, Bytes: 2048},
+		}).Draw(t, "shards")
+		m := &model{
+			historySize: maxEndRecords, shards: shards, shard: &modelShard{
+				index: rapid.Uint32Range(0, shards.Count-1).Draw(t, "index"), stamp: 1,
+			},
+		}
 		if rapid.Bool().Draw(t, "moved") {
 			m.epoch = 2
 			if rapid.Bool().Draw(t, "late") {
@@ -881,10 +919,16 @@ func TestTokensStrictlyIncrease(t *testing.T) {
 
 func TestLargestRequestIsValidOp(t *testing.T) {
 	op := Op{
-		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1, TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes),
-		Owner: leases.Owner{Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel), Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32},
+		Kind: KindAcquire, Epoch: 1, Name: strings.Repeat("n", leases.MaxName), Session: alice, Attempt: try1,
+		TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes),
+		Owner: leases.Owner{
+			Label: strings.Repeat("l", leases.MaxLabel), Site: strings.Repeat("s", leases.MaxLabel),
+			Host: strings.Repeat("h", leases.MaxLabel), PID: math.MaxUint32,
+		},
 	}
-	c := leases.AcquireRequest{Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes}
+	c := leases.AcquireRequest{
+		Name: op.Name, Attempt: op.Attempt, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
+	}
 	if err := c.Validate(); err != nil {
 		t.Errorf("request: got %v", err)
 	}

@@ -129,11 +129,13 @@ func (op Op) Validate() error {
 func (op *Op) invalid() *leases.InvalidError {
 	switch op.Kind {
 	case KindBootstrap:
-		return firstError(required("cluster", op.Cluster), positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
+		return firstError(required("cluster", op.Cluster),
+			positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
 	case KindBump, KindImport:
 		return nil
 	case KindAcquire:
-		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt), op.invalidLeaseFields())
+		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
+			op.invalidLeaseFields())
 	case KindWithdraw:
 		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt))
 	case KindRelease, KindRenew:
@@ -145,11 +147,14 @@ func (op *Op) invalid() *leases.InvalidError {
 			nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
 			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidLeaseFields())
 	case KindReclaim:
-		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), op.invalidLeaseFields())
+		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
+			op.invalidLeaseFields())
 	case KindDelegate:
-		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt), positiveToken(max(op.Token, 1)), op.invalidLeaseFields())
+		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
+			positiveToken(max(op.Token, 1)), op.invalidLeaseFields())
 	case KindReserve:
-		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token), positive("count", uint64(op.Count), MaxBlock))
+		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
+			positive("count", uint64(op.Count), MaxBlock))
 	case KindImportPart:
 		return op.invalidPart()
 	case KindAdopt:
@@ -165,8 +170,10 @@ func (op *Op) invalidLeaseFields() *leases.InvalidError {
 
 func invalidLeaseFields(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
 	return firstError(
-		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0, leases.MaxLabel),
-		size("owner host", len(o.Host), 0, leases.MaxLabel), size("attributes", len(attributes), 0, leases.MaxAttributes))
+		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0,
+			leases.MaxLabel),
+		size("owner host", len(o.Host), 0, leases.MaxLabel), size("attributes", len(attributes), 0,
+			leases.MaxAttributes))
 }
 
 func (op *Op) invalidShards() *leases.InvalidError {
@@ -178,7 +185,9 @@ func (op *Op) invalidShards() *leases.InvalidError {
 
 func (op *Op) invalidPart() *leases.InvalidError {
 	if len(op.Leases) > MaxPart {
-		return &leases.InvalidError{Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart)}
+		return &leases.InvalidError{
+			Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart),
+		}
 	}
 	for _, l := range op.Leases {
 		if err := invalidLease(l); err != nil {
@@ -213,7 +222,9 @@ func required(field string, id leases.ID) *leases.InvalidError {
 
 func size(field string, n, minimum, limit int) *leases.InvalidError {
 	if n < minimum || n > limit {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", minimum, limit)}
+		return &leases.InvalidError{
+			Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", minimum, limit),
+		}
 	}
 	return nil
 }
@@ -227,7 +238,9 @@ func positive(field string, n, limit uint64) *leases.InvalidError {
 
 func wholeTTL(d time.Duration) *leases.InvalidError {
 	if d <= 0 || d > maxOpTTL || d%time.Millisecond != 0 {
-		return &leases.InvalidError{Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL)}
+		return &leases.InvalidError{
+			Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL),
+		}
 	}
 	return nil
 }
@@ -287,9 +300,12 @@ const (
 )
 
 var outcomes = [...]string{
-	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "rejected", TokensExhausted: "tokens exhausted",
-	Freed: "freed", Absent: "absent", Bootstrapped: "bootstrapped", Bumped: "bumped", StaleEpoch: "stale epoch", NotBootstrapped: "not bootstrapped",
-	Marked: "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
+	Ignored: "ignored", Granted: "granted", Repeated: "repeated", Mismatch: "mismatch", Rejected: "rejected",
+	TokensExhausted: "tokens exhausted",
+	Freed:           "freed", Absent: "absent", Bootstrapped: "bootstrapped", Bumped: "bumped",
+	StaleEpoch:      "stale epoch",
+	NotBootstrapped: "not bootstrapped",
+	Marked:          "marked", Transferred: "transferred", Staged: "staged", Imported: "imported", Adopted: "adopted",
 	Renewed: "renewed", Reclaimed: "reclaimed", ShardFull: "shard full", Closed: "closed", Reserved: "reserved",
 }
 
@@ -315,15 +331,21 @@ func invalidLease(l *leases.Lease) *leases.InvalidError {
 	if l == nil {
 		return &leases.InvalidError{Field: "lease", Value: "none", Want: "a lease"}
 	}
-	return firstError(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token), invalidLeaseFields(l.TTL, l.Owner, l.Attributes))
+	return firstError(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token),
+		invalidLeaseFields(l.TTL, l.Owner, l.Attributes))
 }
 
 func invalidShards(s leases.Shards) *leases.InvalidError {
 	switch {
 	case s.Count < 1 || s.Count > leases.MaxShards:
-		return &leases.InvalidError{Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards)}
+		return &leases.InvalidError{
+			Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards),
+		}
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return &leases.InvalidError{Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)}
+		return &leases.InvalidError{
+			Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d",
+				leases.MinShardBytes, leases.MaxShardBytes),
+		}
 	}
 	return nil
 }

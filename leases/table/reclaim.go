@@ -26,7 +26,8 @@ func (t *Table) reclaim(op *Op) Result {
 		return Result{Outcome: Ignored}
 	case t.shard.closed:
 		return Result{Outcome: Closed}
-	case t.rules.On(rules.ReclaimEarlier) && op.Token.Epoch() >= t.epoch: // only the shard itself issues this epoch's tokens
+	// only the shard itself issues this epoch's tokens
+	case t.rules.On(rules.ReclaimEarlier) && op.Token.Epoch() >= t.epoch:
 		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	}
 	l, ok := t.Get(op.Name)

@@ -120,9 +120,11 @@ func appendText(b []byte, s string) []byte {
 }
 
 // leaseCost is the encoded size of a lease with empty strings and maximal numbers, plus a comma.
-const leaseCost = len(`{"name":"","holder":"0123456789abcdef0123456789abcdef","token":9007199254740991,"ttl_ms":4294967295,` +
-	`"attempt":"0123456789abcdef0123456789abcdef","stamp":18446744073709551615,"broken":true,` +
-	`"owner":{"label":"","site":"","host":"","pid":4294967295},"attributes":"","acquired_at":"2006-01-02T15:04:05.000Z"},`)
+const leaseCost = len(
+	`{"name":"","holder":"0123456789abcdef0123456789abcdef","token":9007199254740991,"ttl_ms":4294967295,` +
+		`"attempt":"0123456789abcdef0123456789abcdef","stamp":18446744073709551615,"broken":true,` +
+		`"owner":{"label":"","site":"","host":"","pid":4294967295},"attributes":"","acquired_at":"2006-01-02T15:04:05.000Z"},`,
+)
 
 // cost returns the maximum encoded size of a lease, which renewing or breaking it never exceeds.
 // The result decides whether a grant succeeds, so it must be the same in every release (W9). Any
@@ -182,7 +184,9 @@ func DecodeShard(b []byte) (Shard, error) {
 		Format uint32 `json:"format"`
 	}
 	if json.Unmarshal(b, &head) == nil && head.Format > shardVersion {
-		return Shard{}, &leases.UnreadableError{Format: "shard register", Version: head.Format, MaxVersion: shardVersion}
+		return Shard{}, &leases.UnreadableError{
+			Format: "shard register", Version: head.Format, MaxVersion: shardVersion,
+		}
 	}
 	return Shard{}, fmt.Errorf("shard register: %w: %w", leases.ErrCorrupt, err)
 }
@@ -220,7 +224,8 @@ func commonPrefixLen(a, b []byte) (n int) {
 
 func (r *leaseJSON) lease() (*leases.Lease, error) {
 	l := &leases.Lease{
-		Name: r.Name, Session: r.Holder, Attempt: r.Attempt, Token: tokens.Token(r.Token), TTL: time.Duration(r.TTL) * time.Millisecond,
+		Name: r.Name, Session: r.Holder, Attempt: r.Attempt, Token: tokens.Token(r.Token),
+		TTL:   time.Duration(r.TTL) * time.Millisecond,
 		Owner: r.Owner, Stamp: r.Stamp, Broken: r.Broken,
 	}
 	if len(r.Attributes) > 0 {

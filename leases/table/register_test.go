@@ -24,11 +24,18 @@ func sampleShard() Shard {
 	return Shard{Epoch: 2, Closed: true, Counter: 7, Leases: []*leases.Lease{
 		{
 			Name: "job", Session: alice, Attempt: try1, Token: tokens.New(2, 15), TTL: 15 * time.Second,
-			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"), AcquiredAt: noon.Add(7 * time.Millisecond), Stamp: 9,
+			Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12}, Attributes: []byte("v=1"),
+			AcquiredAt: noon.Add(7 * time.Millisecond), Stamp: 9,
 		},
 		long,
-		{Name: "reclaimed", Session: bob, Token: token(1), TTL: time.Millisecond, Owner: leases.Owner{PID: 1}, Stamp: 3, Broken: true},
-		{Name: "später \"\\\x00\x1f\x7f<&>\u2028", Session: bob, Attempt: try2, Token: token(2), TTL: time.Minute, Stamp: 1},
+		{
+			Name: "reclaimed", Session: bob, Token: token(1), TTL: time.Millisecond, Owner: leases.Owner{PID: 1},
+			Stamp: 3, Broken: true,
+		},
+		{
+			Name: "später \"\\\x00\x1f\x7f<&>\u2028", Session: bob, Attempt: try2, Token: token(2),
+			TTL: time.Minute, Stamp: 1,
+		},
 	}}
 }
 
@@ -40,11 +47,13 @@ func TestShardEncodingIsFixed(t *testing.T) {
 		`{"name":"job","holder":"a1000000000000000000000000000000","token":8589934607,"ttl_ms":15000,"attempt":"00000000000000000000000000000001","stamp":9,` +
 		`"owner":{"label":"billing","site":"aws","host":"host7","pid":12},"attributes":"dj0x","acquired_at":"2026-03-01T12:00:00.007Z"},` +
 		`{"name":"reclaimed","holder":"b0000000000000000000000000000000","token":4294967297,"ttl_ms":1,"stamp":3,"broken":true,"owner":{"pid":1}},` +
-		`{"name":"später \"\\\u0000\u001f` + "\x7f<&>\u2028" + `","holder":"b0000000000000000000000000000000","token":4294967298,"ttl_ms":60000,"attempt":"00000000000000000000000000000002","stamp":1}]}`
+		`{"name":"später \"\\\u0000\u001f` + "\x7f<&>\u2028" +
+		`","holder":"b0000000000000000000000000000000","token":4294967298,"ttl_ms":60000,"attempt":"00000000000000000000000000000002","stamp":1}]}`
 	if got := string(EncodeShard(s)); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
-	if got, want := string(EncodeShard(Shard{})), `{"format":1,"epoch":0,"closed":false,"counter":0,"leases":[]}`; got != want {
+	if got, want := string(EncodeShard(Shard{})),
+		`{"format":1,"epoch":0,"closed":false,"counter":0,"leases":[]}`; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
@@ -62,7 +71,13 @@ func TestShardRoundTrip(t *testing.T) {
 }
 
 func TestDecodeShardRejectsCorruptInput(t *testing.T) {
-	good := string(EncodeShard(Shard{Epoch: 2, Leases: []*leases.Lease{{Name: "job", Session: alice, Token: token(1), TTL: time.Second, AcquiredAt: noon, Stamp: 3}}}))
+	good := string(
+		EncodeShard(Shard{
+			Epoch: 2, Leases: []*leases.Lease{
+				{Name: "job", Session: alice, Token: token(1), TTL: time.Second, AcquiredAt: noon, Stamp: 3},
+			},
+		}),
+	)
 	change := func(old, new string) string {
 		if !strings.Contains(good, old) {
 			t.Fatalf("%s is not in %s", old, good)
@@ -95,30 +110,39 @@ func TestDecodeShardRejectsCorruptInput(t *testing.T) {
 		"an escape":               {change("job", "jo\\u0062"), "non-canonical"},
 		"no UTF-8":                {change("job", "jo\xff"), "non-canonical"},
 		"no epoch":                {change(`"epoch":2`, `"epoch":0`), "non-empty shard has no epoch"},
-		"an epoch too high":       {change(`"epoch":2`, `"epoch":2097152`), "epoch 2097152 exceeds the limit of 2097151"},
-		"epoch overflow":          {change(`"epoch":2`, `"epoch":4294967296`), "cannot unmarshal number"},
-		"no name":                 {change(`"job"`, `""`), `invalid name "0 bytes": want 1 to 512 bytes`},
-		"a reserved name":         {change(`"job"`, `"@job/x"`), `lease "@job/x" has a reserved name`},
-		"a name twice":            {two("job"), `lease "job" is out of order after lease "job"`},
-		"names in wrong order":    {two("a"), `lease "a" is out of order after lease "job"`},
-		"no holder":               {change("a1", "00"), `invalid session "none": want 16 bytes that are not all zero`},
-		"truncated holder":        {change("a100", ""), "want 32 hexadecimal digits"},
-		"no token":                {change("4294967297", "0"), `invalid token "0": want 1 to 9007199254740991`},
-		"fractional token":        {change("4294967297", "1.5"), "cannot unmarshal number"},
-		"a future token":          {change("4294967297", "12884901888"), `lease "job" has token 12884901888 from an epoch after 2`},
-		"no ttl":                  {change(`"ttl_ms":1000`, `"ttl_ms":0`), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		"no stamp":                {change(`"stamp":3`, `"stamp":0`), `lease "job" has no stamp`},
-		"explicit false flag":     {change(`"stamp":3`, `"stamp":3,"broken":false`), "non-canonical"},
-		"an empty owner":          {change(`"stamp":3`, `"stamp":3,"owner":{}`), "non-canonical"},
-		"no attributes":           {change(`"stamp":3`, `"stamp":3,"attributes":""`), "non-canonical"},
-		"no base64":               {change(`"stamp":3`, `"stamp":3,"attributes":"?"`), "illegal base64"},
-		"no time":                 {change("2026-03-01T12:00:00.000Z", "noon"), "cannot parse"},
-		"a time of another zone":  {change("2026-03-01T12:00:00.000Z", "2026-03-01T13:00:00.000+01:00"), "cannot parse"},
-		"a time before 1970":      {change("2026-03-01", "1969-03-01"), `lease "job" has an invalid timestamp`},
-		"no milliseconds":         {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
+		"an epoch too high": {
+			change(`"epoch":2`, `"epoch":2097152`), "epoch 2097152 exceeds the limit of 2097151",
+		},
+		"epoch overflow":       {change(`"epoch":2`, `"epoch":4294967296`), "cannot unmarshal number"},
+		"no name":              {change(`"job"`, `""`), `invalid name "0 bytes": want 1 to 512 bytes`},
+		"a reserved name":      {change(`"job"`, `"@job/x"`), `lease "@job/x" has a reserved name`},
+		"a name twice":         {two("job"), `lease "job" is out of order after lease "job"`},
+		"names in wrong order": {two("a"), `lease "a" is out of order after lease "job"`},
+		"no holder":            {change("a1", "00"), `invalid session "none": want 16 bytes that are not all zero`},
+		"truncated holder":     {change("a100", ""), "want 32 hexadecimal digits"},
+		"no token":             {change("4294967297", "0"), `invalid token "0": want 1 to 9007199254740991`},
+		"fractional token":     {change("4294967297", "1.5"), "cannot unmarshal number"},
+		"a future token": {
+			change("4294967297", "12884901888"), `lease "job" has token 12884901888 from an epoch after 2`,
+		},
+		"no ttl": {
+			change(`"ttl_ms":1000`, `"ttl_ms":0`), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`,
+		},
+		"no stamp":            {change(`"stamp":3`, `"stamp":0`), `lease "job" has no stamp`},
+		"explicit false flag": {change(`"stamp":3`, `"stamp":3,"broken":false`), "non-canonical"},
+		"an empty owner":      {change(`"stamp":3`, `"stamp":3,"owner":{}`), "non-canonical"},
+		"no attributes":       {change(`"stamp":3`, `"stamp":3,"attributes":""`), "non-canonical"},
+		"no base64":           {change(`"stamp":3`, `"stamp":3,"attributes":"?"`), "illegal base64"},
+		"no time":             {change("2026-03-01T12:00:00.000Z", "noon"), "cannot parse"},
+		"a time of another zone": {
+			change("2026-03-01T12:00:00.000Z", "2026-03-01T13:00:00.000+01:00"), "cannot parse",
+		},
+		"a time before 1970": {change("2026-03-01", "1969-03-01"), `lease "job" has an invalid timestamp`},
+		"no milliseconds":    {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
 	} {
 		s, err := DecodeShard([]byte(c.in))
-		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) || !strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
+		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) ||
+			!strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, … %s …", name, err, c.want)
 		}
 		if !reflect.DeepEqual(s, Shard{}) {
@@ -141,8 +165,11 @@ func TestDecodeShardReportsNewerFormat(t *testing.T) {
 func TestEncodeShardPanicsOnInvalidShard(t *testing.T) {
 	good := sampleShard().Leases[0]
 	for name, change := range map[string]func(*leases.Lease){
-		"no stamp": func(l *leases.Lease) { l.Stamp = 0 }, "no session": func(l *leases.Lease) { l.Session = leases.ID{} }, "invalid UTF-8": func(l *leases.Lease) { l.Owner.Site = "\xff" },
-		"fractional milliseconds": func(l *leases.Lease) { l.AcquiredAt = noon.Add(1) }, "a future token": func(l *leases.Lease) { l.Token = tokens.New(3, 1) },
+		"no stamp": func(l *leases.Lease) { l.Stamp = 0 }, "no session": func(l *leases.Lease) {
+			l.Session = leases.ID{}
+		}, "invalid UTF-8": func(l *leases.Lease) { l.Owner.Site = "\xff" },
+		"fractional milliseconds": func(l *leases.Lease) { l.AcquiredAt = noon.Add(1) },
+		"a future token":          func(l *leases.Lease) { l.Token = tokens.New(3, 1) },
 	} {
 		func() {
 			defer func() {
@@ -159,7 +186,8 @@ func TestEncodeShardPanicsOnInvalidShard(t *testing.T) {
 
 // someTexts draws strings that often need escaping.
 func someTexts(minimum, limit int) *rapid.Generator[string] {
-	return rapid.StringOfN(rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune("\"\\\x00\x1f\n/<\u2028\x7f"))), minimum, -1, limit)
+	return rapid.StringOfN(rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune("\"\\\x00\x1f\n/<\u2028\x7f"))),
+		minimum, -1, limit)
 }
 
 func TestCostIsMaximumEncodedSize(t *testing.T) {
@@ -168,9 +196,14 @@ func TestCostIsMaximumEncodedSize(t *testing.T) {
 		var sum uint32
 		for range rapid.IntRange(0, 3).Draw(t, "leases") {
 			l := &leases.Lease{
-				Name: someTexts(1, leases.MaxName).Draw(t, "name"), Session: alice, Token: tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
+				Name: someTexts(1, leases.MaxName).Draw(t, "name"), Session: alice,
+				Token: tokens.Token(rapid.Uint64Range(1, uint64(tokens.Max)).Draw(t, "token")),
 				TTL:   time.Duration(rapid.Uint32Range(1, math.MaxUint32).Draw(t, "ttl")) * time.Millisecond,
-				Owner: leases.Owner{Label: someTexts(0, leases.MaxLabel).Draw(t, "label"), Site: someTexts(0, leases.MaxLabel).Draw(t, "site"), Host: someTexts(0, leases.MaxLabel).Draw(t, "host"), PID: rapid.Uint32().Draw(t, "pid")},
+				Owner: leases.Owner{
+					Label: someTexts(0, leases.MaxLabel).Draw(t, "label"), Site: someTexts(0, leases.MaxLabel).Draw(t,
+						"site"), Host: someTexts(0, leases.MaxLabel).Draw(t, "host"),
+					PID: rapid.Uint32().Draw(t, "pid"),
+				},
 				Stamp: rapid.Uint64Range(1, math.MaxUint64).Draw(t, "stamp"), Broken: rapid.Bool().Draw(t, "broken"),
 			}
 			if n := len(s.Leases); l.Name[0] == '@' || n > 0 && l.Name <= s.Leases[n-1].Name {
@@ -201,7 +234,8 @@ func TestCostIsMaximumEncodedSize(t *testing.T) {
 
 // widen fills all optional fields and sets each number to its maximum.
 func widen(l leases.Lease) *leases.Lease {
-	l.Token, l.TTL, l.Attempt, l.Stamp, l.Broken, l.Owner.PID, l.AcquiredAt = tokens.Max, maxOpTTL, try1, math.MaxUint64, true, math.MaxUint32, noon
+	l.Token, l.TTL, l.Attempt, l.Stamp, l.Broken, l.Owner.PID, l.AcquiredAt = tokens.Max, maxOpTTL, try1,
+		math.MaxUint64, true, math.MaxUint32, noon
 	for _, text := range []*string{&l.Owner.Label, &l.Owner.Site, &l.Owner.Host} {
 		*text = cmp.Or(*text, "x")
 	}

@@ -33,7 +33,8 @@ func inFallback(ops ...Op) []Op {
 // reclaimed returns alice's lease with token 5 after a reclaim.
 func reclaimed(version uint64) *leases.Lease {
 	return &leases.Lease{
-		Name: "job", Session: alice, Token: token(5), TTL: 15 * time.Second, Owner: leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12},
+		Name: "job", Session: alice, Token: token(5), TTL: 15 * time.Second,
+		Owner:      leases.Owner{Label: "billing", Site: "aws", Host: "host7", PID: 12},
 		Attributes: []byte("v=1"), AcquiredAt: noon, Stamp: version,
 	}
 }
@@ -65,50 +66,161 @@ func TestShardOpOutcomes(t *testing.T) {
 		{name: "retry", before: []Op{req}, op: req, want: Repeated, token: first, closed: true},
 		{name: "acquire of a held lease", before: []Op{five}, op: successor, want: Rejected, token: token(5)},
 		{name: "retry of an attempt that was reclaimed", before: []Op{five}, op: req, want: Rejected, token: token(5)},
-		{name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1), want: Absent, end: leases.EndRecord{Name: "job"}},
-		{name: "withdraw", before: []Op{req}, op: withdraw("job", alice, try1), want: Freed, token: first, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonWithdrawn}, closed: true},
-		{name: "release", before: []Op{req}, op: release("job", alice, first), want: Freed, token: first, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true},
-		{name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonReleased}},
-		{name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
+		{
+			name: "withdraw of an attempt that was reclaimed", before: []Op{five}, op: withdraw("job", alice, try1),
+			want: Absent, end: leases.EndRecord{Name: "job"},
+		},
+		{
+			name: "withdraw", before: []Op{req}, op: withdraw("job", alice, try1), want: Freed, token: first,
+			end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonWithdrawn}, closed: true,
+		},
+		{
+			name: "release", before: []Op{req}, op: release("job", alice, first), want: Freed, token: first,
+			end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true,
+		},
+		{
+			name: "release of a reclaimed lease", before: []Op{five}, op: release("job", alice, token(5)), want: Freed,
+			token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonReleased},
+		},
+		{
+			name: "release of an unknown lease", op: release("job", alice, token(5)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5)},
+		},
 		{name: "break", before: []Op{five}, op: breakOp("job", token(5)), want: Marked, token: token(5)},
-		{name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
-		{name: "transfer", before: []Op{five}, op: transfer(alice, token(5), successor), want: Transferred, token: first, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first}, closed: true},
-		{name: "transfer twice", before: []Op{five, transfer(alice, token(5), successor)}, op: transfer(alice, token(5), successor), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first}, closed: true},
-		{name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired}},
-		{name: "expire with an unchanged stamp", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5), end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired}},
-		{name: "expire with an outdated stamp", before: []Op{five}, op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version - 1 }), want: Rejected, token: token(5)},
+		{
+			name: "break now", before: []Op{five}, op: breakNow("job", token(5)), want: Freed, token: token(5),
+			end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken},
+		},
+		{
+			name: "transfer", before: []Op{five}, op: transfer(alice, token(5), successor), want: Transferred,
+			token: first, end: leases.EndRecord{
+				Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first,
+			}, closed: true,
+		},
+		{
+			name: "transfer twice", before: []Op{five, transfer(alice, token(5), successor)},
+			op: transfer(alice, token(5), successor), want: Absent, end: leases.EndRecord{
+				Name: "job", Token: token(5), Reason: leases.ReasonTransferred, Next: first,
+			}, closed: true,
+		},
+		{
+			name: "expire", before: []Op{five}, op: expire("job", token(5)), want: Freed, token: token(5),
+			end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired},
+		},
+		{
+			name: "expire with an unchanged stamp", before: []Op{five},
+			op: with(expire("job", token(5)), func(op *Op) { op.Stamp = version }), want: Freed, token: token(5),
+			end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonExpired},
+		},
+		{
+			name: "expire with an outdated stamp", before: []Op{five}, op: with(expire("job", token(5)),
+				func(op *Op) { op.Stamp = version - 1 }), want: Rejected, token: token(5),
+		},
 
 		{name: "renew", before: []Op{req}, op: renew("job", alice, first), want: Renewed, token: first, closed: true},
-		{name: "renew of a reclaimed lease", before: []Op{five}, op: renew("job", alice, token(5)), want: Renewed, token: token(5)},
-		{name: "renew of another token", before: []Op{req}, op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}, closed: true},
-		{name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5)}},
-		{name: "renew after the release", before: []Op{req, release("job", alice, first)}, op: renew("job", alice, first), want: Absent, end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true},
-		{name: "renew of a broken lease", before: []Op{five, breakOp("job", token(5))}, op: renew("job", alice, token(5)), want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
+		{
+			name: "renew of a reclaimed lease", before: []Op{five}, op: renew("job", alice, token(5)), want: Renewed,
+			token: token(5),
+		},
+		{
+			name: "renew of another token", before: []Op{req}, op: renew("job", alice, token(5)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5)}, closed: true,
+		},
+		{
+			name: "renew by another session", before: []Op{five}, op: renew("job", bob, token(5)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5)},
+		},
+		{
+			name: "renew of an unknown lease", op: renew("job", alice, token(5)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5)},
+		},
+		{
+			name: "renew after the release", before: []Op{req, release("job", alice, first)},
+			op: renew("job", alice, first), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: first, Reason: leases.ReasonReleased}, closed: true,
+		},
+		{
+			name: "renew of a broken lease", before: []Op{five, breakOp("job", token(5))},
+			op: renew("job", alice, token(5)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken},
+		},
 
 		{name: "reclaim", op: five, want: Reclaimed, token: token(5)},
-		{name: "reclaim of a former fallback's lease", op: reclaim(req, tokens.New(2, 7)), want: Reclaimed, token: tokens.New(2, 7)},
-		{name: "reclaim of this epoch's token", op: reclaim(req, tokens.New(fallback, 7)), want: Absent, end: leases.EndRecord{Name: "job", Token: tokens.New(fallback, 7)}},
-		{name: "reclaim of a later epoch's token", op: reclaim(req, tokens.New(fallback+1, 7)), want: Absent, end: leases.EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)}},
+		{
+			name: "reclaim of a former fallback's lease", op: reclaim(req, tokens.New(2, 7)), want: Reclaimed,
+			token: tokens.New(2, 7),
+		},
+		{
+			name: "reclaim of this epoch's token", op: reclaim(req, tokens.New(fallback, 7)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: tokens.New(fallback, 7)},
+		},
+		{
+			name: "reclaim of a later epoch's token", op: reclaim(req, tokens.New(fallback+1, 7)), want: Absent,
+			end: leases.EndRecord{Name: "job", Token: tokens.New(fallback+1, 7)},
+		},
 		{name: "reclaim twice", before: []Op{five}, op: five, want: Reclaimed, token: token(5)},
-		{name: "reclaim with another ttl", before: []Op{five}, op: with(five, func(op *Op) { op.TTL = time.Minute }), want: Reclaimed, token: token(5)},
-		{name: "reclaim of a broken lease", before: []Op{five, breakOp("job", token(5))}, op: five, want: Absent, end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken}},
-		{name: "reclaim of a lower token", before: []Op{five}, op: reclaim(successor, token(4)), want: Rejected, token: token(5)},
-		{name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(successor, token(5)), want: Rejected, token: token(5)},
-		{name: "reclaim of a higher token", before: []Op{five}, op: reclaim(successor, token(6)), want: Reclaimed, token: token(6)},
-		{name: "reclaim of a higher token over a broken lease", before: []Op{five, breakOp("job", token(5))}, op: reclaim(successor, token(6)), want: Reclaimed, token: token(6)},
-		{name: "reclaim of a higher token by the same holder", before: []Op{five}, op: reclaim(req, token(6)), want: Reclaimed, token: token(6)},
-		{name: "reclaim after a grant", before: []Op{acquire("other", bob, try1)}, op: five, want: Closed, closed: true},
-		{name: "reclaim after a grant and its release", before: []Op{successor, release("job", bob, first)}, op: five, want: Closed, closed: true},
-		{name: "reclaim after a transfer", before: []Op{five, transfer(alice, token(5), successor), release("job", bob, first)}, op: five, want: Closed, closed: true},
-		{name: "reclaim of a held lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: five, want: Closed, closed: true},
-		{name: "renew of a reclaimed lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: renew("job", alice, token(5)), want: Renewed, token: token(5), closed: true},
-		{name: "reclaim after a release", before: []Op{five, release("job", alice, token(5))}, op: five, want: Reclaimed, token: token(5)}, // an orphan (V10)
+		{
+			name: "reclaim with another ttl", before: []Op{five},
+			op: with(five, func(op *Op) { op.TTL = time.Minute }), want: Reclaimed, token: token(5),
+		},
+		{
+			name: "reclaim of a broken lease", before: []Op{five, breakOp("job", token(5))}, op: five, want: Absent,
+			end: leases.EndRecord{Name: "job", Token: token(5), Reason: leases.ReasonBroken},
+		},
+		{
+			name: "reclaim of a lower token", before: []Op{five}, op: reclaim(successor, token(4)), want: Rejected,
+			token: token(5),
+		},
+		{
+			name: "reclaim of the same token by another session", before: []Op{five}, op: reclaim(successor, token(5)),
+			want: Rejected, token: token(5),
+		},
+		{
+			name: "reclaim of a higher token", before: []Op{five}, op: reclaim(successor, token(6)), want: Reclaimed,
+			token: token(6),
+		},
+		{
+			name: "reclaim of a higher token over a broken lease", before: []Op{five, breakOp("job", token(5))},
+			op: reclaim(successor, token(6)), want: Reclaimed, token: token(6),
+		},
+		{
+			name: "reclaim of a higher token by the same holder", before: []Op{five}, op: reclaim(req, token(6)),
+			want: Reclaimed, token: token(6),
+		},
+		{
+			name: "reclaim after a grant", before: []Op{acquire("other", bob, try1)}, op: five, want: Closed,
+			closed: true,
+		},
+		{
+			name: "reclaim after a grant and its release", before: []Op{successor, release("job", bob, first)},
+			op: five, want: Closed, closed: true,
+		},
+		{
+			name: "reclaim after a transfer", before: []Op{
+				five, transfer(alice, token(5), successor), release("job", bob, first),
+			}, op: five, want: Closed, closed: true,
+		},
+		{
+			name: "reclaim of a held lease after a grant", before: []Op{five, acquire("other", bob, try1)}, op: five,
+			want: Closed, closed: true,
+		},
+		{
+			name: "renew of a reclaimed lease after a grant", before: []Op{five, acquire("other", bob, try1)},
+			op: renew("job", alice, token(5)), want: Renewed, token: token(5), closed: true,
+		},
+		// an orphan (V10)
+		{
+			name: "reclaim after a release", before: []Op{five, release("job", alice, token(5))}, op: five,
+			want: Reclaimed, token: token(5),
+		},
 		{name: "reclaim with no ttl", op: with(five, func(op *Op) { op.TTL = 0 }), want: Ignored},
 		{name: "reclaim of a reserved name", op: reclaim(acquire("@job/x", alice, try1), token(5)), want: Ignored},
 		{name: "reclaim of a domain", op: reclaim(delegate(alice, 0), token(5)), want: Reclaimed, token: token(5)},
 		{name: "delegate", op: delegate(alice, 0), want: Granted, token: first, closed: true},
-		{name: "reserve after a reclaim", before: []Op{reclaim(delegate(alice, 0), token(5))}, op: reserve(alice, token(5), 1), want: Reserved},
+		{
+			name: "reserve after a reclaim", before: []Op{reclaim(delegate(alice, 0), token(5))},
+			op: reserve(alice, token(5), 1), want: Reserved,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, oneShard, version)
@@ -127,7 +239,8 @@ func TestShardOpOutcomes(t *testing.T) {
 				gotToken = got.Lease.Token
 			}
 			if gotToken != c.token || table.Shard().Closed != c.closed {
-				t.Errorf("got a lease of token %v, closed %v, want %v, %v", gotToken, table.Shard().Closed, c.token, c.closed)
+				t.Errorf("got a lease of token %v, closed %v, want %v, %v",
+					gotToken, table.Shard().Closed, c.token, c.closed)
 			}
 			if slices.Contains([]Outcome{Granted, Freed, Marked, Transferred, Renewed, Reclaimed, Reserved}, c.want) {
 				revision++
@@ -137,7 +250,8 @@ func TestShardOpOutcomes(t *testing.T) {
 			if table.Revision() != revision {
 				t.Errorf("got revision %d, want %d", table.Revision(), revision)
 			}
-			if r := table.Apply(with(op, func(op *Op) { op.Epoch++ })); r.Outcome != StaleEpoch && r.Outcome != Ignored {
+			if r := table.Apply(with(op, func(op *Op) { op.Epoch++ })); r.Outcome != StaleEpoch &&
+				r.Outcome != Ignored {
 				t.Errorf("the op of another epoch: got %v", r.Outcome)
 			}
 		})
@@ -185,7 +299,9 @@ func TestStampIsVersionOfLastRenewal(t *testing.T) {
 
 func TestUnwrittenShardRejectsOps(t *testing.T) {
 	table := OpenShard(rules.Set{}, Shard{}, 0, oneShard, 1)
-	for _, op := range []Op{acquire("job", alice, try1), reclaim(acquire("job", alice, try1), token(5)), renew("job", alice, token(5))} {
+	for _, op := range []Op{
+		acquire("job", alice, try1), reclaim(acquire("job", alice, try1), token(5)), renew("job", alice, token(5)),
+	} {
 		op.Epoch = 0
 		if r := table.Apply(op); r.Outcome != NotBootstrapped {
 			t.Errorf("%v: got %v, want %v", op.Kind, r.Outcome, NotBootstrapped)
@@ -239,13 +355,16 @@ func TestTokensAreUniqueAcrossShards(t *testing.T) {
 					r := table.Apply(with(acquire(job, alice, try1), func(op *Op) { op.Epoch = tokens.MaxEpoch }))
 					if c > last {
 						if r.Outcome != TokensExhausted {
-							t.Errorf("shard %d of %d, grant %d: got %v, want %v", index, count, c, r.Outcome, TokensExhausted)
+							t.Errorf("shard %d of %d, grant %d: got %v, want %v",
+								index, count, c, r.Outcome, TokensExhausted)
 						}
 						break
 					}
 					want := tokens.New(tokens.MaxEpoch, c*count+index)
-					if r.Outcome != Granted || r.Lease.Token != want || table.Newest() != want || want <= newest || table.Counter() != c {
-						t.Fatalf("shard %d of %d, grant %d: got %v of %+v, want token %v", index, count, c, r.Outcome, r.Lease, want)
+					if r.Outcome != Granted || r.Lease.Token != want || table.Newest() != want || want <= newest ||
+						table.Counter() != c {
+						t.Fatalf("shard %d of %d, grant %d: got %v of %+v, want token %v",
+							index, count, c, r.Outcome, r.Lease, want)
 					}
 					if seen[want] {
 						t.Errorf("duplicate token %v", want)
@@ -265,13 +384,17 @@ func TestTokensAreUniqueAcrossShards(t *testing.T) {
 // the shard open.
 func TestExhaustedShardStopsGranting(t *testing.T) {
 	for _, counter := range []uint32{math.MaxUint32 / 2, math.MaxUint32} {
-		table := OpenShard(rules.Set{}, Shard{Epoch: fallback, Counter: counter, Leases: []*leases.Lease{reclaimed(3)}}, leases.Shards{Count: 2, Bytes: 1024}.Of("job"), leases.Shards{Count: 2, Bytes: 1024}, version)
-		if got := table.Newest(); got.Epoch() != fallback || counter == math.MaxUint32 && got.Counter() != math.MaxUint32 {
+		table := OpenShard(rules.Set{}, Shard{
+			Epoch: fallback, Counter: counter, Leases: []*leases.Lease{reclaimed(3)},
+		}, leases.Shards{Count: 2, Bytes: 1024}.Of("job"), leases.Shards{Count: 2, Bytes: 1024}, version)
+		if got := table.Newest(); got.Epoch() != fallback || counter == math.MaxUint32 &&
+			got.Counter() != math.MaxUint32 {
 			t.Errorf("counter %d: got newest token %v", counter, got)
 		}
 		r := apply(table, inFallback(transfer(alice, token(5), acquire("job", bob, try2)))...)
 		if r.Outcome != Freed || r.End.Reason != leases.ReasonReleased || table.Shard().Closed {
-			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release", counter, r.Outcome, r.End, table.Shard().Closed)
+			t.Errorf("counter %d: got %v, %+v, closed %v, want a plain release",
+				counter, r.Outcome, r.End, table.Shard().Closed)
 		}
 		if r := apply(table, inFallback(acquire("job", bob, try2))...); r.Outcome != TokensExhausted {
 			t.Errorf("counter %d: got %v, want %v", counter, r.Outcome, TokensExhausted)
@@ -289,13 +412,16 @@ func TestGrantsRespectShardLimit(t *testing.T) {
 	}
 	raft := New(rules.Set{})
 	apply(raft, with(bootstrap(1), func(op *Op) { op.Shards = oneShard }))
-	for what, table := range map[string]*Table{"raft": raft, "shard": OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, oneShard, 1)} {
+	for what, table := range map[string]*Table{
+		"raft": raft, "shard": OpenShard(rules.Set{}, Shard{Epoch: 1}, 0, oneShard, 1),
+	} {
 		for i, name := range names {
 			want := Granted
 			if i == 3 {
 				want = ShardFull
 			}
-			if r := table.Apply(acquire(name, alice, try1)); r.Outcome != want || want == ShardFull && (r.Lease != nil || table.Counter() != 3) {
+			if r := table.Apply(acquire(name, alice, try1)); r.Outcome != want ||
+				want == ShardFull && (r.Lease != nil || table.Counter() != 3) {
 				t.Errorf("%s: acquire %s: got %v, want %v", what, name, r.Outcome, want)
 			}
 		}
@@ -308,7 +434,9 @@ func TestGrantsRespectShardLimit(t *testing.T) {
 			t.Errorf("%s: transfer of the same size: got %v, %d bytes", what, r.Outcome, table.Fill()[0])
 		}
 		r := table.Apply(transfer(alice, token(2), longer))
-		if r.Outcome != Freed || r.End != (leases.EndRecord{Name: "b", Token: token(2), Reason: leases.ReasonReleased}) || table.Fill()[0] != 2*each {
+		if r.Outcome != Freed ||
+			r.End != (leases.EndRecord{Name: "b", Token: token(2), Reason: leases.ReasonReleased}) ||
+			table.Fill()[0] != 2*each {
 			t.Errorf("%s: a transfer that needs more: got %v, %+v, want a plain release", what, r.Outcome, r.End)
 		}
 		if r := table.Apply(acquire("d", alice, try1)); r.Outcome != Granted {
@@ -317,15 +445,18 @@ func TestGrantsRespectShardLimit(t *testing.T) {
 	}
 	table := OpenShard(rules.Set{}, Shard{Epoch: fallback}, 0, oneShard, 1)
 	for i, name := range names {
-		if r := apply(table, inFallback(reclaim(acquire(name, alice, try1), token(uint32(i+1))))...); r.Outcome != Reclaimed {
+		if r := apply(table,
+			inFallback(reclaim(acquire(name, alice, try1), token(uint32(i+1))))...); r.Outcome != Reclaimed {
 			t.Errorf("reclaim %s: got %v", name, r.Outcome)
 		}
 	}
-	if r := apply(table, inFallback(renew("d", alice, token(4)))...); r.Outcome != Renewed || table.Fill()[0] != 4*each {
+	if r := apply(table, inFallback(renew("d", alice, token(4)))...); r.Outcome != Renewed ||
+		table.Fill()[0] != 4*each {
 		t.Errorf("a renewal: got %v, %d bytes", r.Outcome, table.Fill()[0])
 	}
 	for i, want := range []Outcome{ShardFull, Granted} { // the shard is still full after the first release
-		if r := apply(table, inFallback(release(names[i], alice, token(uint32(i+1))), acquire("e", bob, try1))...); r.Outcome != want {
+		if r := apply(table,
+			inFallback(release(names[i], alice, token(uint32(i+1))), acquire("e", bob, try1))...); r.Outcome != want {
 			t.Errorf("a grant after %d releases: got %v, want %v", i+1, r.Outcome, want)
 		}
 	}
@@ -343,7 +474,8 @@ func TestShardLimitIsExact(t *testing.T) {
 			want, fill = ShardFull, table.Fill()[0]
 		}
 		if r := table.Apply(last); r.Outcome != want || table.Fill()[0] != fill {
-			t.Errorf("%d bytes over the limit: got %v, %d bytes, want %v, %d", more, r.Outcome, table.Fill()[0], want, fill)
+			t.Errorf("%d bytes over the limit: got %v, %d bytes, want %v, %d",
+				more, r.Outcome, table.Fill()[0], want, fill)
 		}
 	}
 }
@@ -391,7 +523,8 @@ func TestDisabledRulesCauseViolations(t *testing.T) {
 			return apply(table, inFallback(five)...).Outcome == Reclaimed
 		}},
 		{rules.KeptShardCloses, func(set rules.Set) bool { // the same, after a grant by a node in an old epoch
-			granted := apply(OpenShard(set, Shard{Epoch: fallback - 1}, 0, oneShard, version), with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
+			granted := apply(OpenShard(set, Shard{Epoch: fallback - 1}, 0, oneShard, version),
+				with(bob1, func(op *Op) { op.Epoch = fallback - 1 }))
 			s := Shard{Epoch: fallback - 1, Closed: true, Counter: 1, Leases: []*leases.Lease{granted.Lease}}
 			table := OpenShard(set, MoveShard(set, s, fallback, 1), 0, oneShard, version)
 			apply(table, inFallback(release("job", bob, granted.Lease.Token))...)
@@ -403,7 +536,8 @@ func TestDisabledRulesCauseViolations(t *testing.T) {
 		{rules.StampUnique, func(set rules.Set) bool { // a lease expires despite a renewal
 			seen := apply(OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, 5), inFallback(five)...).Lease.Stamp
 			table := OpenShard(set, Shard{Epoch: fallback}, 0, oneShard, 9) // a later fallback
-			return apply(table, inFallback(five, with(expire("job", token(5)), func(op *Op) { op.Stamp = seen }))...).Outcome == Freed
+			return apply(table,
+				inFallback(five, with(expire("job", token(5)), func(op *Op) { op.Stamp = seen }))...).Outcome == Freed
 		}},
 		{rules.ImportGreater, func(set rules.Set) bool { // a token is issued twice
 			table := New(set)

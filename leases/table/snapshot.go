@@ -128,7 +128,10 @@ func appendStaged(b []byte, l *leases.Lease) []byte {
 }
 
 func (d *decoder) staged() *leases.Lease {
-	l := &leases.Lease{Name: d.String("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"), Token: d.token("token")}
+	l := &leases.Lease{
+		Name: d.String("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"),
+		Token: d.token("token"),
+	}
 	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.leaseFields()
 	l.Attributes = bytes.Clone(l.Attributes)
 	l.Broken = d.Bool("broken flag")
@@ -148,9 +151,13 @@ func appendEndRecord(b []byte, e leases.EndRecord) []byte {
 }
 
 func (d *decoder) endRecord() leases.EndRecord {
-	e := leases.EndRecord{Name: d.String("name", leases.MaxName), Token: d.token("token"), Reason: leases.EndReason(d.Byte("end reason")), Next: d.token("next token")}
+	e := leases.EndRecord{
+		Name: d.String("name", leases.MaxName), Token: d.token("token"),
+		Reason: leases.EndReason(d.Byte("end reason")), Next: d.token("next token"),
+	}
 	if d.Err() == nil {
-		if err := firstError(nameSize(e.Name), positiveToken(e.Token), positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
+		if err := firstError(nameSize(e.Name), positiveToken(e.Token),
+			positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
 			d.Failf("%w", err)
 		}
 	}
@@ -224,7 +231,8 @@ func (in *tableReader) header(t *Table) {
 			err = leases.CheckVersion("lease table", version, SnapshotVersion, since)
 		}
 		if err == nil && since != leases.FirstRelease {
-			err = fmt.Errorf("%w: version %d was introduced in release %s, not %s", leases.ErrCorrupt, version, leases.FirstRelease, since)
+			err = fmt.Errorf("%w: version %d was introduced in release %s, not %s",
+				leases.ErrCorrupt, version, leases.FirstRelease, since)
 		}
 		*d, in.err = newDecoder(rest), err
 	})
@@ -241,7 +249,8 @@ func (in *tableReader) header(t *Table) {
 			}
 		}
 		if bootstrapped := t.epoch != 0 && t.initialVoters != 0 && t.revision != 0; t.cluster.IsZero() {
-			if t.epoch != 0 || t.initialVoters != 0 || t.counter != 0 || t.revision != 0 || shards != (leases.Shards{}) {
+			if t.epoch != 0 || t.initialVoters != 0 || t.counter != 0 || t.revision != 0 ||
+				shards != (leases.Shards{}) {
 				d.Failf("non-empty table has no cluster ID")
 			}
 		} else if !bootstrapped {
@@ -305,7 +314,8 @@ func (in *tableReader) staging(t *Table) {
 	t.staged.setShards(t.held.shards)
 	in.each("staged lease", false, func(l *leases.Lease) error {
 		if !importable(l, t.staged.epoch) {
-			return fmt.Errorf("lease %.40q with token %v cannot be imported in epoch %d", l.Name, l.Token, t.staged.epoch)
+			return fmt.Errorf("lease %.40q with token %v cannot be imported in epoch %d",
+				l.Name, l.Token, t.staged.epoch)
 		}
 		t.staged.put(l)
 		return nil
@@ -325,7 +335,8 @@ func (in *tableReader) endRecords(t *Table) {
 			case held && l.Token <= e.Token:
 				d.Failf("ended lease %.40q has token %v, but is held under %v", e.Name, e.Token, l.Token)
 			case e.Token > t.Newest() || e.Next > t.Newest():
-				d.Failf("ended lease %.40q has token %v and next token %v, above the newest token %v", e.Name, e.Token, e.Next, t.Newest())
+				d.Failf("ended lease %.40q has token %v and next token %v, above the newest token %v",
+					e.Name, e.Token, e.Next, t.Newest())
 			case e.Next != 0 && e.Next <= e.Token:
 				d.Failf("ended lease %.40q has token %v, not below its next token %v", e.Name, e.Token, e.Next)
 			}

@@ -34,10 +34,13 @@ func sampleTable() *Table {
 		apply(table, op)
 	}
 	apply(table,
-		acquire("done", alice, try1), release("done", alice, token(4)), acquire("done", bob, try1), expire("done", token(5)),
-		acquire("job2", alice, try1), withdraw("job2", alice, try1), bump(7), with(acquire("später", bob, try2), func(op *Op) { op.Epoch = 7 }))
+		acquire("done", alice, try1), release("done", alice, token(4)), acquire("done", bob, try1),
+		expire("done", token(5)),
+		acquire("job2", alice, try1), withdraw("job2", alice, try1), bump(7), with(acquire("später", bob, try2),
+			func(op *Op) { op.Epoch = 7 }))
 	for _, op := range []Op{
-		breakOp("j", token(2)), acquire("given", alice, try1), transfer(alice, tokens.New(7, 2), acquire("given", bob, try2)),
+		breakOp("j", token(2)), acquire("given", alice, try1),
+		transfer(alice, tokens.New(7, 2), acquire("given", bob, try2)),
 		acquire("taken", alice, try1), breakNow("taken", tokens.New(7, 4)),
 	} {
 		op.Epoch = 7
@@ -49,7 +52,11 @@ func sampleTable() *Table {
 
 func TestTableRoundTrip(t *testing.T) {
 	for name, table := range map[string]*Table{
-		"not bootstrapped": New(rules.Set{}), "empty": func() *Table { t := New(rules.Set{}); apply(t, bootstrap(3)); return t }(), "sample": sampleTable(),
+		"not bootstrapped": New(rules.Set{}), "empty": func() *Table {
+			t := New(rules.Set{})
+			apply(t, bootstrap(3))
+			return t
+		}(), "sample": sampleTable(),
 	} {
 		b := encoded(t, table)
 		got, err := Read(rules.Set{}, bytes.NewReader(b))
@@ -66,10 +73,12 @@ func TestTableRoundTrip(t *testing.T) {
 		if want, got := table.Snapshot().ended, got.Snapshot().ended; !slices.Equal(got, want) {
 			t.Errorf("%s: got end records %+v, want %+v", name, got, want)
 		}
-		if got.held.shards != table.held.shards || !slices.Equal(got.Fill(), table.Fill()) || got.MaxTTL() != table.MaxTTL() {
+		if got.held.shards != table.held.shards || !slices.Equal(got.Fill(), table.Fill()) ||
+			got.MaxTTL() != table.MaxTTL() {
 			t.Errorf("%s: got shards %v, filled %v, longest ttl %v", name, got.Shards(), got.Fill(), got.MaxTTL())
 		}
-		if got.cluster != table.cluster || got.initialVoters != table.initialVoters || got.epoch != table.epoch || got.counter != table.counter || got.revision != table.revision {
+		if got.cluster != table.cluster || got.initialVoters != table.initialVoters || got.epoch != table.epoch ||
+			got.counter != table.counter || got.revision != table.revision {
 			t.Errorf("%s: got %+v, want %+v", name, got, table)
 		}
 	}
@@ -146,7 +155,8 @@ func TestReadRejectsTruncationAndBitFlips(t *testing.T) {
 	for n := range len(b) {
 		damaged := bytes.Clone(b)
 		damaged[n] ^= 1 << (n % 8)
-		if _, err := Read(rules.Set{}, bytes.NewReader(damaged)); !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, leases.ErrUnreadable) {
+		if _, err := Read(rules.Set{}, bytes.NewReader(damaged)); !errors.Is(err, leases.ErrCorrupt) &&
+			!errors.Is(err, leases.ErrUnreadable) {
 			t.Fatalf("a bit of byte %d flipped: got %v, want ErrCorrupt or ErrUnreadable", n, err)
 		}
 	}
@@ -175,7 +185,9 @@ func rawSnapshot(epoch, counter, revision uint64, list []*leases.Lease, ended []
 }
 
 // rawStagedSnapshot also encodes a pending import to epoch to, unless that is 0.
-func rawStagedSnapshot(epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease) []byte {
+func rawStagedSnapshot(
+	epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease,
+) []byte {
 	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
 	b = append(b, cluster[:]...)
 	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(list))} {
@@ -208,10 +220,15 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		}
 		return &l
 	}
-	if _, err := Read(rules.Set{}, bytes.NewReader(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("b", nil)}, []leases.EndRecord{{Name: "c", Token: token(2), Reason: leases.ReasonReleased, Next: token(3)}}))); err != nil {
+	if _, err := Read(rules.Set{},
+		bytes.NewReader(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("b", nil)},
+			[]leases.EndRecord{
+				{Name: "c", Token: token(2), Reason: leases.ReasonReleased, Next: token(3)},
+			}))); err != nil {
 		t.Fatalf("valid input: got %v", err)
 	}
-	if _, err := Read(rules.Set{}, bytes.NewReader(rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
+	if _, err := Read(rules.Set{},
+		bytes.NewReader(rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
 		t.Fatalf("valid input with leases staged: got %v", err)
 	}
 	header := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
@@ -221,50 +238,191 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		in   []byte
 		want string
 	}{
-		{"another magic", withChecksum(AppendHeader(nil, 'L', 1, leases.FirstRelease)), "header: corrupt: magic byte is 0x4c, expected 0x54"},
-		{"another release", withChecksum(AppendHeader(nil, tableMagic, SnapshotVersion, "0.1.1")), "version 1 was introduced in release 0.1.0, not 0.1.1"},
-		{"an epoch without a cluster", withChecksum(append(append(header, zeroID...), 0, 1, 0, 0, 0, 0, 0, 0, 0)), "non-empty table has no cluster ID"},
-		{"shards without a cluster", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 1, 0x80, 8, 0, 0, 0)), "non-empty table has no cluster ID"},
-		{"shards that are too small", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 1, 0xff, 7, 0, 0, 0)), `invalid shard bytes "1023": want 1024 to 262144`},
-		{"shard size without a count", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 0, 0x80, 8, 0, 0, 0)), `invalid shards "0": want 1 to 4096`},
-		{"a cluster without an epoch", rawSnapshot(0, 0, 1, nil, nil), "bootstrapped table has no epoch, initial voters or revision"},
-		{"a cluster without a revision", rawSnapshot(1, 0, 0, nil, nil), "bootstrapped table has no epoch, initial voters or revision"},
+		{
+			"another magic", withChecksum(AppendHeader(nil, 'L', 1, leases.FirstRelease)),
+			"header: corrupt: magic byte is 0x4c, expected 0x54",
+		},
+		{
+			"another release", withChecksum(AppendHeader(nil, tableMagic, SnapshotVersion, "0.1.1")),
+			"version 1 was introduced in release 0.1.0, not 0.1.1",
+		},
+		{
+			"an epoch without a cluster", withChecksum(append(append(header, zeroID...), 0, 1, 0, 0, 0, 0, 0, 0, 0)),
+			"non-empty table has no cluster ID",
+		},
+		{
+			"shards without a cluster", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 1, 0x80, 8, 0, 0,
+				0)), "non-empty table has no cluster ID",
+		},
+		{
+			"shards that are too small", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 1, 0xff, 7, 0,
+				0, 0)), `invalid shard bytes "1023": want 1024 to 262144`,
+		},
+		{
+			"shard size without a count", withChecksum(append(append(header, cluster[:]...), 3, 1, 0, 1, 0, 0x80, 8, 0,
+				0, 0)), `invalid shards "0": want 1 to 4096`,
+		},
+		{
+			"a cluster without an epoch", rawSnapshot(0, 0, 1, nil, nil),
+			"bootstrapped table has no epoch, initial voters or revision",
+		},
+		{
+			"a cluster without a revision", rawSnapshot(1, 0, 0, nil, nil),
+			"bootstrapped table has no epoch, initial voters or revision",
+		},
 		{"an epoch too high", rawSnapshot(1<<21, 0, 1, nil, nil), "epoch 2097152 exceeds the limit of 2097151"},
-		{"a counter too high", rawSnapshot(1, 1<<32, 1, nil, nil), "counter 4294967296 exceeds the limit of 4294967295"},
-		{"wrong order", rawSnapshot(1, 9, 9, []*leases.Lease{lease("b", nil), lease("a", nil)}, nil), `lease "a" is out of order after lease "b"`},
-		{"a name twice", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("a", nil)}, nil), `lease "a" is out of order after lease "a"`},
-		{"no name", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = "" })}, nil), `invalid name "0 bytes": want 1 to 512 bytes`},
-		{"no session", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })}, nil), `invalid session "none": want 16 bytes that are not all zero`},
-		{"no ttl", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.TTL = 0 })}, nil), `invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`},
-		{"no token", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = 0 })}, nil), `invalid token "0": want 1 to 9007199254740991`},
-		{"a future token", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = token(10) })}, nil), `lease "a" has token 4294967306, above the newest token 4294967305`},
-		{"no stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 0 })}, nil), `lease "a" has stamp 0, outside revisions 1 to 9`},
-		{"a future stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 10 })}, nil), `lease "a" has stamp 10, outside revisions 1 to 9`},
-		{"name too long", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = strings.Repeat("n", 513) })}, nil), "name length 513 exceeds the limit of 512"},
-		{"held and ended", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967297, but is held under 4294967297`},
-		{"ended token above the held one", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, []leases.EndRecord{{Name: "a", Token: token(2), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967298, but is held under 4294967297`},
-		{"ended twice", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased}, {Name: "a", Token: token(1), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967297 after 4294967297`},
-		{"staged for its own epoch", rawStagedSnapshot(2, 9, 9, nil, nil, 2), "invalid staged epoch 2 for a table in epoch 2"},
-		{"staged epoch too high", rawStagedSnapshot(2, 9, 9, nil, nil, 1<<21), "staged epoch 2097152 exceeds the limit of 2097151"},
-		{"staged before bootstrap", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)), "invalid staged epoch 2 for a table in epoch 0"},
-		{"staged in wrong order", rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)), `staged lease "a" is out of order after staged lease "b"`},
-		{"staged token from the import's epoch", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })), `lease "a" with token 8589934593 cannot be imported in epoch 2`},
-		{"staged under a reserved name", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a/x" })), `lease "@a/x" with token 4294967297 cannot be imported in epoch 2`},
-		{"staged with no session", rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })), `invalid session "none": want 16 bytes that are not all zero`},
-		{"ended for no reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonUnknown}}), `invalid end reason "0": want 1 to 5`},
-		{"ended for a later release's reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonTransferred + 1}}), `invalid end reason "6": want 1 to 5`},
-		{"ended before it was granted", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(10), Reason: leases.ReasonReleased}}), `ended lease "a" has token 4294967306 and next token 0, above the newest token 4294967305`},
-		{"a future next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased, Next: token(10)}}), `ended lease "a" has token 4294967297 and next token 4294967306, above the newest token 4294967305`},
-		{"a lower next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{{Name: "a", Token: token(2), Reason: leases.ReasonReleased, Next: token(1)}}), `ended lease "a" has token 4294967298, not below its next token 4294967297`},
-		{"too many ended", rawSnapshot(1, maxEndRecords+1, 9, nil, manyEndRecords(maxEndRecords+1)), "number of ended leases 10001 exceeds the limit of 10000"},
-		{"more leases than memory", withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)), "number of leases 18446744073709551615 exceeds the limit of 9223372036854775807"},
-		{"huge count without leases", withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), ""},
-		{"invalid flag", withChecksum(withInvalidFlag(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, nil))), "broken flag 2 exceeds the limit of 1"},
-		{"a record that is too long", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil), make([]byte, maxRecord+1))), "lease length 4097 exceeds the limit of 4096"},
-		{"trailing bytes", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil), append(appendLease(nil, lease("a", nil)), 0))), "1 trailing bytes"},
+		{
+			"a counter too high", rawSnapshot(1, 1<<32, 1, nil, nil),
+			"counter 4294967296 exceeds the limit of 4294967295",
+		},
+		{
+			"wrong order", rawSnapshot(1, 9, 9, []*leases.Lease{lease("b", nil), lease("a", nil)}, nil),
+			`lease "a" is out of order after lease "b"`,
+		},
+		{
+			"a name twice", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil), lease("a", nil)}, nil),
+			`lease "a" is out of order after lease "a"`,
+		},
+		{
+			"no name", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Name = "" })}, nil),
+			`invalid name "0 bytes": want 1 to 512 bytes`,
+		},
+		{
+			"no session", rawSnapshot(1, 9, 9, []*leases.Lease{
+				lease("a", func(l *leases.Lease) { l.Session = leases.ID{} }),
+			}, nil), `invalid session "none": want 16 bytes that are not all zero`,
+		},
+		{
+			"no ttl", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.TTL = 0 })}, nil),
+			`invalid ttl "0s": want whole milliseconds up to 1193h2m47.295s`,
+		},
+		{
+			"no token", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Token = 0 })}, nil),
+			`invalid token "0": want 1 to 9007199254740991`,
+		},
+		{
+			"a future token", rawSnapshot(1, 9, 9, []*leases.Lease{
+				lease("a", func(l *leases.Lease) { l.Token = token(10) }),
+			}, nil), `lease "a" has token 4294967306, above the newest token 4294967305`,
+		},
+		{
+			"no stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 0 })}, nil),
+			`lease "a" has stamp 0, outside revisions 1 to 9`,
+		},
+		{
+			"a future stamp", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", func(l *leases.Lease) { l.Stamp = 10 })},
+				nil), `lease "a" has stamp 10, outside revisions 1 to 9`,
+		},
+		{
+			"name too long", rawSnapshot(1, 9, 9, []*leases.Lease{
+				lease("a", func(l *leases.Lease) { l.Name = strings.Repeat("n", 513) }),
+			}, nil), "name length 513 exceeds the limit of 512",
+		},
+		{
+			"held and ended", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)},
+				[]leases.EndRecord{{Name: "a", Token: token(1), Reason: leases.ReasonReleased}}),
+			`ended lease "a" has token 4294967297, but is held under 4294967297`,
+		},
+		{
+			"ended token above the held one", rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)},
+				[]leases.EndRecord{{Name: "a", Token: token(2), Reason: leases.ReasonReleased}}),
+			`ended lease "a" has token 4294967298, but is held under 4294967297`,
+		},
+		{
+			"ended twice",
+			rawSnapshot(1, 9, 9, nil,
+				[]leases.EndRecord{
+					{Name: "a", Token: token(1), Reason: leases.ReasonReleased},
+					{Name: "a", Token: token(1), Reason: leases.ReasonReleased},
+				}), `ended lease "a" has token 4294967297 after 4294967297`,
+		},
+		{
+			"staged for its own epoch", rawStagedSnapshot(2, 9, 9, nil, nil, 2),
+			"invalid staged epoch 2 for a table in epoch 2",
+		},
+		{
+			"staged epoch too high", rawStagedSnapshot(2, 9, 9, nil, nil, 1<<21),
+			"staged epoch 2097152 exceeds the limit of 2097151",
+		},
+		{
+			"staged before bootstrap", withChecksum(append(append(header, zeroID...), 0, 0, 0, 0, 0, 0, 0, 0, 2, 0)),
+			"invalid staged epoch 2 for a table in epoch 0",
+		},
+		{
+			"staged in wrong order", rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("b", nil), lease("a", nil)),
+			`staged lease "a" is out of order after staged lease "b"`,
+		},
+		{
+			"staged token from the import's epoch",
+			rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Token = tokens.New(2, 1) })),
+			`lease "a" with token 8589934593 cannot be imported in epoch 2`,
+		},
+		{
+			"staged under a reserved name",
+			rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Name = "@a/x" })),
+			`lease "@a/x" with token 4294967297 cannot be imported in epoch 2`,
+		},
+		{
+			"staged with no session",
+			rawStagedSnapshot(1, 9, 9, nil, nil, 2, lease("a", func(l *leases.Lease) { l.Session = leases.ID{} })),
+			`invalid session "none": want 16 bytes that are not all zero`,
+		},
+		{
+			"ended for no reason", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{
+				{Name: "a", Token: token(1), Reason: leases.ReasonUnknown},
+			}), `invalid end reason "0": want 1 to 5`,
+		},
+		{
+			"ended for a later release's reason",
+			rawSnapshot(1, 9, 9, nil, []leases.EndRecord{
+				{Name: "a", Token: token(1), Reason: leases.ReasonTransferred + 1},
+			}), `invalid end reason "6": want 1 to 5`,
+		},
+		{
+			"ended before it was granted",
+			rawSnapshot(1, 9, 9, nil, []leases.EndRecord{
+				{Name: "a", Token: token(10), Reason: leases.ReasonReleased},
+			}), `ended lease "a" has token 4294967306 and next token 0, above the newest token 4294967305`,
+		},
+		{
+			"a future next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{
+				{Name: "a", Token: token(1), Reason: leases.ReasonReleased, Next: token(10)},
+			}), `ended lease "a" has token 4294967297 and next token 4294967306, above the newest token 4294967305`,
+		},
+		{
+			"a lower next token", rawSnapshot(1, 9, 9, nil, []leases.EndRecord{
+				{Name: "a", Token: token(2), Reason: leases.ReasonReleased, Next: token(1)},
+			}), `ended lease "a" has token 4294967298, not below its next token 4294967297`,
+		},
+		{
+			"too many ended", rawSnapshot(1, maxEndRecords+1, 9, nil, manyEndRecords(maxEndRecords+1)),
+			"number of ended leases 10001 exceeds the limit of 10000",
+		},
+		{
+			"more leases than memory",
+			withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxUint64)),
+			"number of leases 18446744073709551615 exceeds the limit of 9223372036854775807",
+		},
+		{
+			"huge count without leases",
+			withChecksum(binary.AppendUvarint(rawSnapshot(1, 9, 9, nil, nil)[:len(header)+16+6], math.MaxInt64)), "",
+		},
+		{
+			"invalid flag", withChecksum(withInvalidFlag(rawSnapshot(1, 9, 9, []*leases.Lease{lease("a", nil)}, nil))),
+			"broken flag 2 exceeds the limit of 1",
+		},
+		{
+			"a record that is too long", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil),
+				make([]byte, maxRecord+1))), "lease length 4097 exceeds the limit of 4096",
+		},
+		{
+			"trailing bytes", withChecksum(withRecord(rawSnapshot(1, 9, 9, nil, nil),
+				append(appendLease(nil, lease("a", nil)), 0))), "1 trailing bytes",
+		},
 	} {
 		_, err := Read(rules.Set{}, bytes.NewReader(c.in))
-		if !errors.Is(err, leases.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") || !strings.HasSuffix(err.Error(), c.want) {
+		if !errors.Is(err, leases.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") ||
+			!strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
 	}
@@ -333,7 +491,9 @@ func (f *failingWriter) Write(b []byte) (int, error) {
 func TestWriteToReturnsWriterErrors(t *testing.T) {
 	table := sampleTable()
 	for n := range 200 { // more than the writer's buffer holds
-		apply(table, with(acquire(fmt.Sprintf("%d", n), alice, try1), func(op *Op) { op.Epoch, op.Attributes = 7, make([]byte, leases.MaxAttributes) }))
+		apply(table, with(acquire(fmt.Sprintf("%d", n), alice, try1), func(op *Op) {
+			op.Epoch, op.Attributes = 7, make([]byte, leases.MaxAttributes)
+		}))
 	}
 	for n := range 200 {
 		l, _ := table.Get(fmt.Sprintf("%d", n))
@@ -362,7 +522,8 @@ func TestEncodingsMatchFixtures(t *testing.T) {
 	}
 	for file, b := range map[string][]byte{
 		"testdata/v1-domain.ops": delegation,
-		"testdata/v1-all.table":  encoded(t, sampleTable()), "testdata/v1-all.ops": ops, "testdata/v1-all.shard": EncodeShard(sampleShard()),
+		"testdata/v1-all.table":  encoded(t, sampleTable()), "testdata/v1-all.ops": ops,
+		"testdata/v1-all.shard": EncodeShard(sampleShard()),
 	} {
 		want, err := os.ReadFile(file)
 		if errors.Is(err, os.ErrNotExist) && *writeFixtures {
@@ -376,7 +537,8 @@ func TestEncodingsMatchFixtures(t *testing.T) {
 		}
 	}
 	b := fixture(t, "testdata/v1-all.table")
-	if table, err := Read(rules.Set{}, bytes.NewReader(b)); err != nil || table.Len() != sampleTable().Len() || !bytes.Equal(encoded(t, table), b) {
+	if table, err := Read(rules.Set{}, bytes.NewReader(b)); err != nil || table.Len() != sampleTable().Len() ||
+		!bytes.Equal(encoded(t, table), b) {
 		t.Errorf("table: got %v, other leases or another encoding", err)
 	}
 	rest := append(fixture(t, "testdata/v1-all.ops"), fixture(t, "testdata/v1-domain.ops")...)
@@ -454,7 +616,9 @@ func importStaged(t *testing.T, table *Table) {
 		t.Fatalf("import: got %v", r.Outcome)
 	}
 	for _, l := range slices.Collect(table.All()) {
-		if r := table.Apply(Op{Kind: KindExpire, Epoch: table.Epoch(), Name: l.Name, Token: l.Token}); r.Outcome != Freed {
+		if r := table.Apply(Op{
+			Kind: KindExpire, Epoch: table.Epoch(), Name: l.Name, Token: l.Token,
+		}); r.Outcome != Freed {
 			t.Fatalf("expiry of %+v: got %v", l, r.Outcome)
 		}
 	}

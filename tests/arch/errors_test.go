@@ -18,7 +18,9 @@ import (
 const errorText = "//arch:error-text "
 
 // searches matches the functions of strings, bytes and regexp that look into a text.
-var searches = regexp.MustCompile(`^(Contains|Has(Pre|Suf)fix|Cut|(Last)?Index|Trim(Pre|Suf)fix|Split|EqualFold|Match|Find)`)
+var searches = regexp.MustCompile(
+	`^(Contains|Has(Pre|Suf)fix|Cut|(Last)?Index|Trim(Pre|Suf)fix|Split|EqualFold|Match|Find)`,
+)
 
 // A text can quote a lease name or a server, so it says nothing certain about the cause.
 func TestNoDecisionDependsOnErrorText(t *testing.T) {

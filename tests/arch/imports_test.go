@@ -27,11 +27,14 @@ func (p patterns) match(path string) bool {
 }
 
 const (
-	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... internal/protocol/rules internal/version"
-	apiTypes  = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints vclock/peers vclock/topics "
-	engines   = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
-	dialing   = " transport transport/api/coordd/v1 transport/internal/wire internal/mux "
-	drills    = " cmd/coordd/internal/drill/... internal/history internal/faulty "
+	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
+		"internal/protocol/rules internal/version"
+	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
+		"vclock/peers vclock/topics "
+	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
+		"internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
+	dialing = " transport transport/api/coordd/v1 transport/internal/wire internal/mux "
+	drills  = " cmd/coordd/internal/drill/... internal/history internal/faulty "
 )
 
 // components lists what non-test code may import from this module, besides the utilities. The first
@@ -43,8 +46,14 @@ var components = []struct{ packages, mayImport patterns }{
 	{"leases/... internal/protocol/timing", "tokens leases"},
 	{"internal/pki internal/protocol/proof", "leases"},
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
-	{"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated", apiTypes + "arbiter/check arbiter/internal/remote"},
-	{"arbiter/... vclock/... internal/protocol/holder internal/state/runstore node/internal/gossip cmd/coordd/internal/locktable", apiTypes},
+	{
+		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
+		apiTypes + "arbiter/check arbiter/internal/remote",
+	},
+	{
+		"arbiter/... vclock/... internal/protocol/holder internal/state/runstore node/internal/gossip " +
+			"cmd/coordd/internal/locktable", apiTypes,
+	},
 	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
 	{"internal/protocol/registers", apiTypes + "leases/table internal/protocol/authority internal/protocol/proof"},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
@@ -52,10 +61,18 @@ var components = []struct{ packages, mayImport patterns }{
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/... internal/health"},
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
-	{"node/internal/lessor", apiTypes + "fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof node/internal/await node/internal/metrics"},
+	{
+		"node/internal/lessor",
+		apiTypes +
+			"fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof " +
+			"node/internal/await node/internal/metrics",
+	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
-	{drills, apiTypes + drills + "arbiter/replicated client node transport transport/api/... internal/protocol/authority"},
+	{
+		drills, apiTypes + drills +
+			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",
+	},
 	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
 		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/state/runstore`},
 }
@@ -64,8 +81,9 @@ var components = []struct{ packages, mayImport patterns }{
 var libraries = map[patterns]patterns{
 	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook",
 
-	"github.com/anishathalye/porcupine":            "internal/history",
-	"github.com/aws/...":                           "arbiter/dynamodb tokens/guard/dynamodb internal/retry/ddb cmd/coordd/internal/locktable",
+	"github.com/anishathalye/porcupine": "internal/history",
+	"github.com/aws/...": "arbiter/dynamodb tokens/guard/dynamodb internal/retry/ddb " +
+		"cmd/coordd/internal/locktable",
 	"github.com/Azure/...":                         "arbiter/blob",
 	"github.com/jackc/...":                         "arbiter/postgres",
 	"github.com/coreos/... github.com/go-jose/...": "transport/auth",
@@ -78,8 +96,10 @@ var libraries = map[patterns]patterns{
 	"github.com/spf13/...":                         "cmd/...",
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
-	"golang.org/x/...":                             "arbiter/replicated leases/clock internal/identity internal/state/runstore cmd/...",
-	"google.golang.org/...":                        "transport/... node/... cmd/coordd/internal/drill/... cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
+	"golang.org/x/...": "arbiter/replicated leases/clock internal/identity " +
+		"internal/state/runstore cmd/...",
+	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
+		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }
 
 // testCode may import anything, except that internal stays below the packages that use it.

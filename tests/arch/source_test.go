@@ -30,8 +30,10 @@ var deterministic = map[string][]string{
 // Deterministic files may not use these sources of variation.
 var (
 	bannedImports = []string{"math/rand", "math/rand/v2", "crypto/rand", "os", "runtime", "unsafe"}
-	bannedTime    = []string{"Now", "Since", "Until", "After", "AfterFunc", "Tick", "NewTimer", "NewTicker", "Sleep", "Local"}
-	mapOrder      = []string{"Keys", "Values", "All"} // functions in package maps
+	bannedTime    = []string{
+		"Now", "Since", "Until", "After", "AfterFunc", "Tick", "NewTimer", "NewTicker", "Sleep", "Local",
+	}
+	mapOrder = []string{"Keys", "Values", "All"} // functions in package maps
 )
 
 // anyOrder marks a range over a map whose order does not affect the result. Put it, with a reason,
@@ -257,7 +259,8 @@ func TestNoSleepInTests(t *testing.T) {
 func TestVirtualTimeUsesBubble(t *testing.T) {
 	fset := token.NewFileSet()
 	walk(t, func(name string) {
-		if !strings.HasSuffix(name, ".go") || filepath.Dir(name) == filepath.Join(root(t), "internal", "testing", "bubble") {
+		if !strings.HasSuffix(name, ".go") ||
+			filepath.Dir(name) == filepath.Join(root(t), "internal", "testing", "bubble") {
 			return
 		}
 		ast.Inspect(parse(t, fset, name), func(n ast.Node) bool {
@@ -282,7 +285,8 @@ func TestRulesAreOffOnlyInTests(t *testing.T) {
 		}
 		for _, imp := range f.Imports {
 			if importPath(imp) == path && imp.Name != nil {
-				t.Errorf("%s: import internal/protocol/rules under its own name, so that its uses can be found", fset.Position(imp.Pos()))
+				t.Errorf("%s: import internal/protocol/rules under its own name, so that its uses can be found",
+					fset.Position(imp.Pos()))
 			}
 		}
 		ast.Inspect(f, func(n ast.Node) bool {
@@ -308,7 +312,8 @@ func names(s *ast.SelectorExpr, pkg, name string) bool {
 func walk(t *testing.T, f func(name string)) {
 	t.Helper()
 	top := root(t)
-	if out, err := exec.Command("git", "-C", top, "ls-files", "-z", "--cached", "--others", "--exclude-standard").Output(); err == nil {
+	if out, err := exec.Command("git", "-C", top,
+		"ls-files", "-z", "--cached", "--others", "--exclude-standard").Output(); err == nil {
 		for name := range strings.SplitSeq(strings.TrimSuffix(string(out), "\x00"), "\x00") {
 			name = filepath.Join(top, name)
 			if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() {

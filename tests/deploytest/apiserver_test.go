@@ -35,18 +35,25 @@ func startAPIServer(t *testing.T) *apiServer {
 	}
 	dir, etcd, port := t.TempDir(), "http://"+ports.Address(t), ports.Range(t, 1)
 	s := &apiServer{url: "https://" + ports.Loopback(port), ca: dir + "/apiserver.crt", dir: dir, key: key}
-	keyFile := writeReadable(t, dir, "sa.key", pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)}))
-	start(t, nil, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd, "--listen-peer-urls", "http://"+ports.Address(t))
-	server := start(t, nil, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--secure-port", fmt.Sprint(port),
+	keyFile := writeReadable(t, dir,
+		"sa.key", pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)}))
+	start(t, nil, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd,
+		"--listen-peer-urls", "http://"+ports.Address(t))
+	server := start(t, nil, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir,
+		"--secure-port", fmt.Sprint(port),
 		"--bind-address", "127.0.0.1", "--advertise-address", "127.0.0.1", "--endpoint-reconciler-type", "none",
-		"--service-account-issuer", s.url, "--service-account-key-file", keyFile, "--service-account-signing-key-file", keyFile,
-		"--token-auth-file", writeReadable(t, dir, "tokens", []byte("admin,admin,1,system:masters\n")), "--authorization-mode", "RBAC")
+		"--service-account-issuer", s.url, "--service-account-key-file", keyFile,
+		"--service-account-signing-key-file", keyFile,
+		"--token-auth-file", writeReadable(t, dir, "tokens", []byte("admin,admin,1,system:masters\n")),
+		"--authorization-mode", "RBAC")
 	// A graceful stop would wait for etcd, which stops at the same time.
 	t.Cleanup(func() { server.Process.Kill() })
 	eventually(t, succeeds(t, s.kubectl("get", "--raw", "/readyz")...))
 	run(t, nil, s.kubectl("create", "namespace", "coordd")...)
 	// EKS and AKS serve discovery without credentials too.
-	run(t, nil, s.kubectl("create", "clusterrolebinding", "discovery", "--clusterrole", "system:service-account-issuer-discovery", "--group", "system:unauthenticated")...)
+	run(t, nil,
+		s.kubectl("create", "clusterrolebinding", "discovery", "--clusterrole",
+			"system:service-account-issuer-discovery", "--group", "system:unauthenticated")...)
 	return s
 }
 
@@ -93,10 +100,15 @@ func testTokens(t *testing.T, api *apiServer) {
 	policy := fmt.Sprintf(`
 issuers: [{name: k8s, url: %q, ca: %q}]
 rules: [{subjects: ["k8s:system:serviceaccount:coordd:coordd-job"], prefixes: [""], verbs: [acquire]}]`, api.url, api.ca)
-	start(t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", ports.Loopback(port), "--data-dir", dir+"/n1",
-		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", writeReadable(t, dir, "policy.yaml", []byte(policy)))
+	start(t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", ports.Loopback(port),
+		"--data-dir", dir+"/n1",
+		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", writeReadable(t, dir,
+			"policy.yaml", []byte(policy)))
 	withToken := func(token string, args ...string) []string {
-		return slices.Concat([]string{coordd, args[0], "--addr", ports.Loopback(port), "--ca", dir + "/ca.pem", "--auth-token-file", writeTemp(t, "token", token)}, args[1:])
+		return slices.Concat([]string{
+			coordd, args[0], "--addr", ports.Loopback(port), "--ca", dir + "/ca.pem", "--auth-token-file",
+			writeTemp(t, "token", token),
+		}, args[1:])
 	}
 	issued := api.token(t, "coordd-job", "coordd")
 	eventually(t, succeeds(t, withToken(issued, "run", "ready", "--", "true")...))
@@ -108,7 +120,10 @@ rules: [{subjects: ["k8s:system:serviceaccount:coordd:coordd-job"], prefixes: ["
 		{"signed by the test", api.withClaim(t, issued, "jti", "other"), ""},
 		// The server issues no token that lasts less than 10 minutes.
 		{"expired", api.withClaim(t, issued, "exp", time.Now().Add(-time.Second).Unix()), "expired at"},
-		{"algorithm none", base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none"}`)) + "." + parts[1] + ".", "not a JWT signed"},
+		{
+			"algorithm none", base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none"}`)) + "." + parts[1] + ".",
+			"not a JWT signed",
+		},
 		{"signature removed", parts[0] + "." + parts[1] + ".", "signature does not match"},
 		{"wrong audience", api.token(t, "coordd-job", "sts.amazonaws.com"), "audience is"},
 		{"wrong issuer", api.withClaim(t, issued, "iss", "https://other.test"), "is not in the policy"},
@@ -118,12 +133,14 @@ rules: [{subjects: ["k8s:system:serviceaccount:coordd:coordd-job"], prefixes: ["
 			wantCode, wantStatus = 77, "401"
 		}
 		cli := command(t.Context(), nil, withToken(c.token, "run", fmt.Sprint("grpc-", i), "--", "true")...)
-		if out, err := cli.CombinedOutput(); cli.ProcessState.ExitCode() != wantCode || !strings.Contains(string(out), c.reason) {
+		if out, err := cli.CombinedOutput(); cli.ProcessState.ExitCode() != wantCode ||
+			!strings.Contains(string(out), c.reason) {
 			t.Errorf("%s, gRPC: got %v, %s; want exit code %d and %q", c.name, err, out, wantCode, c.reason)
 		}
 		out := run(t, nil, "curl", "-sS", "--noproxy", "*", "--cacert", dir+"/ca.pem", "-w", "%{http_code}",
 			"-H", "Authorization: Bearer "+c.token, "-H", "Content-Type: application/json",
-			"-d", fmt.Sprintf(`{"name": "https-%d", "ttl_ms": 20000}`, i), "https://"+ports.Loopback(port+1)+"/v1/acquire")
+			"-d", fmt.Sprintf(`{"name": "https-%d", "ttl_ms": 20000}`,
+				i), "https://"+ports.Loopback(port+1)+"/v1/acquire")
 		if !strings.HasSuffix(out, wantStatus) || !strings.Contains(out, c.reason) {
 			t.Errorf("%s, HTTPS: got %s; want status %s and %q", c.name, out, wantStatus, c.reason)
 		}

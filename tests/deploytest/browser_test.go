@@ -38,9 +38,11 @@ func startBrowser(t *testing.T) *browser {
 	must(t, err)
 	profile := t.TempDir()
 	args := []string{
-		"chromium", "--headless", "--remote-debugging-pipe", "--user-data-dir=" + profile, "--no-first-run", "--disable-gpu",
+		"chromium", "--headless", "--remote-debugging-pipe", "--user-data-dir=" + profile, "--no-first-run",
+		"--disable-gpu",
 		"--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync",
-		"--disable-dev-shm-usage", "--hide-scrollbars", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+		"--disable-dev-shm-usage", "--hide-scrollbars", "--no-proxy-server",
+		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 	}
 	if os.Geteuid() == 0 {
 		args = append(args, "--no-sandbox")
@@ -130,7 +132,8 @@ func (b *browser) eval(expression string) any {
 	const helpers = `const $ = s => document.querySelector(s), all = s => [...document.querySelectorAll(s)],
 		text = s => all(s).filter(e => e.checkVisibility()).map(e => e.innerText).join("\n");`
 	var reply struct{ Result struct{ Value any } }
-	b.call("Runtime.evaluate", params{"expression": "{" + helpers + expression + "}", "returnByValue": true, "awaitPromise": true}, &reply)
+	b.call("Runtime.evaluate",
+		params{"expression": "{" + helpers + expression + "}", "returnByValue": true, "awaitPromise": true}, &reply)
 	return reply.Result.Value
 }
 
@@ -173,7 +176,10 @@ next:
 // press presses Tab, Enter, Escape, ArrowLeft or the key of one character.
 func (b *browser) press(key string) {
 	b.t.Helper()
-	event := params{"type": "keyDown", "key": key, "windowsVirtualKeyCode": map[string]int{"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37}[key]}
+	event := params{
+		"type": "keyDown", "key": key,
+		"windowsVirtualKeyCode": map[string]int{"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37}[key],
+	}
 	if key == "Enter" {
 		event["text"] = "\r"
 	} else if len(key) == 1 {
@@ -204,8 +210,10 @@ func (b *browser) fill(text string) {
 // display sets the window's size in pixels, and the color scheme.
 func (b *browser) display(width, height int, scheme string) {
 	b.t.Helper()
-	b.call("Emulation.setDeviceMetricsOverride", params{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false}, nil)
-	b.call("Emulation.setEmulatedMedia", params{"features": []params{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
+	b.call("Emulation.setDeviceMetricsOverride",
+		params{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false}, nil)
+	b.call("Emulation.setEmulatedMedia",
+		params{"features": []params{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
 // screenshot saves the window in the directory that COORDD_TEST_SCREENSHOTS names, if any.

@@ -25,11 +25,14 @@ const chartRole = "arn:aws:iam::123456789012:role/coordd"
 // helmTemplate returns the command that renders the chart for "eks", "aks" or "trial".
 func helmTemplate(cloud string, args ...string) []string {
 	return append([]string{
-		"helm", "template", "coordd", "deploy/helm/coordd", "--namespace", "coordd", "-f", "deploy/helm/coordd/values-" + cloud + ".yaml",
+		"helm", "template", "coordd", "deploy/helm/coordd", "--namespace", "coordd", "-f",
+		"deploy/helm/coordd/values-" + cloud + ".yaml",
 		"--set", "image=" + imageName + ",domain=" + cloud + ".test,networkPolicy.cidrs={10.0.0.0/8}",
 		"--set", "jobs.example.schedule=0 2 * * *,jobs.example.command={/coordd,version}",
 		"--set", "arbiter.table=coordd,arbiter.region=eu-central-1,arbiter.roleArn=" + chartRole,
-		"--set", "policy.clusters.aws.url=https://eks.test,policy.clusters.azure.url=https://aks.test/,tls.ca=-----BEGIN CERTIFICATE-----",
+		"--set",
+		"policy.clusters.aws.url=https://eks.test,policy.clusters.azure.url=https://aks.test/,tls.ca=-----BEGIN " +
+			"CERTIFICATE-----",
 	}, args...)
 }
 
@@ -104,15 +107,18 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"jobs.example.serviceAccount=coordd": "must differ",
 		"ports.https=7423":                   "must differ",
 
-		"arbiter.stores={azblob://a/c?site=s}":                                        "replaces arbiter.table",
-		store + "s3://bucket?site=s":                                                  "must be one dynamodb://",
-		store + "azblob://a/c":                                                        "needs the parameter site=",
-		store + "azblob://a/c?site=s":                                                 "arbiter.azure.clientId is required",
-		store + "dynamodb://t?site=s":                                                 "needs the parameter region=",
-		store + "postgres://u:hunter2@h/d":                                            "contains a password",
-		store + "postgres://u@h/d?password=hunter2":                                   "contains a password",
-		store + "postgres://u@h:5432/d?site=s":                                        "needs the parameter password_file=",
-		store + "postgres://u@h/d?site=s&password_file=/etc/coordd/postgres/password": "arbiter.postgresSecret is required",
+		"arbiter.stores={azblob://a/c?site=s}": "replaces arbiter.table",
+		store + "s3://bucket?site=s":           "must be one dynamodb://",
+		store + "azblob://a/c":                 "needs the parameter site=",
+		store +
+			"azblob://a/c?site=s": "arbiter.azure.clientId is required",
+		store + "dynamodb://t?site=s":               "needs the parameter region=",
+		store + "postgres://u:hunter2@h/d":          "contains a password",
+		store + "postgres://u@h/d?password=hunter2": "contains a password",
+		store +
+			"postgres://u@h:5432/d?site=s": "needs the parameter password_file=",
+		store +
+			"postgres://u@h/d?site=s&password_file=/etc/coordd/postgres/password": "arbiter.postgresSecret is required",
 
 		"jobs.example.lease=@jobs":                "/jobs/example/lease",
 		"jobDefaults.serviceAccount=coordd-admin": "is for operators",
@@ -182,8 +188,15 @@ func testChartIsAccepted(t *testing.T, api *apiServer) {
 
 	run(t, nil, kubectl("create", "quota", "all", "--hard", "requests.cpu=8,requests.memory=8Gi")...)
 	// No controller runs, so the test reports the quota's use.
-	run(t, nil, kubectl("patch", "quota", "all", "--subresource=status", "--type=merge", "-p",
-		`{"status": {"hard": {"requests.cpu": 8, "requests.memory": "8Gi"}, "used": {"requests.cpu": 0, "requests.memory": 0}}}`)...)
+	run(t, nil, kubectl(
+		"patch",
+		"quota",
+		"all",
+		"--subresource=status",
+		"--type=merge",
+		"-p",
+		`{"status": {"hard": {"requests.cpu": 8, "requests.memory": "8Gi"}, "used": {"requests.cpu": 0, "requests.memory": 0}}}`,
+	)...)
 	run(t, nil, kubectl("create", "priorityclass", "high", "--value", "1")...)
 	const placement = `"priorityClassName": "high", "podAnnotations": {"a": "b"}, "affinity": {"podAntiAffinity": {}}`
 
@@ -192,7 +205,8 @@ func testChartIsAccepted(t *testing.T, api *apiServer) {
 		args  []string
 		pods  int
 	}{
-		{"eks", []string{"--set", "serviceMonitor.enabled=true", "-f", writeTemp(t, "values.json", `{`+placement+`, "jobs": {"b": {`+placement+`,
+		{"eks", []string{"--set", "serviceMonitor.enabled=true", "-f", writeTemp(t,
+			"values.json", `{`+placement+`, "jobs": {"b": {`+placement+`,
 			"schedule": "@daily", "timeZone": "Europe/Berlin", "command": ["b"], "timeoutSeconds": 1000000, "envFrom": [{"secretRef": {"name": "b"}}],
 			"volumes": [{"name": "b", "emptyDir": {}}], "volumeMounts": [{"name": "b", "mountPath": "/tmp"}]}}}`)}, 4},
 		{"aks", []string{"--set", "jobDefaults.azureClientId=client-id," + threeStores("chart", "h/d?")}, 3},
@@ -217,7 +231,8 @@ func testChartIsAccepted(t *testing.T, api *apiServer) {
 				}
 				spec := pod["spec"].(map[string]any) // add the volume as the StatefulSet controller does
 				volumes, _ := spec["volumes"].([]any)
-				spec["volumes"] = append(volumes, map[string]any{"name": "data", "persistentVolumeClaim": map[string]any{"claimName": "data"}})
+				spec["volumes"] = append(volumes,
+					map[string]any{"name": "data", "persistentVolumeClaim": map[string]any{"claimName": "data"}})
 			case "CronJob":
 				pod = m.Spec.JobTemplate.Spec.Template
 				if bytes.Contains(m.raw, []byte("member-tls")) {
@@ -233,11 +248,15 @@ func testChartIsAccepted(t *testing.T, api *apiServer) {
 		}
 		file := writeReadable(t, dir, "objects.json", objects)
 		run(t, nil, kubectl("create", "-f", file)...)
-		if out := run(t, nil, kubectl("create", "--dry-run=server", "-f", writeReadable(t, dir, "pods.json", pods))...); strings.Count(out, "created") != c.pods {
+		if out := run(
+			t, nil, kubectl("create", "--dry-run=server", "-f", writeReadable(t, dir, "pods.json", pods))...,
+		); strings.Count(out, "created") != c.pods {
 			t.Errorf("%s: got %q, want %d pods", c.cloud, out, c.pods)
 		}
 		root := bytes.ReplaceAll(pods, []byte(`"runAsNonRoot":true`), []byte(`"runAsNonRoot":false`))
-		if err := succeeds(t, kubectl("create", "--dry-run=server", "-f", writeReadable(t, dir, "root.json", root))...)(); !strings.Contains(fmt.Sprint(err), "violates PodSecurity") {
+		if err := succeeds(
+			t, kubectl("create", "--dry-run=server", "-f", writeReadable(t, dir, "root.json", root))...,
+		)(); !strings.Contains(fmt.Sprint(err), "violates PodSecurity") {
 			t.Errorf("a pod that may run as root: got %v, want a Pod Security violation", err)
 		}
 		run(t, nil, kubectl("delete", "--wait=false", "-f", file)...)
@@ -330,7 +349,8 @@ func (p *chartPod) command(img image, c containerSpec, options ...string) []stri
 	expand := func(s string) string { return strings.NewReplacer(variables...).Replace(s) }
 	options = slices.Clone(options)
 	for _, e := range c.Env {
-		value := expand(e.Value) + map[string]string{"metadata.name": p.name, "status.podIP": p.ip}[e.ValueFrom.FieldRef.FieldPath]
+		value := expand(e.Value) +
+			map[string]string{"metadata.name": p.name, "status.podIP": p.ip}[e.ValueFrom.FieldRef.FieldPath]
 		variables = append(variables, "$("+e.Name+")", value)
 		options = append(options, "--env", e.Name+"="+value)
 	}
@@ -379,8 +399,12 @@ func issueCertificates(t *testing.T, ca string, all []manifest) map[string]strin
 			continue
 		}
 		dir := t.TempDir()
-		usages := strings.NewReplacer("digital signature,", "", " auth", "Auth").Replace(strings.Join(m.Spec.Usages, ","))
-		args := []string{"-CA", ca + "/tls.crt", "-CAkey", ca + "/tls.key", "-addext", "basicConstraints=CA:FALSE", "-addext", "extendedKeyUsage=" + usages}
+		usages := strings.NewReplacer("digital signature,", "", " auth", "Auth").Replace(strings.Join(m.Spec.Usages,
+			","))
+		args := []string{
+			"-CA", ca + "/tls.crt", "-CAkey", ca + "/tls.key", "-addext", "basicConstraints=CA:FALSE", "-addext",
+			"extendedKeyUsage=" + usages,
+		}
 		if len(m.Spec.DNSNames) > 0 {
 			args = append(args, "-addext", "subjectAltName=DNS:"+strings.Join(m.Spec.DNSNames, ",DNS:"))
 		}
@@ -421,12 +445,21 @@ func fakeSTS(t *testing.T) http.Handler {
 // testChartPolicy runs a member with the rendered policy.
 func testChartPolicy(t *testing.T, api *apiServer) {
 	dir, address := t.TempDir(), ports.Address(t)
-	all := renderChart(t, "eks", "--set", "policy.clusters.aws.url="+api.url, "--set-file", "policy.clusters.aws.ca="+api.ca,
-		"--set-json", `policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`)
+	all := renderChart(
+		t,
+		"eks",
+		"--set",
+		"policy.clusters.aws.url="+api.url,
+		"--set-file",
+		"policy.clusters.aws.ca="+api.ca,
+		"--set-json",
+		`policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`,
+	)
 	chartRelease{objects: all}.writeConfigMap(t, "coordd-policy", dir)
 	run(t, nil, coordd, "cert", "ca", "--dir", dir)
 	run(t, nil, coordd, "cert", "member", "n1", "--host", "127.0.0.1", "--dir", dir)
-	start(t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", address, "--http", "off", "--data-dir", dir+"/n1",
+	start(t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", address,
+		"--http", "off", "--data-dir", dir+"/n1",
 		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", dir+"/policy.yaml")
 	for _, c := range []struct {
 		account, args string

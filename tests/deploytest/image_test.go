@@ -28,7 +28,8 @@ func buildImage(t *testing.T) image {
 	}
 	img := image{dir}
 	t.Cleanup(func() {
-		if out, err := command(context.Background(), nil, img.podman("rm", "--all", "--force", "--time", "0")...).CombinedOutput(); err != nil {
+		if out, err := command(context.Background(), nil,
+			img.podman("rm", "--all", "--force", "--time", "0")...).CombinedOutput(); err != nil {
 			t.Errorf("cannot remove the containers: %v\n%s", err, out)
 		}
 		// Podman's own cleanup processes may still be writing.
@@ -36,17 +37,23 @@ func buildImage(t *testing.T) image {
 	})
 	files := t.TempDir()
 	run(t, nil, "cp", coordd, "/etc/ssl/certs/ca-certificates.crt", files)
-	run(t, nil, img.tool("buildah", "build", "--isolation", "chroot", "-f", "deploy/image/Containerfile", "-t", imageName, files)...)
+	run(t, nil, img.tool("buildah",
+		"build", "--isolation", "chroot", "-f", "deploy/image/Containerfile", "-t", imageName, files)...)
 	return img
 }
 
 func (i image) tool(program string, args ...string) []string {
-	return append([]string{program, "--root", filepath.Join(i.dir, "root"), "--runroot", filepath.Join(i.dir, "run"), "--storage-driver", "vfs"}, args...)
+	return append([]string{
+		program, "--root", filepath.Join(i.dir, "root"), "--runroot", filepath.Join(i.dir, "run"),
+		"--storage-driver", "vfs",
+	}, args...)
 }
 
 // podman returns a podman command line for the image's store, to pass to run, start or command.
 func (i image) podman(args ...string) []string {
-	return i.tool("podman", append([]string{"--cgroup-manager", "cgroupfs", "--events-backend", "none", "--tmpdir", filepath.Join(i.dir, "tmp")}, args...)...)
+	return i.tool("podman", append([]string{
+		"--cgroup-manager", "cgroupfs", "--events-backend", "none", "--tmpdir", filepath.Join(i.dir, "tmp"),
+	}, args...)...)
 }
 
 // container returns a command line that runs coordd with args in the foreground, on the host's
@@ -72,10 +79,12 @@ func succeeds(t *testing.T, args ...string) func() error {
 func TestImageServesFromItsVolume(t *testing.T) {
 	t.Parallel()
 	img, addr := buildImage(t), ports.Address(t)
-	start(t, nil, img.container([]string{"--name", "n1"}, "serve", "--name", "n1", "--bootstrap", "--listen", addr, "--http", "off", "--data-dir", "/var/lib/coordd")...)
+	start(t, nil, img.container([]string{"--name", "n1"}, "serve", "--name", "n1", "--bootstrap", "--listen", addr,
+		"--http", "off", "--data-dir", "/var/lib/coordd")...)
 	eventually(t, succeeds(t, coordd, "status", "--addr", addr))
 
-	if user := run(t, nil, img.podman("inspect", "--format", "{{.Config.User}}", "n1")...); strings.TrimSpace(user) != "65532:65532" {
+	if user := run(t, nil,
+		img.podman("inspect", "--format", "{{.Config.User}}", "n1")...); strings.TrimSpace(user) != "65532:65532" {
 		t.Errorf("the container runs as %q", user)
 	}
 	run(t, nil, img.podman("cp", "n1:/etc/ssl/certs/ca-certificates.crt", t.TempDir())...)

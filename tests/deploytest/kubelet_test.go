@@ -65,7 +65,10 @@ func loadImages(t *testing.T) {
 		run(t, nil, img.tool("buildah", "build", "--isolation", "chroot", "-t", tag, filepath.Join(dir, name))...)
 		run(t, nil, img.tool("buildah", "push", tag, "docker-archive:"+archive+":"+tag)...)
 		for _, context := range []string{"eks", "aks"} {
-			ctr := []string{"ctr", "--address", filepath.Join(kubeState, context, "containerd.sock"), "--namespace", "k8s.io", "images"}
+			ctr := []string{
+				"ctr", "--address", filepath.Join(kubeState, context, "containerd.sock"), "--namespace",
+				"k8s.io", "images",
+			}
 			run(t, nil, append(ctr, "import", archive)...)
 			run(t, nil, append(ctr, "tag", tag, "localhost/"+name+":next")...)
 		}
@@ -79,7 +82,9 @@ type site struct {
 }
 
 func (s site) kubectl(args ...string) []string {
-	return append([]string{"kubectl", "--context", s.context, "--namespace", s.namespace, "--cache-dir", kubeState + "/cache"}, args...)
+	return append([]string{
+		"kubectl", "--context", s.context, "--namespace", s.namespace, "--cache-dir", kubeState + "/cache",
+	}, args...)
 }
 
 func (s site) helm(args ...string) []string {
@@ -104,7 +109,8 @@ func (s site) createNamespace(t *testing.T) {
 				s.kubectl("get", "pods,jobs"), s.kubectl("events", "--types", "Warning"), s.coordd("status"),
 				s.kubectl("logs", "-l", "app.kubernetes.io/name=coordd", "--prefix", "--ignore-errors", "--tail", "15"),
 			} {
-				out, _ := command(context.Background(), nil, append([]string{"timeout", "30"}, args...)...).CombinedOutput()
+				out, _ := command(context.Background(), nil,
+					append([]string{"timeout", "30"}, args...)...).CombinedOutput()
 				t.Logf("%s:\n%s", s.context, out)
 			}
 		}
@@ -113,7 +119,8 @@ func (s site) createNamespace(t *testing.T) {
 
 // install installs or upgrades the release, and returns its notes.
 func (s site) install(t *testing.T, args ...string) string {
-	return run(t, nil, s.helm(slices.Concat([]string{"upgrade", "--install", "coordd", "deploy/helm/coordd"}, s.values, args)...)...)
+	return run(t, nil,
+		s.helm(slices.Concat([]string{"upgrade", "--install", "coordd", "deploy/helm/coordd"}, s.values, args)...)...)
 }
 
 func (s site) waitHealthy(t *testing.T, members int) (status *coorddv1.ClusterStatus) {
@@ -134,8 +141,10 @@ func (s site) waitRollout(t *testing.T) {
 }
 
 func (s site) evict(t *testing.T, pod string) error {
-	eviction := writeTemp(t, "eviction.json", `{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"`+pod+`"}}`)
-	return succeeds(t, s.kubectl("create", "--raw", "/api/v1/namespaces/"+s.namespace+"/pods/"+pod+"/eviction", "-f", eviction)...)()
+	eviction := writeTemp(t,
+		"eviction.json", `{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"`+pod+`"}}`)
+	return succeeds(t, s.kubectl("create", "--raw", "/api/v1/namespaces/"+s.namespace+"/pods/"+pod+"/eviction",
+		"-f", eviction)...)()
 }
 
 // startJob creates a Job by hand, named after the chart's job.
@@ -186,7 +195,8 @@ func nextMinute() time.Time { return time.Now().Truncate(time.Minute).Add(time.M
 // testTrial follows the chart's README.
 func testTrial(t *testing.T) {
 	s := site{"trial", "aks", "trial", []string{
-		"-f", "deploy/helm/coordd/values-trial.yaml", "--set", "image=localhost/coordd:test,trial.postgresImage=localhost/tools:test",
+		"-f", "deploy/helm/coordd/values-trial.yaml", "--set",
+		"image=localhost/coordd:test,trial.postgresImage=localhost/tools:test",
 	}}
 	s.createNamespace(t)
 	t.Log(s.install(t, "--wait"))
@@ -363,7 +373,8 @@ func (c *twoClouds) newSite(t *testing.T, name, context string) site {
 	s := site{name, context, "coordd", []string{
 		"-f", "deploy/helm/coordd/values-" + context + ".yaml", "-f", writeTemp(t, "values.yaml", twoCloudsValues),
 		"--set", "domain=" + name + ".test", "--set-file", "tls.ca=" + c.ca + "/ca.pem",
-		"--set-file", "policy.clusters.aws.ca=" + kubeState + "/eks/api.crt,policy.clusters.azure.ca=" + kubeState + "/aks/api.crt",
+		"--set-file", "policy.clusters.aws.ca=" + kubeState + "/eks/api.crt,policy.clusters.azure.ca=" + kubeState +
+			"/aks/api.crt",
 	}}
 	s.createNamespace(t)
 	// The certificate has the names that cert-manager would get for the default number of members.
@@ -374,7 +385,8 @@ func (c *twoClouds) newSite(t *testing.T, name, context string) site {
 			run(t, nil, s.kubectl("create", "secret", "generic", m.Spec.SecretName, "--from-file", files)...)
 		}
 	}
-	run(t, nil, s.kubectl("create", "configmap", "work", "--from-literal", "SCHEME=http", "--from-literal", "address="+workAddress)...)
+	run(t, nil, s.kubectl("create",
+		"configmap", "work", "--from-literal", "SCHEME=http", "--from-literal", "address="+workAddress)...)
 	return s
 }
 
@@ -394,7 +406,8 @@ func (c *twoClouds) install(t *testing.T) {
 	writeReadable(t, kubeState, "external-dns", nil)
 	c.aws.waitRollout(t) // the first cloud must become ready without the second
 	c.azure.install(t)
-	if got := fmt.Sprint(c.aws.waitHealthy(t, 4).Members); strings.Count(got, " aws}") != 2 || strings.Count(got, " azure}") != 2 {
+	if got := fmt.Sprint(c.aws.waitHealthy(t, 4).Members); strings.Count(got, " aws}") != 2 ||
+		strings.Count(got, " azure}") != 2 {
 		t.Errorf("the members are %s, want 2 + 2", got)
 	}
 	c.firstTick = nextMinute()
@@ -402,7 +415,9 @@ func (c *twoClouds) install(t *testing.T) {
 		run(t, nil, s.helm("test", "coordd")...)
 	}
 
-	token := strings.TrimSpace(run(t, nil, c.azure.kubectl("create", "token", "coordd-viewer", "--audience", "coordd")...))
+	token := strings.TrimSpace(
+		run(t, nil, c.azure.kubectl("create", "token", "coordd-viewer", "--audience", "coordd")...),
+	)
 	eventually(t, succeeds(t, "curl", "-fsS", "--noproxy", "*", "--cacert", c.ca+"/ca.pem",
 		"-H", "Authorization: Bearer "+token, "https://coordd."+c.aws.portForward(t)+"/v1/status"))
 
@@ -423,7 +438,8 @@ func (c *twoClouds) evictedAndManualJobs(t *testing.T) {
 
 	c.aws.startJob(t, "evicted")
 	c.aws.waitJob(t, "evicted", "Failed")
-	if out := run(t, nil, c.aws.kubectl("logs", "job/evicted", "-c", "job")...); !strings.Contains(out, "coordd runs clear") {
+	if out := run(t, nil, c.aws.kubectl("logs", "job/evicted", "-c", "job")...); !strings.Contains(out,
+		"coordd runs clear") {
 		t.Errorf("a manual Job for a completed time: got %q, want the command that repeats it", out)
 	}
 }
@@ -440,7 +456,8 @@ func (c *twoClouds) arbiterOutage(t *testing.T) {
 	c.aws.waitCompleted(t, "tick", minute.Add(-time.Minute))
 	<-time.After(time.Until(minute.Add(-15 * time.Second)))
 	_, port, _ := net.SplitHostPort(tableAddress)
-	run(t, nil, "nft", "table inet outage { chain input { type filter hook input priority 0; tcp dport "+port+" drop; }; }")
+	run(t, nil,
+		"nft", "table inet outage { chain input { type filter hook input priority 0; tcp dport "+port+" drop; }; }")
 	<-time.After(time.Until(minute.Add(35 * time.Second)))
 	err := c.aws.evict(t, c.aws.member(1))
 	run(t, nil, "nft", "delete table inet outage")
@@ -527,7 +544,9 @@ func (c *twoClouds) everyMinuteRanOnce(t *testing.T) {
 	for minute := c.firstTick; !minute.After(last); minute = minute.Add(time.Minute) {
 		key := runs.ScheduledKey(minute)
 		// The server has already reported any repeated success.
-		done := slices.ContainsFunc(c.work.attempts, func(a *attempt) bool { return a.job == "tick" && a.key == key && a.succeeded })
+		done := slices.ContainsFunc(c.work.attempts, func(a *attempt) bool {
+			return a.job == "tick" && a.key == key && a.succeeded
+		})
 		if !done || outcomes[key] != "completed" {
 			t.Errorf("%s: the work was done: %t, and the record is %q", key, done, outcomes[key])
 		}

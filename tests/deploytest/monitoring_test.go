@@ -93,7 +93,10 @@ func TestAlerts(t *testing.T) {
 	t.Parallel()
 	require(t, "promtool")
 	const falls, gone = "1x4 0x200", "1x4 stale"
-	noArbiter := series{`coordd_authority_mode{}`: "0x200", `coordd_arbiter_reachable{}`: "0x200", `coordd_window_remaining_seconds{}`: "0x200"}
+	noArbiter := series{
+		`coordd_authority_mode{}`: "0x200", `coordd_arbiter_reachable{}`: "0x200",
+		`coordd_window_remaining_seconds{}`: "0x200",
+	}
 	cases := []struct {
 		name, fire, at string
 		one, both      series // changes to one member and to both
@@ -101,32 +104,76 @@ func TestAlerts(t *testing.T) {
 		{name: "healthy", at: "195m"},
 		{name: "no arbiter", both: noArbiter},
 		{name: "follower", one: series{`coordd_window_remaining_seconds{}`: "0x200"}},
-		{name: "restart", at: "7m", one: series{`up{}`: falls, `coordd_can_renew{}`: gone, `coordd_voters{}`: "2x4 stale"}},
-		{name: "no service", fire: "Unavailable", both: series{`coordd_can_renew{}`: falls, `coordd_can_grant{}`: falls}},
+		{
+			name: "restart", at: "7m", one: series{
+				`up{}`: falls, `coordd_can_renew{}`: gone, `coordd_voters{}`: "2x4 stale",
+			},
+		},
+		{
+			name: "no service", fire: "Unavailable", both: series{
+				`coordd_can_renew{}`: falls, `coordd_can_grant{}`: falls,
+			},
+		},
 		{name: "all targets gone", fire: "Unavailable", both: series{`up{}`: gone, `coordd_can_renew{}`: gone}},
-		{name: "never scraped", fire: "Unavailable MemberDown", both: series{`up{}`: "0x200", `coordd_can_renew{}`: "_", `coordd_voters{}`: "_"}},
+		{
+			name: "never scraped", fire: "Unavailable MemberDown",
+			both: series{`up{}`: "0x200", `coordd_can_renew{}`: "_", `coordd_voters{}`: "_"},
+		},
 		{name: "target gone", fire: "MemberDown", one: series{`up{}`: gone, `coordd_voters{}`: "2x4 stale"}},
-		{name: "wrong credentials", fire: "ArbiterUnreachable", both: series{`coordd_authority_mode{}`: "0x200", `coordd_arbiter_reachable{}`: "0x200", `coordd_arbiter_errors_total{}`: "0+9x200"}},
-		{name: "slow expiry", fire: "RaftSlow", one: series{`coordd_expiry_lag_seconds_bucket{le="1.2"}`: "0+9x200", `coordd_expiry_lag_seconds_bucket{le="+Inf"}`: "0+9x200"}},
+		{
+			name: "wrong credentials", fire: "ArbiterUnreachable",
+			both: series{
+				`coordd_authority_mode{}`: "0x200", `coordd_arbiter_reachable{}`: "0x200",
+				`coordd_arbiter_errors_total{}`: "0+9x200",
+			},
+		},
+		{
+			name: "slow expiry", fire: "RaftSlow", one: series{
+				`coordd_expiry_lag_seconds_bucket{le="1.2"}`:  "0+9x200",
+				`coordd_expiry_lag_seconds_bucket{le="+Inf"}`: "0+9x200",
+			},
+		},
 		{fire: "GrantsBlocked", both: series{`coordd_can_grant{}`: falls}},
 		{fire: "MemberNotVoting", both: series{`coordd_voters{}`: "1x200"}},
-		{fire: "FallbackMode", both: series{`coordd_authority_mode{}`: "2x200", `coordd_window_remaining_seconds{}`: "4 0x200"}},
+		{
+			fire: "FallbackMode", both: series{
+				`coordd_authority_mode{}`: "2x200", `coordd_window_remaining_seconds{}`: "4 0x200",
+			},
+		},
 		{fire: "Takeover", one: series{`coordd_authority_changes_total{reason="takeover"}`: "0x4 1x200"}},
 		{fire: "AuthorityRenewalLate", both: series{`coordd_window_remaining_seconds{}`: "4.9x4 2x200"}},
-		{fire: "ArbiterUnreachable", one: series{`coordd_arbiter_reachable{}`: falls, `coordd_arbiter_store_reachable{store="a"}`: falls}},
+		{
+			fire: "ArbiterUnreachable", one: series{
+				`coordd_arbiter_reachable{}`: falls, `coordd_arbiter_store_reachable{store="a"}`: falls,
+			},
+		},
 		{fire: "ArbiterStoreFailed", one: series{`coordd_arbiter_store_reachable{store="b"}`: falls}},
 		{fire: "RunsBlocked", both: series{`coordd_runs_blocked{}`: "0x4 1x200"}},
 		{fire: "JobOverdue", both: series{jobOverdue: "0x17 1x200"}},
 		{name: "overdue job catches up", both: series{jobOverdue: "0x14 1x3 0x200", jobSuccess: "0x18 1140x200"}},
-		{name: "frequent job misses one time", both: series{jobOverdue: "0x17 1 0x200", jobSuccess: "0+60x16 960 960 1140+60x200"}},
-		{name: "frequent job never completes", fire: "JobOverdue JobFailing", both: series{jobOverdue: strings.Repeat("1 0 0 ", 9), jobFailing: "1x200"}},
+		{
+			name: "frequent job misses one time", both: series{
+				jobOverdue: "0x17 1 0x200", jobSuccess: "0+60x16 960 960 1140+60x200",
+			},
+		},
+		{
+			name: "frequent job never completes", fire: "JobOverdue JobFailing",
+			both: series{jobOverdue: strings.Repeat("1 0 0 ", 9), jobFailing: "1x200"},
+		},
 		{fire: "JobFailing", both: series{jobFailing: "0x4 1x200"}},
 		{name: "retry is pending", both: series{jobFailing: "0x14 1x200"}},
 		{fire: "JobRunningLong", at: "63m", both: series{jobRunning: "0+60x200"}},
 		{name: "running job", at: "59m", both: series{jobRunning: "0+60x200"}},
-		{name: "old list of jobs", one: series{jobsCurrent: "0x200", jobOverdue: "1x200", jobFailing: "1x200", jobRunning: "9000x200"}},
+		{
+			name: "old list of jobs", one: series{
+				jobsCurrent: "0x200", jobOverdue: "1x200", jobFailing: "1x200", jobRunning: "9000x200",
+			},
+		},
 		{name: "list of jobs was old", one: series{jobsCurrent: "0x16 1x200", jobOverdue: "1x16 0x200"}},
-		{name: "only old lists of jobs", fire: "JobOverdue JobsUnknown", both: series{jobsCurrent: falls, jobOverdue: "0x14 1x200"}},
+		{
+			name: "only old lists of jobs", fire: "JobOverdue JobsUnknown",
+			both: series{jobsCurrent: falls, jobOverdue: "0x14 1x200"},
+		},
 		{fire: "ArbiterSlow", one: series{`coordd_arbiter_duration_seconds_bucket{le="0.2"}`: "0+90x200"}},
 		{fire: "RaftSlow", one: series{`coordd_commit_duration_seconds_bucket{le="0.2"}`: "0+90x200"}},
 		{fire: "ShardAlmostFull", one: series{`coordd_fullest_shard_ratio{}`: "0.9x200"}},
@@ -169,7 +216,8 @@ func TestAlerts(t *testing.T) {
 			}
 			want = append(want, object{"labels": "{" + labels + "}", "value": 1})
 		}
-		tests = append(tests, object{"name": cmp.Or(c.name, c.fire), "interval": "1m", "input_series": input, "promql_expr_test": []object{{
+		tests = append(tests, object{"name": cmp.Or(c.name,
+			c.fire), "interval": "1m", "input_series": input, "promql_expr_test": []object{{
 			"expr": firing, "eval_time": cmp.Or(c.at, "20m"), "exp_samples": want,
 		}}})
 	}
@@ -182,7 +230,8 @@ func TestAlerts(t *testing.T) {
 			t.Errorf("no case fires %s", rule.Alert)
 		}
 		anchor := strings.ToLower(rule.Alert)
-		if !strings.HasSuffix(rule.Annotations["runbook_url"], "/docs/guides/runbook.md#"+anchor) || !strings.Contains(runbook, "\n## "+anchor+"\n") {
+		if !strings.HasSuffix(rule.Annotations["runbook_url"], "/docs/guides/runbook.md#"+anchor) ||
+			!strings.Contains(runbook, "\n## "+anchor+"\n") {
 			t.Errorf("%s does not link to its runbook entry", rule.Alert)
 		}
 	}
@@ -194,7 +243,8 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 	var dashboard struct {
 		Panels []struct{ Targets []struct{ Expr string } }
 	}
-	if err := json.Unmarshal([]byte(readFile(t, "deploy/grafana/dashboard.json")), &dashboard); err != nil || len(dashboard.Panels) == 0 {
+	if err := json.Unmarshal([]byte(readFile(t, "deploy/grafana/dashboard.json")), &dashboard); err != nil ||
+		len(dashboard.Panels) == 0 {
 		t.Fatalf("the dashboard has no panels: %v", err)
 	}
 	var queries []string
@@ -220,7 +270,8 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		"--listen", ports.Address(t), "--http", web, "--data-dir", t.TempDir(),
 		"--arbiter", "dynamodb", "--arbiter-endpoint", table.URL, "--arbiter-region", "local")
 	eventually(t, func() error { // only a job has job metrics
-		resp, err := http.Post("http://"+web+"/v1/job/schedule", "application/json", strings.NewReader(`{"lease":"billing","schedule":"0 2 * * *"}`))
+		resp, err := http.Post("http://"+web+"/v1/job/schedule",
+			"application/json", strings.NewReader(`{"lease":"billing","schedule":"0 2 * * *"}`))
 		if err != nil {
 			return err
 		}
@@ -245,7 +296,8 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		for _, m := range selector.FindAllStringSubmatch(strings.Join(queries, "\n"), -1) {
 			for reason := range strings.SplitSeq(m[2], "|") {
 				pattern := `(?m)^` + m[1] + `[ {].*` + reason
-				if m[1] != "coordd_cluster" && !regexp.MustCompile(pattern).Match(body) && !slices.Contains(missing, pattern) {
+				if m[1] != "coordd_cluster" && !regexp.MustCompile(pattern).Match(body) &&
+					!slices.Contains(missing, pattern) {
 					missing = append(missing, pattern)
 				}
 			}

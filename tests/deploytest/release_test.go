@@ -55,8 +55,12 @@ func TestReleaseSnapshot(t *testing.T) {
 		find(arch + ".tar.gz")
 		find(arch + ".rpm")
 		deb := find(arch + ".deb")
-		contents := run(t, nil, "dpkg-deb", "--contents", deb) + run(t, nil, "dpkg-deb", "--info", deb, "conffiles", "postinst")
-		for _, want := range []string{"./usr/bin/coordd\n", "./usr/share/man/man1/coordd-status.1.gz\n", "./usr/lib/systemd/system/coordd.service\n", "\n/etc/coordd/coordd.yaml\n", "useradd --system"} {
+		contents := run(t, nil, "dpkg-deb", "--contents", deb) + run(t, nil, "dpkg-deb", "--info", deb,
+			"conffiles", "postinst")
+		for _, want := range []string{
+			"./usr/bin/coordd\n", "./usr/share/man/man1/coordd-status.1.gz\n",
+			"./usr/lib/systemd/system/coordd.service\n", "\n/etc/coordd/coordd.yaml\n", "useradd --system",
+		} {
 			if !strings.Contains(contents, want) {
 				t.Errorf("%s lacks %q:\n%s", deb, want, contents)
 			}
@@ -68,9 +72,11 @@ func TestSystemdUnits(t *testing.T) {
 	t.Parallel()
 	require(t, "systemd-analyze")
 	for _, name := range []string{"coordd.service", "nightly-job.service", "nightly-job.timer"} {
-		unit := writeTemp(t, name, strings.Replace(readFile(t, "deploy/systemd/"+name), "ExecStart=coordd", "ExecStart="+coordd, 1))
+		unit := writeTemp(t, name,
+			strings.Replace(readFile(t, "deploy/systemd/"+name), "ExecStart=coordd", "ExecStart="+coordd, 1))
 		// An unknown setting is only a warning, which names the file.
-		if out, err := command(t.Context(), nil, "systemd-analyze", "verify", unit).CombinedOutput(); err != nil || strings.Contains(string(out), name) {
+		if out, err := command(t.Context(), nil, "systemd-analyze", "verify", unit).CombinedOutput(); err != nil ||
+			strings.Contains(string(out), name) {
 			t.Errorf("%s: %v\n%s", name, err, out)
 		}
 	}

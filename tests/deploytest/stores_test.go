@@ -48,20 +48,25 @@ func TestCompose(t *testing.T) {
 			}
 		}
 	}
-	recode(t, json.RawMessage(run(t, nil, "docker-compose", "-f", "deploy/compose/compose.yaml", "config", "--format", "json")), &config)
+	recode(t,
+		json.RawMessage(
+			run(t, nil, "docker-compose", "-f", "deploy/compose/compose.yaml", "config", "--format", "json"),
+		), &config)
 
 	first := ports.Range(t, 34)
 	stores := strings.NewReplacer("http://127.0.0.1:8000", dynamolocal.Endpoint(t),
-		"http://127.0.0.1:10000/"+azuritelocal.Account, azuritelocal.Endpoint(t), "coordd@127.0.0.1:5432/coordd", postgresServer(t))
+		"http://127.0.0.1:10000/"+azuritelocal.Account, azuritelocal.Endpoint(t),
+		"coordd@127.0.0.1:5432/coordd", postgresServer(t))
 	process := func(name string) (env, args []string) {
 		service := config.Services[name]
 		for key, value := range service.Environment {
 			env = append(env, key+"="+strings.Replace(stores.Replace(value), "/var/lib/coordd", t.TempDir(), 1))
 		}
-		line := regexp.MustCompile(`[\d.]+:74\d\d`).ReplaceAllStringFunc(strings.Join(service.Command, " "), func(address string) string {
-			port, _ := strconv.Atoi(address[len(address)-4:])
-			return ports.Loopback(first + port - 7420)
-		})
+		line := regexp.MustCompile(`[\d.]+:74\d\d`).ReplaceAllStringFunc(strings.Join(service.Command, " "),
+			func(address string) string {
+				port, _ := strconv.Atoi(address[len(address)-4:])
+				return ports.Loopback(first + port - 7420)
+			})
 		return env, append([]string{coordd}, strings.Fields(line)...)
 	}
 	for name, service := range config.Services {
@@ -112,7 +117,9 @@ func startAzure(t *testing.T, name string) []string {
 	must(t, err)
 	_, err = client.Create(t.Context(), nil)
 	must(t, err)
-	signature, err := sas.AccountSignatureValues{ExpiryTime: time.Now().Add(time.Hour).UTC(), Permissions: "rwl", ResourceTypes: "co"}.SignWithSharedKey(key)
+	signature, err := sas.AccountSignatureValues{
+		ExpiryTime: time.Now().Add(time.Hour).UTC(), Permissions: "rwl", ResourceTypes: "co",
+	}.SignWithSharedKey(key)
 	must(t, err)
 	azurite, err := url.Parse(azuritelocal.Endpoint(t) + "?" + signature.Encode())
 	must(t, err)
@@ -123,16 +130,20 @@ func startAzure(t *testing.T, name string) []string {
 
 	mux := http.NewServeMux()
 	mux.HandleFunc(entra+"/tenant/v2.0/.well-known/openid-configuration", func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Fprintf(w, `{"issuer": "%[1]s/v2.0", "authorization_endpoint": "%[1]s/authorize", "token_endpoint": "%[1]s/token"}`, "https://"+entra+"/tenant")
+		fmt.Fprintf(w,
+			`{"issuer": "%[1]s/v2.0", "authorization_endpoint": "%[1]s/authorize", "token_endpoint": "%[1]s/token"}`,
+			"https://"+entra+"/tenant")
 	})
 	mux.HandleFunc(entra+"/tenant/token", func(w http.ResponseWriter, r *http.Request) {
-		if r.FormValue("client_id") != "member" || !hasAudience(r.FormValue("client_assertion"), "api://AzureADTokenExchange") {
+		if r.FormValue("client_id") != "member" ||
+			!hasAudience(r.FormValue("client_assertion"), "api://AzureADTokenExchange") {
 			t.Errorf("unexpected request to Entra ID: %v", r.Form)
 		}
 		fmt.Fprint(w, `{"access_token": "access", "token_type": "Bearer", "expires_in": 3600}`)
 	})
 	mux.HandleFunc(account+"/", func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get("Authorization") != "Bearer access" || r.Method != http.MethodGet && r.URL.Query().Has("restype") {
+		if r.Header.Get("Authorization") != "Bearer access" || r.Method != http.MethodGet &&
+			r.URL.Query().Has("restype") {
 			http.Error(w, "denied", http.StatusForbidden)
 			return
 		}
@@ -148,7 +159,10 @@ func startAzure(t *testing.T, name string) []string {
 	ip := fmt.Sprintf("127.1.%d.%d", unique/256, unique%256)
 	listener, err := net.Listen("tcp", ip+":443")
 	must(t, err)
-	server := &httptest.Server{Listener: listener, Config: &http.Server{Handler: mux}, TLS: &tls.Config{Certificates: []tls.Certificate{certificate}}}
+	server := &httptest.Server{
+		Listener: listener, Config: &http.Server{Handler: mux},
+		TLS: &tls.Config{Certificates: []tls.Certificate{certificate}},
+	}
 	server.StartTLS()
 	t.Cleanup(server.Close)
 	return []string{
@@ -164,11 +178,16 @@ func testChartReachesThreeStores(t *testing.T, api *apiServer) {
 	writeKeyPair(t, ca, "CA")
 	sts := httptest.NewServer(fakeSTS(t))
 	t.Cleanup(sts.Close)
-	all := renderChart(t, "eks", "--set", fmt.Sprintf("ports.grpc=%d,ports.https=%d,ports.metrics=%d", port, port+1, port+2),
+	all := renderChart(t, "eks", "--set", fmt.Sprintf("ports.grpc=%d,ports.https=%d,ports.metrics=%d",
+		port, port+1, port+2),
 		"--set", threeStores(name, postgresServer(t)+"?sslmode=disable&table="+name+"&"),
 		"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL,
 		"--set", "extraEnv[1].name=AWS_ENDPOINT_URL_DYNAMODB,extraEnv[1].value="+dynamolocal.Endpoint(t))
-	release := chartRelease{all, issueCertificates(t, ca, all), func(account, audience string) string { return api.token(t, account, audience) }}
+	release := chartRelease{
+		all, issueCertificates(t, ca, all), func(account, audience string) string {
+			return api.token(t, account, audience)
+		},
+	}
 	release.secrets["postgres"] = t.TempDir()
 	writeReadable(t, release.secrets["postgres"], "password", []byte("secret\n"))
 	var p *chartPod
@@ -177,7 +196,8 @@ func testChartReachesThreeStores(t *testing.T, api *apiServer) {
 			p = release.newPod(t, m.Spec.Template, m.Metadata.Name+"-0", "127.0.0.1")
 		}
 	}
-	options := append(startAzure(t, name), "--name", p.name, "--add-host", p.name+".eks.test:"+p.ip, "--add-host", "coordd.coordd.svc:"+p.ip)
+	options := append(startAzure(t, name), "--name", p.name, "--add-host", p.name+".eks.test:"+p.ip,
+		"--add-host", "coordd.coordd.svc:"+p.ip)
 	start(t, nil, p.command(img, p.Spec.Containers[0], options...)...)
 	inMember := func(args ...string) []string {
 		return img.podman(append([]string{"exec", p.name, "/coordd"}, args...)...)

@@ -75,7 +75,10 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 
 	// The EKS issuer is already registered.
 	eventually(t, func() error {
-		form := url.Values{"Action": {"CreateOpenIDConnectProvider"}, "Url": {eksIssuer}, "ClientIDList.member.1": {"sts.amazonaws.com"}}
+		form := url.Values{
+			"Action": {"CreateOpenIDConnectProvider"}, "Url": {eksIssuer},
+			"ClientIDList.member.1": {"sts.amazonaws.com"},
+		}
 		req, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, moto, strings.NewReader(form.Encode()))
 		req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		req.Header.Set("Authorization", "AWS4-HMAC-SHA256 Credential=admin/20260101/us-east-1/iam/aws4_request")
@@ -111,7 +114,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 		}, args)
 	}
 	check := inPod("aks", "arbiter", "check", "--table", table, "--region", region, "-o", "json")
-	if out, err := command(t.Context(), nil, check...).CombinedOutput(); err == nil || !strings.Contains(string(out), token) {
+	if out, err := command(t.Context(), nil, check...).CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), token) {
 		t.Fatalf("check without a token: got %v, want an error that names the file\n%s", err, out)
 	}
 	if err := os.WriteFile(token, []byte("projected-token"), 0o600); err != nil {
@@ -142,7 +146,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 	eventually(t, func() error {
 		resp, err := readStatus(t, coordd, "status", addr, "-o", "json")
 		got := resp.Cluster.GetMembers()
-		if err != nil || len(got) != len(members) || slices.ContainsFunc(got, func(m *coorddv1.Member) bool { return !m.Voter }) {
+		if err != nil || len(got) != len(members) ||
+			slices.ContainsFunc(got, func(m *coorddv1.Member) bool { return !m.Voter }) {
 			return fmt.Errorf("want a healthy cluster of %d voters: %v\n%v", len(members), err, resp)
 		}
 		return nil

@@ -41,12 +41,14 @@ func (h *jobHistory) VerifyProof(leases.Ref, leases.Proof) error        { return
 func (p *pageTest) history(endpoint string) *jobHistory {
 	p.t.Setenv("AWS_ACCESS_KEY_ID", "test")
 	p.t.Setenv("AWS_SECRET_ACCESS_KEY", "test")
-	table, err := dynamodb.Open(p.t.Context(), dynamodb.Config{Table: "coordd", Endpoint: endpoint, Region: "local", Timeout: browserTimeout})
+	table, err := dynamodb.Open(p.t.Context(),
+		dynamodb.Config{Table: "coordd", Endpoint: endpoint, Region: "local", Timeout: browserTimeout})
 	must(p.t, err)
 	h := &jobHistory{pageTest: p, now: time.Now()}
 	h.store = runstore.New(runstore.Config{
-		Arbiter: func() (arbiter.Store, error) { return table, nil }, Cluster: "coordd", Leases: h, Retention: runs.DefaultRetention,
-		LostIn: func(context.Context) (uint32, error) { return 0, nil }, Now: func() time.Time { return h.now },
+		Arbiter: func() (arbiter.Store, error) { return table, nil }, Cluster: "coordd", Leases: h,
+		Retention: runs.DefaultRetention,
+		LostIn:    func(context.Context) (uint32, error) { return 0, nil }, Now: func() time.Time { return h.now },
 	})
 	return h
 }
@@ -74,7 +76,9 @@ func (h *jobHistory) add(name string, s *runs.Schedule, outcomes string) {
 }
 
 func (h *jobHistory) run(name, key, site string, outcome rune) {
-	h.lease = leases.State{Held: true, Token: h.lease.Token + 1, Owner: leases.Owner{Label: "job", Host: "worker-1", Site: site}}
+	h.lease = leases.State{
+		Held: true, Token: h.lease.Token + 1, Owner: leases.Owner{Label: "job", Host: "worker-1", Site: site},
+	}
 	holder := runs.Holder{Ref: leases.Ref{Name: name, Token: h.lease.Token}, Key: key}
 	r, _, err := h.store.Start(h.t.Context(), holder, false)
 	must(h.t, err)
@@ -86,7 +90,8 @@ func (h *jobHistory) run(name, key, site string, outcome rune) {
 }
 
 func (p *pageTest) startRun(name string, scheduled time.Time) {
-	_, _, err := p.client.StartRun(p.t.Context(), p.acquire(name, "exporter", "azure"), runs.ScheduledKey(scheduled), false)
+	_, _, err := p.client.StartRun(p.t.Context(), p.acquire(name, "exporter", "azure"),
+		runs.ScheduledKey(scheduled), false)
 	must(p.t, err)
 }
 
@@ -94,7 +99,10 @@ func (p *pageTest) startRun(name string, scheduled time.Time) {
 func (p *pageTest) waitJobs(want string) {
 	p.t.Helper()
 	p.eval(`$("#job-refresh").click()`)
-	p.wait(`all("#job-rows tr:not(.warning)").map(r => r.cells[0].firstChild.data + " " + r.cells[1].innerText).join(", ") === %q`, want)
+	p.wait(
+		`all("#job-rows tr:not(.warning)").map(r => r.cells[0].firstChild.data + " " + r.cells[1].innerText).join(", ") === %q`,
+		want,
+	)
 }
 
 func (p *pageTest) jobs() {
@@ -110,10 +118,16 @@ func (p *pageTest) jobs() {
 	schedule := h.daily(3)
 	h.add("export/crm", schedule, "ccccccccccccm")
 	p.startRun("export/crm", schedule.Latest(time.Now()))
-	p.waitJobs("billing/nightly Overdue, reports/revenue Overdue, export/crm Running, backup/postgres OK, search/sitemap OK")
+	p.waitJobs(
+		"billing/nightly Overdue, reports/revenue Overdue, export/crm Running, backup/postgres OK, search/sitemap OK",
+	)
 	p.waitText("#health", "Healthy")
-	p.wait(`/2 jobs need attention\s+2 overdue: billing.nightly, reports.revenue/.test(text("#attention")) && document.title.startsWith("Check jobs")`)
-	p.wait(`/0 \d+ \* \* \*.*Failed, exit 3\s+azure · \d h ago\s+1 d ago.*in 1\d h/s.test(text("#job-rows tr:nth-child(2)"))`)
+	p.wait(
+		`/2 jobs need attention\s+2 overdue: billing.nightly, reports.revenue/.test(text("#attention")) && document.title.startsWith("Check jobs")`,
+	)
+	p.wait(
+		`/0 \d+ \* \* \*.*Failed, exit 3\s+azure · \d h ago\s+1 d ago.*in 1\d h/s.test(text("#job-rows tr:nth-child(2)"))`,
+	)
 	p.wait(`all("#job-rows .runs").map(s => [...s.children].map(r => r.firstChild.data).join("")).join(" ") ===
 		"✓✓✓✕✓✓✓✓✓✓✓✓✓– ✓✓✓✓✓✓✓✓✓✓✓✕✓✕ ✓✓✓✓✓✓✓✓✓✓✓✓▸ ✓✓✓✓✓✓✓✓✓!✓✓✓✓ ✓✓✓✓–✓✓✓✓"`)
 	p.checkConsole()
@@ -145,7 +159,8 @@ func (p *pageTest) jobDetails() {
 	p.wait(`/<i>key<.i>.*<i>site<.i>/s.test(text(".details")) && all("main img, main i").length === 0`)
 	p.press("Escape")
 	at := p.eval(`$("#job-rows .run").getBoundingClientRect().toJSON()`).(params)
-	p.call("Input.dispatchMouseEvent", params{"type": "mouseMoved", "x": at["x"].(float64) + 5, "y": at["y"].(float64) + 5}, nil)
+	p.call("Input.dispatchMouseEvent",
+		params{"type": "mouseMoved", "x": at["x"].(float64) + 5, "y": at["y"].(float64) + 5}, nil)
 	p.wait(`/^Completed\nKey 20/.test(text(".details"))`)
 	for _, width := range []int{400, 700, 1000, 1280} {
 		for _, scheme := range []string{"dark", "light"} {
@@ -177,7 +192,8 @@ func (p *pageTest) jobsUnderPolicy() {
 rules:
   - {subjects: ["k8s:billing"], prefixes: [billing/], verbs: [read]}
   - {subjects: ["k8s:ops"], prefixes: [""], verbs: [read]}`)
-	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--listen", ports.Loopback(port), "--data-dir", filepath.Join(dir, "data"),
+	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--listen", ports.Loopback(port),
+		"--data-dir", filepath.Join(dir, "data"),
 		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", policy,
 		"--arbiter", "dynamodb", "--arbiter-endpoint", store.URL, "--arbiter-region", "local")
 	defer cmd.Process.Kill()
@@ -235,7 +251,9 @@ rules:
 	p.eval(`$("#sign-out").click()`)
 	p.signIn(issuer.Token("billing", time.Hour))
 	p.waitJobs("billing/nightly OK")
-	p.wait(`text("#job-note").includes("only names that you may read") && !/vault|tenant|Check jobs/.test(document.documentElement.textContent)`)
+	p.wait(
+		`text("#job-note").includes("only names that you may read") && !/vault|tenant|Check jobs/.test(document.documentElement.textContent)`,
+	)
 
 	down.Store(true)
 	p.waitJobs("billing/nightly OK")
@@ -247,7 +265,8 @@ rules:
 
 func (p *pageTest) noArbiter() {
 	port := ports.Range(p.t, 2)
-	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", ports.Loopback(port), "--data-dir", p.t.TempDir())
+	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", ports.Loopback(port),
+		"--data-dir", p.t.TempDir())
 	defer cmd.Process.Kill()
 	p.waitReady("http://" + ports.Loopback(port+1))
 	p.open("http://" + ports.Loopback(port+1))

@@ -74,9 +74,13 @@ func startPageTest(t *testing.T) *pageTest {
 	var addrs []string
 	for _, name := range []string{"aws-1", "aws-2", "azure-1", "azure-2"} {
 		port := ports.Range(t, 3)
-		m := uiMember{name: name, addr: ports.Loopback(port), http: ports.Loopback(port + 1), metrics: ports.Loopback(port + 2), socket: filepath.Join(dir, name)}
+		m := uiMember{
+			name: name, addr: ports.Loopback(port), http: ports.Loopback(port + 1), metrics: ports.Loopback(port + 2),
+			socket: filepath.Join(dir, name),
+		}
 		m.cmd = start(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "serve",
-			"--name", name, "--site", name[:len(name)-2], "--listen", m.addr, "--metrics", m.metrics, "--admin-socket", m.socket,
+			"--name", name, "--site", name[:len(name)-2], "--listen", m.addr, "--metrics", m.metrics,
+			"--admin-socket", m.socket,
 			"--arbiter", "dynamodb", "--arbiter-endpoint", arbiter.URL, "--arbiter-region", "local")
 		t.Cleanup(func() { _ = m.cmd.Process.Kill() }) // a graceful stop would hand over for seconds
 		p.members, addrs = append(p.members, m), append(addrs, m.addr)
@@ -108,7 +112,8 @@ func (p *pageTest) open(url string) { p.call("Page.navigate", params{"url": url}
 
 func (p *pageTest) acquire(name, label, site string) *client.Lease {
 	p.t.Helper()
-	l, err := p.client.Acquire(p.t.Context(), name, client.WithLeaseOwner(leases.Owner{Label: label, Site: site, Host: label + "-1"}))
+	l, err := p.client.Acquire(p.t.Context(), name,
+		client.WithLeaseOwner(leases.Owner{Label: label, Site: site, Host: label + "-1"}))
 	must(p.t, err)
 	return l
 }
@@ -121,17 +126,22 @@ func (p *pageTest) waitNames(names ...string) {
 // signIn also checks that the page has kept no data from an earlier token.
 func (p *pageTest) signIn(token string) {
 	p.t.Helper()
-	p.wait(`document.activeElement.id === "token" && !$("#sign-in").hidden && !/shard|aws-1|vault/.test(document.body.textContent)`)
+	p.wait(
+		`document.activeElement.id === "token" && !$("#sign-in").hidden && !/shard|aws-1|vault/.test(document.body.textContent)`,
+	)
 	p.fill(token)
 	p.press("Enter")
 }
 
 func (p *pageTest) routes() {
-	for url, want := range map[string]int{p.member.http + "/ui": 200, p.member.metrics + "/ui/": 404, p.member.metrics + "/": 404} {
+	for url, want := range map[string]int{
+		p.member.http + "/ui": 200, p.member.metrics + "/ui/": 404, p.member.metrics + "/": 404,
+	} {
 		resp, err := http.Get("http://" + url)
 		must(p.t, err)
 		resp.Body.Close()
-		if policy := resp.Header.Get("Content-Security-Policy"); resp.StatusCode != want || want == 200 && !strings.Contains(policy, "frame-ancestors 'none'") {
+		if policy := resp.Header.Get("Content-Security-Policy"); resp.StatusCode != want ||
+			want == 200 && !strings.Contains(policy, "frame-ancestors 'none'") {
 			p.t.Errorf("%s: got status %d and policy %q, want status %d", url, resp.StatusCode, policy, want)
 		}
 	}
@@ -220,7 +230,8 @@ func (p *pageTest) manyLeases() {
 	g.SetLimit(256)
 	for i := range 20000 {
 		g.Go(func() error {
-			_, err := p.client.Acquire(p.t.Context(), fmt.Sprintf("shard/%05d", i), client.WithLabel(fmt.Sprintf("owner-%d.", i)), client.WithTTL(30*time.Second))
+			_, err := p.client.Acquire(p.t.Context(), fmt.Sprintf("shard/%05d", i),
+				client.WithLabel(fmt.Sprintf("owner-%d.", i)), client.WithTTL(30*time.Second))
 			return err
 		})
 	}
@@ -236,7 +247,9 @@ func (p *pageTest) manyLeases() {
 	p.press("Enter")
 	p.waitText("#rows tr:first-child", "shard/00050")
 	p.press("/")
-	for _, c := range [][2]string{{"19999", "shard/19999"}, {"OWNER-12345.", "shard/12345"}, {"shard/17000", "shard/17000"}} {
+	for _, c := range [][2]string{
+		{"19999", "shard/19999"}, {"OWNER-12345.", "shard/12345"}, {"shard/17000", "shard/17000"},
+	} {
 		p.fill(c[0])
 		p.waitNames(c[1])
 	}
@@ -250,21 +263,22 @@ func (p *pageTest) authorization() {
 	var listed atomic.Int64
 	member := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: p.member.http})
 	member.ErrorHandler = func(http.ResponseWriter, *http.Request, error) {} // the page cancels requests
-	proxy := httptest.NewServer(http.StripPrefix("/prefix", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch auth := r.Header.Get("Authorization"); {
-		case !strings.HasPrefix(r.URL.Path, "/v1/"):
-			member.ServeHTTP(w, r)
-		case auth == "Bearer guest":
-			http.Error(w, `{"error":{"message":"guest may not read this"}}`, http.StatusForbidden)
-		case auth != "Bearer secret" || expired.Load():
-			http.Error(w, `{"error":{"message":"no valid token"}}`, http.StatusUnauthorized)
-		case r.URL.Path == "/v1/leases" && r.FormValue("after") == "":
-			listed.Add(1)
-			io.WriteString(w, `{"leases":[],"next":"shard/19998"}`) // the caller may read only the last name
-		default:
-			member.ServeHTTP(w, r)
-		}
-	})))
+	proxy := httptest.NewServer(http.StripPrefix("/prefix",
+		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			switch auth := r.Header.Get("Authorization"); {
+			case !strings.HasPrefix(r.URL.Path, "/v1/"):
+				member.ServeHTTP(w, r)
+			case auth == "Bearer guest":
+				http.Error(w, `{"error":{"message":"guest may not read this"}}`, http.StatusForbidden)
+			case auth != "Bearer secret" || expired.Load():
+				http.Error(w, `{"error":{"message":"no valid token"}}`, http.StatusUnauthorized)
+			case r.URL.Path == "/v1/leases" && r.FormValue("after") == "":
+				listed.Add(1)
+				io.WriteString(w, `{"leases":[],"next":"shard/19998"}`) // the caller may read only the last name
+			default:
+				member.ServeHTTP(w, r)
+			}
+		})))
 	defer proxy.Close()
 
 	p.open(proxy.URL + "/prefix/ui")
@@ -310,13 +324,16 @@ func (p *pageTest) failures() {
 	p.wait(`text("#freshness") === "Live" && $("#stale").hidden`)
 
 	leader := p.cliStatus().Cluster.GetLeader()
-	lost := p.members[1+slices.IndexFunc(p.members[1:], func(m uiMember) bool { return m.name != leader && m.name != p.member.name })]
+	lost := p.members[1+slices.IndexFunc(p.members[1:], func(m uiMember) bool {
+		return m.name != leader && m.name != p.member.name
+	})]
 	must(p.t, lost.cmd.Process.Kill())
 	p.waitText("#health", "cannot reach "+lost.name)
 	p.waitText("#sites", "unreachable")
 	eventually(p.t, func() error {
 		s, got := p.cliStatus().Verdict, fmt.Sprint(p.eval(`text("#health")`))
-		if len(s.GetProblems()) == 0 || !strings.HasPrefix(strings.ToUpper(got), s.Health) || !strings.Contains(got, s.Problems[0].NextStep) {
+		if len(s.GetProblems()) == 0 || !strings.HasPrefix(strings.ToUpper(got), s.Health) ||
+			!strings.Contains(got, s.Problems[0].NextStep) {
 			return fmt.Errorf("the page shows %q, but coordd status prints %+v", got, s)
 		}
 		return nil

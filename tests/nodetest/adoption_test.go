@@ -38,7 +38,10 @@ func (c *Cluster) progress(leader int) progress {
 		c.t.Fatal(err)
 	}
 	s := c.Node(leader).Status()
-	return progress{adopt: c.onDisks(table.KindAdopt), applied: s.Authority != nil, root: reg.Version, bump: c.onDisks(table.KindBump), epoch: s.Epoch}
+	return progress{
+		adopt: c.onDisks(table.KindAdopt), applied: s.Authority != nil, root: reg.Version,
+		bump: c.onDisks(table.KindBump), epoch: s.Epoch,
+	}
 }
 
 // onDisks reports whether a majority of nodes has stored an op of the given kind.
@@ -91,7 +94,8 @@ var adoptionCrashes = []adoptionCrash{
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostRequest) },
 	},
 	{
-		name: "creation is delayed until the next leader tries", at: progress{adopt: true, applied: true, epoch: 1}, creates: true,
+		name: "creation is delayed until the next leader tries", at: progress{adopt: true, applied: true, epoch: 1},
+		creates: true,
 		hold: func(c *Cluster, leader int) func() bool {
 			reached := c.holdRoot(leader, creation, faulty.Late)
 			for i := range c.Size() {
@@ -108,7 +112,8 @@ var adoptionCrashes = []adoptionCrash{
 		},
 	},
 	{
-		name: "the root register is created but not acknowledged", at: progress{adopt: true, applied: true, root: 1, epoch: 1}, creates: true,
+		name: "the root register is created but not acknowledged",
+		at:   progress{adopt: true, applied: true, root: 1, epoch: 1}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, creation, faulty.LostResponse) },
 	},
 	{
@@ -116,17 +121,22 @@ var adoptionCrashes = []adoptionCrash{
 		hold: (*Cluster).holdBump,
 	},
 	{
-		name: "Bump is stored but not acknowledged", at: progress{adopt: true, applied: true, root: 1, bump: true, epoch: 1}, creates: true,
+		name: "Bump is stored but not acknowledged", at: progress{
+			adopt: true, applied: true, root: 1, bump: true, epoch: 1,
+		}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool {
 			return c.delayAcks(leader, table.KindBump, c.holdBump(leader))
 		},
 	},
 	{
-		name: "before the first window is written", at: progress{adopt: true, applied: true, root: 1, bump: true, epoch: 2}, creates: true,
+		name: "before the first window is written", at: progress{
+			adopt: true, applied: true, root: 1, bump: true, epoch: 2,
+		}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostRequest) },
 	},
 	{
-		name: "the first window is written but not acknowledged", at: progress{adopt: true, applied: true, root: 2, bump: true, epoch: 2}, creates: true,
+		name: "the first window is written but not acknowledged",
+		at:   progress{adopt: true, applied: true, root: 2, bump: true, epoch: 2}, creates: true,
 		hold: func(c *Cluster, leader int) func() bool { return c.holdRoot(leader, update, faulty.LostResponse) },
 	},
 }
@@ -219,7 +229,8 @@ func (d adoptionCrash) kill(c *Cluster) (leader int) {
 func (d adoptionCrash) run(c *Cluster) {
 	var held []*Hold
 	for i := range 4 {
-		held = append(held, c.mustAcquire(fmt.Sprintf("keeper%d", i), fmt.Sprintf("kept%d", i), time.Duration(8+i)*time.Second))
+		held = append(held,
+			c.mustAcquire(fmt.Sprintf("keeper%d", i), fmt.Sprintf("kept%d", i), time.Duration(8+i)*time.Second))
 	}
 	l := startLoad(c, 4, 2, 2*time.Second)
 	time.Sleep(2 * time.Second) // let every voter report that it can reach the arbiter
@@ -255,8 +266,10 @@ func (c *Cluster) waitAdopted(killed int, creates bool) {
 		return s.Authority != nil && s.Authority.WindowRemaining > 0 && s.Epoch == 2 && c.Root().Owner.Node == s.Node
 	})
 	root := c.WaitMode(authority.Raft)
-	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Reason != authority.Adopted || (h[0].Node == c.Host(killed)) != creates {
-		c.Violationf("got %s, epoch %d, history %+v; want one adoption in epoch 2 (written by %s = %v)", root.Mode, root.Epoch, h, c.Host(killed), creates)
+	if h := root.History; root.Epoch != 2 || len(h) != 1 || h[0].Reason != authority.Adopted ||
+		(h[0].Node == c.Host(killed)) != creates {
+		c.Violationf("got %s, epoch %d, history %+v; want one adoption in epoch 2 (written by %s = %v)",
+			root.Mode, root.Epoch, h, c.Host(killed), creates)
 	}
 }
 
@@ -298,7 +311,10 @@ func throughTakeover(c *Cluster, held []*Hold) {
 func TestAdoptionSurvivesLeaderCrashAtEachStep(t *testing.T) {
 	for _, d := range adoptionCrashes {
 		t.Run(d.name, func(t *testing.T) {
-			explore(t, scenario{config: unadopted(), cost: 25, oneStore: true, run: d.run, minCounts: history.Counts{Grants: 8, Renewals: 20, Releases: 4}})
+			explore(t, scenario{
+				config: unadopted(), cost: 25, oneStore: true, run: d.run,
+				minCounts: history.Counts{Grants: 8, Renewals: 20, Releases: 4},
+			})
 		})
 	}
 }

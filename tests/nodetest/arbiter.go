@@ -23,7 +23,9 @@ func (c *Cluster) withLatency(store arbiter.Store) arbiter.Store {
 func (c *Cluster) CutArbiter(nodes ...int) {
 	c.Logf("cut the arbiter off from %v", nodes)
 	for _, i := range nodes {
-		c.members[i].arbiterLink.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
+		c.members[i].arbiterLink.SetPlan(func(faulty.Call) faulty.Fault {
+			return faulty.Fault{Kind: faulty.Unreachable}
+		})
 	}
 }
 

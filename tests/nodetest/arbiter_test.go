@@ -16,7 +16,9 @@ import (
 func arbiterConfig() Config {
 	return Config{
 		Nodes: 4, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: 3 * time.Second,
-		Arbiter: &node.AuthorityConfig{Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: 3 * time.Second},
+		Arbiter: &node.AuthorityConfig{
+			Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: 3 * time.Second,
+		},
 	}
 }
 
@@ -52,7 +54,8 @@ func (c *Cluster) waitSameTables() {
 	c.eventually("all nodes have the same table", func() bool {
 		first := c.Node(0).Status()
 		for i := range c.Size() {
-			if s := c.Node(i).Status(); s.Epoch != first.Epoch || s.Revision != first.Revision || s.Leases != first.Leases {
+			if s := c.Node(i).Status(); s.Epoch != first.Epoch || s.Revision != first.Revision ||
+				s.Leases != first.Leases {
 				return false
 			}
 		}

@@ -81,13 +81,15 @@ func TestHandoverAbortsWhenDrainTimesOut(t *testing.T) {
 		acquired := make(chan struct{})
 		go func() {
 			defer close(acquired)
-			if h, err := c.Client("h", ClientConfig{}).Acquire(ctx, "held-up", client.WithTTL(3*time.Second)); err == nil {
+			if h, err := c.Client("h", ClientConfig{}).Acquire(ctx,
+				"held-up", client.WithTTL(3*time.Second)); err == nil {
 				h.Release(ctx)
 			}
 		}()
 		time.Sleep(100 * time.Millisecond)
 		_, err := c.Node(leader).Handover(ctx, string(authority.Fallback))
-		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) || errors.Is(err, context.DeadlineExceeded) {
+		if !errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrUnknownOutcome) ||
+			errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v, want only ErrUnavailable", err)
 		}
 		for _, want := range []string{"handover aborted", "within 1s"} {

@@ -26,7 +26,8 @@ func TestOneBalancerIsEnough(t *testing.T) {
 				return err
 			},
 			"Watch": func(ctx context.Context, conn *transport.Conn) error {
-				if err := conn.Watch(ctx, "", leases.Position{}, func(leases.Batch) error { return io.EOF }); err != io.EOF {
+				if err := conn.Watch(ctx, "", leases.Position{},
+					func(leases.Batch) error { return io.EOF }); err != io.EOF {
 					return err
 				}
 				return nil

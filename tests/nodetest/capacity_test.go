@@ -138,7 +138,8 @@ func (l *loadTest) measure(d time.Duration) (usage, time.Duration) {
 // checkHeadroom measures for one default TTL, in which no job may come close to SIGTERM.
 func (l *loadTest) checkHeadroom() usage {
 	u, least := l.measure(leases.DefaultTTL)
-	if want := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL) + timing.Headroom; least < want {
+	if want := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL) +
+		timing.Headroom; least < want {
 		l.Violationf("a lease had only %v left, want %v", least, want)
 	}
 	return u
@@ -149,7 +150,8 @@ func (l *loadTest) checkHeadroom() usage {
 func (l *loadTest) hold(n, clients int, ttl time.Duration, nodes ...int) {
 	for i := range clients {
 		node := nodes[i%len(nodes)]
-		l.holders = append(l.holders, l.Client(fmt.Sprint("holder", i), ClientConfig{Nodes: []int{node}, Site: l.cfg.Sites[node]}))
+		l.holders = append(l.holders,
+			l.Client(fmt.Sprint("holder", i), ClientConfig{Nodes: []int{node}, Site: l.cfg.Sites[node]}))
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -224,7 +226,8 @@ func TestHandoverIsRefusedIfArbiterIsTooSlow(t *testing.T) {
 	runLoadTest(t, 0, leases.DefaultShards, tier.Size(30, 150), func(l *loadTest) {
 		l.hold(tier.Size(100, 1000), 4, leases.DefaultTTL, 0, 1, 2, 3)
 		before := l.Root().Epoch
-		if err := l.failover(); !errors.Is(err, leases.ErrExhausted) || !strings.Contains(err.Error(), "requests per second") {
+		if err := l.failover(); !errors.Is(err, leases.ErrExhausted) ||
+			!strings.Contains(err.Error(), "requests per second") {
 			l.Violationf("got %v, want a refusal that names the request rate", err)
 		}
 		time.Sleep(2 * authority.DefaultLease)

@@ -17,12 +17,15 @@ import (
 )
 
 // wantState records a violation unless Check returns the given state and newest token.
-func (k *Client) wantState(desc, lease string, token tokens.Token, want leases.TokenState, newest tokens.Token) leases.CheckResult {
+func (k *Client) wantState(
+	desc, lease string, token tokens.Token, want leases.TokenState, newest tokens.Token,
+) leases.CheckResult {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	got, err := k.Check(ctx, lease, token)
 	if err != nil || got.TokenState != want || got.Newest != newest {
-		k.cluster.Violationf("%s: token %v of %q: got %+v, %v; want state %v and newest token %v", desc, token, lease, got, err, want, newest)
+		k.cluster.Violationf("%s: token %v of %q: got %+v, %v; want state %v and newest token %v",
+			desc, token, lease, got, err, want, newest)
 	}
 	return got
 }
@@ -37,9 +40,11 @@ func (k *Client) wantUnavailable(desc, lease, message string, all ...tokens.Toke
 			ctx, cancel := context.WithTimeout(context.Background(), timeout)
 			defer cancel()
 			got, err := k.Check(ctx, lease, token)
-			none := errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader)
+			none := errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrNoQuorum) ||
+				errors.Is(err, leases.ErrNotLeader)
 			if !none || !strings.Contains(err.Error(), message) || got != (leases.CheckResult{}) {
-				k.cluster.Violationf("%s: token %v of %q: got %+v, %v; want an error containing %q", desc, token, lease, got, err, message)
+				k.cluster.Violationf("%s: token %v of %q: got %+v, %v; want an error containing %q",
+					desc, token, lease, got, err, message)
 			}
 		})
 	}
@@ -75,7 +80,8 @@ func TestCheckIsCorrectAcrossLeaderChange(t *testing.T) {
 
 		c.Partition([]string{"holder"}, c.nodes(0, 1, 2))
 		time.Sleep(leases.AddDrift(ttl) + 2*time.Second) // allow for a renewal in flight
-		if got := k.wantState("expired", name, h.Token(), leases.TokenEnded, h.Token()); got.Reason != leases.ReasonExpired {
+		if got := k.wantState("expired", name, h.Token(), leases.TokenEnded,
+			h.Token()); got.Reason != leases.ReasonExpired {
 			c.Violationf("end reason is %v, want expired", got.Reason)
 		}
 		next := c.Client("next", ClientConfig{}).acquire(10*time.Second, 30*time.Second)
@@ -146,7 +152,8 @@ func TestCheckIsCorrectAcrossTakeover(t *testing.T) {
 		k.wantState("grace period", "kept", kept.Token(), leases.TokenHeld, kept.Token())
 		k.wantState("grace period", "kept", old, leases.TokenSuperseded, kept.Token())
 		c.waitGrantable("in-fallback")
-		if k.wantState("after the grace period", "lost", lost.Token(), leases.TokenEnded, 0).Reason != leases.ReasonUnknown {
+		if k.wantState("after the grace period", "lost", lost.Token(), leases.TokenEnded,
+			0).Reason != leases.ReasonUnknown {
 			c.Violationf("got an end reason for a lease that was dropped in the takeover")
 		}
 		taken := c.mustAcquire("next", "lost", 6*time.Second)
@@ -213,7 +220,8 @@ func (k *Client) acquireAndCheck(last tokens.Token) tokens.Token {
 	}
 	expect := func(desc string, token, minNewest tokens.Token, ok ...leases.TokenState) {
 		c, err := k.Check(ctx, name, token)
-		if err == nil && (!slices.Contains(ok, c.TokenState) || c.Newest < minNewest) && (desc != "held" || h.Err() == nil) {
+		if err == nil && (!slices.Contains(ok, c.TokenState) || c.Newest < minNewest) &&
+			(desc != "held" || h.Err() == nil) {
 			k.cluster.Violationf("%s holds %v: token %v should be %s, got %+v", k.Name, h.Token(), token, desc, c)
 		}
 	}

@@ -59,12 +59,16 @@ func (c *Cluster) writer(id byte) *writer {
 // put saves data through node at, with a timeout of wait.
 func (w *writer) put(at int, token tokens.Token, data string, want peers.Confirmation, wait time.Duration) error {
 	w.n++
-	return w.save(at, checkpoints.Put{Key: job, Token: token, Writer: w.id, N: w.n, Data: []byte(data), Context: w.context, Read: w.read}, want, wait)
+	return w.save(at, checkpoints.Put{
+		Key: job, Token: token, Writer: w.id, N: w.n, Data: []byte(data), Context: w.context, Read: w.read,
+	}, want, wait)
 }
 
 func (w *writer) delete(at int, token tokens.Token, want peers.Confirmation) error {
 	w.n++
-	return w.save(at, checkpoints.Put{Key: job, Token: token, Writer: w.id, N: w.n, Delete: true, Context: w.context, Read: w.read}, want, 5*time.Second)
+	return w.save(at, checkpoints.Put{
+		Key: job, Token: token, Writer: w.id, N: w.n, Delete: true, Context: w.context, Read: w.read,
+	}, want, 5*time.Second)
 }
 
 func (w *writer) save(at int, p checkpoints.Put, want peers.Confirmation, wait time.Duration) error {
@@ -183,9 +187,11 @@ func TestPartitionedCheckpointBecomesSibling(t *testing.T) {
 
 		c.waitSameTables()
 		c.Partition([]string{"n1", "n2"}, []string{"n3", "first"})
-		c.expect("write in the minority", zombie.put(2, old, "zombie", peers.TwoSites, 2*time.Second), peers.ErrUnconfirmed)
+		c.expect("write in the minority", zombie.put(2, old, "zombie", peers.TwoSites, 2*time.Second),
+			peers.ErrUnconfirmed)
 		next := c.acquireJob("second", 3*time.Second)
-		c.expect("token that the minority cannot verify", c.writer(4).put(2, next.Token(), "too new", peers.Local, 3*time.Second), leases.ErrUnavailable)
+		c.expect("token that the minority cannot verify",
+			c.writer(4).put(2, next.Token(), "too new", peers.Local, 3*time.Second), leases.ErrUnavailable)
 		w2 := c.writer(3)
 		if f, err := c.get(0, true, 3*time.Second); err != nil || !f.Complete {
 			c.Violationf("read with one whole site reachable: got %+v, %v; want a complete read", f, err)
@@ -197,8 +203,10 @@ func TestPartitionedCheckpointBecomesSibling(t *testing.T) {
 
 		c.HealAll()
 		c.waitConverged(`"two" with sibling "zombie"`)
-		c.expect("write with a stale token", zombie.put(0, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
-		c.expect("stale token at the formerly partitioned node", zombie.put(2, old, "later", peers.Local, time.Second), checkpoints.ErrStale)
+		c.expect("write with a stale token", zombie.put(0, old, "later", peers.Local, time.Second),
+			checkpoints.ErrStale)
+		c.expect("stale token at the formerly partitioned node", zombie.put(2, old, "later", peers.Local, time.Second),
+			checkpoints.ErrStale)
 		c.expect("write by the current holder", w2.put(2, next.Token(), "three", peers.All, 5*time.Second), nil)
 		c.waitConverged(`"three" with sibling "zombie"`)
 
@@ -209,7 +217,9 @@ func TestPartitionedCheckpointBecomesSibling(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
-		if _, err := c.Node(1).Checkpoints().Drop(ctx, checkpoints.Drop{Key: job, Token: next.Token(), Proof: next.Proof(), Dots: []vclock.Dot{f.View.Others[0].Dot}}, peers.All); err != nil {
+		if _, err := c.Node(1).Checkpoints().Drop(ctx, checkpoints.Drop{
+			Key: job, Token: next.Token(), Proof: next.Proof(), Dots: []vclock.Dot{f.View.Others[0].Dot},
+		}, peers.All); err != nil {
 			c.Violationf("resolve: %v", err)
 		}
 		c.expect("write without reading the resolution", w2.put(0, next.Token(), "four", peers.All, 5*time.Second), nil)
@@ -231,7 +241,8 @@ func TestCheckpointTokensAreVerifiedInEveryMode(t *testing.T) {
 		c.waitSynced()
 		h := c.acquireJob("first", 20*time.Second)
 		token := h.Token()
-		other, err := c.Client("other", ClientConfig{}).Acquire(context.Background(), "another lease", client.WithTTL(20*time.Second))
+		other, err := c.Client("other", ClientConfig{}).Acquire(context.Background(),
+			"another lease", client.WithTTL(20*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -244,7 +255,8 @@ func TestCheckpointTokensAreVerifiedInEveryMode(t *testing.T) {
 			c.expect(state+": never granted", try(at, 1<<53-1), never)
 			c.expect(state+": another lease's token", try(at, other.Token()), others)
 			c.expect(state+": lower token", try(at, token-1), lower)
-			if f, _ := c.get(at, false, time.Second); f.View.Winner != nil && string(f.View.Winner.Value.Data) == "made up" {
+			if f, _ := c.get(at, false, time.Second); f.View.Winner != nil &&
+				string(f.View.Winner.Value.Data) == "made up" {
 				c.Violationf("%s: a rejected write was stored", state)
 			}
 		}
@@ -262,7 +274,8 @@ func TestCheckpointTokensAreVerifiedInEveryMode(t *testing.T) {
 		c.expect("no quorum: current token", w.put(2, token, "alone", peers.Local, 3*time.Second), nil)
 
 		c.WaitMode(authority.Fallback)
-		checkRejected("grace", 2, stale, unknown, stale) // a future epoch; could still be reclaimed; below the stored token
+		// a future epoch; could still be reclaimed; below the stored token
+		checkRejected("grace", 2, stale, unknown, stale)
 		c.waitGrantable("fresh")
 		for range 100 {
 			if err = w.put(2, token, "fallback", peers.Local, time.Second); err == nil {
@@ -329,7 +342,8 @@ func TestCheckpointsSurviveRollingRestart(t *testing.T) {
 		w := c.writer(1)
 		for i := range c.Size() {
 			c.expect("before", w.put(i, h.Token(), fmt.Sprint("confirmed ", i), peers.TwoSites, 5*time.Second), nil)
-			c.expect("just before the stop", w.put(i, h.Token(), fmt.Sprint("local ", i), peers.Local, time.Second), nil)
+			c.expect("just before the stop", w.put(i, h.Token(), fmt.Sprint("local ", i), peers.Local, time.Second),
+				nil)
 			c.Stop(i)
 			c.Restart(i)
 			c.WaitVoters()
@@ -375,7 +389,8 @@ func TestTombstonesWaitForMembersOfOldGroup(t *testing.T) {
 		}
 		c.remove("n1")
 		c.eventually("the tombstone is dropped", func() bool {
-			return c.Node(1).CheckpointStatus().Keys+c.Node(2).CheckpointStatus().Keys+c.Node(3).CheckpointStatus().Keys == 0
+			return c.Node(1).CheckpointStatus().Keys+c.Node(2).CheckpointStatus().Keys+
+				c.Node(3).CheckpointStatus().Keys == 0
 		})
 	}})
 }
@@ -388,7 +403,9 @@ func (c *Cluster) remove(name string) {
 		if !serves {
 			return false
 		}
-		by := slices.IndexFunc(c.members, func(m *member) bool { return m.node.Load() != nil && m != c.members[leader] })
+		by := slices.IndexFunc(c.members, func(m *member) bool {
+			return m.node.Load() != nil && m != c.members[leader]
+		})
 		err := c.forwardRemove(leader, by, name)
 		c.Logf("remove %s: %v", name, err)
 		return err == nil
@@ -403,7 +420,8 @@ func (c *Cluster) forwardRemove(leader, by int, name string) error {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	_, err = peerv1.NewPeerClient(conn).Admin(ctx, &peerv1.AdminRequest{ForwardedBy: c.serverID(by), Remove: &adminv1.RemoveRequest{Name: name}})
+	_, err = peerv1.NewPeerClient(conn).Admin(ctx,
+		&peerv1.AdminRequest{ForwardedBy: c.serverID(by), Remove: &adminv1.RemoveRequest{Name: name}})
 	return err
 }
 
@@ -412,7 +430,8 @@ func (c *Cluster) waitRemoved(name string) {
 	c.t.Helper()
 	c.eventually("no node lists "+name, func() bool {
 		for i := range c.Size() {
-			if n := c.Node(i); n != nil && slices.ContainsFunc(n.Status().Members, func(m node.Member) bool { return m.Name == name }) {
+			if n := c.Node(i); n != nil &&
+				slices.ContainsFunc(n.Status().Members, func(m node.Member) bool { return m.Name == name }) {
 				return false
 			}
 		}
@@ -422,12 +441,16 @@ func (c *Cluster) waitRemoved(name string) {
 
 // All members of a memory-only cluster are replaced in turn, each just after it accepted a write.
 func TestCheckpointsSurviveMemberReplacement(t *testing.T) {
-	config := Config{Nodes: 3, Spare: 3, Sites: []string{"aws", "aws", "azure", "aws", "aws", "azure"}, ElectionTimeout: 300 * time.Millisecond}
+	config := Config{
+		Nodes: 3, Spare: 3, Sites: []string{"aws", "aws", "azure", "aws", "aws", "azure"},
+		ElectionTimeout: 300 * time.Millisecond,
+	}
 	explore(t, scenario{config: config, cost: 20, run: func(c *Cluster) {
 		c.waitSynced()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		h, err := c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2, 3, 4, 5}}).Acquire(ctx, job.Lease, client.WithTTL(20*time.Second))
+		h, err := c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2, 3, 4, 5}}).Acquire(ctx, job.Lease,
+			client.WithTTL(20*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -436,7 +459,8 @@ func TestCheckpointsSurviveMemberReplacement(t *testing.T) {
 			joining := leaving + config.Nodes
 			c.Start(joining)
 			c.Logf("start %s", c.Host(joining))
-			c.expect("write during a join", w.put(leaving, h.Token(), fmt.Sprint("with ", joining), peers.TwoSites, 5*time.Second), nil)
+			c.expect("write during a join", w.put(leaving, h.Token(), fmt.Sprint("with ", joining), peers.TwoSites,
+				5*time.Second), nil)
 			c.WaitVoters()
 			c.waitSynced()
 			last := fmt.Sprint("before the end of ", leaving)

@@ -101,7 +101,9 @@ func (k *Client) hold(l *client.Lease, err error) (*Hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := k.cluster.History.BeginHold(k.Name, l.Name(), l.Token(), func() clock.Instant { return k.Clock.ToReal(l.Deadline()) })
+	b := k.cluster.History.BeginHold(k.Name, l.Name(), l.Token(), func() clock.Instant {
+		return k.Clock.ToReal(l.Deadline())
+	})
 	context.AfterFunc(l.Context(), b.End)
 	return &Hold{l, b}, nil
 }

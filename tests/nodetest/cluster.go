@@ -140,7 +140,11 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
 	for i := range cfg.Nodes + cfg.Spare {
-		c.members = append(c.members, &member{host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True), electionTimeout: cfg.ElectionTimeout})
+		c.members = append(c.members,
+			&member{
+				host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True),
+				electionTimeout: cfg.ElectionTimeout,
+			})
 	}
 	for i, site := range cfg.Sites {
 		c.place(c.Host(i), site)
@@ -319,7 +323,8 @@ func (c *Cluster) proposed(entry []byte) {
 func (c *Cluster) Violationf(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.violations = append(c.violations, fmt.Errorf("at %v: "+format, append([]any{time.Duration(c.True.Now()).Round(time.Millisecond)}, args...)...))
+	c.violations = append(c.violations,
+		fmt.Errorf("at %v: "+format, append([]any{time.Duration(c.True.Now()).Round(time.Millisecond)}, args...)...))
 }
 
 // Check returns the recorded violations and those in the history. Call it outside the bubble,

@@ -24,7 +24,9 @@ func (l *delayingBackend) hold(d time.Duration) {
 	l.until = time.Now().Add(d)
 }
 
-func (l *delayingBackend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (l *delayingBackend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	s, err := l.Backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err

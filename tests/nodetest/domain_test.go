@@ -226,7 +226,8 @@ func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {
 		k := c.Client("new", ClientConfig{})
 		c.Crash(i)
 		crashed := time.Now()
-		if _, err := k.TryAcquire(c.within(3*time.Second), "@jobs/42"); err == nil || !strings.Contains(err.Error(), "the delegate of @jobs at "+c.Addr(i)) {
+		if _, err := k.TryAcquire(c.within(3*time.Second), "@jobs/42"); err == nil ||
+			!strings.Contains(err.Error(), "the delegate of @jobs at "+c.Addr(i)) {
 			c.t.Errorf("got %v, want an error that names the delegate", err)
 		}
 		if err := k.ConnectionErr("@jobs/42"); err == nil || !strings.Contains(err.Error(), "the delegate of @jobs") {
@@ -238,7 +239,8 @@ func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {
 			c.t.Errorf("got %+v after the restart, want the domain blocked", got)
 		}
 		c.hold(k, "@jobs/42")
-		if took := time.Since(crashed); old.Err() == nil || took < domainTTL-timing.DomainRenewInterval || took > domainTTL+2*time.Second {
+		if took := time.Since(crashed); old.Err() == nil || took < domainTTL-timing.DomainRenewInterval ||
+			took > domainTTL+2*time.Second {
 			c.t.Errorf("granted after %v with the old lease at %v, want about %v", took, old.Err(), domainTTL)
 		}
 	})
@@ -315,16 +317,20 @@ func TestDelegatedNamesSupportAllOperations(t *testing.T) {
 		}
 		second := <-granted
 		c.expect("a stale checkpoint", progress.Put(ctx, []byte("all")), checkpoints.ErrStale)
-		if check, err := b.Check(ctx, "@jobs/42", first.Token()); err != nil || check.TokenState != leases.TokenSuperseded {
+		if check, err := b.Check(ctx, "@jobs/42", first.Token()); err != nil ||
+			check.TokenState != leases.TokenSuperseded {
 			c.t.Errorf("got %+v, %v, want a superseded token", check, err)
 		}
 		for prefix, want := range map[string]string{"": "@jobs", "@jobs/": "@jobs/42"} {
-			if page, err := c.Node(2).List(ctx, prefix, "", 10); err != nil || len(page.Leases) != 1 || page.Leases[0].Name != want {
+			if page, err := c.Node(2).List(ctx, prefix, "", 10); err != nil || len(page.Leases) != 1 ||
+				page.Leases[0].Name != want {
 				c.t.Errorf("list %q: got %+v, %v, want %s", prefix, page, err, want)
 			}
 		}
 		time.Sleep(2 * time.Second)
-		if got, want := c.Node(2).Status().Domains, (node.Domain{Name: "@jobs", Delegate: c.Host(0), Reported: true, Leases: 1}); len(got) != 1 || got[0] != want {
+		if got, want := c.Node(2).Status().Domains, (node.Domain{
+			Name: "@jobs", Delegate: c.Host(0), Reported: true, Leases: 1,
+		}); len(got) != 1 || got[0] != want {
 			c.t.Errorf("got status %+v, want %+v", got, want)
 		}
 		_, err = c.Operator("operator").Break(ctx, 0, leases.Ref{Name: "@jobs/42", Token: second.Token()}, false, 0)
@@ -345,7 +351,8 @@ func TestDomainsAreLimitedAndReleasedWhenIdle(t *testing.T) {
 		}
 		_, err := k.Acquire(ctx, "@seventh/1")
 		c.expect("a seventh domain", err, leases.ErrExhausted)
-		if _, err := k.Acquire(ctx, "@busy/2", client.WithTTL(time.Minute)); !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "at most 20s") {
+		if _, err := k.Acquire(ctx, "@busy/2", client.WithTTL(time.Minute)); !errors.Is(err, leases.ErrInvalid) ||
+			!strings.Contains(err.Error(), "at most 20s") {
 			c.t.Errorf("a long TTL: got %v, want the limit", err)
 		}
 		time.Sleep(time.Minute + 3*time.Second)
@@ -421,8 +428,9 @@ func TestEmptyDomainStaysAvailableIfItsReleaseFails(t *testing.T) {
 // A grace period rejects the replacement, and outlasts the domain's leases.
 func TestPinnedDomainDoesNotMoveInGracePeriod(t *testing.T) {
 	once(t, Config{
-		Nodes: 5, Sites: []string{"a", "a", "a", "b", "c"}, Arbiter: &node.AuthorityConfig{}, Disks: true, RebootstrapAfter: time.Hour,
-		Configure: func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "c"} },
+		Nodes: 5, Sites: []string{"a", "a", "a", "b", "c"}, Arbiter: &node.AuthorityConfig{}, Disks: true,
+		RebootstrapAfter: time.Hour,
+		Configure:        func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "c"} },
 	}, func(c *Cluster) {
 		c.Stop(4)
 		time.Sleep(5 * time.Second) // until the others stop referring the domain to it

@@ -71,10 +71,17 @@ func TestFailbackCostsNoLease(t *testing.T) {
 		{name: "slow arbiter", before: slow, cause: "too slow"},
 		{name: "slow arbiter in a rebootstrap", rebootstrap: true, before: slow, cause: "too slow"},
 		{name: "shard lost in the import", during: lose, cause: "coordd arbiter recover"},
-		{name: "arbiter turns slow", during: func(c *Cluster, _ []*Job) { c.delayArbiter(slowBy(1200 * time.Millisecond)) }, cause: "too slow"},
+		{
+			name: "arbiter turns slow", during: func(c *Cluster, _ []*Job) {
+				c.delayArbiter(slowBy(1200 * time.Millisecond))
+			}, cause: "too slow",
+		},
 		{name: "every import stalls", before: stall, cause: "took longer"},
 		{name: "every import of a rebootstrap stalls", rebootstrap: true, before: stall, cause: "took longer"},
-		{name: "the log stalls", during: func(c *Cluster, _ []*Job) { c.HoldProposals(c.owner()) }, cause: "the import by"},
+		{
+			name: "the log stalls", during: func(c *Cluster, _ []*Job) { c.HoldProposals(c.owner()) },
+			cause: "the import by",
+		},
 		{name: "leader crashes in the import", before: stall, cause: "took longer", during: func(c *Cluster, _ []*Job) {
 			time.Sleep(time.Second)
 			c.Crash(c.owner())

@@ -19,10 +19,13 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 		want string // substring of Status.State
 		kind error
 	}{
-		"garbage":       {"hello", `cannot parse "hello"`, authority.ErrForeign},
-		"other JSON":    {`{"lock":"nightly","owner":"cron"}`, `unknown field "lock"`, authority.ErrForeign},
-		"later release": {`{"format":7,"cluster":"?"}`, "root register of version 7: this release reads up to 1", leases.ErrUnreadable},
-		"no cluster":    {`{"format":1}`, "invalid cluster or group", authority.ErrForeign},
+		"garbage":    {"hello", `cannot parse "hello"`, authority.ErrForeign},
+		"other JSON": {`{"lock":"nightly","owner":"cron"}`, `unknown field "lock"`, authority.ErrForeign},
+		"later release": {
+			`{"format":7,"cluster":"?"}`, "root register of version 7: this release reads up to 1",
+			leases.ErrUnreadable,
+		},
+		"no cluster": {`{"format":1}`, "invalid cluster or group", authority.ErrForeign},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -30,14 +33,16 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 				cfg.Nodes = 1
 				c := newCluster(t, cfg)
 				key := authority.RootKey("coordd")
-				if err := c.arbiter.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(tt.data)}); err != nil {
+				if err := c.arbiter.CompareAndSwap(t.Context(), key, 0,
+					arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(tt.data)}); err != nil {
 					t.Fatal(err)
 				}
 				c.Start(0)
 				time.Sleep(time.Minute)
 				s := c.Node(0).Status()
 				if s.Serving || !strings.Contains(s.State, tt.want) {
-					t.Errorf("serving = %v, state %q; want not serving and a state containing %q", s.Serving, s.State, tt.want)
+					t.Errorf("serving = %v, state %q; want not serving and a state containing %q",
+						s.Serving, s.State, tt.want)
 				}
 				if advice := "use a different cluster name or arbiter table"; !strings.Contains(s.State, advice) {
 					t.Errorf("state %q does not contain %q", s.State, advice)
@@ -45,7 +50,8 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 				if s.Authority == nil || !errors.Is(s.Authority.Err, tt.kind) {
 					t.Errorf("authority: %+v, want an error that matches %v", s.Authority, tt.kind)
 				}
-				if reg, err := c.arbiter.Load(t.Context(), key); err != nil || reg.Version != 1 || !bytes.Equal(reg.Data, []byte(tt.data)) {
+				if reg, err := c.arbiter.Load(t.Context(), key); err != nil || reg.Version != 1 ||
+					!bytes.Equal(reg.Data, []byte(tt.data)) {
 					t.Errorf("the register was changed: version %d, %q, %v", reg.Version, reg.Data, err)
 				}
 			})
@@ -59,12 +65,17 @@ func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 		cfg.Nodes, cfg.Unadopted = 3, true
 		c := New(t, cfg)
 		root := authority.Root{
-			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 4, RaftEpoch: 4, Mode: authority.Raft, CeilingMs: 30_000,
-			ProofKey: [32]byte{1},
-			Params:   authority.Params{LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000},
+			Cluster: leases.NewID(), Group: leases.NewID(), Epoch: 4, RaftEpoch: 4, Mode: authority.Raft,
+			CeilingMs: 30_000,
+			ProofKey:  [32]byte{1},
+			Params: authority.Params{
+				LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+				Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000,
+			},
 		}
 		key, data := authority.RootKey("coordd"), root.Encode()
-		if err := c.arbiter.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {
+		if err := c.arbiter.CompareAndSwap(t.Context(), key, 0,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {
 			t.Fatal(err)
 		}
 		_, err := c.Node(c.Leader()).Adopt(t.Context(), c.cfg.Arbiter.Shards)

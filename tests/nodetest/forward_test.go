@@ -23,7 +23,9 @@ func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
 				delay := faulty.Delay(c.True, 40*time.Millisecond)
 				for i := range c.Size() {
 					if i != near {
-						c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: delay, After: delay} })
+						c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+							return faulty.Fault{Before: delay, After: delay}
+						})
 					}
 				}
 				time.Sleep(time.Second) // until every node serves
@@ -33,7 +35,9 @@ func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
 					c.PartitionSite("a")
 				}
 				k := c.Client("busy", at)
-				for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+				for end := time.Now().Add(
+					leases.DefaultTTL,
+				); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
 					if h, err := k.TryAcquire(c.t.Context(), "lock"); err == nil {
 						h.Release(c.t.Context())
 					}

@@ -128,7 +128,9 @@ func TestStatusPrefersMemberThatReachesArbiter(t *testing.T) {
 		cut := c.Root().Owner.Node
 		c.CutArbiter(slices.Index(c.Addrs(), cut+":7420"))
 		time.Sleep(2 * time.Second)
-		conn, err := transport.Dial(transport.DialConfig{Addrs: []string{cut + ":7420"}, Network: c.Net.Host("operator")})
+		conn, err := transport.Dial(transport.DialConfig{
+			Addrs: []string{cut + ":7420"}, Network: c.Net.Host("operator"),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -284,7 +286,8 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 			t.Helper()
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()
-			if _, err := k.Acquire(ctx, "held", client.WithTTL(ttl)); !errors.Is(err, kind) || !strings.Contains(err.Error(), text) {
+			if _, err := k.Acquire(ctx, "held", client.WithTTL(ttl)); !errors.Is(err, kind) ||
+				!strings.Contains(err.Error(), text) {
 				t.Errorf("got %v, want %v with %q", err, kind, text)
 			}
 		}
@@ -294,7 +297,8 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		wantError(time.Minute, leases.ErrUnavailable, "cannot raise the TTL ceiling")
 
 		c.CutArbiter(0, 1, 2, 3)
-		wantError(time.Minute, leases.ErrUnavailable, "during an arbiter outage: context deadline exceeded; wait, or use a TTL of at most 3s")
+		wantError(time.Minute, leases.ErrUnavailable,
+			"during an arbiter outage: context deadline exceeded; wait, or use a TTL of at most 3s")
 
 		c.HealArbiter()
 		c.handOver("fallback")
@@ -307,7 +311,8 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		var standby sync.WaitGroup
 		standby.Go(func() {
 			explained := 0
-			_, err := k.Acquire(t.Context(), "free", client.WithTTL(time.Minute), client.OnCeiling(func(error) { explained++ }))
+			_, err := k.Acquire(t.Context(), "free", client.WithTTL(time.Minute),
+				client.OnCeiling(func(error) { explained++ }))
 			if err != nil || explained != 1 {
 				t.Errorf("standby: got %v and %d explanations, want the lease and one", err, explained)
 			}
@@ -323,7 +328,11 @@ func TestClientWarnsOnceAboutShortTTL(t *testing.T) {
 		arbiter *node.AuthorityConfig
 		ttl     time.Duration
 		want    int
-	}{{nil, leases.MinTTL, 0}, {&node.AuthorityConfig{}, leases.DefaultTTL, 0}, {&node.AuthorityConfig{}, authority.DefaultLease, 1}} {
+	}{
+		{nil, leases.MinTTL, 0},
+		{&node.AuthorityConfig{}, leases.DefaultTTL, 0},
+		{&node.AuthorityConfig{}, authority.DefaultLease, 1},
+	} {
 		bubble.Test(t, func(t *testing.T) {
 			c := New(t, Config{Nodes: 1, Arbiter: s.arbiter})
 			conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("client")})
@@ -334,7 +343,8 @@ func TestClientWarnsOnceAboutShortTTL(t *testing.T) {
 			var log bytes.Buffer
 			k := client.New(conn, client.WithClock(c.True), client.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 			for _, name := range []string{"a", "b"} {
-				if err := k.Run(t.Context(), name, func(context.Context) error { return nil }, client.WithTTL(s.ttl)); err != nil {
+				if err := k.Run(t.Context(), name, func(context.Context) error { return nil },
+					client.WithTTL(s.ttl)); err != nil {
 					t.Error(err)
 				}
 			}

@@ -73,7 +73,8 @@ func (c *Cluster) CheckJobs(jobs ...*Job) time.Duration {
 		if err := j.Err(); err != nil {
 			c.Violationf("%w", err)
 		} else if j.Headroom() < timing.Headroom {
-			c.Violationf("job %s was renewed %v before SIGTERM, want at least %v", j.Name(), j.Headroom(), timing.Headroom)
+			c.Violationf("job %s was renewed %v before SIGTERM, want at least %v",
+				j.Name(), j.Headroom(), timing.Headroom)
 		}
 		least = min(least, j.Headroom())
 	}

@@ -21,25 +21,26 @@ import (
 // journalCounts reads the journal at a node and counts identical events.
 func (c *Cluster) journalCounts(at int) map[string]int {
 	counts := map[string]int{}
-	err := c.Node(at).Topics().Subscribe(context.Background(), topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
-		var n node.Event
-		if e.Message == nil {
+	err := c.Node(at).Topics().Subscribe(context.Background(), topics.Journal, vclock.Context{}, false,
+		func(e topics.Event) error {
+			var n node.Event
+			if e.Message == nil {
+				return nil
+			}
+			if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
+				return err
+			}
+			if n.Node != e.Message.Node {
+				return fmt.Errorf("%s published an event for %s", e.Message.Node, n.Node)
+			}
+			switch n.Kind {
+			case node.EventAuthority:
+				counts[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
+			default:
+				counts[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
+			}
 			return nil
-		}
-		if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
-			return err
-		}
-		if n.Node != e.Message.Node {
-			return fmt.Errorf("%s published an event for %s", e.Message.Node, n.Node)
-		}
-		switch n.Kind {
-		case node.EventAuthority:
-			counts[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
-		default:
-			counts[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
-		}
-		return nil
-	})
+		})
 	if err != nil {
 		c.Violationf("journal of %s: %v", c.Host(at), err)
 	}
@@ -58,7 +59,8 @@ func TestJournalRecordsTakeoverEventsOnce(t *testing.T) {
 		c.Crash(1)
 		c.WaitMode(authority.Fallback)
 		// n3 must grant the lease, because it rejects only tokens that it knows to be stale.
-		h, err := c.Client("second", ClientConfig{Nodes: []int{2}}).Acquire(context.Background(), job.Lease, client.WithTTL(3*time.Second))
+		h, err := c.Client("second", ClientConfig{Nodes: []int{2}}).Acquire(context.Background(), job.Lease,
+			client.WithTTL(3*time.Second))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -80,7 +82,9 @@ func TestJournalRecordsTakeoverEventsOnce(t *testing.T) {
 		}
 		grants := func(m map[string]int) int { return m["n3: granted job"] + m["n4: granted job"] }
 		c.eventually("the journal has all events", func() bool {
-			return slices.ContainsFunc([]int{2, 3}, func(at int) bool { return len(c.journalCounts(at)) >= len(want)+1 })
+			return slices.ContainsFunc([]int{2, 3}, func(at int) bool {
+				return len(c.journalCounts(at)) >= len(want)+1
+			})
 		})
 		time.Sleep(5 * time.Second) // leave time for duplicates to appear
 		for _, at := range []int{2, 3} {

@@ -48,7 +48,9 @@ func TestAcquireTakesOneRoundTripBetweenSites(t *testing.T) {
 				}
 				running.Wait()
 				slices.Sort(latencies)
-				trips := func(percent int) float64 { return float64(latencies[len(latencies)*percent/100]) / float64(roundTrip) }
+				trips := func(percent int) float64 {
+					return float64(latencies[len(latencies)*percent/100]) / float64(roundTrip)
+				}
 				t.Logf("p50 %.2f, p90 %.2f round trips", trips(50), trips(90))
 				if trips(50) > 1.2 || trips(90) > 1.3 {
 					t.Error("want a p50 of at most 1.2 round trips and a p90 of at most 1.3")

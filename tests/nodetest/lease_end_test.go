@@ -51,7 +51,9 @@ type duplicatingBackend struct {
 	copies *duplicator
 }
 
-func (k duplicatingBackend) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
+func (k duplicatingBackend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
 	s, err := k.Backend.Open(ctx, id, domain, on)
 	if err != nil {
 		return nil, err

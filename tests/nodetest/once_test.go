@@ -33,11 +33,14 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 		worker := client.New(conn)
 		defer worker.Close(c.within(time.Minute))
 		var cancel context.CancelFunc // of the latest call
-		once := func(key string, limit time.Duration, wantRan bool, wantErr error, work func(), opts ...client.LeaseOption) {
+		once := func(
+			key string, limit time.Duration, wantRan bool, wantErr error, work func(), opts ...client.LeaseOption,
+		) {
 			var ctx context.Context
 			ctx, cancel = context.WithTimeout(context.Background(), limit)
 			defer cancel()
-			run, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { work(); return nil }, opts...)
+			run, ran, err := worker.RunOnce(ctx, "billing", key,
+				func(context.Context, runs.Run) error { work(); return nil }, opts...)
 			if ran != wantRan || !errors.Is(err, wantErr) || err == nil && run.Outcome != runs.Completed {
 				c.Violationf("%s: got %+v, %v, %v, want %v, %v", key, run, ran, err, wantRan, wantErr)
 			}
@@ -83,7 +86,8 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 			defer worker.Close(c.within(time.Minute))
 			once := func(key string, wantRan bool, wantErr error) {
 				t.Helper()
-				_, ran, err := worker.RunOnce(c.within(time.Minute), "billing", key, func(context.Context, runs.Run) error { return nil }, client.WithTTL(3*time.Second))
+				_, ran, err := worker.RunOnce(c.within(time.Minute), "billing", key,
+					func(context.Context, runs.Run) error { return nil }, client.WithTTL(3*time.Second))
 				if ran != wantRan || !errors.Is(err, wantErr) {
 					t.Fatalf("%s lost, key %s: got %v, %v, want %v, %v", lost, key, ran, err, wantRan, wantErr)
 				}
@@ -141,7 +145,8 @@ func TestRunOnceOutlastsArbiterOutages(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		var logged strings.Builder
-		worker, err := client.Dial(c.Addrs(), client.WithNetwork(c.Net.Host("worker")), client.WithClock(faulty.NewClock(c.True)),
+		worker, err := client.Dial(c.Addrs(), client.WithNetwork(c.Net.Host("worker")),
+			client.WithClock(faulty.NewClock(c.True)),
 			client.WithLogger(slog.New(slog.NewTextHandler(&logged, nil))))
 		if err != nil {
 			t.Fatal(err)
@@ -159,11 +164,12 @@ func TestRunOnceOutlastsArbiterOutages(t *testing.T) {
 		})
 		time.AfterFunc(40*time.Second, c.HealAll)
 		calls := 0
-		run, _, err := worker.RunOnce(c.within(5*time.Minute), "billing", "monday", func(context.Context, runs.Run) error {
-			calls++
-			outage()
-			return nil
-		})
+		run, _, err := worker.RunOnce(c.within(5*time.Minute),
+			"billing", "monday", func(context.Context, runs.Run) error {
+				calls++
+				outage()
+				return nil
+			})
 		if calls != 1 || run.Outcome != runs.Completed || err != nil {
 			t.Errorf("got %+v and %v after %d calls, want it completed after one", run, err, calls)
 		}
@@ -194,7 +200,8 @@ func TestClientSaysWhatItWaitsFor(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, Config{Nodes: 1})
 		for _, addr := range []string{client.DefaultAddr, "elsewhere:7420"} {
-			worker, err := client.Dial([]string{addr}, client.WithNetwork(c.Net.Host("worker")), client.WithClock(faulty.NewClock(c.True)))
+			worker, err := client.Dial([]string{addr}, client.WithNetwork(c.Net.Host("worker")),
+				client.WithClock(faulty.NewClock(c.True)))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -202,7 +209,8 @@ func TestClientSaysWhatItWaitsFor(t *testing.T) {
 			worker.Close(c.within(time.Minute))
 		}
 	})
-	if got := logged.String(); strings.Count(got, "\n") != 2 || strings.Count(got, "WARN waiting for a coordd node") != 2 || strings.Count(got, "coordd dev") != 1 {
+	if got := logged.String(); strings.Count(got, "\n") != 2 ||
+		strings.Count(got, "WARN waiting for a coordd node") != 2 || strings.Count(got, "coordd dev") != 1 {
 		t.Errorf("got %q, want one warning for each client, and coordd dev for the default address", got)
 	}
 }

@@ -37,7 +37,9 @@ func (c *Cluster) Operator(host string) *Operator {
 
 // Break sends a break request to a node and records it. If again is not 0, a duplicate goes to the
 // serving node after that delay.
-func (o *Operator) Break(ctx context.Context, node int, h leases.Ref, now bool, again time.Duration) (b leases.BreakResult, err error) {
+func (o *Operator) Break(
+	ctx context.Context, node int, h leases.Ref, now bool, again time.Duration,
+) (b leases.BreakResult, err error) {
 	o.cluster.Logf("%s breaks %v of %s, now %v, by %s", o.host, h.Token, h.Name, now, o.cluster.Host(node))
 	err = o.cluster.History.Break(h.Name, h.Token, now, func() error {
 		b, err = o.send(ctx, node, h, now)
@@ -76,8 +78,13 @@ func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (
 		return leases.BreakResult{}, err
 	}
 	by := o.cluster.serverID((node + 1) % o.cluster.Size()) // the member to impersonate
-	r, err := peerv1.NewPeerClient(conn).Admin(ctx, &peerv1.AdminRequest{ForwardedBy: by, Break: &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now}})
-	return leases.BreakResult{Ended: r.GetBreak().GetEnded(), MaxRemaining: time.Duration(r.GetBreak().GetMaxRemainingMs()) * time.Millisecond}, transport.FromGRPC(err)
+	r, err := peerv1.NewPeerClient(conn).Admin(ctx, &peerv1.AdminRequest{
+		ForwardedBy: by, Break: &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now},
+	})
+	return leases.BreakResult{
+		Ended:        r.GetBreak().GetEnded(),
+		MaxRemaining: time.Duration(r.GetBreak().GetMaxRemainingMs()) * time.Millisecond,
+	}, transport.FromGRPC(err)
 }
 
 func (o *Operator) dial(address string) (*grpc.ClientConn, error) {

@@ -22,7 +22,10 @@ type siteLoad struct {
 }
 
 func (c *Cluster) startSiteLoad(site string) siteLoad {
-	return siteLoad{c.StartJob("job-"+site, ClientConfig{Site: site}), c.Client("probe-"+site, ClientConfig{Site: site, Nodes: c.NodesAt(site)})}
+	return siteLoad{
+		c.StartJob("job-"+site, ClientConfig{Site: site}),
+		c.Client("probe-"+site, ClientConfig{Site: site, Nodes: c.NodesAt(site)}),
+	}
 }
 
 // grant acquires and releases a free name within limit, and returns how long the acquire took.
@@ -71,8 +74,10 @@ func (c *Cluster) splitSites() map[string]siteLoad {
 	if root := c.Root(); root.Mode != authority.Fallback || root.Epoch != before.Epoch+1 {
 		c.Violationf("got %s mode in epoch %d, want one takeover since epoch %d", root.Mode, root.Epoch, before.Epoch)
 	}
-	if s := c.Node(0).Status().Authority; !slices.Equal(s.Partitioned, c.nodes(2, 3)) || !strings.Contains(s.RebootstrapWait, "n3, n4") {
-		c.Violationf("n1 reports %v as partitioned and waits because %q, want n3 and n4", s.Partitioned, s.RebootstrapWait)
+	if s := c.Node(0).Status().Authority; !slices.Equal(s.Partitioned, c.nodes(2, 3)) ||
+		!strings.Contains(s.RebootstrapWait, "n3, n4") {
+		c.Violationf("n1 reports %v as partitioned and waits because %q, want n3 and n4",
+			s.Partitioned, s.RebootstrapWait)
 	}
 	c.t.Logf("both sites grant after %v; job headroom %v", resumed, c.CheckJobs(loads["a"].job, loads["b"].job))
 	return loads
@@ -97,7 +102,9 @@ func TestPartitionedSitesRecoverWhenOneDies(t *testing.T) {
 				for _, i := range c.NodesAt(tt.lost) {
 					c.Restart(i)
 				}
-				kept.grantUntil("all members are candidates", 5*time.Second, func() bool { return len(c.Root().Candidates) == 4 })
+				kept.grantUntil("all members are candidates", 5*time.Second, func() bool {
+					return len(c.Root().Candidates) == 4
+				})
 				c.WaitVoters()
 			}})
 		})
@@ -126,7 +133,8 @@ func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
 		defer cancel()
 		short, stop := context.WithTimeout(ctx, 5*time.Second)
 		defer stop()
-		if _, err := c.Node(1).Handover(short, "raft"); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "n3, n4 are running") {
+		if _, err := c.Node(1).Handover(short, "raft"); !errors.Is(err, leases.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "n3, n4 are running") {
 			c.Violationf("failback without force: got %v, want an error that names n3 and n4", err)
 		}
 		if _, err := c.Node(1).ForceFailback(ctx); err != nil {

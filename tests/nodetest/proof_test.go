@@ -50,10 +50,14 @@ func (c *Cluster) impersonate(at int, h *Hold, former leases.Proof) {
 			}
 			c.expect("forged reclaim", err, leases.ErrInvalid)
 			for _, del := range []bool{false, true} {
-				_, err = store.Put(ctx, checkpoints.Put{Key: job, Token: ref.Token, Proof: p, Writer: checkpoints.Writer{9}, N: 99, Delete: del}, peers.Local)
+				_, err = store.Put(ctx, checkpoints.Put{
+					Key: job, Token: ref.Token, Proof: p, Writer: checkpoints.Writer{9}, N: 99, Delete: del,
+				}, peers.Local)
 				c.expect("forged put or delete", err, leases.ErrInvalid)
 			}
-			_, err = store.Drop(ctx, checkpoints.Drop{Key: job, Token: ref.Token, Proof: p, Dots: []vclock.Dot{{Actor: vclock.Actor{1}, Counter: 1}}}, peers.Local)
+			_, err = store.Drop(ctx, checkpoints.Drop{
+				Key: job, Token: ref.Token, Proof: p, Dots: []vclock.Dot{{Actor: vclock.Actor{1}, Counter: 1}},
+			}, peers.Local)
 			c.expect("forged resolve", err, leases.ErrInvalid)
 		}
 		if each, err := s.Renew(ctx, []leases.Ref{ref}); err == nil && each[0] == nil {
@@ -78,7 +82,10 @@ func TestPublicTokenIsNotACredential(t *testing.T) {
 			for at := range c.Size() {
 				c.impersonate(at, h, former.Proof())
 			}
-			put := checkpoints.Put{Key: checkpoints.Key{Lease: job.Lease, Name: state}, Token: h.Token(), Proof: h.Proof(), Writer: checkpoints.Writer{1}, N: 1}
+			put := checkpoints.Put{
+				Key: checkpoints.Key{Lease: job.Lease, Name: state}, Token: h.Token(), Proof: h.Proof(),
+				Writer: checkpoints.Writer{1}, N: 1,
+			}
 			for at := range c.Size() {
 				c.eventually(state+": the holder has its lease and can save", func() bool {
 					got, _ := c.Node(at).Get(ctx, job.Lease)

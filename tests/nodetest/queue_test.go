@@ -116,7 +116,8 @@ var longQueue = scenario{
 		defer dead.mu.Unlock()
 		c.checkGrantOrder(got.all, dead.at, leases.AddDrift(min(ttl, leases.FirstDeadline)))
 		if called := c.Acquires(name) - began; called != len(got.all) {
-			c.Violationf("%d acquires proposed for %d grants; each release should wake one waiter", called, len(got.all))
+			c.Violationf("%d acquires proposed for %d grants; each release should wake one waiter",
+				called, len(got.all))
 		}
 	},
 	minCounts: history.Counts{Grants: 140},
@@ -175,7 +176,8 @@ func (c *Cluster) checkGrantOrder(got []grantSpan, dead map[string]clock.Instant
 			}
 		}
 		next++
-		if died, ok := dead[u.client]; ok && !u.from.Before(died) && (u.until == 0 || u.until.Sub(u.from) > limit+250*time.Millisecond) {
+		if died, ok := dead[u.client]; ok && !u.from.Before(died) &&
+			(u.until == 0 || u.until.Sub(u.from) > limit+250*time.Millisecond) {
 			c.Violationf("failed client %s held the name for %v, want at most %v", u.client, u.until.Sub(u.from), limit)
 		}
 	}

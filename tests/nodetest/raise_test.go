@@ -46,7 +46,8 @@ func (c *Cluster) checkGrantEpoch(host string, epoch uint32) {
 		c.t.Fatalf("cannot acquire a lease: %v\n%s", err, c.Schedule())
 	}
 	if h.Token().Epoch() < epoch {
-		c.Violationf("a grant after the epoch was raised to %d has token %v, of epoch %d", epoch, h.Token(), h.Token().Epoch())
+		c.Violationf("a grant after the epoch was raised to %d has token %v, of epoch %d",
+			epoch, h.Token(), h.Token().Epoch())
 	}
 	h.Release(ctx)
 }
@@ -127,7 +128,8 @@ func TestRaiseEpochIsRejectedInFallback(t *testing.T) {
 		if r, err := c.Node(leader).RaiseEpoch(ctx, 700); err != nil || r.Epoch != 700 || r.Before != 700 {
 			c.Violationf("raise to the current epoch: got %+v, %w", r, err)
 		}
-		if _, err := c.Node(leader).RaiseEpoch(ctx, 701); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "arbiter") {
+		if _, err := c.Node(leader).RaiseEpoch(ctx, 701); !errors.Is(err, leases.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "arbiter") {
 			c.Violationf("raise without the arbiter: got %w, want ErrUnavailable", err)
 		}
 		c.HealArbiter()

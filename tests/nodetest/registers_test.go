@@ -27,7 +27,8 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 				cfg := arbiterConfig()
 				cfg.Disks = tt.disks
 				c := New(t, cfg)
-				kept, lost := c.mustAcquire("keeper", "kept", 15*time.Second), c.mustAcquire("loser", "lost", time.Second)
+				kept, lost := c.mustAcquire("keeper", "kept", 15*time.Second), c.mustAcquire("loser",
+					"lost", time.Second)
 				for _, key := range tt.keys {
 					c.arbiter.Delete("coordd/" + key)
 				}
@@ -38,8 +39,10 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 				}
 				time.Sleep(3 * time.Second)
 				for i := range c.Size() {
-					if s := c.Node(i).Status(); s.Serving || !strings.Contains(fmt.Sprint(s.Authority.Err), "coordd arbiter recover") {
-						t.Errorf("%s: serving = %v, error %v; want it to wait for a recovery", s.Node, s.Serving, s.Authority.Err)
+					if s := c.Node(i).Status(); s.Serving ||
+						!strings.Contains(fmt.Sprint(s.Authority.Err), "coordd arbiter recover") {
+						t.Errorf("%s: serving = %v, error %v; want it to wait for a recovery",
+							s.Node, s.Serving, s.Authority.Err)
 					}
 				}
 				r := registers.Recovery{Store: c.arbiter, Name: "coordd", Known: authority.Root{CeilingMs: 15_000}}

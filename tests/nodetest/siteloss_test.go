@@ -64,7 +64,8 @@ func (s siteLoss) run(c *Cluster) {
 	var newcomers []<-chan time.Time
 	for i := range 8 {
 		name := fmt.Sprint("free", i)
-		newcomers = append(newcomers, c.timeGrant(c.Client(name, survivor()), name, time.Duration(i+1)*authority.DefaultLease/8))
+		newcomers = append(newcomers,
+			c.timeGrant(c.Client(name, survivor()), name, time.Duration(i+1)*authority.DefaultLease/8))
 	}
 
 	fault := time.Now()

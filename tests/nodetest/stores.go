@@ -100,7 +100,8 @@ func (l storeLink) Keys(ctx context.Context) ([]string, error) { return l.data.L
 // Replicas returns the stores as seen from a site.
 func (c *Cluster) Replicas(site string) (replicas []replicated.Replica) {
 	for _, s := range c.stores {
-		replicas = append(replicas, replicated.Replica{Store: storeLink{s, c, site}, Name: "store " + s.Site, Site: s.Site})
+		replicas = append(replicas,
+			replicated.Replica{Store: storeLink{s, c, site}, Name: "store " + s.Site, Site: s.Site})
 	}
 	return replicas
 }

@@ -64,7 +64,8 @@ func TestJobsSurviveTheLossOfAnyProvider(t *testing.T) {
 				}
 				time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
 				jobs, index := c.startJobs(other, 8), int(lost[0]-'a')
-				free := c.timeGrant(c.Client("new", ClientConfig{Site: other, Nodes: c.Rand.Perm(c.Size())}), "free", time.Second)
+				free := c.timeGrant(c.Client("new", ClientConfig{Site: other, Nodes: c.Rand.Perm(c.Size())}),
+					"free", time.Second)
 
 				fault := time.Now()
 				if c.Store(index).Silence(); tt.silent {
@@ -89,7 +90,8 @@ func TestJobsSurviveTheLossOfAnyProvider(t *testing.T) {
 				if replicas := c.Replicas(other); tt.wiped {
 					store := replicas[index]
 					replicas[index] = replicas[2]
-					c.expect("add", replicated.Add(context.Background(), replicas[:2], store, replicated.Options{}), nil)
+					c.expect("add", replicated.Add(context.Background(), replicas[:2], store, replicated.Options{}),
+						nil)
 				}
 				c.waitRedundant()
 				time.Sleep(leases.DefaultTTL)
@@ -160,7 +162,8 @@ func TestRollingRestartWhileAStoreIsDown(t *testing.T) {
 		close(stop)
 		pause, election := <-longest, 2*c.cfg.ElectionTimeout
 		if c.t.Logf("longest pause %v", pause); pause > election || c.Root().Epoch != epoch {
-			c.Violationf("grants paused for %v, want at most %v; epoch %d, was %d", pause, election, c.Root().Epoch, epoch)
+			c.Violationf("grants paused for %v, want at most %v; epoch %d, was %d",
+				pause, election, c.Root().Epoch, epoch)
 		}
 		c.CheckJobs(jobs...)
 	}})
@@ -280,11 +283,14 @@ func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 				}
 				time.Sleep(2 * authority.DefaultLease)
 				s := c.Node(stray).Status()
-				if s.Serving || !tt.cutOff && !s.Cluster.IsZero() || !strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
-					c.Violationf("the stray member has cluster %v and state %q, and serves: %v", s.Cluster, s.State, s.Serving)
+				if s.Serving || !tt.cutOff && !s.Cluster.IsZero() ||
+					!strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
+					c.Violationf("the stray member has cluster %v and state %q, and serves: %v",
+						s.Cluster, s.State, s.Serving)
 				}
 				recovery := registers.Recovery{Store: plain, Name: "coordd"}
-				if _, err := recovery.Plan(c.t.Context(), time.Now()); !tt.oneTable && !strings.Contains(fmt.Sprint(err), tt.want) {
+				if _, err := recovery.Plan(c.t.Context(), time.Now()); !tt.oneTable &&
+					!strings.Contains(fmt.Sprint(err), tt.want) {
 					c.Violationf("a recovery with only the table returned %v", err)
 				}
 			}})

@@ -46,7 +46,8 @@ func TestLossOfASiteHasTheEffectThatStatusPredicts(t *testing.T) {
 					lost, other = other, lost
 				}
 				v := c.verdict()
-				if v.Health != health.Degraded || !strings.HasSuffix(v.Problems[0].Cause, "cannot use a store of the arbiter (store c): no response") {
+				if v.Health != health.Degraded || !strings.HasSuffix(v.Problems[0].Cause,
+					"cannot use a store of the arbiter (store c): no response") {
 					t.Errorf("got %+v, want the failed store", v)
 				}
 				if slices.Contains(v.Survival.Survives, "loss of "+lost) != survives {

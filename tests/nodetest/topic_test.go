@@ -91,7 +91,8 @@ func TestTopicDeliversOnceAcrossPartition(t *testing.T) {
 		want := 0
 		publish := func(times int) {
 			for range times {
-				if err := errors.Join(a.publish(c.Rand.IntN(2), peers.TwoSites), b.publish(2, peers.TwoSites)); err != nil {
+				if err := errors.Join(a.publish(c.Rand.IntN(2), peers.TwoSites),
+					b.publish(2, peers.TwoSites)); err != nil {
 					c.Violationf("publish: %w", err)
 				}
 				want += int(a.id.Count) + int(b.id.Count)
@@ -150,7 +151,8 @@ func TestSubscriberGetsMessagesRetainedByPeers(t *testing.T) {
 			var r reader
 			c.expect("read", r.read(c, i, 3*count), nil)
 			if r.sum+int(r.missed) != 2*count || r.sum <= count || i > 0 && r.sum != first.sum {
-				c.Violationf("reader at n%d got %d and missed %d of %d messages; reader at n1 got %d", i+1, r.sum, r.missed, 2*count, first.sum)
+				c.Violationf("reader at n%d got %d and missed %d of %d messages; reader at n1 got %d",
+					i+1, r.sum, r.missed, 2*count, first.sum)
 			}
 			if i == 0 {
 				first = r
@@ -171,16 +173,17 @@ func TestJournalReplicatesHandoverEvents(t *testing.T) {
 		c.eventually("every node has the events of all nodes", func() bool {
 			for i := range c.Size() {
 				var reporters []string
-				err := c.Node(i).Topics().Subscribe(ctx, topics.Journal, vclock.Context{}, false, func(e topics.Event) error {
-					var n node.Event
-					if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
-						return err
-					}
-					if n.Kind == node.EventAuthority && n.Mode == string(authority.Fallback) {
-						reporters = append(reporters, n.Node)
-					}
-					return nil
-				})
+				err := c.Node(i).Topics().Subscribe(ctx, topics.Journal, vclock.Context{}, false,
+					func(e topics.Event) error {
+						var n node.Event
+						if err := json.Unmarshal(e.Message.Payload, &n); err != nil {
+							return err
+						}
+						if n.Kind == node.EventAuthority && n.Mode == string(authority.Fallback) {
+							reporters = append(reporters, n.Node)
+						}
+						return nil
+					})
 				slices.Sort(reporters)
 				if err != nil || !slices.Equal(reporters, []string{"n1", "n2", "n3"}) {
 					return false
@@ -198,13 +201,15 @@ func TestSubscriberCannotSuppressMessages(t *testing.T) {
 		backend := c.Node(0).Topics()
 		victim := &publisher{c: c, id: topics.ID{Publisher: [16]byte{1}}}
 		forged := topics.Publish{Topic: "stock", Payload: []byte("0")}
-		setupErr := errors.Join(victim.publish(0, peers.Local), backend.Subscribe(t.Context(), "stock", vclock.Context{}, false, func(e topics.Event) error {
-			forged.ID = topics.ID{Publisher: e.Message.ID.Publisher, Count: 2}
-			return nil
-		}))
+		setupErr := errors.Join(victim.publish(0, peers.Local),
+			backend.Subscribe(t.Context(), "stock", vclock.Context{}, false, func(e topics.Event) error {
+				forged.ID = topics.ID{Publisher: e.Message.ID.Publisher, Count: 2}
+				return nil
+			}))
 		_, err := backend.Publish(t.Context(), forged, peers.Local)
 		var r reader
-		if err := errors.Join(setupErr, err, victim.publish(0, peers.Local), r.read(c, 0, 10)); err != nil || r.sum != 1+2 {
+		if err := errors.Join(setupErr, err, victim.publish(0, peers.Local), r.read(c, 0, 10)); err != nil ||
+			r.sum != 1+2 {
 			t.Errorf("got sum %d (%v), want both of the victim's messages", r.sum, err)
 		}
 	})
@@ -250,7 +255,8 @@ func TestSubscriberLearnsOfLostMessages(t *testing.T) {
 		events, ended := make(chan topics.Event, 10), make(chan error)
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
-			ended <- c.Node(0).Topics().Subscribe(ctx, "stock", p.after, true, func(e topics.Event) error { events <- e; return nil })
+			ended <- c.Node(0).Topics().Subscribe(ctx, "stock", p.after, true,
+				func(e topics.Event) error { events <- e; return nil })
 		}()
 		defer func() { cancel(); <-ended }()
 		time.Sleep(10 * time.Second)

@@ -146,7 +146,8 @@ func (m *mirror) check(applied []leases.Change) {
 		want := m.after(w.from, applied)
 		n := len(w.changes)
 		if n > len(want) {
-			m.cluster.Violationf("%s received %d changes after %v, but there were only %d", m.client, n, w.from, len(want))
+			m.cluster.Violationf("%s received %d changes after %v, but there were only %d",
+				m.client, n, w.from, len(want))
 			n = len(want)
 		}
 		for i, c := range w.changes[:n] {
@@ -278,7 +279,8 @@ func (m *mirror) watch(ctx context.Context, n *node.Node) {
 		case errors.Is(err, leases.ErrMissed): // also after a snapshot restore
 			m.cluster.Logf("%s has missed changes", m.client)
 			m.begin(leases.Position{}, nil)
-		case ctx.Err() != nil || errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrClosed):
+		case ctx.Err() != nil || errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrUnavailable) ||
+			errors.Is(err, leases.ErrClosed):
 			pause(ctx, 50*time.Millisecond) // the node is partitioned or closed
 		default:
 			m.cluster.Violationf("%s failed: %w", m.client, err)
@@ -492,7 +494,11 @@ func (c *Cluster) churn(count int) {
 			defer s.Close()
 			for range count / writers {
 				h := leases.Ref{Name: fmt.Sprint("x", i)}
-				g, err := s.Acquire(ctx, leases.AcquireRequest{Name: h.Name, Attempt: leases.NewID(), TTL: leases.MaxTTL, Attributes: make([]byte, leases.MaxAttributes)})
+				g, err := s.Acquire(ctx,
+					leases.AcquireRequest{
+						Name: h.Name, Attempt: leases.NewID(), TTL: leases.MaxTTL,
+						Attributes: make([]byte, leases.MaxAttributes),
+					})
 				if h.Token = g.Token; err == nil {
 					err = s.Release(ctx, h)
 				}

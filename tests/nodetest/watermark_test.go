@@ -19,7 +19,9 @@ import (
 
 // runJob acquires the job's lease, reads its checkpoint, calls work if it is not nil, and releases
 // the lease. It returns the value that it read.
-func (c *Cluster) runJob(host string, work func(context.Context, *client.Checkpoint) error, opts ...client.CheckpointOption) (string, error) {
+func (c *Cluster) runJob(
+	host string, work func(context.Context, *client.Checkpoint) error, opts ...client.CheckpointOption,
+) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	worker := c.Client(host, ClientConfig{})
@@ -44,7 +46,10 @@ func (c *Cluster) runJob(host string, work func(context.Context, *client.Checkpo
 }
 
 // expectJob checks the results of runJob.
-func (c *Cluster) expectJob(host, want string, wantErr error, work func(context.Context, *client.Checkpoint) error, opts ...client.CheckpointOption) {
+func (c *Cluster) expectJob(
+	host, want string, wantErr error, work func(context.Context, *client.Checkpoint) error,
+	opts ...client.CheckpointOption,
+) {
 	got, err := c.runJob(host, work, opts...)
 	if c.expect(host, err, wantErr); got != want {
 		c.Violationf("%s: read %q, want %q", host, got, want)
@@ -92,9 +97,11 @@ func TestLostCheckpointDiffersFromNeverSaved(t *testing.T) {
 		c.expectJob("normal", "again", nil, nil)
 
 		key, reg := c.watermark()
-		c.expect("damage", c.arbiter.CompareAndSwap(context.Background(), key, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("?")}), nil)
+		c.expect("damage", c.arbiter.CompareAndSwap(context.Background(), key, reg.Version,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("?")}), nil)
 		c.expectJob("damaged", "", checkpoints.ErrStateLost, nil)
-		c.expectJob("delete", "again", nil, func(ctx context.Context, k *client.Checkpoint) error { return k.Delete(ctx) }, client.WithAnyRead())
+		c.expectJob("delete", "again", nil,
+			func(ctx context.Context, k *client.Checkpoint) error { return k.Delete(ctx) }, client.WithAnyRead())
 		c.restartTogether(0, 1, 2, 3)
 		c.expectJob("deleted", "", nil, nil)
 	}})
@@ -112,7 +119,8 @@ func TestOlderSurvivingCheckpointIsNotComplete(t *testing.T) {
 		c.HealAll()
 		c.WaitVoters()
 		c.waitSynced()
-		if f, err := c.get(3, true, 10*time.Second); err != nil || !f.Lost || f.Complete || formatView(f.View) != `"old"` {
+		if f, err := c.get(3, true, 10*time.Second); err != nil || !f.Lost || f.Complete ||
+			formatView(f.View) != `"old"` {
 			c.Violationf("got %+v, %v; want the old value, reported as lost", f, err)
 		}
 	}})
@@ -132,7 +140,8 @@ func TestCheckpointsAreSavedAtSurvivingSite(t *testing.T) {
 		})
 		c.restartTogether(2)
 		c.expectJob("restarted", "azure", nil, saves("azure again"))
-		c.expectJob("strict", "azure again", peers.ErrUnconfirmed, saves("azure again"), client.WithConfirmation(peers.TwoSites))
+		c.expectJob("strict", "azure again", peers.ErrUnconfirmed, saves("azure again"),
+			client.WithConfirmation(peers.TwoSites))
 
 		// Once the other site has the saves, it can serve them alone.
 		c.restartTogether(0, 1)
@@ -201,7 +210,8 @@ func TestFormerHolderCannotSaveAtOneSite(t *testing.T) {
 
 func (c *Cluster) wantComplete(desc string, at int, want string) {
 	if f, err := c.get(at, true, 10*time.Second); err != nil || !f.Complete || formatView(f.View) != want {
-		c.Violationf("%s: got %s complete=%v lost=%v missing=%v err=%v, want %s", desc, formatView(f.View), f.Complete, f.Lost, f.Missing, err, want)
+		c.Violationf("%s: got %s complete=%v lost=%v missing=%v err=%v, want %s", desc, formatView(f.View), f.Complete,
+			f.Lost, f.Missing, err, want)
 	}
 }
 

@@ -98,7 +98,9 @@ func rebootstrapWaits(s *Sim) {
 	s.script(stages(
 		s.leaderless(),
 		do("n0 returns", s.nodes[0].start),
-		s.lasts(8*s.lease, "n1 stays in the group", func() bool { return s.nodes[1].server.g.id == s.nodes[0].server.g.id }),
+		s.lasts(8*s.lease, "n1 stays in the group", func() bool {
+			return s.nodes[1].server.g.id == s.nodes[0].server.g.id
+		}),
 	)...)
 }
 

@@ -92,7 +92,8 @@ func (a *attempt) timeout() time.Duration { return min(a.ttl/6, a.c.s.lease/3) }
 func (a *attempt) send(k kind, epoch uint32) {
 	c := a.c
 	r := &request{
-		kind: k, a: a, name: a.name, session: c.session, attempt: a.id, token: a.holder.Token(), ttl: a.ttl, wait: a.wait,
+		kind: k, a: a, name: a.name, session: c.session, attempt: a.id, token: a.holder.Token(), ttl: a.ttl,
+		wait:  a.wait,
 		proof: a.proof, epoch: epoch, sent: c.clock(),
 	}
 	to := *c.preferred(a.name)
@@ -199,7 +200,8 @@ func (a *attempt) switchNode() {
 func (a *attempt) receive(r *request, resp response) {
 	now := a.c.clock()
 	if a.c.s.tracing {
-		a.c.s.trace("%s receives: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token), show(resp.grant.Token), resp.err)
+		a.c.s.trace("%s receives: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token),
+			show(resp.grant.Token), resp.err)
 	}
 	switch r.kind {
 	case acquire:

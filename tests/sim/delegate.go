@@ -74,7 +74,8 @@ func (d *delegate) drive() {
 }
 
 var delegationKinds = map[table.Kind]kind{
-	table.KindDelegate: grantDomain, table.KindRenew: renew, table.KindReclaim: reclaim, table.KindReserve: reserve, table.KindRelease: release,
+	table.KindDelegate: grantDomain, table.KindRenew: renew, table.KindReclaim: reclaim, table.KindReserve: reserve,
+	table.KindRelease: release,
 }
 
 // send passes a request to another node's lessor.
@@ -116,7 +117,8 @@ func (n *node) message(to *node, deliver func()) {
 func (d *delegate) receive(req *delegation.Request, resp delegation.Response) {
 	n, s := d.n, d.n.s
 	if s.tracing {
-		s.trace("%s receives for its domain: %v: %s %s %v", n.name, req.Op.Kind, show(resp.Grant.Token), show(resp.Block.First), resp.Err)
+		s.trace("%s receives for its domain: %v: %s %s %v", n.name, req.Op.Kind, show(resp.Grant.Token),
+			show(resp.Block.First), resp.Err)
 	}
 	if d.pending == req {
 		if d.pending = nil; resp.Err != nil {
@@ -170,7 +172,9 @@ func (d *delegate) held() *leases.Lease {
 
 func (d *delegate) serve(r *request) response {
 	now, l := d.n.clock(), d.held()
-	op := table.Op{Epoch: d.table.Epoch(), Name: leaseNames[delegated], Session: r.session, Attempt: r.attempt, Token: r.token}
+	op := table.Op{
+		Epoch: d.table.Epoch(), Name: leaseNames[delegated], Session: r.session, Attempt: r.attempt, Token: r.token,
+	}
 	holds := l != nil && l.Token == r.token && l.Session == r.session
 	if r.kind == acquire || r.kind == renew && holds {
 		op.TTL = r.ttl

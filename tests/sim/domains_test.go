@@ -28,7 +28,9 @@ func replaceTTL(s *Sim) {
 // A replacement in the grace period closes the shard before c has reclaimed its lease (S35).
 func replaceInGrace(s *Sim) {
 	ttl := 5 * s.lease
-	neighbor := slices.IndexFunc(leaseNames[:], func(name string) bool { return s.shardOf(name) == s.shardOf(leaseNames[domain]) })
+	neighbor := slices.IndexFunc(leaseNames[:], func(name string) bool {
+		return s.shardOf(name) == s.shardOf(leaseNames[domain])
+	})
 	s.p.DomainTTLs = []float64{5}
 	s.script(stages(
 		s.settled(0),

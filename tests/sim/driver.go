@@ -121,7 +121,9 @@ func (n *node) perform(a authority.Action) {
 			n.drive()
 		})
 	case authority.WriteHeartbeat:
-		s.arbiter.swap(n, s.heartbeatKey(n.id), a.From, a.Write, func(err error) { n.machine.HeartbeatWritten(n.clock(), a, err) })
+		s.arbiter.swap(n, s.heartbeatKey(n.id), a.From, a.Write, func(err error) {
+			n.machine.HeartbeatWritten(n.clock(), a, err)
+		})
 	case authority.LoadHeartbeat:
 		s.arbiter.load(n, s.heartbeatKey(slices.Index(nodeNames[:], a.Member)), func(reg arbiter.Register, err error) {
 			n.machine.HeartbeatLoaded(n.clock(), a, reg.Version, err)
@@ -232,7 +234,9 @@ func (n *node) changeGroup(id leases.ID, a authority.Action) {
 func (n *node) bootstrapGroup(epoch uint32) {
 	v := n.server
 	v.g.firstEpoch = epoch
-	v.log = append(v.log, entry{changes: true, config: &configuration{voters: incarnations{v}, members: incarnations{v}}})
+	v.log = append(v.log, entry{
+		changes: true, config: &configuration{voters: incarnations{v}, members: incarnations{v}},
+	})
 	n.s.after(n.latency(), &n.process, raftLoop, func() {
 		if n.server == v {
 			v.campaign(false)

@@ -11,7 +11,10 @@ import (
 
 // exempt lists the counterexamples that have no entry in ruleCases, with the reason.
 var exempt = []struct{ labels, reason string }{
-	{"S18 S19 S42 S43 S51 S52 S55", "these rules also apply without an arbiter; the nodetest and node tests disable them"},
+	{
+		"S18 S19 S42 S43 S51 S52 S55",
+		"these rules also apply without an arbiter; the nodetest and node tests disable them",
+	},
 	{"S22", "nothing to disable: renewals carry no TTL"},
 	{"S23", "the simulator is sequential; a node checks and extends a deadline under one lock"},
 	{"S24", "an assumption: no two processes run under one name"},

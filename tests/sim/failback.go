@@ -50,11 +50,12 @@ func (n *node) verify(a authority.Verify) {
 	}
 	n.after(a.Limit, func() { end(errTimeout) })
 	for k := range left {
-		n.rewrite(k, fallback.NewVerify(uint32(k), func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch), func(_ []*leases.Lease, err error) {
-			if left--; left == 0 || err != nil {
-				end(err)
-			}
-		})
+		n.rewrite(k, fallback.NewVerify(uint32(k), func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch),
+			func(_ []*leases.Lease, err error) {
+				if left--; left == 0 || err != nil {
+					end(err)
+				}
+			})
 	}
 }
 
@@ -65,7 +66,8 @@ func (n *node) importLeases(a authority.Import) {
 	left := int(shards.Count)
 	var failed error
 	for k := range left {
-		m := fallback.NewSeal(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch, a.RaftEpoch)
+		m := fallback.NewSeal(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch,
+			a.RaftEpoch)
 		n.rewrite(k, m, func(found []*leases.Lease, err error) {
 			all = append(all, found...)
 			left--
@@ -100,13 +102,14 @@ func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 			return
 		}
 		some := rest[:min(leasesPerPart, len(rest))]
-		n.proposeInternal(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some}, func(res table.Result, err error) {
-			if err != nil || res.Outcome != table.Staged {
-				n.done(a, errNoWindow)
-				return
-			}
-			next(rest[len(some):])
-		})
+		n.proposeInternal(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some},
+			func(res table.Result, err error) {
+				if err != nil || res.Outcome != table.Staged {
+					n.done(a, errNoWindow)
+					return
+				}
+				next(rest[len(some):])
+			})
 	}
 	next(all)
 }
@@ -138,6 +141,7 @@ func (n *node) installAll(a authority.Action, epoch, raftEpoch uint32, all []*le
 		}
 	}
 	for k, held := range byShard {
-		n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, epoch, raftEpoch, held), end)
+		n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) },
+			epoch, raftEpoch, held), end)
 	}
 }

@@ -49,13 +49,16 @@ func (le *fallbackLessor) serve() {
 	cfg := fallback.EpochConfig{}
 	if epoch, ok := n.machine.FallbackEpoch(); ok {
 		root := &n.root
-		cfg = fallback.EpochConfig{Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling()}
+		cfg = fallback.EpochConfig{
+			Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling(),
+		}
 	}
 	if cfg == le.cfg {
 		return
 	}
 	if n.s.tracing {
-		n.s.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v", n.name, cfg.Epoch, cfg.RaftEpoch, cfg.GraceDone)
+		n.s.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v",
+			n.name, cfg.Epoch, cfg.RaftEpoch, cfg.GraceDone)
 	}
 	if cfg.Epoch != le.cfg.Epoch {
 		for i := range le.queues {
@@ -151,7 +154,8 @@ func (le *fallbackLessor) handle(q *request) {
 		op.Kind = table.KindRenew
 		le.renew(q, op)
 	case reclaim:
-		if le.n.s.rules.On(rules.ReclaimProof) && le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil {
+		if le.n.s.rules.On(rules.ReclaimProof) &&
+			le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil {
 			// A rejection, so that I4 fails if a real holder's proof is ever refused.
 			le.n.reply(q, response{err: &leases.NotHeldError{Name: op.Name, Token: op.Token}})
 			return

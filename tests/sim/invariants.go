@@ -39,7 +39,8 @@ func (s *Sim) checkWindow(n *node) {
 		return
 	}
 	if left, by := n.window(); left > 0 {
-		s.violate("I1", "%s has a window of %v by %s in term %d during fallback epoch %d", n.name, left, by, n.server.term, s.root.Epoch)
+		s.violate("I1", "%s has a window of %v by %s in term %d during fallback epoch %d",
+			n.name, left, by, n.server.term, s.root.Epoch)
 	}
 }
 
@@ -59,7 +60,8 @@ func (s *Sim) checkHold(a *attempt) {
 			f.holders = append(f.holders[:i], f.holders[i+1:]...)
 			continue
 		case b.c != a.c:
-			s.violate("I2", "%s holds %s with token %s while %s holds it with %s", a.c.name, leaseNames[name], show(token), b.c.name, show(b.holder.Token()))
+			s.violate("I2", "%s holds %s with token %s while %s holds it with %s",
+				a.c.name, leaseNames[name], show(token), b.c.name, show(b.holder.Token()))
 		}
 		i++
 	}
@@ -72,7 +74,8 @@ func (s *Sim) checkHold(a *attempt) {
 	}
 	switch {
 	case token < f.newest || token == f.newest && f.by != a:
-		s.violate("I3", "%s holds %s with token %s after %s held it with %s", a.c.name, leaseNames[name], show(token), f.by.c.name, show(f.newest))
+		s.violate("I3", "%s holds %s with token %s after %s held it with %s", a.c.name, leaseNames[name], show(token),
+			f.by.c.name, show(f.newest))
 	case token > f.newest:
 		f.newest, f.by = token, a
 	}
@@ -86,7 +89,8 @@ func (s *Sim) checkTokenUnique(a *attempt) {
 	a.issued = true
 	for _, b := range s.issued {
 		if b.holder.Token() == a.holder.Token() {
-			s.violate("I3", "%s holds %s with token %s, which %s had for %s", a.c.name, leaseNames[a.name], show(a.holder.Token()), b.c.name, leaseNames[b.name])
+			s.violate("I3", "%s holds %s with token %s, which %s had for %s",
+				a.c.name, leaseNames[a.name], show(a.holder.Token()), b.c.name, leaseNames[b.name])
 		}
 	}
 	s.issued = append(s.issued, a)
@@ -106,7 +110,8 @@ func (s *Sim) checkRejection(n *node, r *request, resp response) {
 		return
 	}
 	if errors.Is(resp.err, leases.ErrNotHeld) && a.valid() {
-		s.violate("I4", "%s rejects the %s of %s with token %s, which %s still holds", n.name, kinds[r.kind], leaseNames[r.name], show(r.token), a.c.name)
+		s.violate("I4", "%s rejects the %s of %s with token %s, which %s still holds",
+			n.name, kinds[r.kind], leaseNames[r.name], show(r.token), a.c.name)
 	}
 }
 
@@ -137,7 +142,8 @@ func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 // checkNotStale checks that a superseded lease has not reappeared (I5).
 func (s *Sim) checkNotStale(l *leases.Lease, where string) {
 	if f := &s.fences[nameIndex(l.Name)]; l.Token < f.newest {
-		s.violate("I5", "%s is in the %s with token %s, which %s superseded", l.Name, where, show(l.Token), show(f.newest))
+		s.violate("I5", "%s is in the %s with token %s, which %s superseded",
+			l.Name, where, show(l.Token), show(f.newest))
 	}
 }
 
@@ -204,8 +210,10 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		c.Ceilings++
 	}
 	if s.tracing {
-		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, voters %v, ceiling %v, grace done %v",
-			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Voters, root.Ceiling(), root.GraceDone)
+		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, voters %v, ceiling %v, "+
+			"grace done %v",
+			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Voters,
+			root.Ceiling(), root.GraceDone)
 	}
 	if root.Mode == authority.Fallback {
 		for _, n := range s.nodes {

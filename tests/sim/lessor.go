@@ -158,12 +158,13 @@ func (le *lessor) expire(name int, token tokens.Token) {
 	if n.s.tracing {
 		n.s.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], show(token))
 	}
-	le.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}, func(res table.Result, err error) {
-		if w := &le.deadlines[name]; err != nil && w.token == token {
-			w.expiring = false
-			le.expireAt(name, token, n.clock().Add(retryDelay))
-		}
-	})
+	le.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token},
+		func(res table.Result, err error) {
+			if w := &le.deadlines[name]; err != nil && w.token == token {
+				w.expiring = false
+				le.expireAt(name, token, n.clock().Add(retryDelay))
+			}
+		})
 }
 
 const retryDelay = 100 * time.Millisecond
@@ -277,7 +278,8 @@ func (le *lessor) renew(r *request) {
 
 func (le *lessor) tryRenew(r *request) bool {
 	l, w, now := le.find(r.name), &le.deadlines[r.name], le.n.clock()
-	if l == nil || l.Token != r.token || l.Session != r.session || l.Broken || w.token != r.token || w.expiring || !now.Before(w.deadline) {
+	if l == nil || l.Token != r.token || l.Session != r.session || l.Broken || w.token != r.token || w.expiring ||
+		!now.Before(w.deadline) {
 		return false
 	}
 	w.deadline = max(w.deadline, now.Add(leases.AddDrift(l.TTL)))

@@ -141,5 +141,7 @@ func (v *server) candidates() uint32 {
 
 // bootstrapOp returns the first op in the group's log.
 func (g *group) bootstrapOp() *table.Op {
-	return &table.Op{Kind: table.KindBootstrap, Epoch: g.firstEpoch, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards}
+	return &table.Op{
+		Kind: table.KindBootstrap, Epoch: g.firstEpoch, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards,
+	}
 }

@@ -83,7 +83,8 @@ func (n *node) start() {
 		Nonce:    func() [16]byte { return nonce(n.rng) },
 		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)}, // distinct, so only the root's key works everywhere
 	})
-	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil, [classes]Time{}
+	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil,
+		[classes]Time{}
 	n.fallback = newFallbackLessor(n)
 	if n.server != nil {
 		n.server.restart()

@@ -45,12 +45,14 @@ func mixed() Profile {
 		Name: "mixed", Steps: 220, Gap: 1.0 / 6, FaultTime: 1,
 		Nodes: []int{3, 3, 4}, Leases: []time.Duration{2 * time.Second, 4 * time.Second, 10 * time.Second},
 		TTLs: []float64{0.5, 1, 1.5, 2.5, 4}, Bump: 8,
-		Lose: 0.01, Duplicate: 0.02, Misroute: 0.05, LateMessage: 0.01, Late: 0.01, LoseResponse: 0.01, SlowBatch: 0.01, Lateness: 3,
+		Lose: 0.01, Duplicate: 0.02, Misroute: 0.05, LateMessage: 0.01, Late: 0.01, LoseResponse: 0.01,
+		SlowBatch: 0.01, Lateness: 3,
 		LoseSurvey: 0.8,
 	}
 	p.Weights = [stepKinds]int{
 		Crash: 12, Wipe: 4, WipeAll: 1, Pause: 10, StallRaft: 8, StallDriver: 6,
-		CutNodes: 10, Partition: 8, Isolate: 8, CutArbiter: 14, CutArbiterAll: 3, DropResponses: 5, Throttle: 4, Slow: 6,
+		CutNodes: 10, Partition: 8, Isolate: 8, CutArbiter: 14, CutArbiterAll: 3, DropResponses: 5,
+		Throttle: 4, Slow: 6,
 		CutClient: 6, IsolateClient: 4, PauseClient: 6, RestartClient: 2,
 		Acquire: 70, Release: 16, Withdraw: 6, Transfer: 6,
 		MoveLeader: 6, Handover: 3, Unpin: 5, Pin: 1, Force: 2,
@@ -65,8 +67,9 @@ func leaders() Profile {
 	p.TTLs = []float64{0.5, 1, 2.5}
 	p.Misroute, p.SlowBatch, p.Lateness = 0.3, 0.15, 1.5
 	p.Weights = [stepKinds]int{
-		Crash: 4, Wipe: 2, Pause: 8, StallRaft: 20, StallDriver: 16, CutNodes: 10, Partition: 10, Isolate: 16, CutArbiter: 6,
-		CutClient: 4, Acquire: 60, Release: 12, Withdraw: 2, Transfer: 2, MoveLeader: 30,
+		Crash: 4, Wipe: 2, Pause: 8, StallRaft: 20, StallDriver: 16, CutNodes: 10, Partition: 10, Isolate: 16,
+		CutArbiter: 6,
+		CutClient:  4, Acquire: 60, Release: 12, Withdraw: 2, Transfer: 2, MoveLeader: 30,
 	}
 	return p
 }
@@ -101,7 +104,8 @@ func partitions() Profile {
 	p.LoseSurvey = 1 // every grace period runs its full length
 	p.Weights = [stepKinds]int{
 		Crash: 6, Pause: 8, StallDriver: 4, Isolate: 40, Partition: 20, CutArbiter: 6, DropResponses: 6, Slow: 8,
-		CutClient: 8, IsolateClient: 4, PauseClient: 8, Acquire: 70, Release: 20, Withdraw: 4, Transfer: 8, Handover: 3, Unpin: 6,
+		CutClient: 8, IsolateClient: 4, PauseClient: 8, Acquire: 70, Release: 20, Withdraw: 4, Transfer: 8,
+		Handover: 3, Unpin: 6,
 	}
 	return p
 }
@@ -139,8 +143,9 @@ func slow() Profile {
 	p.Duplicate, p.Lose, p.LateMessage, p.Lateness = 0.1, 0.15, 0.1, 3
 	p.LoseSurvey = 0.95
 	p.Weights = [stepKinds]int{
-		Crash: 3, Isolate: 8, Partition: 4, CutArbiter: 10, DropResponses: 4, CutClient: 10, IsolateClient: 10, PauseClient: 24,
-		Acquire: 70, Release: 30, Withdraw: 16, Transfer: 12, MoveLeader: 4, Handover: 2, Unpin: 4,
+		Crash: 3, Isolate: 8, Partition: 4, CutArbiter: 10, DropResponses: 4, CutClient: 10, IsolateClient: 10,
+		PauseClient: 24,
+		Acquire:     70, Release: 30, Withdraw: 16, Transfer: 12, MoveLeader: 4, Handover: 2, Unpin: 4,
 	}
 	return p
 }
@@ -159,8 +164,9 @@ func sites() Profile {
 	p.Name, p.Steps, p.Gap, p.FaultTime, p.Nodes, p.Bump = "sites", 220, 1.0/10, 1.5, []int{4}, 4
 	p.TTLs, p.SlowBatch, p.Misroute, p.LoseSurvey = []float64{1, 2.5, 4}, 0.05, 0.3, 0.1
 	p.Weights = [stepKinds]int{
-		Split: 8, Crash: 2, Wipe: 3, Pause: 2, StallRaft: 5, StallDriver: 3, CutArbiter: 8, DropResponses: 3, Slow: 5, IsolateClient: 6,
-		Acquire: 100, Release: 30, Withdraw: 4, Transfer: 10, Break: 8, MoveLeader: 12, Handover: 1, Unpin: 6,
+		Split: 8, Crash: 2, Wipe: 3, Pause: 2, StallRaft: 5, StallDriver: 3, CutArbiter: 8, DropResponses: 3, Slow: 5,
+		IsolateClient: 6,
+		Acquire:       100, Release: 30, Withdraw: 4, Transfer: 10, Break: 8, MoveLeader: 12, Handover: 1, Unpin: 6,
 	}
 	return p
 }
@@ -173,7 +179,8 @@ func domains() Profile {
 	p.TTLs, p.DomainTTLs = []float64{0.5, 1, 2}, []float64{1.5, 3, 3, 4}
 	p.Duplicate, p.Misroute, p.LoseSurvey = 0.15, 0.1, 0.5
 	p.Weights = [stepKinds]int{
-		Crash: 6, Wipe: 1, Pause: 5, StallRaft: 2, Isolate: 6, Split: 2, CutArbiter: 4, DropResponses: 2, Slow: 2, IsolateClient: 3, PauseClient: 3,
+		Crash: 6, Wipe: 1, Pause: 5, StallRaft: 2, Isolate: 6, Split: 2, CutArbiter: 4, DropResponses: 2, Slow: 2,
+		IsolateClient: 3, PauseClient: 3,
 		Acquire: 90, Release: 50, Withdraw: 4, MoveLeader: 3, Handover: 2, Unpin: 5, MoveDomain: 12, ReleaseDomain: 8,
 	}
 	return p
@@ -194,7 +201,9 @@ func (p *Profile) randomize(rng *rand.Rand) {
 			p.Weights[i] = int(float64(p.Weights[i]) * pick(rng, factors))
 		}
 	}
-	for _, chance := range []*float64{&p.Lose, &p.Duplicate, &p.Misroute, &p.LateMessage, &p.Late, &p.LoseResponse, &p.SlowBatch} {
+	for _, chance := range []*float64{
+		&p.Lose, &p.Duplicate, &p.Misroute, &p.LateMessage, &p.Late, &p.LoseResponse, &p.SlowBatch,
+	} {
 		*chance *= pick(rng, factors)
 	}
 	p.Gap *= pick(rng, []float64{0.3, 1, 2})
@@ -207,7 +216,10 @@ func (p *Profile) randomize(rng *rand.Rand) {
 
 var profiles = func() map[string]*Profile {
 	all := map[string]*Profile{}
-	for _, p := range []Profile{mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(), domains(), randomized()} {
+	for _, p := range []Profile{
+		mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(),
+		domains(), randomized(),
+	} {
 		all[p.Name] = &p
 	}
 	return all

@@ -76,7 +76,9 @@ var (
 
 // newServer adds a server with an empty log to g.
 func (s *Sim) newServer(g *group, n *node) *server {
-	v := &server{s: s, g: g, n: n, id: len(g.servers), voted: -1, leader: -1, lastContact: s.now, table: table.New(s.rules)}
+	v := &server{
+		s: s, g: g, n: n, id: len(g.servers), voted: -1, leader: -1, lastContact: s.now, table: table.New(s.rules),
+	}
 	v.serverID = fmt.Sprintf("%s.%d.%x", n.name, v.id, g.id[:4])
 	g.servers = append(g.servers, v)
 	v.electionTimeout = v.randomTimeout()

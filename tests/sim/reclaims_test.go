@@ -29,7 +29,9 @@ func (s *Sim) forgesReclaim(client, name, node int, token tokens.Token, ttl time
 
 // servesFallback waits until node i serves the current fallback epoch.
 func (s *Sim) servesFallback(i int) stage {
-	return when(nodeNames[i]+" serves in fallback mode", func() bool { return s.nodes[i].fallback.cfg.Epoch == s.root.Epoch })
+	return when(nodeNames[i]+" serves in fallback mode", func() bool {
+		return s.nodes[i].fallback.cfg.Epoch == s.root.Epoch
+	})
 }
 
 // Client b reclaims a's lease with a higher token that it made up (S80).
@@ -184,7 +186,9 @@ func readAfterGrace(s *Sim) {
 			s.connectOnly(a, 2)
 			s.clients[a].attempts[x].renew()
 		}),
-		when("n2 has read it, and n0 has tried to write it", func() bool { return deliver != nil && s.delayedWrites > 0 }),
+		when("n2 has read it, and n0 has tried to write it", func() bool {
+			return deliver != nil && s.delayedWrites > 0
+		}),
 		do("n0's write takes effect", func() { free() }),
 		when("n2 knows that the grace period has ended", func() bool { return n2.fallback.cfg.GraceDone }),
 		do("n2 receives the read response", func() { deliver() }),

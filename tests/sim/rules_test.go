@@ -45,7 +45,10 @@ var ruleCases = []ruleCase{
 	{"CandidatesWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: candidatesWritten, spare: true}, nil},
 	{"CandidatesSent", "S5", rules.CandidatesSent, "I1", random("bootstraps", 80), nil},
 	// PromiseMajority would mask this rule, because the isolated leader has no majority.
-	{"CandidatesVoters", "W6", rules.CandidatesVoters, "I2", scripted(candidatesVoters), []rules.Rule{rules.PromiseMajority}},
+	{
+		"CandidatesVoters", "W6", rules.CandidatesVoters, "I2", scripted(candidatesVoters),
+		[]rules.Rule{rules.PromiseMajority},
+	},
 	{"CandidatesConfirmed", "S75", rules.CandidatesConfirmed, "I1", scripted(candidatesConfirmed), nil},
 	{"PromiseMajority", "S76", rules.PromiseMajority, "I2", scripted(promiseMajority), nil},
 	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", scripted(ownerTerm), nil},
@@ -56,7 +59,10 @@ var ruleCases = []ruleCase{
 	{"WindowCovers", "S89", rules.WindowCovers, "I1", scripted(windowCovers), nil},
 	{"WindowCandidates", "S90", rules.WindowCandidates, "I1", schedule{script: windowCandidates, spare: true}, nil},
 	// Without a window, the leader would neither acknowledge nor confirm the grant.
-	{"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose), []rules.Rule{rules.Confirm, rules.AckWindow}},
+	{
+		"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose),
+		[]rules.Rule{rules.Confirm, rules.AckWindow},
+	},
 	{"WindowAgain", "S59", rules.WindowAgain, "I2", scripted(windowAgain), nil},
 	{"DecidedTerm", "S41", rules.DecidedTerm, "I2", scripted(decidedTerm), nil},
 	{"NewTermDeadlines", "W4", rules.NewTermDeadlines, "I2", random("mixed", 0), nil},
@@ -87,7 +93,11 @@ var ruleCases = []ruleCase{
 	{"ReclaimProof", "S80", rules.ReclaimProof, "I2", scripted(reclaimProof), nil},
 	// ReclaimProof would mask the next two rules, whose scripts forge a token.
 	{"ReclaimEarlier", "S14", rules.ReclaimEarlier, "I3", scripted(reclaimEarlier), []rules.Rule{rules.ReclaimProof}},
-	{"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2", schedule{script: reclaimCeiling, seed: 1}, []rules.Rule{rules.ReclaimProof}},
+	{
+		"ReclaimCeiling", "S14", rules.ReclaimCeiling, "I2",
+		schedule{script: reclaimCeiling, seed: 1},
+		[]rules.Rule{rules.ReclaimProof},
+	},
 	{"ReclaimHigher", "S14", rules.ReclaimHigher, "I5", scripted(reclaimHigher), nil},
 	{"ReclaimAgain", "S57", rules.ReclaimAgain, "I4", scripted(reclaimAgain), nil},
 	{"ImportGreater", "S16", rules.ImportGreater, "I2", scripted(importGreater), nil},
@@ -148,7 +158,11 @@ var ruleCases = []ruleCase{
 	{"Forced", "V4", rules.Forced, "live", schedule{script: forcedTakeover, spare: true}, nil},
 	{"OwnerWrites", "V5", rules.OwnerWrites, "live", scripted(ownerWrites), nil},
 	{"CeilingFollows", "V8", rules.CeilingFollows, "live", scripted(ceilingFollows), nil},
-	{"ImportHeartbeat", "V2", rules.ImportHeartbeat, "live", schedule{script: importHeartbeat, lease: 2 * time.Second}, nil},
+	{
+		"ImportHeartbeat", "V2", rules.ImportHeartbeat, "live",
+		schedule{script: importHeartbeat, lease: 2 * time.Second},
+		nil,
+	},
 	{"FailbackVerify", "V20", rules.FailbackVerify, "live", scripted(failbackVerify), nil},
 	{"ImportLimit", "V21", rules.ImportLimit, "live", scripted(importStalls), nil},
 	{"FailbackBackoff", "V22", rules.FailbackBackoff, "live", scripted(importStalls), nil},

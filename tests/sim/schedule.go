@@ -46,11 +46,16 @@ const (
 )
 
 var stepNames = [stepKinds]string{
-	Crash: "crash", Wipe: "wipe", WipeAll: "wipe all", Pause: "pause", StallRaft: "stall Raft", StallDriver: "stall driver",
-	CutNodes: "cut nodes", Partition: "partition", Isolate: "isolate", CutArbiter: "cut arbiter", CutArbiterAll: "cut arbiter all",
-	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client", IsolateClient: "isolate client",
-	PauseClient: "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release", Withdraw: "withdraw", Transfer: "transfer",
-	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force", Split: "split", Break: "break",
+	Crash: "crash", Wipe: "wipe", WipeAll: "wipe all", Pause: "pause", StallRaft: "stall Raft",
+	StallDriver: "stall driver",
+	CutNodes:    "cut nodes", Partition: "partition", Isolate: "isolate", CutArbiter: "cut arbiter",
+	CutArbiterAll: "cut arbiter all",
+	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client",
+	IsolateClient: "isolate client",
+	PauseClient:   "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release",
+	Withdraw: "withdraw", Transfer: "transfer",
+	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force", Split: "split",
+	Break:      "break",
 	MoveDomain: "move domain", ReleaseDomain: "release domain",
 }
 
@@ -138,7 +143,9 @@ func (s Step) String() string {
 	case ReleaseDomain:
 		desc = "the delegate releases its domain, if it is idle"
 	case Force:
-		desc = "unless " + a + " is a candidate, it is forced to take over; the candidates are wiped and down for an extra " + seconds(s.For)
+		desc = "unless " + a +
+			" is a candidate, it is forced to take over; the candidates are wiped and down for an extra " +
+			seconds(s.For)
 	}
 	return fmt.Sprintf("%9.3f  %s", s.At.Seconds(), desc)
 }
@@ -158,7 +165,10 @@ func (s *Sim) generate(seed uint64) []Step {
 	}
 	for i := range steps {
 		t += time.Duration(rng.ExpFloat64() * p.Gap * float64(s.lease))
-		step := Step{At: t, A: rng.IntN(len(s.nodes)), B: rng.IntN(len(s.nodes)), C: rng.IntN(maxClients - 1), X: rng.IntN(probe)}
+		step := Step{
+			At: t, A: rng.IntN(len(s.nodes)), B: rng.IntN(len(s.nodes)), C: rng.IntN(maxClients - 1),
+			X: rng.IntN(probe),
+		}
 		for w := rng.IntN(total); ; step.Kind++ {
 			if w -= p.Weights[step.Kind]; w < 0 {
 				break

@@ -54,7 +54,10 @@ const forever = Time(time.Hour)
 
 // quiet returns a profile without random faults.
 func quiet(lease time.Duration, nodes int) *Profile {
-	return &Profile{Name: "quiet", Nodes: []int{nodes}, Leases: []time.Duration{lease}, TTLs: []float64{1}, Bump: 1 << 20, Lateness: 1}
+	return &Profile{
+		Name: "quiet", Nodes: []int{nodes}, Leases: []time.Duration{lease}, TTLs: []float64{1}, Bump: 1 << 20,
+		Lateness: 1,
+	}
 }
 
 // serving reports whether node i is serving as the leader.

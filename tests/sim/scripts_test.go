@@ -152,7 +152,9 @@ func candidatesWritten(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		do("n3 starts, and n0's writes that make it a candidate hang", func() {
-			free = s.delayWrites(0, rootKey, func(data []byte) bool { return bytes.Contains(data, []byte(nodeNames[3])) })
+			free = s.delayWrites(0, rootKey, func(data []byte) bool {
+				return bytes.Contains(data, []byte(nodeNames[3]))
+			})
 			s.nodes[3].start()
 		}),
 		when("n0 has sent the write", func() bool { return s.delayedWrites > 0 }),
@@ -291,7 +293,9 @@ func (s *Sim) replacesLeader(delay time.Duration, before ...stage) []stage {
 func windowShort(s *Sim) {
 	s.script(stages(
 		s.replacesLeader(s.lease*6/10),
-		stage{desc: "n2 has taken over", when: s.mode(authority.Fallback), timeout: s.lease * 9 / 10, invariant: "live"},
+		stage{
+			desc: "n2 has taken over", when: s.mode(authority.Fallback), timeout: s.lease * 9 / 10, invariant: "live",
+		},
 	)...)
 }
 
@@ -484,7 +488,9 @@ func (s *Sim) reclaims(client, name, node int) []stage {
 			s.connectOnly(client, node)
 			at().renew()
 		}),
-		when(s.clients[client].name+" has reclaimed "+leaseNames[name], func() bool { return s.counts.Reclaimed > 0 && at().valid() }),
+		when(s.clients[client].name+" has reclaimed "+leaseNames[name], func() bool {
+			return s.counts.Reclaimed > 0 && at().valid()
+		}),
 	)
 }
 
@@ -492,7 +498,8 @@ func (s *Sim) reclaims(client, name, node int) []stage {
 func (s *Sim) delayedReclaim(client, name int, epoch uint32) *request {
 	at := s.clients[client].attempts[name]
 	return &request{
-		kind: reclaim, a: at, name: name, session: at.c.session, attempt: at.id, token: at.holder.Token(), ttl: at.ttl, epoch: epoch, sent: at.c.clock(),
+		kind: reclaim, a: at, name: name, session: at.c.session, attempt: at.id, token: at.holder.Token(), ttl: at.ttl,
+		epoch: epoch, sent: at.c.clock(),
 		proof: at.proof,
 	}
 }
@@ -628,7 +635,9 @@ func keptShardCloses(s *Sim) {
 		}),
 		when("one of the others imports", s.mode(authority.Importing)),
 		do("the importing node crashes", func() { s.node(s.root.Owner.Node).crash(false) }),
-		when("another node has taken over", func() bool { return s.root.Mode == authority.Fallback && s.root.Epoch == 4 }),
+		when("another node has taken over", func() bool {
+			return s.root.Mode == authority.Fallback && s.root.Epoch == 4
+		}),
 		do("a's reclaim for epoch 4 is delayed; a releases x", func() {
 			copied = s.delayedReclaim(a, x, 4)
 			s.clients[a].attempts[x].relinquish(release)
@@ -672,7 +681,9 @@ func stampUnique(s *Sim) {
 		when("n2's read has finished", func() bool { return seen != 0 }),
 		stage{desc: "a has renewed, and n2 is about to read again", when: func() bool { return s.now > seen+ttl*9/10 }},
 		do("an operator breaks x immediately", func() {
-			n1.fallback.submit(table.Op{Kind: table.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true}, func(table.Result, error) {})
+			n1.fallback.submit(table.Op{
+				Kind: table.KindBreak, Name: leaseNames[x], Token: at().holder.Token(), Now: true,
+			}, func(table.Result, error) {})
 		}),
 		s.wait(s.lease/20),
 		do("a renews, and reclaims", func() { at().renew() }),
@@ -699,7 +710,10 @@ func reclaimValid(s *Sim) {
 			s.clients[b].pausedUntil[driver] = forever
 			s.clients[c].attempts[x].relinquish(release)
 		}),
-		when("x is granted to the paused client b", func() bool { l := s.nodes[0].lessor.find(x); return l != nil && l.Session == s.clients[b].session }),
+		when("x is granted to the paused client b", func() bool {
+			l := s.nodes[0].lessor.find(x)
+			return l != nil && l.Session == s.clients[b].session
+		}),
 		when("b's grant has expired", func() bool { return s.nodes[0].lessor.find(x) == nil }),
 		s.gets(a, x, 0, ttl),
 		do("a is cut off", func() { s.connectOnly(a) }),
@@ -725,12 +739,14 @@ func bumpGreater(s *Sim) {
 		s.gets(a, x, 0, s.lease),
 		when("the root register has the next epoch", func() bool { return s.root.Epoch == 2 }),
 		do("n0 proposes the bump again", func() {
-			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil,
+				func(table.Result, error) {})
 		}),
 		when("the table has it too", func() bool { return n0.server.table.Epoch() == 2 }),
 		do("", func() {
 			n0.pausedUntil[internal] = forever
-			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil, func(table.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindBump, Epoch: 2}, n0.server.term, internal, nil,
+				func(table.Result, error) {})
 			s.clients[a].attempts[x].relinquish(release)
 		}),
 		s.wait(s.lease/10),
@@ -755,10 +771,13 @@ func importGreater(s *Sim) {
 			s.reconnectAll()
 			s.nodes[0].start()
 		}),
-		stage{desc: "n0 imports", when: func() bool { s.lead(0); return s.root.Mode == authority.Raft && s.serving(0) }},
+		stage{
+			desc: "n0 imports", when: func() bool { s.lead(0); return s.root.Mode == authority.Raft && s.serving(0) },
+		},
 		do("n0 proposes a duplicate import, which stalls", func() {
 			n0.pausedUntil[internal] = forever
-			n0.server.propose(&table.Op{Kind: table.KindImport, Epoch: s.root.Epoch}, n0.server.term, internal, nil, func(table.Result, error) {})
+			n0.server.propose(&table.Op{Kind: table.KindImport, Epoch: s.root.Epoch}, n0.server.term, internal, nil,
+				func(table.Result, error) {})
 		}),
 		s.gets(a, x, 0, s.lease),
 		do("the duplicate import applies", func() { s.resume(&n0.process, internal) }),
@@ -831,7 +850,11 @@ func importingTakeover(s *Sim) {
 		do("the bootstrapping node dies", func() {
 			s.node(s.root.Owner.Node).crash(true)
 		}),
-		stage{desc: "the others serve", when: func() bool { return s.serving(0) || s.serving(1) || s.serving(2) }, timeout: 8 * s.lease, invariant: "live"},
+		stage{
+			desc: "the others serve", when: func() bool {
+				return s.serving(0) || s.serving(1) || s.serving(2)
+			}, timeout: 8 * s.lease, invariant: "live",
+		},
 	)...)
 }
 
@@ -865,7 +888,9 @@ func (s *Sim) stalledFailback(stalled func() bool) []stage {
 		s.takeover(),
 		when("the grace period has ended", func() bool { return s.root.GraceDone }),
 		do("partitions heal", func() {
-			s.arbiter.delayWrite = func(_ *node, key int, _ arbiter.Write, _ func()) bool { return key == 1 && stalled() }
+			s.arbiter.delayWrite = func(_ *node, key int, _ arbiter.Write, _ func()) bool {
+				return key == 1 && stalled()
+			}
 			s.reconnectAll()
 			s.nodes[0].start()
 		}),
@@ -893,7 +918,10 @@ func importStalls(s *Sim) {
 	attempt := func() []stage {
 		return stages(
 			when("an import has started", s.mode(authority.Importing)),
-			stage{desc: "fallback mode resumes", when: s.mode(authority.Fallback), timeout: timing.ImportLimit + time.Second, invariant: "live"},
+			stage{
+				desc: "fallback mode resumes", when: s.mode(authority.Fallback),
+				timeout: timing.ImportLimit + time.Second, invariant: "live",
+			},
 			s.staysInFallback(9*time.Second),
 		)
 	}
@@ -971,7 +999,10 @@ func rebootstrapOrder(s *Sim) {
 			}
 		}),
 		when("one of them has taken over", s.mode(authority.Fallback)),
-		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: 3*s.lease + 2*s.rebootstrapAfter, invariant: "live"},
+		stage{
+			desc: "Raft serves", when: s.mode(authority.Raft), timeout: 3*s.lease + 2*s.rebootstrapAfter,
+			invariant: "live",
+		},
 	)...)
 }
 
@@ -1018,6 +1049,9 @@ func recognizeWrite(s *Sim) {
 			s.handOver(0)
 		}),
 		when("the root register is written", s.mode(authority.Fallback)),
-		stage{desc: "the grace period has ended", when: func() bool { return s.root.GraceDone }, timeout: s.lease, invariant: "live"},
+		stage{
+			desc: "the grace period has ended", when: func() bool { return s.root.GraceDone }, timeout: s.lease,
+			invariant: "live",
+		},
 	)...)
 }

@@ -36,7 +36,10 @@ func seeds(t *testing.T) (from, to uint64) {
 }
 
 func profileOf(seed uint64) *Profile {
-	rotation := [...]string{"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports", "slow", "randomized", "forced", "domains"}
+	rotation := [...]string{
+		"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports",
+		"slow", "randomized", "forced", "domains",
+	}
 	return profiles[rotation[seed%uint64(len(rotation))]]
 }
 
@@ -44,8 +47,10 @@ func profileOf(seed uint64) *Profile {
 var minSteps = [stepKinds]int{
 	Crash: 3000, Wipe: 800, WipeAll: 100, Pause: 3000, StallRaft: 3000, StallDriver: 1500,
 	CutNodes: 2500, Partition: 2500, Isolate: 4000, CutArbiter: 5000, CutArbiterAll: 700,
-	DropResponses: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000, RestartClient: 300,
-	Acquire: 20000, Release: 6000, Withdraw: 1500, Transfer: 1500, MoveLeader: 2000, Handover: 1000, Unpin: 2000, Pin: 150, Force: 1000,
+	DropResponses: 2000, Throttle: 1000, Slow: 2000, CutClient: 1500, IsolateClient: 1000, PauseClient: 2000,
+	RestartClient: 300,
+	Acquire:       20000, Release: 6000, Withdraw: 1500, Transfer: 1500, MoveLeader: 2000, Handover: 1000, Unpin: 2000,
+	Pin: 150, Force: 1000,
 	Split: 300, Break: 300, MoveDomain: 300, ReleaseDomain: 300,
 }
 

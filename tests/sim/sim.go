@@ -152,20 +152,27 @@ func newSim(cfg Config) *Sim {
 	}
 	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
-		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
+		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+		Shards:     leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
 		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
 	}
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, s.heartbeatKey(len(nodeNames)))}
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
 	for i := range pick(rng, p.Nodes) {
-		n := &node{s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))), skew: newSkewedClock(rng), params: s.params}
+		n := &node{
+			s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))),
+			skew: newSkewedClock(rng), params: s.params,
+		}
 		s.nodes = append(s.nodes, n)
 		if at := time.Duration(rng.Int64N(int64(within))); i < len(nodeNames)-1 || !p.Spare {
 			s.after(at, nil, driver, n.start)
 		}
 	}
 	for i := range maxClients {
-		c := &client{s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))), skew: newSkewedClock(rng)}
+		c := &client{
+			s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))),
+			skew: newSkewedClock(rng),
+		}
 		c.session = nonce(c.rng)
 		s.clients = append(s.clients, c)
 	}
@@ -210,7 +217,8 @@ func (s *Sim) heal() {
 	if s.tracing {
 		s.trace("all faults end")
 	}
-	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{}, [len(nodeNames)][maxClients]Time{}
+	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{},
+		[len(nodeNames)][maxClients]Time{}
 	s.leaderLease = 4 * s.heartbeat
 	s.arbiter.delayWrite, s.arbiter.delayRead, s.arbiter.rootHiddenFrom, s.delayPromise = nil, nil, 0, nil
 	s.delayLogRead, s.delayResult = nil, nil
@@ -244,7 +252,8 @@ func (s *Sim) probe() {
 	}
 	switch {
 	case a != nil && !a.ended && a.valid():
-		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() && (!delegating || slices.ContainsFunc(s.fences[delegated].holders, (*attempt).valid)) {
+		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() &&
+			(!delegating || slices.ContainsFunc(s.fences[delegated].holders, (*attempt).valid)) {
 			s.live = true
 			return
 		}

@@ -28,7 +28,9 @@ func (s *Sim) votersRecorded() stage {
 }
 
 func (s *Sim) graceEnded() stage {
-	return when("the grace period has ended", func() bool { return s.root.Mode == authority.Fallback && s.root.GraceDone })
+	return when("the grace period has ended", func() bool {
+		return s.root.Mode == authority.Fallback && s.root.GraceDone
+	})
 }
 
 func (s *Sim) crashes(nodes ...int) stage {

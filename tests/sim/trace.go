@@ -50,7 +50,8 @@ func seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) 
 
 // traceState appends the state of the root register and every node to the trace.
 func (s *Sim) traceState() {
-	s.trace("root: %s epoch %d, group %.2v, owner %v, candidates %v, pinned %v, grace done %v", s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Candidates, s.root.Pinned, s.root.GraceDone)
+	s.trace("root: %s epoch %d, group %.2v, owner %v, candidates %v, pinned %v, grace done %v",
+		s.root.Mode, s.root.Epoch, s.root.Group, s.root.Owner, s.root.Candidates, s.root.Pinned, s.root.GraceDone)
 	for _, n := range s.nodes {
 		if n.machine == nil {
 			s.trace("%s: down", n.name)
@@ -61,8 +62,10 @@ func (s *Sim) traceState() {
 		if v := n.server; v == nil {
 			s.trace("%s: up %v, in no group", n.name, n.up)
 		} else {
-			s.trace("%s: up %v, in group %.2v as server %d, term %d, leads %v, leader %d, table of epoch %d; voters %v, members %v, log %d, committed %d, applied %d",
-				n.name, n.up, v.g.id, v.id, v.term, v.isLeader, v.leader, v.table.Epoch(), v.last().config.voters, v.last().config.members, len(v.log), v.commit, v.applied)
+			s.trace("%s: up %v, in group %.2v as server %d, term %d, leads %v, leader %d, table of epoch %d; "+
+				"voters %v, members %v, log %d, committed %d, applied %d",
+				n.name, n.up, v.g.id, v.id, v.term, v.isLeader, v.leader, v.table.Epoch(), v.last().config.voters,
+				v.last().config.members, len(v.log), v.commit, v.applied)
 		}
 	}
 }

@@ -155,7 +155,8 @@ func (le *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
 	case res.Outcome == table.Repeated:
 		w := &le.deadlines[name]
 		le.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited || w.waited}})
-	case res.Outcome == table.Rejected && c.request.wait && !le.stopped && !slices.Contains(le.withdrawn, c.request.attempt):
+	case res.Outcome == table.Rejected && c.request.wait && !le.stopped &&
+		!slices.Contains(le.withdrawn, c.request.attempt):
 		c.waited = true
 		q.waiting = append([]*pendingAcquire{c}, q.waiting...) // back to the front
 	default:

@@ -71,12 +71,17 @@ func windowAgain(s *Sim) {
 			s.clients[a].pausedUntil[driver] = forever
 			s.clients[b].attempts[x].relinquish(release)
 		}),
-		when("x is granted to the paused client a", func() bool { l := n0.lessor.find(x); return l != nil && l.Session == s.clients[a].session }),
+		when("x is granted to the paused client a", func() bool {
+			l := n0.lessor.find(x)
+			return l != nil && l.Session == s.clients[a].session
+		}),
 		do("n2 is down, and n1's Raft stalls", func() {
 			s.nodes[2].crash(false)
 			s.nodes[1].pausedUntil[raftLoop] = forever
 		}),
-		when("n0 has proposed to expire it", func() bool { return n0.lessor.deadlines[x].expiring && n0.server.commit < len(n0.server.log) }),
+		when("n0 has proposed to expire it", func() bool {
+			return n0.lessor.deadlines[x].expiring && n0.server.commit < len(n0.server.log)
+		}),
 		do("n0 loses the arbiter", func() { n0.arbiterCut = forever }),
 		when("n0's window has closed", func() bool { return !s.serving(0) }),
 		do("n0 reaches it again", func() { n0.arbiterCut = 0 }),
@@ -120,7 +125,9 @@ func attemptMatches(s *Sim) {
 		s.gets(a, x, 0, ttl),
 		do("a's release is delayed, and a starts a new attempt", func() {
 			at := s.clients[a].attempts[x]
-			delayed = &request{kind: release, a: at, name: x, session: at.c.session, token: at.holder.Token(), sent: at.c.clock()}
+			delayed = &request{
+				kind: release, a: at, name: x, session: at.c.session, token: at.holder.Token(), sent: at.c.clock(),
+			}
 			at.ended = at.holder.Release(at.c.clock())
 			s.acquire(a, x, ttl, false)
 		}),

@@ -68,10 +68,13 @@ func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store
 	for i := range size {
 		c.faults = append(c.faults, faulty.New(open()))
 		c.configs = append(c.configs, node.Config{
-			Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 500 * time.Millisecond,
-			Arbiter: c.faults[i], ArbiterName: name, RebootstrapAfter: 4 * time.Second,
+			Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0",
+			ElectionTimeout: 500 * time.Millisecond,
+			Arbiter:         c.faults[i], ArbiterName: name, RebootstrapAfter: 4 * time.Second,
 			// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
-			Authority: node.AuthorityConfig{Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second},
+			Authority: node.AuthorityConfig{
+				Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second,
+			},
 		})
 	}
 	t.Cleanup(func() {
@@ -154,7 +157,8 @@ func (c *cluster) state() string {
 	for _, n := range c.nodes {
 		if n != nil {
 			s := n.Status()
-			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.State, s.Serving, s.Leader, len(s.Members))
+			fmt.Fprintf(&b, "%s: %s; serving %v, leader %s, %d members", s.Node, s.State, s.Serving, s.Leader,
+				len(s.Members))
 			if a := s.Authority; a != nil {
 				fmt.Fprintf(&b, ", %s, epoch %d, grace remaining %v", a.Mode, a.Epoch, a.GraceRemaining)
 			}

@@ -64,7 +64,9 @@ func (e *StaleError) Error() string {
 		b.WriteString(": the store has seen a higher token")
 	}
 	if e.Seen.Epoch() > e.Offered.Epoch() {
-		b.WriteString(" from a later epoch (authority moved, or the cluster was re-created with too low a --first-epoch)")
+		b.WriteString(
+			" from a later epoch (authority moved, or the cluster was re-created with too low a --first-epoch)",
+		)
 	}
 	if e.Unknown {
 		b.WriteString("; an earlier attempt may have been applied")
@@ -88,7 +90,8 @@ func (e *CorruptTokenError) Error() string {
 	if e.Value == "" {
 		return fmt.Sprintf("%v: %q has no field %s, which RejectUnfenced requires", ErrCorruptToken, e.Key, e.Field)
 	}
-	return fmt.Sprintf("%v: field %s of %q is %s, want an integer from 1 to %d; repair it manually", ErrCorruptToken, e.Field, e.Key, e.Value, uint64(tokens.Max))
+	return fmt.Sprintf("%v: field %s of %q is %s, want an integer from 1 to %d; repair it manually",
+		ErrCorruptToken, e.Field, e.Key, e.Value, uint64(tokens.Max))
 }
 
 // Is matches ErrCorruptToken.
@@ -110,7 +113,8 @@ func (e *FenceLostError) Error() string {
 	if e.Found != 0 {
 		found = "found token " + e.Found.String()
 	}
-	return fmt.Sprintf("%v %s: %s, expected at least %v; stop all former holders, then restore the fence", ErrFenceLost, where, found, e.Claimed)
+	return fmt.Sprintf("%v %s: %s, expected at least %v; stop all former holders, then restore the fence",
+		ErrFenceLost, where, found, e.Claimed)
 }
 
 // Is matches ErrFenceLost.
@@ -123,7 +127,8 @@ type ScopeError struct {
 }
 
 func (e *ScopeError) Error() string {
-	return fmt.Sprintf("%v: %q belongs to lease %q, not %q; to move it, stop its holder and call Rescope", ErrScope, e.Key, e.Stored, e.Scope)
+	return fmt.Sprintf("%v: %q belongs to lease %q, not %q; to move it, stop its holder and call Rescope",
+		ErrScope, e.Key, e.Stored, e.Scope)
 }
 
 // Is matches ErrScope.
@@ -145,7 +150,8 @@ func (e *NoTokenError) Error() string {
 	case e.Cause != "":
 		return fmt.Sprintf("%v: %s", ErrNoToken, e.Cause)
 	case e.Invalid != 0:
-		return fmt.Sprintf("%v for lease %q: %d is outside the range 1 to %d", ErrNoToken, e.Scope, uint64(e.Invalid), uint64(tokens.Max))
+		return fmt.Sprintf("%v for lease %q: %d is outside the range 1 to %d", ErrNoToken, e.Scope, uint64(e.Invalid),
+			uint64(tokens.Max))
 	case len(e.Others) > 0:
 		return fmt.Sprintf("%v for lease %q: the context has tokens only for %q", ErrNoToken, e.Scope, e.Others)
 	}

@@ -9,7 +9,8 @@ import (
 )
 
 var sentinels = []error{
-	ErrStale, ErrUnknown, ErrBusy, ErrNotFound, ErrAlreadyWritten, ErrCorruptToken, ErrFenceLost, ErrScope, ErrNoToken, ErrInvalid, ErrNotSent,
+	ErrStale, ErrUnknown, ErrBusy, ErrNotFound, ErrAlreadyWritten, ErrCorruptToken, ErrFenceLost, ErrScope, ErrNoToken,
+	ErrInvalid, ErrNotSent,
 }
 
 func TestErrorMessagesAndSentinels(t *testing.T) {

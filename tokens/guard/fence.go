@@ -34,7 +34,10 @@ func From(ctx context.Context, scope string) (Fence, error) {
 			continue
 		}
 		if f.Token == 0 {
-			return Fence{}, &NoTokenError{Scope: scope, Cause: fmt.Sprintf("the token for lease %q is 0; check that the lease was granted", scope)}
+			return Fence{}, &NoTokenError{
+				Scope: scope, Cause: fmt.Sprintf("the token for lease %q is 0; check that the lease was granted",
+					scope),
+			}
 		}
 		if f.Token > tokens.Max {
 			return Fence{}, &NoTokenError{Scope: scope, Invalid: f.Token}
@@ -56,7 +59,9 @@ const (
 func FromEnv() (Fence, error) {
 	scope, text := os.Getenv(envScope), os.Getenv(envToken)
 	if scope == "" || text == "" {
-		return Fence{}, &NoTokenError{Scope: scope, Cause: envScope + " or " + envToken + " is not set; start this program with coordd run"}
+		return Fence{}, &NoTokenError{
+			Scope: scope, Cause: envScope + " or " + envToken + " is not set; start this program with coordd run",
+		}
 	}
 	token, err := tokens.Parse(text)
 	if err != nil {

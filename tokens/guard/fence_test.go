@@ -31,7 +31,10 @@ func TestFromSelectsFenceByScope(t *testing.T) {
 		{name: "maximum token", ctx: with(Fence{"s", tokens.Max}), want: tokens.Max},
 		{name: "several scopes", ctx: with(Fence{"a", 9}, Fence{"s", 7}, Fence{"b", 8}), want: 7},
 		{name: "last fence wins", ctx: with(Fence{"s", 9}, Fence{"a", 1}, Fence{"s", 7}), want: 7},
-		{name: "other scopes only", ctx: with(Fence{"b", 7}, Fence{"a", 7}, Fence{"S", 7}), others: []string{"S", "a", "b"}},
+		{
+			name: "other scopes only", ctx: with(Fence{"b", 7}, Fence{"a", 7}, Fence{"S", 7}),
+			others: []string{"S", "a", "b"},
+		},
 		{name: "zero", ctx: with(Fence{"s", 0})},
 		{name: "2^53", ctx: with(Fence{"s", tokens.Max + 1}), invalid: tokens.Max + 1},
 		{name: "2^63", ctx: with(Fence{"s", 1 << 63}), invalid: 1 << 63},
@@ -44,7 +47,8 @@ func TestFromSelectsFenceByScope(t *testing.T) {
 			continue
 		}
 		var noToken *NoTokenError
-		if !errors.As(err, &noToken) || !errors.Is(err, ErrNoToken) || noToken.Scope != "s" || !slices.Equal(noToken.Others, tt.others) || noToken.Invalid != tt.invalid {
+		if !errors.As(err, &noToken) || !errors.Is(err, ErrNoToken) || noToken.Scope != "s" ||
+			!slices.Equal(noToken.Others, tt.others) || noToken.Invalid != tt.invalid {
 			t.Errorf("%s: got %+v, %v, want others %q, invalid %d", tt.name, f, err, tt.others, tt.invalid)
 		}
 	}
@@ -52,7 +56,8 @@ func TestFromSelectsFenceByScope(t *testing.T) {
 
 func TestFromExplainsZeroToken(t *testing.T) {
 	_, err := From(With(t.Context(), Fence{"s", 0}), "s")
-	if got, want := fmt.Sprint(err), `no fencing token: the token for lease "s" is 0; check that the lease was granted`; got != want {
+	if got, want := fmt.Sprint(err),
+		`no fencing token: the token for lease "s" is 0; check that the lease was granted`; got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 }

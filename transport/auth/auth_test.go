@@ -74,24 +74,30 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 		anyRule + "\n---" + anyRule:   "more than one YAML document",
 		"rules: [{subjects: ['cert:a'], verbs: [read]}]":                `use prefixes: [""]`,
 		"rules: [{subjects: ['cert:a'], prefixes: [~], verbs: [read]}]": `use prefixes: [""]`,
-		rule("a", "a", "read"):                                                          `rule 1: invalid subject "a": want cert:NAME`,
-		rule("*", "a", "read"):                                                          "invalid subject",
-		rule("eks:a", "a", "read"):                                                      "invalid subject",
-		rule("member:n1", "a", "read"):                                                  "invalid subject",
-		rule("cert:*:a", "a", "read"):                                                   "invalid subject",
-		rule("cert:a", "jobs/*", "read"):                                                `want "jobs/"`,
-		rule("cert:a", "@ /", "read"):                                                   "invalid prefix",
-		rule("cert:a", "a", "write"):                                                    `invalid verb "write"`,
-		"issuers: [{name: member, url: 'https://a'}]" + anyRule:                         `issuer 1: invalid name "member"`,
-		"issuers: [{name: 'a:b', url: 'https://a'}]" + anyRule:                          "invalid name",
-		"issuers: [{name: a, url: 'http://a'}]" + anyRule:                               "invalid url",
-		"issuers: [{name: a, url: 'https://a', ca: x}]" + anyRule:                       "no such file",
-		"issuers: [{name: a, url: 'https://a', ca: policy.yaml}]" + anyRule:             "PEM certificates",
-		"issuers: [{name: a, url: 'https://a'}, {name: a, url: 'https://b'}]" + anyRule: "issuer 2: its name or url is already in use",
-		"issuers: [{name: a, url: 'https://a'}, {name: b, url: 'https://a'}]" + anyRule: "issuer 2: its name or url is already in use",
+		rule(
+			"a", "a", "read",
+		): `rule 1: invalid subject "a": want cert:NAME`,
+		rule("*", "a", "read"):           "invalid subject",
+		rule("eks:a", "a", "read"):       "invalid subject",
+		rule("member:n1", "a", "read"):   "invalid subject",
+		rule("cert:*:a", "a", "read"):    "invalid subject",
+		rule("cert:a", "jobs/*", "read"): `want "jobs/"`,
+		rule("cert:a", "@ /", "read"):    "invalid prefix",
+		rule("cert:a", "a", "write"):     `invalid verb "write"`,
+		"issuers: [{name: member, url: 'https://a'}]" +
+			anyRule: `issuer 1: invalid name "member"`,
+		"issuers: [{name: 'a:b', url: 'https://a'}]" + anyRule:              "invalid name",
+		"issuers: [{name: a, url: 'http://a'}]" + anyRule:                   "invalid url",
+		"issuers: [{name: a, url: 'https://a', ca: x}]" + anyRule:           "no such file",
+		"issuers: [{name: a, url: 'https://a', ca: policy.yaml}]" + anyRule: "PEM certificates",
+		"issuers: [{name: a, url: 'https://a'}, {name: a, url: 'https://b'}]" +
+			anyRule: "issuer 2: its name or url is already in use",
+		"issuers: [{name: a, url: 'https://a'}, {name: b, url: 'https://a'}]" +
+			anyRule: "issuer 2: its name or url is already in use",
 	} {
 		write(t, p.file, text)
-		if err := p.Reload(); err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), p.file) {
+		if err := p.Reload(); err == nil || !strings.Contains(err.Error(), want) ||
+			!strings.Contains(err.Error(), p.file) {
 			t.Errorf("%q: got %v, want the file and %q", text, err, want)
 		}
 		if p.Healthy() || !p.Assume("cert:a").May(Read, "a") {
@@ -164,7 +170,8 @@ func TestOnlyValidTokensAreAccepted(t *testing.T) {
 			_, err := p.Authenticate(t.Context(), "Bearer "+token, nil)
 			if errors.Is(err, leases.ErrUnavailable) { // a slow fetch
 				await(t, p, token, leases.ErrUnauthenticated)
-			} else if !errors.Is(err, leases.ErrUnauthenticated) || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), token) {
+			} else if !errors.Is(err, leases.ErrUnauthenticated) || !strings.Contains(err.Error(), want) ||
+				strings.Contains(err.Error(), token) {
 				t.Errorf("got %v, want %q without the token", err, want)
 			}
 		}
@@ -189,7 +196,8 @@ func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := p.Authenticate(t.Context(), "Bearer "+unseen, nil); err != nil || p.Healthy() {
-		t.Errorf("after a failed fetch and a reload: got %v and healthy %v, want the cached keys and unhealthy", err, p.Healthy())
+		t.Errorf("after a failed fetch and a reload: got %v and healthy %v, want the cached keys and unhealthy",
+			err, p.Healthy())
 	}
 
 	write(t, p.file, fmt.Sprintf("issuers: [{name: renamed, url: %q}]", issuer.URL)+anyRule) // without its CA
@@ -214,7 +222,8 @@ func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
 		t.Errorf("tokens with an unknown key caused %d fetches, want at most %d", got, limit)
 	}
 	issuer.RotateKey() // just after a fetch
-	if _, err := p.Authenticate(t.Context(), "Bearer "+issuer.Token("a", time.Hour), nil); errors.Is(err, leases.ErrUnauthenticated) {
+	if _, err := p.Authenticate(t.Context(), "Bearer "+issuer.Token("a", time.Hour), nil); errors.Is(err,
+		leases.ErrUnauthenticated) {
 		t.Errorf("a token with a new key: got %v, want it accepted or retryable", err)
 	}
 }
@@ -222,7 +231,8 @@ func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
 func TestCallsEndWithTheirCredentials(t *testing.T) {
 	t.Parallel()
 	issuer := oidctest.Start(t)
-	const rules = "\nrules: [{subjects: ['k:a', 'cert:a'], prefixes: [a], verbs: [read]}, {subjects: ['cert:b'], prefixes: [%s], verbs: [read]}]"
+	const rules = "\nrules: [{subjects: ['k:a', 'cert:a'], prefixes: [a], verbs: [read]}, {subjects: " +
+		"['cert:b'], prefixes: [%s], verbs: [read]}]"
 	p := run(t, "issuers: ["+issuer.Config("k")+"]"+fmt.Sprintf(rules, "b"))
 	limit := func(c *Caller) context.Context {
 		ctx, stop := c.Limit(t.Context())
@@ -240,8 +250,10 @@ func TestCallsEndWithTheirCredentials(t *testing.T) {
 		}
 	}
 	await(t, p, issuer.Token("a", time.Hour), nil)
-	renewed, swapped := await(t, p, issuer.Token("a", 3*time.Second), nil), await(t, p, issuer.Token("a", 4*time.Second), nil)
-	long, short, unchanged, changed := limit(renewed), limit(swapped), limit(p.Assume("cert:a")), limit(p.Assume("cert:b"))
+	renewed, swapped := await(t, p, issuer.Token("a", 3*time.Second), nil), await(t, p,
+		issuer.Token("a", 4*time.Second), nil)
+	long, short, unchanged, changed := limit(renewed), limit(swapped), limit(p.Assume("cert:a")),
+		limit(p.Assume("cert:b"))
 	if err := renewed.Refresh(t.Context(), issuer.Token("a", time.Hour)); err != nil {
 		t.Fatal(err)
 	}

@@ -35,7 +35,9 @@ type Caller struct {
 // Authenticate identifies a caller by the value of its Authorization header or, if that is empty, by
 // the verified chains of its certificate. The error matches leases.ErrUnauthenticated, or
 // leases.ErrUnavailable if the issuer's keys cannot be fetched.
-func (p *Policy) Authenticate(ctx context.Context, authorization string, chains [][]*x509.Certificate) (*Caller, error) {
+func (p *Policy) Authenticate(
+	ctx context.Context, authorization string, chains [][]*x509.Certificate,
+) (*Caller, error) {
 	scheme, token, _ := strings.Cut(authorization, " ")
 	switch {
 	case authorization == "" && len(chains) == 0:

@@ -39,7 +39,10 @@ const (
 	maxToken        = 12 << 10               // bytes
 )
 
-var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA}
+var algorithms = []jose.SignatureAlgorithm{
+	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384,
+	jose.ES512, jose.EdDSA,
+}
 
 type issuerConfig struct {
 	Name     string `yaml:"name"`
@@ -81,10 +84,14 @@ var validIssuerName = regexp.MustCompile(`^[a-z][a-z0-9-]{0,62}$`)
 
 func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 	if !validIssuerName.MatchString(c.Name) || c.Name == certKind || c.Name == memberKind {
-		return nil, &leases.InvalidError{Field: "name", Value: c.Name, Want: "lowercase letters, digits and -, other than cert and member"}
+		return nil, &leases.InvalidError{
+			Field: "name", Value: c.Name, Want: "lowercase letters, digits and -, other than cert and member",
+		}
 	}
 	if !isHTTPS(c.URL) {
-		return nil, &leases.InvalidError{Field: "url", Value: c.URL, Want: "the https URL in the iss claim of its tokens"}
+		return nil, &leases.InvalidError{
+			Field: "url", Value: c.URL, Want: "the https URL in the iss claim of its tokens",
+		}
 	}
 	c.Audience = cmp.Or(c.Audience, "coordd")
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
@@ -101,7 +108,9 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 		}
 	}
 	i := &issuer{issuerConfig: c, wake: make(chan struct{}, 1), client: &http.Client{
-		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, DisableKeepAlives: true},
+		Transport: &http.Transport{
+			Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, DisableKeepAlives: true,
+		},
 		CheckRedirect: checkRedirect,
 	}}
 	i.state.Store(&keyState{next: make(chan struct{})})
@@ -152,7 +161,8 @@ func (i *issuer) refreshKeys(ctx context.Context, log *slog.Logger) {
 		}
 		switch {
 		case err != nil && last.err == nil:
-			log.Warn("cannot fetch the issuer's keys; retrying", "issuer", i.Name, "cached", last.keys != nil, "err", err)
+			log.Warn("cannot fetch the issuer's keys; retrying", "issuer", i.Name,
+				"cached", last.keys != nil, "err", err)
 		case err == nil && (last.err != nil || last.keys == nil || !slices.Equal(keys.ids, last.keys.ids)):
 			log.Info("fetched the issuer's keys", "issuer", i.Name, "keys", len(keys.ids))
 		}
@@ -193,13 +203,15 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 	}
 	defer resp.Body.Close()
 	var set struct{ Keys []json.RawMessage }
-	if err := json.NewDecoder(io.LimitReader(resp.Body, maxKeySet)).Decode(&set); err != nil || resp.StatusCode != http.StatusOK {
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxKeySet)).Decode(&set); err != nil ||
+		resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s responded with %s and no key set", discovery.Keys, resp.Status)
 	}
 	keys, static := &keySet{}, &oidc.StaticKeySet{}
 	for _, raw := range set.Keys {
 		var key jose.JSONWebKey
-		if key.UnmarshalJSON(raw) == nil && key.IsPublic() && key.Use != "enc" { // RFC 7517, section 5: skip other types
+		// RFC 7517, section 5: skip other types
+		if key.UnmarshalJSON(raw) == nil && key.IsPublic() && key.Use != "enc" {
 			keys.ids, static.PublicKeys = append(keys.ids, key.KeyID), append(static.PublicKeys, key.Key)
 		}
 	}
@@ -239,7 +251,8 @@ func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
 			waiting = false
 		}
 	}
-	return nil, errs.Errorf(leases.CauseNoIssuerKeys, "cannot fetch the signing keys of issuer %q; see the member's log", i.Name)
+	return nil, errs.Errorf(leases.CauseNoIssuerKeys,
+		"cannot fetch the signing keys of issuer %q; see the member's log", i.Name)
 }
 
 // verify returns the claims and issuer of a valid token. Errors never quote the token.
@@ -272,7 +285,8 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 	case !slices.Contains(id.Audience, i.Audience):
 		return claims{}, nil, unauthenticated("the token's audience is %q: want %q", id.Audience, i.Audience)
 	case id.Subject == "" || len(id.Subject) > maxSubject || id.Expiry.IsZero():
-		return claims{}, nil, unauthenticated("the token needs an exp claim, and a sub claim of at most %d bytes", maxSubject)
+		return claims{}, nil, unauthenticated("the token needs an exp claim, and a sub claim of at most %d bytes",
+			maxSubject)
 	case time.Until(unverified.NotBefore.Time()) > 5*time.Minute: // go-oidc's allowance for clock skew
 		return claims{}, nil, unauthenticated("the token is not valid yet; check the clocks")
 	}
@@ -297,5 +311,6 @@ func (c claims) checkExpiry() error {
 	if time.Until(c.expires) > 0 {
 		return nil
 	}
-	return unauthenticated("the token of %s expired at %s; get a new one", c.subject, c.expires.UTC().Format(time.RFC3339))
+	return unauthenticated("the token of %s expired at %s; get a new one",
+		c.subject, c.expires.UTC().Format(time.RFC3339))
 }

@@ -190,12 +190,18 @@ func (r rule) validate(kinds []string) error {
 	}
 	for _, s := range r.Subjects {
 		if m := validSubject.FindStringSubmatch(s); m == nil || !slices.Contains(kinds, m[1]) {
-			return &leases.InvalidError{Field: "subject", Value: s, Want: strings.Join(kinds, ":NAME or ") + ":NAME, with an optional * at the end"}
+			return &leases.InvalidError{
+				Field: "subject", Value: s,
+				Want: strings.Join(kinds, ":NAME or ") + ":NAME, with an optional * at the end",
+			}
 		}
 	}
 	for _, p := range r.Prefixes {
 		if strings.HasSuffix(p, "*") {
-			return &leases.InvalidError{Field: "prefix", Value: p, Want: fmt.Sprintf("%q, because a prefix has no wildcards", strings.TrimRight(p, "*"))}
+			return &leases.InvalidError{
+				Field: "prefix", Value: p, Want: fmt.Sprintf("%q, because a prefix has no wildcards",
+					strings.TrimRight(p, "*")),
+			}
 		}
 		if err := leases.ValidatePart("prefix", p); err != nil {
 			return err

@@ -45,7 +45,8 @@ func serveBackend(t testing.TB, b *memBackend) *testServer {
 	t.Helper()
 	service := server.NewService(server.ServiceConfig{Backend: b, Status: b.status})
 	s := serve(t, service, func(cfg *gateway.Config) {
-		cfg.Checkpoints, cfg.Topics = service.Checkpoints(newMemCheckpoints()), service.Topics(&memTopics{actor: vclock.NewActor()})
+		cfg.Checkpoints, cfg.Topics = service.Checkpoints(newMemCheckpoints()),
+			service.Topics(&memTopics{actor: vclock.NewActor()})
 	})
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -88,7 +89,10 @@ func (t *memBackend) leave(i int) *waiter {
 }
 
 func acquisition(session leases.ID, c leases.AcquireRequest) table.Op {
-	return table.Op{Kind: table.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now()}
+	return table.Op{
+		Kind: table.KindAcquire, Name: c.Name, Session: session, Attempt: c.Attempt, TTL: c.TTL, Owner: c.Owner,
+		Attributes: c.Attributes, AcquiredAt: time.Now(),
+	}
 }
 
 func (t *memBackend) Open(_ context.Context, id leases.ID, _ string, _ func(leases.Event)) (leases.Session, error) {
@@ -97,7 +101,8 @@ func (t *memBackend) Open(_ context.Context, id leases.ID, _ string, _ func(leas
 
 func (t *memBackend) state(l *leases.Lease) leases.State {
 	return leases.State{
-		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL, AcquiredAt: l.AcquiredAt,
+		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL,
+		AcquiredAt:   l.AcquiredAt,
 		MaxRemaining: leases.AddDrift(l.TTL), Broken: l.Broken, Waiters: len(t.queue(l.Name)),
 	}
 }
@@ -105,7 +110,9 @@ func (t *memBackend) state(l *leases.Lease) leases.State {
 func (t *memBackend) queue(name string) (all []leases.Waiter) {
 	for _, w := range t.waiting {
 		if w.request.Name == name {
-			all = append(all, leases.Waiter{Position: len(all) + 1, ID: w.request.Attempt, Owner: w.request.Owner, Waiting: time.Since(w.since)})
+			all = append(all, leases.Waiter{
+				Position: len(all) + 1, ID: w.request.Attempt, Owner: w.request.Owner, Waiting: time.Since(w.since),
+			})
 		}
 	}
 	return all
@@ -151,7 +158,9 @@ func (t *memBackend) Check(_ context.Context, name string, token tokens.Token) (
 	return t.table.Check(name, token), nil
 }
 
-func (t *memBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (t *memBackend) Watch(
+	ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error,
+) error {
 	if from == (leases.Position{}) {
 		t.mu.Lock()
 		from = t.at()
@@ -183,7 +192,9 @@ func (t *memBackend) Watch(ctx context.Context, prefix string, from leases.Posit
 }
 
 func (t *memBackend) status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-	return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true, Members: []*coorddv1.Member{{Name: "n1"}}}}, nil
+	return &coorddv1.StatusResponse{
+		Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true, Members: []*coorddv1.Member{{Name: "n1"}}},
+	}, nil
 }
 
 type memSession struct {
@@ -226,7 +237,10 @@ func (s *memSession) Acquire(ctx context.Context, c leases.AcquireRequest) (leas
 		return leases.Grant{}, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 	}
 	l, _ := s.table.Get(c.Name)
-	return leases.Grant{}, &leases.HeldError{Name: c.Name, Holder: l.Owner, Since: l.AcquiredAt, MaxRemaining: leases.AddDrift(l.TTL), Waiters: len(s.queue(c.Name))}
+	return leases.Grant{}, &leases.HeldError{
+		Name: c.Name, Holder: l.Owner, Since: l.AcquiredAt, MaxRemaining: leases.AddDrift(l.TTL),
+		Waiters: len(s.queue(c.Name)),
+	}
 }
 
 func (s *memSession) Withdraw(_ context.Context, name string, attempt leases.ID) error {
@@ -260,7 +274,9 @@ func (s *memSession) Reclaim(context.Context, uint32, []leases.ReclaimRequest) (
 func (s *memSession) Release(_ context.Context, h leases.Ref) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r := s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token}); r.Outcome != table.Freed {
+	if r := s.apply(table.Op{
+		Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token,
+	}); r.Outcome != table.Freed {
 		return r.End.Err()
 	}
 	return nil
@@ -269,7 +285,9 @@ func (s *memSession) Release(_ context.Context, h leases.Ref) error {
 func (s *memSession) Transfer(_ context.Context, h leases.Ref, to leases.ID) (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i := slices.IndexFunc(s.waiting, func(w *waiter) bool { return w.request.Name == h.Name && w.request.Attempt == to })
+	i := slices.IndexFunc(s.waiting, func(w *waiter) bool {
+		return w.request.Name == h.Name && w.request.Attempt == to
+	})
 	if i < 0 {
 		s.apply(table.Op{Kind: table.KindRelease, Name: h.Name, Session: s.id, Token: h.Token})
 		return false, nil
@@ -300,7 +318,9 @@ func (b *memBackend) holder(t *testing.T) (leases.Session, leases.Ref) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	g, err := s.Acquire(t.Context(), leases.AcquireRequest{Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"}})
+	g, err := s.Acquire(t.Context(), leases.AcquireRequest{
+		Name: "nightly", Attempt: leases.NewID(), TTL: time.Minute, Owner: leases.Owner{Label: "the test"},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

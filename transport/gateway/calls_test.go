@@ -97,12 +97,18 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 	}{
 		{
 			name: "acquire", method: "POST", path: "/v1/acquire",
-			body: `{"name": "a/b:c d\u00fc\"", "session": "` + session + `", "attempt": "` + attempt + `", "ttl_ms": 15000, "wait_ms": 4294967295, "owner": ` + ownerJSON + `, "attributes": "AAH/"}`,
-			want: &coorddv1.AcquireRequest{Name: `a/b:c dü"`, Session: session, Attempt: attempt, TtlMs: 15000, WaitMs: 1<<32 - 1, Owner: owner, Attributes: []byte{0, 1, 255}},
-			response: &coorddv1.AcquireResponse{
-				Name: `a/b:c dü"`, Session: session, Attempt: attempt, Token: token, TtlMs: 15000, AcquiredAtUnixMs: 1767225600000, Waited: true,
+			body: `{"name": "a/b:c d\u00fc\"", "session": "` + session + `", "attempt": "` + attempt +
+				`", "ttl_ms": 15000, "wait_ms": 4294967295, "owner": ` + ownerJSON + `, "attributes": "AAH/"}`,
+			want: &coorddv1.AcquireRequest{
+				Name: `a/b:c dü"`, Session: session, Attempt: attempt, TtlMs: 15000, WaitMs: 1<<32 - 1, Owner: owner,
+				Attributes: []byte{0, 1, 255},
 			},
-			responseJSON: `{"name":"a/b:c dü\"","session":"` + session + `","attempt":"` + attempt + `","token":` + tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true,"proof":""}`,
+			response: &coorddv1.AcquireResponse{
+				Name: `a/b:c dü"`, Session: session, Attempt: attempt, Token: token, TtlMs: 15000,
+				AcquiredAtUnixMs: 1767225600000, Waited: true,
+			},
+			responseJSON: `{"name":"a/b:c dü\"","session":"` + session + `","attempt":"` + attempt + `","token":` +
+				tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true,"proof":""}`,
 		},
 		{
 			name: "acquire, minimal", method: "POST", path: "/v1/acquire", body: `{"name":"a","ttl_ms":1000}`,
@@ -111,50 +117,75 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			responseJSON: `{"name":"a","session":"","attempt":"","token":"1","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
 		},
 		{
-			name: "acquire, camelCase names", method: "POST", path: "/v1/acquire", body: `{"name":"a","ttlMs":1000,"waitMs":"7"}`,
+			name: "acquire, camelCase names", method: "POST", path: "/v1/acquire",
+			body:         `{"name":"a","ttlMs":1000,"waitMs":"7"}`,
 			want:         &coorddv1.AcquireRequest{Name: "a", TtlMs: 1000, WaitMs: 7},
 			response:     &coorddv1.AcquireResponse{},
 			responseJSON: `{"name":"","session":"","attempt":"","token":"0","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
 		},
 		{
-			name: "withdraw", method: "POST", path: "/v1/withdraw", body: `{"name":"a","session":"` + session + `","attempt":"` + attempt + `"}`,
-			want: &coorddv1.WithdrawRequest{Name: "a", Session: session, Attempt: attempt}, response: &coorddv1.WithdrawResponse{}, responseJSON: `{}`,
+			name: "withdraw", method: "POST", path: "/v1/withdraw",
+			body:     `{"name":"a","session":"` + session + `","attempt":"` + attempt + `"}`,
+			want:     &coorddv1.WithdrawRequest{Name: "a", Session: session, Attempt: attempt},
+			response: &coorddv1.WithdrawResponse{}, responseJSON: `{}`,
 		},
 		{
-			name: "renew", method: "POST", path: "/v1/renew", body: `{"name":"a","session":"` + session + `","token":` + tokenJSON + `}`,
-			want: &coorddv1.RenewRequest{Name: "a", Session: session, Token: token}, response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
+			name: "renew", method: "POST", path: "/v1/renew",
+			body:     `{"name":"a","session":"` + session + `","token":` + tokenJSON + `}`,
+			want:     &coorddv1.RenewRequest{Name: "a", Session: session, Token: token},
+			response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
 		},
 		{
-			name: "renew, the token as a number", method: "POST", path: "/v1/renew", body: `{"name":"a","session":"` + session + `","token":9007199254740991}`,
-			want: &coorddv1.RenewRequest{Name: "a", Session: session, Token: token}, response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
+			name: "renew, the token as a number", method: "POST", path: "/v1/renew",
+			body:     `{"name":"a","session":"` + session + `","token":9007199254740991}`,
+			want:     &coorddv1.RenewRequest{Name: "a", Session: session, Token: token},
+			response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
 		},
 		{
 			name: "reclaim", method: "POST", path: "/v1/reclaim",
-			body: `{"name":"a","session":"` + session + `","token":` + tokenJSON + `,"epoch":2,"ttl_ms":15000,"owner":` + ownerJSON + `,"attributes":"AAH/","acquired_at_unix_ms":"1767225600000"}`,
+			body: `{"name":"a","session":"` + session + `","token":` + tokenJSON +
+				`,"epoch":2,"ttl_ms":15000,"owner":` + ownerJSON +
+				`,"attributes":"AAH/","acquired_at_unix_ms":"1767225600000"}`,
 			want: &coorddv1.ReclaimRequest{
-				Name: "a", Session: session, Token: token, Epoch: 2, TtlMs: 15000, Owner: owner, Attributes: []byte{0, 1, 255}, AcquiredAtUnixMs: 1767225600000,
+				Name: "a", Session: session, Token: token, Epoch: 2, TtlMs: 15000, Owner: owner,
+				Attributes: []byte{0, 1, 255}, AcquiredAtUnixMs: 1767225600000,
 			},
 			response: &coorddv1.ReclaimResponse{}, responseJSON: `{}`,
 		},
 		{
-			name: "release", method: "POST", path: "/v1/release", body: `{"name":"a","session":"` + session + `","token":` + tokenJSON + `}`,
-			want: &coorddv1.ReleaseRequest{Name: "a", Session: session, Token: token}, response: &coorddv1.ReleaseResponse{}, responseJSON: `{}`,
+			name: "release", method: "POST", path: "/v1/release",
+			body:     `{"name":"a","session":"` + session + `","token":` + tokenJSON + `}`,
+			want:     &coorddv1.ReleaseRequest{Name: "a", Session: session, Token: token},
+			response: &coorddv1.ReleaseResponse{}, responseJSON: `{}`,
 		},
 		{
-			name: "transfer", method: "POST", path: "/v1/transfer", body: `{"name":"a","session":"` + session + `","token":` + tokenJSON + `,"to":"` + attempt + `"}`,
+			name: "transfer", method: "POST", path: "/v1/transfer",
+			body:     `{"name":"a","session":"` + session + `","token":` + tokenJSON + `,"to":"` + attempt + `"}`,
 			want:     &coorddv1.TransferRequest{Name: "a", Session: session, Token: token, To: attempt},
 			response: &coorddv1.TransferResponse{}, responseJSON: `{"transferred":false}`,
 		},
 		{
 			name: "get", method: "GET", path: "/v1/lease?name=a%2Fb%3Ac+d%C3%BC%26",
-			want:         &coorddv1.GetRequest{Name: "a/b:c dü&"},
-			response:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Held: true, Token: token, Owner: owner, TtlMs: 1, Attributes: []byte("x"), MaxRemainingMs: 2, Waiters: 3}},
-			responseJSON: `{"lease":{"name":"a","held":true,"token":` + tokenJSON + `,"owner":` + ownerJSON + `,"acquired_at_unix_ms":"0","ttl_ms":1,"max_remaining_ms":2,"waiters":3,"attributes":"eA==","last":null,"broken":false}}`,
+			want: &coorddv1.GetRequest{Name: "a/b:c dü&"},
+			response: &coorddv1.GetResponse{
+				Lease: &coorddv1.LeaseStatus{
+					Name: "a", Held: true, Token: token, Owner: owner, TtlMs: 1, Attributes: []byte("x"),
+					MaxRemainingMs: 2, Waiters: 3,
+				},
+			},
+			responseJSON: `{"lease":{"name":"a","held":true,"token":` + tokenJSON + `,"owner":` + ownerJSON +
+				`,"acquired_at_unix_ms":"0","ttl_ms":1,"max_remaining_ms":2,"waiters":3,"attributes":"eA==","last":null,"broken":false}}`,
 		},
 		{
 			name: "get, free name", method: "GET", path: "/v1/lease?name=a",
-			want:         &coorddv1.GetRequest{Name: "a"},
-			response:     &coorddv1.GetResponse{Lease: &coorddv1.LeaseStatus{Name: "a", Last: &coorddv1.NotHeld{Name: "a", Token: 3, Reason: coorddv1.EndReason_END_REASON_EXPIRED}}},
+			want: &coorddv1.GetRequest{Name: "a"},
+			response: &coorddv1.GetResponse{
+				Lease: &coorddv1.LeaseStatus{
+					Name: "a", Last: &coorddv1.NotHeld{
+						Name: "a", Token: 3, Reason: coorddv1.EndReason_END_REASON_EXPIRED,
+					},
+				},
+			},
 			responseJSON: `{"lease":{"name":"a","held":false,"token":"0","owner":null,"acquired_at_unix_ms":"0","ttl_ms":0,"max_remaining_ms":0,"waiters":0,"attributes":"","last":{"name":"a","token":"3","reason":"END_REASON_EXPIRED","next_token":"0"},"broken":false}}`,
 		},
 		{
@@ -169,15 +200,22 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 		},
 		{
 			name: "queue", method: "GET", path: "/v1/queue?name=a",
-			want:         &coorddv1.QueueRequest{Name: "a"},
-			response:     &coorddv1.QueueResponse{Waiters: []*coorddv1.Waiter{{Position: 1, Id: attempt, Owner: owner, WaitingMs: 1234}}},
-			responseJSON: `{"waiters":[{"position":1,"id":"` + attempt + `","owner":` + ownerJSON + `,"waiting_ms":"1234"}]}`,
+			want: &coorddv1.QueueRequest{Name: "a"},
+			response: &coorddv1.QueueResponse{
+				Waiters: []*coorddv1.Waiter{{Position: 1, Id: attempt, Owner: owner, WaitingMs: 1234}},
+			},
+			responseJSON: `{"waiters":[{"position":1,"id":"` + attempt + `","owner":` + ownerJSON +
+				`,"waiting_ms":"1234"}]}`,
 		},
 		{
 			name: "check", method: "GET", path: "/v1/check?name=a%2Fb&token=9007199254740990",
-			want:         &coorddv1.CheckRequest{Name: "a/b", Token: token - 1},
-			response:     &coorddv1.CheckResponse{TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: token, Reason: coorddv1.EndReason_END_REASON_EXPIRED},
-			responseJSON: `{"token_state":"TOKEN_STATE_SUPERSEDED","newest_token":` + tokenJSON + `,"reason":"END_REASON_EXPIRED","broken":false}`,
+			want: &coorddv1.CheckRequest{Name: "a/b", Token: token - 1},
+			response: &coorddv1.CheckResponse{
+				TokenState: coorddv1.TokenState_TOKEN_STATE_SUPERSEDED, NewestToken: token,
+				Reason: coorddv1.EndReason_END_REASON_EXPIRED,
+			},
+			responseJSON: `{"token_state":"TOKEN_STATE_SUPERSEDED","newest_token":` + tokenJSON +
+				`,"reason":"END_REASON_EXPIRED","broken":false}`,
 		},
 		{
 			name: "check, ended for an unknown reason", method: "GET", path: "/v1/check?name=a&token=1",
@@ -194,8 +232,11 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 		{
 			name: "status with an arbiter", method: "GET", path: "/v1/status", want: &coorddv1.StatusRequest{},
 			response: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Authority: &coorddv1.Authority{
-				Mode: "fallback", Epoch: 2, RaftEpoch: 1, TakeoverCandidates: []string{"n1"}, GraceRemainingMs: 7, MaxClockDrift: 0.01,
-				History: []*coorddv1.AuthorityChange{{Epoch: 2, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225600000}},
+				Mode: "fallback", Epoch: 2, RaftEpoch: 1, TakeoverCandidates: []string{"n1"}, GraceRemainingMs: 7,
+				MaxClockDrift: 0.01,
+				History: []*coorddv1.AuthorityChange{
+					{Epoch: 2, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225600000},
+				},
 			}}},
 			responseJSON: `{"cluster":{"cluster":"","node":"","version":"","leader":"","leader_address":"","serving":false,"state":"","term":"0","epoch":0,"revision":"0",` +
 				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":{"mode":"fallback","epoch":2,"raft_epoch":1,"group":"","owner":"","owner_term":"0","sequence":"0",` +
@@ -203,51 +244,80 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}],"partitioned":[],"rebootstrap_wait":"","failback_wait":"","failback_next_step":"","runs_blocked":false},"drills":false,"job_state":null,"renew_error":"","domains":[]},"lease":null,"verdict":null}`,
 		},
 		{
-			name: "status of a lease", method: "GET", path: "/v1/status?name=a", want: &coorddv1.StatusRequest{Name: "a"},
+			name: "status of a lease", method: "GET", path: "/v1/status?name=a",
+			want:     &coorddv1.StatusRequest{Name: "a"},
 			response: &coorddv1.StatusResponse{}, responseJSON: `{"cluster":null,"lease":null,"verdict":null}`,
 		},
 		{
 			name: "watch", method: "GET", path: "/v1/watch?prefix=a&epoch=1&revision=18446744073709551615",
 			want: &coorddv1.WatchRequest{Prefix: "a", Epoch: 1, Revision: 1<<64 - 1},
 			response: &coorddv1.WatchResponse{Epoch: 1, Revision: 2, Changes: []*coorddv1.Change{
-				{Revision: 2, Kind: coorddv1.ChangeKind_CHANGE_KIND_GRANTED, Name: "a", Token: token, Owner: owner, TtlMs: 1000, Attributes: []byte("x")},
+				{
+					Revision: 2, Kind: coorddv1.ChangeKind_CHANGE_KIND_GRANTED, Name: "a", Token: token, Owner: owner,
+					TtlMs: 1000, Attributes: []byte("x"),
+				},
 			}},
-			responseJSON: `{"result":{"epoch":1,"revision":"2","changes":[{"revision":"2","kind":"CHANGE_KIND_GRANTED","name":"a","token":` + tokenJSON +
-				`,"next_token":"0","free":false,"owner":` + ownerJSON + `,"ttl_ms":1000,"attributes":"eA==","acquired_at_unix_ms":"0"}]}}`,
+			responseJSON: `{"result":{"epoch":1,"revision":"2","changes":[{"revision":"2","kind":"CHANGE_KIND_GRANTED","name":"a","token":` +
+				tokenJSON +
+				`,"next_token":"0","free":false,"owner":` + ownerJSON +
+				`,"ttl_ms":1000,"attributes":"eA==","acquired_at_unix_ms":"0"}]}}`,
 		},
 		{
 			name: "put checkpoint", method: "POST", path: "/v1/checkpoint/put",
-			body: `{"lease":"a/b","key":"k","token":` + tokenJSON + `,"writer":"` + session + `","n":"9007199254740993","data":"AAH/","context":"1.AA","confirm":"CONFIRMATION_ALL","read_token":` + tokenJSON + `}`,
+			body: `{"lease":"a/b","key":"k","token":` + tokenJSON + `,"writer":"` + session +
+				`","n":"9007199254740993","data":"AAH/","context":"1.AA","confirm":"CONFIRMATION_ALL","read_token":` +
+				tokenJSON + `}`,
 			want: &coorddv1.PutCheckpointRequest{
-				Lease: "a/b", Key: "k", Token: token, Writer: session, N: 1<<53 + 1, Data: []byte{0, 1, 255}, Context: "1.AA", Confirm: coorddv1.Confirmation_CONFIRMATION_ALL, ReadToken: token,
+				Lease: "a/b", Key: "k", Token: token, Writer: session, N: 1<<53 + 1, Data: []byte{0, 1, 255},
+				Context: "1.AA", Confirm: coorddv1.Confirmation_CONFIRMATION_ALL, ReadToken: token,
 			},
-			response:     &coorddv1.PutCheckpointResponse{Receipt: &coorddv1.Receipt{Dot: "a:1", Context: "1.BB", Confirmed: coorddv1.Confirmation_CONFIRMATION_ALL, Missing: []string{"n2"}}},
+			response: &coorddv1.PutCheckpointResponse{
+				Receipt: &coorddv1.Receipt{
+					Dot: "a:1", Context: "1.BB", Confirmed: coorddv1.Confirmation_CONFIRMATION_ALL,
+					Missing: []string{"n2"},
+				},
+			},
 			responseJSON: `{"receipt":{"dot":"a:1","context":"1.BB","confirmed":"CONFIRMATION_ALL","missing":["n2"]}}`,
 		},
 		{
-			name: "delete a checkpoint", method: "POST", path: "/v1/checkpoint/put", body: `{"lease":"a","key":"k","token":"1","writer":"` + session + `","n":1,"delete":true}`,
-			want:     &coorddv1.PutCheckpointRequest{Lease: "a", Key: "k", Token: 1, Writer: session, N: 1, Delete: true},
+			name: "delete a checkpoint", method: "POST", path: "/v1/checkpoint/put",
+			body: `{"lease":"a","key":"k","token":"1","writer":"` + session + `","n":1,"delete":true}`,
+			want: &coorddv1.PutCheckpointRequest{
+				Lease: "a", Key: "k", Token: 1, Writer: session, N: 1, Delete: true,
+			},
 			response: &coorddv1.PutCheckpointResponse{}, responseJSON: `{"receipt":null}`,
 		},
 		{
 			name: "get checkpoint", method: "GET", path: "/v1/checkpoint?lease=a%2Fb&key=k&complete=true&seen=1.AA",
 			want: &coorddv1.GetCheckpointRequest{Lease: "a/b", Key: "k", Complete: true, Seen: "1.AA"},
 			response: &coorddv1.GetCheckpointResponse{Complete: true, Checkpoint: &coorddv1.Checkpoint{
-				Lease: "a/b", Key: "k", Context: "1.BB", N: 7, Winner: &coorddv1.CheckpointVersion{Dot: "a:1", Token: token, Writer: session, N: 7, Data: []byte("x"), Bytes: 1, Node: "n1", Site: "aws", AtUnixMs: 1767225600000},
+				Lease: "a/b", Key: "k", Context: "1.BB", N: 7,
+				Winner: &coorddv1.CheckpointVersion{
+					Dot: "a:1", Token: token, Writer: session, N: 7, Data: []byte("x"), Bytes: 1, Node: "n1",
+					Site: "aws", AtUnixMs: 1767225600000,
+				},
 				Others: []*coorddv1.CheckpointVersion{{Dot: "b:1", Deleted: true}},
 			}},
-			responseJSON: `{"checkpoint":{"lease":"a/b","key":"k","winner":{"dot":"a:1","token":` + tokenJSON + `,"writer":"` + session + `","n":"7","deleted":false,"data":"eA==","bytes":1,"node":"n1","site":"aws","at_unix_ms":"1767225600000"},` +
+			responseJSON: `{"checkpoint":{"lease":"a/b","key":"k","winner":{"dot":"a:1","token":` + tokenJSON +
+				`,"writer":"` + session +
+				`","n":"7","deleted":false,"data":"eA==","bytes":1,"node":"n1","site":"aws","at_unix_ms":"1767225600000"},` +
 				`"others":[{"dot":"b:1","token":"0","writer":"","n":"0","deleted":true,"data":"","bytes":0,"node":"","site":"","at_unix_ms":"0"}],"context":"1.BB","n":"7"},"complete":true,"missing":[],"lost":false}`,
 		},
 		{
-			name: "list checkpoints", method: "GET", path: "/v1/checkpoints?prefix=a%2F&after_lease=a%2Fb&after_key=k&limit=10&deleted=true",
-			want:         &coorddv1.ListCheckpointsRequest{Prefix: "a/", AfterLease: "a/b", AfterKey: "k", Limit: 10, Deleted: true},
+			name: "list checkpoints", method: "GET",
+			path: "/v1/checkpoints?prefix=a%2F&after_lease=a%2Fb&after_key=k&limit=10&deleted=true",
+			want: &coorddv1.ListCheckpointsRequest{
+				Prefix: "a/", AfterLease: "a/b", AfterKey: "k", Limit: 10, Deleted: true,
+			},
 			response:     &coorddv1.ListCheckpointsResponse{NextLease: "a/z", NextKey: "k"},
 			responseJSON: `{"checkpoints":[],"next_lease":"a/z","next_key":"k"}`,
 		},
 		{
-			name: "resolve", method: "POST", path: "/v1/checkpoint/resolve", body: `{"lease":"a","key":"k","drop":["a:1","b:2"],"confirm":"CONFIRMATION_LOCAL"}`,
-			want:     &coorddv1.ResolveCheckpointRequest{Lease: "a", Key: "k", Drop: []string{"a:1", "b:2"}, Confirm: coorddv1.Confirmation_CONFIRMATION_LOCAL},
+			name: "resolve", method: "POST", path: "/v1/checkpoint/resolve",
+			body: `{"lease":"a","key":"k","drop":["a:1","b:2"],"confirm":"CONFIRMATION_LOCAL"}`,
+			want: &coorddv1.ResolveCheckpointRequest{
+				Lease: "a", Key: "k", Drop: []string{"a:1", "b:2"}, Confirm: coorddv1.Confirmation_CONFIRMATION_LOCAL,
+			},
 			response: &coorddv1.ResolveCheckpointResponse{}, responseJSON: `{"receipt":null}`,
 		},
 		{
@@ -258,21 +328,36 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 		},
 		{
 			name: "publish", method: "POST", path: "/v1/publish",
-			body:         `{"topic":"stock","payload":"AAH/","after":"1.AA","publisher":"` + session + `","count":"3","confirm":"CONFIRMATION_TWO_SITES"}`,
-			want:         &coorddv1.PublishRequest{Topic: "stock", Payload: []byte{0, 1, 255}, After: "1.AA", Publisher: session, Count: 3, Confirm: coorddv1.Confirmation_CONFIRMATION_TWO_SITES},
-			response:     &coorddv1.PublishResponse{Id: "a:1", Position: "1.BB", Confirmed: coorddv1.Confirmation_CONFIRMATION_TWO_SITES},
+			body: `{"topic":"stock","payload":"AAH/","after":"1.AA","publisher":"` + session +
+				`","count":"3","confirm":"CONFIRMATION_TWO_SITES"}`,
+			want: &coorddv1.PublishRequest{
+				Topic: "stock", Payload: []byte{0, 1, 255}, After: "1.AA", Publisher: session, Count: 3,
+				Confirm: coorddv1.Confirmation_CONFIRMATION_TWO_SITES,
+			},
+			response: &coorddv1.PublishResponse{
+				Id: "a:1", Position: "1.BB", Confirmed: coorddv1.Confirmation_CONFIRMATION_TWO_SITES,
+			},
 			responseJSON: `{"id":"a:1","position":"1.BB","confirmed":"CONFIRMATION_TWO_SITES","missing":[]}`,
 		},
 		{
 			name: "subscribe", method: "GET", path: "/v1/subscribe?topic=stock&from=1.AA&follow=true",
-			want:     &coorddv1.SubscribeRequest{Topic: "stock", From: "1.AA", Follow: true},
-			response: &coorddv1.SubscribeResponse{Position: "1.BB", Message: &coorddv1.Message{Id: "a:1", After: "1.AA", Payload: []byte("x"), Publisher: session, Count: 3, Node: "n1", Site: "aws", AtUnixMs: 1767225600000}},
-			responseJSON: `{"result":{"position":"1.BB","message":{"id":"a:1","after":"1.AA","payload":"eA==","publisher":"` + session + `","count":"3","node":"n1","site":"aws","at_unix_ms":"1767225600000"},` +
+			want: &coorddv1.SubscribeRequest{Topic: "stock", From: "1.AA", Follow: true},
+			response: &coorddv1.SubscribeResponse{
+				Position: "1.BB", Message: &coorddv1.Message{
+					Id: "a:1", After: "1.AA", Payload: []byte("x"), Publisher: session, Count: 3, Node: "n1",
+					Site: "aws", AtUnixMs: 1767225600000,
+				},
+			},
+			responseJSON: `{"result":{"position":"1.BB","message":{"id":"a:1","after":"1.AA","payload":"eA==","publisher":"` +
+				session + `","count":"3","node":"n1","site":"aws","at_unix_ms":"1767225600000"},` +
 				`"missed":null}}`,
 		},
 		{
-			name: "list topics", method: "GET", path: "/v1/topics?prefix=st", want: &coorddv1.ListTopicsRequest{Prefix: "st"},
-			response:     &coorddv1.ListTopicsResponse{Topics: []*coorddv1.TopicStatus{{Topic: "stock", Messages: 1 << 60, Bytes: 7, Position: "1.BB"}}},
+			name: "list topics", method: "GET", path: "/v1/topics?prefix=st",
+			want: &coorddv1.ListTopicsRequest{Prefix: "st"},
+			response: &coorddv1.ListTopicsResponse{
+				Topics: []*coorddv1.TopicStatus{{Topic: "stock", Messages: 1 << 60, Bytes: 7, Position: "1.BB"}},
+			},
 			responseJSON: `{"topics":[{"topic":"stock","messages":"1152921504606846976","bytes":"7","position":"1.BB"}]}`,
 		},
 	} {
@@ -290,13 +375,16 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			if strings.HasPrefix(tt.responseJSON, `{"result"`) {
 				kind = "application/x-ndjson"
 			}
-			for name, want := range map[string]string{"Content-Type": kind, "Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"} {
+			for name, want := range map[string]string{
+				"Content-Type": kind, "Cache-Control": "no-store", "X-Content-Type-Options": "nosniff",
+			} {
 				if got := resp.Header.Values(name); !slices.Equal(got, []string{want}) {
 					t.Errorf("%s: got %q, want %q", name, got, want)
 				}
 			}
 			for name := range resp.Header {
-				if strings.HasPrefix(name, "Grpc-") || strings.HasPrefix(name, "Access-Control-") || name == "Content-Encoding" {
+				if strings.HasPrefix(name, "Grpc-") || strings.HasPrefix(name, "Access-Control-") ||
+					name == "Content-Encoding" {
 					t.Errorf("the response has the header %s: %q", name, resp.Header[name])
 				}
 			}
@@ -309,8 +397,10 @@ func TestRequestHeadersAreIgnored(t *testing.T) {
 	s := serve(t, recording(&got))
 	r := s.request(t, "POST", "/v1/acquire", `{"name":"a"}`)
 	for name, value := range map[string]string{
-		"Grpc-Timeout": "nonsense", "Grpc-Metadata-X": "y", "X-HTTP-Method-Override": "GET", "TE": "trailers", "Accept-Encoding": "gzip",
-		"Accept": "text/html", "Authorization": "Bearer \x80", "X-Forwarded-Host": "example.com", "Content-Type": `application/json; charset=utf-8`,
+		"Grpc-Timeout": "nonsense", "Grpc-Metadata-X": "y", "X-HTTP-Method-Override": "GET", "TE": "trailers",
+		"Accept-Encoding": "gzip",
+		"Accept":          "text/html", "Authorization": "Bearer \x80", "X-Forwarded-Host": "example.com",
+		"Content-Type": `application/json; charset=utf-8`,
 	} {
 		r.Header.Set(name, value)
 	}
@@ -338,9 +428,12 @@ func TestOpenAPIListsEveryCall(t *testing.T) {
 		t.Fatal(err)
 	}
 	calls := map[string]string{
-		"/v1/acquire": "post", "/v1/withdraw": "post", "/v1/renew": "post", "/v1/reclaim": "post", "/v1/release": "post", "/v1/transfer": "post",
-		"/v1/lease": "get", "/v1/leases": "get", "/v1/queue": "get", "/v1/check": "get", "/v1/watch": "get", "/v1/status": "get",
-		"/v1/checkpoint/put": "post", "/v1/checkpoint": "get", "/v1/checkpoints": "get", "/v1/checkpoints/watch": "get", "/v1/checkpoint/resolve": "post",
+		"/v1/acquire": "post", "/v1/withdraw": "post", "/v1/renew": "post", "/v1/reclaim": "post",
+		"/v1/release": "post", "/v1/transfer": "post",
+		"/v1/lease": "get", "/v1/leases": "get", "/v1/queue": "get", "/v1/check": "get", "/v1/watch": "get",
+		"/v1/status":         "get",
+		"/v1/checkpoint/put": "post", "/v1/checkpoint": "get", "/v1/checkpoints": "get",
+		"/v1/checkpoints/watch": "get", "/v1/checkpoint/resolve": "post",
 		"/v1/publish": "post", "/v1/subscribe": "get", "/v1/topics": "get",
 		"/v1/run/start": "post", "/v1/run/finish": "post", "/v1/runs": "get", "/v1/run/clear": "post",
 		"/v1/job/schedule": "post", "/v1/jobs": "get", "/v1/job/remove": "post",

@@ -28,7 +28,9 @@ func newClient(conn *grpc.ClientConn, cfg Config) client {
 // Acquire calls the service directly. The in-memory connection could lose a grant if the HTTP
 // client disconnected at that moment, leaving an orphan. With a direct call, either the service
 // sees the disconnect or the grant is written to the client.
-func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption) (*coorddv1.AcquireResponse, error) {
+func (c client) Acquire(
+	ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption,
+) (*coorddv1.AcquireResponse, error) {
 	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: coorddv1.Coordd_Acquire_FullMethodName}
 	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
 		if err := server.Authorize(ctx, r); err != nil {
@@ -47,20 +49,26 @@ func (c client) Acquire(ctx context.Context, r *coorddv1.AcquireRequest, _ ...gr
 }
 
 // Watch waits for the first response, so that a rejection gets an HTTP error status instead of 200.
-func (c client) Watch(ctx context.Context, r *coorddv1.WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
+func (c client) Watch(
+	ctx context.Context, r *coorddv1.WatchRequest, opts ...grpc.CallOption,
+) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
 	return peek(c.CoorddClient.Watch(ctx, r, opts...))
 }
 
 // checkpointClient and topicClient do the same for their streams.
 type checkpointClient struct{ coorddv1.CheckpointsClient }
 
-func (c checkpointClient) WatchCheckpoints(ctx context.Context, r *coorddv1.WatchCheckpointsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
+func (c checkpointClient) WatchCheckpoints(
+	ctx context.Context, r *coorddv1.WatchCheckpointsRequest, opts ...grpc.CallOption,
+) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
 	return peek(c.CheckpointsClient.WatchCheckpoints(ctx, r, opts...))
 }
 
 type topicClient struct{ coorddv1.TopicsClient }
 
-func (c topicClient) Subscribe(ctx context.Context, r *coorddv1.SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
+func (c topicClient) Subscribe(
+	ctx context.Context, r *coorddv1.SubscribeRequest, opts ...grpc.CallOption,
+) (grpc.ServerStreamingClient[coorddv1.SubscribeResponse], error) {
 	return peek(c.TopicsClient.Subscribe(ctx, r, opts...))
 }
 

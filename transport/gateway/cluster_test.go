@@ -41,11 +41,13 @@ type cluster struct {
 	putCheckpoint     func(context.Context, *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error)
 	getCheckpoint     func(context.Context, *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error)
 	listCheckpoints   func(context.Context, *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error)
-	resolveCheckpoint func(context.Context, *coorddv1.ResolveCheckpointRequest) (*coorddv1.ResolveCheckpointResponse, error)
-	watchCheckpoints  func(*coorddv1.WatchCheckpointsRequest, checkpointStream) error
-	publish           func(context.Context, *coorddv1.PublishRequest) (*coorddv1.PublishResponse, error)
-	subscribe         func(*coorddv1.SubscribeRequest, messageStream) error
-	listTopics        func(context.Context, *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error)
+	resolveCheckpoint func(
+		context.Context, *coorddv1.ResolveCheckpointRequest,
+	) (*coorddv1.ResolveCheckpointResponse, error)
+	watchCheckpoints func(*coorddv1.WatchCheckpointsRequest, checkpointStream) error
+	publish          func(context.Context, *coorddv1.PublishRequest) (*coorddv1.PublishResponse, error)
+	subscribe        func(*coorddv1.SubscribeRequest, messageStream) error
+	listTopics       func(context.Context, *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error)
 }
 
 type (
@@ -116,19 +118,27 @@ func (c *cluster) Watch(r *coorddv1.WatchRequest, stream watchStream) error {
 	return context.Cause(stream.Context())
 }
 
-func (c *cluster) PutCheckpoint(ctx context.Context, r *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
+func (c *cluster) PutCheckpoint(
+	ctx context.Context, r *coorddv1.PutCheckpointRequest,
+) (*coorddv1.PutCheckpointResponse, error) {
 	return call(ctx, c.putCheckpoint, r)
 }
 
-func (c *cluster) GetCheckpoint(ctx context.Context, r *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
+func (c *cluster) GetCheckpoint(
+	ctx context.Context, r *coorddv1.GetCheckpointRequest,
+) (*coorddv1.GetCheckpointResponse, error) {
 	return call(ctx, c.getCheckpoint, r)
 }
 
-func (c *cluster) ListCheckpoints(ctx context.Context, r *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
+func (c *cluster) ListCheckpoints(
+	ctx context.Context, r *coorddv1.ListCheckpointsRequest,
+) (*coorddv1.ListCheckpointsResponse, error) {
 	return call(ctx, c.listCheckpoints, r)
 }
 
-func (c *cluster) ResolveCheckpoint(ctx context.Context, r *coorddv1.ResolveCheckpointRequest) (*coorddv1.ResolveCheckpointResponse, error) {
+func (c *cluster) ResolveCheckpoint(
+	ctx context.Context, r *coorddv1.ResolveCheckpointRequest,
+) (*coorddv1.ResolveCheckpointResponse, error) {
 	return call(ctx, c.resolveCheckpoint, r)
 }
 
@@ -149,7 +159,9 @@ func (c *cluster) ListTopics(ctx context.Context, r *coorddv1.ListTopicsRequest)
 }
 
 // callStream is call for streams.
-func callStream[Q, R any](f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, stream grpc.ServerStreamingServer[R]) error {
+func callStream[Q, R any](
+	f func(*Q, grpc.ServerStreamingServer[R]) error, r *Q, stream grpc.ServerStreamingServer[R],
+) error {
 	if f != nil {
 		return f(r, stream)
 	}
@@ -186,7 +198,10 @@ func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Confi
 func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
 	log := new(lockedBuffer)
-	cfg := gateway.Config{Listener: l, Cluster: c, Ready: func(context.Context) error { return nil }, Log: slog.New(slog.NewTextHandler(log, nil))}
+	cfg := gateway.Config{
+		Listener: l, Cluster: c, Ready: func(context.Context) error { return nil },
+		Log: slog.New(slog.NewTextHandler(log, nil)),
+	}
 	if cs, ok := c.(coorddv1.CheckpointsServer); ok {
 		cfg.Checkpoints = cs
 	}
@@ -201,7 +216,10 @@ func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...f
 		t.Fatal(err)
 	}
 	transport := new(http.Transport)
-	s := &testServer{Server: g, addr: l.Addr().String(), url: "http://" + l.Addr().String(), client: &http.Client{Transport: transport}, log: log}
+	s := &testServer{
+		Server: g, addr: l.Addr().String(), url: "http://" + l.Addr().String(),
+		client: &http.Client{Transport: transport}, log: log,
+	}
 	var once sync.Once
 	s.stop = func() {
 		once.Do(func() {
@@ -276,7 +294,8 @@ func parseError(t testing.TB, body string) failure {
 	var f struct{ Error *failure }
 	d := json.NewDecoder(strings.NewReader(body))
 	d.DisallowUnknownFields()
-	if err := d.Decode(&f); err != nil || f.Error == nil || f.Error.Code == "" || f.Error.Message == "" || f.Error.Details == nil || d.More() {
+	if err := d.Decode(&f); err != nil || f.Error == nil || f.Error.Code == "" || f.Error.Message == "" ||
+		f.Error.Details == nil || d.More() {
 		t.Fatalf("got %q (%v), want an error with code, message and details", body, err)
 	}
 	return *f.Error

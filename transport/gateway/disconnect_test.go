@@ -37,12 +37,17 @@ func hanging(started, ended chan<- string) *cluster {
 			return err
 		},
 
-		putCheckpoint:     hang[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse]("checkpoint/put", started, ended),
-		getCheckpoint:     hang[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse]("checkpoint?", started, ended),
-		listCheckpoints:   hang[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse]("checkpoints", started, ended),
-		resolveCheckpoint: hang[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse]("resolve", started, ended),
+		putCheckpoint: hang[coorddv1.PutCheckpointRequest, coorddv1.PutCheckpointResponse]("checkpoint/put",
+			started, ended),
+		getCheckpoint: hang[coorddv1.GetCheckpointRequest, coorddv1.GetCheckpointResponse]("checkpoint?",
+			started, ended),
+		listCheckpoints: hang[coorddv1.ListCheckpointsRequest, coorddv1.ListCheckpointsResponse]("checkpoints",
+			started, ended),
+		resolveCheckpoint: hang[coorddv1.ResolveCheckpointRequest, coorddv1.ResolveCheckpointResponse]("resolve",
+			started, ended),
 		watchCheckpoints: func(r *coorddv1.WatchCheckpointsRequest, stream checkpointStream) error {
-			_, err := hang[coorddv1.WatchCheckpointsRequest, coorddv1.WatchCheckpointsResponse]("checkpoints/watch", started, ended)(stream.Context(), r)
+			_, err := hang[coorddv1.WatchCheckpointsRequest, coorddv1.WatchCheckpointsResponse]("checkpoints/watch",
+				started, ended)(stream.Context(), r)
 			return err
 		},
 		publish: hang[coorddv1.PublishRequest, coorddv1.PublishResponse]("publish", started, ended),
@@ -52,7 +57,8 @@ func hanging(started, ended chan<- string) *cluster {
 					return err
 				}
 			}
-			_, err := hang[coorddv1.SubscribeRequest, coorddv1.SubscribeResponse]("subscribe", started, ended)(stream.Context(), r)
+			_, err := hang[coorddv1.SubscribeRequest, coorddv1.SubscribeResponse]("subscribe", started,
+				ended)(stream.Context(), r)
 			return err
 		},
 		listTopics: hang[coorddv1.ListTopicsRequest, coorddv1.ListTopicsResponse]("topics", started, ended),
@@ -98,7 +104,8 @@ func TestDisconnectCancelsEveryCall(t *testing.T) {
 		"reset":       func(c *net.TCPConn) { c.SetLinger(0); c.Close() },
 		"half-closed": func(c *net.TCPConn) { c.CloseWrite() },
 	} {
-		for _, call := range append(everyCall, "GET /v1/watch?revision=1", "GET /v1/watch?revision=100", "EVENTS /v1/subscribe?from=x") {
+		for _, call := range append(everyCall,
+			"GET /v1/watch?revision=1", "GET /v1/watch?revision=100", "EVENTS /v1/subscribe?from=x") {
 			method, path, _ := strings.Cut(call, " ")
 			conn := s.raw(t, method, path, "{}")
 			name := within(t, call, started)
@@ -118,15 +125,16 @@ func TestDisconnectCancelsEveryCall(t *testing.T) {
 func TestGrantIsWrittenUnlessServiceSawDisconnect(t *testing.T) {
 	granted := make(chan bool, 1)
 	started := make(chan struct{}, 1)
-	s := serve(t, &cluster{acquire: func(ctx context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
-		started <- struct{}{}
-		for range r.WaitMs {
-			runtime.Gosched()
-		}
-		err := ctx.Err()
-		granted <- err == nil
-		return &coorddv1.AcquireResponse{Name: r.Name}, err
-	}})
+	s := serve(t,
+		&cluster{acquire: func(ctx context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
+			started <- struct{}{}
+			for range r.WaitMs {
+				runtime.Gosched()
+			}
+			err := ctx.Err()
+			granted <- err == nil
+			return &coorddv1.AcquireResponse{Name: r.Name}, err
+		}})
 	connected := 0
 	for i := range 1000 {
 		conn := s.raw(t, "POST", "/v1/acquire", fmt.Sprintf(`{"wait_ms": %d}`, i%50))
@@ -152,7 +160,8 @@ func TestGrantIsWrittenUnlessServiceSawDisconnect(t *testing.T) {
 
 func TestPartialRequestIsNotForwarded(t *testing.T) {
 	s := serve(t, unusedCluster(t))
-	const request = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n{\"name\":\"a\"}"
+	const request = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
+		"Content-Length: 12\r\n\r\n{\"name\":\"a\"}"
 	for n := 1; n < len(request); n++ {
 		conn, err := net.Dial("tcp", s.addr)
 		if err != nil {

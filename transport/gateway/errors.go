@@ -81,7 +81,9 @@ func reject(w http.ResponseWriter, status int, err error) {
 }
 
 // handleError responds with an error from a call or from grpc-gateway itself.
-func handleError(ctx context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
+func handleError(
+	ctx context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error,
+) {
 	st := status.Convert(canceledError(ctx, r.Method, err))
 	s := toStatus(st)
 	if st.Code() == codes.InvalidArgument && len(st.Details()) == 0 { // a parse error from grpc-gateway
@@ -120,7 +122,8 @@ func handleStreamError(ctx context.Context, err error) *status.Status {
 // credentials ended. A write's outcome is unknown.
 func canceledError(ctx context.Context, method string, err error) error {
 	cause := context.Cause(ctx)
-	if status.Code(err) != codes.Canceled || !errors.Is(cause, leases.ErrUnavailable) && !errors.Is(cause, leases.ErrUnauthenticated) {
+	if status.Code(err) != codes.Canceled || !errors.Is(cause, leases.ErrUnavailable) &&
+		!errors.Is(cause, leases.ErrUnauthenticated) {
 		return err
 	}
 	if method == http.MethodGet {

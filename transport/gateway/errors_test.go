@@ -60,9 +60,12 @@ func failCall[Q, R any](err func() error) func(context.Context, *Q) (*R, error) 
 
 // everyCall lists the method and path of each call. EVENTS is a GET for server-sent events.
 var everyCall = []string{
-	"POST /v1/acquire", "POST /v1/withdraw", "POST /v1/renew", "POST /v1/reclaim", "POST /v1/release", "POST /v1/transfer",
-	"GET /v1/lease?name=a", "GET /v1/leases", "GET /v1/queue?name=a", "GET /v1/check?name=a&token=1", "GET /v1/watch", "GET /v1/status",
-	"POST /v1/checkpoint/put", "GET /v1/checkpoint?lease=a&key=b", "GET /v1/checkpoints", "GET /v1/checkpoints/watch", "POST /v1/checkpoint/resolve",
+	"POST /v1/acquire", "POST /v1/withdraw", "POST /v1/renew", "POST /v1/reclaim", "POST /v1/release",
+	"POST /v1/transfer",
+	"GET /v1/lease?name=a", "GET /v1/leases", "GET /v1/queue?name=a", "GET /v1/check?name=a&token=1", "GET /v1/watch",
+	"GET /v1/status",
+	"POST /v1/checkpoint/put", "GET /v1/checkpoint?lease=a&key=b", "GET /v1/checkpoints", "GET /v1/checkpoints/watch",
+	"POST /v1/checkpoint/resolve",
 	"POST /v1/publish", "GET /v1/subscribe?topic=a", "GET /v1/topics",
 	"EVENTS /v1/subscribe?topic=a",
 }
@@ -107,7 +110,9 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 			t.Errorf("%s has no HTTP status", name)
 			continue
 		}
-		st, err := status.New(codes.Unknown, "of gRPC").WithDetails(&coorddv1.Status{Code: code, Reason: "why <it> is\nso"})
+		st, err := status.New(codes.Unknown, "of gRPC").WithDetails(
+			&coorddv1.Status{Code: code, Reason: "why <it> is\nso"},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -149,7 +154,10 @@ func TestErrorsHaveDetails(t *testing.T) {
 		details map[string]any
 	}{
 		{
-			&leases.HeldError{Name: "a", Holder: owner, Since: time.UnixMilli(1767225600000), MaxRemaining: 1500 * time.Microsecond, Waiters: 2},
+			&leases.HeldError{
+				Name: "a", Holder: owner, Since: time.UnixMilli(1767225600000),
+				MaxRemaining: 1500 * time.Microsecond, Waiters: 2,
+			},
 			409, "HELD",
 			map[string]any{
 				"name": "a", "owner": map[string]any{"label": "billing", "site": "", "host": "host7", "pid": 12.0},
@@ -160,27 +168,63 @@ func TestErrorsHaveDetails(t *testing.T) {
 			&leases.NotHeldError{Name: "a", Token: tokens.Max, Reason: leases.ReasonBroken}, 404, "NOT_HELD",
 			map[string]any{"name": "a", "token": "9007199254740991", "reason": "END_REASON_BROKEN", "next_token": "0"},
 		},
-		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": ""}},
-		{&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420", Domain: "@a"}, 503, "NOT_LEADER", map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": "@a"}},
-		{&leases.InvalidError{Field: "ttl_ms", Value: "1", Want: "more"}, 400, "INVALID", map[string]any{"field": "ttl_ms", "value": "1", "expected": "more"}},
-		{&leases.ExhaustedError{Resource: "waiters", Limit: 7, Flag: "--max-waiters"}, 429, "EXHAUSTED", map[string]any{"resource": "waiters", "limit": "7", "flag": "--max-waiters"}},
 		{
-			&leases.MissedError{From: leases.Position{Epoch: 1, Revision: 2}, Oldest: leases.Position{Epoch: 1, Revision: 5}, Newest: leases.Position{Epoch: 1, Revision: 9}},
+			&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420"}, 503, "NOT_LEADER",
+			map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": ""},
+		},
+		{
+			&leases.NotLeaderError{Node: "n1", Leader: "10.0.0.1:7420", Domain: "@a"}, 503, "NOT_LEADER",
+			map[string]any{"node": "n1", "leader": "10.0.0.1:7420", "domain": "@a"},
+		},
+		{
+			&leases.InvalidError{Field: "ttl_ms", Value: "1", Want: "more"}, 400, "INVALID",
+			map[string]any{"field": "ttl_ms", "value": "1", "expected": "more"},
+		},
+		{
+			&leases.ExhaustedError{Resource: "waiters", Limit: 7, Flag: "--max-waiters"}, 429, "EXHAUSTED",
+			map[string]any{"resource": "waiters", "limit": "7", "flag": "--max-waiters"},
+		},
+		{
+			&leases.MissedError{
+				From: leases.Position{Epoch: 1, Revision: 2}, Oldest: leases.Position{Epoch: 1, Revision: 5},
+				Newest: leases.Position{Epoch: 1, Revision: 9},
+			},
 			410, "MISSED",
 			map[string]any{
-				"from": map[string]any{"epoch": 1.0, "revision": "2"}, "oldest": map[string]any{"epoch": 1.0, "revision": "5"}, "newest": map[string]any{"epoch": 1.0, "revision": "9"},
+				"from":   map[string]any{"epoch": 1.0, "revision": "2"},
+				"oldest": map[string]any{"epoch": 1.0, "revision": "5"},
+				"newest": map[string]any{"epoch": 1.0, "revision": "9"},
 			},
 		},
-		{&leases.GraceError{Epoch: 2, Remaining: 4001 * time.Millisecond}, 503, "GRACE", map[string]any{"epoch": 2.0, "grace_remaining_ms": 4001.0}},
-		{&checkpoints.StaleError{Lease: "a", Token: 5, Known: 7}, 409, "STALE", map[string]any{"lease": "a", "token": "5", "known": "7"}},
 		{
-			&peers.UnconfirmedError{Receipt: peers.Receipt{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: 2}, Confirmed: peers.Local, Missing: []string{"n2"}}}, 504, "UNCONFIRMED",
-			map[string]any{"dot": "01" + strings.Repeat("0", 30) + ":2", "context": "", "confirmed": 1.0, "missing": []any{"n2"}},
+			&leases.GraceError{Epoch: 2, Remaining: 4001 * time.Millisecond}, 503, "GRACE",
+			map[string]any{"epoch": 2.0, "grace_remaining_ms": 4001.0},
 		},
-		{&checkpoints.IncompleteError{Missing: []string{"n2"}}, 503, "INCOMPLETE", map[string]any{"missing": []any{"n2"}}},
+		{
+			&checkpoints.StaleError{Lease: "a", Token: 5, Known: 7}, 409, "STALE",
+			map[string]any{"lease": "a", "token": "5", "known": "7"},
+		},
+		{
+			&peers.UnconfirmedError{
+				Receipt: peers.Receipt{
+					Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: 2}, Confirmed: peers.Local,
+					Missing: []string{"n2"},
+				},
+			}, 504, "UNCONFIRMED",
+			map[string]any{
+				"dot": "01" + strings.Repeat("0", 30) + ":2", "context": "", "confirmed": 1.0, "missing": []any{"n2"},
+			},
+		},
+		{
+			&checkpoints.IncompleteError{Missing: []string{"n2"}}, 503, "INCOMPLETE",
+			map[string]any{"missing": []any{"n2"}},
+		},
 		{&peers.BehindError{}, 503, "BEHIND", map[string]any{"missing": []any{}}},
 		{leases.ErrNoQuorum, 503, "NO_QUORUM", map[string]any{}},
-		{fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, leases.ErrUnavailable), 504, "UNKNOWN_OUTCOME", map[string]any{}},
+		{
+			fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, leases.ErrUnavailable), 504, "UNKNOWN_OUTCOME",
+			map[string]any{},
+		},
 		{errors.New("a fault"), 500, "INTERNAL", map[string]any{}},
 		{errs.Errorf(leases.CauseNoIssuerKeys, "no keys; see the log"), 503, "UNAVAILABLE", map[string]any{}},
 		{fmt.Errorf("%w: no details", leases.ErrInvalid), 400, "INVALID", map[string]any{}},
@@ -189,7 +233,8 @@ func TestErrorsHaveDetails(t *testing.T) {
 		for _, call := range everyCall {
 			got, body := s.sendJSON(t, call)
 			f := parseError(t, body)
-			if got != tt.status || f.Code != tt.code || !reflect.DeepEqual(f.Details, tt.details) || f.Message != tt.err.Error() {
+			if got != tt.status || f.Code != tt.code || !reflect.DeepEqual(f.Details, tt.details) ||
+				f.Message != tt.err.Error() {
 				t.Errorf("%v, %s: got %d %+v, want %d %s %v", tt.err, call, got, f, tt.status, tt.code, tt.details)
 			}
 			cause, _ := errors.AsType[leases.Cause](tt.err)
@@ -220,7 +265,8 @@ func TestRetryAfterIsSetOnlyForAcquiresInGracePeriod(t *testing.T) {
 				want = tt.want
 			}
 			resp, _ := s.send(t, call)
-			if got := strings.Join(resp.Header.Values("Retry-After"), ", "); resp.StatusCode != http.StatusServiceUnavailable || got != want {
+			if got := strings.Join(resp.Header.Values("Retry-After"),
+				", "); resp.StatusCode != http.StatusServiceUnavailable || got != want {
 				t.Errorf("%v, %s: got %d and Retry-After %q, want 503 and %q", tt.err, call, resp.StatusCode, got, want)
 			}
 		}
@@ -255,7 +301,8 @@ func TestPanicsAreErrors(t *testing.T) {
 	s := serve(t, failing(func() error { panic("ouch") }))
 	for _, call := range everyCall {
 		got, body := s.sendJSON(t, call)
-		if f := parseError(t, body); got != http.StatusInternalServerError || f.Code != "INTERNAL" || !strings.Contains(f.Message, "ouch") {
+		if f := parseError(t, body); got != http.StatusInternalServerError || f.Code != "INTERNAL" ||
+			!strings.Contains(f.Message, "ouch") {
 			t.Errorf("%s: got %d %+v, want 500 and the panic value", call, got, f)
 		}
 	}

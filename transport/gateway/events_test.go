@@ -66,19 +66,27 @@ func TestSubscriptionStreamsServerSentEvents(t *testing.T) {
 	if want := (&coorddv1.SubscribeRequest{Topic: "stock", Follow: true}); !proto.Equal(got, want) {
 		t.Errorf("the cluster got %v, want %v", got, want)
 	}
-	responses <- &coorddv1.SubscribeResponse{Position: "1.AA", Message: &coorddv1.Message{Id: "a:1", After: "x\r\n\r\nevent: y", Payload: []byte("x\n\nid: 7"), Node: "\u2028"}}
+	responses <- &coorddv1.SubscribeResponse{
+		Position: "1.AA", Message: &coorddv1.Message{
+			Id: "a:1", After: "x\r\n\r\nevent: y", Payload: []byte("x\n\nid: 7"), Node: "\u2028",
+		},
+	}
 	e := w.event(t)
 	var m struct{ ID, After, Node, Payload string }
-	if err := json.Unmarshal([]byte(e.data), &m); err != nil || e.id != "1.AA" || e.kind != "message" || m.ID != "a:1" || m.After != "x\r\n\r\nevent: y" || m.Node != "\u2028" {
+	if err := json.Unmarshal([]byte(e.data), &m); err != nil || e.id != "1.AA" || e.kind != "message" ||
+		m.ID != "a:1" || m.After != "x\r\n\r\nevent: y" || m.Node != "\u2028" {
 		t.Errorf("got %+v (%v), want the message, and the position after it", e, err)
 	}
-	responses <- &coorddv1.SubscribeResponse{Position: "1.BB", Missed: &coorddv1.MissedRange{Range: "1.AA", Messages: 3}}
+	responses <- &coorddv1.SubscribeResponse{
+		Position: "1.BB", Missed: &coorddv1.MissedRange{Range: "1.AA", Messages: 3},
+	}
 	if e := w.event(t); e != (event{"1.BB", "missed", `{"range":"1.AA","messages":"3"}`}) {
 		t.Errorf("got %+v, want a missed event", e)
 	}
 	close(responses)
 	e = w.event(t)
-	if f := parseError(t, e.data); e.id != "" || e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "n1 is\nstopping") {
+	if f := parseError(t, e.data); e.id != "" || e.kind != "error" || f.Code != "UNAVAILABLE" ||
+		!strings.Contains(f.Message, "n1 is\nstopping") {
 		t.Errorf("got %+v, want the error, and no position", e)
 	}
 	w.ended(t)
@@ -141,12 +149,14 @@ func TestEventsRequireAcceptHeader(t *testing.T) {
 		return stream.Send(&coorddv1.SubscribeResponse{})
 	}})
 	for accept, events := range map[string]bool{
-		"": false, "*/*": false, "application/json": false, "application/x-ndjson": false, "text/event-stream": true, "application/json, text/event-stream;q=0.5": true,
+		"": false, "*/*": false, "application/json": false, "application/x-ndjson": false, "text/event-stream": true,
+		"application/json, text/event-stream;q=0.5": true,
 	} {
 		r := s.request(t, "GET", "/v1/subscribe?topic=a", "")
 		r.Header.Set("Accept", accept)
 		resp, body := s.do(t, r)
-		if got := resp.Header.Get("Content-Type") == "text/event-stream"; got != events || strings.HasPrefix(body, "event: ") != events {
+		if got := resp.Header.Get("Content-Type") == "text/event-stream"; got != events ||
+			strings.HasPrefix(body, "event: ") != events {
 			t.Errorf("Accept: %s: got %s of %s, want events: %v", accept, body, resp.Header.Get("Content-Type"), events)
 		}
 		if resp.Header.Get("Cache-Control") != "no-store" || resp.Header.Get("Access-Control-Allow-Origin") != "" {
@@ -167,7 +177,8 @@ func TestCloseEndsEvents(t *testing.T) {
 	stopped := make(chan struct{})
 	go func() { defer close(stopped); s.Close(context.Background()) }()
 	e := w.event(t)
-	if f := parseError(t, e.data); e.kind != "error" || f.Code != "UNAVAILABLE" || !strings.Contains(f.Message, "shutting down") {
+	if f := parseError(t, e.data); e.kind != "error" || f.Code != "UNAVAILABLE" ||
+		!strings.Contains(f.Message, "shutting down") {
 		t.Errorf("got %+v, want a shutdown error", e)
 	}
 	w.ended(t)

@@ -94,7 +94,10 @@ type Server struct {
 
 // New returns a Server that is ready to Start. A missing field yields a *leases.InvalidError.
 func New(cfg Config) (*Server, error) {
-	for what, missing := range map[string]bool{"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil && !cfg.MonitorOnly, "ready": cfg.Ready == nil, "authorizer": cfg.TLS != nil && cfg.Authorizer == nil} {
+	for what, missing := range map[string]bool{
+		"listener": cfg.Listener == nil, "cluster": cfg.Cluster == nil && !cfg.MonitorOnly, "ready": cfg.Ready == nil,
+		"authorizer": cfg.TLS != nil && cfg.Authorizer == nil,
+	} {
 		if missing {
 			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "a value"}
 		}
@@ -102,7 +105,10 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{cfg: cfg, local: cfg.TLS == nil && onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
+	s := &Server{
+		cfg: cfg, local: cfg.TLS == nil && onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize),
+		closed: make(chan struct{}),
+	}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
 	s.grpc = server.NewGRPC(cfg.Log, cfg.Authorizer.InternalOptions()...)
@@ -157,7 +163,9 @@ func (l errorLog) Write(line []byte) (int, error) {
 func (s *Server) dial() (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///gateway",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return s.pipe.DialContext(ctx) }),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return s.pipe.DialContext(ctx)
+		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 	)
 }
@@ -169,7 +177,8 @@ func (s *Server) Start() {
 }
 
 func (s *Server) logServeError(what string, err error) {
-	if err != nil && !errors.Is(err, http.ErrServerClosed) && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
+	if err != nil && !errors.Is(err, http.ErrServerClosed) && !errors.Is(err, grpc.ErrServerStopped) &&
+		!errors.Is(err, net.ErrClosed) {
 		s.cfg.Log.Error("gateway stopped serving", "protocol", what, "err", err)
 	}
 }

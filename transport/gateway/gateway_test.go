@@ -79,7 +79,8 @@ func TestHealthReadinessAndMetricsAreServed(t *testing.T) {
 		reason = err
 		mu.Unlock()
 		got, body := s.get(t, "/readyz")
-		if f := parseError(t, body); got != http.StatusServiceUnavailable || f.Code != code || f.Message != err.Error() {
+		if f := parseError(t, body); got != http.StatusServiceUnavailable || f.Code != code ||
+			f.Message != err.Error() {
 			t.Errorf("not ready: got %d %+v, want 503 %s: %v", got, f, code, err)
 		}
 		if got, _ := s.get(t, "/healthz"); got != http.StatusOK {
@@ -119,7 +120,8 @@ func TestIdleConnectionsDoNotBlockClose(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer partial.Close()
-	io.WriteString(partial, "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{")
+	io.WriteString(partial,
+		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{")
 	s.stop()
 	if _, err := net.Dial("tcp", s.addr); err == nil {
 		t.Error("the port is still open")
@@ -195,14 +197,17 @@ func TestCloseReportsEachCallsOutcome(t *testing.T) {
 	if got := within(t, "the renewal's response", renew); got.code != http.StatusOK {
 		t.Errorf("a quick call: got %d %s, want 200", got.code, got.body)
 	}
-	if got := within(t, "the acquire's response", acquire); got.code != http.StatusGatewayTimeout || parseError(t, got.body).Code != "UNKNOWN_OUTCOME" || !strings.Contains(got.body, "node is shutting down") {
+	if got := within(t, "the acquire's response", acquire); got.code != http.StatusGatewayTimeout ||
+		parseError(t, got.body).Code != "UNKNOWN_OUTCOME" || !strings.Contains(got.body, "node is shutting down") {
 		t.Errorf("an acquire: got %d %s, want 504 UNKNOWN_OUTCOME", got.code, got.body)
 	}
-	if got := within(t, "the list's response", list); got.code != http.StatusServiceUnavailable || parseError(t, got.body).Code != "UNAVAILABLE" {
+	if got := within(t, "the list's response", list); got.code != http.StatusServiceUnavailable ||
+		parseError(t, got.body).Code != "UNAVAILABLE" {
 		t.Errorf("a list: got %d %s, want 503 UNAVAILABLE", got.code, got.body)
 	}
 	for _, w := range watches { // some may not have arrived in time
-		if got := within(t, "a watch's end", w); got.code == http.StatusOK && !strings.Contains(got.body, "node is shutting down") {
+		if got := within(t, "a watch's end", w); got.code == http.StatusOK &&
+			!strings.Contains(got.body, "node is shutting down") {
 			t.Errorf("a watch: got %d %s, want a shutdown error", got.code, got.body)
 		}
 	}
@@ -242,7 +247,8 @@ func TestListenerFailureIsLogged(t *testing.T) {
 	}
 	s := serveOn(t, brokenListener{l}, &cluster{})
 	s.Start()
-	for deadline := time.Now().Add(20 * time.Second); !strings.Contains(s.log.String(), "out of order"); <-time.After(time.Millisecond) {
+	for deadline := time.Now().Add(20 * time.Second); !strings.Contains(s.log.String(),
+		"out of order"); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("got the log %q, want the accept error", s.log)
 		}
@@ -256,7 +262,8 @@ func (brokenListener) Accept() (net.Conn, error) { return nil, errors.New("out o
 
 func TestOnlyHealthChecksAndStaticFilesArePublic(t *testing.T) {
 	s, err := gateway.New(gateway.Config{
-		Listener: bufconn.Listen(1), Cluster: &cluster{}, Ready: func(context.Context) error { return nil }, Metrics: http.NotFoundHandler(),
+		Listener: bufconn.Listen(1), Cluster: &cluster{}, Ready: func(context.Context) error { return nil },
+		Metrics: http.NotFoundHandler(),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -67,7 +67,8 @@ func TestMalformedBodiesAreRejected(t *testing.T) {
 	} {
 		code, body := s.post(t, "/v1/acquire", tt.body)
 		f := parseError(t, body)
-		if code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) || !strings.HasPrefix(f.Message, "invalid body: ") || f.Details["field"] != "body" {
+		if code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) ||
+			!strings.HasPrefix(f.Message, "invalid body: ") || f.Details["field"] != "body" {
 			t.Errorf("%s: got %d %+v, want 400 INVALID containing %q", tt.name, code, f, tt.want)
 		}
 	}
@@ -80,7 +81,8 @@ func TestMalformedBodiesAreRejected(t *testing.T) {
 	} {
 		for _, path := range []string{"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/transfer"} {
 			code, body := s.post(t, path, tt.body)
-			if f := parseError(t, body); code != http.StatusBadRequest || f.Code != "INVALID" || !strings.Contains(f.Message, tt.want) {
+			if f := parseError(t, body); code != http.StatusBadRequest || f.Code != "INVALID" ||
+				!strings.Contains(f.Message, tt.want) {
 				t.Errorf("%s, %s: got %d %+v, want 400 INVALID containing %q", path, tt.name, code, f, tt.want)
 			}
 		}
@@ -90,10 +92,11 @@ func TestMalformedBodiesAreRejected(t *testing.T) {
 func TestBodySizeIsLimited(t *testing.T) {
 	t.Parallel()
 	calls := 0
-	s := serve(t, &cluster{acquire: func(_ context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
-		calls++
-		return &coorddv1.AcquireResponse{Name: r.Name}, nil
-	}})
+	s := serve(t,
+		&cluster{acquire: func(_ context.Context, r *coorddv1.AcquireRequest) (*coorddv1.AcquireResponse, error) {
+			calls++
+			return &coorddv1.AcquireResponse{Name: r.Name}, nil
+		}})
 	fill := func(n int) string {
 		const around = `{"name":""}`
 		return strings.Replace(around, `""`, `"`+strings.Repeat("n", n-len(around))+`"`, 1)
@@ -102,7 +105,8 @@ func TestBodySizeIsLimited(t *testing.T) {
 		t.Errorf("at the limit: got %d %.100s, want 200", code, body)
 	}
 	code, body := s.post(t, "/v1/acquire", fill(gateway.MaxBody+1))
-	if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most 65536 bytes") || calls != 1 {
+	if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" ||
+		!strings.Contains(f.Message, "at most 65536 bytes") || calls != 1 {
 		t.Errorf("one byte more: got %d %+v, want 413 and the limit", code, f)
 	}
 	r := s.request(t, "POST", "/v1/acquire", fill(gateway.MaxBody+1))
@@ -121,18 +125,26 @@ func TestDataCallsHaveLargerBodyLimits(t *testing.T) {
 	s := serve(t, recording(&got))
 	data := func(n int) string { return base64.StdEncoding.EncodeToString(make([]byte, n)) }
 	for path, tt := range map[string]struct{ atLimit, overLimit string }{
-		"/v1/checkpoint/put": {`{"data":"` + data(1<<20) + `","context":"` + strings.Repeat("A", 300_000) + `"}`, `{"data":"` + data(1<<20+600_000) + `"}`},
-		"/v1/publish":        {`{"payload":"` + data(64<<10) + `","after":"` + strings.Repeat("A", 90_000) + `"}`, `{"payload":"` + data(200<<10) + `"}`},
+		"/v1/checkpoint/put": {
+			`{"data":"` + data(1<<20) + `","context":"` + strings.Repeat("A", 300_000) + `"}`,
+			`{"data":"` + data(1<<20+600_000) + `"}`,
+		},
+		"/v1/publish": {
+			`{"payload":"` + data(64<<10) + `","after":"` + strings.Repeat("A", 90_000) + `"}`,
+			`{"payload":"` + data(200<<10) + `"}`,
+		},
 	} {
 		if code, body := s.post(t, path, tt.atLimit); code != http.StatusOK {
 			t.Errorf("%s, at the limit: got %d %.100s, want 200", path, code, body)
 		}
 		code, body := s.post(t, path, tt.overLimit)
-		if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" || !strings.Contains(f.Message, "at most") {
+		if f := parseError(t, body); code != http.StatusRequestEntityTooLarge || f.Code != "INVALID" ||
+			!strings.Contains(f.Message, "at most") {
 			t.Errorf("%s, longer: got %d %+v, want 413 and the limit", path, code, f)
 		}
 	}
-	if code, _ := s.post(t, "/v1/checkpoint/resolve", `{"drop":["`+strings.Repeat("a", gateway.MaxBody)+`"]}`); code != http.StatusRequestEntityTooLarge {
+	if code, _ := s.post(t, "/v1/checkpoint/resolve", `{"drop":["`+strings.Repeat("a", gateway.MaxBody)+
+		`"]}`); code != http.StatusRequestEntityTooLarge {
 		t.Errorf("a long resolve: got %d, want 413", code)
 	}
 }
@@ -177,13 +189,16 @@ func TestMalformedQueriesAreRejected(t *testing.T) {
 	} {
 		code, body := s.get(t, tt.path)
 		f := parseError(t, body)
-		if code != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || !strings.Contains(f.Message, tt.want) {
+		if code != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field ||
+			!strings.Contains(f.Message, tt.want) {
 			t.Errorf("%s: got %d %+v, want 400 INVALID for %s containing %q", tt.path, code, f, tt.field, tt.want)
 		}
 	}
-	for _, path := range []string{"/v1/lease?", "/v1/lease?name=%zz&", "/v1/lease?name=a&name=", "/"} { // long values are truncated
+	// long values are truncated
+	for _, path := range []string{"/v1/lease?", "/v1/lease?name=%zz&", "/v1/lease?name=a&name=", "/"} {
 		code, body := s.get(t, path+strings.Repeat("é", 1000))
-		if f := parseError(t, body); code == http.StatusOK || f.Code != "INVALID" || !strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["expected"])) || len(f.Message) > 400 {
+		if f := parseError(t, body); code == http.StatusOK || f.Code != "INVALID" ||
+			!strings.HasSuffix(f.Message, fmt.Sprint(": want ", f.Details["expected"])) || len(f.Message) > 400 {
 			t.Errorf("%s with 2000 bytes: got %d %+v, want a short error with the expected value", path, code, f)
 		}
 	}
@@ -239,8 +254,10 @@ func TestBadPathMethodOrContentTypeIsRejected(t *testing.T) {
 			r.Header.Set("Content-Type", tt.kind)
 		}
 		resp, body := s.do(t, r)
-		if f := parseError(t, body); resp.StatusCode != tt.status || f.Code != "INVALID" || f.Details["field"] != tt.field || resp.Header.Get("Allow") != tt.allow {
-			t.Errorf("%s %s as %s: got %d %+v, want %d for its %s", tt.method, tt.path, tt.kind, resp.StatusCode, f, tt.status, tt.field)
+		if f := parseError(t, body); resp.StatusCode != tt.status || f.Code != "INVALID" ||
+			f.Details["field"] != tt.field || resp.Header.Get("Allow") != tt.allow {
+			t.Errorf("%s %s as %s: got %d %+v, want %d for its %s", tt.method, tt.path, tt.kind, resp.StatusCode, f,
+				tt.status, tt.field)
 		}
 	}
 }
@@ -271,8 +288,10 @@ func (s *testServer) sendRaw(t testing.TB, request string) (int, string) {
 func TestLoopbackListenerChecksHostHeader(t *testing.T) {
 	s := serve(t, &cluster{})
 	for host, ok := range map[string]bool{
-		"localhost": true, "LOCALHOST:7421": true, "127.0.0.1": true, "127.0.0.1:1": true, "127.8.7.6:7421": true, "[::1]": true, "[::1]:7421": true,
-		"": false, "example.com": false, "example.com:7421": false, "localhost.example.com": false, "127.0.0.1.example.com": false, "10.0.0.1": false,
+		"localhost": true, "LOCALHOST:7421": true, "127.0.0.1": true, "127.0.0.1:1": true, "127.8.7.6:7421": true,
+		"[::1]": true, "[::1]:7421": true,
+		"": false, "example.com": false, "example.com:7421": false, "localhost.example.com": false,
+		"127.0.0.1.example.com": false, "10.0.0.1": false,
 		"[::2]:80": false, "0.0.0.0": false, "localhost:80:80": false, "127.1": false, "xlocalhost": false,
 	} {
 		for _, path := range []string{"/v1/leases", "/healthz", "/nonsense"} {
@@ -287,7 +306,8 @@ func TestLoopbackListenerChecksHostHeader(t *testing.T) {
 			}
 		}
 	}
-	if code, body := s.sendRaw(t, "GET http://example.com/v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n"); code != http.StatusForbidden {
+	if code, body := s.sendRaw(t,
+		"GET http://example.com/v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n"); code != http.StatusForbidden {
 		t.Errorf("another host in the request line: got %d %s, want 403", code, body)
 	}
 }
@@ -299,7 +319,8 @@ func (publicListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 
 
 func TestPublicListenerAcceptsAnyHost(t *testing.T) {
 	s := serve(t, &cluster{}, func(cfg *gateway.Config) { cfg.Listener = publicListener{cfg.Listener} })
-	if code, body := s.sendRaw(t, "GET /v1/leases HTTP/1.1\r\nHost: coordd.example.com\r\n\r\n"); code != http.StatusOK {
+	if code, body := s.sendRaw(t,
+		"GET /v1/leases HTTP/1.1\r\nHost: coordd.example.com\r\n\r\n"); code != http.StatusOK {
 		t.Errorf("got %d %s, want 200", code, body)
 	}
 }
@@ -311,12 +332,18 @@ func TestMalformedHTTPIsRejected(t *testing.T) {
 		"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 2*gateway.MaxHeader) + "\r\n\r\n": 431,
 		"GET /" + strings.Repeat("x", 2*gateway.MaxHeader) + " HTTP/1.1\r\nHost: localhost\r\n\r\n":        431,
 		"nonsense\r\n\r\n": 400,
-		"GET / HTTP/1.1\r\nHost: localhost\r\nContent-Length: x\r\n\r\n":                                                                   400,
-		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: x\r\n\r\n":                   501,
-		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n": 400,
-		"OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n":                                                                                    404,
-		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n":                                                                                                 403, // no Host header
-		"GET /healthz HTTP/2.0\r\nHost: localhost\r\n\r\n":                                                                                 505,
+		"GET / HTTP/1.1\r\nHost: localhost\r\n" +
+			"Content-Length: x\r\n\r\n": 400,
+		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
+			"Transfer-Encoding: x\r\n\r\n": 501,
+		"POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: " +
+			"chunked\r\n\r\nnonsense\r\n": 400,
+		"OPTIONS * HTTP/1.1\r\nHost: " +
+			"localhost\r\n\r\n": 404,
+		// no Host header
+		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n": 403,
+		"GET /healthz HTTP/2.0\r\nHost: " +
+			"localhost\r\n\r\n": 505,
 	} {
 		if code, body := s.sendRaw(t, request); code != want {
 			t.Errorf("%.60q: got %d %s, want %d", request, code, body, want)

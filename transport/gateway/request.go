@@ -34,7 +34,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	}
 	defer s.running.Done()
 	if route, known := s.routes[r.URL.Path]; known && !route.public && r.TLS != nil {
-		authenticated, stop, err := s.cfg.Authorizer.AuthenticateHTTP(ctx, r.URL.Path, r.RemoteAddr, r.Header.Get("Authorization"), r.TLS.VerifiedChains)
+		authenticated, stop, err := s.cfg.Authorizer.AuthenticateHTTP(ctx, r.URL.Path, r.RemoteAddr,
+			r.Header.Get("Authorization"), r.TLS.VerifiedChains)
 		if err != nil {
 			writeStatus(w, wire.ToStatus(err))
 			return
@@ -65,7 +66,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 // checkRequest returns the route and body of r, or an HTTP status and error to reject it with.
 func (s *Server) checkRequest(w http.ResponseWriter, r *http.Request) (rt route, body []byte, status int, err error) {
 	if s.local && !isLoopbackHost(r.Host) {
-		return rt, nil, http.StatusForbidden, invalid("host", r.Host, "localhost or a loopback address, because the gateway listens on loopback")
+		return rt, nil, http.StatusForbidden, invalid("host", r.Host,
+			"localhost or a loopback address, because the gateway listens on loopback")
 	}
 	rt, ok := s.routes[r.URL.Path]
 	if !ok {
@@ -125,9 +127,11 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64) (body []byte,
 	var tooLong *http.MaxBytesError
 	switch {
 	case errors.As(err, &tooLong):
-		return nil, http.StatusRequestEntityTooLarge, invalid("body", "too large", fmt.Sprintf("at most %d bytes", limit))
+		return nil, http.StatusRequestEntityTooLarge, invalid("body",
+			"too large", fmt.Sprintf("at most %d bytes", limit))
 	case err != nil:
-		return nil, http.StatusBadRequest, invalid("body", "incomplete", fmt.Sprintf("the complete body within %v (%v)", readTimeout, err))
+		return nil, http.StatusBadRequest, invalid("body",
+			"incomplete", fmt.Sprintf("the complete body within %v (%v)", readTimeout, err))
 	}
 	return body, 0, nil
 }

@@ -63,7 +63,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	}
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
-		runtime.WithMetadata(func(ctx context.Context, _ *http.Request) metadata.MD { return server.CallerMetadata(ctx) }),
+		runtime.WithMetadata(func(ctx context.Context, _ *http.Request) metadata.MD {
+			return server.CallerMetadata(ctx)
+		}),
 		runtime.WithErrorHandler(handleError),
 		runtime.WithStreamErrorHandler(handleStreamError),
 		runtime.WithOutgoingHeaderMatcher(dropHeader),
@@ -73,14 +75,16 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	if err := gatewayv1.RegisterCoorddHandlerClient(context.Background(), mux, newClient(s.conn, s.cfg)); err != nil {
 		return nil, err
 	}
-	if err := gatewayv1.RegisterCheckpointsHandlerClient(context.Background(), mux, checkpointClient{coorddv1.NewCheckpointsClient(s.conn)}); err != nil {
+	if err := gatewayv1.RegisterCheckpointsHandlerClient(context.Background(), mux,
+		checkpointClient{coorddv1.NewCheckpointsClient(s.conn)}); err != nil {
 		return nil, err
 	}
 	topics := topicClient{coorddv1.NewTopicsClient(s.conn)}
 	if err := gatewayv1.RegisterTopicsHandlerClient(context.Background(), mux, topics); err != nil {
 		return nil, err
 	}
-	if err := gatewayv1.RegisterRunsHandlerClient(context.Background(), mux, coorddv1.NewRunsClient(s.conn)); err != nil {
+	if err := gatewayv1.RegisterRunsHandlerClient(context.Background(), mux,
+		coorddv1.NewRunsClient(s.conn)); err != nil {
 		return nil, err
 	}
 	var doc struct {
@@ -94,7 +98,9 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	}
 	for path, ops := range doc.Paths {
 		for method, op := range ops {
-			r := route{method: strings.ToUpper(method), ctx: s.calls, handler: mux, body: cmp.Or(bodyLimits[path], maxBody)}
+			r := route{
+				method: strings.ToUpper(method), ctx: s.calls, handler: mux, body: cmp.Or(bodyLimits[path], maxBody),
+			}
 			if slices.Contains(op.Produces, typeLines) {
 				r.ctx = s.streams
 			}

@@ -29,14 +29,20 @@ func TestValidationErrorsNameTheJSONField(t *testing.T) {
 		{"/v1/acquire", `{"name":"a","ttl_ms":1000,"session":"x"}`, "session"},
 		{"/v1/acquire", `{"name":"a","ttl_ms":1000,"attempt":"` + strings.Repeat("0", 32) + `"}`, "attempt"},
 		{"/v1/acquire", `{"name":"a","ttl_ms":1000,"attempt":"` + session + `"}`, "session"},
-		{"/v1/acquire", `{"name":"a","ttl_ms":1000,"owner":{"label":"` + strings.Repeat("l", leases.MaxLabel+1) + `"}}`, "owner.label"},
+		{
+			"/v1/acquire", `{"name":"a","ttl_ms":1000,"owner":{"label":"` + strings.Repeat("l", leases.MaxLabel+1) +
+				`"}}`, "owner.label",
+		},
 		{"/v1/acquire", `{"name":"a","ttl_ms":1000,"attributes":"` + strings.Repeat("AAAA", 171) + `"}`, "attributes"},
 		{"/v1/renew", `{"name":"a","session":"` + session + `"}`, "token"},
 		{"/v1/renew", `{"name":"a","session":"` + session + `","token":"9007199254740992"}`, "token"},
 		{"/v1/renew", `{"name":"a","token":"1"}`, "session"},
 		{"/v1/reclaim", `{"name":"a","session":"` + session + `","token":"1","ttl_ms":1000}`, "epoch"},
 		{"/v1/reclaim", `{"name":"a","session":"` + session + `","token":"1","epoch":2}`, "ttl_ms"},
-		{"/v1/reclaim", `{"name":"a","session":"` + session + `","token":"1","epoch":2,"ttl_ms":1000,"acquired_at_unix_ms":"-1"}`, "acquired_at_unix_ms"},
+		{
+			"/v1/reclaim", `{"name":"a","session":"` + session +
+				`","token":"1","epoch":2,"ttl_ms":1000,"acquired_at_unix_ms":"-1"}`, "acquired_at_unix_ms",
+		},
 		{"/v1/reclaim", `{"name":"a","session":"` + session + `","epoch":2,"ttl_ms":1000}`, "token"},
 		{"/v1/release", `{"session":"` + session + `","token":"1"}`, "name"},
 		{"/v1/transfer", `{"name":"a","session":"` + session + `","token":"1"}`, "to"},
@@ -59,8 +65,14 @@ func TestValidationErrorsNameTheJSONField(t *testing.T) {
 		{"/v1/checkpoint/put", `{"lease":"a","key":"b"}`, "writer"},
 		{"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session + `"}`, "token"},
 		{"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session + `","token":"1"}`, "n"},
-		{"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session + `","token":"1","n":1,"context":"x"}`, "context"},
-		{"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session + `","token":"1","n":1,"data":"eA==","delete":true}`, "data"},
+		{
+			"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session + `","token":"1","n":1,"context":"x"}`,
+			"context",
+		},
+		{
+			"/v1/checkpoint/put", `{"lease":"a","key":"b","writer":"` + session +
+				`","token":"1","n":1,"data":"eA==","delete":true}`, "data",
+		},
 		{"/v1/checkpoint/resolve", `{"lease":"a","key":"b"}`, "drop"},
 		{"/v1/checkpoint/resolve", `{"lease":"a","key":"b","drop":["x"]}`, "drop"},
 		{"/v1/checkpoint?lease=a", ``, "key"},
@@ -82,7 +94,8 @@ func TestValidationErrorsNameTheJSONField(t *testing.T) {
 		}
 		resp, body := s.do(t, s.request(t, method, tt.path, tt.body))
 		f := parseError(t, body)
-		if resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field || f.Details["expected"] == "" {
+		if resp.StatusCode != http.StatusBadRequest || f.Code != "INVALID" || f.Details["field"] != tt.field ||
+			f.Details["expected"] == "" {
 			t.Errorf("%s %.100s: got %d %+v, want 400 INVALID for %s", tt.path, tt.body, resp.StatusCode, f, tt.field)
 		}
 	}
@@ -95,14 +108,18 @@ func TestValidationErrorsNameTheJSONField(t *testing.T) {
 
 func TestSpecialCharactersInNamesRoundTrip(t *testing.T) {
 	s := serveBackend(t, newMemBackend())
-	for i, name := range []string{"a", "a/b", "/", "//a//", "..", "a:b", "a b", "100%", "%2F", "a&b=c", "a+b", "a?b#c", `"\`, "<a>", "dü", "日本", "🔒", "a;b", "{a}", strings.Repeat("ü", 256)} {
+	for i, name := range []string{
+		"a", "a/b", "/", "//a//", "..", "a:b", "a b", "100%", "%2F", "a&b=c", "a+b", "a?b#c", `"\`, "<a>", "dü", "日本",
+		"🔒", "a;b", "{a}", strings.Repeat("ü", 256),
+	} {
 		quoted, err := json.Marshal(name)
 		if err != nil {
 			t.Fatal(err)
 		}
 		code, body := s.post(t, "/v1/acquire", fmt.Sprintf(`{"name":%s,"ttl_ms":1000}`, quoted))
 		var got struct{ Name, Token string }
-		if err := json.Unmarshal([]byte(body), &got); err != nil || code != http.StatusOK || got.Name != name || got.Token != tokens.New(1, uint32(i+1)).String() {
+		if err := json.Unmarshal([]byte(body), &got); err != nil || code != http.StatusOK || got.Name != name ||
+			got.Token != tokens.New(1, uint32(i+1)).String() {
 			t.Errorf("acquire %q: got %d %s", name, code, body)
 		}
 		r := s.request(t, "GET", "/v1/lease", "")
@@ -111,7 +128,8 @@ func TestSpecialCharactersInNamesRoundTrip(t *testing.T) {
 		r.URL.RawQuery = q.Encode()
 		_, body = s.do(t, r)
 		var state struct{ Lease struct{ Name, Token string } }
-		if err := json.Unmarshal([]byte(body), &state); err != nil || state.Lease.Name != name || state.Lease.Token != got.Token {
+		if err := json.Unmarshal([]byte(body), &state); err != nil || state.Lease.Name != name ||
+			state.Lease.Token != got.Token {
 			t.Errorf("get %q: got %s", name, body)
 		}
 	}

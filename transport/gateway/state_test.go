@@ -36,10 +36,14 @@ func (t *memCheckpoints) Put(_ context.Context, p checkpoints.Put, want peers.Co
 func (t *memCheckpoints) Drop(_ context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return peers.Receipt{Context: checkpoints.NewView(d.Key, t.store.State(d.Key)).Context, Confirmed: want}, t.store.Drop(d.Key, d.Dots...)
+	return peers.Receipt{
+		Context: checkpoints.NewView(d.Key, t.store.State(d.Key)).Context, Confirmed: want,
+	}, t.store.Drop(d.Key, d.Dots...)
 }
 
-func (t *memCheckpoints) Get(_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (t *memCheckpoints) Get(
+	_ context.Context, k checkpoints.Key, r checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return checkpoints.ReadResult{View: checkpoints.NewView(k, t.store.State(k)), Complete: r.Complete}, nil
@@ -82,11 +86,15 @@ func (t *memTopics) Publish(_ context.Context, p topics.Publish, want peers.Conf
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := vclock.Dot{Actor: t.actor, Counter: uint64(len(t.all) + 1)}
-	t.all = append(t.all, &topics.Message{Topic: p.Topic, Dot: d, After: p.After, ID: p.ID, Payload: p.Payload, Node: "n1", At: 1767225600000})
+	t.all = append(t.all, &topics.Message{
+		Topic: p.Topic, Dot: d, After: p.After, ID: p.ID, Payload: p.Payload, Node: "n1", At: 1767225600000,
+	})
 	return peers.Receipt{Dot: d, Context: p.After.Union(vclock.Dots(d)), Confirmed: want}, nil
 }
 
-func (t *memTopics) Subscribe(ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (t *memTopics) Subscribe(
+	ctx context.Context, _ string, from vclock.Context, follow bool, on func(topics.Event) error,
+) error {
 	t.mu.Lock()
 	all := slices.Clone(t.all)
 	t.mu.Unlock()
@@ -109,5 +117,7 @@ func (t *memTopics) Subscribe(ctx context.Context, _ string, from vclock.Context
 func (t *memTopics) Topics(context.Context, string) ([]topics.Topic, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return []topics.Topic{{Name: "stock", Messages: len(t.all), Bytes: 1, Has: vclock.UpTo(t.actor, uint64(len(t.all)))}}, nil
+	return []topics.Topic{
+		{Name: "stock", Messages: len(t.all), Bytes: 1, Has: vclock.UpTo(t.actor, uint64(len(t.all)))},
+	}, nil
 }

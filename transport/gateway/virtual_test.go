@@ -49,7 +49,8 @@ func readAll(t *testing.T, conn net.Conn) (string, time.Duration) {
 	return string(b), time.Since(start)
 }
 
-const post = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n"
+const post = "POST /v1/acquire HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" +
+	"Content-Length: 100\r\n\r\n"
 
 func TestSlowClientsAreDisconnected(t *testing.T) {
 	for _, tt := range []struct {
@@ -60,8 +61,14 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		{"half a header", "GET /v1/leases HTTP/1.1\r\nHo", "HTTP/1.1 400 ", gateway.ReadTimeout},
 		{"no body", post, "HTTP/1.1 400 ", gateway.ReadTimeout},
 		{"half a body", post + `{"name":"`, "HTTP/1.1 400 ", gateway.ReadTimeout},
-		{"a body for an unknown path", strings.Replace(post, "acquire", "nonsense", 1), "HTTP/1.1 404 ", gateway.ReadTimeout},
-		{"a body with GET", strings.Replace(strings.Replace(post, "POST", "GET", 1), "acquire", "leases", 1), "HTTP/1.1 400 ", gateway.ReadTimeout},
+		{
+			"a body for an unknown path", strings.Replace(post, "acquire", "nonsense", 1), "HTTP/1.1 404 ",
+			gateway.ReadTimeout,
+		},
+		{
+			"a body with GET", strings.Replace(strings.Replace(post, "POST", "GET", 1), "acquire", "leases", 1),
+			"HTTP/1.1 400 ", gateway.ReadTimeout,
+		},
 		{"no second request", "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n", "HTTP/1.1 200 ", 2 * time.Minute},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -128,7 +135,8 @@ func TestLongCallsOutlastIOTimeouts(t *testing.T) {
 			io.WriteString(conn, strings.Replace(post, "100", "2", 1)+"{}")
 			b := make([]byte, 1000)
 			n, err := conn.Read(b)
-			if got := string(b[:n]); err != nil || !strings.HasPrefix(got, "HTTP/1.1 200 ") || !strings.Contains(got, `"waited":true`) {
+			if got := string(b[:n]); err != nil || !strings.HasPrefix(got, "HTTP/1.1 200 ") ||
+				!strings.Contains(got, `"waited":true`) {
 				t.Errorf("got %q (%v), want the response", got, err)
 			}
 		}
@@ -158,7 +166,8 @@ func TestNoCallStartsDuringClose(t *testing.T) {
 		if got, _ := readAll(t, late); got != "" && !strings.HasPrefix(got, "HTTP/1.1 503 ") {
 			t.Errorf("a new request: got %q, want none or 503", got)
 		}
-		if got, after := readAll(t, busy); !strings.HasPrefix(got, "HTTP/1.1 504 ") || !strings.Contains(got, "node is shutting down") || after > 2*gateway.ShutdownTimeout {
+		if got, after := readAll(t, busy); !strings.HasPrefix(got, "HTTP/1.1 504 ") ||
+			!strings.Contains(got, "node is shutting down") || after > 2*gateway.ShutdownTimeout {
 			t.Errorf("the call in progress: got %q after %v, want 504", got, after)
 		}
 		s.stop()

@@ -108,7 +108,9 @@ func TestWatchFlushesEachLineAndFinalError(t *testing.T) {
 	}
 	for revision := uint64(4); revision < 50; revision++ {
 		name := strings.Repeat("\u2028 \"n\\", int(revision))
-		batches <- &coorddv1.WatchResponse{Epoch: 1, Revision: revision, Changes: []*coorddv1.Change{{Revision: revision, Name: name}}}
+		batches <- &coorddv1.WatchResponse{
+			Epoch: 1, Revision: revision, Changes: []*coorddv1.Change{{Revision: revision, Name: name}},
+		}
 		var got struct {
 			Result struct {
 				Revision string
@@ -116,7 +118,8 @@ func TestWatchFlushesEachLineAndFinalError(t *testing.T) {
 			}
 		}
 		line := w.next(t)
-		if err := json.Unmarshal([]byte(line), &got); err != nil || got.Result.Revision != fmt.Sprint(revision) || len(got.Result.Changes) != 1 || got.Result.Changes[0].Name != name {
+		if err := json.Unmarshal([]byte(line), &got); err != nil || got.Result.Revision != fmt.Sprint(revision) ||
+			len(got.Result.Changes) != 1 || got.Result.Changes[0].Name != name {
 			t.Fatalf("line %d: got %s (%v)", revision, line, err)
 		}
 	}

@@ -73,7 +73,8 @@ func callOf(ctx context.Context) call {
 func (c call) deny(format string, args ...any) error {
 	reason := fmt.Sprintf(format, args...)
 	c.authorizer.rejected.Add(1)
-	c.authorizer.denials.Warn("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method, "reason", reason)
+	c.authorizer.denials.Warn("permission denied", "subject", c.Subject, "remote", c.remote, "method", c.method,
+		"reason", reason)
 	return errs.Errorf(leases.ErrDenied, "permission denied: %s "+format, append([]any{c.Subject}, args...)...)
 }
 
@@ -84,7 +85,9 @@ func (c call) context(ctx context.Context) context.Context {
 	return context.WithValue(ctx, callKey{}, c)
 }
 
-func (a *Authorizer) authenticate(ctx context.Context, method, remote, authorization string, chains [][]*x509.Certificate) (call, error) {
+func (a *Authorizer) authenticate(
+	ctx context.Context, method, remote, authorization string, chains [][]*x509.Certificate,
+) (call, error) {
 	caller, err := a.policy.Authenticate(ctx, authorization, chains)
 	if err != nil {
 		a.logFailure(method, remote, err)
@@ -152,7 +155,9 @@ func (c call) requireKnown() error {
 // AuthenticateHTTP admits an HTTP request from a subject that the policy knows. The returned context
 // ends with the caller's credentials, and identifies it to a server with InternalOptions and to
 // Authorize. The caller must call stop unless there is an error.
-func (a *Authorizer) AuthenticateHTTP(ctx context.Context, path, remote, authorization string, chains [][]*x509.Certificate) (_ context.Context, stop func(), err error) {
+func (a *Authorizer) AuthenticateHTTP(
+	ctx context.Context, path, remote, authorization string, chains [][]*x509.Certificate,
+) (_ context.Context, stop func(), err error) {
 	if a == nil {
 		return ctx, func() {}, nil
 	}
@@ -227,7 +232,9 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	wrapped.Methods = slices.Clone(desc.Methods)
 	for i, m := range desc.Methods {
 		method := "/" + desc.ServiceName + "/" + m.MethodName
-		wrapped.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (_ any, err error) {
+		wrapped.Methods[i].Handler = func(
+			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
+		) (_ any, err error) {
 			if r.authorizer != nil {
 				if ctx, err = r.authorizer.admit(ctx, method, false); err != nil {
 					return nil, wire.ToGRPC(err)

@@ -16,14 +16,20 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 		return &leases.InvalidError{Field: "message", Value: "a second Open", Want: "one, in the first message"}
 	}
 	if len(msg.Calls) > wire.MaxCalls {
-		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Want: fmt.Sprintf("at most %d calls", wire.MaxCalls)}
+		return &leases.InvalidError{
+			Field: "message", Value: fmt.Sprintf("%d calls", len(msg.Calls)), Want: fmt.Sprintf("at most %d calls",
+				wire.MaxCalls),
+		}
 	}
 	if msg.AuthToken != "" {
 		ss.caller.refresh(ss.ctx, msg.AuthToken)
 	}
 	for _, call := range msg.Calls {
 		if call.Id <= ss.lastID {
-			return &leases.InvalidError{Field: "call id", Value: fmt.Sprint(call.Id), Want: fmt.Sprintf("greater than %d, the previous ID", ss.lastID)}
+			return &leases.InvalidError{
+				Field: "call id", Value: fmt.Sprint(call.Id),
+				Want: fmt.Sprintf("greater than %d, the previous ID", ss.lastID),
+			}
 		}
 		ss.lastID = call.Id
 		if err := ss.authorize(call); err != nil {
@@ -91,7 +97,8 @@ func (ss *serverStream) start(call *coorddv1.Call) {
 			}
 			ss.serve("Acquire", call.Id, ss.acquires, func(r *coorddv1.Reply) { ss.acquire(x.Acquire, r) })
 		default:
-			ss.reject(call.Id, &leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(ss.maxAcquires)})
+			ss.reject(call.Id,
+				&leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(ss.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
 		if ss.acquireSlot(ss.renews) {
@@ -114,7 +121,9 @@ func (ss *serverStream) start(call *coorddv1.Call) {
 			ss.serve("Transfer", call.Id, ss.others, func(r *coorddv1.Reply) { ss.transfer(x.Transfer, r) })
 		}
 	default:
-		ss.reject(call.Id, &leases.InvalidError{Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer"})
+		ss.reject(call.Id, &leases.InvalidError{
+			Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer",
+		})
 	}
 }
 
@@ -212,7 +221,9 @@ type asyncCall struct {
 }
 
 // startAsync runs start and reports whether the call will get a reply, which includes a panic.
-func (ss *serverStream) startAsync(method string, id uint64, slot chan struct{}, start func(*asyncCall) bool) (started bool) {
+func (ss *serverStream) startAsync(
+	method string, id uint64, slot chan struct{}, start func(*asyncCall) bool,
+) (started bool) {
 	if !ss.beginCall() {
 		return false
 	}

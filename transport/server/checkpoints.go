@@ -60,7 +60,9 @@ func (s *Service) redirectIfClosing(err error) error {
 	return err
 }
 
-func (s *checkpointService) PutCheckpoint(ctx context.Context, r *coorddv1.PutCheckpointRequest) (*coorddv1.PutCheckpointResponse, error) {
+func (s *checkpointService) PutCheckpoint(
+	ctx context.Context, r *coorddv1.PutCheckpointRequest,
+) (*coorddv1.PutCheckpointResponse, error) {
 	resp := &coorddv1.PutCheckpointResponse{}
 	p, want, err := wire.FromPutRequest(r)
 	if err == nil {
@@ -73,7 +75,9 @@ func (s *checkpointService) PutCheckpoint(ctx context.Context, r *coorddv1.PutCh
 	return respond(resp, err)
 }
 
-func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.ResolveCheckpointRequest) (*coorddv1.ResolveCheckpointResponse, error) {
+func (s *checkpointService) ResolveCheckpoint(
+	ctx context.Context, r *coorddv1.ResolveCheckpointRequest,
+) (*coorddv1.ResolveCheckpointResponse, error) {
 	resp := &coorddv1.ResolveCheckpointResponse{}
 	d, want, err := wire.FromResolveRequest(r)
 	if err == nil {
@@ -86,7 +90,9 @@ func (s *checkpointService) ResolveCheckpoint(ctx context.Context, r *coorddv1.R
 	return respond(resp, err)
 }
 
-func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCheckpointRequest) (*coorddv1.GetCheckpointResponse, error) {
+func (s *checkpointService) GetCheckpoint(
+	ctx context.Context, r *coorddv1.GetCheckpointRequest,
+) (*coorddv1.GetCheckpointResponse, error) {
 	resp := &coorddv1.GetCheckpointResponse{}
 	k := checkpoints.Key{Lease: r.Lease, Name: r.Key}
 	err := checkpoints.ValidateKey(k)
@@ -106,9 +112,14 @@ func (s *checkpointService) GetCheckpoint(ctx context.Context, r *coorddv1.GetCh
 	return respond(resp, err)
 }
 
-func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.ListCheckpointsRequest) (*coorddv1.ListCheckpointsResponse, error) {
+func (s *checkpointService) ListCheckpoints(
+	ctx context.Context, r *coorddv1.ListCheckpointsRequest,
+) (*coorddv1.ListCheckpointsResponse, error) {
 	resp := &coorddv1.ListCheckpointsResponse{}
-	l := checkpoints.ListRequest{Prefix: r.Prefix, After: checkpoints.Key{Lease: r.AfterLease, Name: r.AfterKey}, Limit: int(r.Limit), Deleted: r.Deleted}
+	l := checkpoints.ListRequest{
+		Prefix: r.Prefix, After: checkpoints.Key{Lease: r.AfterLease, Name: r.AfterKey}, Limit: int(r.Limit),
+		Deleted: r.Deleted,
+	}
 	if l.Limit == 0 {
 		l.Limit = defaultPage
 	}
@@ -132,7 +143,9 @@ func (s *checkpointService) ListCheckpoints(ctx context.Context, r *coorddv1.Lis
 	return respond(resp, err)
 }
 
-func (s *checkpointService) WatchCheckpoints(r *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse]) error {
+func (s *checkpointService) WatchCheckpoints(
+	r *coorddv1.WatchCheckpointsRequest, stream grpc.ServerStreamingServer[coorddv1.WatchCheckpointsResponse],
+) error {
 	if err := leases.ValidateList(r.Prefix, "", 1); err != nil {
 		return wire.ToGRPC(err)
 	}

@@ -28,11 +28,17 @@ func (h PeerHandshake) Validate() error {
 	case h.Cluster.IsZero():
 		return &leases.InvalidError{Field: "cluster", Value: "zeros", Want: "a cluster ID"}
 	case h.From == "" || len(h.From) > maxServerID:
-		return &leases.InvalidError{Field: "server ID", Value: wire.Truncate(h.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{
+			Field: "server ID", Value: wire.Truncate(h.From, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID),
+		}
 	case h.To == "" || len(h.To) > maxServerID:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(h.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID)}
+		return &leases.InvalidError{
+			Field: "recipient", Value: wire.Truncate(h.To, 40), Want: fmt.Sprintf("1 to %d bytes", maxServerID),
+		}
 	case h.From == h.To:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(h.To, 40), Want: "a member other than the sender"}
+		return &leases.InvalidError{
+			Field: "recipient", Value: wire.Truncate(h.To, 40), Want: "a member other than the sender",
+		}
 	case h.Actor.IsZero():
 		return &leases.InvalidError{Field: "actor", Value: "zeros", Want: "16 random bytes"}
 	}
@@ -41,7 +47,9 @@ func (h PeerHandshake) Validate() error {
 
 func validateEpoch(epoch uint32) error {
 	if epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("at most %d", tokens.MaxEpoch)}
+		return &leases.InvalidError{
+			Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("at most %d", tokens.MaxEpoch),
+		}
 	}
 	return nil
 }
@@ -64,7 +72,9 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 		return PeerHandshake{}, err
 	}
 	if copy(o.Actor[:], w.Actor) != len(o.Actor) || len(w.Actor) != len(o.Actor) {
-		return PeerHandshake{}, &leases.InvalidError{Field: "actor", Value: fmt.Sprintf("%d bytes", len(w.Actor)), Want: "16 bytes"}
+		return PeerHandshake{}, &leases.InvalidError{
+			Field: "actor", Value: fmt.Sprintf("%d bytes", len(w.Actor)), Want: "16 bytes",
+		}
 	}
 	return o, o.Validate()
 }
@@ -75,7 +85,9 @@ func (h PeerHandshake) checkRequest(remote PeerHandshake) error {
 	case remote.Cluster != h.Cluster:
 		return &leases.WrongClusterError{Want: remote.Cluster, Got: h.Cluster}
 	case remote.To != h.From:
-		return &leases.InvalidError{Field: "recipient", Value: wire.Truncate(remote.To, 40), Want: "this node's server ID, " + h.From}
+		return &leases.InvalidError{
+			Field: "recipient", Value: wire.Truncate(remote.To, 40), Want: "this node's server ID, " + h.From,
+		}
 	}
 	return nil
 }
@@ -86,7 +98,9 @@ func (h PeerHandshake) checkResponse(remote PeerHandshake) error {
 	case remote.Cluster != h.Cluster:
 		return &leases.WrongClusterError{Want: h.Cluster, Got: remote.Cluster}
 	case remote.From != h.To || remote.To != h.From:
-		return &leases.InvalidError{Field: "response", Value: wire.Truncate(remote.From+" to "+remote.To, 100), Want: h.To + " to " + h.From}
+		return &leases.InvalidError{
+			Field: "response", Value: wire.Truncate(remote.From+" to "+remote.To, 100), Want: h.To + " to " + h.From,
+		}
 	}
 	return nil
 }

@@ -63,7 +63,9 @@ func (h health) List(ctx context.Context, _ *healthv1.HealthListRequest) (*healt
 }
 
 // Watch implements grpc.health.v1. The stream stays open even for an unknown service.
-func (h health) Watch(r *healthv1.HealthCheckRequest, stream grpc.ServerStreamingServer[healthv1.HealthCheckResponse]) error {
+func (h health) Watch(
+	r *healthv1.HealthCheckRequest, stream grpc.ServerStreamingServer[healthv1.HealthCheckResponse],
+) error {
 	poll := time.NewTicker(healthPoll)
 	defer poll.Stop()
 	for last := healthv1.HealthCheckResponse_UNKNOWN; ; {

@@ -61,7 +61,8 @@ func TestOutboxIsBounded(t *testing.T) {
 			}
 			break
 		}
-		if size := proto.Size(msg); size > 2*wire.FullMessage || len(msg.Replies) > wire.MaxCalls || len(msg.Events) > wire.MaxCalls {
+		if size := proto.Size(msg); size > 2*wire.FullMessage || len(msg.Replies) > wire.MaxCalls ||
+			len(msg.Events) > wire.MaxCalls {
 			t.Fatalf("got a message of %d bytes, %d replies and %d events", size, len(msg.Replies), len(msg.Events))
 		}
 		events += len(msg.Events)

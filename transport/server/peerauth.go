@@ -24,7 +24,9 @@ type peerAuthenticator struct {
 
 func (a peerAuthenticator) exempt(method string) bool { return a.plaintext || !isPeerMethod(method) }
 
-func (a peerAuthenticator) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+func (a peerAuthenticator) unary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
+) (any, error) {
 	if !a.exempt(info.FullMethod) {
 		if err := a.verify(ctx, req); err != nil {
 			return nil, err
@@ -33,7 +35,9 @@ func (a peerAuthenticator) unary(ctx context.Context, req any, info *grpc.UnaryS
 	return handle(ctx, req)
 }
 
-func (a peerAuthenticator) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+func (a peerAuthenticator) stream(
+	srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler,
+) error {
 	if !a.exempt(info.FullMethod) {
 		stream = verifiedStream{stream, a}
 	}
@@ -66,7 +70,8 @@ func verifiedChains(ctx context.Context) [][]*x509.Certificate {
 }
 
 func notMemberError(cause error) error {
-	return errs.Errorf(leases.ErrDenied, "invalid certificate (%v); make this call with a member's own certificate", cause)
+	return errs.Errorf(leases.ErrDenied, "invalid certificate (%v); make this call with a member's own certificate",
+		cause)
 }
 
 // senderAddress returns "" if msg names no sender, or an unknown one, which the handlers reject.

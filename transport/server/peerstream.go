@@ -57,7 +57,9 @@ type frameStream interface {
 
 var errPeerClosed = &leases.UnavailableError{Reason: "peer closed the stream"}
 
-var errHandshakeTimeout = &leases.UnavailableError{Reason: fmt.Sprintf("peer handshake timed out after %v", openTimeout)}
+var errHandshakeTimeout = &leases.UnavailableError{
+	Reason: fmt.Sprintf("peer handshake timed out after %v", openTimeout),
+}
 
 // OpenPeerStream opens a stream over conn, which the caller still owns. Canceling ctx ends the
 // stream. It returns a *leases.UnavailableError if the peer does not respond within 5s, or the
@@ -87,7 +89,9 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, local Pe
 // AcceptPeerStream completes the handshake of an incoming stream, filling in local.To. It calls
 // verify, which must have no side effects, if the handshake is addressed to this node. The gRPC
 // handler should return AcceptPeerStream's error, or else wait for Done and return Err.
-func AcceptPeerStream(stream peerv1.Peer_StreamServer, local PeerHandshake, verify func(remote PeerHandshake) error) (*PeerStream, error) {
+func AcceptPeerStream(
+	stream peerv1.Peer_StreamServer, local PeerHandshake, verify func(remote PeerHandshake) error,
+) (*PeerStream, error) {
 	ctx, end := context.WithCancelCause(stream.Context())
 	timer := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
 	defer timer.Stop()
@@ -151,7 +155,10 @@ func (s *PeerStream) Send(c Channel, message []byte) error {
 		return err
 	}
 	if len(message) == 0 || len(message) > MaxPeerMessage {
-		return &leases.InvalidError{Field: "message", Value: fmt.Sprintf("%d bytes", len(message)), Want: fmt.Sprintf("1 to %d bytes", MaxPeerMessage)}
+		return &leases.InvalidError{
+			Field: "message", Value: fmt.Sprintf("%d bytes", len(message)), Want: fmt.Sprintf("1 to %d bytes",
+				MaxPeerMessage),
+		}
 	}
 	if err := s.lock(s.channelLocks[c]); err != nil {
 		return err
@@ -232,9 +239,13 @@ func (s *PeerStream) Receive(onEpoch func(epoch uint32)) (Channel, []byte, error
 			}
 			onEpoch(f.Epoch)
 		case *peerv1.StreamFrame_Handshake:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "handshake", Want: "a handshake only in the first frame"})
+			return 0, nil, s.fail(&leases.InvalidError{
+				Field: "frame", Value: "handshake", Want: "a handshake only in the first frame",
+			})
 		default:
-			return 0, nil, s.fail(&leases.InvalidError{Field: "frame", Value: "unknown", Want: "a fragment or an epoch"})
+			return 0, nil, s.fail(&leases.InvalidError{
+				Field: "frame", Value: "unknown", Want: "a fragment or an epoch",
+			})
 		}
 	}
 }
@@ -281,10 +292,16 @@ func (r *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	}
 	data := f.GetData()
 	if len(data) == 0 || len(data) > maxFragment {
-		return 0, nil, &leases.InvalidError{Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("1 to %d bytes", maxFragment)}
+		return 0, nil, &leases.InvalidError{
+			Field: "fragment", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("1 to %d bytes",
+				maxFragment),
+		}
 	}
 	if len(r[c])+len(data) > MaxPeerMessage {
-		return 0, nil, &leases.InvalidError{Field: "message", Value: fmt.Sprintf("at least %d bytes", len(r[c])+len(data)), Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage)}
+		return 0, nil, &leases.InvalidError{
+			Field: "message", Value: fmt.Sprintf("at least %d bytes", len(r[c])+len(data)),
+			Want: fmt.Sprintf("at most %d bytes", MaxPeerMessage),
+		}
 	}
 	if r[c] == nil {
 		r[c] = data
@@ -301,7 +318,9 @@ func (r *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 
 func (c Channel) validate() error {
 	if c < 1 || c > lastChannel {
-		return &leases.InvalidError{Field: "channel", Value: fmt.Sprint(uint32(c)), Want: fmt.Sprintf("1 to %d", lastChannel)}
+		return &leases.InvalidError{
+			Field: "channel", Value: fmt.Sprint(uint32(c)), Want: fmt.Sprintf("1 to %d", lastChannel),
+		}
 	}
 	return nil
 }

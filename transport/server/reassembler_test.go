@@ -17,17 +17,21 @@ func TestReassemblerLimitsMessageSize(t *testing.T) {
 			t.Fatalf("got a message of %d bytes, %v, want none yet", len(m), err)
 		}
 	}
-	if c, m, err := a.add(&peerv1.StreamFragment{Channel: uint32(Checkpoints), Data: []byte("x")}); c != Checkpoints || string(m) != "x" || err != nil {
+	if c, m, err := a.add(&peerv1.StreamFragment{Channel: uint32(Checkpoints), Data: []byte("x")}); c != Checkpoints ||
+		string(m) != "x" || err != nil {
 		t.Errorf("interleaved message: got %q of channel %d, %v", m, c, err)
 	}
 	whole := a
-	if _, m, err := whole.add(&peerv1.StreamFragment{Channel: uint32(Topics), Data: make([]byte, maxFragment)}); len(m) != MaxPeerMessage || err != nil {
+	if _, m, err := whole.add(&peerv1.StreamFragment{
+		Channel: uint32(Topics), Data: make([]byte, maxFragment),
+	}); len(m) != MaxPeerMessage || err != nil {
 		t.Errorf("the longest message: got %d bytes, %v", len(m), err)
 	}
 	if _, _, err := a.add(full); err != nil {
 		t.Fatal(err)
 	}
-	if _, m, err := a.add(&peerv1.StreamFragment{Channel: uint32(Topics), Data: []byte{1}}); m != nil || !errors.Is(err, leases.ErrInvalid) {
+	if _, m, err := a.add(&peerv1.StreamFragment{Channel: uint32(Topics), Data: []byte{1}}); m != nil ||
+		!errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("one byte more: got %d bytes, %v, want %v", len(m), err, leases.ErrInvalid)
 	}
 }
@@ -40,7 +44,10 @@ func FuzzReassembler(f *testing.F) {
 		var a reassembler
 		want := map[Channel][]byte{}
 		for ; len(script) >= 2; script = script[2:] { // channel and more, size
-			fragment := &peerv1.StreamFragment{Channel: uint32(script[0] & 0x7f), More: script[0]&0x80 != 0, Data: bytes.Repeat(script[:1], int(script[1]))}
+			fragment := &peerv1.StreamFragment{
+				Channel: uint32(script[0] & 0x7f), More: script[0]&0x80 != 0,
+				Data: bytes.Repeat(script[:1], int(script[1])),
+			}
 			c, m, err := a.add(fragment)
 			bad := fragment.Channel < 1 || fragment.Channel > uint32(lastChannel) || len(fragment.Data) == 0
 			if (err != nil) != bad {

@@ -15,7 +15,8 @@ const defaultPage = 100
 
 // requestFields maps the field names of package leases to those of the unary requests.
 var requestFields = map[string]string{
-	"owner label": "owner.label", "owner site": "owner.site", "owner host": "owner.host", "acquired at": "acquired_at_unix_ms",
+	"owner label": "owner.label", "owner site": "owner.site", "owner host": "owner.host",
+	"acquired at": "acquired_at_unix_ms",
 }
 
 // withRequestField renames the field of a validation error to match the request message.
@@ -58,14 +59,18 @@ func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) 
 // ttlErrorInMillis restates a TTL validation error in milliseconds.
 func ttlErrorInMillis(err error, ttl uint32, more string) error {
 	if invalid, ok := err.(*leases.InvalidError); ok && invalid.Field == "ttl" {
-		return &leases.InvalidError{Field: "ttl_ms", Value: fmt.Sprint(ttl), Want: fmt.Sprintf("from %d to %d, %s", leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more)}
+		return &leases.InvalidError{
+			Field: "ttl_ms", Value: fmt.Sprint(ttl), Want: fmt.Sprintf("from %d to %d, %s",
+				leases.MinTTL.Milliseconds(), leases.MaxTTL.Milliseconds(), more),
+		}
 	}
 	return err
 }
 
 func toAcquireResponse(a unaryAcquire, g leases.Grant) *coorddv1.AcquireResponse {
 	return &coorddv1.AcquireResponse{
-		Name: a.request.Name, Session: a.session.String(), Attempt: a.request.Attempt.String(), Token: uint64(g.Token), TtlMs: wire.MillisUp(a.request.TTL),
+		Name: a.request.Name, Session: a.session.String(), Attempt: a.request.Attempt.String(), Token: uint64(g.Token),
+		TtlMs:            wire.MillisUp(a.request.TTL),
 		AcquiredAtUnixMs: wire.ToUnixMillis(g.AcquiredAt), Waited: g.Waited, Proof: g.Proof.String(),
 	}
 }
@@ -106,7 +111,8 @@ func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRe
 		return session, leases.ReclaimRequest{}, err
 	}
 	lease, err := wire.FromReclaimLease(&coorddv1.ReclaimLease{
-		Lease: &coorddv1.LeaseRef{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner, Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
+		Lease: &coorddv1.LeaseRef{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner,
+		Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,
 	})
 	if err == nil {
 		lease.Proof, err = wire.ParseProof(r.Proof)

@@ -49,7 +49,8 @@ func (c call) authorize(req any) error {
 	case *coorddv1.AcquireRequest, *coorddv1.WithdrawRequest, *coorddv1.RenewRequest, *coorddv1.ReclaimRequest,
 		*coorddv1.ReleaseRequest, *coorddv1.TransferRequest:
 		return c.require(auth.Acquire, r.(named).GetName())
-	case *coorddv1.PutCheckpointRequest, *coorddv1.ResolveCheckpointRequest, *coorddv1.StartRunRequest, *coorddv1.FinishRunRequest,
+	case *coorddv1.PutCheckpointRequest, *coorddv1.ResolveCheckpointRequest, *coorddv1.StartRunRequest,
+		*coorddv1.FinishRunRequest,
 		*coorddv1.ScheduleJobRequest:
 		return c.require(auth.Acquire, r.(ofLease).GetLease())
 	case *coorddv1.GetRequest, *coorddv1.QueueRequest, *coorddv1.CheckRequest:
@@ -142,7 +143,9 @@ func (c call) filter(resp any) (send bool) {
 		}
 	case *coorddv1.StatusResponse:
 		if cluster := r.GetCluster(); cluster != nil {
-			cluster.Domains = slices.DeleteFunc(cluster.Domains, func(d *coorddv1.Domain) bool { return !c.seesDomain(d.Name) })
+			cluster.Domains = slices.DeleteFunc(cluster.Domains, func(d *coorddv1.Domain) bool {
+				return !c.seesDomain(d.Name)
+			})
 			if r.Verdict != nil && hidden("") { // its text names blocked domains
 				r.Verdict = verdict.Assess(cluster)
 			}

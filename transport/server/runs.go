@@ -26,7 +26,9 @@ func (s *Service) Runs(b runs.Backend) coorddv1.RunsServer {
 }
 
 // asHolder runs a write by the holder that a request names.
-func (s *runService) asHolder(ctx context.Context, lease, key string, token uint64, proof string, call func(context.Context, runs.Holder) error) (err error) {
+func (s *runService) asHolder(
+	ctx context.Context, lease, key string, token uint64, proof string, call func(context.Context, runs.Holder) error,
+) (err error) {
 	h := runs.Holder{Ref: leases.Ref{Name: lease, Token: tokens.Token(token)}, Key: key}
 	if h.Proof, err = wire.ParseProof(proof); err != nil {
 		return err
@@ -36,29 +38,32 @@ func (s *runService) asHolder(ctx context.Context, lease, key string, token uint
 
 func (s *runService) StartRun(ctx context.Context, r *coorddv1.StartRunRequest) (*coorddv1.StartRunResponse, error) {
 	resp := &coorddv1.StartRunResponse{}
-	return respond(resp, s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
-		run, started, err := s.backend.Start(ctx, h, r.NoRetry)
-		resp.Run, resp.Started = wire.ToRun(run), started
-		return err
-	}))
+	return respond(resp,
+		s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
+			run, started, err := s.backend.Start(ctx, h, r.NoRetry)
+			resp.Run, resp.Started = wire.ToRun(run), started
+			return err
+		}))
 }
 
 func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest) (*coorddv1.FinishRunResponse, error) {
 	resp := &coorddv1.FinishRunResponse{}
-	return respond(resp, s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
-		if r.ExitCode > math.MaxUint8 {
-			return &leases.InvalidError{Field: "exit_code", Value: fmt.Sprint(r.ExitCode), Want: "at most 255"}
-		}
-		run, err := s.backend.Finish(ctx, h, r.Attempt, runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode)})
-		resp.Run = wire.ToRun(run)
-		return err
-	}))
+	return respond(resp,
+		s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
+			if r.ExitCode > math.MaxUint8 {
+				return &leases.InvalidError{Field: "exit_code", Value: fmt.Sprint(r.ExitCode), Want: "at most 255"}
+			}
+			run, err := s.backend.Finish(ctx, h, r.Attempt, runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode)})
+			resp.Run = wire.ToRun(run)
+			return err
+		}))
 }
 
 func (s *runService) ListRuns(ctx context.Context, r *coorddv1.ListRunsRequest) (*coorddv1.ListRunsResponse, error) {
 	resp := &coorddv1.ListRunsResponse{}
 	return respond(resp, s.read(ctx, func(ctx context.Context) error {
-		page, err := s.backend.List(ctx, runs.ListRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage)})
+		page, err := s.backend.List(ctx,
+			runs.ListRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage)})
 		for _, run := range page.Runs {
 			resp.Runs = append(resp.Runs, wire.ToRun(run))
 		}
@@ -76,7 +81,9 @@ func (s *runService) ClearRun(ctx context.Context, r *coorddv1.ClearRunRequest) 
 	}))
 }
 
-func (s *runService) ScheduleJob(ctx context.Context, r *coorddv1.ScheduleJobRequest) (*coorddv1.ScheduleJobResponse, error) {
+func (s *runService) ScheduleJob(
+	ctx context.Context, r *coorddv1.ScheduleJobRequest,
+) (*coorddv1.ScheduleJobResponse, error) {
 	resp := &coorddv1.ScheduleJobResponse{}
 	return respond(resp, s.write(ctx, func(ctx context.Context) error {
 		schedule, err := runs.ParseSchedule(r.Schedule)
@@ -85,7 +92,9 @@ func (s *runService) ScheduleJob(ctx context.Context, r *coorddv1.ScheduleJobReq
 		}
 		at := time.UnixMilli(cmp.Or(r.AtUnixMs, time.Now().UnixMilli()))
 		if at.Year() < 2000 || at.Year() > 3000 {
-			return &leases.InvalidError{Field: "at_unix_ms", Value: fmt.Sprint(r.AtUnixMs), Want: "the time in milliseconds since 1970"}
+			return &leases.InvalidError{
+				Field: "at_unix_ms", Value: fmt.Sprint(r.AtUnixMs), Want: "the time in milliseconds since 1970",
+			}
 		}
 		job, err := s.backend.SetSchedule(ctx, r.Lease, schedule)
 		resp.Job, resp.Key = wire.ToJob(job), runs.ScheduledKey(job.Due(schedule, at))

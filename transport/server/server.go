@@ -99,9 +99,15 @@ func New(cfg Config) *Server {
 	}
 	peers := peerAuthenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{
-		mux:     mux.New(mux.Config{Listener: cfg.Listener, TLS: tlsConfig, OptionalCert: authorizer.hasPolicy(), AcceptRaft: cfg.AcceptRaft, Log: cfg.Log}),
-		service: NewService(ServiceConfig{Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits, Log: cfg.Log}),
-		log:     cfg.Log,
+		mux: mux.New(mux.Config{
+			Listener: cfg.Listener, TLS: tlsConfig, OptionalCert: authorizer.hasPolicy(), AcceptRaft: cfg.AcceptRaft,
+			Log: cfg.Log,
+		}),
+		service: NewService(ServiceConfig{
+			Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits,
+			Log: cfg.Log,
+		}),
+		log: cfg.Log,
 		grpc: NewGRPC(cfg.Log, append(authorizer.options(false),
 			grpc.Creds(creds),
 			grpc.ChainUnaryInterceptor(peers.unary),
@@ -115,7 +121,9 @@ func New(cfg Config) *Server {
 			grpc.StaticStreamWindowSize(wire.StreamWindow),
 			grpc.StaticConnWindowSize(wire.ConnWindow),
 			grpc.KeepaliveParams(keepalive.ServerParameters{Time: wire.ServerPing, Timeout: wire.PingTimeout}),
-			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: wire.MinPingInterval, PermitWithoutStream: true}),
+			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+				MinTime: wire.MinPingInterval, PermitWithoutStream: true,
+			}),
 		)...),
 	}
 	registrar := admittingRegistrar{s.grpc, authorizer}
@@ -146,7 +154,8 @@ func New(cfg Config) *Server {
 // Start serves in the background. It must be called at most once, and not after Close.
 func (s *Server) Start() {
 	s.serving.Go(func() {
-		if err := s.grpc.Serve(s.mux.GRPC()); err != nil && !errors.Is(err, grpc.ErrServerStopped) && !errors.Is(err, net.ErrClosed) {
+		if err := s.grpc.Serve(s.mux.GRPC()); err != nil && !errors.Is(err, grpc.ErrServerStopped) &&
+			!errors.Is(err, net.ErrClosed) {
 			s.log.Error("gRPC server failed", "err", err)
 		}
 	})
@@ -207,7 +216,9 @@ func NewGRPC(log *slog.Logger, opts ...grpc.ServerOption) *grpc.Server {
 // UnaryInterceptor encodes handler errors as coordd statuses. It logs panics and returns them as
 // internal errors.
 func UnaryInterceptor(log *slog.Logger) grpc.UnaryServerInterceptor {
-	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, err error) {
+	return func(
+		ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
+	) (resp any, err error) {
 		defer func() {
 			if p := recover(); p != nil {
 				err = panicError(log, info.FullMethod, p)
@@ -247,7 +258,10 @@ func (muxCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.Auth
 	if !ok {
 		return nil, nil, errors.New("not a TLS connection")
 	}
-	return conn, credentials.TLSInfo{State: c.ConnectionState(), CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}, nil
+	return conn, credentials.TLSInfo{
+		State:          c.ConnectionState(),
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
+	}, nil
 }
 
 func (muxCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {

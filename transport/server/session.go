@@ -27,14 +27,17 @@ const (
 
 var errClientClosed = errors.New("client closed the session")
 
-func (s *Service) serveSession(stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]) error {
+func (s *Service) serveSession(
+	stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse],
+) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	c := &serverStream{
 		Service: s, stream: stream, caller: callOf(ctx), ctx: ctx, end: end,
 		first: make(chan *coorddv1.SessionRequest, 1), opened: make(chan struct{}),
 		out:      newOutbox(),
-		acquires: make(chan struct{}, s.maxAcquires), renews: make(chan struct{}, wire.MaxRenews), others: make(chan struct{}, maxOtherCalls),
-		idle: make(chan struct{}),
+		acquires: make(chan struct{}, s.maxAcquires), renews: make(chan struct{}, wire.MaxRenews),
+		others: make(chan struct{}, maxOtherCalls),
+		idle:   make(chan struct{}),
 	}
 	defer end(nil)
 	s.running.Go(c.read)
@@ -65,7 +68,8 @@ type serverStream struct {
 	session leases.Session
 	async   asyncSession // session, if it supports callbacks
 
-	sendMu                   sync.Mutex // held while taking messages from out and sending them; never unlocked after the last
+	// held while taking messages from out and sending them; never unlocked after the last
+	sendMu                   sync.Mutex
 	out                      *outbox
 	acquires, renews, others chan struct{} // semaphores, held until the reply leaves the outbox
 	lastID                   uint64        // used only by the reader
@@ -89,10 +93,14 @@ func (ss *serverStream) open() error {
 		if ss.ctx.Err() != nil {
 			return context.Cause(ss.ctx)
 		}
-		return &leases.InvalidError{Field: "first message", Value: "none", Want: fmt.Sprintf("an Open within %v", openTimeout)}
+		return &leases.InvalidError{
+			Field: "first message", Value: "none", Want: fmt.Sprintf("an Open within %v", openTimeout),
+		}
 	}
 	if msg.Open == nil || len(msg.Calls) > 0 {
-		return &leases.InvalidError{Field: "first message", Value: "missing Open, or Open with calls", Want: "only an Open"}
+		return &leases.InvalidError{
+			Field: "first message", Value: "missing Open, or Open with calls", Want: "only an Open",
+		}
 	}
 	id, err := leases.IDFromBytes("session", msg.Open.Session)
 	if err != nil {

@@ -39,7 +39,9 @@ func (s *topicService) Publish(ctx context.Context, r *coorddv1.PublishRequest) 
 }
 
 // Subscribe first sends the starting position, so that the client knows the stream is open.
-func (s *topicService) Subscribe(r *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse]) error {
+func (s *topicService) Subscribe(
+	r *coorddv1.SubscribeRequest, stream grpc.ServerStreamingServer[coorddv1.SubscribeResponse],
+) error {
 	from, err := s.subscription(r)
 	if err != nil {
 		return wire.ToGRPC(err)
@@ -63,7 +65,9 @@ func (s *topicService) subscription(r *coorddv1.SubscribeRequest) (vclock.Contex
 	return wire.FromContext("from", r.From)
 }
 
-func (s *topicService) ListTopics(ctx context.Context, r *coorddv1.ListTopicsRequest) (*coorddv1.ListTopicsResponse, error) {
+func (s *topicService) ListTopics(
+	ctx context.Context, r *coorddv1.ListTopicsRequest,
+) (*coorddv1.ListTopicsResponse, error) {
 	resp := &coorddv1.ListTopicsResponse{}
 	err := wire.ValidateTopicPrefix(r.Prefix)
 	if err == nil {

@@ -10,7 +10,9 @@ import (
 )
 
 // sessionCall runs a unary call in a temporary backend session.
-func (s *Service) sessionCall(ctx context.Context, id leases.ID, name string, call func(context.Context, leases.Session) error) error {
+func (s *Service) sessionCall(
+	ctx context.Context, id leases.ID, name string, call func(context.Context, leases.Session) error,
+) error {
 	if err := s.enter(); err != nil {
 		return err
 	}
@@ -21,7 +23,9 @@ func (s *Service) sessionCall(ctx context.Context, id leases.ID, name string, ca
 }
 
 // withSession opens a session on b for one call about name. A failure to open has no side effects.
-func withSession(ctx context.Context, b leases.Backend, id leases.ID, name string, call func(context.Context, leases.Session) error) error {
+func withSession(
+	ctx context.Context, b leases.Backend, id leases.ID, name string, call func(context.Context, leases.Session) error,
+) error {
 	session, err := b.Open(ctx, id, leases.DomainOf(name), func(leases.Event) {})
 	if err != nil {
 		return readError(err)
@@ -41,7 +45,9 @@ func respond[R any](r *R, err error) (*R, error) {
 func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*coorddv1.WithdrawResponse, error) {
 	w, err := fromWithdrawRequest(r)
 	if err == nil {
-		err = s.sessionCall(ctx, w.session, r.Name, func(ctx context.Context, b leases.Session) error { return b.Withdraw(ctx, w.name, w.attempt) })
+		err = s.sessionCall(ctx, w.session, r.Name, func(ctx context.Context, b leases.Session) error {
+			return b.Withdraw(ctx, w.name, w.attempt)
+		})
 	}
 	return respond(&coorddv1.WithdrawResponse{}, err)
 }
@@ -83,7 +89,8 @@ func singleResult(results []error, err error) error {
 func (s *Service) Release(ctx context.Context, r *coorddv1.ReleaseRequest) (*coorddv1.ReleaseResponse, error) {
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil {
-		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error { return b.Release(ctx, ref) })
+		err = s.sessionCall(ctx, session, r.Name,
+			func(ctx context.Context, b leases.Session) error { return b.Release(ctx, ref) })
 	}
 	return respond(&coorddv1.ReleaseResponse{}, err)
 }

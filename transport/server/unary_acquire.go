@@ -70,10 +70,11 @@ func (s *Service) acquire(ctx context.Context, a unaryAcquire) (g leases.Grant, 
 	}()
 	ctx, done := s.untilClosed(ctx, 0)
 	defer done()
-	err = withSession(ctx, s.backendFor(ctx), a.session, a.request.Name, func(ctx context.Context, b leases.Session) (err error) {
-		g, err = b.Acquire(ctx, a.request)
-		return err
-	})
+	err = withSession(ctx, s.backendFor(ctx), a.session, a.request.Name,
+		func(ctx context.Context, b leases.Session) (err error) {
+			g, err = b.Acquire(ctx, a.request)
+			return err
+		})
 	return g, err
 }
 

@@ -9,7 +9,8 @@ import (
 // check rejects a message that no correct process could have published.
 func (e *Endpoint) check(m Message) error {
 	if own := m.Clock.Get(m.Dot.Actor); own != m.Dot.Counter-1 {
-		return fmt.Errorf("%w: message %v depends on %d messages from its own actor, want %d", ErrInconsistent, m.Dot, own, m.Dot.Counter-1)
+		return fmt.Errorf("%w: message %v depends on %d messages from its own actor, want %d",
+			ErrInconsistent, m.Dot, own, m.Dot.Counter-1)
 	}
 	if m.Dot.Actor.IsZero() {
 		return fmt.Errorf("%w: message has no actor", ErrInconsistent)
@@ -29,14 +30,16 @@ func (e *Endpoint) checkDigest(d digest) error {
 	case d.sender.IsZero():
 		return fmt.Errorf("%w: digest has no sender", ErrInconsistent)
 	case !covers(d.seen, d.floor) || !covers(d.floor, d.missed):
-		return fmt.Errorf("%w: digest from %v: its floor must be between its last missed and last seen messages", ErrInconsistent, d.sender)
+		return fmt.Errorf("%w: digest from %v: its floor must be between its last missed and last seen messages",
+			ErrInconsistent, d.sender)
 	case e.peers[d.sender] == nil && len(e.peers) >= MaxActors:
 		return fmt.Errorf("%w: group already has %d active peers", ErrFull, len(e.peers))
 	}
 	total := uint64(0)
 	for seen := range d.seen.All() {
 		if total += seen.Counter - d.floor.Get(seen.Actor); total > MaxKeep {
-			return fmt.Errorf("%w: digest from %v reports more than %d retained messages", ErrInconsistent, d.sender, MaxKeep)
+			return fmt.Errorf("%w: digest from %v reports more than %d retained messages",
+				ErrInconsistent, d.sender, MaxKeep)
 		}
 	}
 	if err := e.checkClock(d.seen); err != nil {
@@ -57,5 +60,6 @@ func (e *Endpoint) checkClock(c vclock.Clock) error {
 }
 
 func (e *Endpoint) reusedActorError(n uint64) error {
-	return fmt.Errorf("%w: counter %d for local actor %v exceeds %d; another process is using this actor", ErrInconsistent, n, e.actor, e.seen.Get(e.actor))
+	return fmt.Errorf("%w: counter %d for local actor %v exceeds %d; another process is using this actor",
+		ErrInconsistent, n, e.actor, e.seen.Get(e.actor))
 }

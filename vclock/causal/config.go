@@ -46,7 +46,8 @@ func (c Config) withDefaults() (Config, error) {
 		c.Actor = vclock.NewActor()
 	}
 	if c.Seen.Get(c.Actor) > 0 || c.Seen.Len() > MaxActors {
-		return Config{}, fmt.Errorf("%w: Seen must have at most %d actors and must not include Actor", ErrInvalid, MaxActors)
+		return Config{}, fmt.Errorf("%w: Seen must have at most %d actors and must not include Actor",
+			ErrInvalid, MaxActors)
 	}
 	for _, f := range []struct {
 		name                string
@@ -62,7 +63,8 @@ func (c Config) withDefaults() (Config, error) {
 			*f.value = f.def
 		}
 		if *f.value < f.minimum || *f.value > f.limit {
-			return Config{}, fmt.Errorf("%w: %s %d: want %d to %d, or 0 for %d", ErrInvalid, f.name, *f.value, f.minimum, f.limit, f.def)
+			return Config{}, fmt.Errorf("%w: %s %d: want %d to %d, or 0 for %d",
+				ErrInvalid, f.name, *f.value, f.minimum, f.limit, f.def)
 		}
 	}
 	return c, nil

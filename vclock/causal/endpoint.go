@@ -61,11 +61,13 @@ func (e *Endpoint) Clock() vclock.Clock { return e.seen }
 // exceeds MaxPayload, and ErrFull if MaxActors or vclock.MaxCounter would be exceeded.
 func (e *Endpoint) Publish(payload []byte) (Message, []byte, error) {
 	if len(payload) > MaxPayload {
-		return Message{}, nil, fmt.Errorf("%w: payload of %d bytes exceeds the limit of %d", ErrInvalid, len(payload), MaxPayload)
+		return Message{}, nil, fmt.Errorf("%w: payload of %d bytes exceeds the limit of %d",
+			ErrInvalid, len(payload), MaxPayload)
 	}
 	d := vclock.Dot{Actor: e.actor, Counter: e.seen.Get(e.actor) + 1}
 	if d.Counter > vclock.MaxCounter {
-		return Message{}, nil, fmt.Errorf("%w: actor has published %d messages; create a new endpoint", ErrFull, uint64(vclock.MaxCounter))
+		return Message{}, nil, fmt.Errorf("%w: actor has published %d messages; create a new endpoint",
+			ErrFull, uint64(vclock.MaxCounter))
 	}
 	if err := e.checkActorLimit(d.Actor); err != nil {
 		return Message{}, nil, err

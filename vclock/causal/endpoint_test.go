@@ -91,7 +91,8 @@ func exchange(t *testing.T, rounds int, all ...*Endpoint) (delivered []string) {
 }
 
 func TestDeliversInCausalOrderOnce(t *testing.T) {
-	a, b, c := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')}), endpoint(t, Config{Actor: actor('c')})
+	a, b, c := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')}), endpoint(t,
+		Config{Actor: actor('c')})
 	question := publish(t, a, "question")
 	again := publish(t, a, "again")
 	want(t, receive(t, b, question), "question")
@@ -174,7 +175,8 @@ func TestRetainedMessagesAreNotMissed(t *testing.T) {
 }
 
 func TestLostMessageDoesNotBlockGroup(t *testing.T) {
-	a, b, c := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')}), endpoint(t, Config{Actor: actor('c')})
+	a, b, c := endpoint(t, Config{Actor: actor('a')}), endpoint(t, Config{Actor: actor('b')}), endpoint(t,
+		Config{Actor: actor('c')})
 	publish(t, a, "lost")
 	want(t, receive(t, b, publish(t, a, "depends on it")))
 	want(t, receive(t, c, publish(t, b, "independent")), "independent")
@@ -253,18 +255,25 @@ func inconsistentFrames() map[string][]byte {
 		"a message that depends on itself":      messages(Message{Dot: dot('b', 2), Clock: clock(0, 2)}),
 		"a message that depends on a later one": messages(Message{Dot: dot('b', 2), Clock: clock(0, 9)}),
 		"a message without its predecessor":     messages(Message{Dot: dot('b', 2)}),
-		"a good message before a bad one":       messages(Message{Dot: dot('b', 2), Clock: clock(0, 1)}, Message{Dot: dot('b', 3)}),
-		"a future local message":                messages(Message{Dot: dot('a', 2), Clock: clock(1)}),
-		"a dependency on a future message":      messages(Message{Dot: dot('c', 1), Clock: clock(2)}),
-		"a message from the zero actor":         messages(Message{Dot: dot(0, 1)}),
-		"a dependency on the zero actor":        messages(Message{Dot: dot('c', 1), Clock: vclock.Clock{}.With(actor(0), 1)}),
-		"a floor with future local messages":    appendMessages(nil, clock(2)),
-		"a digest without a sender":             appendDigest(nil, digest{}),
-		"a digest with future local messages":   appendDigest(nil, digest{sender: actor('b'), seen: clock(2)}),
-		"a floor above what was seen":           appendDigest(nil, digest{sender: actor('b'), seen: clock(1), floor: clock(1, 1)}),
-		"missed above the floor":                appendDigest(nil, digest{sender: actor('b'), seen: clock(1), missed: clock(1)}),
-		"a digest above MaxKeep":                appendDigest(nil, digest{sender: actor('b'), seen: clock(0, MaxKeep+1)}),
-		"a digest with maximum counters":        appendDigest(nil, digest{sender: actor('b'), seen: clock(0, vclock.MaxCounter, vclock.MaxCounter)}),
+		"a good message before a bad one": messages(Message{Dot: dot('b', 2), Clock: clock(0, 1)},
+			Message{Dot: dot('b', 3)}),
+		"a future local message":           messages(Message{Dot: dot('a', 2), Clock: clock(1)}),
+		"a dependency on a future message": messages(Message{Dot: dot('c', 1), Clock: clock(2)}),
+		"a message from the zero actor":    messages(Message{Dot: dot(0, 1)}),
+		"a dependency on the zero actor": messages(Message{
+			Dot: dot('c', 1), Clock: vclock.Clock{}.With(actor(0), 1),
+		}),
+		"a floor with future local messages":  appendMessages(nil, clock(2)),
+		"a digest without a sender":           appendDigest(nil, digest{}),
+		"a digest with future local messages": appendDigest(nil, digest{sender: actor('b'), seen: clock(2)}),
+		"a floor above what was seen": appendDigest(nil,
+			digest{sender: actor('b'), seen: clock(1), floor: clock(1, 1)}),
+		"missed above the floor": appendDigest(nil,
+			digest{sender: actor('b'), seen: clock(1), missed: clock(1)}),
+		"a digest above MaxKeep": appendDigest(nil,
+			digest{sender: actor('b'), seen: clock(0, MaxKeep+1)}),
+		"a digest with maximum counters": appendDigest(nil,
+			digest{sender: actor('b'), seen: clock(0, vclock.MaxCounter, vclock.MaxCounter)}),
 	}
 }
 

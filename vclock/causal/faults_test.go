@@ -99,15 +99,18 @@ func TestCausalDeliverySurvivesFaults(t *testing.T) {
 			{restarted, short, "it started after messages were discarded"},
 		} {
 			if len(tt.receiver.missed[tt.sender.Actor()]) == 0 {
-				t.Errorf("seed %d: %v missed nothing from %v, although %s", seed, tt.receiver.Actor(), tt.sender.Actor(), tt.reason)
+				t.Errorf("seed %d: %v missed nothing from %v, although %s",
+					seed, tt.receiver.Actor(), tt.sender.Actor(), tt.reason)
 			}
 		}
 		if w.early*10 > w.missed {
-			t.Errorf("seed %d: of %d missed messages, %d were still retained by a reachable peer", seed, w.missed, w.early)
+			t.Errorf("seed %d: of %d missed messages, %d were still retained by a reachable peer",
+				seed, w.missed, w.early)
 		}
 		for _, p := range w.running() {
 			if got, limit := p.counts[dead.Actor()], dead.counts[dead.Actor()]-2; got > limit {
-				t.Errorf("seed %d: %v has seen %d messages from the crashed process, want at most %d", seed, p.Actor(), got, limit)
+				t.Errorf("seed %d: %v has seen %d messages from the crashed process, want at most %d",
+					seed, p.Actor(), got, limit)
 			}
 			if len(p.got) < len(w.sent)/10 {
 				t.Errorf("seed %d: %v delivered only %d of %d messages", seed, p.Actor(), len(p.got), len(w.sent))
@@ -159,7 +162,8 @@ func TestSimulationDetectsEachDisabledRule(t *testing.T) {
 
 func TestSimulationIsDeterministic(t *testing.T) {
 	a, b := scenario{seed: 1, messages: 500}.run(), scenario{seed: 1, messages: 500}.run()
-	if a.now != b.now || a.procs[0].Clock().Compare(b.procs[0].Clock()) != vclock.Equal || len(a.procs[2].got) != len(b.procs[2].got) {
+	if a.now != b.now || a.procs[0].Clock().Compare(b.procs[0].Clock()) != vclock.Equal ||
+		len(a.procs[2].got) != len(b.procs[2].got) {
 		t.Errorf("got %d and %d ticks, %d and %d messages", a.now, b.now, len(a.procs[2].got), len(b.procs[2].got))
 	}
 }

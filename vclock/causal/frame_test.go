@@ -13,14 +13,20 @@ import (
 // samples are frames of every kind.
 func samples() [][]byte {
 	m := Message{Dot: dot('b', 2), Clock: clock(1, 1), Payload: []byte("payload")}
-	far := Message{Dot: dot('z', vclock.MaxCounter), Clock: vclock.Clock{}.With(actor('z'), vclock.MaxCounter-1), Payload: []byte{}}
+	far := Message{
+		Dot: dot('z', vclock.MaxCounter), Clock: vclock.Clock{}.With(actor('z'), vclock.MaxCounter-1),
+		Payload: []byte{},
+	}
 	return [][]byte{
 		appendMessages(nil, vclock.Clock{}, m),
 		appendMessages(nil, vclock.Clock{}, m, far),
 		appendMessages(nil, clock(0, 1), m),
 		appendMessages(nil, clock(0, 127, 128)),
 		appendDigest(nil, digest{sender: actor('b')}),
-		appendDigest(nil, digest{sender: actor('b'), target: actor('a'), skip: true, seen: clock(1, 200, 3), floor: clock(0, 3, 2), missed: clock(0, 1)}),
+		appendDigest(nil, digest{
+			sender: actor('b'), target: actor('a'), skip: true, seen: clock(1, 200, 3), floor: clock(0, 3, 2),
+			missed: clock(0, 1),
+		}),
 	}
 }
 
@@ -64,7 +70,8 @@ func TestReadFrameRejectsMalformedInput(t *testing.T) {
 		"no message":            {version, kindMessages, 0, 0},
 		"a giant count":         {version, kindMessages, 0, 0xff, 0xff, 0xff, 0x7f},
 		"too long":              append(digest, make([]byte, MaxFrame)...),
-		"a payload too large":   appendMessages(nil, vclock.Clock{}, Message{Dot: dot('b', 1), Payload: make([]byte, MaxPayload+1)}),
+		"a payload too large": appendMessages(nil, vclock.Clock{},
+			Message{Dot: dot('b', 1), Payload: make([]byte, MaxPayload+1)}),
 	} {
 		if _, err := readFrame(b); !errors.Is(err, vclock.ErrMalformed) {
 			t.Errorf("%s: got %v, want ErrMalformed", what, err)
@@ -117,7 +124,8 @@ func FuzzReceive(f *testing.F) {
 				if frame, err := readFrame(b); err == nil && !bytes.Equal(appendFrame(frame), b) {
 					t.Fatalf("%x re-encodes as %x", b, appendFrame(frame))
 				}
-				if !covers(e.seen, before) || !covers(e.seen, e.kept.floor) || !covers(e.kept.floor, e.missed) || e.seen.Get(e.actor) != 1 {
+				if !covers(e.seen, before) || !covers(e.seen, e.kept.floor) || !covers(e.kept.floor, e.missed) ||
+					e.seen.Get(e.actor) != 1 {
 					t.Fatalf("seen %v, floor %v, missed %v", e.seen, e.kept.floor, e.missed)
 				}
 				if len(e.held.held) > 4 || len(e.kept.own)+len(e.kept.others) > 2 {

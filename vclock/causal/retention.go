@@ -42,7 +42,8 @@ func (r *retention) add(m Message, own bool) {
 // message instead, provided that the floor stays causally closed.
 func (r *retention) drop() {
 	q := &r.own
-	if r.before(r.others, r.own) || len(r.others) > 0 && r.unconfirmed(r.own[0].Message) && covers(r.floor, r.others[0].Clock) {
+	if r.before(r.others, r.own) || len(r.others) > 0 && r.unconfirmed(r.own[0].Message) &&
+		covers(r.floor, r.others[0].Clock) {
 		q = &r.others
 	}
 	m := (*q)[0].Message

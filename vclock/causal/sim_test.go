@@ -84,7 +84,9 @@ func (w *simulation) start(a vclock.Actor) *process {
 	if err != nil {
 		panic(err)
 	}
-	p := &process{Endpoint: e, counts: map[vclock.Actor]uint64{}, got: map[uint64]bool{}, missed: map[vclock.Actor][]Range{}}
+	p := &process{
+		Endpoint: e, counts: map[vclock.Actor]uint64{}, got: map[uint64]bool{}, missed: map[vclock.Actor][]Range{},
+	}
 	w.procs = append(w.procs, p)
 	return p
 }
@@ -292,7 +294,8 @@ func (w *simulation) converge(ticks int) {
 	}
 	for n, e := range w.sent {
 		for _, p := range w.running() {
-			delivered := p.got[uint64(n)] || slices.ContainsFunc(p.missed[e.dot.Actor], func(r Range) bool { return within(r, e.dot) })
+			delivered := p.got[uint64(n)] ||
+				slices.ContainsFunc(p.missed[e.dot.Actor], func(r Range) bool { return within(r, e.dot) })
 			if !delivered && (!e.by.dead || e.got > 0 && !w.lost(e)) {
 				w.fail("message %d is neither delivered nor missed by %v", n, p.Actor())
 			}

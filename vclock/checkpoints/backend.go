@@ -59,7 +59,9 @@ func (l ListRequest) Validate() error {
 	}
 	switch {
 	case l.Limit > MaxPage:
-		return &leases.InvalidError{Field: "limit", Value: fmt.Sprint(l.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage)}
+		return &leases.InvalidError{
+			Field: "limit", Value: fmt.Sprint(l.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage),
+		}
 	case l.After.Name != "":
 		return validateName(l.After.Name)
 	}

@@ -63,7 +63,10 @@ func validateName(name string) error {
 		printable = printable && ' ' < c && c <= '~'
 	}
 	if name == "" || len(name) > MaxName || !printable {
-		return &leases.InvalidError{Field: "key", Value: name[:min(len(name), 40)], Want: fmt.Sprintf("1 to %d bytes of printable ASCII without spaces", MaxName)}
+		return &leases.InvalidError{
+			Field: "key", Value: name[:min(len(name), 40)],
+			Want: fmt.Sprintf("1 to %d bytes of printable ASCII without spaces", MaxName),
+		}
 	}
 	return nil
 }

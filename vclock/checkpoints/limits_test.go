@@ -12,10 +12,15 @@ func TestLimitsRejectOutOfRangeValues(t *testing.T) {
 		t.Error(err)
 	}
 	for flag, mutate := range map[string][]func(*Limits){
-		"--checkpoint-value-bytes": {func(b *Limits) { b.Value = 0 }, func(b *Limits) { b.Value = -1 }, func(b *Limits) { b.Value = MaxValue + 1 }},
+		"--checkpoint-value-bytes": {
+			func(b *Limits) { b.Value = 0 }, func(b *Limits) { b.Value = -1 },
+			func(b *Limits) { b.Value = MaxValue + 1 },
+		},
 		"--checkpoint-lease-bytes": {func(b *Limits) { b.Lease = MaxValue - 1 }},
 		"--checkpoint-total-bytes": {func(b *Limits) { b.Total = b.Lease - 1 }, func(b *Limits) { b.Total = 1 << 60 }},
-		"--checkpoint-siblings":    {func(b *Limits) { b.Siblings = 0 }, func(b *Limits) { b.Siblings = MaxSiblings + 1 }},
+		"--checkpoint-siblings": {
+			func(b *Limits) { b.Siblings = 0 }, func(b *Limits) { b.Siblings = MaxSiblings + 1 },
+		},
 	} {
 		for _, f := range mutate {
 			b := DefaultLimits()

@@ -21,7 +21,8 @@ func union(a, b []byte) []byte {
 
 func policies() map[string]Policy {
 	return map[string]Policy{
-		"highest token": HighestToken(), "preferred sites": PreferSites("b", "a"), "merge": Merge(union), "keep all": KeepAll(),
+		"highest token": HighestToken(), "preferred sites": PreferSites("b", "a"), "merge": Merge(union),
+		"keep all": KeepAll(),
 	}
 }
 
@@ -29,7 +30,10 @@ func TestPoliciesIgnoreOrderAndDuplicates(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var all []Version
 		for i := range rapid.IntRange(0, 6).Draw(t, "versions") {
-			v := Value{Token: 5, Writer: Writer{rapid.Byte().Draw(t, "writer")%3 + 1}, N: rapid.Uint64Range(1, 3).Draw(t, "n"), Site: rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "site")}
+			v := Value{
+				Token: 5, Writer: Writer{rapid.Byte().Draw(t, "writer")%3 + 1}, N: rapid.Uint64Range(1, 3).Draw(t,
+					"n"), Site: rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "site"),
+			}
 			v.Deleted = rapid.IntRange(0, 4).Draw(t, "deleted") == 0
 			if !v.Deleted {
 				v.Data = []byte{byte('a' + i)}
@@ -50,7 +54,8 @@ func TestPoliciesIgnoreOrderAndDuplicates(t *testing.T) {
 }
 
 func equalVersions(a, b Version) bool {
-	return a.Dot == b.Dot && SamePut(a.Value, b.Value) && a.Value.Deleted == b.Value.Deleted && a.Value.Site == b.Value.Site && bytes.Equal(a.Value.Data, b.Value.Data)
+	return a.Dot == b.Dot && SamePut(a.Value, b.Value) && a.Value.Deleted == b.Value.Deleted &&
+		a.Value.Site == b.Value.Site && bytes.Equal(a.Value.Data, b.Value.Data)
 }
 
 func TestChooseAppliesEachPolicy(t *testing.T) {

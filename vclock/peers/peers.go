@@ -60,7 +60,9 @@ func ParseConfirmation(s string) (Confirmation, error) {
 			return c, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirmation", Value: s[:min(len(s), 40)], Want: "auto, local, two-sites or all"}
+	return 0, &leases.InvalidError{
+		Field: "confirmation", Value: s[:min(len(s), 40)], Want: "auto, local, two-sites or all",
+	}
 }
 
 // Receipt describes a stored write.
@@ -97,7 +99,8 @@ func (e *UnconfirmedError) Is(target error) bool { return target == ErrUnconfirm
 type BehindError struct{ Missing []string }
 
 func (e *BehindError) Error() string {
-	return fmt.Sprintf("%v: cannot fetch missing data from %s; retry or use another member", ErrBehind, Names(e.Missing))
+	return fmt.Sprintf("%v: cannot fetch missing data from %s; retry or use another member",
+		ErrBehind, Names(e.Missing))
 }
 
 // Is matches ErrBehind.

@@ -30,7 +30,8 @@ func TestConfirmationNamesRoundTrip(t *testing.T) {
 	}
 	for _, name := range []string{"", "unknown", "All", "one-site", "two sites", strings.Repeat("x", 1000)} {
 		var invalid *leases.InvalidError
-		if _, err := peers.ParseConfirmation(name); !errors.As(err, &invalid) || invalid.Want == "" || len(invalid.Value) > 40 {
+		if _, err := peers.ParseConfirmation(name); !errors.As(err, &invalid) || invalid.Want == "" ||
+			len(invalid.Value) > 40 {
 			t.Errorf("%.20q: got %v, want an error listing the valid values", name, err)
 		}
 	}

@@ -50,7 +50,9 @@ const (
 // message of MaxPayload bytes.
 func (l Limits) Validate() error {
 	if l.Age < MinAge || l.Age > maxAge {
-		return &leases.InvalidError{Field: flagAge, Value: l.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge)}
+		return &leases.InvalidError{
+			Field: flagAge, Value: l.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge),
+		}
 	}
 	return cmp.Or(
 		checkRange(flagMessages, uint64(max(l.Messages, 0)), 1, maxMessages),

@@ -54,9 +54,13 @@ func TestPoolIsDroppedRarely(t *testing.T) {
 // Status takes what follows a semicolon for the next step.
 func TestErrorIsOnlyTheCause(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		for timeout, want := range map[time.Duration]string{time.Minute: "refused", time.Nanosecond: "call timed out after 1ns"} {
+		for timeout, want := range map[time.Duration]string{
+			time.Minute: "refused", time.Nanosecond: "call timed out after 1ns",
+		} {
 			c := NewCaller(Options{Timeout: timeout, Clock: clock.NewRuntime(), DropIdle: func() {}})
-			_, err := c.Do(t.Context(), func(context.Context) (Outcome, error) { return Retryable, errors.New("refused") })
+			_, err := c.Do(t.Context(), func(context.Context) (Outcome, error) {
+				return Retryable, errors.New("refused")
+			})
 			if c.Close(); !strings.HasPrefix(err.Error(), want) || strings.Contains(err.Error(), ";") {
 				t.Errorf("got %q, want %q", err, want)
 			}

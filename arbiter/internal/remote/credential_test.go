@@ -92,7 +92,8 @@ func TestExpiredCredentialsBlameTheirSource(t *testing.T) {
 		s.poll(5 * time.Second)
 		s.hang.Store(true)
 		s.poll(2 * time.Minute)
-		if err := s.Rejected(errors.New("expired")); !strings.HasPrefix(err.Error(), "cannot get credentials from the source: no response") {
+		if err := s.Rejected(errors.New("expired")); !strings.HasPrefix(err.Error(),
+			"cannot get credentials from the source: no response") {
 			t.Errorf("got %v", err)
 		}
 	})

@@ -18,7 +18,9 @@ func Checksum(key string, r arbiter.Register) string {
 // Verify returns r if it has the stored checksum, and otherwise a *arbiter.DamagedError.
 func Verify(key string, r arbiter.Register, checksum string) (arbiter.Register, error) {
 	if checksum != Checksum(key, r) {
-		return arbiter.Register{}, &arbiter.DamagedError{Key: key, Version: r.Version, Problem: "has a wrong or missing checksum"}
+		return arbiter.Register{}, &arbiter.DamagedError{
+			Key: key, Version: r.Version, Problem: "has a wrong or missing checksum",
+		}
 	}
 	return r, nil
 }
@@ -61,6 +63,7 @@ func Resolve(key string, from arbiter.Version, w arbiter.Write, found arbiter.Re
 		return &arbiter.UnknownError{Key: key, Found: found, Err: arbiter.RolledBack(key, from, found.Version)}
 	default:
 		return &arbiter.UnknownError{Key: key, Found: found, Err: fmt.Errorf(
-			"a response was lost and the register is now at version %d, so the writer of version %d is unknown", found.Version, from+1)}
+			"a response was lost and the register is now at version %d, so the writer of version %d is unknown",
+			found.Version, from+1)}
 	}
 }

@@ -72,7 +72,8 @@ func StartLoad(workers int, t *Target) (*Load, error) {
 }
 
 func (l *Load) start(workers int) error {
-	ctx, cancel := context.WithTimeoutCause(l.ctx, StartTimeout, fmt.Errorf("load did not start within %v", StartTimeout))
+	ctx, cancel := context.WithTimeoutCause(l.ctx, StartTimeout, fmt.Errorf("load did not start within %v",
+		StartTimeout))
 	defer cancel()
 	var prepared []Worker
 	for i := range workers {

@@ -48,7 +48,8 @@ type Machine struct {
 // ThisMachine describes this machine and the working directory's commit.
 func ThisMachine() Machine {
 	m := Machine{
-		Commit: commit(), CPU: "unknown", Cores: runtime.NumCPU(), Memory: Field("/proc/meminfo", "MemTotal"), System: runtime.GOOS + "/" + runtime.GOARCH, Go: runtime.Version(),
+		Commit: commit(), CPU: "unknown", Cores: runtime.NumCPU(), Memory: Field("/proc/meminfo", "MemTotal"),
+		System: runtime.GOOS + "/" + runtime.GOARCH, Go: runtime.Version(),
 	}
 	if cpu := Field("/proc/cpuinfo", "model name"); cpu != "" {
 		m.CPU = cpu

@@ -143,7 +143,8 @@ func (a *checker) check(t *testing.T) {
 	}
 	for i := 1; i < len(a.history); i++ {
 		if before, after := a.history[i-1], a.history[i]; after.token <= before.token {
-			t.Errorf("%s led under %v after %s had under %v", after.identity, after.token, before.identity, before.token)
+			t.Errorf("%s led under %v after %s had under %v", after.identity, after.token, before.identity,
+				before.token)
 		}
 	}
 }
@@ -220,7 +221,9 @@ const (
 )
 
 func defaultTimings() leaderelection.LeaderElectionConfig {
-	return leaderelection.LeaderElectionConfig{LeaseDuration: leaseDuration, RenewDeadline: renewDeadline, RetryPeriod: retryPeriod}
+	return leaderelection.LeaderElectionConfig{
+		LeaseDuration: leaseDuration, RenewDeadline: renewDeadline, RetryPeriod: retryPeriod,
+	}
 }
 
 // simElection runs three candidates on a three-node cluster in virtual time.
@@ -309,7 +312,11 @@ func TestFailoverCompletesInTime(t *testing.T) {
 			e.Crash(e.Leader())
 			e.cutOff(leader.identity)
 		}, maxFailover + raftElection},
-		{"the leader resigns", func(e *simElection, leader *leadership) { e.runnerOf(leader).giveUp() }, jittered + time.Second},
+		{
+			"the leader resigns", func(e *simElection, leader *leadership) {
+				e.runnerOf(leader).giveUp()
+			}, jittered + time.Second,
+		},
 	} {
 		for _, bind := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, bind %v", tt.name, bind), func(t *testing.T) {
@@ -360,7 +367,8 @@ func TestBreakEndsTerm(t *testing.T) {
 				operator, before := e.Operator("o"), tokens.Token(0)
 				for range 4 {
 					l := e.awaitLeader(before, time.Minute)
-					if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, false, 0); err != nil {
+					if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, false,
+						0); err != nil {
 						t.Fatal(err)
 					}
 					before = l.token
@@ -382,7 +390,8 @@ func TestImmediateBreakEndsTerm(t *testing.T) {
 			}
 		}
 		for range 4 {
-			if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, true, 0); err != nil {
+			if _, err := operator.Break(t.Context(), e.Leader(), leases.Ref{Name: "x", Token: l.token}, true,
+				0); err != nil {
 				t.Fatal(err)
 			}
 			l = e.awaitLeader(l.token, time.Minute)
@@ -401,7 +410,8 @@ func TestObserverSeesLeaderAndTransitions(t *testing.T) {
 		var before tokens.Token
 		for n := range 5 {
 			l := e.awaitLeader(before, time.Minute)
-			if r, _, err := observer.Get(t.Context()); err != nil || r.HolderIdentity != l.identity || r.LeaderTransitions != n {
+			if r, _, err := observer.Get(t.Context()); err != nil || r.HolderIdentity != l.identity ||
+				r.LeaderTransitions != n {
 				t.Errorf("got %+v, %v, want %s as the leader after %d transitions", r, err, l.identity, n)
 			}
 			time.Sleep(2 * jittered) // let every candidate poll

@@ -39,7 +39,8 @@ var roles = map[string]func(args []string){"node": runNode, "candidate": runCand
 // shortTimings returns settings for elections in real time.
 func shortTimings() leaderelection.LeaderElectionConfig {
 	return leaderelection.LeaderElectionConfig{
-		LeaseDuration: 6 * time.Second, RenewDeadline: 4500 * time.Millisecond, RetryPeriod: 500 * time.Millisecond, ReleaseOnCancel: true,
+		LeaseDuration: 6 * time.Second, RenewDeadline: 4500 * time.Millisecond, RetryPeriod: 500 * time.Millisecond,
+		ReleaseOnCancel: true,
 	}
 }
 
@@ -180,7 +181,9 @@ func newNodes(t *testing.T) *nodes {
 	t.Cleanup(func() { _ = conn.Close() })
 	n.conn = conn
 	n.awaitServing("with three voters", func(c *coorddv1.ClusterStatus) bool {
-		return len(c.GetMembers()) == 3 && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool { return !m.GetVoter() || !m.GetReachable() })
+		return len(c.GetMembers()) == 3 && !slices.ContainsFunc(c.GetMembers(), func(m *coorddv1.Member) bool {
+			return !m.GetVoter() || !m.GetReachable()
+		})
 	})
 	return n
 }
@@ -258,7 +261,9 @@ type candidates struct {
 
 // campaign runs three candidates until the test ends.
 func campaign(t *testing.T, addrs []string) *candidates {
-	c := &candidates{t: t, checker: newChecker(), networks: map[string]*cuttableNetwork{}, runners: map[string]*runner{}}
+	c := &candidates{
+		t: t, checker: newChecker(), networks: map[string]*cuttableNetwork{}, runners: map[string]*runner{},
+	}
 	c.byClock = true
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
@@ -273,7 +278,9 @@ func campaign(t *testing.T, addrs []string) *candidates {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r := &runner{lock: lock, checker: c.checker, bind: i == 0, resign: func() {}, LeaderElectionConfig: shortTimings()}
+		r := &runner{
+			lock: lock, checker: c.checker, bind: i == 0, resign: func() {}, LeaderElectionConfig: shortTimings(),
+		}
 		clients = append(clients, k)
 		c.networks[name], c.runners[name] = w, r
 		running.Go(func() { r.run(ctx) })

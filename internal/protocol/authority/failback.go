@@ -53,7 +53,8 @@ type verification struct {
 // importing reports whether this node owns the current import in its current term.
 func (m *Machine) importing() bool {
 	root, l := &m.r.root, m.leader
-	return root.Mode == Importing && l != nil && l.group == root.Group && root.Owner == Owner{Node: m.cfg.Name, Term: l.term}
+	return root.Mode == Importing && l != nil && l.group == root.Group &&
+		root.Owner == Owner{Node: m.cfg.Name, Term: l.term}
 }
 
 // failback takes the next step in returning authority to a Raft group (F0 to F4).
@@ -126,7 +127,10 @@ func (m *Machine) verifyAndImport(now clock.Instant) Action {
 	case v != nil && v.ended == 0:
 		return nil
 	case v == nil || v.Epoch != root.Epoch || v.state != root.Failback || now.Sub(v.ended) > minBackoff:
-		v = &verification{Verify: Verify{Epoch: root.Epoch, Limit: root.Failback.limit(timing.VerifyLimit)}, state: root.Failback, began: now}
+		v = &verification{
+			Verify: Verify{Epoch: root.Epoch, Limit: root.Failback.limit(timing.VerifyLimit)},
+			state:  root.Failback, began: now,
+		}
 		m.leader.verification = v
 		return v.Verify
 	case v.err != nil:
@@ -173,10 +177,12 @@ func (m *Machine) importFailure(now clock.Instant) error {
 	switch deadline := m.importDeadline(); {
 	case deadline == 0 || root.Epoch >= tokens.MaxEpoch:
 	case m.importing() && m.node.Epoch == root.Epoch: // finishing takes one write, as abandoning does
-	case m.importing() && m.leader.importTask != nil && m.leader.importTask.epoch == root.Epoch && m.leader.importTask.fatal != nil:
+	case m.importing() && m.leader.importTask != nil && m.leader.importTask.epoch == root.Epoch &&
+		m.leader.importTask.fatal != nil:
 		return m.leader.importTask.fatal
 	case !now.Before(deadline):
-		return errs.Errorf(nil, "the import by %s took longer than %v; check the arbiter and the members' disks", root.Owner.Node, root.Failback.limit(timing.ImportLimit))
+		return errs.Errorf(nil, "the import by %s took longer than %v; check the arbiter and the members' disks",
+			root.Owner.Node, root.Failback.limit(timing.ImportLimit))
 	}
 	return nil
 }
@@ -202,7 +208,9 @@ func (m *Machine) startImport(now clock.Instant) Action {
 	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	// Include all live nodes, because they may have to take over if this one fails (W6).
-	next.Candidates = slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.nextCandidates(), m.node.Alive, []string{m.cfg.Name}))))
+	next.Candidates = slices.Compact(
+		slices.Sorted(slices.Values(slices.Concat(m.nextCandidates(), m.node.Alive, []string{m.cfg.Name}))),
+	)
 	next.recordTransition(m.cfg.Name, Failback, m.node.Now)
 	a := m.writeAction(now, forFailback, next)
 	if a != nil {

@@ -30,7 +30,8 @@ func TestFailbackImportsThenOpensWindow(t *testing.T) {
 		t.Errorf("got %+v, want epoch 5 and Raft epoch 3", imp)
 	}
 	r := w.wantMode(Importing, 5)
-	if !r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Candidates, []string{"a", "b", "c", "d"}) {
+	if !r.GraceDone || r.RaftEpoch != 3 || r.Owner != (Owner{"a", 2}) ||
+		!slices.Equal(r.Candidates, []string{"a", "b", "c", "d"}) {
 		t.Errorf("got %+v", r)
 	}
 	var heartbeats []clock.Instant
@@ -42,7 +43,8 @@ func TestFailbackImportsThenOpensWindow(t *testing.T) {
 		}
 	}
 	if len(heartbeats) != 7 || heartbeats[0] != start.Add(lease/4) {
-		t.Errorf("got %d heartbeats, the first after %v; want one every quarter of the authority lease", len(heartbeats), heartbeats[0].Sub(start))
+		t.Errorf("got %d heartbeats, the first after %v; want one every quarter of the authority lease",
+			len(heartbeats), heartbeats[0].Sub(start))
 	}
 	w.wantMode(Importing, 5)
 	if a.remaining() != 0 {
@@ -51,7 +53,8 @@ func TestFailbackImportsThenOpensWindow(t *testing.T) {
 	a.state.Epoch = 5 // the import is in the table
 	a.Done(w.now, imp, nil)
 	a.run()
-	if r := w.wantMode(Raft, 5); r.RaftEpoch != 5 || r.Owner != (Owner{"a", 2}) || !slices.Equal(r.Candidates, []string{"a", "b", "c"}) {
+	if r := w.wantMode(Raft, 5); r.RaftEpoch != 5 || r.Owner != (Owner{"a", 2}) ||
+		!slices.Equal(r.Candidates, []string{"a", "b", "c"}) {
 		t.Errorf("got %+v", r)
 	}
 	if a.remaining() != shortWindow || a.Opened(2) != w.now {
@@ -123,7 +126,8 @@ func TestPinOutlastsDelayedUnpin(t *testing.T) {
 		w.advance(time.Second)
 		b.run()
 		if err := w.cas(unpin); err == nil || b.Pinning() || !w.root().Pinned {
-			t.Errorf("arrivesFirst = %v: late unpin returned %v, Pinning = %v, Pinned = %v", arrivesFirst, err, b.Pinning(), w.root().Pinned)
+			t.Errorf("arrivesFirst = %v: late unpin returned %v, Pinning = %v, Pinned = %v",
+				arrivesFirst, err, b.Pinning(), w.root().Pinned)
 		}
 	}
 }
@@ -229,7 +233,8 @@ func TestFailedVerificationIsReportedAndBacksOff(t *testing.T) {
 	}
 	runFor(75 * time.Second)
 	if w.wantMode(Fallback, 4); a.verifications != 4 || b.FailbackWait() != "too slow" {
-		t.Fatalf("got %d verifications and cause %q, want them at 0, 10, 30 and 70 s", a.verifications, b.FailbackWait())
+		t.Fatalf("got %d verifications and cause %q, want them at 0, 10, 30 and 70 s",
+			a.verifications, b.FailbackWait())
 	}
 	if b.RetryFailback(); b.FailbackWait() != "" {
 		t.Error("a retry reports the earlier cause")
@@ -263,7 +268,8 @@ func TestStalledImportIsAbandoned(t *testing.T) {
 				break
 			}
 		}
-		if r := w.wantMode(Fallback, 6); w.now.Sub(start) != tt.after || r.Owner.Node != tt.name || !r.GraceDone || r.Failback.Failures != 1 {
+		if r := w.wantMode(Fallback, 6); w.now.Sub(start) != tt.after || r.Owner.Node != tt.name || !r.GraceDone ||
+			r.Failback.Failures != 1 {
 			t.Errorf("after %v: got %+v, want %s to resume after %v", w.now.Sub(start), r, tt.name, tt.after)
 		}
 	}

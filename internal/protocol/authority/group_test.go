@@ -23,14 +23,17 @@ func TestConcurrentBootstrapHasOneWinner(t *testing.T) {
 	b.Swapped(b.swaps[0], w.now, w.cas(b.swaps[0]))
 	a.Swapped(a.swaps[0], w.now, w.cas(a.swaps[0]))
 	r := w.wantMode(Importing, 1)
-	if r.Owner != (Owner{Node: "b"}) || r.RaftEpoch != 0 || !r.GraceDone || r.Ceiling() != ceiling || r.Params != params {
+	if r.Owner != (Owner{Node: "b"}) || r.RaftEpoch != 0 || !r.GraceDone || r.Ceiling() != ceiling ||
+		r.Params != params {
 		t.Errorf("got %+v", r)
 	}
 	form, join := find[FormGroup](t, b.run()), find[JoinGroup](t, a.run())
 	if form.Group != r.Group || form.Cluster != r.Cluster || join != (JoinGroup{r.Cluster, r.Group}) {
 		t.Errorf("got %+v and %+v, want the cluster and group of %+v", form, join, r)
 	}
-	b.state = NodeState{Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"}}
+	b.state = NodeState{
+		Alive: []string{"b"}, Group: r.Group, Leading: true, Term: 2, Ready: true, Epoch: 1, Candidates: []string{"b"},
+	}
 	b.GroupChanged(w.now, form, nil)
 	b.run()
 	w.wantMode(Raft, 1)
@@ -114,15 +117,27 @@ func TestRebootstrapTiming(t *testing.T) {
 		{"first by name", func(*harness, *node) {}, rebootstrapAfter},
 		{"leader is alive", func(_ *harness, n *node) { n.state.HasLeader = true }, 0},
 		{"second by name", func(_ *harness, n *node) { n.state.Alive = []string{"a", "b", "c"} }, 2 * rebootstrapAfter},
-		{"third by name", func(_ *harness, n *node) { n.state.Alive = []string{"A", "a", "b", "c"} }, 3 * rebootstrapAfter},
+		{
+			"third by name", func(_ *harness, n *node) {
+				n.state.Alive = []string{"A", "a", "b", "c"}
+			}, 3 * rebootstrapAfter,
+		},
 		{"no peers", func(_ *harness, n *node) { n.state.Alive = []string{"b"} }, 0},
 		{"no peers but sole candidate", func(w *harness, n *node) {
 			n.state.Alive = []string{"b"}
 			w.put(func(r *Root) { r.Candidates = []string{"b"} })
 		}, rebootstrapAfter},
-		{"during the grace period", func(w *harness, _ *node) { w.put(func(r *Root) { r.GraceDone, r.CeilingMs = false, 300_000 }) }, 0},
+		{
+			"during the grace period", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.GraceDone, r.CeilingMs = false, 300_000 })
+			}, 0,
+		},
 		{"pinned", func(w *harness, _ *node) { w.put(func(r *Root) { r.Pinned = true }) }, 0},
-		{"Raft mode", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode, r.Candidates = Raft, []string{"x"} }) }, 0},
+		{
+			"Raft mode", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Mode, r.Candidates = Raft, []string{"x"} })
+			}, 0,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := newHarness(t)
@@ -256,9 +271,10 @@ func TestNodeKeepsGroupWhileFailbackIsPending(t *testing.T) {
 
 func TestForeignRootIsNeverOverwritten(t *testing.T) {
 	r := Root{
-		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup, Candidates: []string{"a"},
-		ProofKey:  [32]byte{1},
-		CeilingMs: ceiling.Milliseconds(), GraceDone: true,
+		Cluster: leases.ID{9}, Params: params, Epoch: 3, RaftEpoch: 3, Mode: Raft, Group: someGroup,
+		Candidates: []string{"a"},
+		ProofKey:   [32]byte{1},
+		CeilingMs:  ceiling.Milliseconds(), GraceDone: true,
 	}
 	for _, tt := range []struct {
 		name string

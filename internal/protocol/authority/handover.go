@@ -54,8 +54,10 @@ func (m *Machine) finishHandover(err error) {
 // the write took effect or still can, and leases.ErrUnavailable otherwise.
 func (m *Machine) abortHandover(reason string) {
 	h, root := m.handover, &m.r.root
-	if h != nil && h.epoch != 0 && (m.pendingTakeover() != 0 || root.Mode == Fallback && root.Epoch == h.epoch && root.Pinned) {
-		m.finishHandover(fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s", leases.ErrUnknownOutcome, reason))
+	if h != nil && h.epoch != 0 &&
+		(m.pendingTakeover() != 0 || root.Mode == Fallback && root.Epoch == h.epoch && root.Pinned) {
+		m.finishHandover(fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s",
+			leases.ErrUnknownOutcome, reason))
 		return
 	}
 	m.finishHandover(&leases.UnavailableError{Reason: reason})
@@ -125,7 +127,8 @@ func (m *Machine) drained(err error) {
 		if m.leader != nil {
 			m.leader.suspended = false
 		}
-		m.finishHandover(errs.Errorf(leases.ErrUnavailable, "handover aborted: cannot finish pending proposals: %v", err))
+		m.finishHandover(errs.Errorf(leases.ErrUnavailable, "handover aborted: cannot finish pending proposals: %v",
+			err))
 	default:
 		h.stage = stageWrite
 	}
@@ -154,7 +157,12 @@ func (m *Machine) installed(a Install, err error) {
 	switch {
 	case h == nil || h.stage != stageInstall || h.epoch != a.Epoch:
 	case err != nil:
-		m.finishHandover(fmt.Errorf("the cluster is pinned in fallback mode, but some leases were not copied and their holders must reclaim them: %w", err))
+		m.finishHandover(
+			fmt.Errorf(
+				"the cluster is pinned in fallback mode, but some leases were not copied and their holders must "+
+					"reclaim them: %w", err,
+			),
+		)
 	default:
 		h.stage = stageEndGrace
 	}

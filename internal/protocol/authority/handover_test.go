@@ -200,7 +200,11 @@ func TestHandoverPreconditions(t *testing.T) {
 		setup func(*harness, *node)
 	}{
 		{"window closed", func(_ *harness, n *node) { n.disconnected = true }},
-		{"fallback mode", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Pinned = true }) }},
+		{
+			"fallback mode", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4; r.Pinned = true })
+			},
+		},
 		{"not leader", func(_ *harness, n *node) { n.state.Leading = false }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -59,7 +59,8 @@ type node struct {
 
 func (w *harness) node(name string, off ...rules.Rule) *node {
 	return &node{harness: w, state: NodeState{Alive: []string{name}}, Machine: New(Config{
-		Name: name, Params: params, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter, Rules: rules.Without(off...),
+		Name: name, Params: params, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter,
+		Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}
 }

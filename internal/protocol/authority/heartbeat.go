@@ -105,7 +105,9 @@ func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 		cutOff = len(m.absent) > 0 || !m.node.HasLeader
 	}
 	if cutOff && m.heartbeat.start(now) {
-		return WriteHeartbeat{m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name}}
+		return WriteHeartbeat{
+			m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name},
+		}
 	}
 	for _, p := range m.absent {
 		if p.start(now) {

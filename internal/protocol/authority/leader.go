@@ -184,7 +184,8 @@ func (m *Machine) Done(now clock.Instant, a Action, err error) {
 	case Import:
 		if l := m.leader; l != nil {
 			l.importTask.finish(a.Epoch, retryAt)
-			if t := l.importTask; t != nil && t.epoch == a.Epoch && (errors.Is(err, arbiter.ErrDamaged) || errors.Is(err, leases.ErrExhausted)) {
+			if t := l.importTask; t != nil && t.epoch == a.Epoch &&
+				(errors.Is(err, arbiter.ErrDamaged) || errors.Is(err, leases.ErrExhausted)) {
 				t.fatal = err
 			}
 		}

@@ -130,7 +130,8 @@ func TestOperatorCanOnlyIncreaseEpoch(t *testing.T) {
 	a.Done(w.now, raise, nil)
 	none[RaiseEpoch](t, a.run())
 	if !a.ReachedEpoch(500) || a.ReachedEpoch(501) || len(a.swaps) > writes+1 {
-		t.Errorf("reached 500 = %v, reached 501 = %v, %d more writes; want true, false, at most 1", a.ReachedEpoch(500), a.ReachedEpoch(501), len(a.swaps)-writes)
+		t.Errorf("reached 500 = %v, reached 501 = %v, %d more writes; want true, false, at most 1",
+			a.ReachedEpoch(500), a.ReachedEpoch(501), len(a.swaps)-writes)
 	}
 	// A later takeover continues from the raised epoch.
 	b := w.node("b").asFollower()

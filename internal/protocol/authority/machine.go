@@ -204,7 +204,10 @@ func (m *Machine) step(now clock.Instant) Action {
 	if m.r.version == 0 {
 		return m.bootstrap(now)
 	}
-	for _, step := range []func(clock.Instant) Action{m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise, m.exchangeHeartbeats} {
+	for _, step := range []func(clock.Instant) Action{
+		m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise,
+		m.exchangeHeartbeats,
+	} {
 		if a := step(now); a != nil {
 			return a
 		}
@@ -226,7 +229,8 @@ func (m *Machine) lease() time.Duration {
 // wake returns when to call Next if no event arrives first.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
 	at := now.Add(m.lease() / 10)
-	for _, t := range append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.windowsClosed, m.graceEnd(), m.promisedUntil, m.importDeadline()) {
+	for _, t := range append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.windowsClosed, m.graceEnd(),
+		m.promisedUntil, m.importDeadline()) {
 		if now.Before(t) && t.Before(at) {
 			at = t
 		}
@@ -266,7 +270,8 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 	m.force = m.force.unlessWritten(sent, reg.Version)
 	if m.known && reg.Version < m.r.version {
 		if sent >= m.unchangedFrom { // sent after a later version was seen
-			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d", ErrForeign, reg.Version, m.r.version)
+			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d",
+				ErrForeign, reg.Version, m.r.version)
 		}
 		return // an older request's response is merely stale
 	}
@@ -299,7 +304,9 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 
 func (m *Machine) checkCluster(root Root) error {
 	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
-		return errs.Errorf(ErrForeign, "%v: it has cluster ID %v, but this node has %v; check the cluster name and arbiter table, or use an empty data directory to join that cluster",
+		return errs.Errorf(ErrForeign,
+			"%v: it has cluster ID %v, but this node has %v; "+
+				"check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
 	return nil
@@ -419,7 +426,8 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 func (m *Machine) addUnresolved(s *Swap) {
 	if !s.purpose.needsNonce() {
 		m.unresolved = slices.DeleteFunc(m.unresolved, func(o *Swap) bool {
-			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs && slices.Equal(o.root.Voters, s.root.Voters)
+			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs &&
+				slices.Equal(o.root.Voters, s.root.Voters)
 		})
 	}
 	m.unresolved = append(m.unresolved, s)

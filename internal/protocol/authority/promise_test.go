@@ -18,12 +18,30 @@ func TestPromisePreconditions(t *testing.T) {
 	}{
 		{"valid request", 0, func(*node, *Promise) {}, true, true},
 		{"another leader", rules.PromiseTerm, func(*node, *Promise) {}, false, false},
-		{"another mode", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Mode = Importing }); n.poll() }, true, false},
-		{"another group", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Group = otherGroup }); n.poll() }, true, false},
-		{"a higher epoch", rules.PromiseRootMatches, func(n *node, _ *Promise) { n.put(func(r *Root) { r.Epoch = 4 }); n.poll() }, true, false},
+		{
+			"another mode", rules.PromiseRootMatches, func(n *node, _ *Promise) {
+				n.put(func(r *Root) { r.Mode = Importing })
+				n.poll()
+			}, true, false,
+		},
+		{
+			"another group", rules.PromiseRootMatches, func(n *node, _ *Promise) {
+				n.put(func(r *Root) { r.Group = otherGroup })
+				n.poll()
+			}, true, false,
+		},
+		{
+			"a higher epoch", rules.PromiseRootMatches, func(n *node, _ *Promise) {
+				n.put(func(r *Root) { r.Epoch = 4 })
+				n.poll()
+			}, true, false,
+		},
 		{"epoch not seen yet", 0, func(_ *node, p *Promise) { p.Epoch = 4 }, true, true},
 		{"no write since the first read", rules.PromiseFirstRead, func(_ *node, p *Promise) { p.Seq = 7 }, true, false},
-		{"takeover in flight", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.startTakeover(hang) }, true, false},
+		{
+			"takeover in flight", rules.PromisePendingTakeover, func(n *node, _ *Promise) { n.startTakeover(hang) },
+			true, false,
+		},
 		{"takeover with unknown outcome", rules.PromisePendingTakeover, func(n *node, _ *Promise) {
 			n.startTakeover(func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) })
 		}, true, false},

@@ -22,7 +22,8 @@ func (r *Root) needsBackup(old *Root) bool {
 // that never has a leader, so nothing is served until a candidate takes over (S87).
 func (r *Root) Recovered(group leases.ID, now time.Time) Root {
 	next := Root{
-		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group, Owner: Owner{Node: "operator"},
+		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group,
+		Owner: Owner{Node: "operator"},
 		Epoch: r.Epoch + RecoveryEpochs, RaftEpoch: r.Epoch + RecoveryEpochs,
 		Candidates: r.Candidates, Members: r.Members, CeilingMs: r.CeilingMs,
 	}

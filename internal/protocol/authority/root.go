@@ -162,7 +162,8 @@ const (
 
 // recordTransition appends the current epoch and mode to the history.
 func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
-	h := append(slices.Clone(r.History), Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
+	h := append(slices.Clone(r.History),
+		Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
 	r.History = h[max(len(h)-maxHistory, 0):]
 }
 
@@ -219,11 +220,15 @@ func DecodeRoot(b []byte) (Root, error) {
 	}
 	switch {
 	case json.Unmarshal(b, &head) != nil:
-		return Root{}, errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s", ErrForeign, maskSecrets(b), foreignRootHint)
+		return Root{}, errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s",
+			ErrForeign, maskSecrets(b), foreignRootHint)
 	case head.Format > rootFormat:
-		return Root{}, errs.Advise(&leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}, "upgrade coordd, or "+foreignRootHint)
+		return Root{}, errs.Advise(&leases.UnreadableError{
+			Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat,
+		}, "upgrade coordd, or "+foreignRootHint)
 	}
-	return Root{}, errs.Advise(fmt.Errorf("%w: cannot parse %.80q: %w", ErrForeign, maskSecrets(b), err), foreignRootHint)
+	return Root{}, errs.Advise(fmt.Errorf("%w: cannot parse %.80q: %w", ErrForeign, maskSecrets(b), err),
+		foreignRootHint)
 }
 
 var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)
@@ -252,14 +257,17 @@ func (r *Root) validate() error {
 	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
 		return invalid("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
 	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
-		return invalid("shard bytes", p.Shards.Bytes, fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
-	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL || p.MinGrace() > leases.MaxTTL:
+		return invalid("shard bytes", p.Shards.Bytes,
+			fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL ||
+		p.MinGrace() > leases.MaxTTL:
 		return invalid("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
 	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
 		return invalid("mode", r.Mode, "raft, fallback or importing")
-	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.Voters) > maxMembers || len(r.History) > maxHistory:
+	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.Voters) > maxMembers ||
+		len(r.History) > maxHistory:
 		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
 	return nil

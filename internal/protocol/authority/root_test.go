@@ -15,13 +15,16 @@ import (
 func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 	const hint = "use a different cluster name or arbiter table"
 	for data, wants := range map[string][]string{
-		"hello":                 {`cannot parse "hello"`, hint},
-		"{}":                    {`cannot parse "{}"`, "invalid format", hint},
-		`{"lock":"nightly"}`:    {`unknown field`, hint},
-		`{"format":2,"new":{}}`: {"root register of version 2: this release reads up to 1", "upgrade coordd, or " + hint},
+		"hello":              {`cannot parse "hello"`, hint},
+		"{}":                 {`cannot parse "{}"`, "invalid format", hint},
+		`{"lock":"nightly"}`: {`unknown field`, hint},
+		`{"format":2,"new":{}}`: {
+			"root register of version 2: this release reads up to 1", "upgrade coordd, or " + hint,
+		},
 	} {
 		_, err := DecodeRoot([]byte(data))
-		if later := strings.Contains(data, "new"); errors.Is(err, leases.ErrUnreadable) != later || errors.Is(err, ErrForeign) == later {
+		if later := strings.Contains(data, "new"); errors.Is(err, leases.ErrUnreadable) != later ||
+			errors.Is(err, ErrForeign) == later {
 			t.Errorf("%s: got %v", data, err)
 		}
 		for _, want := range wants {
@@ -32,7 +35,10 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 	}
 	m := New(Config{Cluster: someCluster})
 	err := m.checkCluster(Root{Cluster: leases.ID{9}})
-	for _, want := range []string{leases.ID{9}.String(), someCluster.String(), "check the cluster name and arbiter table", "an empty data directory"} {
+	for _, want := range []string{
+		leases.ID{9}.String(), someCluster.String(), "check the cluster name and arbiter table",
+		"an empty data directory",
+	} {
 		if !errors.Is(err, ErrForeign) || !strings.Contains(err.Error(), want) {
 			t.Errorf("different cluster: got %v, want it to contain %q", err, want)
 		}
@@ -49,7 +55,8 @@ func TestCallTimesOutBeforeNextWrite(t *testing.T) {
 
 func TestProofKeyAppearsOnlyInTheRegister(t *testing.T) {
 	root := Root{
-		Cluster: someCluster, Group: someGroup, Params: params, Epoch: 1, Mode: Raft, CeilingMs: ceiling.Milliseconds(), ProofKey: proof.NewKey(),
+		Cluster: someCluster, Group: someGroup, Params: params, Epoch: 1, Mode: Raft,
+		CeilingMs: ceiling.Milliseconds(), ProofKey: proof.NewKey(),
 	}
 	data := root.Encode()
 	if got, err := DecodeRoot(data); err != nil || got.ProofKey != root.ProofKey {
@@ -58,7 +65,9 @@ func TestProofKeyAppearsOnlyInTheRegister(t *testing.T) {
 	shown, _ := json.Marshal(root)
 	outputs := []string{string(shown)}
 	for i := range data {
-		for _, damaged := range []string{string(data[i:]), "{" + string(data[i:]), string(data[:i]) + "?" + string(data[i+1:])} {
+		for _, damaged := range []string{
+			string(data[i:]), "{" + string(data[i:]), string(data[:i]) + "?" + string(data[i+1:]),
+		} {
 			_, err := DecodeRoot([]byte(damaged))
 			outputs = append(outputs, fmt.Sprint(err))
 		}

@@ -48,7 +48,11 @@ func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
 		{"recovered log with a lower term", func(*harness, *node) {}, true},
 		{"the table is not ready", func(_ *harness, a *node) { a.state.Ready = false }, true},
 		{"other voters exist", func(_ *harness, a *node) { a.state.VoterNames = []string{"a", "b"} }, false},
-		{"not a candidate", func(w *harness, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"b", "c"} }) }, false},
+		{
+			"not a candidate", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Candidates = []string{"b", "c"} })
+			}, false,
+		},
 		{"window opens", func(w *harness, _ *node) { w.put(func(r *Root) { r.Owner.Term = 4 }) }, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -63,7 +67,8 @@ func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
 			}
 			took := w.root().Mode == Fallback
 			if took != tt.wanted || took && w.now < start.Add(2*lease) {
-				t.Errorf("got mode %v after %v; want takeover = %v, no sooner than two authority leases", w.root().Mode, w.now.Sub(start), tt.wanted)
+				t.Errorf("got mode %v after %v; want takeover = %v, no sooner than two authority leases",
+					w.root().Mode, w.now.Sub(start), tt.wanted)
 			}
 		})
 	}
@@ -119,7 +124,11 @@ func TestTakeoverEligibility(t *testing.T) {
 		want bool
 	}{
 		{"candidate", func(*harness, *node) {}, true},
-		{"not a candidate", func(w *harness, _ *node) { w.put(func(r *Root) { r.Candidates = []string{"a", "c"} }) }, false},
+		{
+			"not a candidate", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Candidates = []string{"a", "c"} })
+			}, false,
+		},
 		{"leader is alive", func(_ *harness, n *node) { n.state.HasLeader = true }, false},
 		{"not a candidate, forced", func(w *harness, n *node) {
 			w.put(func(r *Root) { r.Candidates = []string{"a", "c"} })
@@ -129,7 +138,11 @@ func TestTakeoverEligibility(t *testing.T) {
 		{"not a candidate, importing", func(w *harness, _ *node) {
 			w.put(func(r *Root) { r.Candidates, r.Mode, r.Epoch, r.Owner.Term = []string{"a", "c"}, Importing, 3, 9 })
 		}, true},
-		{"already in fallback", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode = Fallback; r.Pinned = true }) }, false},
+		{
+			"already in fallback", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Mode = Fallback; r.Pinned = true })
+			}, false,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := newHarness(t)
@@ -236,7 +249,8 @@ func TestRootRoundTrip(t *testing.T) {
 	}
 	r.Members = []Member{{Name: "a", ServerID: "a.1", Address: "10.0.0.1:7000", Site: "eu-1"}}
 	got, err := DecodeRoot(r.Encode())
-	if err != nil || len(got.History) != maxHistory || !slices.Equal(got.Members, r.Members) || got.Epoch != 3 || got.Group != someGroup {
+	if err != nil || len(got.History) != maxHistory || !slices.Equal(got.Members, r.Members) || got.Epoch != 3 ||
+		got.Group != someGroup {
 		t.Errorf("got %+v, %v", got, err)
 	}
 }

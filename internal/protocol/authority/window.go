@@ -33,7 +33,8 @@ func (m *Machine) dropStaleWindow() {
 	if l == nil || m.r.root.Mode == Raft && m.r.root.Group == l.group {
 		return
 	}
-	l.lastWrite, l.candidates, l.opened, l.until, l.source, l.suspended, l.poll, l.raiseTask = 0, nil, 0, 0, "", false, nil, nil
+	l.lastWrite, l.candidates, l.opened, l.until, l.source, l.suspended, l.poll, l.raiseTask = 0, nil, 0, 0, "",
+		false, nil, nil
 	l.nextWrite, l.nextPoll = 0, 0
 }
 
@@ -138,7 +139,8 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	if !urgent && now.Before(l.nextWrite) {
 		return nil
 	}
-	// After a quick election, holders can still outlast a takeover. A full window then covers more of an arbiter outage.
+	// After a quick election, holders can still outlast a takeover. A full window then covers more of an
+	// arbiter outage.
 	next.ShortWrites = m.nextShortWrites(now, l.lastWrite == 0 && now.Sub(m.changedAfter) > 3*m.lease()/5)
 	isNew := func(name string) bool { return !slices.Contains(root.Candidates, name) }
 	if m.on(rules.WindowCandidates) && slices.ContainsFunc(next.Candidates, isNew) {
@@ -209,7 +211,8 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 // IsCandidate reports whether this leader has recorded name as a takeover candidate in its term.
 func (m *Machine) IsCandidate(name string) bool {
 	l := m.leader
-	return l != nil && l.lastWrite != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) && slices.Contains(m.r.root.Candidates, name)
+	return l != nil && l.lastWrite != 0 && m.r.root.Owner == (Owner{Node: m.cfg.Name, Term: l.term}) &&
+		slices.Contains(m.r.root.Candidates, name)
 }
 
 func (m *Machine) requestPromises(now clock.Instant) Action {

@@ -52,7 +52,11 @@ func TestWindowPreconditions(t *testing.T) {
 		{"owner has a later term", func(w *harness, _ *node) { w.put(func(r *Root) { r.Owner.Term = 3 }) }},
 		{"different group", func(w *harness, n *node) { n.state.Group = otherGroup }},
 		{"fallback mode", func(w *harness, _ *node) { w.put(func(r *Root) { r.Mode, r.Epoch = Fallback, 4 }) }},
-		{"table in an earlier epoch", func(w *harness, _ *node) { w.put(func(r *Root) { r.Epoch, r.RaftEpoch = 4, 4 }) }},
+		{
+			"table in an earlier epoch", func(w *harness, _ *node) {
+				w.put(func(r *Root) { r.Epoch, r.RaftEpoch = 4, 4 })
+			},
+		},
 		{"not leader", func(_ *harness, n *node) { n.state.Leading = false }},
 		{"arbiter unreachable", func(_ *harness, n *node) { n.disconnected = true }},
 	} {
@@ -97,8 +101,10 @@ func TestFirstWindowsAreShort(t *testing.T) {
 	a := w.node("a").asLeader(2)
 	for ; w.now < start.Add(lease/2); w.now = a.wake {
 		none[RequestPromises](t, a.run())
-		if left := a.remaining(); left > shortWindow || left < shortWindow/2 || int(w.root().ShortWrites) != len(a.swaps) {
-			t.Fatalf("after %v: got a window of %v, and %d of %d writes are short", w.now.Sub(start), left, w.root().ShortWrites, len(a.swaps))
+		if left := a.remaining(); left > shortWindow || left < shortWindow/2 ||
+			int(w.root().ShortWrites) != len(a.swaps) {
+			t.Fatalf("after %v: got a window of %v, and %d of %d writes are short",
+				w.now.Sub(start), left, w.root().ShortWrites, len(a.swaps))
 		}
 	}
 	if find[RequestPromises](t, a.run()); a.remaining() != window || w.root().ShortWrites != 0 {
@@ -182,14 +188,17 @@ func TestRollbackStopsServiceUntilRootIsRestored(t *testing.T) {
 			w.reg = rollBack(original)
 			for end := w.now.Add(lease + rebootstrapAfter); w.now < end; w.now = min(a.wake, b.wake) {
 				for _, requested := range a.run() {
-					if p, ok := requested.(RequestPromises); ok && b.Promise(w.now, p.Promise, true) && errors.Is(b.Err(), ErrForeign) {
+					if p, ok := requested.(RequestPromises); ok && b.Promise(w.now, p.Promise, true) &&
+						errors.Is(b.Err(), ErrForeign) {
 						t.Fatal("promised although the root register was rolled back")
 					}
 				}
 				b.run()
 			}
-			if !errors.Is(a.Err(), ErrForeign) || !errors.Is(b.Err(), ErrForeign) || a.remaining() != 0 || w.reg.Version >= original.Version {
-				t.Fatalf("got %v, %v, window %v and version %d; want ErrForeign, no window and no write", a.Err(), b.Err(), a.remaining(), w.reg.Version)
+			if !errors.Is(a.Err(), ErrForeign) || !errors.Is(b.Err(), ErrForeign) || a.remaining() != 0 ||
+				w.reg.Version >= original.Version {
+				t.Fatalf("got %v, %v, window %v and version %d; want ErrForeign, no window and no write",
+					a.Err(), b.Err(), a.remaining(), w.reg.Version)
 			}
 			w.reg = original
 			for end := w.now.Add(lease); a.remaining() == 0; w.now = a.wake {
@@ -229,7 +238,8 @@ func TestUnanimousPromisesExtendWindow(t *testing.T) {
 		actions = a.run()
 	}
 	req := find[RequestPromises](t, actions)
-	if want := []string{"a", "b", "c"}; !slices.Equal(req.Names, want) || req.Promise.Seq != 8 || req.Promise.Epoch != 3 || req.Promise.Term != 2 {
+	if want := []string{"a", "b", "c"}; !slices.Equal(req.Names, want) || req.Promise.Seq != 8 ||
+		req.Promise.Epoch != 3 || req.Promise.Term != 2 {
 		t.Errorf("got %+v, want names %q, seq 8, epoch 3, term 2", req, want)
 	}
 	a.disconnected = true
@@ -320,7 +330,8 @@ func TestRemovedCandidateIsNoLongerPolled(t *testing.T) {
 	if r := w.root(); !slices.Equal(r.Candidates, []string{"a", "b"}) {
 		t.Fatalf("got candidates %q, want a and b", r.Candidates)
 	}
-	if req := find[RequestPromises](t, actions); !slices.Equal(req.Names, []string{"a", "b"}) && !slices.Equal(req.Names, []string{"a", "b", "c"}) {
+	if req := find[RequestPromises](t, actions); !slices.Equal(req.Names, []string{"a", "b"}) &&
+		!slices.Equal(req.Names, []string{"a", "b", "c"}) {
 		t.Errorf("requested promises from %q", req.Names)
 	}
 	w.advance(lease / 4)

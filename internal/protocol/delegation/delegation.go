@@ -63,7 +63,10 @@ var errStopped = errors.New("the delegate has stopped")
 // New returns a Machine that has not requested its domain yet.
 func New(c Config) *Machine {
 	// The IDs exist only in memory, so a restarted node waits like any other (D1).
-	m := &Machine{cfg: c, session: c.NewID(), attempt: c.NewID(), lease: holder.New(c.Domain, c.TTL, c.Rules), blockSize: table.FirstBlock}
+	m := &Machine{
+		cfg: c, session: c.NewID(), attempt: c.NewID(), lease: holder.New(c.Domain, c.TTL, c.Rules),
+		blockSize: table.FirstBlock,
+	}
 	if !c.Rules.On(rules.DelegationAttempt) {
 		m.session = leases.ID{1}
 		copy(m.session[1:], c.Owner.Label)
@@ -171,7 +174,8 @@ func (m *Machine) succeeded(r *Request, resp Response, now clock.Instant) table.
 // notGranted gives up after a refusal, or after trying for a TTL. It never withdraws the attempt,
 // because a replacement that was granted must outlast the leases that it inherited (D4).
 func (m *Machine) notGranted(err error, now clock.Instant) {
-	refused := errors.Is(err, leases.ErrHeld) || errors.Is(err, leases.ErrNotHeld) || errors.Is(err, leases.ErrInvalid) || errors.Is(err, leases.ErrExhausted)
+	refused := errors.Is(err, leases.ErrHeld) || errors.Is(err, leases.ErrNotHeld) ||
+		errors.Is(err, leases.ErrInvalid) || errors.Is(err, leases.ErrExhausted)
 	if m.lease.Stage() == holder.Waiting && (refused || now.Sub(m.lease.SentAt()) > m.cfg.TTL) {
 		m.lease.Abandon(err)
 	}
@@ -191,7 +195,8 @@ func (m *Machine) Covers(now clock.Instant, ttl time.Duration) error {
 	if m.Held() && left > ttl {
 		return nil
 	}
-	return errs.Errorf(leases.ErrUnavailable, "%s cannot renew domain %s; run coordd status", m.cfg.Owner.Label, m.cfg.Domain)
+	return errs.Errorf(leases.ErrUnavailable, "%s cannot renew domain %s; run coordd status",
+		m.cfg.Owner.Label, m.cfg.Domain)
 }
 
 // Stop ends serving and renewals permanently, so that the leases can be handed over (D5).

@@ -64,7 +64,8 @@ func TestRetriesOneAttemptForTTL(t *testing.T) {
 	d := newDriver(t)
 	first := d.expect(table.KindDelegate, 0, leases.ErrUnknownOutcome)
 	for range ttl/retry + 1 {
-		if op := d.expect(table.KindDelegate, retry, leases.ErrNoQuorum); op.Session != first.Session || op.Attempt != first.Attempt {
+		if op := d.expect(table.KindDelegate, retry, leases.ErrNoQuorum); op.Session != first.Session ||
+			op.Attempt != first.Attempt {
 			t.Fatalf("got %+v, want the IDs of %+v", op, first)
 		}
 	}

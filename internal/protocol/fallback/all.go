@@ -37,7 +37,9 @@ const (
 // each shard, possibly concurrently.
 //
 // It returns the errors of Rewrite.Result, or one matching leases.ErrUnavailable if ctx is done.
-func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress func(done, total int)) ([]*leases.Lease, error) {
+func SealAll(
+	ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress func(done, total int),
+) ([]*leases.Lease, error) {
 	cfg = cfg.withDefaults()
 	var sealed atomic.Int64
 	found := make([][]*leases.Lease, cfg.Shards.Count)
@@ -58,7 +60,9 @@ func SealAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, progress 
 // NewVerify). For a shard with leases, it writes as many bytes to a scratch register. It tries twice,
 // because one slow moment or a set of new connections is no reason to refuse. The error matches
 // leases.ErrExhausted if the arbiter is too slow. Others are as for SealAll.
-func VerifyAll(ctx context.Context, cfg Config, scratchKey func(shard uint32) string, epoch uint32, limit time.Duration) error {
+func VerifyAll(
+	ctx context.Context, cfg Config, scratchKey func(shard uint32) string, epoch uint32, limit time.Duration,
+) error {
 	cfg = cfg.withDefaults()
 	scratch := cfg
 	scratch.Key = scratchKey
@@ -84,7 +88,8 @@ func VerifyAll(ctx context.Context, cfg Config, scratchKey func(shard uint32) st
 			return err
 		}
 	}
-	return errs.Errorf(leases.ErrExhausted, "the arbiter is too slow: %d of %d shards were verified in %v; run coordd arbiter check",
+	return errs.Errorf(leases.ErrExhausted,
+		"the arbiter is too slow: %d of %d shards were verified in %v; run coordd arbiter check",
 		verified.Load(), cfg.Shards.Count, limit)
 }
 
@@ -97,9 +102,15 @@ func (c *Config) writeFiller(ctx context.Context, i uint32, held []*leases.Lease
 	for {
 		reg, err := c.load(ctx, i)
 		if err == nil {
-			err = c.swap(ctx, i, Swap{From: reg.Version, Write: arbiter.Write{Nonce: arbiter.NewNonce(), Data: bytes.Repeat([]byte{' '}, size)}})
+			err = c.swap(ctx, i,
+				Swap{
+					From: reg.Version, Write: arbiter.Write{
+						Nonce: arbiter.NewNonce(), Data: bytes.Repeat([]byte{' '}, size),
+					},
+				})
 		}
-		if err == nil || clock.Wait(ctx, c.Clock, c.Clock.Now().Add(jitter(arbiter.NewNonce(), failureBackoff(2)))) != nil {
+		if err == nil ||
+			clock.Wait(ctx, c.Clock, c.Clock.Now().Add(jitter(arbiter.NewNonce(), failureBackoff(2)))) != nil {
 			return err
 		}
 	}

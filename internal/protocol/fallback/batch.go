@@ -39,7 +39,9 @@ func (s *Shard) batch(now clock.Instant) Action {
 			n /= 2
 		default:
 			// Only reclaims get here, because grants have a much lower limit.
-			s.queue[0].reject(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData})
+			s.queue[0].reject(&leases.ExhaustedError{
+				Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData,
+			})
 			s.queue = s.queue[1:]
 			n = min(len(s.queue), 1) // the next op probably does not fit either
 		}
@@ -131,7 +133,9 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 	r := t.Apply(op)
 	switch {
 	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():
-		return r, &leases.UnavailableError{Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch)}
+		return r, &leases.UnavailableError{
+			Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch),
+		}
 	case r.Outcome == table.StaleEpoch:
 		return r, s.graceError(now)
 	case s.rules.On(rules.ReclaimAgain) && r.Outcome == table.Closed:

@@ -15,7 +15,8 @@ func BenchmarkSwap(b *testing.B) {
 	m := w.serve(afterGrace(2, 1))
 	for i := range 100 {
 		op := acquire(alice, leases.NewID())
-		op.Name, op.Owner = fmt.Sprintf("billing/invoices/%03d", i), leases.Owner{Label: "billing", Host: "host7", PID: 4711, Site: "eu"}
+		op.Name, op.Owner = fmt.Sprintf("billing/invoices/%03d",
+			i), leases.Owner{Label: "billing", Host: "host7", PID: 4711, Site: "eu"}
 		m.send(op)
 	}
 	m.settle()
@@ -23,11 +24,12 @@ func BenchmarkSwap(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		for _, l := range held {
-			m.Propose(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token}, func(r table.Result, err error) {
-				if err != nil || r.Outcome != table.Renewed {
-					b.Fatal(r.Outcome, err)
-				}
-			})
+			m.Propose(table.Op{Kind: table.KindRenew, Name: l.Name, Session: l.Session, Token: l.Token},
+				func(r table.Result, err error) {
+					if err != nil || r.Outcome != table.Renewed {
+						b.Fatal(r.Outcome, err)
+					}
+				})
 		}
 		m.settle()
 	}

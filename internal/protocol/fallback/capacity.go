@@ -84,9 +84,11 @@ func CheckCapacity(ctx context.Context, cfg Config, members int, held []*leases.
 	case served >= requests:
 		return nil
 	case served == 0 || ctx.Err() != nil:
-		return errs.Errorf(leases.ErrUnavailable, "cannot measure the arbiter's capacity: %v; run coordd arbiter check", err)
+		return errs.Errorf(leases.ErrUnavailable,
+			"cannot measure the arbiter's capacity: %v; run coordd arbiter check", err)
 	}
-	return fmt.Errorf("%w: %d leases need %.0f arbiter requests per second (%d KiB each) in fallback mode, but the arbiter served %.0f: raise its capacity, or use fewer leases or longer TTLs",
+	return fmt.Errorf("%w: %d leases need %.0f arbiter requests per second (%d KiB each) in fallback mode, "+
+		"but the arbiter served %.0f: raise its capacity, or use fewer leases or longer TTLs",
 		leases.ErrExhausted, len(held), need, d.bytes>>10+1, float64(served)/probeDuration.Seconds())
 }
 
@@ -113,7 +115,8 @@ func (c *Config) probe(ctx context.Context, d demand, want int64) (int64, error)
 				reg, err = c.load(ctx, i)
 				reads++
 			} else {
-				err = c.swap(ctx, i, Swap{From: reg.Version, Write: arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}})
+				err = c.swap(ctx, i,
+					Swap{From: reg.Version, Write: arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}})
 				reg.Version++
 				writes++
 			}

@@ -30,7 +30,10 @@ type shardDriver struct {
 }
 
 func newShardDriver(r *Replicator, index uint32) *shardDriver {
-	return &shardDriver{r: r, index: index, renewalQueued: make(chan struct{}, 1), shard: NewShard(index, r.cfg.Shards, r.cfg.Rules, arbiter.NewNonce)}
+	return &shardDriver{
+		r: r, index: index, renewalQueued: make(chan struct{}, 1), shard: NewShard(index, r.cfg.Shards, r.cfg.Rules,
+			arbiter.NewNonce),
+	}
 }
 
 // update calls do with mu held and then advances the shard. It returns false if d is closed.

@@ -30,7 +30,9 @@ type harness struct {
 }
 
 func newHarness(t testing.TB, set rules.Set) *harness {
-	return &harness{t: t, set: set, shards: leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour)}
+	return &harness{
+		t: t, set: set, shards: leases.Shards{Count: 1, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour),
+	}
 }
 
 func (w *harness) nonce() (n arbiter.Nonce) {
@@ -274,7 +276,10 @@ func reclaim(epoch uint32, by leases.ID, token tokens.Token) table.Op {
 }
 
 func transfer(by leases.ID, token tokens.Token, successor, attempt leases.ID) table.Op {
-	return table.Op{Kind: table.KindTransfer, Name: job, Session: by, Token: token, Successor: successor, Attempt: attempt, TTL: ttl}
+	return table.Op{
+		Kind: table.KindTransfer, Name: job, Session: by, Token: token, Successor: successor,
+		Attempt: attempt, TTL: ttl,
+	}
 }
 
 func withdraw(by, attempt leases.ID) table.Op {

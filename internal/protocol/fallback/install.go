@@ -21,7 +21,10 @@ const installedStamp = 1<<53 - 1
 // Each lease also keeps its attempt ID, so a client that missed its grant can retry instead of
 // waiting for a TTL (A7). This is safe because the client measures the TTL from its first request,
 // which preceded the epoch. Clients never retry an attempt that they withdrew or released (S47).
-func NewInstall(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32, held []*leases.Lease) *Rewrite {
+func NewInstall(
+	index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32,
+	held []*leases.Lease,
+) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce,
 		change: func(found table.Shard, stamp uint64) (table.Shard, bool, []*leases.Lease) {

@@ -13,7 +13,8 @@ import (
 
 // ErrOverloaded rejects an acquire to leave the arbiter's capacity to renewals (V19). It matches
 // leases.ErrExhausted.
-var ErrOverloaded = errs.Errorf(leases.ErrExhausted, "%v: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
+var ErrOverloaded = errs.Errorf(leases.ErrExhausted,
+	"%v: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
 
 const (
 	// A node has at most this many shard requests in flight, for shards with and without renewals.

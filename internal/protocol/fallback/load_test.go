@@ -207,7 +207,8 @@ func TestInstallAndSealRunConcurrently(t *testing.T) {
 		began := time.Now()
 		installErr := InstallAll(t.Context(), cfg, 2, 1, nil)
 		_, sealErr := SealAll(t.Context(), cfg, 3, 1, nil)
-		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil || took > (10+4)*arbiterLatency {
+		if took, err := time.Since(began), errors.Join(installErr, sealErr); err != nil ||
+			took > (10+4)*arbiterLatency {
 			t.Errorf("took %v: %v", took, err)
 		}
 	})

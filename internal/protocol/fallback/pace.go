@@ -59,7 +59,8 @@ func (s *Shard) routine(req *request, now clock.Instant) bool {
 // write that it saves. The queue must not be empty.
 func (s *Shard) readFirst(now clock.Instant) bool {
 	urgent := func(req *request) bool { return extends(req.op) && !s.routine(req, now) }
-	return s.busy() && now.Before(s.contendedUntil) && s.confirmed <= s.queue[0].after && !slices.ContainsFunc(s.queue, urgent)
+	return s.busy() && now.Before(s.contendedUntil) && s.confirmed <= s.queue[0].after &&
+		!slices.ContainsFunc(s.queue, urgent)
 }
 
 // extends reports whether op keeps a held lease alive.

@@ -23,7 +23,9 @@ import (
 
 func config(store *testStore, shards uint32) Config {
 	return Config{
-		Store: store, Key: func(k uint32) string { return fmt.Sprint("shard/", k) }, Clock: clock.NewRuntime(), By: "n1",
+		Store: store, Key: func(k uint32) string {
+			return fmt.Sprint("shard/", k)
+		}, Clock: clock.NewRuntime(), By: "n1",
 		Shards: leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}, Timeout: time.Second,
 	}
 }
@@ -241,7 +243,10 @@ type worker struct {
 
 func (w *worker) call(kind history.Kind, op table.Op) (table.Result, history.Outcome) {
 	op.Session = w.session
-	end := w.rec.Begin(history.Event{Kind: kind, Client: w.name, Session: w.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL})
+	end := w.rec.Begin(history.Event{
+		Kind: kind, Client: w.name, Session: w.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token,
+		TTL: op.TTL,
+	})
 	res, err := do(w.nodes[w.rand.IntN(len(w.nodes))], op)
 	outcome := history.OutcomeOf(err)
 	if err == nil {
@@ -326,7 +331,8 @@ func TestOutageFailsRequestsAndIsLoggedOnce(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		if err := r.Confirm(ctx, job); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
+		if err := r.Confirm(ctx, job); !errors.Is(err, leases.ErrUnavailable) ||
+			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got %v", err)
 		}
 		if _, err := r.ConfirmAll(ctx); !errors.Is(err, leases.ErrUnavailable) {
@@ -344,7 +350,8 @@ func TestOutageFailsRequestsAndIsLoggedOnce(t *testing.T) {
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		if strings.Count(log.String(), "arbiter is unreachable;") != 1 || strings.Count(log.String(), "reachable again") != 1 {
+		if strings.Count(log.String(), "arbiter is unreachable;") != 1 ||
+			strings.Count(log.String(), "reachable again") != 1 {
 			t.Errorf("want one outage and one recovery in the log:\n%s", &log)
 		}
 	})
@@ -378,7 +385,8 @@ func TestCloseCompletesEachOpOnce(t *testing.T) {
 					mu.Unlock()
 					err := r.Propose(acquireOf(fmt.Sprint("job", n), alice), func(res table.Result, err error) {
 						if err == nil && res.Outcome != table.Granted ||
-							err != nil && !errors.Is(err, leases.ErrUnavailable) && !errors.Is(err, leases.ErrUnknownOutcome) {
+							err != nil && !errors.Is(err, leases.ErrUnavailable) &&
+								!errors.Is(err, leases.ErrUnknownOutcome) {
 							t.Errorf("got %v, %v", res.Outcome, err)
 						}
 						mu.Lock()
@@ -436,7 +444,8 @@ func TestCallbacksRunWithoutLocks(t *testing.T) {
 		err := r.Propose(acquire(alice, try1), func(res table.Result, err error) {
 			mu.Lock()
 			defer mu.Unlock()
-			if err := r.Propose(release(alice, res.Lease.Token), func(table.Result, error) { close(done) }); err != nil {
+			if err := r.Propose(release(alice, res.Lease.Token),
+				func(table.Result, error) { close(done) }); err != nil {
 				t.Error(err)
 			}
 			r.Find(job)
@@ -596,10 +605,12 @@ func TestSealAllAndInstallAllHonorContext(t *testing.T) {
 		gone := errors.New("term ended")
 		ctx, cancel := context.WithTimeoutCause(t.Context(), 5*time.Second, gone)
 		defer cancel()
-		if _, err := SealAll(ctx, cfg, 3, 1, nil); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, gone) || !errors.Is(err, errLost) {
+		if _, err := SealAll(ctx, cfg, 3, 1, nil); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, gone) ||
+			!errors.Is(err, errLost) {
 			t.Errorf("got %v", err)
 		}
-		if err := InstallAll(ctx, cfg, 2, 1, []*leases.Lease{raftLease(alice, try1, 1)}); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, gone) {
+		if err := InstallAll(ctx, cfg, 2, 1, []*leases.Lease{raftLease(alice, try1, 1)}); !errors.Is(err,
+			leases.ErrUnavailable) || !errors.Is(err, gone) {
 			t.Errorf("got %v", err)
 		}
 		if _, swaps := store.counts(); swaps != 0 {
@@ -608,7 +619,8 @@ func TestSealAllAndInstallAllHonorContext(t *testing.T) {
 		bare, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		err := InstallAll(bare, cfg, 2, 1, []*leases.Lease{raftLease(alice, try1, 1)})
-		if !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+		if !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) ||
+			strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
 			t.Errorf("got %v, want ErrUnavailable wrapping DeadlineExceeded without its text", err)
 		}
 	})
@@ -622,7 +634,8 @@ func TestUnreadableIsLogged(t *testing.T) {
 		cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 		r := New(cfg)
 		r.Serve(afterGrace(2, 1))
-		if err := store.Memory.CompareAndSwap(t.Context(), "shard/0", 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("garbage")}); err != nil {
+		if err := store.Memory.CompareAndSwap(t.Context(), "shard/0", 0,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("garbage")}); err != nil {
 			t.Fatal(err)
 		}
 		for range 3 {

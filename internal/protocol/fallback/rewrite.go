@@ -66,7 +66,9 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	}
 	data := table.EncodeShard(after)
 	if len(data) > arbiter.MaxData {
-		r.end(&leases.ExhaustedError{Resource: fmt.Sprintf("encoded bytes in shard %d", r.index), Limit: arbiter.MaxData})
+		r.end(&leases.ExhaustedError{
+			Resource: fmt.Sprintf("encoded bytes in shard %d", r.index), Limit: arbiter.MaxData,
+		})
 		return nil, never
 	}
 	r.inflight = true

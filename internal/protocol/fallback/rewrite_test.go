@@ -36,7 +36,8 @@ func TestInstallPreservesLeaseFields(t *testing.T) {
 	broken := named("broken", raftLease(bob, try2, 6))
 	broken.Broken = true
 	full := raftLease(alice, try1, 5)
-	full.Owner, full.Attributes, full.AcquiredAt = leases.Owner{Label: "a", Host: "h", PID: 3}, []byte("x"), time.UnixMilli(1e12).UTC()
+	full.Owner, full.Attributes, full.AcquiredAt = leases.Owner{Label: "a", Host: "h", PID: 3}, []byte("x"),
+		time.UnixMilli(1e12).UTC()
 	w.install(2, broken, full)
 
 	s := w.shard()
@@ -47,7 +48,8 @@ func TestInstallPreservesLeaseFields(t *testing.T) {
 	if b.Name != "broken" || !b.Broken || b.Attempt != try2 || b.Stamp != installedStamp {
 		t.Errorf("the broken lease: got %+v", b)
 	}
-	if l.Token != full.Token || l.Session != alice || l.Attempt != try1 || l.Stamp != installedStamp || l.Owner != full.Owner ||
+	if l.Token != full.Token || l.Session != alice || l.Attempt != try1 || l.Stamp != installedStamp ||
+		l.Owner != full.Owner ||
 		string(l.Attributes) != "x" || !l.AcquiredAt.Equal(full.AcquiredAt) {
 		t.Errorf("got %+v", l)
 	}
@@ -125,7 +127,11 @@ func TestSealReturnsOnlyCurrentLeases(t *testing.T) {
 	if found := w.seal(3, 1); len(found) != 0 || w.shard().Epoch != 3 || w.reg.Version != 1 {
 		t.Fatalf("an absent shard: got %v, %+v", found, w.shard())
 	}
-	w.put(table.Shard{Epoch: 4, Leases: []*leases.Lease{{Name: job, Session: alice, Attempt: try1, Token: tokens.New(4, 1), TTL: ttl, Stamp: 2, Broken: true}}})
+	w.put(table.Shard{
+		Epoch: 4, Leases: []*leases.Lease{
+			{Name: job, Session: alice, Attempt: try1, Token: tokens.New(4, 1), TTL: ttl, Stamp: 2, Broken: true},
+		},
+	})
 	for range 3 { // retries after a lost response
 		found := w.seal(5, 1)
 		if len(found) != 1 || found[0].Attempt != try1 || !found[0].Broken || found[0].Stamp != 2 {
@@ -140,7 +146,8 @@ func TestSealReturnsOnlyCurrentLeases(t *testing.T) {
 	}
 	_, err := w.rewrite(NewSeal(0, w.shards, w.set, w.nonce, 6, 1))
 	var superseded *SupersededError
-	if !errors.As(err, &superseded) || superseded.Found != 7 || superseded.Epoch != 6 || !errors.Is(err, leases.ErrUnavailable) {
+	if !errors.As(err, &superseded) || superseded.Found != 7 || superseded.Epoch != 6 ||
+		!errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -233,7 +240,8 @@ func TestRewriteStopsOnPermanentFailures(t *testing.T) {
 		r.Swapped(w.now, unknownOutcome())
 		end(w)
 		version := w.reg.Version
-		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) && !errors.Is(err, arbiter.ErrRolledBack) {
+		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) &&
+			!errors.Is(err, arbiter.ErrRolledBack) {
 			t.Errorf("%s: got %v", name, err)
 		}
 		if w.reg.Version != version {

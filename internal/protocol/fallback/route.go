@@ -112,7 +112,9 @@ func (r *Replicator) forward(p *peer, session leases.ID, held []leases.Ref, batc
 
 // renewHedged renews the leases with the indexes in batch on this node. If their shard keeps losing
 // its CAS, it also sends them to all other members, one of which is winning.
-func (r *Replicator) renewHedged(session leases.ID, held []leases.Ref, batch []int, done func(int, table.Result, error)) {
+func (r *Replicator) renewHedged(
+	session leases.ID, held []leases.Ref, batch []int, done func(int, table.Result, error),
+) {
 	finished := make([]atomic.Bool, len(held))
 	finish := func(i int, res table.Result, err error) {
 		if !finished[i].Swap(true) {
@@ -152,7 +154,8 @@ func (r *Replicator) starved(name string) (losing bool) {
 }
 
 func (r *Replicator) renewLocally(session leases.ID, h leases.Ref, done Callback) {
-	if err := r.Propose(table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token}, done); err != nil {
+	if err := r.Propose(table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token},
+		done); err != nil {
 		done(table.Result{}, err)
 	}
 }

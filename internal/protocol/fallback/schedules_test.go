@@ -259,7 +259,8 @@ func renewalElsewhere(w *harness, l *checker) {
 	l.call(alice, n1, reclaim(2, alice, raftToken(5)))
 	for range 4 {
 		w.advance(ttl/3, n2)
-		if r := l.call(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == table.Renewed && !l.alive(alice) {
+		if r := l.call(alice, n1, renew(alice, raftToken(5))); r.err == nil && r.result.Outcome == table.Renewed &&
+			!l.alive(alice) {
 			w.t.Fatal("the schedule is too slow")
 		}
 	}

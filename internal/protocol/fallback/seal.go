@@ -13,7 +13,9 @@ import (
 // from earlier epochs (F2). Its result is the leases to import, or none if Raft has served since
 // the shard was written (S12). The leases stay in the shard in case the import fails. A shard that
 // is already at epoch was sealed by an earlier try and is not written again.
-func NewSeal(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32) *Rewrite {
+func NewSeal(
+	index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32,
+) *Rewrite {
 	return &Rewrite{
 		index: index, epoch: epoch, nonce: nonce, failIfLost: true,
 		change: func(found table.Shard, _ uint64) (table.Shard, bool, []*leases.Lease) {

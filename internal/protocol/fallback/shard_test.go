@@ -162,7 +162,8 @@ func TestReclaimsStopAtRegisterSizeLimit(t *testing.T) {
 			t.Fatalf("got %v, %v", r.result.Outcome, r.err)
 		}
 	}
-	if n := len(w.shard().Leases); accepted != n || rejected != 520-n || accepted < 300 || rejected == 0 || len(w.reg.Data) > arbiter.MaxData {
+	if n := len(w.shard().Leases); accepted != n || rejected != 520-n || accepted < 300 || rejected == 0 ||
+		len(w.reg.Data) > arbiter.MaxData {
 		t.Errorf("%d accepted, %d rejected, %d stored in %d bytes", accepted, rejected, n, len(w.reg.Data))
 	}
 }
@@ -329,7 +330,8 @@ func TestSupersededShardRejectsOps(t *testing.T) {
 	m.settle()
 	for _, r := range []*reply{first, second, m.send(renew(alice, token))} {
 		var superseded *SupersededError
-		if r.times != 1 || !errors.As(r.err, &superseded) || !errors.Is(r.err, leases.ErrUnavailable) || superseded.Found != 3 {
+		if r.times != 1 || !errors.As(r.err, &superseded) || !errors.Is(r.err, leases.ErrUnavailable) ||
+			superseded.Found != 3 {
 			t.Fatalf("%d responses, %v", r.times, r.err)
 		}
 	}
@@ -402,7 +404,9 @@ func TestEpochChangeCompletesPendingOps(t *testing.T) {
 }
 
 func TestUnreadableRegisterIsNotOverwritten(t *testing.T) {
-	for _, data := range []string{"garbage", strings.Replace(string(table.EncodeShard(table.Shard{Epoch: 2})), `"format":1`, `"format":99`, 1)} {
+	for _, data := range []string{
+		"garbage", strings.Replace(string(table.EncodeShard(table.Shard{Epoch: 2})), `"format":1`, `"format":99`, 1),
+	} {
 		w := newHarness(t, rules.Set{})
 		m := w.serve(afterGrace(2, 1))
 		token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
@@ -410,7 +414,8 @@ func TestUnreadableRegisterIsNotOverwritten(t *testing.T) {
 		w.reg = arbiter.Register{Version: 2, Data: []byte(data)}
 		for range 3 {
 			r := m.do(renew(alice, token))
-			if !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, leases.ErrCorrupt) && !errors.Is(r.err, leases.ErrUnreadable) {
+			if !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, leases.ErrCorrupt) &&
+				!errors.Is(r.err, leases.ErrUnreadable) {
 				t.Fatalf("got %v", r.err)
 			}
 		}
@@ -436,7 +441,8 @@ func TestRolledBackRegisterIsNotServed(t *testing.T) {
 	token := m.do(acquire(alice, try1)).want(t, table.Granted).Token
 	w.reg = old
 	for range 3 {
-		if r := m.do(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, arbiter.ErrRolledBack) {
+		if r := m.do(renew(alice, token)); !errors.Is(r.err, leases.ErrUnavailable) ||
+			!errors.Is(r.err, arbiter.ErrRolledBack) {
 			t.Fatalf("got %v", r.err)
 		}
 	}
@@ -452,7 +458,8 @@ func TestGracePeriodAllowsReclaimsButNoGrants(t *testing.T) {
 	inGrace := func(label string, r *reply) {
 		t.Helper()
 		var grace *leases.GraceError
-		if r.times != 1 || !errors.As(r.err, &grace) || grace.Epoch != 2 || grace.Remaining <= 9*time.Second || grace.Remaining > leases.AddDrift(ttl) {
+		if r.times != 1 || !errors.As(r.err, &grace) || grace.Epoch != 2 || grace.Remaining <= 9*time.Second ||
+			grace.Remaining > leases.AddDrift(ttl) {
 			t.Errorf("%s: %d responses, %v, %v; want one GraceError", label, r.times, r.result.Outcome, r.err)
 		}
 	}
@@ -463,7 +470,8 @@ func TestGracePeriodAllowsReclaimsButNoGrants(t *testing.T) {
 	inGrace("withdraw", m.do(withdraw(alice, try1)))
 	inGrace("break", m.do(breakLease(old, false)))
 	inGrace("reclaim of an earlier epoch", m.do(reclaim(1, alice, old)))
-	if r := m.do(reclaim(3, alice, old)); !errors.Is(r.err, leases.ErrUnavailable) || errors.Is(r.err, leases.ErrGrace) {
+	if r := m.do(reclaim(3, alice, old)); !errors.Is(r.err, leases.ErrUnavailable) ||
+		errors.Is(r.err, leases.ErrGrace) {
 		t.Errorf("a reclaim in a later epoch: got %v", r.err)
 	}
 	m.do(renew(alice, tokens.New(2, 9))).want(t, table.Absent) // a token of this epoch cannot be reclaimed
@@ -519,7 +527,8 @@ func TestReadFromGracePeriodDoesNotProveAbsence(t *testing.T) {
 	r := m.send(renew(alice, raftToken(5)))
 	m.start()
 	m.arrive()
-	if _, err := w.rewrite(NewInstall(0, w.shards, w.set, w.nonce, 2, 1, []*leases.Lease{raftLease(alice, try1, 5)})); err != nil {
+	if _, err := w.rewrite(NewInstall(0, w.shards, w.set, w.nonce, 2, 1,
+		[]*leases.Lease{raftLease(alice, try1, 5)})); err != nil {
 		t.Fatal(err)
 	}
 	m.Serve(afterGrace(2, 1))
@@ -577,10 +586,14 @@ func TestTransferAndBreak(t *testing.T) {
 	other.do(renew(bob, next.Token)).want(t, table.Renewed)
 	m.do(breakLease(next.Token, false)).want(t, table.Marked)
 	m.do(breakLease(next.Token, false)).want(t, table.Repeated)
-	if r := other.do(renew(bob, next.Token)); r.result.Outcome != table.Absent || r.result.End.Reason != leases.ReasonBroken {
+	if r := other.do(renew(bob, next.Token)); r.result.Outcome != table.Absent ||
+		r.result.End.Reason != leases.ReasonBroken {
 		t.Errorf("a broken lease: got %+v", r.result)
 	}
-	if !slices.ContainsFunc(other.events, func(e Event) bool { b, ok := e.(Broken); return ok && b.Lease.Token == next.Token }) {
+	if !slices.ContainsFunc(other.events, func(e Event) bool {
+		b, ok := e.(Broken)
+		return ok && b.Lease.Token == next.Token
+	}) {
 		t.Errorf("the other node emitted no Broken event: %+v", other.events)
 	}
 	m.do(breakLease(next.Token, true)).want(t, table.Freed)

@@ -27,26 +27,35 @@ func (s *simulation) clientStep() {
 	case h == nil:
 		h = &simHold{attempt: s.id(), first: s.now}
 		c.holds[name] = h
-		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
+		s.send(c, h, history.Acquire,
+			table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
 	case h.token == 0 && s.now < h.first.Add(simTTL) && !s.chance(6): // retry
-		s.send(c, h, history.Acquire, table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
+		s.send(c, h, history.Acquire,
+			table.Op{Kind: table.KindAcquire, Name: name, Session: c.session, Attempt: h.attempt, TTL: simTTL})
 	case h.token == 0:
 		delete(c.holds, name)
 		s.withdrawn[h.attempt] = true
-		s.send(c, h, history.Withdraw, table.Op{Kind: table.KindWithdraw, Name: name, Session: c.session, Attempt: h.attempt})
+		s.send(c, h, history.Withdraw,
+			table.Op{Kind: table.KindWithdraw, Name: name, Session: c.session, Attempt: h.attempt})
 	case s.chance(20):
 		s.stopHolding(c, name)
 		if successor, hh := s.successor(c, name); successor != nil && s.chance(2) {
 			// The successor may have abandoned its attempt by the time of the grant.
-			s.rec.Begin(history.Event{Kind: history.Acquire, Client: successor.name, Session: successor.session, Name: name, Attempt: hh.attempt, TTL: simTTL})
+			s.rec.Begin(history.Event{
+				Kind: history.Acquire, Client: successor.name, Session: successor.session, Name: name,
+				Attempt: hh.attempt, TTL: simTTL,
+			})
 			s.send(c, h, history.Transfer, table.Op{
-				Kind: table.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: successor.session, Attempt: hh.attempt, TTL: simTTL,
+				Kind: table.KindTransfer, Name: name, Session: c.session, Token: h.token, Successor: successor.session,
+				Attempt: hh.attempt, TTL: simTTL,
 			})
 			return
 		}
 		s.send(c, h, history.Release, table.Op{Kind: table.KindRelease, Name: name, Session: c.session, Token: h.token})
 	case h.epoch != 0 && !s.chance(4):
-		s.send(c, h, history.Renew, table.Op{Kind: table.KindReclaim, Epoch: h.epoch, Name: name, Session: c.session, Token: h.token, TTL: simTTL})
+		s.send(c, h, history.Renew, table.Op{
+			Kind: table.KindReclaim, Epoch: h.epoch, Name: name, Session: c.session, Token: h.token, TTL: simTTL,
+		})
 	default:
 		s.send(c, h, history.Renew, table.Op{Kind: table.KindRenew, Name: name, Session: c.session, Token: h.token})
 	}
@@ -73,7 +82,8 @@ func (s *simulation) successor(holder *simClient, name string) (*simClient, *sim
 func (s *simulation) send(c *simClient, h *simHold, kind history.Kind, op table.Op) {
 	r := &simRequest{c: c, op: op, hold: h, sent: s.now, received: new(bool)}
 	r.end = s.rec.Begin(history.Event{
-		Kind: kind, Client: c.name, Session: c.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token, TTL: op.TTL,
+		Kind: kind, Client: c.name, Session: c.session, Name: op.Name, Attempt: op.Attempt, Token: op.Token,
+		TTL: op.TTL,
 	})
 	s.route(r)
 	s.requests = append(s.requests, r)
@@ -98,7 +108,9 @@ func (s *simulation) route(r *simRequest) {
 
 // requestStep delivers or drops one request or response.
 func (s *simulation) requestStep() {
-	waiting := slices.DeleteFunc(slices.Clone(s.requests), func(r *simRequest) bool { return r.delivered && !r.completed })
+	waiting := slices.DeleteFunc(slices.Clone(s.requests), func(r *simRequest) bool {
+		return r.delivered && !r.completed
+	})
 	if len(waiting) == 0 {
 		return
 	}
@@ -196,7 +208,8 @@ func (s *simulation) receive(r *simRequest) {
 		switch {
 		case !alive:
 		case outcome == history.NotHeld:
-			s.violate("%s lost %s (%v) before its deadline: %v %v", c.name, name, r.hold.token, r.op.Kind, r.result.Outcome)
+			s.violate("%s lost %s (%v) before its deadline: %v %v", c.name, name, r.hold.token, r.op.Kind,
+				r.result.Outcome)
 		case outcome == history.Done:
 			r.hold.deadline = max(r.hold.deadline, r.sent.Add(simTTL))
 			if r.op.Kind == table.KindReclaim {

@@ -160,9 +160,11 @@ func (s *simulation) nodeTime() clock.Instant {
 
 func newSimulation(draw func(int) int, set rules.Set) *simulation {
 	s := &simulation{
-		draw: draw, set: set, shards: leases.Shards{Count: 2, Bytes: leases.DefaultShardBytes}, now: clock.Instant(time.Hour),
+		draw: draw, set: set, shards: leases.Shards{Count: 2, Bytes: leases.DefaultShardBytes},
+		now:  clock.Instant(time.Hour),
 		mode: "raft", root: EpochConfig{Epoch: 1, RaftEpoch: 1}, deadlines: map[string]clock.Instant{},
-		granted: map[tokens.Token]string{}, released: map[tokens.Token]bool{}, withdrawn: map[leases.ID]bool{}, newest: map[string]tokens.Token{}, counts: map[string]int{},
+		granted: map[tokens.Token]string{}, released: map[tokens.Token]bool{}, withdrawn: map[leases.ID]bool{},
+		newest: map[string]tokens.Token{}, counts: map[string]int{},
 	}
 	s.rec = history.NewRecorder(s)
 	for i := 0; len(s.names) < 3; i++ { // two names in shard 0, one in shard 1
@@ -173,13 +175,16 @@ func newSimulation(draw func(int) int, set rules.Set) *simulation {
 	}
 	for i := range 3 {
 		s.nodes = append(s.nodes, s.newNode())
-		s.clients = append(s.clients, &simClient{name: fmt.Sprint("c", i), session: leases.ID{0xc, byte(i + 1)}, holds: map[string]*simHold{}})
+		s.clients = append(s.clients,
+			&simClient{name: fmt.Sprint("c", i), session: leases.ID{0xc, byte(i + 1)}, holds: map[string]*simHold{}})
 	}
 	for k := range s.registers {
 		s.registers[k].stamps = map[string]clock.Instant{}
 	}
 	s.raft = table.New(rules.Set{})
-	s.raft.Apply(table.Op{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: s.shards})
+	s.raft.Apply(table.Op{
+		Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.ID{1}, InitialVoters: 1, Shards: s.shards,
+	})
 	return s
 }
 
@@ -207,7 +212,8 @@ func (s *simulation) chance(n int) bool { return s.draw(n) == 0 }
 func pick[T any](s *simulation, from []T) T { return from[s.draw(len(from))] }
 
 func (s *simulation) violate(format string, args ...any) {
-	s.violations = append(s.violations, fmt.Sprintf("%v: ", time.Duration(s.now)-time.Hour)+fmt.Sprintf(format, args...))
+	s.violations = append(s.violations,
+		fmt.Sprintf("%v: ", time.Duration(s.now)-time.Hour)+fmt.Sprintf(format, args...))
 }
 
 func (s *simulation) run(steps int) {
@@ -336,7 +342,8 @@ func (s *simulation) checkWrite(k int, was, now table.Shard) {
 			h := held[l.Name]
 			ended := h == nil || h.Token != l.Token && h.Token.Epoch() == now.Epoch
 			if ended && !s.released[l.Token] && !s.withdrawn[l.Attempt] && s.now < r.stamps[l.Name].Add(l.TTL) {
-				s.violate("%s (%v) ended %v after it was renewed, TTL %v", l.Name, l.Token, s.now.Sub(r.stamps[l.Name]), l.TTL)
+				s.violate("%s (%v) ended %v after it was renewed, TTL %v",
+					l.Name, l.Token, s.now.Sub(r.stamps[l.Name]), l.TTL)
 			}
 		}
 	}
@@ -384,8 +391,14 @@ func (s *simulation) authority() {
 				s.mode = "handover"
 				held := slices.Collect(s.raft.All())
 				for k := range s.registers {
-					n := slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return s.shards.Of(l.Name) != uint32(k) })
-					s.rewrites = append(s.rewrites, &simRewrite{shard: k, Rewrite: NewInstall(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch, n)})
+					n := slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool {
+						return s.shards.Of(l.Name) != uint32(k)
+					})
+					s.rewrites = append(s.rewrites,
+						&simRewrite{
+							shard: k, Rewrite: NewInstall(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch,
+								s.root.RaftEpoch, n),
+						})
 				}
 				s.counts["handovers"]++
 			}
@@ -398,7 +411,9 @@ func (s *simulation) authority() {
 			s.mode, s.exported = "importing", nil
 			s.root.Epoch++
 			for k := range s.registers {
-				s.rewrites = append(s.rewrites, &simRewrite{shard: k, Rewrite: NewSeal(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch)})
+				s.rewrites = append(s.rewrites, &simRewrite{
+					shard: k, Rewrite: NewSeal(uint32(k), s.shards, s.set, s.nonce, s.root.Epoch, s.root.RaftEpoch),
+				})
 			}
 		}
 	case "handover":

@@ -25,7 +25,8 @@ func TestLeaseExpiresAfterTTLPlusDrift(t *testing.T) {
 	if w.lease() != nil {
 		t.Fatal("lease did not expire")
 	}
-	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Reason: leases.ReasonExpired}) || m.events[0].(Gone).Lease.Token != l.Token {
+	if len(m.events) != 1 || m.events[0] != (Gone{Lease: m.events[0].(Gone).Lease, Reason: leases.ReasonExpired}) ||
+		m.events[0].(Gone).Lease.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -101,7 +102,8 @@ func TestExpiryPrecedesOtherOpsInBatch(t *testing.T) {
 	if w.swaps != swaps+1 {
 		t.Errorf("%d writes, want one", w.swaps-swaps)
 	}
-	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonExpired || m.events[0].(Gone).Next.Token != l.Token {
+	if len(m.events) != 1 || m.events[0].(Gone).Reason != leases.ReasonExpired ||
+		m.events[0].(Gone).Next.Token != l.Token {
 		t.Errorf("got events %+v", m.events)
 	}
 }
@@ -168,7 +170,10 @@ func TestPollRateDependsOnLeasesAndWaiters(t *testing.T) {
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("when the waiter has gone: %d loads", n)
 	}
-	w.put(table.Shard{Epoch: 2, Closed: true, Leases: []*leases.Lease{{Name: job, Session: alice, Token: raftToken(1), TTL: time.Hour, Stamp: 1}}})
+	w.put(table.Shard{
+		Epoch: 2, Closed: true,
+		Leases: []*leases.Lease{{Name: job, Session: alice, Token: raftToken(1), TTL: time.Hour, Stamp: 1}},
+	})
 	m.Read(func(error) {})
 	if n := loads(w, time.Minute, m); n < 12 || n > 14 {
 		t.Errorf("with a lease: %d loads a minute", n)
@@ -210,7 +215,8 @@ func TestGoneReportsReasonAndNextLease(t *testing.T) {
 	if read != nil || m.Find(job).Token != next.Token {
 		t.Fatalf("read: %v; cached lease: %+v", read, m.Find(job))
 	}
-	if g := m.events[0].(Gone); len(m.events) != 1 || g.Reason != leases.ReasonUnknown || g.Lease.Token != token || g.Next.Token != next.Token {
+	if g := m.events[0].(Gone); len(m.events) != 1 || g.Reason != leases.ReasonUnknown || g.Lease.Token != token ||
+		g.Next.Token != next.Token {
 		t.Errorf("replaced elsewhere: got %+v", m.events)
 	}
 	m.events = nil

@@ -174,7 +174,8 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 		return SendReclaim
 	}
 	h.stage, h.needsRelease = Ended, true // a handover may still carry the grant over
-	h.err = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d", leases.ErrLost, h.name, h.token, epoch)
+	h.err = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d",
+		leases.ErrLost, h.name, h.token, epoch)
 	return End
 }
 

@@ -143,7 +143,11 @@ func TestHolderTransitions(t *testing.T) {
 		{name: "late response does not revive an expired lease (S13)", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
-			{"just before", func(h *Holder) Action { return h.CheckExpiry(9*s + 9*s/10 - 1) }, Ignore, Held, 9*s + 9*s/10},
+			{
+				"just before", func(h *Holder) Action {
+					return h.CheckExpiry(9*s + 9*s/10 - 1)
+				}, Ignore, Held, 9*s + 9*s/10,
+			},
 			{"renewed too late", renewed(9*s, 9*s+9*s/10), End, Ended, 0},
 			{"again", renewed(9*s, 10*s), Ignore, Ended, 0},
 			{"to be renewed", func(h *Holder) Action { return h.Renew(10 * s) }, Ignore, Ended, 0},
@@ -261,7 +265,11 @@ func TestHolderTransitions(t *testing.T) {
 		}},
 		{name: "takeover up to the token's epoch is ignored", steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
-			{"granted", func(h *Holder) Action { return h.Granted(leases.Grant{Token: tokens.New(3, 1)}, 0) }, Extend, Held, 9*s + 9*s/10},
+			{
+				"granted", func(h *Holder) Action {
+					return h.Granted(leases.Grant{Token: tokens.New(3, 1)}, 0)
+				}, Extend, Held, 9*s + 9*s/10,
+			},
 			{"before", reclaimed(2, 1*s), Ignore, Held, 9*s + 9*s/10},
 			{"the same", reclaimed(3, 1*s), Ignore, Held, 9*s + 9*s/10},
 			{"after", reclaimed(4, 1*s), SendReclaim, Held, 9*s + 9*s/10},
@@ -278,7 +286,9 @@ func TestHolderTransitions(t *testing.T) {
 			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"taken over", reclaimed(2, 9*s+9*s/10), End, Ended, 0},
 		}, errs: []error{leases.ErrExpired}},
-		{name: "without LateResponse, an expired lease revives", rules: rules.Without(rules.LateResponse), steps: []step{
+		{name: "without LateResponse, an expired lease revives", rules: rules.Without(
+			rules.LateResponse,
+		), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"renewed too late", renewed(5*s, 10*s), Extend, Held, 14*s + 9*s/10},
@@ -287,7 +297,9 @@ func TestHolderTransitions(t *testing.T) {
 			{"expired again", checkExpiry(19 * s), End, Ended, 0},
 			{"response older than the TTL", renewed(9*s, 19*s), Ignore, Ended, 0},
 		}, errs: []error{leases.ErrExpired}},
-		{name: "without LateResponse, a released lease stays ended", rules: rules.Without(rules.LateResponse), steps: []step{
+		{name: "without LateResponse, a released lease stays ended", rules: rules.Without(
+			rules.LateResponse,
+		), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(false, 0), Extend, Held, 9*s + 9*s/10},
 			{"released", released(9 * s), End, Ended, 0},
@@ -302,13 +314,17 @@ func TestHolderTransitions(t *testing.T) {
 			{"confirmed", renewed(1*s, 2*s), Ignore, Ended, 0},
 			{"withdrawn", withdrawn, End, Ended, 0},
 		}, errs: []error{leases.ErrLost}},
-		{name: "without ReclaimValid, an unconfirmed grant is reclaimed", rules: rules.Without(rules.ReclaimValid), steps: []step{
+		{name: "without ReclaimValid, an unconfirmed grant is reclaimed", rules: rules.Without(
+			rules.ReclaimValid,
+		), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"taken over", reclaimed(2, 2*s), SendReclaim, Confirming, 0},
 			{"reclaimed", renewed(2*s, 3*s), Extend, Held, 11*s + 9*s/10},
 		}},
-		{name: "without ReclaimValid, an unconfirmed grant still expires", rules: rules.Without(rules.ReclaimValid), steps: []step{
+		{name: "without ReclaimValid, an unconfirmed grant still expires", rules: rules.Without(
+			rules.ReclaimValid,
+		), steps: []step{
 			{"sent", sent(0), Send, Waiting, 0},
 			{"granted", granted(true, 1*s), Send, Confirming, 0},
 			{"taken over", reclaimed(2, 9*s+9*s/10), End, Ended, 0},
@@ -339,7 +355,8 @@ func TestHolderTransitions(t *testing.T) {
 			for _, s := range test.steps {
 				got := s.do(h)
 				if got != s.want || h.stage != s.stage || h.stage == Held && h.deadline != s.until {
-					t.Fatalf("%s: got action %d, stage %d, deadline %d, want %d, %d, %d", s.name, got, h.stage, h.deadline, s.want, s.stage, s.until)
+					t.Fatalf("%s: got action %d, stage %d, deadline %d, want %d, %d, %d",
+						s.name, got, h.stage, h.deadline, s.want, s.stage, s.until)
 				}
 			}
 			for _, want := range test.errs {

@@ -44,7 +44,8 @@ func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, e
 		return r.next, err
 	}
 	last, _ := authority.DecodeRoot(r.backup.Data)
-	if root, err := authority.DecodeRoot(reg.Data); err == nil && (last.Epoch == 0 || root.Cluster == last.Cluster && root.Revision >= last.Revision) {
+	if root, err := authority.DecodeRoot(reg.Data); err == nil &&
+		(last.Epoch == 0 || root.Cluster == last.Cluster && root.Revision >= last.Revision) {
 		last = root
 	}
 	switch {
@@ -90,7 +91,9 @@ func (r *Recovery) checkOwn(reg arbiter.Register) error {
 }
 
 func (r *Recovery) foreignError(id leases.ID) error {
-	return errs.Errorf(authority.ErrForeign, "%v: cluster %v uses this name; if it was started by mistake, stop its members and delete the items that have its ID (%s, %s)",
+	return errs.Errorf(authority.ErrForeign,
+		"%v: cluster %v uses this name; "+
+			"if it was started by mistake, stop its members and delete the items that have its ID (%s, %s)",
 		authority.ErrForeign, id, authority.RootKey(r.Name), backupKey(r.Name))
 }
 

@@ -124,7 +124,8 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		if err := s.verify(key, floor, c.Found); err != nil {
 			return err
 		}
-	} else if u, ok := errors.AsType[*arbiter.UnknownError](err); ok && u.Found.Version > 0 && s.verify(key, floor, u.Found) != nil {
+	} else if u, ok := errors.AsType[*arbiter.UnknownError](err); ok && u.Found.Version > 0 &&
+		s.verify(key, floor, u.Found) != nil {
 		u.Found = arbiter.Register{}
 	}
 	return err
@@ -137,7 +138,8 @@ var errOutdated = fmt.Errorf("%w: the register changed during the request", arbi
 // verify checks a response to a request that was sent when floor was known.
 func (s *Store) verify(key string, floor position, reg arbiter.Register) (err error) {
 	switch {
-	case reg.Version < floor.version, reg.Version == floor.version && floor.nonce != arbiter.Nonce{} && reg.Nonce != floor.nonce:
+	case reg.Version < floor.version, reg.Version == floor.version && floor.nonce != arbiter.Nonce{} &&
+		reg.Nonce != floor.nonce:
 		if floor.nonce != (arbiter.Nonce{}) { // a write that this node saw, possibly after a recovery
 			s.requireRecovery(key, floor.version)
 		}
@@ -249,7 +251,9 @@ func (s *Store) backUp(root authority.Root) (arbiter.Version, error) {
 		switch saved, err := authority.DecodeRoot(reg.Data); {
 		case err != nil:
 		case saved.Cluster != root.Cluster:
-			return 0, &arbiter.DamagedError{Key: s.rootKey, Problem: fmt.Sprintf("replaced that of cluster %v", saved.Cluster)}
+			return 0, &arbiter.DamagedError{
+				Key: s.rootKey, Problem: fmt.Sprintf("replaced that of cluster %v", saved.Cluster),
+			}
 		case saved.Revision >= root.Revision:
 			return saved.Revision, nil
 		}
@@ -278,7 +282,8 @@ func (s *Store) CreateShards(root authority.Root) error {
 		var writes sync.WaitGroup
 		for i := range errs {
 			writes.Go(func() {
-				err := s.write(authority.ShardKey(s.cfg.Name, root.Cluster, s.nextShard+uint32(i)), arbiter.Register{}, nil)
+				err := s.write(authority.ShardKey(s.cfg.Name, root.Cluster, s.nextShard+uint32(i)),
+					arbiter.Register{}, nil)
 				if !errors.Is(err, arbiter.ErrConflict) {
 					errs[i] = err
 				}
@@ -312,7 +317,8 @@ func (s *Store) load(key string) (arbiter.Register, error) {
 func (s *Store) write(key string, old arbiter.Register, data []byte) error {
 	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.Timeout())
 	defer cancel()
-	return s.cfg.Store.CompareAndSwap(ctx, key, old.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: old.Nonce, Data: data})
+	return s.cfg.Store.CompareAndSwap(ctx, key, old.Version,
+		arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: old.Nonce, Data: data})
 }
 
 func (s *Store) lastRoot() (authority.Root, position) {

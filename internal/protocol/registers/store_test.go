@@ -23,8 +23,12 @@ func newStore(t *testing.T, table arbiter.Store) *Store {
 
 func putRoot(t *testing.T, s arbiter.Store, cluster byte, from arbiter.Version, epoch uint32) error {
 	root := authority.Root{
-		Cluster: leases.ID{cluster}, Group: leases.ID{1}, ProofKey: [32]byte{1}, Epoch: epoch, Mode: authority.Raft, CeilingMs: 1000, Revision: from + 1,
-		Params: authority.Params{LeaseMs: 1000, MinGraceMs: 1000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 2, Bytes: 4096}},
+		Cluster: leases.ID{cluster}, Group: leases.ID{1}, ProofKey: [32]byte{1}, Epoch: epoch, Mode: authority.Raft,
+		CeilingMs: 1000, Revision: from + 1,
+		Params: authority.Params{
+			LeaseMs: 1000, MinGraceMs: 1000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+			Shards: leases.Shards{Count: 2, Bytes: 4096},
+		},
 	}
 	return s.CompareAndSwap(t.Context(), rootKey, from, arbiter.Write{Nonce: arbiter.NewNonce(), Data: root.Encode()})
 }

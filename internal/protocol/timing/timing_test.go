@@ -10,7 +10,8 @@ import (
 )
 
 func TestDefaultsSurviveTakeover(t *testing.T) {
-	outage, takeover := timing.MaxOutage(leases.DefaultTTL, timing.KillAfter(leases.DefaultTTL)), timing.Takeover(authority.DefaultLease)
+	outage, takeover := timing.MaxOutage(leases.DefaultTTL, timing.KillAfter(leases.DefaultTTL)),
+		timing.Takeover(authority.DefaultLease)
 	if outage < takeover+timing.Headroom {
 		t.Errorf("a job survives %v, want %v more than the takeover's %v", outage, timing.Headroom, takeover)
 	}
@@ -20,7 +21,8 @@ func TestDefaultsSurviveTakeover(t *testing.T) {
 }
 
 func TestDefaultDomainTTLEqualsCeiling(t *testing.T) {
-	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got != 30*time.Second || authority.DefaultCeiling != 30*time.Second {
+	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got != 30*time.Second ||
+		authority.DefaultCeiling != 30*time.Second {
 		t.Errorf("got %v, want 30s and the default ceiling, %v", got, authority.DefaultCeiling)
 	}
 	if got := timing.DomainTTL(leases.MaxTTL, authority.DefaultLease); got != leases.MaxTTL {

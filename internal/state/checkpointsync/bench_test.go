@@ -18,7 +18,8 @@ func filledStore(b *testing.B) (*Store, []*handle) {
 	handles := make([]*handle, benchKeys)
 	data := string(make([]byte, 1024))
 	for i := range handles {
-		h := newHandle(checkpoints.Key{Lease: fmt.Sprintf("job-%04d", i/100), Name: fmt.Sprintf("part-%02d", i%100)}, 5, 1)
+		h := newHandle(checkpoints.Key{Lease: fmt.Sprintf("job-%04d", i/100), Name: fmt.Sprintf("part-%02d", i%100)},
+			5, 1)
 		handles[i] = h
 		p := h.next(data)
 		v, err := s.Put(p, "node-a", "site-a", 1)

@@ -79,7 +79,9 @@ type reader struct{ binenc.Reader }
 func newReader(b []byte) reader { return reader{binenc.NewReader(b, vclock.ErrMalformed)} }
 
 func (r *reader) key() checkpoints.Key {
-	k := checkpoints.Key{Lease: intern(r.Bytes("lease name", leases.MaxName)), Name: r.String("key", checkpoints.MaxName)}
+	k := checkpoints.Key{
+		Lease: intern(r.Bytes("lease name", leases.MaxName)), Name: r.String("key", checkpoints.MaxName),
+	}
 	if err := checkpoints.ValidateKey(k); err != nil {
 		r.Failf("%w", err)
 		return checkpoints.Key{}

@@ -18,7 +18,9 @@ import (
 )
 
 func value(data string) checkpoints.Value {
-	return checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte(data), Node: "node-a", Site: "a", At: 1}
+	return checkpoints.Value{
+		Token: 5, Writer: checkpoints.Writer{1}, N: 1, Data: []byte(data), Node: "node-a", Site: "a", At: 1,
+	}
 }
 
 func twoVersions() checkpoints.State {
@@ -44,7 +46,9 @@ func drawValue(t *rapid.T) checkpoints.Value {
 func drawState(t *rapid.T) checkpoints.State {
 	var s checkpoints.State
 	for range rapid.IntRange(0, 8).Draw(t, "writes") {
-		d := vclock.Dot{Actor: vclock.Actor{rapid.Byte().Draw(t, "actor")}, Counter: rapid.Uint64Range(1, 20).Draw(t, "counter")}
+		d := vclock.Dot{
+			Actor: vclock.Actor{rapid.Byte().Draw(t, "actor")}, Counter: rapid.Uint64Range(1, 20).Draw(t, "counter"),
+		}
 		if s.Context.Has(d) {
 			continue
 		}
@@ -72,17 +76,31 @@ func TestStateRoundTrip(t *testing.T) {
 }
 
 func equalStates(a, b checkpoints.State) bool {
-	return a.Context.Equal(b.Context) && len(a.Versions) == len(b.Versions) && (len(a.Versions) == 0 || reflect.DeepEqual(a.Versions, b.Versions))
+	return a.Context.Equal(b.Context) && len(a.Versions) == len(b.Versions) &&
+		(len(a.Versions) == 0 || reflect.DeepEqual(a.Versions, b.Versions))
 }
 
 func TestKeyRoundTrip(t *testing.T) {
-	for _, k := range []checkpoints.Key{job, {Lease: "a", Name: "b"}, {Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("k", checkpoints.MaxName)}} {
+	for _, k := range []checkpoints.Key{
+		job, {Lease: "a", Name: "b"}, {
+			Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("k", checkpoints.MaxName),
+		},
+	} {
 		got, rest, err := ReadKey(append(AppendKey(nil, k), 7))
 		if err != nil || got != k || len(rest) != 1 {
 			t.Errorf("got %v, %v, %v, want %v", got, rest, err, k)
 		}
 	}
-	for _, k := range []checkpoints.Key{{}, {Lease: "", Name: "b"}, {Lease: "a", Name: ""}, {Lease: "@a", Name: "b"}, {Lease: "a", Name: "b c"}, {Lease: "a", Name: "\x00"}, {Lease: strings.Repeat("n", leases.MaxName+1), Name: "b"}, {Lease: "a", Name: strings.Repeat("k", checkpoints.MaxName+1)}} {
+	for _, k := range []checkpoints.Key{
+		{},
+		{Lease: "", Name: "b"},
+		{Lease: "a", Name: ""},
+		{Lease: "@a", Name: "b"},
+		{Lease: "a", Name: "b c"},
+		{Lease: "a", Name: "\x00"},
+		{Lease: strings.Repeat("n", leases.MaxName+1), Name: "b"},
+		{Lease: "a", Name: strings.Repeat("k", checkpoints.MaxName+1)},
+	} {
 		if _, _, err := ReadKey(AppendKey(nil, k)); !errors.Is(err, vclock.ErrMalformed) {
 			t.Errorf("%.40v: got %v, want ErrMalformed", k, err)
 		}
@@ -105,14 +123,18 @@ func TestReadStateRejectsMalformedInput(t *testing.T) {
 	}
 	long := edit(func(s *checkpoints.State) { s.Versions = nil; s.Context = vclock.Context{} })
 	for what, b := range map[string][]byte{
-		"unsorted":                 edit(func(s *checkpoints.State) { s.Versions[0], s.Versions[1] = s.Versions[1], s.Versions[0] }),
+		"unsorted": edit(func(s *checkpoints.State) {
+			s.Versions[0], s.Versions[1] = s.Versions[1], s.Versions[0]
+		}),
 		"duplicate dot":            edit(func(s *checkpoints.State) { s.Versions[1] = s.Versions[0] }),
 		"a dot not in the context": edit(func(s *checkpoints.State) { s.Context = vclock.Dots(s.Versions[0].Dot) }),
 		"an empty context":         edit(func(s *checkpoints.State) { s.Context = vclock.Context{} }),
 		"too many versions": edit(func(s *checkpoints.State) {
 			*s = s.Write(vclock.Context{}, vclock.Dot{Actor: vclock.Actor{2}, Counter: 4}, value("x"))
 		}),
-		"too many intervals":    edit(func(s *checkpoints.State) { s.Context = s.Context.Union(vclock.UpTo(vclock.Actor{9}, 1)) }),
+		"too many intervals": edit(func(s *checkpoints.State) {
+			s.Context = s.Context.Union(vclock.UpTo(vclock.Actor{9}, 1))
+		}),
 		"no token":              inValue(func(v *checkpoints.Value) { v.Token = 0 }),
 		"token too large":       inValue(func(v *checkpoints.Value) { v.Token = tokens.Max + 1 }),
 		"no writer":             inValue(func(v *checkpoints.Value) { v.Writer = checkpoints.Writer{} }),
@@ -124,8 +146,9 @@ func TestReadStateRejectsMalformedInput(t *testing.T) {
 		"site name too long":    inValue(func(v *checkpoints.Value) { v.Site = strings.Repeat("n", maxNodeName+1) }),
 		"overlong count varint": append(long[:1:1], 0x80, 0),
 		"overlong time varint":  append(whole[:len(whole)-1:len(whole)-1], 0x82, 0),
-		"invalid deleted flag":  bytes.Replace(whole, append([]byte{1, 0, 3}, "two"...), append([]byte{1, 2, 3}, "two"...), 1),
-		"missing version":       append(vclock.Context{}.AppendBinary(nil), 1),
+		"invalid deleted flag": bytes.Replace(whole, append([]byte{1, 0, 3}, "two"...),
+			append([]byte{1, 2, 3}, "two"...), 1),
+		"missing version": append(vclock.Context{}.AppendBinary(nil), 1),
 	} {
 		if _, _, err := ReadState(b, limits); !errors.Is(err, vclock.ErrMalformed) {
 			t.Errorf("%s: got %v, want ErrMalformed", what, err)
@@ -176,7 +199,8 @@ func FuzzReadState(f *testing.F) {
 	f.Add(AppendState(nil, twoVersions().Drop(vclock.Dots(vclock.Dot{Actor: vclock.Actor{1}, Counter: 1}))))
 	deleted := value("")
 	deleted.Deleted, deleted.At = true, -1
-	f.Add(AppendState(nil, twoVersions().Write(twoVersions().Context, vclock.Dot{Actor: vclock.Actor{3}, Counter: 9}, deleted)))
+	f.Add(AppendState(nil,
+		twoVersions().Write(twoVersions().Context, vclock.Dot{Actor: vclock.Actor{3}, Counter: 9}, deleted)))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		s, rest, err := ReadState(data, DefaultDecodeLimits())
 		if err != nil {
@@ -203,7 +227,8 @@ func FuzzReadKey(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if again := AppendKey(nil, k); !bytes.Equal(again, data[:len(data)-len(rest)]) || checkpoints.ValidateKey(k) != nil {
+		if again := AppendKey(nil, k); !bytes.Equal(again, data[:len(data)-len(rest)]) ||
+			checkpoints.ValidateKey(k) != nil {
 			t.Errorf("%x decodes to %+v", data, k)
 		}
 	})

@@ -113,7 +113,9 @@ func (w *cluster) replace(down map[string]int) {
 
 // remove removes members permanently.
 func (w *cluster) remove(ids ...string) {
-	left := slices.DeleteFunc(slices.Clone(w.members()), func(m peers.Member) bool { return slices.Contains(ids, m.ID) })
+	left := slices.DeleteFunc(slices.Clone(w.members()), func(m peers.Member) bool {
+		return slices.Contains(ids, m.ID)
+	})
 	w.configs = append(w.configs, left)
 	for _, id := range ids {
 		if p := w.proc(id); p != nil {
@@ -134,7 +136,9 @@ func (w *cluster) compacted() bool {
 				return false
 			}
 			for i := range s.Context.All() {
-				if !present[i.Actor] && !slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool { return v.Dot.Actor == i.Actor }) {
+				if !present[i.Actor] && !slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool {
+					return v.Dot.Actor == i.Actor
+				}) {
 					return false
 				}
 			}
@@ -149,7 +153,9 @@ func (w *cluster) compacted() bool {
 // finish resolves all conflicts, waits for compaction, and checks the result against the model.
 func (w *cluster) finish() {
 	w.until("convergence", func() bool {
-		return !slices.ContainsFunc(w.procs, func(p *proc) bool { return p.Hash() != w.procs[0].Hash() || p.applied < len(w.configs)-1 })
+		return !slices.ContainsFunc(w.procs, func(p *proc) bool {
+			return p.Hash() != w.procs[0].Hash() || p.applied < len(w.configs)-1
+		})
 	})
 	for i := range 12 {
 		for range 16 {
@@ -196,7 +202,11 @@ func TestCompactionFailsWithoutEachRule(t *testing.T) {
 	}{
 		{"membership includes unreachable members", func(w *cluster) { w.reachableOnly = true }},
 		{"ordered streams", func(w *cluster) { w.replay = true }},
-		{"tombstones replicate to members without the key", func(w *cluster) { w.without = rules.Without(rules.CompactTombstones) }},
+		{
+			"tombstones replicate to members without the key", func(w *cluster) {
+				w.without = rules.Without(rules.CompactTombstones)
+			},
+		},
 		{"two phases", func(w *cluster) { w.without = rules.Without(rules.CompactTwoPhases) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {

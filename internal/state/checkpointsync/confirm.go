@@ -36,7 +36,9 @@ const otherSiteTimeout = time.Second
 //
 // With peers.Auto, the receipt can show peers.OneSite. The caller must then store the write's
 // Watermark before it acknowledges the write.
-func (r *Replica) Put(p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
+func (r *Replica) Put(
+	p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error),
+) (cancel func()) {
 	unknown := r.unknownDots(p).Only(func(a vclock.Actor) bool { return !r.gen.retired(a) })
 	if !r.member || unknown.IsEmpty() {
 		return r.put(p, at, want, done)
@@ -85,7 +87,9 @@ func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
 }
 
 // put stores p, replacing only the versions in its context that are known locally.
-func (r *Replica) put(p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
+func (r *Replica) put(
+	p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error),
+) (cancel func()) {
 	if !r.member {
 		done(peers.Receipt{}, peers.ErrNotMember)
 		return func() {}
@@ -117,7 +121,9 @@ func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context 
 }
 
 // Drop is like Store.Drop, but waits for confirmation as Put does.
-func (r *Replica) Drop(k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
+func (r *Replica) Drop(
+	k checkpoints.Key, dots []vclock.Dot, want peers.Confirmation, done func(peers.Receipt, error),
+) (cancel func()) {
 	if !r.member {
 		done(peers.Receipt{}, peers.ErrNotMember)
 		return func() {}
@@ -130,8 +136,13 @@ func (r *Replica) Drop(k checkpoints.Key, dots []vclock.Dot, want peers.Confirma
 }
 
 // replicate pushes a key to the peers and calls done when it is confirmed.
-func (r *Replica) replicate(k checkpoints.Key, receipt peers.Receipt, want peers.Confirmation, done func(peers.Receipt, error)) (cancel func()) {
-	c := &pendingWrite{key: k, receipt: receipt, want: want, acked: map[string]bool{}, done: done, oneSiteAt: r.now.Add(otherSiteTimeout)}
+func (r *Replica) replicate(
+	k checkpoints.Key, receipt peers.Receipt, want peers.Confirmation, done func(peers.Receipt, error),
+) (cancel func()) {
+	c := &pendingWrite{
+		key: k, receipt: receipt, want: want, acked: map[string]bool{}, done: done,
+		oneSiteAt: r.now.Add(otherSiteTimeout),
+	}
 	if e := r.entry(k); e != nil {
 		c.seq = e.changed
 	}
@@ -158,7 +169,8 @@ func (r *Replica) markAcked(p *peer, match func(*pendingWrite) bool) {
 
 // confirm completes c if it has reached the requested confirmation.
 func (r *Replica) confirm(c *pendingWrite) {
-	if r.updateReceipt(c); c.want == peers.Local || c.receipt.Confirmed == peers.All || c.want != peers.All && c.receipt.Confirmed != peers.Local {
+	if r.updateReceipt(c); c.want == peers.Local || c.receipt.Confirmed == peers.All ||
+		c.want != peers.All && c.receipt.Confirmed != peers.Local {
 		r.finishWrite(c, nil)
 	}
 }

@@ -197,7 +197,12 @@ func (s *workload) finish() {
 	s.until("all reads to complete", func() bool { return s.reads >= before })
 }
 
-var topologies = [][]string{{"north", "north", "south"}, {"north", "north", "south", "south"}, {"north", "south", "west"}, {"north", "north", "north"}}
+var topologies = [][]string{
+	{"north", "north", "south"},
+	{"north", "north", "south", "south"},
+	{"north", "south", "west"},
+	{"north", "north", "north"},
+}
 
 func TestCompleteReadsSeeConfirmedWrites(t *testing.T) {
 	reads, confirmed := 0, 0
@@ -290,7 +295,8 @@ func (s *workload) replaceAll() {
 		}
 		s.runClients(s.rand.IntN(20))
 		old := s.proc(m.ID)
-		s.configs = append(s.configs, slices.DeleteFunc(slices.Clone(s.members()), func(o peers.Member) bool { return o.ID == m.ID }))
+		s.configs = append(s.configs,
+			slices.DeleteFunc(slices.Clone(s.members()), func(o peers.Member) bool { return o.ID == m.ID }))
 		s.runClients(s.rand.IntN(20))
 		if s.rand.IntN(2) == 0 {
 			s.split(false)
@@ -469,7 +475,9 @@ func TestReplacementMemberConfirmsImmediately(t *testing.T) {
 	if !put.done || put.Confirmed != peers.TwoSites {
 		t.Errorf("got %+v, want it confirmed", put)
 	}
-	rz.Read(keyOf(1), vclock.Context{}, true, func(f checkpoints.ReadResult) { t.Errorf("z completed a read alone: %+v", f) })
+	rz.Read(keyOf(1), vclock.Context{}, true, func(f checkpoints.ReadResult) {
+		t.Errorf("z completed a read alone: %+v", f)
+	})
 }
 
 // This must hold even while some actors are unknown and the generation does not change.

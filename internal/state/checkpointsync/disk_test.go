@@ -264,7 +264,8 @@ func (s *workload) changeMembersWhileDown() {
 	} else {
 		removed := s.randomProc()
 		s.stop(removed)
-		s.configs = append(s.configs, slices.DeleteFunc(slices.Clone(s.members()), func(m peers.Member) bool { return m == removed.Member }))
+		s.configs = append(s.configs,
+			slices.DeleteFunc(slices.Clone(s.members()), func(m peers.Member) bool { return m == removed.Member }))
 		s.runClients(20)
 	}
 	s.start(down.Member, s.rand.IntN(2))

@@ -17,7 +17,9 @@ func TestAfterStaysSortedAsKeysChange(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		s := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), nil)
 		draw := func() checkpoints.Key {
-			return checkpoints.Key{Lease: fmt.Sprint([]string{"a", "ab", "b/"}[r.IntN(3)], r.IntN(20)), Name: fmt.Sprint(r.IntN(5))}
+			return checkpoints.Key{
+				Lease: fmt.Sprint([]string{"a", "ab", "b/"}[r.IntN(3)], r.IntN(20)), Name: fmt.Sprint(r.IntN(5)),
+			}
 		}
 		for range 100 {
 			for range r.IntN(1 + 300*r.IntN(2)) {
@@ -47,7 +49,8 @@ func TestAfterStaysSortedAsKeysChange(t *testing.T) {
 				t.Fatalf("seed %d: after %v with %q: got %v, want %v", seed, after, prefix, got, want)
 			}
 			if limit := 4*s.Len() + 4*indexSlack; len(s.index.sorted)+len(s.index.added) > limit {
-				t.Fatalf("seed %d: index has %d sorted and %d added entries for %d keys", seed, len(s.index.sorted), len(s.index.added), s.Len())
+				t.Fatalf("seed %d: index has %d sorted and %d added entries for %d keys",
+					seed, len(s.index.sorted), len(s.index.added), s.Len())
 			}
 		}
 	}
@@ -57,7 +60,8 @@ func TestAfterStaysSortedAsKeysChange(t *testing.T) {
 func BenchmarkPage(b *testing.B) {
 	s := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), nil)
 	put := func(i int) {
-		s.Join(checkpoints.Key{Lease: fmt.Sprintf("jobs/%07d", i), Name: "offset"}, checkpoints.State{Context: vclock.UpTo(vclock.Actor{2}, 1)})
+		s.Join(checkpoints.Key{Lease: fmt.Sprintf("jobs/%07d", i), Name: "offset"},
+			checkpoints.State{Context: vclock.UpTo(vclock.Actor{2}, 1)})
 	}
 	for i := range 100_000 {
 		put(i * 7919 % 100_000)

@@ -63,7 +63,8 @@ func (s *Store) validate(p checkpoints.Put) error {
 	case len(p.Data) > checkpoints.MaxValue:
 		return &leases.ExhaustedError{Resource: "bytes in a checkpoint value", Limit: checkpoints.MaxValue}
 	case p.Context.Len() > checkpoints.MaxContext:
-		return invalid("context", fmt.Sprintf("%d intervals", p.Context.Len()), fmt.Sprintf("at most %d", checkpoints.MaxContext))
+		return invalid("context", fmt.Sprintf("%d intervals", p.Context.Len()),
+			fmt.Sprintf("at most %d", checkpoints.MaxContext))
 	}
 	for i := range p.Context.All() {
 		if i.Actor == s.actor && i.To > s.counter {
@@ -81,9 +82,13 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 	}
 	switch {
 	case len(after.Versions) > max(len(before.Versions), s.limits.Siblings):
-		return exhausted(fmt.Sprintf("versions of checkpoint %q of lease %q (read before writing, or resolve conflicts)", p.Key.Name, p.Key.Lease), uint64(s.limits.Siblings), flagSiblings)
+		return exhausted(
+			fmt.Sprintf("versions of checkpoint %q of lease %q (read before writing, or resolve conflicts)",
+				p.Key.Name, p.Key.Lease), uint64(s.limits.Siblings), flagSiblings,
+		)
 	case after.Context.Len() > max(before.Context.Len()+1, maxStoredContext):
-		return exhausted(fmt.Sprintf("context intervals in checkpoint %q of lease %q", p.Key.Name, p.Key.Lease), maxStoredContext, "")
+		return exhausted(fmt.Sprintf("context intervals in checkpoint %q of lease %q", p.Key.Name, p.Key.Lease),
+			maxStoredContext, "")
 	case isReplacement(before, after):
 		return nil
 	case len(p.Data) > s.limits.Value:
@@ -106,5 +111,6 @@ const smallContext = 64
 
 // isReplacement reports whether a change adds no version bytes and few context intervals.
 func isReplacement(before, after checkpoints.State) bool {
-	return versionBytes(after) <= versionBytes(before) && after.Context.Len() <= max(before.Context.Len()+1, smallContext)
+	return versionBytes(after) <= versionBytes(before) &&
+		after.Context.Len() <= max(before.Context.Len()+1, smallContext)
 }

@@ -61,7 +61,8 @@ func TestByteLimitsAllowReplacements(t *testing.T) {
 			h := newHandle(checkpoints.Key{Lease: lease, Name: "0"}, 5, 9)
 			h.readFrom(m[0])
 			m.put(t, 0, h, strings.Repeat("y", 1000))
-			if _, err := m[0].Put(newHandle(checkpoints.Key{Lease: lease, Name: "1"}, 5, 9).next(data), "", "", 0); !errors.Is(err, leases.ErrExhausted) {
+			if _, err := m[0].Put(newHandle(checkpoints.Key{Lease: lease, Name: "1"}, 5, 9).next(data),
+				"", "", 0); !errors.Is(err, leases.ErrExhausted) {
 				t.Errorf("a sibling: got %v, want ErrExhausted", err)
 			}
 			m.put(t, 0, h, "") // a tombstone is smaller than the value
@@ -85,10 +86,12 @@ func TestValueLimitAppliesToNewData(t *testing.T) {
 	h := newHandle(job, 5, 1)
 	m.put(t, 0, h, "0123456789")
 	var exhausted *leases.ExhaustedError
-	if _, err := m[0].Put(h.next("0123456789+"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Flag != flagValue || exhausted.Limit != 10 {
+	if _, err := m[0].Put(h.next("0123456789+"), "", "", 0); !errors.As(err, &exhausted) ||
+		exhausted.Flag != flagValue || exhausted.Limit != 10 {
 		t.Errorf("got %v", err)
 	}
-	if _, err := m[1].Put(h.next(strings.Repeat("x", checkpoints.MaxValue+1)), "", "", 0); !errors.As(err, &exhausted) || exhausted.Limit != checkpoints.MaxValue {
+	if _, err := m[1].Put(h.next(strings.Repeat("x", checkpoints.MaxValue+1)), "", "", 0); !errors.As(err,
+		&exhausted) || exhausted.Limit != checkpoints.MaxValue {
 		t.Errorf("got %v", err)
 	}
 	// A value accepted by a member with a higher limit can be replaced here.
@@ -106,7 +109,8 @@ func TestSiblingLimitAppliesOnlyToClients(t *testing.T) {
 	for i := range partitioned {
 		var exhausted *leases.ExhaustedError
 		_, err := partitioned[i].Put(newHandle(job, 5, 99).next("one more"), "", "", 0)
-		if !errors.As(err, &exhausted) || exhausted.Flag != flagSiblings || exhausted.Limit != 16 || !strings.Contains(err.Error(), "resolve") {
+		if !errors.As(err, &exhausted) || exhausted.Flag != flagSiblings || exhausted.Limit != 16 ||
+			!strings.Contains(err.Error(), "resolve") {
 			t.Errorf("got %v", err)
 		}
 	}
@@ -186,7 +190,8 @@ func TestContextsCountAgainstLimits(t *testing.T) {
 		t.Errorf("%d bytes, %d rejected", m[0].Bytes(), rejected)
 	}
 	h := handles[0]
-	h.context = vclock.NewContext(vclock.Interval{Actor: vclock.Actor{0xee}, From: 1, To: 1}, vclock.Interval{Actor: vclock.Actor{0xee}, From: 3, To: 3})
+	h.context = vclock.NewContext(vclock.Interval{Actor: vclock.Actor{0xee}, From: 1, To: 1},
+		vclock.Interval{Actor: vclock.Actor{0xee}, From: 3, To: 3})
 	var exhausted *leases.ExhaustedError
 	if _, err := m[0].Put(h.next("z"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Limit != maxStoredContext {
 		t.Errorf("context over the limit: got %v", err)

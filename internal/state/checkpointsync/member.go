@@ -85,7 +85,8 @@ func (r *Replica) isNew(m peers.Member) bool {
 // because a failure of p would keep that member from confirming writes.
 func (r *Replica) missesNewMember(p *peer) bool {
 	for id := range r.newMembers {
-		if p.members != nil && slices.Contains(r.ids, id) && !slices.ContainsFunc(p.members, func(m memberInfo) bool { return m.ID == id }) {
+		if p.members != nil && slices.Contains(r.ids, id) &&
+			!slices.ContainsFunc(p.members, func(m memberInfo) bool { return m.ID == id }) {
 			return true
 		}
 	}

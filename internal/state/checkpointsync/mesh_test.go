@@ -142,7 +142,10 @@ func (h *handle) readFrom(s *Store) checkpoints.View {
 // next returns the handle's next Put. Empty data makes it a delete.
 func (h *handle) next(data string) checkpoints.Put {
 	h.n++
-	return checkpoints.Put{Key: h.key, Token: h.token, Writer: h.writer, N: h.n, Delete: data == "", Data: []byte(data), Context: h.context, Read: h.read}
+	return checkpoints.Put{
+		Key: h.key, Token: h.token, Writer: h.writer, N: h.n, Delete: data == "", Data: []byte(data),
+		Context: h.context, Read: h.read,
+	}
 }
 
 // accepted updates the handle after a successful Put.

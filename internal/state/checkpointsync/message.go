@@ -43,7 +43,9 @@ const (
 )
 
 func (k kind) String() string {
-	names := [...]string{"none", "push", "ack", "begin", "reply", "keys", "want", "give", "return", "end", "done", "query", "response"}
+	names := [...]string{
+		"none", "push", "ack", "begin", "reply", "keys", "want", "give", "return", "end", "done", "query", "response",
+	}
 	if int(k) < len(names) {
 		return names[k]
 	}

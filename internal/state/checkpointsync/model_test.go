@@ -139,7 +139,10 @@ type simulation struct {
 var simulatedKeys = []checkpoints.Key{{Lease: "a", Name: "1"}, {Lease: "a", Name: "2"}, {Lease: "b", Name: "1"}}
 
 func newSimulation(choose func(n int) int, without rules.Set) *simulation {
-	s := &simulation{choose: choose, checkResults: true, stores: newMesh(3, checkpoints.DefaultLimits()), granted: map[string]tokens.Token{}, best: map[string]tokens.Token{}, counts: map[string]int{}}
+	s := &simulation{
+		choose: choose, checkResults: true, stores: newMesh(3, checkpoints.DefaultLimits()),
+		granted: map[string]tokens.Token{}, best: map[string]tokens.Token{}, counts: map[string]int{},
+	}
 	for _, store := range s.stores {
 		store.rules = without
 		s.model.has = append(s.model.has, map[int]bool{})
@@ -191,7 +194,8 @@ func (s *simulation) grant() {
 	if s.granted[k.Lease] == 0 || s.choose(2) == 0 {
 		s.granted[k.Lease]++
 	}
-	s.handles = append(s.handles, &modelHandle{handle: newHandle(k, s.granted[k.Lease], byte(1+len(s.handles)%200)), seen: map[int]bool{}})
+	s.handles = append(s.handles,
+		&modelHandle{handle: newHandle(k, s.granted[k.Lease], byte(1+len(s.handles)%200)), seen: map[int]bool{}})
 	s.counts["grants"]++
 }
 
@@ -250,7 +254,8 @@ func (s *simulation) submit(h *modelHandle, member int, p sent) {
 		got = "known"
 	}
 	if s.counts[got]++; got != want && s.checkResults {
-		s.err = fmt.Errorf("member %s, put of token %v, n %d: got %s, want %s", site(member), p.put.Token, p.put.N, got, want)
+		s.err = fmt.Errorf("member %s, put of token %v, n %d: got %s, want %s",
+			site(member), p.put.Token, p.put.N, got, want)
 		return
 	}
 	if got != "accepted" {
@@ -368,7 +373,8 @@ func (s *simulation) checkOthers(v checkpoints.View, all []event) error {
 	var want []vclock.Dot
 	var last *checkpoints.Put
 	for _, e := range all {
-		if repeat := last != nil && e.put.Token == last.Token && e.put.N == last.N && e.put.Writer == last.Writer; e.put.Writer != all[0].put.Writer && !repeat {
+		if repeat := last != nil && e.put.Token == last.Token && e.put.N == last.N &&
+			e.put.Writer == last.Writer; e.put.Writer != all[0].put.Writer && !repeat {
 			want = append(want, e.dot)
 		}
 		last = e.put

@@ -18,8 +18,18 @@ func randomState(r *rand.Rand) (s checkpoints.State) {
 		d := vclock.Dot{Actor: vclock.Actor{byte(1 + r.IntN(3))}, Counter: uint64(1 + r.IntN(9))}
 		s = s.Join(checkpoints.State{Context: vclock.Dots(d)})
 		if r.IntN(3) > 0 {
-			v := checkpoints.Version{Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{d.Actor[0], byte(d.Counter)}, N: 1, Data: make([]byte, d.Counter)}}
-			s = checkpoints.State{Context: vclock.Dots(d), Versions: []checkpoints.Version{v}}.Join(checkpoints.State{Context: s.Context.Minus(vclock.Dots(d)), Versions: slices.DeleteFunc(s.Versions, func(o checkpoints.Version) bool { return o.Dot == d })})
+			v := checkpoints.Version{
+				Dot: d, Value: checkpoints.Value{
+					Token: 1, Writer: checkpoints.Writer{d.Actor[0], byte(d.Counter)}, N: 1,
+					Data: make([]byte, d.Counter),
+				},
+			}
+			s = checkpoints.State{
+				Context: vclock.Dots(d), Versions: []checkpoints.Version{v},
+			}.Join(checkpoints.State{
+				Context:  s.Context.Minus(vclock.Dots(d)),
+				Versions: slices.DeleteFunc(s.Versions, func(o checkpoints.Version) bool { return o.Dot == d }),
+			})
 		}
 	}
 	return s
@@ -53,7 +63,10 @@ func TestPartsMergeToWholeState(t *testing.T) {
 		}
 		got := other
 		for i, piece := range all {
-			if i < len(all)-1 && slices.ContainsFunc(other.Versions, func(v checkpoints.Version) bool { _, left := got.Get(v.Dot); return !left }) {
+			if i < len(all)-1 && slices.ContainsFunc(other.Versions, func(v checkpoints.Version) bool {
+				_, left := got.Get(v.Dot)
+				return !left
+			}) {
 				t.Fatalf("seed %d: a version was removed before the last part", seed)
 			}
 			got = got.Join(piece)
@@ -76,7 +89,9 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		ra.cfg.part, rb.cfg.part = 1, 1
 		save := func() {
-			p := checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(1 + r.IntN(200)), byte(r.IntN(200))}, N: 1}
+			p := checkpoints.Put{
+				Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(1 + r.IntN(200)), byte(r.IntN(200))}, N: 1,
+			}
 			if s := ra.Store().State(p.Key); len(s.Versions) > 0 && r.IntN(3) == 0 {
 				v := s.Versions[r.IntN(len(s.Versions))]
 				p.Context, p.N = vclock.Dots(v.Dot), v.Value.N+1
@@ -107,7 +122,8 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 			}
 		}
 		if ra.Hash() != rb.Hash() || rb.Store().Len() != 1 || !read {
-			t.Fatalf("seed %d: a has %v, b has %v; complete read at b: %v", seed, alive(ra.Store().State(keyOf(1))), alive(rb.Store().State(keyOf(1))), read)
+			t.Fatalf("seed %d: a has %v, b has %v; complete read at b: %v", seed, alive(ra.Store().State(keyOf(1))),
+				alive(rb.Store().State(keyOf(1))), read)
 		}
 	}
 }
@@ -117,11 +133,15 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 func TestLargeStateReplicatesInParts(t *testing.T) {
 	skipUnderRace(t)
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
-	rs := []*Replica{replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c), replica("c", rules.Set{}, a, b, c)}
+	rs := []*Replica{
+		replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c), replica("c", rules.Set{}, a, b, c),
+	}
 	data := make([]byte, checkpoints.MaxValue)
 	for i, r := range rs {
 		for j := range 15 {
-			if o := putFor(r, checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(i + 1), byte(j)}, N: 1, Data: data}, peers.Local); o.err != nil {
+			if o := putFor(r, checkpoints.Put{
+				Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{byte(i + 1), byte(j)}, N: 1, Data: data,
+			}, peers.Local); o.err != nil {
 				t.Fatal(o.err)
 			}
 		}
@@ -142,7 +162,9 @@ func TestLargeStateReplicatesInParts(t *testing.T) {
 		check(exchangeWith(t, r, fresh))
 	}
 	one := rs[0].Store().State(keyOf(1)).Versions[7]
-	put := putFor(rs[0], checkpoints.Put{Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{9}, N: 1, Context: vclock.Dots(one.Dot)}, peers.TwoSites)
+	put := putFor(rs[0], checkpoints.Put{
+		Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{9}, N: 1, Context: vclock.Dots(one.Dot),
+	}, peers.TwoSites)
 	parts := 0
 	for !put.done {
 		m, ok := rs[0].Next(b.ID)
@@ -179,7 +201,9 @@ func TestManySmallVersionsReplicateInParts(t *testing.T) {
 	s := checkpoints.State{Context: vclock.UpTo(vclock.Actor{7}, maxSiblings+10)}
 	for i := range maxSiblings + 10 {
 		d := vclock.Dot{Actor: vclock.Actor{7}, Counter: uint64(i + 1)}
-		s.Versions = append(s.Versions, checkpoints.Version{Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{byte(i >> 8), 1, byte(i)}, N: 1}})
+		s.Versions = append(s.Versions, checkpoints.Version{
+			Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{byte(i >> 8), 1, byte(i)}, N: 1},
+		})
 	}
 	ra.Store().Join(keyOf(1), s)
 	exchangeWith(t, ra, rb)
@@ -207,7 +231,11 @@ func TestPartsDoNotTriggerCompaction(t *testing.T) {
 	}
 	before := ra.Store().State(keyOf(1))
 	d := vclock.Dot{Actor: rb.cfg.Actor, Counter: 7}
-	s := checkpoints.State{Context: vclock.Dots(d), Versions: []checkpoints.Version{{Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{2}, N: 1, Deleted: true}}}}
+	s := checkpoints.State{
+		Context: vclock.Dots(d), Versions: []checkpoints.Version{
+			{Dot: d, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{2}, N: 1, Deleted: true}},
+		},
+	}
 	for _, k := range []checkpoints.Key{keyOf(1), keyOf(2)} {
 		ra.merge(ra.peers[b.ID], keyState{Key: k, Extent: part, State: s})
 		if _, ok := ra.Store().State(k).Get(d); !ok {

@@ -49,7 +49,9 @@ func (r *Replica) counts(a *peerQuery) bool {
 // still unknown, a plain read lists the peers that did not respond in Missing. Dots known to be
 // compacted are ignored. That cannot be determined if a member is unreachable and the actor retired
 // before this process started.
-func (r *Replica) Read(k checkpoints.Key, seen vclock.Context, complete bool, done func(checkpoints.ReadResult)) (cancel func()) {
+func (r *Replica) Read(
+	k checkpoints.Key, seen vclock.Context, complete bool, done func(checkpoints.ReadResult),
+) (cancel func()) {
 	return r.read(&pendingRead{key: k, seen: seen, complete: complete, done: done})
 }
 
@@ -141,7 +143,9 @@ func (r *Replica) finishRead(d *pendingRead) {
 	r.reads = slices.Delete(r.reads, i, i+1)
 	s := r.state(d)
 	outcome := r.outcome(d)
-	f := checkpoints.ReadResult{View: checkpoints.NewView(d.key, s), Complete: outcome == readComplete, Lost: outcome == readLost}
+	f := checkpoints.ReadResult{
+		View: checkpoints.NewView(d.key, s), Complete: outcome == readComplete, Lost: outcome == readLost,
+	}
 	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(d, a) }))
 	if d.complete && !f.Complete && !r.countsSelf() {
 		f.Missing = append(f.Missing, r.cfg.Self.Name)
@@ -172,7 +176,9 @@ func (r *Replica) hasAllFrom(d *pendingRead, a vclock.Actor) bool {
 	if !r.cfg.rules.On(rules.ReadCompacted) {
 		return false
 	}
-	responded := func(p *peer) bool { return d.queryFor(p).responded && d.queryFor(p).synced && d.queryFor(p).actor == a }
+	responded := func(p *peer) bool {
+		return d.queryFor(p).responded && d.queryFor(p).synced && d.queryFor(p).actor == a
+	}
 	return a == r.cfg.Actor && r.countsSelf() || r.dropped[a] || slices.ContainsFunc(r.sortedPeers, responded)
 }
 
@@ -262,7 +268,8 @@ func (r *Replica) handleResponse(p *peer, b []byte) error {
 	d.remote = d.remote.Join(m.Result.State)
 	if all {
 		a := d.queryFor(p)
-		a.responded, a.actor, a.synced, a.members, a.retryAt = true, p.actor, m.Synced, m.Members, r.now.Add(r.cfg.Interval/10)
+		a.responded, a.actor, a.synced, a.members, a.retryAt = true, p.actor, m.Synced, m.Members,
+			r.now.Add(r.cfg.Interval/10)
 		r.tryFinishRead(d)
 	}
 	return nil

@@ -97,7 +97,8 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 		cfg.Dropped = func(checkpoints.Key) {}
 	}
 	r := &Replica{
-		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{}, compactable: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
+		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{},
+		compactable: map[checkpoints.Key]*entry{}, dropped: map[vclock.Actor]bool{},
 		durablePeers: map[string]bool{}, lastPuts: lastPuts{},
 	}
 	for i := range r.buckets {
@@ -128,7 +129,8 @@ func (r *Replica) SetMembers(all []peers.Member) {
 	slices.Sort(r.ids)
 	_, isMember := named[r.cfg.Self.ID]
 	same := func(p *peer) bool { return named[p.ID] == p.Member }
-	if slices.Equal(prev, r.ids) && isMember == r.member && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !same(p) }) {
+	if slices.Equal(prev, r.ids) && isMember == r.member &&
+		!slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !same(p) }) {
 		return
 	}
 	r.member = isMember
@@ -257,12 +259,15 @@ func (r *Replica) Receive(from string, message []byte) error {
 	case p == nil || !p.connected:
 		return fmt.Errorf("%s: %w", from, errNotMember)
 	case len(message) == 0 || len(message) > maxMessage:
-		return fmt.Errorf("%s: %w: message has %d bytes, want 1 to %d", from, vclock.ErrMalformed, len(message), maxMessage)
+		return fmt.Errorf("%s: %w: message has %d bytes, want 1 to %d",
+			from, vclock.ErrMalformed, len(message), maxMessage)
 	}
 	k := kind(message[0])
 	handlers := [...]func(*peer, []byte) error{
-		kindPush: r.handlePush, kindAck: r.handleAck, kindBegin: r.handleBegin, kindReply: r.handleReply, kindKeys: r.handleKeys, kindWant: r.handleWant,
-		kindGive: r.handleGive, kindReturn: r.handleReturn, kindEnd: r.handleEnd, kindDone: r.handleDone, kindQuery: r.handleQuery, kindResponse: r.handleResponse,
+		kindPush: r.handlePush, kindAck: r.handleAck, kindBegin: r.handleBegin, kindReply: r.handleReply,
+		kindKeys: r.handleKeys, kindWant: r.handleWant,
+		kindGive: r.handleGive, kindReturn: r.handleReturn, kindEnd: r.handleEnd, kindDone: r.handleDone,
+		kindQuery: r.handleQuery, kindResponse: r.handleResponse,
 	}
 	if int(k) >= len(handlers) || handlers[k] == nil {
 		return fmt.Errorf("%s: %w: %v", from, vclock.ErrMalformed, k)
@@ -294,7 +299,9 @@ func (r *Replica) Next(to string) (message []byte, ok bool) {
 	if p == nil || !p.connected {
 		return nil, false
 	}
-	for _, next := range [...]func(*peer) []byte{r.nextAck, r.nextResponse, r.nextQuery, r.nextPush, r.nextIn, r.nextOut} {
+	for _, next := range [...]func(*peer) []byte{
+		r.nextAck, r.nextResponse, r.nextQuery, r.nextPush, r.nextIn, r.nextOut,
+	} {
 		if m := next(p); m != nil {
 			return m, true
 		}
@@ -368,7 +375,8 @@ func (r *Replica) Unsynced() (names []string) {
 func (r *Replica) Waiting() (names []string) {
 	for _, p := range r.sortedPeers {
 		for _, e := range r.compactable {
-			if p.actor.IsZero() || e.stableAt == 0 && p.exchanged < e.since || e.stableAt > 0 && p.clean[e.bucket] < e.stableAt {
+			if p.actor.IsZero() || e.stableAt == 0 && p.exchanged < e.since ||
+				e.stableAt > 0 && p.clean[e.bucket] < e.stableAt {
 				names = append(names, p.Name)
 				break
 			}
@@ -385,7 +393,8 @@ func (r *Replica) allConnected() bool {
 // Status returns a summary for operators.
 func (r *Replica) Status() checkpoints.Status {
 	s := checkpoints.Status{
-		Member: r.member, Synced: r.synced, Unsynced: r.Unsynced(), CompactionPendingMembers: r.Waiting(), Keys: r.store.Len(), Bytes: r.store.Bytes(),
+		Member: r.member, Synced: r.synced, Unsynced: r.Unsynced(), CompactionPendingMembers: r.Waiting(),
+		Keys: r.store.Len(), Bytes: r.store.Bytes(),
 		Compactable: len(r.compactable), Unconfirmed: len(r.writes), Reads: len(r.reads),
 	}
 	for _, p := range r.sortedPeers {

@@ -75,7 +75,8 @@ func TestCompactionRequiresMatchingGenerations(t *testing.T) {
 	run := func(without rules.Set) *Replica {
 		a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
 		ra := replica("a", without, a, b)
-		rb, rc, rd := replica("b", without, a, b, c), replica("c", without, a, b, c, d), replica("d", without, a, b, c, d)
+		rb, rc, rd := replica("b", without, a, b, c), replica("c", without, a, b, c, d), replica("d",
+			without, a, b, c, d)
 		for _, p := range [][2]*Replica{{ra, rb}, {rb, rc}, {rc, rd}} {
 			connect(p[0], p[1])
 		}
@@ -120,12 +121,14 @@ func TestNonMembersAreRejected(t *testing.T) {
 	}
 
 	var got error
-	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 1}, 0, peers.All, func(_ peers.Receipt, err error) { got = err })
+	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 1}, 0, peers.All,
+		func(_ peers.Receipt, err error) { got = err })
 	ra.SetMembers([]peers.Member{b, c})
 	if got == nil || ra.Store().Len() != 0 {
 		t.Errorf("got %v and %d keys after the removal", got, ra.Store().Len())
 	}
-	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 2}, 0, peers.Local, func(_ peers.Receipt, err error) { got = err })
+	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 2}, 0, peers.Local,
+		func(_ peers.Receipt, err error) { got = err })
 	if !errors.Is(got, leases.ErrUnavailable) {
 		t.Errorf("got %v, want %v", got, leases.ErrUnavailable)
 	}
@@ -142,11 +145,12 @@ func TestQueueForSlowPeerIsLimited(t *testing.T) {
 	for i := range 3 * maxDirty {
 		k := checkpoints.Key{Lease: "jobs/1", Name: fmt.Sprint(i % (2 * maxDirty))}
 		v := checkpoints.NewView(k, ra.Store().State(k))
-		ra.Put(checkpoints.Put{Key: k, Token: 1, Writer: checkpoints.Writer{1}, N: v.N + 1, Context: v.Context}, 0, peers.TwoSites, func(_ peers.Receipt, err error) {
-			if err == nil {
-				confirmed++
-			}
-		})
+		ra.Put(checkpoints.Put{Key: k, Token: 1, Writer: checkpoints.Writer{1}, N: v.N + 1, Context: v.Context}, 0,
+			peers.TwoSites, func(_ peers.Receipt, err error) {
+				if err == nil {
+					confirmed++
+				}
+			})
 	}
 	p := ra.peers[b.ID]
 	if len(p.dirty.keys) != maxDirty || len(p.isDirty) != maxDirty {
@@ -178,9 +182,14 @@ func TestExchangeRespectsBatchSize(t *testing.T) {
 	for _, initiator := range []string{"full", "empty"} {
 		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)
 		for i := range 20000 {
-			ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, 20)}, "a", "north", 0)
+			ra.Store().Put(checkpoints.Put{
+				Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1,
+				Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, 20),
+			}, "a", "north", 0)
 		}
-		ra.Store().Put(checkpoints.Put{Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, checkpoints.MaxValue)}, "a", "north", 0)
+		ra.Store().Put(checkpoints.Put{
+			Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, checkpoints.MaxValue),
+		}, "a", "north", 0)
 		connect(ra, rb)
 		if initiator == "empty" {
 			ra, rb = rb, ra
@@ -232,8 +241,13 @@ func TestReadIgnoresCompactedDots(t *testing.T) {
 		pump(t, former, rb)
 		putAt(t, rb, replaced, false)
 		putAt(t, rb, deleted, true)
-		seen := map[checkpoints.Key]vclock.Context{replaced: rb.Store().State(replaced).Context, deleted: rb.Store().State(deleted).Context}
-		ra := NewReplica(ReplicaConfig{Self: a, Actor: vclock.Actor{'a', 2}, Limits: checkpoints.DefaultLimits(), rules: without, TokenIssued: rb.cfg.TokenIssued})
+		seen := map[checkpoints.Key]vclock.Context{
+			replaced: rb.Store().State(replaced).Context, deleted: rb.Store().State(deleted).Context,
+		}
+		ra := NewReplica(ReplicaConfig{
+			Self: a, Actor: vclock.Actor{'a', 2}, Limits: checkpoints.DefaultLimits(), rules: without,
+			TokenIssued: rb.cfg.TokenIssued,
+		})
 		ra.SetMembers([]peers.Member{a, b, c})
 		connect(ra, rb)
 		connect(ra, rc)
@@ -291,19 +305,31 @@ func TestReaddedMemberIsBehind(t *testing.T) {
 
 func TestInvalidMessagesChangeNothing(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")
-	forged := vclock.State[checkpoints.Value]{Context: vclock.UpTo(vclock.Actor{'a'}, 3), Versions: []checkpoints.Version{{Dot: vclock.Dot{Actor: vclock.Actor{'a'}, Counter: 3}, Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1}}}}
+	forged := vclock.State[checkpoints.Value]{
+		Context: vclock.UpTo(vclock.Actor{'a'}, 3),
+		Versions: []checkpoints.Version{
+			{
+				Dot:   vclock.Dot{Actor: vclock.Actor{'a'}, Counter: 3},
+				Value: checkpoints.Value{Token: 1, Writer: checkpoints.Writer{1}, N: 1},
+			},
+		},
+	}
 	for what, m := range map[string][]byte{
-		"nothing":             {},
-		"an unknown kind":     {200},
-		"no kind":             {0},
-		"truncated push":      {byte(kindPush), 1},
-		"forged version":      keyState{Key: keyOf(1), State: forged}.append([]byte{byte(kindPush)}),
-		"unexpected ack":      {byte(kindAck), 1},
-		"unexpected reply":    reply{}.encode(),
-		"keys":                keyPage{Last: true}.encode(),
-		"unexpected want":     encodeWant(nil),
-		"unexpected give":     keyState{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindGive)}),
-		"unexpected return":   keyState{Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)}}.append([]byte{byte(kindReturn)}),
+		"nothing":          {},
+		"an unknown kind":  {200},
+		"no kind":          {0},
+		"truncated push":   {byte(kindPush), 1},
+		"forged version":   keyState{Key: keyOf(1), State: forged}.append([]byte{byte(kindPush)}),
+		"unexpected ack":   {byte(kindAck), 1},
+		"unexpected reply": reply{}.encode(),
+		"keys":             keyPage{Last: true}.encode(),
+		"unexpected want":  encodeWant(nil),
+		"unexpected give": keyState{
+			Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)},
+		}.append([]byte{byte(kindGive)}),
+		"unexpected return": keyState{
+			Key: keyOf(1), State: checkpoints.State{Context: vclock.UpTo(vclock.Actor{'b'}, 3)},
+		}.append([]byte{byte(kindReturn)}),
 		"unexpected end":      append([]byte{byte(kindEnd)}, make([]byte, 16)...),
 		"unexpected done":     {byte(kindDone)},
 		"unexpected response": response{ID: 1}.encode(),
@@ -398,10 +424,15 @@ func TestWantIsCanonical(t *testing.T) {
 
 // BenchmarkIdle measures an exchange between identical replicas.
 func BenchmarkIdle(b *testing.B) {
-	all := []peers.Member{member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")}
+	all := []peers.Member{
+		member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south"),
+	}
 	ra, rb := replica("a", rules.Set{}, all...), replica("b", rules.Set{}, all...)
 	for i := range 20000 {
-		ra.Store().Put(checkpoints.Put{Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1, Writer: checkpoints.Writer{1}, N: 1}, "a", "north", 0)
+		ra.Store().Put(checkpoints.Put{
+			Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1,
+			Writer: checkpoints.Writer{1}, N: 1,
+		}, "a", "north", 0)
 	}
 	connect(ra, rb)
 	exchange(b, ra, rb)
@@ -422,14 +453,19 @@ func TestPutDoesNotReplaceUnknownDots(t *testing.T) {
 		high := putFor(ra, checkpoints.Put{Key: keyOf(1), Token: 7, Writer: checkpoints.Writer{7}, N: 1}, peers.Local)
 		// b is partitioned and still accepts token 5. Its client forges a context that covers a's
 		// writes without reporting the higher token.
-		putFor(rb, checkpoints.Put{Key: keyOf(1), Token: 5, Writer: checkpoints.Writer{5}, N: 2, Context: vclock.Dots(high.Dot).Union(vclock.UpTo(vclock.Actor{'a'}, vclock.MaxCounter))}, peers.Local)
+		putFor(rb, checkpoints.Put{
+			Key: keyOf(1), Token: 5, Writer: checkpoints.Writer{5}, N: 2,
+			Context: vclock.Dots(high.Dot).Union(vclock.UpTo(vclock.Actor{'a'}, vclock.MaxCounter)),
+		}, peers.Local)
 		connect(ra, rb)
 		exchange(t, ra, rb)
 		winner = checkpoints.NewView(keyOf(1), ra.Store().State(keyOf(1))).Winner.Value.Token
 		saved = true
 		for i, r := range []*Replica{ra, rb} {
 			v := checkpoints.NewView(keyOf(1), r.Store().State(keyOf(1)))
-			o := putFor(r, checkpoints.Put{Key: keyOf(1), Token: 8, Writer: checkpoints.Writer{8, byte(i)}, N: v.N + 1, Context: v.Context}, peers.Local)
+			o := putFor(r, checkpoints.Put{
+				Key: keyOf(1), Token: 8, Writer: checkpoints.Writer{8, byte(i)}, N: v.N + 1, Context: v.Context,
+			}, peers.Local)
 			saved = saved && o.err == nil
 		}
 		return saved, winner
@@ -449,7 +485,10 @@ func TestPutFetchesUnknownDotsFirst(t *testing.T) {
 	exchange(t, ra, rb)
 	putAt(t, rb, keyOf(1), false)
 	rb.peers[a.ID].dirty = sendQueue{} // the push is slow
-	next := checkpoints.Put{Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{2}, N: 1, Context: checkpoints.NewView(keyOf(1), rb.Store().State(keyOf(1))).Context, Read: 1}
+	next := checkpoints.Put{
+		Key: keyOf(1), Token: 2, Writer: checkpoints.Writer{2}, N: 1,
+		Context: checkpoints.NewView(keyOf(1), rb.Store().State(keyOf(1))).Context, Read: 1,
+	}
 
 	var err error
 	cancel := ra.Put(next, 0, peers.Local, func(_ peers.Receipt, e error) { err = e })

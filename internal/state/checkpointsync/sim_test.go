@@ -109,7 +109,8 @@ const (
 func newCluster(t testing.TB, seed uint64, members ...peers.Member) *cluster {
 	w := &cluster{
 		t: t, seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), configs: [][]peers.Member{members}, token: 1,
-		ops: map[checkpoints.Key][]op{}, streams: map[[2]string]*link{}, cut: map[[2]string]bool{}, paused: map[string]bool{},
+		ops: map[checkpoints.Key][]op{}, streams: map[[2]string]*link{}, cut: map[[2]string]bool{},
+		paused: map[string]bool{},
 	}
 	return w
 }
@@ -146,12 +147,16 @@ func (w *cluster) start(m peers.Member, applied int) *proc {
 func (w *cluster) apply(p *proc) {
 	all := w.configs[p.applied]
 	if w.reachableOnly {
-		all = slices.DeleteFunc(slices.Clone(all), func(m peers.Member) bool { return m.ID != p.ID && !w.reachable(p.ID, m.ID) })
+		all = slices.DeleteFunc(slices.Clone(all), func(m peers.Member) bool {
+			return m.ID != p.ID && !w.reachable(p.ID, m.ID)
+		})
 	}
 	p.SetMembers(all)
 	for _, s := range w.links() {
 		for i := range s.ends {
-			if s.ends[i] == p && s.open[i] && !slices.ContainsFunc(all, func(m peers.Member) bool { return m.ID == s.ends[1-i].ID }) {
+			if s.ends[i] == p && s.open[i] && !slices.ContainsFunc(all, func(m peers.Member) bool {
+				return m.ID == s.ends[1-i].ID
+			}) {
 				w.close(s, i)
 			}
 		}
@@ -187,7 +192,9 @@ func (w *cluster) reachable(a, b string) bool {
 
 // links returns the streams that are open at either end, in creation order.
 func (w *cluster) links() []*link {
-	w.open = slices.DeleteFunc(w.open, func(s *link) bool { return s.open == [2]bool{} || w.streams[pair(s.ends[0].ID, s.ends[1].ID)] != s })
+	w.open = slices.DeleteFunc(w.open, func(s *link) bool {
+		return s.open == [2]bool{} || w.streams[pair(s.ends[0].ID, s.ends[1].ID)] != s
+	})
 	return slices.Clone(w.open)
 }
 
@@ -447,18 +454,25 @@ func (w *cluster) until(what string, cond func() bool) {
 }
 
 // put reads k at p and then writes it.
-func (w *cluster) put(p *proc, k checkpoints.Key, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
+func (w *cluster) put(
+	p *proc, k checkpoints.Key, del bool, want peers.Confirmation, done func(peers.Receipt, error),
+) int {
 	v := checkpoints.NewView(k, p.Store().State(k))
 	return w.putWith(p, k, v.Context, v.N+1, del, want, done)
 }
 
-func (w *cluster) putWith(p *proc, k checkpoints.Key, context vclock.Context, n uint64, del bool, want peers.Confirmation, done func(peers.Receipt, error)) int {
+func (w *cluster) putWith(
+	p *proc, k checkpoints.Key, context vclock.Context, n uint64, del bool, want peers.Confirmation,
+	done func(peers.Receipt, error),
+) int {
 	if w.rand.IntN(3) == 0 {
 		w.token++
 	}
 	var writer checkpoints.Writer
 	binary.BigEndian.PutUint64(writer[:], w.rand.Uint64())
-	put := checkpoints.Put{Key: k, Token: max(w.token, p.Store().Newest(k.Lease)), Writer: writer, N: n, Delete: del, Context: context}
+	put := checkpoints.Put{
+		Key: k, Token: max(w.token, p.Store().Newest(k.Lease)), Writer: writer, N: n, Delete: del, Context: context,
+	}
 	if !del {
 		put.Data = []byte{1, 2, 3}
 	}

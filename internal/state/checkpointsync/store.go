@@ -43,7 +43,10 @@ func NewStore(actor vclock.Actor, limits checkpoints.Limits, changed func(checkp
 	if changed == nil {
 		changed = func(checkpoints.Key) {}
 	}
-	return &Store{actor: actor, limits: limits, keys: map[checkpoints.Key]checkpoints.State{}, leases: map[string]*usage{}, changed: changed}
+	return &Store{
+		actor: actor, limits: limits, keys: map[checkpoints.Key]checkpoints.State{}, leases: map[string]*usage{},
+		changed: changed,
+	}
 }
 
 // State returns the state of k, or the zero State if k is unknown.
@@ -87,7 +90,10 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 	if err := s.checkOrder(before, p, d); err != nil {
 		return checkpoints.Version{}, err
 	}
-	value := checkpoints.Value{Token: p.Token, Writer: p.Writer, N: p.N, Deleted: p.Delete, Data: append([]byte(nil), p.Data...), Node: node, Site: site, At: at}
+	value := checkpoints.Value{
+		Token: p.Token, Writer: p.Writer, N: p.N, Deleted: p.Delete, Data: append([]byte(nil), p.Data...), Node: node,
+		Site: site, At: at,
+	}
 	after := before.Write(s.withDuplicates(before, p.Context), d, value)
 	if err := s.checkLimits(p, before, after); err != nil {
 		return checkpoints.Version{}, err
@@ -99,7 +105,9 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 }
 
 // findExisting returns the greatest version by p's writer that is p or supersedes it.
-func (s *Store) findExisting(before checkpoints.State, p checkpoints.Put) (found checkpoints.Version, ok bool, err error) {
+func (s *Store) findExisting(
+	before checkpoints.State, p checkpoints.Put,
+) (found checkpoints.Version, ok bool, err error) {
 	if !s.rules.On(rules.PutDeduplicate) {
 		return found, false, nil
 	}
@@ -109,7 +117,9 @@ func (s *Store) findExisting(before checkpoints.State, p checkpoints.Put) (found
 			continue
 		}
 		if order == 0 && (v.Value.Deleted != p.Delete || !bytes.Equal(v.Value.Data, p.Data)) {
-			return checkpoints.Version{}, false, &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: "a number that this writer has not used for different data"}
+			return checkpoints.Version{}, false, &leases.InvalidError{
+				Field: "n", Value: fmt.Sprint(p.N), Want: "a number that this writer has not used for different data",
+			}
 		}
 		if !ok || checkpoints.Compare(v, found) > 0 {
 			found, ok = v, true
@@ -154,13 +164,19 @@ func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock
 	for _, v := range before.Versions {
 		replaces := p.Context.Has(v.Dot) && v.Value.Token == p.Token
 		if s.rules.On(rules.PutIncreasingN) && replaces && v.Value.N >= p.N {
-			return &leases.InvalidError{Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of the version it replaces", v.Value.N)}
+			return &leases.InvalidError{
+				Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of the version it replaces",
+					v.Value.N),
+			}
 		}
 	}
 	// Only a forged context from a peer can cover a future dot. The new version would be treated as
 	// already replaced.
 	if before.Context.Has(d) {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("the context of checkpoint %q of lease %q covers future writes by this member", p.Key.Name, p.Key.Lease)}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("the context of checkpoint %q of lease %q covers future writes by this member",
+				p.Key.Name, p.Key.Lease),
+		}
 	}
 	return nil
 }
@@ -178,7 +194,10 @@ func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 		v, live := state.Get(d)
 		switch {
 		case live && v.Writer == winner.Value.Writer:
-			return &leases.InvalidError{Field: "version", Value: d.String(), Want: "a conflicting version; use put or delete to replace the winner"}
+			return &leases.InvalidError{
+				Field: "version", Value: d.String(),
+				Want: "a conflicting version; use put or delete to replace the winner",
+			}
 		case live:
 			puts = append(puts, v)
 		case !state.Context.Has(d):

@@ -153,7 +153,8 @@ func TestPutRejectsStaleToken(t *testing.T) {
 			before := AppendState(nil, m[0].State(job))
 			var stale *checkpoints.StaleError
 			_, err := m[0].Put(h.next("late"), "", "", 0)
-			if !errors.As(err, &stale) || !errors.Is(err, checkpoints.ErrStale) || *stale != (checkpoints.StaleError{Lease: "job", Token: 5, Known: 7}) {
+			if !errors.As(err, &stale) || !errors.Is(err, checkpoints.ErrStale) ||
+				*stale != (checkpoints.StaleError{Lease: "job", Token: 5, Known: 7}) {
 				t.Errorf("got %v", err)
 			}
 			if string(before) != string(AppendState(nil, m[0].State(job))) || m[0].counter > 1 {
@@ -224,7 +225,8 @@ func TestPutRejectsInvalidFields(t *testing.T) {
 		p := newHandle(job, 5, 1).next("data")
 		tt.mutate(&p)
 		var invalid *leases.InvalidError
-		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field || invalid.Want == "" {
+		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field ||
+			invalid.Want == "" {
 			t.Errorf("%s: got %v", tt.field, err)
 		}
 		if m[0].Len() != 0 || m[0].counter != 0 {
@@ -232,7 +234,9 @@ func TestPutRejectsInvalidFields(t *testing.T) {
 		}
 	}
 	m := newMesh(1, checkpoints.DefaultLimits())
-	h := newHandle(checkpoints.Key{Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("~", checkpoints.MaxName)}, tokens.Max, 1)
+	h := newHandle(checkpoints.Key{
+		Lease: strings.Repeat("n", leases.MaxName), Name: strings.Repeat("~", checkpoints.MaxName),
+	}, tokens.Max, 1)
 	h.n, h.context = vclock.MaxCounter-1, sparseContext(maxStoredContext-1)
 	m.put(t, 0, h, "every field at its limit")
 }
@@ -248,7 +252,9 @@ func sparseContext(intervals int) vclock.Context {
 
 func TestCallbackFiresOnlyOnChange(t *testing.T) {
 	var changed []string
-	a := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), func(k checkpoints.Key) { changed = append(changed, k.Name) })
+	a := NewStore(vclock.Actor{1}, checkpoints.DefaultLimits(), func(k checkpoints.Key) {
+		changed = append(changed, k.Name)
+	})
 	m := mesh{a, NewStore(vclock.Actor{2}, checkpoints.DefaultLimits(), nil)}
 	expect := func(what string, want ...string) {
 		t.Helper()

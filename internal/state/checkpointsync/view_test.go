@@ -150,7 +150,9 @@ func TestDropRejectsWinnerAndUnknownDots(t *testing.T) {
 	unseen := m[1].State(job).Versions[0].Dot
 	before := string(AppendState(nil, m[0].State(job)))
 
-	for what, d := range map[string]vclock.Dot{"the winner": own[1].Dot, "earlier version by the winner's writer": own[0].Dot} {
+	for what, d := range map[string]vclock.Dot{
+		"the winner": own[1].Dot, "earlier version by the winner's writer": own[0].Dot,
+	} {
 		if err := m[0].Drop(job, d); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", what, err)
 		}

@@ -77,7 +77,9 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 			return readComplete
 		}
 	case mark.Damaged || !mark.reachedBy(view):
-		if r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !r.counts(d.queryFor(p)) }) {
+		if r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
+			return !r.counts(d.queryFor(p))
+		}) {
 			return readLost
 		}
 	case quorum:
@@ -109,7 +111,9 @@ func (r *Replica) countSite(site string, match func(*peer) bool) (members, match
 func (r *Replica) meetsEachSite(d *pendingRead) bool {
 	sites := r.sites()
 	for site := range sites {
-		members, responded := r.countSite(site, func(p *peer) bool { return p == nil && r.countsSelf() || p != nil && r.counts(d.queryFor(p)) })
+		members, responded := r.countSite(site, func(p *peer) bool {
+			return p == nil && r.countsSelf() || p != nil && r.counts(d.queryFor(p))
+		})
 		if len(sites) == 2 && members-responded >= siteQuorum(members) {
 			return false
 		}

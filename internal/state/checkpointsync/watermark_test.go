@@ -32,7 +32,9 @@ func newWatermarkJob(t testing.TB, seed uint64, disks bool, without rules.Set) *
 		}
 	}, topologies[seed%4]...)
 	s.run(DefaultInterval * 2)
-	return &watermarkJob{workload: s, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{}}
+	return &watermarkJob{
+		workload: s, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{},
+	}
 }
 
 // await runs an operation for a limited number of steps.
@@ -47,7 +49,9 @@ func (j *watermarkJob) await(steps int, done *bool, cancel func()) {
 func (j *watermarkJob) save(p *proc) {
 	j.sent.N++
 	k, w := keyOf(0), j.sent
-	put := checkpoints.Put{Key: k, Token: w.Token, Writer: w.Writer, N: w.N, Data: []byte{1}, Context: p.Store().State(k).Context}
+	put := checkpoints.Put{
+		Key: k, Token: w.Token, Writer: w.Writer, N: w.N, Data: []byte{1}, Context: p.Store().State(k).Context,
+	}
 	try := func(want peers.Confirmation, steps int) (peers.Receipt, error) {
 		var o outcome
 		j.await(steps, &o.done, p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} }))
@@ -151,7 +155,9 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 			total[what] += n
 		}
 	}
-	for _, what := range []string{"one-site", "two-sites", "all", "losses", "puts without the arbiter", "reads without the arbiter"} {
+	for _, what := range []string{
+		"one-site", "two-sites", "all", "losses", "puts without the arbiter", "reads without the arbiter",
+	} {
 		if total[what] < 10 {
 			t.Errorf("too few of %q: %v", what, total)
 		}

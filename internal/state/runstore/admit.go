@@ -36,17 +36,22 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Ru
 	manual := strings.HasPrefix(h.Key, runs.ManualPrefix)
 	switch {
 	case !manual && at.IsZero() && j.doneBeforeRemoval(now):
-		return runs.Run{}, errs.Errorf(leases.ErrInvalid, "key %q could repeat the work of key %q, which job %q completed before it was removed; "+
-			"start the key of an extra run with %q", h.Key, runs.ScheduledKey(toTime(j.LastCompleted)), h.Name, runs.ManualPrefix)
+		return runs.Run{}, errs.Errorf(leases.ErrInvalid,
+			"key %q could repeat the work of key %q, which job %q completed before it was removed; "+
+				"start the key of an extra run with %q", h.Key, runs.ScheduledKey(toTime(j.LastCompleted)), h.Name,
+			runs.ManualPrefix)
 	case schedule == nil || manual:
 		return runs.Run{}, nil
 	case at.Sub(now) > maxSkew:
 		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
-		return runs.Run{}, errs.Errorf(leases.ErrUnavailable, "the key is not due, because a member's time is %s; wait until it is, or check the clocks",
+		return runs.Run{}, errs.Errorf(leases.ErrUnavailable,
+			"the key is not due, because a member's time is %s; wait until it is, or check the clocks",
 			runs.ScheduledKey(now))
 	case !j.isOwed(at):
-		return runs.Run{}, errs.Errorf(leases.ErrInvalid, "key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
-			"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule, runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)
+		return runs.Run{}, errs.Errorf(leases.ErrInvalid,
+			"key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
+				"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule,
+			runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)
 	}
 	return j.doneBeforeSchedule(at), nil
 }
@@ -81,7 +86,8 @@ func (j *job) anySchedule(match func(*runs.Schedule) bool) bool {
 // doneBeforeRemoval reports whether a run at now would only repeat the last time of a removed schedule.
 func (j *job) doneBeforeRemoval(now time.Time) bool {
 	s := parse(j.Removed)
-	return s != nil && j.LastCompleted != 0 && s.Covers(toTime(j.LastCompleted), s.Latest(now)) && !s.Covers(now, s.Next(now))
+	return s != nil && j.LastCompleted != 0 && s.Covers(toTime(j.LastCompleted), s.Latest(now)) &&
+		!s.Covers(now, s.Next(now))
 }
 
 // doneBeforeSchedule returns the run that did the work of a scheduled time under a key of its own, such as
@@ -90,7 +96,9 @@ func (j *job) doneBeforeSchedule(at time.Time) runs.Run {
 	for _, recent := range j.Recent {
 		r := recent.run()
 		ownKey := !j.hasTime(runs.ScheduledTime(r.Key)) && !strings.HasPrefix(r.Key, runs.ManualPrefix)
-		if ownKey && r.Outcome == runs.Completed && j.anySchedule(func(s *runs.Schedule) bool { return s.Covers(due(r), at) }) {
+		if ownKey && r.Outcome == runs.Completed && j.anySchedule(func(s *runs.Schedule) bool {
+			return s.Covers(due(r), at)
+		}) {
 			r.Key = runs.ScheduledKey(at)
 			return r
 		}

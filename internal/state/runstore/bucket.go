@@ -58,14 +58,16 @@ type record struct {
 
 func recordOf(r runs.Run) record {
 	return record{
-		Key: r.Key, Outcome: r.Outcome, Token: uint64(r.Token), Owner: r.Owner, Attempt: r.Attempt, Previous: r.Previous,
-		Started: r.StartedAt.UnixMilli(), Finished: max(r.FinishedAt.UnixMilli(), 0), ExitCode: r.ExitCode,
+		Key: r.Key, Outcome: r.Outcome, Token: uint64(r.Token), Owner: r.Owner, Attempt: r.Attempt,
+		Previous: r.Previous,
+		Started:  r.StartedAt.UnixMilli(), Finished: max(r.FinishedAt.UnixMilli(), 0), ExitCode: r.ExitCode,
 	}
 }
 
 func (r record) run() runs.Run {
 	return runs.Run{
-		Key: r.Key, Outcome: r.Outcome, Token: tokens.Token(r.Token), Owner: r.Owner, Attempt: r.Attempt, Previous: r.Previous,
+		Key: r.Key, Outcome: r.Outcome, Token: tokens.Token(r.Token), Owner: r.Owner, Attempt: r.Attempt,
+		Previous:  r.Previous,
 		StartedAt: toTime(r.Started), FinishedAt: toTime(r.Finished), ExitCode: r.ExitCode,
 	}
 }
@@ -153,10 +155,12 @@ func (s *Store) load(ctx context.Context, lease string, index int) (b bucket, er
 	b.Format = 0
 	switch invalid := json.Unmarshal(b.register.Data, &b); {
 	case b.Format > format:
-		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are from a later release; upgrade coordd", b.key)
+		return b, errs.Errorf(leases.ErrUnavailable,
+			"the run records in register %s are from a later release; upgrade coordd", b.key)
 	case invalid != nil || b.Format != format || b.Lease != lease:
 		b.damaged = true
-		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are damaged; "+acceptAdvice+" %q", b.key, lease)
+		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are damaged; "+acceptAdvice+" %q",
+			b.key, lease)
 	}
 	return b, nil
 }
@@ -165,12 +169,15 @@ func unreachable(err error) error {
 	if !errors.Is(err, arbiter.ErrNotRegister) { // otherwise the key matters
 		err = arbiter.Cause(err)
 	}
-	return errs.Errorf(leases.ErrUnavailable, "cannot reach the run records: %v; run coordd arbiter check on a member's machine", err)
+	return errs.Errorf(leases.ErrUnavailable,
+		"cannot reach the run records: %v; run coordd arbiter check on a member's machine", err)
 }
 
 // update replaces a key's run with the result of change, in one conditional write (O4). It calls
 // change again after a conflict.
-func (s *Store) update(ctx context.Context, lease, key string, change func(runs.Run) (runs.Run, error)) (runs.Run, error) {
+func (s *Store) update(
+	ctx context.Context, lease, key string, change func(runs.Run) (runs.Run, error),
+) (runs.Run, error) {
 	store, err := s.cfg.Arbiter()
 	for err == nil {
 		var b bucket
@@ -187,10 +194,12 @@ func (s *Store) update(ctx context.Context, lease, key string, change func(runs.
 		}
 		if !b.set(key, next, s.now(), s.cfg.Retention) {
 			return old, errs.Advise(&leases.ExhaustedError{
-				Resource: fmt.Sprintf("runs of %q within their retention", lease), Limit: uint64(buckets * len(b.Records)),
+				Resource: fmt.Sprintf("runs of %q within their retention", lease),
+				Limit:    uint64(buckets * len(b.Records)),
 			}, "run it less often, or lower --run-retention")
 		}
-		switch err := store.CompareAndSwap(ctx, b.key, b.register.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: encode(b)}); {
+		switch err := store.CompareAndSwap(ctx, b.key, b.register.Version,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: encode(b)}); {
 		case err == nil:
 			return next, nil
 		case errors.Is(err, arbiter.ErrUnknown):

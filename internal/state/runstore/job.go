@@ -53,7 +53,8 @@ func (j *job) add(r runs.Run) {
 	j.Hidden = false
 	if i := slices.IndexFunc(j.Recent, func(old record) bool { return old.Key == r.Key }); i < 0 {
 		j.Recent = append(j.Recent, added)
-	} else if old := j.Recent[i]; cmp.Or(cmp.Compare(added.Token, old.Token), cmp.Compare(added.Finished, old.Finished)) >= 0 {
+	} else if old := j.Recent[i]; cmp.Or(cmp.Compare(added.Token, old.Token),
+		cmp.Compare(added.Finished, old.Finished)) >= 0 {
 		j.Recent[i] = added
 	}
 	if r.Outcome == runs.Completed {

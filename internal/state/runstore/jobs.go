@@ -69,7 +69,9 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 // encode returns the shard's data. To make it fit, it drops the unscheduled jobs that ran longest ago,
 // and then the oldest runs.
 func (shard *jobShard) encode() []byte {
-	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j.Schedule+j.Removed+j.Cleared == "" && len(j.Recent) == 0 })
+	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool {
+		return j.Schedule+j.Removed+j.Cleared == "" && len(j.Recent) == 0
+	})
 	byAge := slices.SortedFunc(maps.Keys(shard.Jobs), func(a, b string) int {
 		return cmp.Compare(shard.Jobs[a].latestToken(), shard.Jobs[b].latestToken())
 	})

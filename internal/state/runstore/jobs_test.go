@@ -42,7 +42,8 @@ func (f *fixture) summary(t *testing.T) string {
 	}
 	var parts []string
 	for _, family := range families {
-		if name, ok := strings.CutPrefix(family.GetName(), "coordd_job_"); ok && !strings.Contains(name, "missed") && family.Metric[0].GetGauge().GetValue() > 0 {
+		if name, ok := strings.CutPrefix(family.GetName(), "coordd_job_"); ok && !strings.Contains(name, "missed") &&
+			family.Metric[0].GetGauge().GetValue() > 0 {
 			parts = append(parts, strings.Split(name, "_")[0])
 		}
 	}
@@ -75,7 +76,8 @@ func TestJobSummary(t *testing.T) {
 	want(80*time.Minute, "running, 1 started")
 	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
 	want(80*time.Minute, "failing overdue, 1 failed")
-	if jobs, _ := f.Jobs(ctx, "j"); jobs[0].Recent[0].ExitCode != 3 || !jobs[0].NextDue.Equal(midnight.Add(2*time.Hour)) {
+	if jobs, _ := f.Jobs(ctx, "j"); jobs[0].Recent[0].ExitCode != 3 ||
+		!jobs[0].NextDue.Equal(midnight.Add(2*time.Hour)) {
 		t.Errorf("got %+v", jobs)
 	}
 	f.complete(t, key(1))
@@ -134,7 +136,8 @@ func TestEditingAScheduleRepeatsAndHidesNothing(t *testing.T) {
 	for _, expr := range []string{"30 2 * * *", "0 1 * * *", "0 23 * * *"} {
 		s, _ := runs.ParseSchedule(expr)
 		j := f.schedule(t, expr)
-		if got := runs.ScheduledKey(j.Due(s, f.now)); got != "2026-01-01T02:00:00Z" || !j.Due(s, j.NextDue).Equal(j.NextDue) {
+		if got := runs.ScheduledKey(j.Due(s, f.now)); got != "2026-01-01T02:00:00Z" ||
+			!j.Due(s, j.NextDue).Equal(j.NextDue) {
 			t.Errorf("%q: %s is due, want the old time and then the next new one", expr, got)
 		}
 		if got := f.summary(t); got != "overdue, 2 missed" {
@@ -147,23 +150,44 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 	for name, tt := range map[string]struct{ calls, want string }{
 		"earlier, and called late": {"1 03:00 0 3 * * *; 2 02:11 0 2 * * *; 2 03:00 0 2 * * *", "1 03:00, 2 02:00"},
 		"later, on the same night": {"1 02:00 0 2 * * *; 1 02:39 30 2 * * *; 2 02:30 30 2 * * *", "1 02:00, 2 02:30"},
-		"later, on the next night": {"1 02:00 0 2 * * *; 2 03:00 0 3 * * *; 3 03:00 0 3 * * *", "1 02:00, 2 02:00, 3 03:00"},
-		"later, before that time":  {"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
-		"later, twice":             {"1 02:00 0 2 * * *; 1 02:10 0 3 * * *; 1 02:45 40 2 * * *; 1 02:50 0 5 * * *; 1 05:00 0 5 * * *; 2 05:00 0 5 * * *", "1 02:00, 2 05:00"},
-		"later, past midnight":     {"1 23:00 0 23 * * *; 1 23:30 0 1 * * *; 2 01:00 0 1 * * *; 3 01:00 0 1 * * *", "1 23:00, 3 01:00"},
-		"an added time":            {"1 02:00 0 2 * * *; 1 03:00 0 2,4 * * *; 1 04:00 0 2,4 * * *", "1 02:00, 1 04:00"},
-		"less often":               {"3 02:00 0 2 * * *; 3 03:00 0 2 * * 0; 4 02:00 0 2 * * 0", "3 02:00, 4 02:00"},
-		"removed and moved":        {"1 02:00 0 2 * * *; 1 03:00 remove; 1 05:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
-		"moved and removed":        {"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 03:30 remove; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00"},
-		"removed for days":         {"1 02:00 0 2 * * *; 1 03:00 remove; 5 05:00 0 4 * * *; 6 04:00 0 4 * * *", "1 02:00, 5 04:00, 6 04:00"},
-		"after a date key":         {"1 02:00 once; 1 12:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
-		"after an early date key":  {"1 00:00 once; 1 01:00 0 2 * * *; 1 02:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
-		"after a late date key":    {"1 22:00 once; 1 22:10 remove; 1 23:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
-		"after a date key, moved":  {"1 00:00 once; 1 00:30 0 2 * * *; 1 08:00 0 1 * * *; 2 01:00 0 1 * * *", "2 01:00"},
-		"later, and then earlier":  {"1 02:00 0 2 * * *; 1 19:00 0 5 * * *; 2 04:00 0 3 * * *", "1 02:00, 2 03:00"},
-		"another day":              {"2 02:00 0 2 * * *; 2 02:00 0 2 * * 1-5; 3 02:11 0 2 * * *", "2 02:00, 3 02:00"},
+		"later, on the next night": {
+			"1 02:00 0 2 * * *; 2 03:00 0 3 * * *; 3 03:00 0 3 * * *", "1 02:00, 2 02:00, 3 03:00",
+		},
+		"later, before that time": {
+			"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00",
+		},
+		"later, twice": {
+			"1 02:00 0 2 * * *; 1 02:10 0 3 * * *; 1 02:45 40 2 * * *; 1 02:50 0 5 * * *; 1 05:00 0 5 * * *; " +
+				"2 05:00 0 5 * * *", "1 02:00, 2 05:00",
+		},
+		"later, past midnight": {
+			"1 23:00 0 23 * * *; 1 23:30 0 1 * * *; 2 01:00 0 1 * * *; 3 01:00 0 1 * * *", "1 23:00, 3 01:00",
+		},
+		"an added time": {"1 02:00 0 2 * * *; 1 03:00 0 2,4 * * *; 1 04:00 0 2,4 * * *", "1 02:00, 1 04:00"},
+		"less often":    {"3 02:00 0 2 * * *; 3 03:00 0 2 * * 0; 4 02:00 0 2 * * 0", "3 02:00, 4 02:00"},
+		"removed and moved": {
+			"1 02:00 0 2 * * *; 1 03:00 remove; 1 05:00 0 4 * * *; 2 04:00 0 4 * * *", "1 02:00, 2 04:00",
+		},
+		"moved and removed": {
+			"1 02:00 0 2 * * *; 1 03:00 0 4 * * *; 1 03:30 remove; 1 04:00 0 4 * * *; 2 04:00 0 4 * * *",
+			"1 02:00, 2 04:00",
+		},
+		"removed for days": {
+			"1 02:00 0 2 * * *; 1 03:00 remove; 5 05:00 0 4 * * *; 6 04:00 0 4 * * *", "1 02:00, 5 04:00, 6 04:00",
+		},
+		"after a date key": {"1 02:00 once; 1 12:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
+		"after an early date key": {
+			"1 00:00 once; 1 01:00 0 2 * * *; 1 02:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00",
+		},
+		"after a late date key": {"1 22:00 once; 1 22:10 remove; 1 23:00 0 2 * * *; 2 02:00 0 2 * * *", "2 02:00"},
+		"after a date key, moved": {
+			"1 00:00 once; 1 00:30 0 2 * * *; 1 08:00 0 1 * * *; 2 01:00 0 1 * * *", "2 01:00",
+		},
+		"later, and then earlier": {"1 02:00 0 2 * * *; 1 19:00 0 5 * * *; 2 04:00 0 3 * * *", "1 02:00, 2 03:00"},
+		"another day":             {"2 02:00 0 2 * * *; 2 02:00 0 2 * * 1-5; 3 02:11 0 2 * * *", "2 02:00, 3 02:00"},
 		"schedulers disagree": {
-			"1 01:00 0 1 * * *; 1 02:00 0 2 * * *; 2 01:00 0 1 * * *; 2 02:00 0 2 * * *; 3 02:00 0 2 * * *", "1 01:00, 2 01:00, 3 02:00",
+			"1 01:00 0 1 * * *; 1 02:00 0 2 * * *; 2 01:00 0 1 * * *; 2 02:00 0 2 * * *; 3 02:00 0 2 * * *",
+			"1 01:00, 2 01:00, 3 02:00",
 		},
 	} {
 		f := newFixture()
@@ -181,7 +205,8 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 				}
 			}
 		}
-		if f.now = f.now.Add(20 * time.Hour); strings.Join(ran, ", ") != tt.want || strings.Contains(f.summary(t), "missed") {
+		if f.now = f.now.Add(20 * time.Hour); strings.Join(ran, ", ") != tt.want ||
+			strings.Contains(f.summary(t), "missed") {
 			t.Errorf("%s: got %q and %q, want %s", name, ran, f.summary(t), tt.want)
 		}
 	}
@@ -216,7 +241,9 @@ func TestFailingListOnlyDelaysAJob(t *testing.T) {
 		f.Start(ctx, h, false)
 		for _, failing := range []string{"c/", "c/jobs/"} {
 			f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-				return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.HasPrefix(c.Key, failing)]}
+				return faulty.Fault{
+					Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.HasPrefix(c.Key, failing)],
+				}
 			})
 			var j runs.Job
 			var finishErr error
@@ -275,7 +302,9 @@ func TestAThousandJobsAreDueAtOnce(t *testing.T) {
 			all.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
 				defer cancel()
-				run := runs.Run{Key: "k", Outcome: runs.Completed, Token: 1, Attempt: 1, StartedAt: f.now, FinishedAt: f.now}
+				run := runs.Run{
+					Key: "k", Outcome: runs.Completed, Token: 1, Attempt: 1, StartedAt: f.now, FinishedAt: f.now,
+				}
 				if err := members[i%4].summarize(ctx, fmt.Sprint("job", i), run); err != nil {
 					t.Error(err)
 				}
@@ -305,7 +334,10 @@ func TestFullShardKeepsScheduledJobs(t *testing.T) {
 				j.setSchedule(daily, f.now)
 			}
 			for n := range runs.MaxRecent {
-				j.add(runs.Run{Key: fmt.Sprint(strings.Repeat("k", 120), n), Outcome: runs.Failed, Token: tokens.Token(n), StartedAt: f.now})
+				j.add(runs.Run{
+					Key: fmt.Sprint(strings.Repeat("k", 120), n), Outcome: runs.Failed, Token: tokens.Token(n),
+					StartedAt: f.now,
+				})
 			}
 		}})
 	}
@@ -347,7 +379,8 @@ func TestSummaryRestoresALostRecord(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	rollBack := func() {
 		b, _ := f.load(ctx, "job", bucketOf("k"))
-		f.memory.CompareAndSwap(ctx, b.key, b.register.Version, arbiter.Write{Data: encode(bucket{Format: format, Lease: "job"})})
+		f.memory.CompareAndSwap(ctx, b.key, b.register.Version,
+			arbiter.Write{Data: encode(bucket{Format: format, Lease: "job"})})
 	}
 	f.complete(t, "k")
 	if rollBack(); f.complete(t, "k") || !f.has(t, "k") {
@@ -382,7 +415,8 @@ func TestSkippedStartDoesNotUndoAClear(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	f.complete(t, "k")
 	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-		if shard, _ := f.memory.Load(ctx, fmt.Sprint("c/jobs/", shardOf("job"))); strings.Contains(string(shard.Data), `"k":"k"`) {
+		if shard, _ := f.memory.Load(ctx, fmt.Sprint("c/jobs/", shardOf("job"))); strings.Contains(string(shard.Data),
+			`"k":"k"`) {
 			return faulty.Fault{}
 		}
 		return faulty.Fault{Before: func(context.Context) { // the summary has changed, but not yet the record
@@ -432,7 +466,9 @@ func TestEditedJobRefusesTimesThatStandForOthers(t *testing.T) {
 	f.now = f.now.Add(27 * time.Hour)
 	f.schedule(t, "0 4 * * *")
 	f.now = f.now.Add(30 * time.Hour)
-	for key, owed := range map[string]bool{"01T02": true, "01T04": false, "02T02": true, "02T04": false, "03T02": false, "03T04": true} {
+	for key, owed := range map[string]bool{
+		"01T02": true, "01T04": false, "02T02": true, "02T04": false, "03T02": false, "03T04": true,
+	} {
 		if _, started, err := f.Start(t.Context(), f.grant("2026-01-"+key+":00:00Z"), false); started != owed {
 			t.Errorf("%s: got %v, %v, want %v", key, started, err, owed)
 		}

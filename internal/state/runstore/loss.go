@@ -28,7 +28,8 @@ func (s *Store) checkLoss(ctx context.Context, key string) error {
 	case err != nil:
 		return unreachable(err)
 	case pending:
-		return errs.Errorf(runs.ErrRecordsLost, "%v in a recovery of the arbiter, so key %q may already be completed; "+acceptAdvice, runs.ErrRecordsLost, key)
+		return errs.Errorf(runs.ErrRecordsLost, "%v in a recovery of the arbiter, so key %q may already be completed; "+
+			acceptAdvice, runs.ErrRecordsLost, key)
 	}
 	return nil
 }
@@ -45,7 +46,8 @@ func (s *Store) guardBucket(ctx context.Context, store arbiter.Store, b bucket, 
 		if lost, err := s.lost(ctx, store, b); !lost {
 			return err
 		}
-		return errs.Errorf(runs.ErrRecordsLost, "%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
+		return errs.Errorf(runs.ErrRecordsLost,
+			"%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
 			runs.ErrRecordsLost, b.key, key, b.Lease)
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
 		err := store.CompareAndSwap(ctx, usedKey(s.cfg.Cluster, b), 0, arbiter.Write{Nonce: arbiter.NewNonce()})
@@ -97,7 +99,8 @@ func AcceptLoss(ctx context.Context, store arbiter.Store, cluster string, epoch 
 	if err != nil || !pending {
 		return false, err
 	}
-	return true, store.CompareAndSwap(ctx, acceptanceKey(cluster), version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: fmt.Append(nil, epoch)})
+	return true, store.CompareAndSwap(ctx, acceptanceKey(cluster), version,
+		arbiter.Write{Nonce: arbiter.NewNonce(), Data: fmt.Append(nil, epoch)})
 }
 
 // LossPending reports whether keys are blocked until the loss in the given epoch is accepted.
@@ -110,7 +113,9 @@ func LossPending(ctx context.Context, store arbiter.Store, cluster string, epoch
 func acceptanceKey(cluster string) string { return cluster + "/runs/accepted" }
 
 // loadAcceptance returns that register's version, and whether a loss in epoch awaits acceptance.
-func loadAcceptance(ctx context.Context, store arbiter.Store, cluster string, epoch uint32) (_ arbiter.Version, pending bool, _ error) {
+func loadAcceptance(
+	ctx context.Context, store arbiter.Store, cluster string, epoch uint32,
+) (_ arbiter.Version, pending bool, _ error) {
 	if epoch == 0 {
 		return 0, false, nil
 	}

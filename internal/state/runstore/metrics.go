@@ -25,7 +25,8 @@ var (
 	overdue     = jobDesc("overdue", "1 if the job's latest scheduled time is late, and neither completed nor running.")
 	failing     = jobDesc("failing", "1 if the job's latest attempt that has ended failed or was interrupted.")
 	running     = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
-	listed      = prometheus.NewDesc("coordd_jobs_current", "0 if the job metrics are stale, because the list of jobs cannot be read.", nil, nil)
+	listed      = prometheus.NewDesc("coordd_jobs_current",
+		"0 if the job metrics are stale, because the list of jobs cannot be read.", nil, nil)
 )
 
 // Collector reports the jobs to Prometheus. It reads the arbiter, so it needs no live scheduler.

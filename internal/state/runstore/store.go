@@ -144,26 +144,35 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return runs.Run{}, err
 	}
 	if attempt == 0 {
-		return runs.Run{}, &leases.InvalidError{Field: "attempt", Value: "0", Want: "the number that the start returned"}
+		return runs.Run{}, &leases.InvalidError{
+			Field: "attempt", Value: "0", Want: "the number that the start returned",
+		}
 	}
 	outcome := runs.Completed
 	if result.Failed {
 		outcome = runs.Failed
 	} else if result.ExitCode != 0 {
-		return runs.Run{}, &leases.InvalidError{Field: "exit_code", Value: fmt.Sprint(result.ExitCode), Want: "0, unless the attempt failed"}
+		return runs.Run{}, &leases.InvalidError{
+			Field: "exit_code", Value: fmt.Sprint(result.ExitCode), Want: "0, unless the attempt failed",
+		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	r, err := s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
 		switch {
 		case r.Attempt == 0:
-			return r, fmt.Errorf("%w: key %q was cleared or never started", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key)
+			return r, fmt.Errorf("%w: key %q was cleared or never started",
+				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key)
 		case s.rules.On(rules.FinishFence) && (r.Token != h.Token || r.Attempt != attempt): // O3
-			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", &leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
+			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v",
+				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
 		case r.Outcome == runs.Started:
 			r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode
 		case r.Outcome != outcome:
-			return r, &leases.InvalidError{Field: "outcome", Value: string(outcome), Want: string(r.Outcome) + ", which this attempt has already recorded"}
+			return r, &leases.InvalidError{
+				Field: "outcome", Value: string(outcome),
+				Want: string(r.Outcome) + ", which this attempt has already recorded",
+			}
 		}
 		return r, nil
 	})
@@ -171,7 +180,8 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return r, err
 	}
 	// The caller retries for a while, because the list could otherwise report the job as overdue.
-	if err := s.summarize(ctx, h.Name, r); errors.Is(err, leases.ErrUnavailable) && s.now().Sub(r.FinishedAt).Abs() < listPatience {
+	if err := s.summarize(ctx, h.Name, r); errors.Is(err, leases.ErrUnavailable) &&
+		s.now().Sub(r.FinishedAt).Abs() < listPatience {
 		return r, fmt.Errorf("%w: the result is recorded, but not yet listed: %v", leases.ErrUnknownOutcome, err)
 	}
 	return r, nil
@@ -189,13 +199,15 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 			if state, err := s.state(ctx, lease); err != nil {
 				return r, err
 			} else if state.Held && state.Token == r.Token {
-				return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first", leases.ErrHeld, key, r.Owner)
+				return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
+					leases.ErrHeld, key, r.Owner)
 			}
 		}
 		if cleared = ended(r); r.Attempt == 0 {
 			shard, err := s.loadShard(ctx, shardOf(lease))
 			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 {
-				return r, cmp.Or(err, errs.Errorf(leases.ErrInvalid, "no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key))
+				return r, cmp.Or(err, errs.Errorf(leases.ErrInvalid,
+					"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key))
 			}
 		}
 		// The summary goes first, because a start would restore the record from it (O7).

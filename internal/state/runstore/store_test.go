@@ -60,7 +60,9 @@ func (f *fixture) grant(key string) runs.Holder {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.state.Held, f.state.Token = true, max(f.state.Token, 1<<32)+1
-	return runs.Holder{Ref: leases.Ref{Name: "job", Token: f.state.Token}, Proof: leases.Proof{byte(f.state.Token)}, Key: key}
+	return runs.Holder{
+		Ref: leases.Ref{Name: "job", Token: f.state.Token}, Proof: leases.Proof{byte(f.state.Token)}, Key: key,
+	}
 }
 
 // complete runs a key unless it is completed, and reports whether it ran.
@@ -139,7 +141,9 @@ func TestAttempts(t *testing.T) {
 
 func TestNothingStartsWithoutReadableRecords(t *testing.T) {
 	for name, fault := range map[string]func(*fixture, string, arbiter.Version){
-		"unreachable": func(f *fixture, _ string, _ arbiter.Version) { f.arbiter.SetPlan(faulty.Next(faulty.Unreachable)) },
+		"unreachable": func(f *fixture, _ string, _ arbiter.Version) {
+			f.arbiter.SetPlan(faulty.Next(faulty.Unreachable))
+		},
 		"emptied": func(f *fixture, key string, v arbiter.Version) {
 			f.memory.CompareAndSwap(t.Context(), key, v, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}")})
 		},
@@ -148,14 +152,17 @@ func TestNothingStartsWithoutReadableRecords(t *testing.T) {
 		f.complete(t, "k")
 		b, _ := f.load(t.Context(), "job", bucketOf("k"))
 		fault(f, b.key, b.register.Version)
-		if _, started, err := f.Start(t.Context(), f.grant("k"), false); started || !errors.Is(err, leases.ErrUnavailable) {
+		if _, started, err := f.Start(t.Context(), f.grant("k"), false); started ||
+			!errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("%s: got %v, %v, want %v", name, started, err, leases.ErrUnavailable)
 		}
 	}
 }
 
 func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
-	for data, want := range map[string]error{"": runs.ErrRecordsLost, "junk": leases.ErrUnavailable, `{"format":2}`: leases.ErrUnavailable} {
+	for data, want := range map[string]error{
+		"": runs.ErrRecordsLost, "junk": leases.ErrUnavailable, `{"format":2}`: leases.ErrUnavailable,
+	} {
 		f, ctx, later := newFixture(), t.Context(), strings.Contains(data, "format")
 		f.complete(t, "k")
 		f.complete(t, "intact")
@@ -164,7 +171,8 @@ func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
 			f.memory.CompareAndSwap(ctx, b.key, 0, arbiter.Write{Data: []byte(data)})
 		}
 		_, started, err := f.Start(ctx, f.grant("k"), false)
-		if started || !errors.Is(err, want) || !strings.Contains(err.Error(), b.key) || strings.Contains(err.Error(), `accept-lost-runs "job"`) == later {
+		if started || !errors.Is(err, want) || !strings.Contains(err.Error(), b.key) ||
+			strings.Contains(err.Error(), `accept-lost-runs "job"`) == later {
 			t.Fatalf("%q: got %v, %v, want %v", data, started, err, want)
 		}
 		f.complete(t, "new")
@@ -174,7 +182,8 @@ func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
 			}
 		}
 		// The list of jobs still has the key.
-		if _, started, err := f.Start(ctx, f.grant("k"), false); started || (err != nil) != later || !f.has(t, "intact") {
+		if _, started, err := f.Start(ctx, f.grant("k"), false); started || (err != nil) != later ||
+			!f.has(t, "intact") {
 			t.Errorf("%q: got %v, %v after accepting", data, started, err)
 		}
 	}
@@ -228,7 +237,10 @@ func TestARunEveryMinuteFitsAndNothingIsEvictedEarly(t *testing.T) {
 	f.state.Owner = leases.Owner{Label: long, Site: long, Host: long, PID: 1 << 22}
 	b, _ := f.load(t.Context(), "job", 0)
 	for _, key := range keys[:perBucket] {
-		run := runs.Run{Key: key, Outcome: runs.Completed, Token: tokens.Token(1 << 62), Owner: shorten(f.state.Owner), Attempt: 2, Previous: runs.Interrupted, StartedAt: f.now, FinishedAt: f.now}
+		run := runs.Run{
+			Key: key, Outcome: runs.Completed, Token: tokens.Token(1 << 62), Owner: shorten(f.state.Owner), Attempt: 2,
+			Previous: runs.Interrupted, StartedAt: f.now, FinishedAt: f.now,
+		}
 		b.set(key, run, f.now, runs.DefaultRetention)
 	}
 	if err := f.memory.CompareAndSwap(t.Context(), b.key, 0, arbiter.Write{Data: encode(b)}); err != nil {
@@ -298,7 +310,8 @@ func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 	reader := New(Config{Arbiter: func() (arbiter.Store, error) { return a.Store, nil }, Cluster: "c"})
 	b, _ := reader.load(context.Background(), "job", bucketOf("k"))
 	r := b.get("k")
-	if a.last.Outcome == runs.Completed || r.Token < a.last.Token || r.Outcome == runs.Completed && !a.succeeded[r.Token] {
+	if a.last.Outcome == runs.Completed || r.Token < a.last.Token || r.Outcome == runs.Completed &&
+		!a.succeeded[r.Token] {
 		a.violations = append(a.violations, fmt.Sprintf("%v after %v", r, a.last))
 	}
 	a.last = r
@@ -320,7 +333,9 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 		audit := &auditor{Store: f.memory, succeeded: map[tokens.Token]bool{}}
 		f.rules, f.arbiter = without, faulty.New(audit)
 		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
-			kinds := []faulty.Kind{faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, 11: faulty.None}
+			kinds := []faulty.Kind{
+				faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, 11: faulty.None,
+			}
 			return faulty.Fault{Kind: kinds[random(len(kinds))], Before: pause}
 		})
 		var holders sync.WaitGroup
@@ -339,7 +354,8 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 				audit.mu.Lock()
 				audit.succeeded[h.Token] = !failed
 				audit.mu.Unlock()
-				for err := leases.ErrUnavailable; err != nil && !errors.Is(err, leases.ErrNotHeld) && !errors.Is(err, leases.ErrInvalid); {
+				for err := leases.ErrUnavailable; err != nil && !errors.Is(err, leases.ErrNotHeld) &&
+					!errors.Is(err, leases.ErrInvalid); {
 					_, err = f.Finish(t.Context(), h, r.Attempt, runs.Result{Failed: failed})
 				}
 			})

@@ -59,7 +59,9 @@ func (r *Replica) checkWaitLimits(topic string) error {
 		return &leases.ExhaustedError{Resource: "pending publishes and subscriptions", Limit: maxWaiting}
 	}
 	if l := r.logs[topic]; l != nil && l.waiters >= maxTopicWaiting {
-		return &leases.ExhaustedError{Resource: "pending publishes and subscriptions for one topic", Limit: maxTopicWaiting}
+		return &leases.ExhaustedError{
+			Resource: "pending publishes and subscriptions for one topic", Limit: maxTopicWaiting,
+		}
 	}
 	return nil
 }

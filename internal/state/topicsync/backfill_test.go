@@ -63,7 +63,9 @@ func reversedBackfill(count int) *batchBuilder {
 	r := New(Config{Self: peers.Member{ID: "x.1"}, Actor: actorX, Limits: testLimits})
 	l := r.log("t")
 	for i := uint64(count); i > 0; i-- {
-		l.backfill.add(&topics.Message{Topic: "t", Dot: vclock.Dot{Actor: actorX, Counter: i}, After: vclock.UpTo(actorX, i-1)})
+		l.backfill.add(&topics.Message{
+			Topic: "t", Dot: vclock.Dot{Actor: actorX, Counter: i}, After: vclock.UpTo(actorX, i-1),
+		})
 	}
 	l.markSeen(l.backfill.has)
 	d := r.Reader("t", none)
@@ -75,7 +77,9 @@ func TestBackfillIsDeliveredInCausalOrder(t *testing.T) {
 	d := reversedBackfill(10_000)
 	want(t, "all", d.addDiscarded(), true)
 	want(t, "messages", len(d.batch.Deliveries), 10_000)
-	inOrder := slices.IsSortedFunc(d.batch.Deliveries, func(a, b Delivery) int { return a.Message.Dot.Compare(b.Message.Dot) })
+	inOrder := slices.IsSortedFunc(d.batch.Deliveries, func(a, b Delivery) int {
+		return a.Message.Dot.Compare(b.Message.Dot)
+	})
 	want(t, "in order", inOrder, true)
 }
 
@@ -86,7 +90,8 @@ func TestBatchSkipsDependentsOfUnknownDots(t *testing.T) {
 		if reversed {
 			slices.Reverse(l.backfill.messages)
 		}
-		l.backfill.keep(vclock.NewContext(vclock.Interval{Actor: actorX, From: 1, To: 10}, vclock.Interval{Actor: actorX, From: 12, To: 1000}))
+		l.backfill.keep(vclock.NewContext(vclock.Interval{Actor: actorX, From: 1, To: 10},
+			vclock.Interval{Actor: actorX, From: 12, To: 1000}))
 		d.discarded = l.backfill.has
 		want(t, "all", d.addDiscarded(), false)
 		want(t, "position", d.position, vclock.UpTo(actorX, 10))

@@ -17,7 +17,9 @@ func BenchmarkPublish(b *testing.B) {
 	w.deliverAll()
 	var own vclock.Context
 	for n := uint64(1); b.Loop(); n++ {
-		r, err, _ := w.nodes[n%5].publish(topics.Publish{Topic: "t", Payload: payload, After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n}}, peers.Local)
+		r, err, _ := w.nodes[n%5].publish(topics.Publish{
+			Topic: "t", Payload: payload, After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n},
+		}, peers.Local)
 		if err != nil {
 			b.Fatal(err)
 		}

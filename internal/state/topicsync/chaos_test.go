@@ -32,10 +32,12 @@ func (v *roamingReader) read(w *cluster, n *node, topic string, limit int) bool 
 		return false
 	}
 	if !l.floor.Minus(before).Covers(b.Missed) {
-		w.fail("at %s a reader missed %v, of which %v was not dropped", n.Name, b.Missed, b.Missed.Minus(l.floor.Minus(before)))
+		w.fail("at %s a reader missed %v, of which %v was not dropped",
+			n.Name, b.Missed, b.Missed.Minus(l.floor.Minus(before)))
 	}
 	for _, o := range w.nodes {
-		if p := n.peers[o.ID]; !w.reachable(n, o) || p.unresponsive[topic] || n.now.Sub(v.reader.since) >= peerTimeout && v.at.rules.On(rules.TopicBackfill) {
+		if p := n.peers[o.ID]; !w.reachable(n, o) || p.unresponsive[topic] ||
+			n.now.Sub(v.reader.since) >= peerTimeout && v.at.rules.On(rules.TopicBackfill) {
 			continue // an unresponsive peer counts as unreachable
 		}
 		if kept := intersect(b.Missed, o.retained(topic)); !kept.IsEmpty() {
@@ -58,7 +60,8 @@ func (v *roamingReader) read(w *cluster, n *node, topic string, limit int) bool 
 		v.delivered = v.delivered.Union(vclock.Dots(m.Dot))
 	}
 	if got := b.Position.Minus(before).Count(); got != b.Missed.Count()+uint64(len(b.Deliveries)) {
-		w.fail("at %s the position grew by %d, want %d missed and %d delivered", n.Name, got, b.Missed.Count(), len(b.Deliveries))
+		w.fail("at %s the position grew by %d, want %d missed and %d delivered",
+			n.Name, got, b.Missed.Count(), len(b.Deliveries))
 	}
 	if !b.More && !b.Position.Covers(l.has) {
 		w.fail("at %s a reader lacks %v, but More is false", n.Name, l.has.Minus(b.Position))

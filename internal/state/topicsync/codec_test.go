@@ -30,7 +30,8 @@ var (
 
 func sampleMessage() *topics.Message {
 	return &topics.Message{
-		Topic: "t", Dot: vclock.Dot{Actor: actorX, Counter: 8}, After: seven.Union(vclock.UpTo(actorY, 1)), ID: topics.ID{Publisher: [16]byte{7}, Count: 3},
+		Topic: "t", Dot: vclock.Dot{Actor: actorX, Counter: 8}, After: seven.Union(vclock.UpTo(actorY, 1)),
+		ID:      topics.ID{Publisher: [16]byte{7}, Count: 3},
 		Payload: []byte("payload"), Node: "m0", Site: "east", At: 1_700_000_000_000,
 	}
 }
@@ -39,7 +40,13 @@ func TestFramesRoundTrip(t *testing.T) {
 	all := []frame{
 		&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 2), query: 5, response: 9, want: true, end: true},
 		&digest{topic: topics.Journal},
-		&records{topic: "t", messages: []agedMessage{{sampleMessage(), time.Second}, {&topics.Message{Topic: "t", Dot: vclock.Dot{Actor: actorY, Counter: 1}}, 0}}},
+		&records{
+			topic: "t", messages: []agedMessage{
+				{sampleMessage(), time.Second}, {
+					&topics.Message{Topic: "t", Dot: vclock.Dot{Actor: actorY, Counter: 1}}, 0,
+				},
+			},
+		},
 		initDone{},
 	}
 	b := encode(all...)
@@ -61,25 +68,35 @@ func drawContext(t *rapid.T, actors ...vclock.Actor) vclock.Context {
 	all := make([]vclock.Interval, rapid.IntRange(0, 8).Draw(t, "intervals"))
 	for i := range all {
 		from := rapid.Uint64Range(1, 40).Draw(t, "from")
-		all[i] = vclock.Interval{Actor: rapid.SampledFrom(actors).Draw(t, "actor"), From: from, To: from + rapid.Uint64Range(0, 5).Draw(t, "more")}
+		all[i] = vclock.Interval{
+			Actor: rapid.SampledFrom(actors).Draw(t, "actor"), From: from,
+			To: from + rapid.Uint64Range(0, 5).Draw(t, "more"),
+		}
 	}
 	return vclock.NewContext(all...)
 }
 
 func TestFramesAreCanonical(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		d := &digest{topic: rapid.StringMatching(`[a-z/]{1,20}`).Draw(t, "topic"), has: drawContext(t, actorX, actorY), query: rapid.Uint64Max(vclock.MaxCounter).Draw(t, "query"), want: rapid.Bool().Draw(t, "want")}
+		d := &digest{
+			topic: rapid.StringMatching(`[a-z/]{1,20}`).Draw(t, "topic"), has: drawContext(t, actorX, actorY),
+			query: rapid.Uint64Max(vclock.MaxCounter).Draw(t, "query"), want: rapid.Bool().Draw(t, "want"),
+		}
 		d.floor = d.has.Minus(drawContext(t, actorX, actorY))
 		m := &topics.Message{
-			Topic: d.topic, Dot: vclock.Dot{Actor: actorX, Counter: rapid.Uint64Range(100, vclock.MaxCounter).Draw(t, "counter")}, After: drawContext(t, actorX, actorY),
-			Payload: rapid.SliceOfN(rapid.Byte(), 1, 100).Draw(t, "payload"), Site: rapid.StringN(0, 9, 30).Draw(t, "site"), At: rapid.Int64Range(0, vclock.MaxCounter).Draw(t, "at"),
+			Topic: d.topic, Dot: vclock.Dot{
+				Actor: actorX, Counter: rapid.Uint64Range(100, vclock.MaxCounter).Draw(t, "counter"),
+			}, After: drawContext(t, actorX, actorY),
+			Payload: rapid.SliceOfN(rapid.Byte(), 1, 100).Draw(t, "payload"),
+			Site:    rapid.StringN(0, 9, 30).Draw(t, "site"), At: rapid.Int64Range(0, vclock.MaxCounter).Draw(t, "at"),
 		}
 		b := encode(d, &records{topic: d.topic, messages: []agedMessage{{m, time.Minute}}}, initDone{})
 		got, err := decode(b)
 		if err != nil || !bytes.Equal(encode(got...), b) {
 			t.Fatalf("got %d frames, %v, want those that were encoded", len(got), err)
 		}
-		if g := *got[0].(*digest); !g.has.Equal(d.has) || !g.floor.Equal(d.floor) || g.topic != d.topic || g.query != d.query || g.want != d.want {
+		if g := *got[0].(*digest); !g.has.Equal(d.has) || !g.floor.Equal(d.floor) || g.topic != d.topic ||
+			g.query != d.query || g.want != d.want {
 			t.Fatalf("got %+v, want %+v", g, *d)
 		}
 		if g := got[1].(*records).messages[0].Message; fmt.Sprint(*g) != fmt.Sprint(*m) {
@@ -102,29 +119,32 @@ func malformedFrames(own vclock.Actor) map[string][]byte {
 		return binary.AppendUvarint(binary.AppendUvarint(a[:], from), more)
 	}
 	has := func(intervals ...[]byte) []byte {
-		return append(append(append([]byte(nil), header...), byte(len(intervals))), bytes.Join(append(intervals, []byte{0, 0, 0, 0}), nil)...)
+		return append(append(append([]byte(nil), header...), byte(len(intervals))),
+			bytes.Join(append(intervals, []byte{0, 0, 0, 0}), nil)...)
 	}
 	return map[string][]byte{
-		"unknown kind":           {99},
-		"flags":                  append(encode(&digest{topic: "t"})[:7], 8),
-		"no name":                {kindDigest, 0, 0, 0, 0, 0, 0},
-		"invalid name":           encode(&digest{topic: "a b"}),
-		"unsorted":               has(interval(actorY, 1, 0), interval(actorX, 1, 0)),
-		"overlapping":            has(interval(actorX, 1, 5), interval(actorX, 3, 5)),
-		"adjoining":              has(interval(actorX, 1, 5), interval(actorX, 7, 5)),
-		"huge":                   has(interval(actorX, 1, vclock.MaxCounter)),
-		"many intervals":         append(append([]byte(nil), header...), 0xff, 0xff, 0x3),
-		"floor exceeds has":      encode(&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 8)}),
-		"future dot in digest":   encode(&digest{topic: "t", has: vclock.UpTo(own, 2)}),
-		"future dot in After":    message(func(m *topics.Message) { m.After = vclock.UpTo(own, 2) }),
-		"future message":         message(func(m *topics.Message) { m.Dot = vclock.Dot{Actor: own, Counter: 2} }),
-		"depends on itself":      message(func(m *topics.Message) { m.After = vclock.UpTo(actorX, 8) }),
-		"depends on a later dot": message(func(m *topics.Message) { m.After = vclock.Dots(vclock.Dot{Actor: actorX, Counter: 9}) }),
-		"no publisher":           message(func(m *topics.Message) { m.ID.Publisher = [16]byte{} }),
-		"a long payload":         message(func(m *topics.Message) { m.Payload = make([]byte, topics.MaxPayload+1) }),
-		"a long site":            message(func(m *topics.Message) { m.Site = string(make([]byte, maxName+1)) }),
-		"no actor":               message(func(m *topics.Message) { m.Dot.Actor = vclock.Actor{} }),
-		"too long":               make([]byte, maxBatch+1),
+		"unknown kind":         {99},
+		"flags":                append(encode(&digest{topic: "t"})[:7], 8),
+		"no name":              {kindDigest, 0, 0, 0, 0, 0, 0},
+		"invalid name":         encode(&digest{topic: "a b"}),
+		"unsorted":             has(interval(actorY, 1, 0), interval(actorX, 1, 0)),
+		"overlapping":          has(interval(actorX, 1, 5), interval(actorX, 3, 5)),
+		"adjoining":            has(interval(actorX, 1, 5), interval(actorX, 7, 5)),
+		"huge":                 has(interval(actorX, 1, vclock.MaxCounter)),
+		"many intervals":       append(append([]byte(nil), header...), 0xff, 0xff, 0x3),
+		"floor exceeds has":    encode(&digest{topic: "t", has: seven, floor: vclock.UpTo(actorX, 8)}),
+		"future dot in digest": encode(&digest{topic: "t", has: vclock.UpTo(own, 2)}),
+		"future dot in After":  message(func(m *topics.Message) { m.After = vclock.UpTo(own, 2) }),
+		"future message":       message(func(m *topics.Message) { m.Dot = vclock.Dot{Actor: own, Counter: 2} }),
+		"depends on itself":    message(func(m *topics.Message) { m.After = vclock.UpTo(actorX, 8) }),
+		"depends on a later dot": message(func(m *topics.Message) {
+			m.After = vclock.Dots(vclock.Dot{Actor: actorX, Counter: 9})
+		}),
+		"no publisher":   message(func(m *topics.Message) { m.ID.Publisher = [16]byte{} }),
+		"a long payload": message(func(m *topics.Message) { m.Payload = make([]byte, topics.MaxPayload+1) }),
+		"a long site":    message(func(m *topics.Message) { m.Site = string(make([]byte, maxName+1)) }),
+		"no actor":       message(func(m *topics.Message) { m.Dot.Actor = vclock.Actor{} }),
+		"too long":       make([]byte, maxBatch+1),
 	}
 }
 
@@ -202,7 +222,8 @@ func TestBatchesRespectSizeLimit(t *testing.T) {
 	w.partition(eastern)
 	r := rand.New(rand.NewPCG(1, 1))
 	for range 200 {
-		if _, err, _ := a.publish(topics.Publish{Topic: "t", Payload: make([]byte, r.IntN(topics.MaxPayload+1))}, 1); err != nil {
+		if _, err, _ := a.publish(topics.Publish{Topic: "t", Payload: make([]byte, r.IntN(topics.MaxPayload+1))},
+			1); err != nil {
 			t.Fatal(err)
 		}
 	}

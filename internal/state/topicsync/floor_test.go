@@ -21,7 +21,8 @@ func TestReaderBelowFloorGetsExactMissedRange(t *testing.T) {
 	w.check(t)
 	for _, n := range w.nodes {
 		for _, from := range []vclock.Context{
-			none, vclock.UpTo(a.actor, 3), vclock.Dots(vclock.Dot{Actor: a.actor, Counter: 2}, vclock.Dot{Actor: b.actor, Counter: 5}), n.log("t").floor, n.log("t").has,
+			none, vclock.UpTo(a.actor, 3), vclock.Dots(vclock.Dot{Actor: a.actor, Counter: 2},
+				vclock.Dot{Actor: b.actor, Counter: 5}), n.log("t").floor, n.log("t").has,
 		} {
 			got := n.Read("t", from, 100)
 			want(t, "missed", got.Missed, n.log("t").floor.Minus(from))
@@ -47,7 +48,8 @@ func TestMessagesDiscardedBetweenReadsAreMissed(t *testing.T) {
 		a.mustPublish("t", fmt.Sprint(3+i), none)
 	}
 	b = r.Read(10)
-	want(t, "then", []any{b.texts(), b.More, b.Missed}, []any{[]string{"3", "4", "5"}, false, vclock.NewContext(vclock.Interval{Actor: a.actor, From: 2, To: 3})})
+	want(t, "then", []any{b.texts(), b.More, b.Missed},
+		[]any{[]string{"3", "4", "5"}, false, vclock.NewContext(vclock.Interval{Actor: a.actor, From: 2, To: 3})})
 	want(t, "position", r.Position(), vclock.UpTo(a.actor, 6))
 }
 

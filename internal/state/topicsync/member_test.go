@@ -22,7 +22,12 @@ func TestNonMemberRejectsPublish(t *testing.T) {
 		{rules.Set{}, leases.ErrUnavailable, 0},
 		{rules.Without(rules.TopicMembers), nil, 1}, // wrongly confirmed by all
 	} {
-		n := &node{Replica: New(Config{Self: peers.Member{ID: "x.1", Name: "x"}, Actor: actorX, Limits: testLimits, Journal: testLimits, Topics: 9, Total: 1 << 30})}
+		n := &node{
+			Replica: New(Config{
+				Self: peers.Member{ID: "x.1", Name: "x"}, Actor: actorX, Limits: testLimits, Journal: testLimits,
+				Topics: 9, Total: 1 << 30,
+			}),
+		}
 		n.rules = c.broken
 		_, err, done := n.publish(topics.Publish{Topic: "t", Payload: []byte("p")}, peers.All)
 		if !done || !errors.Is(err, c.wantErr) {
@@ -39,8 +44,10 @@ func TestRemovalFailsPendingPublishes(t *testing.T) {
 	a := w.nodes[0]
 	got, waited := errors.New("not called"), errors.New("not called")
 	var receipt peers.Receipt
-	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Second), func(r peers.Receipt, err error) { receipt, got = r, err })
-	a.Publish(topics.Publish{Topic: "u", After: unknownPosition}, peers.Local, w.now.Add(time.Second), func(_ peers.Receipt, err error) { waited = err })
+	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Second),
+		func(r peers.Receipt, err error) { receipt, got = r, err })
+	a.Publish(topics.Publish{Topic: "u", After: unknownPosition}, peers.Local, w.now.Add(time.Second),
+		func(_ peers.Receipt, err error) { waited = err })
 	a.SetMembers([]peers.Member{w.nodes[1].Member})
 	w.deliverAll()
 	want(t, "result before the deadline", got, "not called")
@@ -62,7 +69,8 @@ func TestSetIDKeepsMessagesAndCounter(t *testing.T) {
 	w.partition(eastern)
 	var receipt peers.Receipt
 	var got error
-	a.Publish(topics.Publish{Topic: "t", Payload: []byte("y")}, peers.All, w.now.Add(time.Minute), func(r peers.Receipt, err error) { receipt, got = r, err })
+	a.Publish(topics.Publish{Topic: "t", Payload: []byte("y")}, peers.All, w.now.Add(time.Minute),
+		func(r peers.Receipt, err error) { receipt, got = r, err })
 
 	a.ID = "id0.again"
 	a.SetID(a.ID)

@@ -32,7 +32,8 @@ func (r *Replica) TakeUnsaved(topic string) []Entry {
 	entries := []Entry{{Topic: topic, Index: l.base, Floor: l.floor}}
 	records, index := l.from(l.saved)
 	for i, m := range records {
-		entries = append(entries, Entry{Topic: topic, Index: index + uint64(i), Message: m.Message, Age: r.withAge(m).age})
+		entries = append(entries,
+			Entry{Topic: topic, Index: index + uint64(i), Message: m.Message, Age: r.withAge(m).age})
 	}
 	l.saved = l.end()
 	return entries

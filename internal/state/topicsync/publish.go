@@ -35,7 +35,9 @@ type pending struct {
 //
 // After leases.ErrInvalid, leases.ErrExhausted, peers.ErrBehind or peers.ErrNotMember, nothing was
 // changed. If confirmation misses the deadline, done receives a *peers.UnconfirmedError.
-func (r *Replica) Publish(p topics.Publish, want peers.Confirmation, deadline clock.Instant, done func(peers.Receipt, error)) {
+func (r *Replica) Publish(
+	p topics.Publish, want peers.Confirmation, deadline clock.Instant, done func(peers.Receipt, error),
+) {
 	err := topics.ValidateTopic(p.Topic)
 	if err == nil {
 		err = r.validate(p, want)
@@ -77,7 +79,9 @@ func (r *Replica) nonMember() bool { return r.rules.On(rules.TopicMembers) && !r
 // member has in the topic. A non-member stores it and replicates it after joining.
 func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vclock.Dot, error) {
 	if !isReserved(topic) {
-		return vclock.Dot{}, &leases.InvalidError{Field: "topic", Value: topic, Want: fmt.Sprintf("a name that begins with %q", topics.ReservedPrefix)}
+		return vclock.Dot{}, &leases.InvalidError{
+			Field: "topic", Value: topic, Want: fmt.Sprintf("a name that begins with %q", topics.ReservedPrefix),
+		}
 	}
 	p := topics.Publish{Topic: topic, Payload: payload, At: at}
 	if l := r.logs[topic]; l != nil {
@@ -105,7 +109,8 @@ func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
 	case want > peers.All:
 		return invalid("confirmation", fmt.Sprint(uint8(want)), "local, two-sites or all")
 	case (p.ID.Publisher == [16]byte{}) != (p.ID.Count == 0) || p.ID.Count > vclock.MaxCounter:
-		return invalid("id", fmt.Sprint(p.ID.Count), fmt.Sprintf("16 random bytes and a count of 1 to %d, or neither", uint64(vclock.MaxCounter)))
+		return invalid("id", fmt.Sprint(p.ID.Count), fmt.Sprintf("16 random bytes and a count of 1 to %d, or neither",
+			uint64(vclock.MaxCounter)))
 	case p.At < 0 || p.At > vclock.MaxCounter:
 		return invalid("time", fmt.Sprint(p.At), "Unix milliseconds")
 	}
@@ -114,10 +119,18 @@ func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
 
 func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 	if c.Len() > topics.MaxContext {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()), Want: fmt.Sprintf("at most %d; include only your latest message, or read the messages in the gaps", topics.MaxContext)}
+		return &leases.InvalidError{
+			Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()),
+			Want: fmt.Sprintf("at most %d; include only your latest message, or read the messages in the gaps",
+				topics.MaxContext),
+		}
 	}
 	if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
-		return &leases.InvalidError{Field: "position", Value: fmt.Sprintf("message %d from this member", n), Want: fmt.Sprintf("a position from topic %.40q, in which this member has accepted %d messages", topic, r.counter(topic))}
+		return &leases.InvalidError{
+			Field: "position", Value: fmt.Sprintf("message %d from this member", n),
+			Want: fmt.Sprintf("a position from topic %.40q, in which this member has accepted %d messages",
+				topic, r.counter(topic)),
+		}
 	}
 	return nil
 }
@@ -129,7 +142,8 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 		return d, l.checkDuplicate(d, p)
 	}
 	m := &topics.Message{
-		Topic: p.Topic, Dot: vclock.Dot{Actor: r.cfg.Actor, Counter: l.counter + 1}, After: r.dependencies(l, p.After), ID: p.ID,
+		Topic: p.Topic, Dot: vclock.Dot{Actor: r.cfg.Actor, Counter: l.counter + 1},
+		After: r.dependencies(l, p.After), ID: p.ID,
 		Payload: bytes.Clone(p.Payload), Node: r.cfg.Self.Name, Site: r.cfg.Self.Site, At: p.At,
 	}
 	if err := r.checkLimits(l, m); err != nil {
@@ -151,7 +165,10 @@ func (l *log) checkDuplicate(d vclock.Dot, p topics.Publish) error {
 	if bytes.Equal(l.records[i].Payload, p.Payload) {
 		return nil
 	}
-	return &leases.InvalidError{Field: "count", Value: fmt.Sprint(p.ID.Count), Want: "a count that this publisher has not used for a different message"}
+	return &leases.InvalidError{
+		Field: "count", Value: fmt.Sprint(p.ID.Count),
+		Want: "a count that this publisher has not used for a different message",
+	}
 }
 
 // dependencies returns After for a new message: the known dots in position, minus the intervals
@@ -204,7 +221,9 @@ func (r *Replica) checkLimits(l *log, m *topics.Message) error {
 			return &leases.ExhaustedError{Resource: "topics", Limit: uint64(r.cfg.Topics), Flag: "--max-topics"}
 		}
 		if l.has.IsEmpty() && known >= topics.MaxTopicNames {
-			return &leases.ExhaustedError{Resource: "topic names, including expired topics", Limit: topics.MaxTopicNames}
+			return &leases.ExhaustedError{
+				Resource: "topic names, including expired topics", Limit: topics.MaxTopicNames,
+			}
 		}
 	}
 	if total := r.bytes + size(m) - l.evictedBy(m); total > r.cfg.Total && total > r.bytes {

@@ -322,7 +322,8 @@ func (r *Replica) check(p *peer, f frame) error {
 	}
 	for _, c := range contexts {
 		if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
-			return fmt.Errorf("%w: peer reports message %d from this member in topic %q, but the latest is %d", ErrMalformed, n, topic, r.counter(topic))
+			return fmt.Errorf("%w: peer reports message %d from this member in topic %q, but the latest is %d",
+				ErrMalformed, n, topic, r.counter(topic))
 		}
 	}
 	return nil
@@ -374,7 +375,8 @@ func (r *Replica) handleRecords(p *peer, s *records) {
 	ack := map[vclock.Actor]bool{p.actor: true}
 	for _, a := range s.messages {
 		p.markHas(s.topic, a.Dot)
-		if l := r.logs[s.topic]; l != nil && l.source == p && l.backfill.requested.Has(a.Dot) && !l.backfill.has.Has(a.Dot) {
+		if l := r.logs[s.topic]; l != nil && l.source == p && l.backfill.requested.Has(a.Dot) &&
+			!l.backfill.has.Has(a.Dot) {
 			l.backfill.add(a.Message)
 			l.backfill.deadline = r.now.Add(peerTimeout)
 		}

@@ -65,7 +65,9 @@ func TestMessagesOfOnePublisherAreOrdered(t *testing.T) {
 	w := newCluster(1, rules.Set{}, testLimits, "east")
 	var own vclock.Context
 	for n := uint64(1); n <= 3; n++ {
-		r, err, _ := w.nodes[0].publish(topics.Publish{Topic: "t", After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n}}, peers.Local)
+		r, err, _ := w.nodes[0].publish(topics.Publish{
+			Topic: "t", After: own, ID: topics.ID{Publisher: [16]byte{1}, Count: n},
+		}, peers.Local)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -85,7 +87,8 @@ func TestPublishFetchesMissingDependencies(t *testing.T) {
 	w.deliverAll()
 	// Only a has x, and a is unreachable.
 	var got error
-	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.Local, w.now.Add(time.Minute), func(_ peers.Receipt, err error) { got = err })
+	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.Local, w.now.Add(time.Minute),
+		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	var behind *peers.BehindError
 	if !errors.As(got, &behind) || !errors.Is(got, peers.ErrBehind) {
@@ -98,7 +101,8 @@ func TestPublishFetchesMissingDependencies(t *testing.T) {
 	w.heal(func(n *node) bool { return n == a })
 	var receipt peers.Receipt
 	got = peers.ErrBehind
-	e.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.All, w.now.Add(time.Minute), func(r peers.Receipt, err error) { receipt, got = r, err })
+	e.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.All, w.now.Add(time.Minute),
+		func(r peers.Receipt, err error) { receipt, got = r, err })
 	w.deliverAll()
 	w.check(t)
 	if got != nil {
@@ -120,7 +124,8 @@ func TestPublishOmitsLostDependencies(t *testing.T) {
 	w.heal(eastern)
 	w.deliverAll()
 	var got error = peers.ErrBehind
-	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.TwoSites, w.now.Add(time.Minute), func(_ peers.Receipt, err error) { got = err })
+	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.TwoSites, w.now.Add(time.Minute),
+		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	w.check(t)
 	if got != nil {
@@ -148,7 +153,8 @@ func TestAwaitCatchesUpOrTimesOut(t *testing.T) {
 	d.Await("t", unknown, w.now.Add(time.Second), func(err error) { got = err })
 	want(t, "await", got, "not called")
 	d.Tick(w.now.Add(time.Second))
-	want(t, "await", got, `member is behind: cannot fetch missing data from m0, m1, m2, m4; retry or use another member`)
+	want(t, "await", got,
+		`member is behind: cannot fetch missing data from m0, m1, m2, m4; retry or use another member`)
 	got = nil
 	d.Await("t", vclock.UpTo(d.actor, 1), w.now, func(err error) { got = err })
 	if !errors.Is(got, leases.ErrInvalid) {
@@ -244,10 +250,11 @@ func TestPublishWaitsForRequestedConfirmation(t *testing.T) {
 		}
 		got, done := peers.Receipt{}, 0
 		var err error
-		w.nodes[0].Publish(topics.Publish{Topic: "t", Payload: []byte("x")}, c.want, w.now.Add(time.Second), func(r peers.Receipt, e error) {
-			got, err = r, e
-			done++
-		})
+		w.nodes[0].Publish(topics.Publish{Topic: "t", Payload: []byte("x")}, c.want, w.now.Add(time.Second),
+			func(r peers.Receipt, e error) {
+				got, err = r, e
+				done++
+			})
 		w.quiesce()
 		w.check(t)
 		want(t, "called", done, 1)
@@ -337,11 +344,13 @@ func TestPublishRejectsInvalidFields(t *testing.T) {
 		p       topics.Publish
 		wantErr error
 	}{
-		"no name":            {topics.Publish{}, leases.ErrInvalid},
-		"long name":          {topics.Publish{Topic: strings.Repeat("x", topics.MaxTopic+1)}, leases.ErrInvalid},
-		"space":              {topics.Publish{Topic: "a b"}, leases.ErrInvalid},
-		"reserved":           {topics.Publish{Topic: topics.Journal}, leases.ErrInvalid},
-		"payload":            {topics.Publish{Topic: "t", Payload: make([]byte, topics.MaxPayload+1)}, leases.ErrExhausted},
+		"no name":   {topics.Publish{}, leases.ErrInvalid},
+		"long name": {topics.Publish{Topic: strings.Repeat("x", topics.MaxTopic+1)}, leases.ErrInvalid},
+		"space":     {topics.Publish{Topic: "a b"}, leases.ErrInvalid},
+		"reserved":  {topics.Publish{Topic: topics.Journal}, leases.ErrInvalid},
+		"payload": {
+			topics.Publish{Topic: "t", Payload: make([]byte, topics.MaxPayload+1)}, leases.ErrExhausted,
+		},
 		"count alone":        {topics.Publish{Topic: "t", ID: topics.ID{Count: 1}}, leases.ErrInvalid},
 		"publisher alone":    {topics.Publish{Topic: "t", ID: topics.ID{Publisher: [16]byte{1}}}, leases.ErrInvalid},
 		"time":               {topics.Publish{Topic: "t", At: -1}, leases.ErrInvalid},
@@ -378,7 +387,9 @@ func TestBusyTopicDoesNotEvictOthers(t *testing.T) {
 			want(t, n.Name+" "+topic, len(n.contents(topic)), count)
 		}
 		want(t, "floor", n.log("flood").floor, vclock.UpTo(a.actor, 90))
-		want(t, "changed", slices.IsSortedFunc(n.Topics(), func(a, b topics.Topic) int { return strings.Compare(a.Name, b.Name) }), true)
+		want(t, "changed", slices.IsSortedFunc(n.Topics(), func(a, b topics.Topic) int {
+			return strings.Compare(a.Name, b.Name)
+		}), true)
 	}
 }
 
@@ -466,7 +477,8 @@ func TestRemovedPeerIsIgnored(t *testing.T) {
 	a, b := w.nodes[0], w.nodes[1]
 	w.crash(w.nodes[2])
 	var got error
-	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Minute), func(_ peers.Receipt, err error) { got = err })
+	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Minute),
+		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	a.SetMembers([]peers.Member{a.Member, b.Member})
 	want(t, "publish", got, nil)

@@ -45,7 +45,9 @@ var testLimits = topics.Limits{Messages: 10_000, Bytes: 16 << 20, Age: 24 * time
 func newCluster(seed uint64, broken rules.Set, b topics.Limits, sites ...string) *cluster {
 	w := &cluster{Rand: rand.New(rand.NewPCG(seed, 7)), queues: map[[2]string][][]byte{}, cut: map[[2]string]bool{}}
 	for i, site := range sites {
-		n := &node{Member: peers.Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, cluster: w}
+		n := &node{
+			Member: peers.Member{ID: fmt.Sprintf("id%d", i), Name: fmt.Sprintf("m%d", i), Site: site}, cluster: w,
+		}
 		n.cfg = Config{Self: n.Member, Limits: b, Journal: b, Topics: 100, Total: 1 << 30}
 		w.nodes = append(w.nodes, n)
 		w.start(n, broken)

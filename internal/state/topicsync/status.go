@@ -12,7 +12,8 @@ func (r *Replica) Topics() []topics.Topic {
 	var all []topics.Topic
 	for _, name := range r.names() {
 		if l := r.logs[name]; !l.has.IsEmpty() {
-			all = append(all, topics.Topic{Name: name, Messages: len(l.records), Bytes: l.bytes, Has: l.has, Floor: l.floor})
+			all = append(all,
+				topics.Topic{Name: name, Messages: len(l.records), Bytes: l.bytes, Has: l.has, Floor: l.floor})
 		}
 	}
 	return all

@@ -20,7 +20,8 @@ var unknownPosition = vclock.Dots(vclock.Dot{Actor: vclock.Actor{99}, Counter: 1
 func (n *node) entryCount() (count int) {
 	count = len(n.logs) + len(n.waiters)
 	for _, p := range n.peers {
-		count += len(p.views) + len(p.responded) + len(p.sentVersion) + len(p.emptyPull) + len(p.out.digests) + len(p.out.queue)
+		count += len(p.views) + len(p.responded) + len(p.sentVersion) + len(p.emptyPull) + len(p.out.digests) +
+			len(p.out.queue)
 	}
 	return count
 }
@@ -33,7 +34,8 @@ func TestUnusedTopicsLeaveNoState(t *testing.T) {
 	for round, finish := range []func(){w.deliverAll, func() { w.advanceTime(2 * time.Second) }} {
 		ended := 0
 		for i := range 100 {
-			a.Await(fmt.Sprintf("unused-%d-%d", round, i), unknownPosition, w.now.Add(2*time.Second), func(error) { ended++ })
+			a.Await(fmt.Sprintf("unused-%d-%d", round, i), unknownPosition, w.now.Add(2*time.Second),
+				func(error) { ended++ })
 		}
 		finish()
 		want(t, "ended", ended, 100)

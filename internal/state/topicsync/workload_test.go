@@ -79,13 +79,22 @@ type state struct {
 }
 
 func newWorkload(seed uint64, broken rules.Set, count int, nonAtomic bool) *workload {
-	s := &workload{cluster: newCluster(seed, broken, testLimits, twoSites...), broken: broken, count: count, topic: "stock", nonAtomic: nonAtomic}
+	s := &workload{
+		cluster: newCluster(seed, broken, testLimits, twoSites...), broken: broken, count: count, topic: "stock",
+		nonAtomic: nonAtomic,
+	}
 	for i := range 5 {
 		// The first two share a member and never read.
-		s.pubs = append(s.pubs, &publisher{workload: s, id: byte(i + 1), at: s.nodes[max(i, 1)-1], reads: i > 1, seen: s.none(), number: -1})
+		s.pubs = append(s.pubs, &publisher{
+			workload: s, id: byte(i + 1), at: s.nodes[max(i, 1)-1], reads: i > 1, seen: s.none(), number: -1,
+		})
 	}
 	for i := range 3 {
-		s.subs = append(s.subs, &subscriber{workload: s, name: fmt.Sprintf("s%d", i), at: s.nodes[i+1], state: state{delivered: s.none()}, saved: state{delivered: s.none()}, applied: s.none()})
+		s.subs = append(s.subs,
+			&subscriber{
+				workload: s, name: fmt.Sprintf("s%d", i), at: s.nodes[i+1], state: state{delivered: s.none()},
+				saved: state{delivered: s.none()}, applied: s.none(),
+			})
 	}
 	return s
 }
@@ -198,7 +207,10 @@ func (p *publisher) read() {
 func (p *publisher) begin() {
 	p.number, p.count = len(p.deps), p.count+1
 	p.deps = append(p.deps, slices.Clone(p.seen))
-	p.msg = topics.Publish{Topic: p.topic, After: p.position.Union(p.own), ID: topics.ID{Publisher: [16]byte{p.id}, Count: p.count}, Payload: binary.BigEndian.AppendUint32(nil, uint32(p.number))}
+	p.msg = topics.Publish{
+		Topic: p.topic, After: p.position.Union(p.own), ID: topics.ID{Publisher: [16]byte{p.id}, Count: p.count},
+		Payload: binary.BigEndian.AppendUint32(nil, uint32(p.number)),
+	}
 }
 
 // send publishes the current message. Some responses are lost, causing a retry at a random member.

@@ -48,7 +48,8 @@ func CheckDocs(t *testing.T, file, url string) {
 	}
 	for i, printed := range run(t, all) {
 		if err := compare(all[i].output, printed); err != nil {
-			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s", err, all[i].commands, printed, strings.Join(all[i].output, "\n"))
+			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s",
+				err, all[i].commands, printed, strings.Join(all[i].output, "\n"))
 		}
 	}
 }
@@ -145,7 +146,9 @@ func compareLine(want, got string) error {
 }
 
 // exactFields are compared by value. That includes queue positions but not topic positions.
-var exactFields = []string{"code", "reason", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n"}
+var exactFields = []string{
+	"code", "reason", "waited", "transferred", "ready", "held", "position", "complete", "deleted", "confirmed", "n",
+}
 
 func isExact(field string, value any) bool {
 	_, text := value.(string)

@@ -35,7 +35,8 @@ type Store struct {
 // Run runs all tests.
 func Run(t *testing.T, s Store) {
 	for name, test := range map[string]func(*fixture){
-		"publish": publish, "held": pausedPublisher, "crash": crash, "lost responses": lostResponses, "mixed with documents": mixedWithDocuments,
+		"publish": publish, "held": pausedPublisher, "crash": crash, "lost responses": lostResponses,
+		"mixed with documents": mixedWithDocuments,
 	} {
 		t.Run(name, func(t *testing.T) {
 			test(&fixture{TB: t, store: s, key: "key-of-" + rand.Text(), scope: "scope-" + rand.Text()})
@@ -94,7 +95,8 @@ func (c *fixture) wantPublished(desc string, n int) {
 	for i, name := range []string{"totals", "invoices"} {
 		f, want := p.Files[i], fmt.Sprintf("%s of report %d", name, n)
 		content := c.store.Read(c.TB, f.Object)
-		if sum := fmt.Sprintf("%x", sha256.Sum256(content)); string(content) != want || int64(len(content)) != f.Size || sum != f.SHA256 {
+		if sum := fmt.Sprintf("%x", sha256.Sum256(content)); string(content) != want ||
+			int64(len(content)) != f.Size || sum != f.SHA256 {
 			c.Errorf("%s: %+v: got %q, want %q", desc, f, content, want)
 		}
 	}
@@ -115,7 +117,8 @@ func publish(c *fixture) {
 		c.Errorf("got %+v, %v, want the token of the claim", p, err)
 	}
 	for name, oldHolder := range map[string]Guard{"existing": g, "new": c.open(nil, true)} {
-		if err := oldHolder.Publish(c.withToken(7), c.key, report(3)); !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown) {
+		if err := oldHolder.Publish(c.withToken(7), c.key, report(3)); !errors.Is(err, guard.ErrStale) ||
+			errors.Is(err, guard.ErrUnknown) {
 			c.Errorf("%s guard with a stale token: got %v, want ErrStale", name, err)
 		}
 	}

@@ -80,7 +80,9 @@ func (i *Issuer) RotateKey() {
 // Token returns a token for the audience coordd. Its lifetime is rounded down to a whole second of the
 // wall clock. Each of the overrides replaces claims, or removes them with nil.
 func (i *Issuer) Token(subject string, lifetime time.Duration, overrides ...map[string]any) string {
-	claims := map[string]any{"iss": i.URL, "sub": subject, "aud": []string{"coordd"}, "exp": time.Now().Add(lifetime).Unix()}
+	claims := map[string]any{
+		"iss": i.URL, "sub": subject, "aud": []string{"coordd"}, "exp": time.Now().Add(lifetime).Unix(),
+	}
 	for _, o := range overrides {
 		maps.Copy(claims, o)
 	}

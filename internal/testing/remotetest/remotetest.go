@@ -40,7 +40,8 @@ func Run(t *testing.T, address string, open func(t *testing.T, via, name string)
 	t.Run("a missing table is not an empty store", func(t *testing.T) {
 		_, errLoad := s.Load(ctx, "k")
 		_, errKeys := s.Keys(ctx)
-		if err := write(ctx, "k"); !errors.Is(errLoad, arbiter.ErrUnreachable) || !errors.Is(err, arbiter.ErrUnreachable) || errKeys == nil {
+		if err := write(ctx, "k"); !errors.Is(errLoad, arbiter.ErrUnreachable) ||
+			!errors.Is(err, arbiter.ErrUnreachable) || errKeys == nil {
 			t.Errorf("got %v from Load, %v from a write and %v from Keys", errLoad, err, errKeys)
 		}
 		if f := s.Settings(ctx)[0]; f.Severity != check.Failed || !strings.Contains(f.Detail, "not found") {

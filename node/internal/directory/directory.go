@@ -104,7 +104,8 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	e := d.entries[n.GetServerId()]
 	before := e.Address
 	if n.GetStartCount() >= e.StartCount {
-		e.ID, e.Name, e.Address, e.Site, e.SiteKnown, e.StartCount = n.GetServerId(), n.GetName(), n.GetAddress(), n.GetSite(), true, n.GetStartCount()
+		e.ID, e.Name, e.Address, e.Site, e.SiteKnown, e.StartCount = n.GetServerId(), n.GetName(), n.GetAddress(),
+			n.GetSite(), true, n.GetStartCount()
 		e.Gossip = n.GetGossip()
 	}
 	e.LastContact = d.cfg.Clock.Now()
@@ -210,7 +211,9 @@ func (d *Directory) Members() []identity.Member {
 	defer d.mu.Unlock()
 	members := make([]identity.Member, 0, len(d.entries))
 	for _, e := range d.entries {
-		members = append(members, identity.Member{ServerID: e.ID, Address: e.Address, StartCount: e.StartCount, Site: e.Site, SiteKnown: e.SiteKnown})
+		members = append(members, identity.Member{
+			ServerID: e.ID, Address: e.Address, StartCount: e.StartCount, Site: e.Site, SiteKnown: e.SiteKnown,
+		})
 	}
 	identity.SortMembers(members)
 	return members
@@ -231,7 +234,8 @@ func (d *Directory) GossipAddresses() (addresses []string) {
 // ObserveProcesses records that processes are running. They may have this node's own name.
 func (d *Directory) ObserveProcesses(nodes ...*peerv1.Node) {
 	for _, n := range nodes {
-		d.duplicates.Observe(d.cfg.Clock.Now(), process{Name: n.GetName(), Address: n.GetAddress(), ID: n.GetProcessId()})
+		d.duplicates.Observe(d.cfg.Clock.Now(),
+			process{Name: n.GetName(), Address: n.GetAddress(), ID: n.GetProcessId()})
 	}
 }
 

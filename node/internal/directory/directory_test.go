@@ -24,7 +24,9 @@ func TestDirectoryClosesUnusedConnections(t *testing.T) {
 		}
 	}
 	for starts := range uint64(10) {
-		d.RecordContact(&peerv1.Node{Name: "n2", ServerId: "n2.00", Address: fmt.Sprintf("10.0.0.2:%d", starts), StartCount: starts}, func(*Peer) {})
+		d.RecordContact(&peerv1.Node{
+			Name: "n2", ServerId: "n2.00", Address: fmt.Sprintf("10.0.0.2:%d", starts), StartCount: starts,
+		}, func(*Peer) {})
 		dialed("n2.00")
 		d.Hint(identity.Member{ServerID: "n3.00", Address: fmt.Sprintf("10.0.0.3:%d", starts), StartCount: starts + 1})
 		dialed("n3.00")

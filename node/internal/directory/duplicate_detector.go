@@ -28,8 +28,8 @@ type duplicateDetector struct {
 // span is a period of uninterrupted contact.
 type span struct{ first, last clock.Instant }
 
-// newDuplicateDetector returns a duplicateDetector for processes that make contact about once per interval. It forgets a
-// process after three intervals without contact.
+// newDuplicateDetector returns a duplicateDetector for processes that make contact about once per
+// interval. It forgets a process after three intervals without contact.
 func newDuplicateDetector(interval time.Duration) *duplicateDetector {
 	return &duplicateDetector{interval: interval, seen: map[process]span{}}
 }

@@ -52,7 +52,10 @@ type Domain struct {
 }
 
 func newDomain(m *Manager, self Member, from Handover, ttl time.Duration) *Domain {
-	d := &Domain{manager: m, name: from.Name, ttl: ttl, from: from, log: m.cfg.Log.With("domain", from.Name), ready: make(chan struct{})}
+	d := &Domain{
+		manager: m, name: from.Name, ttl: ttl, from: from, log: m.cfg.Log.With("domain", from.Name),
+		ready: make(chan struct{}),
+	}
 	d.ctx, d.stop = context.WithCancelCause(m.ctx)
 	d.machine = delegation.New(delegation.Config{
 		Domain: d.name, TTL: ttl, RenewInterval: timing.DomainRenewInterval, Replaces: from.Token, NewID: leases.NewID,

@@ -80,7 +80,10 @@ type Manager struct {
 
 // New returns a Manager without domains. When ctx ends, it drops them without a handover.
 func New(ctx context.Context, cfg Config) *Manager {
-	return &Manager{cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{}, referred: map[string]clock.Instant{}}
+	return &Manager{
+		cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{},
+		referred: map[string]clock.Instant{},
+	}
 }
 
 // Close hands over or releases all domains, and accepts no more. It waits for that until ctx ends.
@@ -137,7 +140,9 @@ func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
 func (m *Manager) locate(ctx context.Context, name string) error {
 	_, others := m.cfg.Cluster.Members()
 	cached := m.cfg.Cluster.Cached(name)
-	if cached != nil && slices.ContainsFunc(others, func(o Member) bool { return o.Address == string(cached.Attributes) }) {
+	if cached != nil && slices.ContainsFunc(others, func(o Member) bool {
+		return o.Address == string(cached.Attributes)
+	}) {
 		return m.redirect(name, string(cached.Attributes)) // it corrects the client if this is stale
 	}
 	s, err := m.cfg.Cluster.Get(ctx, name)
@@ -150,7 +155,10 @@ func (m *Manager) locate(ctx context.Context, name string) error {
 	case s.Owner.Label != self.Name:
 		return m.redirect(name, string(s.Attributes))
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s has stopped serving domain %s, which is free within %v", s.Owner.Label, name, s.MaxRemaining.Round(time.Second))}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("%s has stopped serving domain %s, which is free within %v",
+			s.Owner.Label, name, s.MaxRemaining.Round(time.Second)),
+	}
 }
 
 func (m *Manager) redirect(domain, address string) error {
@@ -208,7 +216,9 @@ func (m *Manager) start(from Handover, limit int) (d *Domain, started bool, err 
 	case d != nil:
 		return d, false, nil
 	case len(m.domains) >= limit:
-		return nil, false, &leases.ExhaustedError{Resource: "domains on member " + self.Name, Limit: uint64(m.cfg.MaxDomains), Flag: "--max-domains"}
+		return nil, false, &leases.ExhaustedError{
+			Resource: "domains on member " + self.Name, Limit: uint64(m.cfg.MaxDomains), Flag: "--max-domains",
+		}
 	}
 	d = newDomain(m, self, from, ttl)
 	m.domains[from.Name] = d

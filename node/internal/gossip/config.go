@@ -88,7 +88,8 @@ func (c *Config) validateNetwork(reject func(field, value, want string)) {
 	}
 	local := bind.Addr().Unmap().IsLoopback()
 	if c.Advertise == "" && hostaddr.Wildcard(bind.Addr().String()) {
-		reject("--gossip-advertise", "", "a host:port that other members can reach, because this member listens on every address")
+		reject("--gossip-advertise",
+			"", "a host:port that other members can reach, because this member listens on every address")
 	}
 	if c.Advertise != "" {
 		host, port, err := net.SplitHostPort(c.Advertise)
@@ -99,7 +100,8 @@ func (c *Config) validateNetwork(reject func(field, value, want string)) {
 		local = local && err == nil && ip.IsLoopback()
 	}
 	if c.Keyring == nil && !c.Insecure && !local {
-		reject("--gossip", c.Bind, "a loopback address, --gossip-keyring, or --insecure (which lets anyone impersonate a member)")
+		reject("--gossip", c.Bind,
+			"a loopback address, --gossip-keyring, or --insecure (which lets anyone impersonate a member)")
 	}
 }
 

@@ -67,7 +67,8 @@ func prepare(t *testing.T, cfg Config, change func(*tuning)) *Gossip {
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.tune.first, g.tune.rejoin, g.tune.leave, g.tune.reclaim = 50*time.Millisecond, 200*time.Millisecond, 300*time.Millisecond, 200*time.Millisecond
+	g.tune.first, g.tune.rejoin, g.tune.leave, g.tune.reclaim = 50*time.Millisecond, 200*time.Millisecond,
+		300*time.Millisecond, 200*time.Millisecond
 	g.tune.list = fast
 	if change != nil {
 		change(&g.tune)

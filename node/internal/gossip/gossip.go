@@ -73,7 +73,9 @@ func New(cfg Config) (*Gossip, error) {
 	if cfg.WAN {
 		g.tune.leave = 5 * time.Second
 	}
-	self := meta{Cluster: cfg.Cluster, Actor: leases.NewID(), Site: cfg.Site, Address: cfg.Address, ServerID: cfg.ServerID}
+	self := meta{
+		Cluster: cfg.Cluster, Actor: leases.NewID(), Site: cfg.Site, Address: cfg.Address, ServerID: cfg.ServerID,
+	}
 	g.view = newView(self)
 	return g, nil
 }
@@ -127,7 +129,10 @@ func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 	}
 	ip, _ := netip.AddrFromSlice(ips[0])
 	if hostaddr.Wildcard(ip.String()) {
-		return netip.AddrPort{}, fmt.Errorf("the advertised gossip address %s resolves to %v: use one that other members can reach", g.cfg.Advertise, ip)
+		return netip.AddrPort{}, fmt.Errorf(
+			"the advertised gossip address %s resolves to %v: use one that other members can reach",
+			g.cfg.Advertise, ip,
+		)
 	}
 	return netip.AddrPortFrom(ip.Unmap(), n), nil
 }
@@ -220,7 +225,8 @@ func (g *Gossip) stop(timeout time.Duration) {
 func (g *Gossip) guarded(what string, f func() error) {
 	defer func() {
 		if p := recover(); p != nil {
-			g.cfg.Log.Error("memberlist panicked", "component", "gossip", "op", what, "panic", p, "stack", string(debug.Stack()))
+			g.cfg.Log.Error("memberlist panicked", "component", "gossip", "op", what, "panic", p,
+				"stack", string(debug.Stack()))
 		}
 	}()
 	if err := f(); err != nil {
@@ -235,7 +241,10 @@ func (g *Gossip) Members() []Hint { return g.view.hints() }
 // SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
-		return &leases.InvalidError{Field: "server ID", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID)}
+		return &leases.InvalidError{
+			Field: "server ID", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8",
+				maxServerID),
+		}
 	}
 	g.view.setServerID(id)
 	select {

@@ -18,7 +18,10 @@ func TestMembersFindEachOther(t *testing.T) {
 	all := startThree(t, func(name string) (Config, func(*tuning)) { return config(name), nil })
 	h, _ := find(all[0].Members(), "n3")
 	c := all[2].view.meta()
-	want := Hint{Name: "n3", Site: "site-n3", Address: "n3.example:7000", ServerID: "n3-1", Gossip: all[2].Address(), Actor: c.Actor}
+	want := Hint{
+		Name: "n3", Site: "site-n3", Address: "n3.example:7000", ServerID: "n3-1", Gossip: all[2].Address(),
+		Actor: c.Actor,
+	}
 	if h != want {
 		t.Errorf("got %+v, want %+v", h, want)
 	}
@@ -30,7 +33,9 @@ func TestMembersFindEachOther(t *testing.T) {
 
 // Probes are disabled, so only the leave message can remove the member.
 func TestLeaveRemovesMember(t *testing.T) {
-	pair := startPair(t, &cuts{}, func(c *memberlist.Config) { c.ProbeInterval, c.PushPullInterval = time.Hour, time.Hour })
+	pair := startPair(t, &cuts{}, func(c *memberlist.Config) {
+		c.ProbeInterval, c.PushPullInterval = time.Hour, time.Hour
+	})
 	stop(t, pair[1])
 	await(t, "the member is removed", func() bool { return alone(pair[0]) })
 }
@@ -82,13 +87,18 @@ func TestWrongClusterOrKeyCannotJoin(t *testing.T) {
 		change func(*Config)
 	}{
 		{"another cluster", nil, func(c *Config) { c.Cluster = leases.ID{9} }},
-		{"another cluster, same key", ring(key('a')), func(c *Config) { c.Cluster, c.Keyring = leases.ID{9}, ring(key('a')) }},
+		{
+			"another cluster, same key", ring(key('a')), func(c *Config) {
+				c.Cluster, c.Keyring = leases.ID{9}, ring(key('a'))
+			},
+		},
 		{"another key", ring(key('a')), func(c *Config) { c.Keyring = ring(key('b')) }},
 		{"no key", ring(key('a')), func(*Config) {}},
 		{"a key where none is used", nil, func(c *Config) { c.Keyring = ring(key('b')) }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			skipClusterCheck := func(u *tuning) { u.rules = rules.Without(rules.GossipCluster) } // test the label and key on their own
+			// test the label and key on their own
+			skipClusterCheck := func(u *tuning) { u.rules = rules.Without(rules.GossipCluster) }
 			cfg := config("n1")
 			cfg.Keyring = tt.keys
 			n1 := start(t, cfg, skipClusterCheck)
@@ -352,7 +362,11 @@ func TestNewValidatesConfig(t *testing.T) {
 		{"nothing to bind", func(c *Config) { c.Bind = "" }, "--gossip "},
 		{"wildcard without advertise", func(c *Config) { c.Bind, c.Keyring = "0.0.0.0:0", ring }, "--gossip-advertise"},
 		{"everywhere", func(c *Config) { c.Bind, c.Keyring, c.Advertise = "0.0.0.0:0", ring, "10.0.0.1:7946" }, ""},
-		{"mapped wildcard without advertise", func(c *Config) { c.Bind, c.Keyring = "[::ffff:0.0.0.0]:0", ring }, "--gossip-advertise"},
+		{
+			"mapped wildcard without advertise", func(c *Config) {
+				c.Bind, c.Keyring = "[::ffff:0.0.0.0]:0", ring
+			}, "--gossip-advertise",
+		},
 		{"advertised wildcard", func(c *Config) { c.Keyring, c.Advertise = ring, "[::]:7946" }, "not a wildcard"},
 		{"advertised without a port", func(c *Config) { c.Advertise = "127.0.0.1" }, "--gossip-advertise"},
 		{"no key beyond loopback", func(c *Config) { c.Bind = "10.0.0.1:0" }, "keyring"},

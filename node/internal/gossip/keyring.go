@@ -34,7 +34,9 @@ type Keyring struct {
 // NewKeyring returns a keyring of 1 to 16 distinct keys of 16, 24 or 32 bytes, primary key first.
 func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	if len(keys) == 0 || len(keys) > maxKeys {
-		return nil, &leases.InvalidError{Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Want: fmt.Sprintf("1 to %d keys", maxKeys)}
+		return nil, &leases.InvalidError{
+			Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Want: fmt.Sprintf("1 to %d keys", maxKeys),
+		}
 	}
 	for i, key := range keys {
 		if err := validateKey(key); err != nil {
@@ -83,7 +85,9 @@ func (k *Keyring) Use(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if !containsKey(k.ring.GetKeys(), key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "an installed key; add it first, on every member"}
+		return &leases.InvalidError{
+			Field: "key", Value: Fingerprint(key), Want: "an installed key; add it first, on every member",
+		}
 	}
 	return k.ring.UseKey(key)
 }
@@ -94,7 +98,10 @@ func (k *Keyring) Remove(key []byte) error {
 	defer k.mu.Unlock()
 	keys := k.ring.GetKeys()
 	if bytes.Equal(keys[0], key) {
-		return &leases.InvalidError{Field: "key", Value: Fingerprint(key), Want: "a key that is not in use; use another one first, on every member"}
+		return &leases.InvalidError{
+			Field: "key", Value: Fingerprint(key),
+			Want: "a key that is not in use; use another one first, on every member",
+		}
 	}
 	return k.remove(key)
 }
@@ -153,8 +160,12 @@ func readKeys(path string) ([][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if first, rest, _ := strings.Cut(string(content), "\n"); strings.HasPrefix(first, checksumPrefix) && first+"\n" != checksumLine(rest) {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: path, Want: "a matching checksum; copy the file from another member, or delete its first line if you edited it"}
+	if first, rest, _ := strings.Cut(string(content), "\n"); strings.HasPrefix(first, checksumPrefix) &&
+		first+"\n" != checksumLine(rest) {
+		return nil, &leases.InvalidError{
+			Field: "keyring file", Value: path,
+			Want: "a matching checksum; copy the file from another member, or delete its first line if you edited it",
+		}
 	}
 	var keys [][]byte
 	n := 0
@@ -166,7 +177,10 @@ func readKeys(path string) ([][]byte, error) {
 		}
 		key, err := base64.StdEncoding.Strict().DecodeString(line)
 		if err != nil || validateKey(key) != nil {
-			return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n), Want: "a key of " + keySizes + " in base64"}
+			return nil, &leases.InvalidError{
+				Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n),
+				Want: "a key of " + keySizes + " in base64",
+			}
 		}
 		keys = append(keys, key)
 	}
@@ -185,14 +199,19 @@ func readSecret(path string) ([]byte, error) {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if mode := info.Mode(); !mode.IsRegular() || mode.Perm()&0o077 != 0 {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode), Want: "a regular file of mode 0600, because its keys allow impersonating a member"}
+		return nil, &leases.InvalidError{
+			Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode),
+			Want: "a regular file of mode 0600, because its keys allow impersonating a member",
+		}
 	}
 	content, err := io.ReadAll(io.LimitReader(f, maxKeyFile+1))
 	if err != nil {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if len(content) > maxKeyFile {
-		return nil, &leases.InvalidError{Field: "keyring file", Value: path, Want: fmt.Sprintf("at most %d bytes", maxKeyFile)}
+		return nil, &leases.InvalidError{
+			Field: "keyring file", Value: path, Want: fmt.Sprintf("at most %d bytes", maxKeyFile),
+		}
 	}
 	return content, nil
 }

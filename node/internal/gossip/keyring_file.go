@@ -19,7 +19,9 @@ func (k *Keyring) Lookup(fingerprint string) ([]byte, error) {
 			return append([]byte(nil), key...), nil
 		}
 	}
-	return nil, &leases.InvalidError{Field: "key", Value: truncate(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", ")}
+	return nil, &leases.InvalidError{
+		Field: "key", Value: truncate(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", "),
+	}
 }
 
 // Save atomically replaces the file at path with the keys, in LoadKeyring's format.
@@ -40,7 +42,8 @@ const checksumPrefix = "# checksum "
 
 // checksumLine returns the first line of a saved keyring, which covers the rest of the file.
 func checksumLine(rest string) string {
-	return fmt.Sprintf("%s%08x (delete this line if you edit the file)\n", checksumPrefix, crc32.ChecksumIEEE([]byte(rest)))
+	return fmt.Sprintf("%s%08x (delete this line if you edit the file)\n",
+		checksumPrefix, crc32.ChecksumIEEE([]byte(rest)))
 }
 
 // replace atomically writes a file with mode 0600.

@@ -29,7 +29,8 @@ func TestKeyringIsSaved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := again.Fingerprints(), k.Fingerprints(); !slices.Equal(got, want) || got[0] != Fingerprint(testKey(2)) {
+	if got, want := again.Fingerprints(), k.Fingerprints(); !slices.Equal(got, want) ||
+		got[0] != Fingerprint(testKey(2)) {
 		t.Errorf("got keys %v, want %v", got, want)
 	}
 	if err := k.Save(filepath.Join(path, "below a file")); err == nil {
@@ -71,7 +72,8 @@ func TestDamagedKeyringIsRejected(t *testing.T) {
 				t.Fatal(err)
 			}
 			got, err := LoadKeyring(path)
-			if err == nil && !slices.Equal(got.Fingerprints(), k.Fingerprints()) || err != nil && !strings.Contains(err.Error(), path) {
+			if err == nil && !slices.Equal(got.Fingerprints(), k.Fingerprints()) ||
+				err != nil && !strings.Contains(err.Error(), path) {
 				t.Fatalf("damage at byte %d: got %v, want the same keys or an error that names the file", i, err)
 			}
 		}

@@ -17,12 +17,13 @@ func TestLogLevels(t *testing.T) {
 		{"", `level=WARN msg="" component=gossip`},
 	} {
 		var out bytes.Buffer
-		l := newLogger(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{Level: slog.LevelDebug, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
-			if a.Key == slog.TimeKey {
-				return slog.Attr{}
-			}
-			return a
-		}})))
+		l := newLogger(slog.New(slog.NewTextHandler(&out,
+			&slog.HandlerOptions{Level: slog.LevelDebug, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+				if a.Key == slog.TimeKey {
+					return slog.Attr{}
+				}
+				return a
+			}})))
 		l.Print(tt.line)
 		if got := strings.TrimSpace(out.String()); got != tt.want {
 			t.Errorf("%q: got %q, want %q", tt.line, got, tt.want)

@@ -60,7 +60,9 @@ func jitter(d time.Duration) time.Duration { return d*3/4 + rand.N(d/2+1) }
 func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	seeds := g.cfg.Seeds()
 	targets := g.view.rejoinTargets(resolve(ctx, seeds[:min(len(seeds), maxSeeds)]))
-	targets = slices.DeleteFunc(targets, func(address string) bool { return address == g.bound || address == g.advertised })
+	targets = slices.DeleteFunc(targets, func(address string) bool {
+		return address == g.bound || address == g.advertised
+	})
 	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	var tries sync.WaitGroup
 	for _, address := range targets[:min(len(targets), maxRejoinAddrs)] {

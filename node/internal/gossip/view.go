@@ -47,7 +47,9 @@ func newView(self meta) *view {
 func (v *view) markAlive(name, gossip string, m meta) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.members[name] = Hint{Name: name, Site: m.Site, Address: m.Address, ServerID: m.ServerID, Gossip: gossip, Actor: m.Actor}
+	v.members[name] = Hint{
+		Name: name, Site: m.Site, Address: m.Address, ServerID: m.ServerID, Gossip: gossip, Actor: m.Actor,
+	}
 	delete(v.missing, name)
 }
 

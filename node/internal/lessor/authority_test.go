@@ -91,13 +91,16 @@ func TestReadsAndRenewalsRequireWindow(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q, w := newWindowFixture(t)
 		calls := map[string]func() error{
-			"renew":      func() error { _, err := q.holder.Renew(t.Context(), []leases.Ref{q.held()}); return err },
-			"get":        func() error { _, err := q.lessor.Get(t.Context(), "x"); return err },
-			"list":       func() error { _, err := q.lessor.List(t.Context(), "", "", 10); return err },
-			"queue":      func() error { _, err := q.lessor.Queue(t.Context(), "x"); return err },
-			"check":      func() error { _, err := q.lessor.Check(t.Context(), q.held()); return err },
-			"no wait":    func() error { _, err := q.waiter[0].Acquire(t.Context(), newRequest(0)); return err },
-			"short wait": func() error { _, err := q.waiter[0].Acquire(t.Context(), newRequest(time.Second)); return err },
+			"renew":   func() error { _, err := q.holder.Renew(t.Context(), []leases.Ref{q.held()}); return err },
+			"get":     func() error { _, err := q.lessor.Get(t.Context(), "x"); return err },
+			"list":    func() error { _, err := q.lessor.List(t.Context(), "", "", 10); return err },
+			"queue":   func() error { _, err := q.lessor.Queue(t.Context(), "x"); return err },
+			"check":   func() error { _, err := q.lessor.Check(t.Context(), q.held()); return err },
+			"no wait": func() error { _, err := q.waiter[0].Acquire(t.Context(), newRequest(0)); return err },
+			"short wait": func() error {
+				_, err := q.waiter[0].Acquire(t.Context(), newRequest(time.Second))
+				return err
+			},
 		}
 		for _, closed := range []bool{false, true} {
 			w.closed.Store(closed)
@@ -256,7 +259,8 @@ func TestNoRenewalAfterTheDeadline(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		q, _ := newWindowFixture(t)
 		expiry := q.log.within(t, leases.AddDrift(time.Minute)+time.Second)
-		if errs, err := q.holder.Renew(t.Context(), []leases.Ref{q.held()}); err != nil || endReason(errs[0]) != leases.ReasonExpired {
+		if errs, err := q.holder.Renew(t.Context(), []leases.Ref{q.held()}); err != nil ||
+			endReason(errs[0]) != leases.ReasonExpired {
 			t.Errorf("got %v, %v, want ReasonExpired", errs, err)
 		}
 		expiry.commit()
@@ -276,7 +280,9 @@ func TestDeadlinesOfANewWindow(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			clk := clock.NewRuntime()
 			q, _ := newWindowFixture(t, func(_ *Config, r *RaftConfig) {
-				r.Authority.(*fakeAuthority).deadline = func(ttl time.Duration) clock.Instant { return clk.Now().Add(c.more + leases.AddDrift(ttl)) }
+				r.Authority.(*fakeAuthority).deadline = func(ttl time.Duration) clock.Instant {
+					return clk.Now().Add(c.more + leases.AddDrift(ttl))
+				}
 			})
 			time.Sleep(time.Second)
 			q.lessor.Init(q.lessor.ctx)
@@ -325,7 +331,8 @@ func TestReclaimRenewsInRaftMode(t *testing.T) {
 			if left != leases.AddDrift(time.Minute) {
 				t.Errorf("it lasts for %v, want its TTL", left)
 			}
-			if _, err := q.holder.Reclaim(t.Context(), 7, []leases.ReclaimRequest{{Ref: q.held()}}); !errors.Is(err, leases.ErrInvalid) {
+			if _, err := q.holder.Reclaim(t.Context(), 7, []leases.ReclaimRequest{{Ref: q.held()}}); !errors.Is(err,
+				leases.ErrInvalid) {
 				t.Errorf("without a TTL: got %v, want %v", err, leases.ErrInvalid)
 			}
 		})
@@ -356,10 +363,12 @@ func TestDrainFailsWaitersAndAwaitsInflightOps(t *testing.T) {
 		if _, err := q.holder.Renew(t.Context(), []leases.Ref{q.held()}); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("renew: got %v, want %v", err, leases.ErrUnavailable)
 		}
-		if _, err := q.lessor.open(leases.NewID(), leases.Info{}, func(leases.Event) {}); !errors.Is(err, leases.ErrUnavailable) {
+		if _, err := q.lessor.open(leases.NewID(), leases.Info{}, func(leases.Event) {}); !errors.Is(err,
+			leases.ErrUnavailable) {
 			t.Errorf("open: got %v, want %v", err, leases.ErrUnavailable)
 		}
-		if q.holder.StartAcquire(newRequest(0), func(leases.Grant, error) {}) || q.holder.StartRelease(q.held(), func(error) {}) {
+		if q.holder.StartAcquire(newRequest(0), func(leases.Grant, error) {}) ||
+			q.holder.StartRelease(q.held(), func(error) {}) {
 			t.Error("a request was admitted")
 		}
 		for _, e := range []*logEntry{entry, nil} {

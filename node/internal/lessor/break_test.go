@@ -234,10 +234,12 @@ func TestBreakSurvivesNewTerm(t *testing.T) {
 		ctx, end := context.WithCancel(t.Context())
 		defer end()
 		q.lessor.Init(ctx)
-		if errs, err := q.lessor.renew(t.Context(), q.holder.id, []leases.Ref{q.held()}); err != nil || endReason(errs[0]) != leases.ReasonBroken {
+		if errs, err := q.lessor.renew(t.Context(), q.holder.id, []leases.Ref{q.held()}); err != nil ||
+			endReason(errs[0]) != leases.ReasonBroken {
 			t.Errorf("a renewal: got %v, %v, want ReasonBroken", errs, err)
 		}
-		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Broken || s.MaxRemaining != leases.AddDrift(time.Minute) {
+		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Broken ||
+			s.MaxRemaining != leases.AddDrift(time.Minute) {
 			t.Errorf("got %+v, %v, want a broken lease with its full time", s, err)
 		}
 	})

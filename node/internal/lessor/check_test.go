@@ -16,7 +16,9 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-func checkToken(t *testing.T, le *Lessor, name string, token tokens.Token, want leases.TokenState, newest tokens.Token) {
+func checkToken(
+	t *testing.T, le *Lessor, name string, token tokens.Token, want leases.TokenState, newest tokens.Token,
+) {
 	t.Helper()
 	c, err := le.Check(t.Context(), leases.Ref{Name: name, Token: token})
 	if err != nil || c.Name != name || c.Token != token || c.TokenState != want || c.Newest != newest {
@@ -54,7 +56,8 @@ func TestCheckFailsAfterTermEnds(t *testing.T) {
 			raft.fsm.Reset()
 			return nil
 		}
-		if c, err := q.lessor.Check(t.Context(), q.held()); !errors.Is(err, leases.ErrUnavailable) || c != (leases.CheckResult{}) {
+		if c, err := q.lessor.Check(t.Context(), q.held()); !errors.Is(err, leases.ErrUnavailable) ||
+			c != (leases.CheckResult{}) {
 			t.Errorf("got %+v, %v, want %v", c, err, leases.ErrUnavailable)
 		}
 	})
@@ -91,7 +94,8 @@ func TestCheckInFallback(t *testing.T) {
 			t.Helper()
 			for _, n := range []tokens.Token{before, held.Token, again.Token, tokens.Max} {
 				began := time.Now()
-				if c, err := other.Check(t.Context(), leases.Ref{Name: "x", Token: n}); !errors.Is(err, leases.ErrUnavailable) || c != (leases.CheckResult{}) {
+				if c, err := other.Check(t.Context(), leases.Ref{Name: "x", Token: n}); !errors.Is(err,
+					leases.ErrUnavailable) || c != (leases.CheckResult{}) {
 					t.Errorf("%s, token %v: got %+v, %v, want %v", what, n, c, err, leases.ErrUnavailable)
 				}
 				if d := time.Since(began); d > pollDelay {
@@ -122,7 +126,8 @@ func TestCheckDuringGracePeriod(t *testing.T) {
 		checkInGrace := func(token tokens.Token) {
 			t.Helper()
 			_, err := le.Check(t.Context(), leases.Ref{Name: "x", Token: token})
-			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "grace period after the takeover in epoch 3: new grants resume") {
+			if !errors.Is(err, leases.ErrUnavailable) ||
+				!strings.Contains(err.Error(), "grace period after the takeover in epoch 3: new grants resume") {
 				t.Errorf("token %v: got %v, want a grace period error", token, err)
 			}
 		}
@@ -130,7 +135,8 @@ func TestCheckDuringGracePeriod(t *testing.T) {
 		checkInGrace(1)
 		checkToken(t, le, "x", tokens.New(fallbackEpoch, 4), leases.TokenNeverIssued, 0)
 		checkToken(t, le, "x", tokens.Max, leases.TokenNeverIssued, 0)
-		if errs, err := s.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
+		if errs, err := s.Reclaim(t.Context(), fallbackEpoch,
+			withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
 		checkToken(t, le, "x", old.Token, leases.TokenHeld, old.Token)
@@ -187,7 +193,8 @@ func TestCheckRejectsReadFromGracePeriod(t *testing.T) {
 			got <- result{c, err}
 		}()
 		synctest.Wait()
-		if errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
+		if errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch,
+			withProofs([]leases.ReclaimRequest{{Ref: old, TTL: time.Minute}})); err != nil || errs[0] != nil {
 			t.Fatalf("reclaim: got %v, %v", errs, err)
 		}
 		replicator.Serve(epochConfig(true))

@@ -31,12 +31,17 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 		resp.Err = single(le.renew(ctx, op.Session, []leases.Ref{ref}))
 	case table.KindReclaim:
 		resp.Err = single(le.reclaim(ctx, op.Session, op.Epoch, []leases.ReclaimRequest{
-			{Ref: ref, Proof: proof, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes, AcquiredAt: op.AcquiredAt},
+			{
+				Ref: ref, Proof: proof, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
+				AcquiredAt: op.AcquiredAt,
+			},
 		}))
 	case table.KindRelease:
 		resp.Err = le.release(ctx, op.Session, ref)
 	default:
-		resp.Err = &leases.InvalidError{Field: "op", Value: op.Kind.String(), Want: "delegate, reserve, renew, reclaim or release"}
+		resp.Err = &leases.InvalidError{
+			Field: "op", Value: op.Kind.String(), Want: "delegate, reserve, renew, reclaim or release",
+		}
 	}
 	return resp
 }
@@ -52,7 +57,9 @@ func single(results []error, err error) error {
 // the leases that the domain must cover.
 func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response {
 	if op.TTL > leases.MaxTTL {
-		return delegation.Response{Err: &leases.InvalidError{Field: "ttl", Value: op.TTL.String(), Want: "at most " + leases.MaxTTL.String()}}
+		return delegation.Response{
+			Err: &leases.InvalidError{Field: "ttl", Value: op.TTL.String(), Want: "at most " + leases.MaxTTL.String()},
+		}
 	}
 	if le.authority != nil {
 		if err := le.authority.WaitForTTL(ctx, op.TTL); err != nil {
@@ -93,7 +100,9 @@ func (le *Lessor) delegationError(ref leases.Ref, r table.Result, err error) err
 	case r.Outcome == table.Rejected:
 		return &leases.HeldError{Name: ref.Name, Holder: r.Lease.Owner, Since: r.Lease.AcquiredAt}
 	case r.Outcome == table.TokensExhausted:
-		return errs.Errorf(leases.ErrExhausted, "domain %s has used up its fencing tokens until the next epoch; restore Raft mode and the arbiter (see coordd status)", ref.Name)
+		return errs.Errorf(leases.ErrExhausted,
+			"domain %s has used up its fencing tokens until the next epoch; "+
+				"restore Raft mode and the arbiter (see coordd status)", ref.Name)
 	}
 	return le.acquireError(ref.Name, r, nil)
 }

@@ -103,7 +103,9 @@ func (r *domainReplicator) run(ctx context.Context, running *sync.WaitGroup) {
 }
 
 func (r *domainReplicator) stoppedError() error {
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer the delegate of %s", r.lessor.cfg.Node, r.lessor.domain)}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("%s is no longer the delegate of %s", r.lessor.cfg.Node, r.lessor.domain),
+	}
 }
 
 // covers reads the clock under the lock, so after the request arrived (S33).

@@ -33,7 +33,9 @@ var _ replicator = (*fallbackReplicator)(nil)
 // NewFallback returns a lessor for a fallback epoch, and the replicator for its shards. When the
 // grace period ends, call the replicator's Serve and then EndGrace. Close the replicator after the
 // lessor stops. onGrant is called for each grant; it must not block or call the lessor.
-func NewFallback(c Config, config fallback.Config, settings fallback.EpochConfig, onGrant func(*leases.Lease)) (*Lessor, *fallback.Replicator) {
+func NewFallback(
+	c Config, config fallback.Config, settings fallback.EpochConfig, onGrant func(*leases.Lease),
+) (*Lessor, *fallback.Replicator) {
 	r := &fallbackReplicator{config: config, epoch: settings, onGrant: onGrant}
 	r.lessor = &Lessor{cfg: c, replicator: r}
 	if !settings.GraceDone {
@@ -49,7 +51,9 @@ func (r *fallbackReplicator) init() {}
 func (r *fallbackReplicator) run(context.Context, *sync.WaitGroup) { r.replicator.Serve(r.epoch) }
 
 func (r *fallbackReplicator) stoppedError() error {
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving in fallback mode (epoch %d)", r.lessor.cfg.Node, r.epoch.Epoch)}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("%s is no longer serving in fallback mode (epoch %d)", r.lessor.cfg.Node, r.epoch.Epoch),
+	}
 }
 
 func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
@@ -120,7 +124,9 @@ func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, lim
 		return page{}, err
 	}
 	p := page{at: leases.Position{Epoch: r.epoch.Epoch}}
-	first, _ := slices.BinarySearchFunc(all, max(prefix, after), func(l *leases.Lease, name string) int { return cmp.Compare(l.Name, name) })
+	first, _ := slices.BinarySearchFunc(all, max(prefix, after), func(l *leases.Lease, name string) int {
+		return cmp.Compare(l.Name, name)
+	})
 	for _, l := range all[first:] {
 		switch {
 		case l.Name == after:
@@ -144,7 +150,9 @@ func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held 
 	return wait(ctx), nil
 }
 
-func (r *fallbackReplicator) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
+func (r *fallbackReplicator) reclaim(
+	ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest,
+) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
 		refs[i] = c.Ref
@@ -168,7 +176,9 @@ const partialResponseDelay = 1500 * time.Millisecond
 
 // collect gathers the results of renewing or reclaiming the held leases. Call done once per index.
 // wait returns one error per lease. Those still pending when ctx ends have an unknown outcome.
-func (r *fallbackReplicator) collect(held []leases.Ref) (done func(int, table.Result, error), wait func(context.Context) []error) {
+func (r *fallbackReplicator) collect(
+	held []leases.Ref,
+) (done func(int, table.Result, error), wait func(context.Context) []error) {
 	type indexedError struct {
 		i   int
 		err error
@@ -189,7 +199,9 @@ func (r *fallbackReplicator) collect(held []leases.Ref) (done func(int, table.Re
 			case a := <-results:
 				errs[a.i], completed[a.i] = a.err, true
 				if a.err == nil && partial == nil {
-					partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() { cancel(context.DeadlineExceeded) })
+					partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() {
+						cancel(context.DeadlineExceeded)
+					})
 					defer partial.Stop()
 				}
 			case <-ctx.Done():

@@ -61,7 +61,9 @@ func (f *fallbackCluster) CompareAndSwap(ctx context.Context, key string, from a
 const fallbackEpoch = 3
 
 func epochConfig(graceDone bool) fallback.EpochConfig {
-	return fallback.EpochConfig{Epoch: fallbackEpoch, RaftEpoch: fallbackEpoch - 1, GraceDone: graceDone, Ceiling: time.Minute}
+	return fallback.EpochConfig{
+		Epoch: fallbackEpoch, RaftEpoch: fallbackEpoch - 1, GraceDone: graceDone, Ceiling: time.Minute,
+	}
 }
 
 func newFallbackCluster(t *testing.T, nodes int, graceDone bool) *fallbackCluster {
@@ -141,7 +143,8 @@ func TestSlowShardDoesNotFailOtherRenewals(t *testing.T) {
 		f.hangs.Store(f.config.Key(f.config.Shards.Of("b")))
 		began := time.Now()
 		results, err := s.Renew(t.Context(), held)
-		if took := time.Since(began); err != nil || results[0] != nil || !errors.Is(results[1], leases.ErrUnknownOutcome) || took > partialResponseDelay {
+		if took := time.Since(began); err != nil || results[0] != nil ||
+			!errors.Is(results[1], leases.ErrUnknownOutcome) || took > partialResponseDelay {
 			t.Errorf("got %v, %v after %v", results, err, took)
 		}
 	})
@@ -240,7 +243,8 @@ func TestFallbackLeaseExpires(t *testing.T) {
 			if waited := time.Since(silent); waited < ttl {
 				t.Errorf("it has expired after %v, its TTL is %v", waited, ttl)
 			}
-			if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil || !errors.Is(errs[0], leases.ErrNotHeld) {
+			if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil ||
+				!errors.Is(errs[0], leases.ErrNotHeld) {
 				t.Errorf("renew: got %v, %v, want ErrNotHeld", errs, err)
 			}
 			events := recorder.take()
@@ -264,8 +268,10 @@ func TestForgedReclaimsDoNotAffectTheirBatch(t *testing.T) {
 		valid := withProofs([]leases.ReclaimRequest{{Ref: held, TTL: time.Minute}})[0]
 		forged := valid
 		forged.Token += 1000
-		errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch, []leases.ReclaimRequest{forged, valid, forged})
-		if err != nil || !errors.Is(errs[0], leases.ErrInvalid) || errs[1] != nil || !errors.Is(errs[2], leases.ErrInvalid) {
+		errs, err := openSession(t, f.nodes[0]).Reclaim(t.Context(), fallbackEpoch,
+			[]leases.ReclaimRequest{forged, valid, forged})
+		if err != nil || !errors.Is(errs[0], leases.ErrInvalid) || errs[1] != nil ||
+			!errors.Is(errs[2], leases.ErrInvalid) {
 			t.Errorf("got %v, %v, want only the second reclaimed", errs, err)
 		}
 		if st, err := f.nodes[0].Get(t.Context(), "x"); err != nil || st.Token != held.Token {
@@ -308,7 +314,8 @@ func TestGracePeriodBlocksNewGrants(t *testing.T) {
 		if err := s.Release(t.Context(), leases.Ref{Name: "released", Token: old.Token}); err != nil {
 			t.Errorf("release: %v", err)
 		}
-		if transferred, err := s.Transfer(t.Context(), leases.Ref{Name: "released", Token: old.Token}, leases.NewID()); transferred || err != nil {
+		if transferred, err := s.Transfer(t.Context(), leases.Ref{Name: "released", Token: old.Token},
+			leases.NewID()); transferred || err != nil {
 			t.Errorf("transfer: got %v, %v", transferred, err)
 		}
 		if err := s.Withdraw(t.Context(), "released", leases.NewID()); err != nil {
@@ -332,7 +339,8 @@ func TestGracePeriodBlocksNewGrants(t *testing.T) {
 			{Ref: leases.Ref{Name: "too new", Token: tokens.New(fallbackEpoch, 1)}, TTL: time.Minute},
 		}
 		errs, err = s.Reclaim(t.Context(), fallbackEpoch, withProofs(requested))
-		if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrInvalid) || !errors.Is(errs[2], leases.ErrNotHeld) {
+		if err != nil || errs[0] != nil || !errors.Is(errs[1], leases.ErrInvalid) ||
+			!errors.Is(errs[2], leases.ErrNotHeld) {
 			t.Fatalf("reclaim: got %v, %v, want the first reclaimed, the others rejected", errs, err)
 		}
 		errs, err = openSession(t, f.nodes[1]).Reclaim(t.Context(), fallbackEpoch, requested[:1])
@@ -344,10 +352,12 @@ func TestGracePeriodBlocksNewGrants(t *testing.T) {
 			t.Fatal(err)
 		}
 		grace("reclaim of another epoch", errs[0])
-		if a := within(t, opDelay, goAcquire(t.Context(), openSession(t, f.nodes[1]), named("x", 0))); !errors.Is(a.err, leases.ErrHeld) {
+		if a := within(t, opDelay,
+			goAcquire(t.Context(), openSession(t, f.nodes[1]), named("x", 0))); !errors.Is(a.err, leases.ErrHeld) {
 			t.Errorf("acquire a reclaimed lease: got %v, want %v", a.err, leases.ErrHeld)
 		}
-		if st, err := f.nodes[1].Get(t.Context(), "x"); err != nil || st.Token != old.Token || st.Owner.Label != "holder" {
+		if st, err := f.nodes[1].Get(t.Context(), "x"); err != nil || st.Token != old.Token ||
+			st.Owner.Label != "holder" {
 			t.Errorf("get: got %+v, %v, want the reclaimed lease", st, err)
 		}
 		before := f.calls.Load()
@@ -411,7 +421,11 @@ func TestInstallDoesNotUndoReleaseOrWithdrawal(t *testing.T) {
 		s := openSession(t, f.nodes[0])
 		var held []*leases.Lease
 		for i, name := range []string{"released", "withdrawn", "kept"} {
-			held = append(held, &leases.Lease{Name: name, Session: s.id, Attempt: leases.NewID(), Token: tokens.New(fallbackEpoch-1, uint32(i+1)), TTL: time.Minute})
+			held = append(held,
+				&leases.Lease{
+					Name: name, Session: s.id, Attempt: leases.NewID(),
+					Token: tokens.New(fallbackEpoch-1, uint32(i+1)), TTL: time.Minute,
+				})
 		}
 		if err := errors.Join(
 			s.Release(t.Context(), held[0].Ref()),
@@ -422,7 +436,8 @@ func TestInstallDoesNotUndoReleaseOrWithdrawal(t *testing.T) {
 		}
 		f.endGrace()
 		time.Sleep(opDelay)
-		if p, err := f.nodes[0].List(t.Context(), "", "", 10); err != nil || len(p.Leases) != 1 || p.Leases[0].Name != "kept" {
+		if p, err := f.nodes[0].List(t.Context(), "", "", 10); err != nil || len(p.Leases) != 1 ||
+			p.Leases[0].Name != "kept" {
 			t.Errorf("got %+v, %v; want only the kept lease", p.Leases, err)
 		}
 	})
@@ -434,7 +449,8 @@ func TestInstallDoesNotUndoImmediateBreak(t *testing.T) {
 		le, s := f.nodes[0], openSession(t, f.nodes[0])
 		broken := &leases.Lease{Name: "broken", Session: s.id, Token: tokens.New(fallbackEpoch-1, 1), TTL: time.Minute}
 		kept := &leases.Lease{Name: "kept", Session: s.id, Token: tokens.New(fallbackEpoch-1, 2), TTL: time.Minute}
-		if errs, err := s.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: broken.Ref(), TTL: broken.TTL}})); err != nil || errs[0] != nil {
+		if errs, err := s.Reclaim(t.Context(), fallbackEpoch,
+			withProofs([]leases.ReclaimRequest{{Ref: broken.Ref(), TTL: broken.TTL}})); err != nil || errs[0] != nil {
 			t.Fatal(errs, err)
 		}
 		if r, err := le.Break(t.Context(), broken.Ref(), true); err != nil || !r.Ended {
@@ -443,7 +459,8 @@ func TestInstallDoesNotUndoImmediateBreak(t *testing.T) {
 		if _, err := le.Break(t.Context(), kept.Ref(), true); !errors.Is(err, leases.ErrUnavailable) {
 			t.Fatalf("break before a reclaim: got %v, want %v", err, leases.ErrUnavailable)
 		}
-		if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1, []*leases.Lease{broken, kept}); err != nil {
+		if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1,
+			[]*leases.Lease{broken, kept}); err != nil {
 			t.Fatal(err)
 		}
 		f.endGrace()
@@ -464,8 +481,12 @@ func TestWaiterGetsItsInstalledGrant(t *testing.T) {
 			time.Sleep(opDelay)
 			got := goAcquire(t.Context(), s, c)
 			time.Sleep(opDelay)
-			l := &leases.Lease{Name: c.Name, Session: s.id, Attempt: c.Attempt, Owner: c.Owner, Token: tokens.New(fallbackEpoch-1, 1), TTL: c.TTL}
-			if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1, []*leases.Lease{l}); err != nil {
+			l := &leases.Lease{
+				Name: c.Name, Session: s.id, Attempt: c.Attempt, Owner: c.Owner,
+				Token: tokens.New(fallbackEpoch-1, 1), TTL: c.TTL,
+			}
+			if err := fallback.InstallAll(t.Context(), f.config, fallbackEpoch, fallbackEpoch-1,
+				[]*leases.Lease{l}); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(pollDelay)
@@ -497,7 +518,9 @@ func TestTransferInFallback(t *testing.T) {
 				var held leases.Ref
 				if c.grace {
 					held = leases.Ref{Name: "x", Token: tokens.New(fallbackEpoch-1, 7)}
-					if errs, err := holder.Reclaim(t.Context(), fallbackEpoch, withProofs([]leases.ReclaimRequest{{Ref: held, TTL: time.Minute}})); err != nil || errs[0] != nil {
+					if errs, err := holder.Reclaim(t.Context(), fallbackEpoch,
+						withProofs([]leases.ReclaimRequest{{Ref: held, TTL: time.Minute}})); err != nil ||
+						errs[0] != nil {
 						t.Fatal(errs, err)
 					}
 				} else {
@@ -508,12 +531,14 @@ func TestTransferInFallback(t *testing.T) {
 				s := openSession(t, f.nodes[c.successor])
 				successor := goAcquire(t.Context(), s, req)
 				time.Sleep(opDelay)
-				if transferred, err := holder.Transfer(t.Context(), held, leases.WaiterID(s.id, req.Attempt)); transferred != c.transferred || err != nil {
+				if transferred, err := holder.Transfer(t.Context(), held,
+					leases.WaiterID(s.id, req.Attempt)); transferred != c.transferred || err != nil {
 					t.Errorf("got %v, %v, want transferred %v", transferred, err, c.transferred)
 				}
 				switch {
 				case c.transferred:
-					if a := within(t, opDelay, successor); a.err != nil || a.grant.Token <= held.Token || !a.grant.Waited {
+					if a := within(t, opDelay, successor); a.err != nil || a.grant.Token <= held.Token ||
+						!a.grant.Waited {
 						t.Errorf("the successor: got %+v, %v", a.grant, a.err)
 					}
 				case c.grace:
@@ -550,7 +575,8 @@ func TestBreakReachesHolderOnAnotherNode(t *testing.T) {
 		if events := recorder.take(); len(events) != 1 || events[0] != (leases.Breaking{Ref: held}) {
 			t.Errorf("the holder received %v, want ReasonBroken", events)
 		}
-		if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil || endReason(errs[0]) != leases.ReasonBroken {
+		if errs, err := holder.Renew(t.Context(), []leases.Ref{held}); err != nil ||
+			endReason(errs[0]) != leases.ReasonBroken {
 			t.Errorf("renew: got %v, %v, want ReasonBroken", errs, err)
 		}
 		got := goAcquire(t.Context(), openSession(t, f.nodes[1]), newRequest(leases.Forever))
@@ -575,10 +601,12 @@ func TestFallbackReadsAreLinearizable(t *testing.T) {
 		}
 		c := newRequest(0)
 		held := mustAcquire(t, s, c)
-		if st, err := other.Get(t.Context(), "x"); err != nil || st.Token != held.Token || st.MaxRemaining != leases.AddDrift(time.Minute) {
+		if st, err := other.Get(t.Context(), "x"); err != nil || st.Token != held.Token ||
+			st.MaxRemaining != leases.AddDrift(time.Minute) {
 			t.Errorf("get: got %+v, %v", st, err)
 		}
-		if a := within(t, opDelay, goAcquire(t.Context(), openSession(t, other), newRequest(0))); !errors.Is(a.err, leases.ErrHeld) {
+		if a := within(t, opDelay, goAcquire(t.Context(), openSession(t, other), newRequest(0))); !errors.Is(a.err,
+			leases.ErrHeld) {
 			t.Errorf("acquire: got %v, want %v", a.err, leases.ErrHeld)
 		}
 		again, err := other.open(s.id, leases.Info{}, func(leases.Event) {})
@@ -613,7 +641,8 @@ func TestFallbackReadsAreLinearizable(t *testing.T) {
 			for _, l := range p.Leases {
 				names = append(names, l.Name)
 			}
-			if err != nil || !slices.Equal(names, c.want) || p.Next != c.next || p.At != (leases.Position{Epoch: fallbackEpoch}) {
+			if err != nil || !slices.Equal(names, c.want) || p.Next != c.next ||
+				p.At != (leases.Position{Epoch: fallbackEpoch}) {
 				t.Errorf("list %+v: got %v, next %q, at %v, %v", c, names, p.Next, p.At, err)
 			}
 		}
@@ -684,7 +713,8 @@ func TestSealedShardsStopService(t *testing.T) {
 		if _, err := fallback.SealAll(t.Context(), f.config, fallbackEpoch+1, fallbackEpoch-1, nil); err != nil {
 			t.Fatal(err)
 		}
-		if errs, err := s.Renew(t.Context(), []leases.Ref{held}); err != nil || !errors.Is(errs[0], leases.ErrUnavailable) {
+		if errs, err := s.Renew(t.Context(), []leases.Ref{held}); err != nil ||
+			!errors.Is(errs[0], leases.ErrUnavailable) {
 			t.Errorf("renew: got %v, %v, want %v", errs, err, leases.ErrUnavailable)
 		}
 		if err := s.Release(t.Context(), held); !errors.Is(err, leases.ErrUnavailable) {
@@ -697,7 +727,8 @@ func TestSealedShardsStopService(t *testing.T) {
 		if a := received(t, waits); !errors.Is(a.err, leases.ErrUnavailable) {
 			t.Errorf("waiter: got %v, want %v", a.err, leases.ErrUnavailable)
 		}
-		if _, err := f.nodes[0].open(leases.NewID(), leases.Info{}, func(leases.Event) {}); !errors.Is(err, leases.ErrUnavailable) {
+		if _, err := f.nodes[0].open(leases.NewID(), leases.Info{}, func(leases.Event) {}); !errors.Is(err,
+			leases.ErrUnavailable) {
 			t.Errorf("open: got %v, want %v", err, leases.ErrUnavailable)
 		}
 		checkIdle(t, f.nodes[0])
@@ -761,7 +792,8 @@ func TestFallbackRenewalReportsTimeout(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Microsecond) // while ops are being batched
 		defer cancel()
 		errs, err := f.nodes[0].replicator.renew(ctx, leases.ID{1}, []leases.Ref{held})
-		if err != nil || !errors.Is(errs[0], leases.ErrUnknownOutcome) || !errors.Is(errs[0], context.DeadlineExceeded) {
+		if err != nil || !errors.Is(errs[0], leases.ErrUnknownOutcome) ||
+			!errors.Is(errs[0], context.DeadlineExceeded) {
 			t.Errorf("got %v, %v, want an unknown outcome caused by the deadline", errs, err)
 		}
 	})

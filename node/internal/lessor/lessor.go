@@ -163,7 +163,8 @@ func (le *Lessor) ended(l *leases.Lease, e leases.EndRecord) {
 	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
 		le.notifyHolder(l, leases.Ended{Ref: l.Ref(), Err: e.Err()})
 		if leases.IsDomain(l.Name) {
-			le.cfg.Log.Warn("domain ended without a handover and is free again", "domain", l.Name, "delegate", l.Owner.Label, "reason", e.Reason)
+			le.cfg.Log.Warn("domain ended without a handover and is free again", "domain", l.Name,
+				"delegate", l.Owner.Label, "reason", e.Reason)
 		}
 	}
 	le.advance(l.Name)
@@ -182,7 +183,10 @@ func (le *Lessor) notifyHolder(l *leases.Lease, e leases.Event) {
 // checkDomain rejects a name that another lessor serves, so that it is not reported as free.
 func (le *Lessor) checkDomain(name string) error {
 	if domain := leases.DomainOf(name); domain != le.domain {
-		return &leases.InvalidError{Field: "name", Value: name, Want: fmt.Sprintf("a name in the session's domain %q: open a session for domain %q", le.domain, domain)}
+		return &leases.InvalidError{
+			Field: "name", Value: name,
+			Want: fmt.Sprintf("a name in the session's domain %q: open a session for domain %q", le.domain, domain),
+		}
 	}
 	return nil
 }
@@ -208,7 +212,9 @@ func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Re
 
 // reclaim passes on only the requests with a valid proof, because the replicator may have no record
 // to check them against (S80).
-func (le *Lessor) reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
+func (le *Lessor) reclaim(
+	ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest,
+) ([]error, error) {
 	results := make([]error, len(held))
 	var proven []leases.ReclaimRequest
 	for i, c := range held {

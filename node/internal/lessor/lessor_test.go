@@ -139,7 +139,9 @@ func startLessorWith(t *testing.T, change func(*Config, *RaftConfig)) (*Lessor, 
 	t.Helper()
 	f := fsm.New(rules.Set{}, func(err error) { t.Errorf("the state machine has stopped: %v", err) })
 	log := &fakeLog{fsm: f, entries: make(chan *logEntry, 100)}
-	bootstrap := fsm.Entry{Term: 1, Ops: []table.Op{{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1}}}
+	bootstrap := fsm.Entry{
+		Term: 1, Ops: []table.Op{{Kind: table.KindBootstrap, Epoch: 1, Cluster: leases.NewID(), InitialVoters: 1}},
+	}
 	f.Apply(&raft.Log{Term: 1, Data: bootstrap.Encode()})
 	c := testConfig(clock.NewRuntime())
 	c.Term = 1
@@ -267,7 +269,9 @@ func proposeDirectly(le *Lessor, s *session, c leases.AcquireRequest) {
 
 // overtaken proposes an acquire of x that will lose to an earlier acquire in the same entry. It
 // returns that entry uncommitted.
-func overtaken(ctx context.Context, t *testing.T, le *Lessor, log *fakeLog, waiter *session, c leases.AcquireRequest) (got <-chan acquireResult, holder *session, entry *logEntry) {
+func overtaken(
+	ctx context.Context, t *testing.T, le *Lessor, log *fakeLog, waiter *session, c leases.AcquireRequest,
+) (got <-chan acquireResult, holder *session, entry *logEntry) {
 	t.Helper()
 	holder = openSession(t, le)
 	first := newRequest(0)
@@ -398,7 +402,8 @@ func tableAt(epoch, counter uint32) io.ReadCloser {
 	b := table.AppendHeader(nil, 'T', table.SnapshotVersion, leases.FirstRelease)
 	cluster := leases.NewID()
 	b = append(b, cluster[:]...)
-	for _, n := range []uint32{1, epoch, counter, 1, 0, 0, 0, 0, 0} { // initial voters, epoch, counter, revision, shard count and size, leases, end records, staged leases
+	// initial voters, epoch, counter, revision, shard count and size, leases, end records, staged leases
+	for _, n := range []uint32{1, epoch, counter, 1, 0, 0, 0, 0, 0} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
 	b = binary.BigEndian.AppendUint32(b, crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)))
@@ -444,7 +449,8 @@ func TestWithdrawnAcquireIsNotReproposed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		le, log, _ := startLessor(t)
 		s, c := openSession(t, le), newRequest(0)
-		if err := raftOf(le).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2}, func(table.Result, error) {}); err != nil {
+		if err := raftOf(le).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2},
+			func(table.Result, error) {}); err != nil {
 			t.Fatal(err)
 		}
 		bump := log.next()
@@ -511,7 +517,8 @@ func TestRenewalBeforeDeadlineIsTracked(t *testing.T) {
 		entry.apply()
 		held := []leases.Ref{le.find("x").Ref()}
 		errs, err := s.Renew(t.Context(), held)
-		if err != nil || !errors.Is(errs[0], leases.ErrUnavailable) || !strings.Contains(errs[0].Error(), "still being granted") {
+		if err != nil || !errors.Is(errs[0], leases.ErrUnavailable) ||
+			!strings.Contains(errs[0].Error(), "still being granted") {
 			t.Errorf("got %v, %v, want ErrUnavailable for a grant in progress", errs, err)
 		}
 		entry.close()

@@ -30,7 +30,8 @@ func NewMetrics(set *metrics.Set) *Metrics {
 	for reason := leases.ReasonReleased; reason <= leases.ReasonTransferred; reason++ {
 		m.ended[reason] = ended.WithLabelValues(reason.String())
 	}
-	m.failures = set.CounterVec("acquire_failures_total", "reason", "Acquire requests that failed or had an unknown outcome, by reason.", "exhausted")
+	m.failures = set.CounterVec("acquire_failures_total",
+		"reason", "Acquire requests that failed or had an unknown outcome, by reason.", "exhausted")
 	m.renewals = set.CounterVec("renewals_total", "outcome", "Lease renewals, by outcome.", "renewed")
 	m.reclaims = set.CounterVec("reclaims_total", "outcome", "Lease reclaims after a takeover, by outcome.")
 	m.stale = set.Counter("stale_ops_total", "Ops rejected because the epoch changed.")

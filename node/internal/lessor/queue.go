@@ -217,14 +217,21 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 	case l == nil && grace != nil && c.Wait == 0:
 		return grace
 	case first && le.inflight >= le.cfg.Limits.Inflight:
-		return &leases.ExhaustedError{Resource: "in-flight acquires", Limit: uint64(le.cfg.Limits.Inflight), Flag: "--max-inflight-acquires"}
+		return &leases.ExhaustedError{
+			Resource: "in-flight acquires", Limit: uint64(le.cfg.Limits.Inflight), Flag: "--max-inflight-acquires",
+		}
 	case first:
 		le.submit(q, c)
 		return nil
 	case len(q.waiting) >= le.cfg.Limits.WaitersPerName:
-		return &leases.ExhaustedError{Resource: "waiters for one name", Limit: uint64(le.cfg.Limits.WaitersPerName), Flag: "--max-waiters-per-name"}
+		return &leases.ExhaustedError{
+			Resource: "waiters for one name", Limit: uint64(le.cfg.Limits.WaitersPerName),
+			Flag: "--max-waiters-per-name",
+		}
 	case le.waiters >= le.cfg.Limits.Waiters:
-		return &leases.ExhaustedError{Resource: "total waiters", Limit: uint64(le.cfg.Limits.Waiters), Flag: "--max-waiters"}
+		return &leases.ExhaustedError{
+			Resource: "total waiters", Limit: uint64(le.cfg.Limits.Waiters), Flag: "--max-waiters",
+		}
 	}
 	le.insert(q, c)
 	return nil
@@ -233,7 +240,9 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 // insert queues a request in arrival order, so a requeued request regains its position. The caller
 // must hold mu.
 func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
-	i, _ := slices.BinarySearchFunc(q.waiting, c.seq, func(other *pendingAcquire, seq uint64) int { return cmp.Compare(other.seq, seq) })
+	i, _ := slices.BinarySearchFunc(q.waiting, c.seq, func(other *pendingAcquire, seq uint64) int {
+		return cmp.Compare(other.seq, seq)
+	})
 	if !le.cfg.Rules.On(rules.FIFO) {
 		i = 0
 	}
@@ -384,7 +393,8 @@ func (le *Lessor) advanceEarly(session leases.ID, h leases.Ref) {
 
 // maySubmit reports whether q has a waiter that can be proposed. The caller must hold mu.
 func (le *Lessor) maySubmit(q *waitQueue) bool {
-	return q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil && le.graceError() == nil
+	return q.proposed == nil && !q.backingOff && len(q.waiting) > 0 && le.checkServing() == nil &&
+		le.graceError() == nil
 }
 
 // submit proposes the request at the head of q. The caller must hold mu.
@@ -424,8 +434,11 @@ func (le *Lessor) acquireError(name string, r table.Result, err error) error {
 		return &leases.ExhaustedError{Resource: "fencing tokens of this epoch", Limit: 1 << 32}
 	case r.Outcome == table.ShardFull:
 		s, _ := le.replicator.shards()
-		full := &leases.ExhaustedError{Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes)}
-		return errs.Advise(full, "release leases or shorten their attributes, because --shard-bytes is fixed at bootstrap")
+		full := &leases.ExhaustedError{
+			Resource: fmt.Sprintf("bytes of leases in arbiter shard %d", s.Of(name)), Limit: uint64(s.Bytes),
+		}
+		return errs.Advise(full,
+			"release leases or shorten their attributes, because --shard-bytes is fixed at bootstrap")
 	default:
 		return &leases.UnavailableError{Reason: "unexpected lease table outcome: " + r.Outcome.String()}
 	}
@@ -489,5 +502,7 @@ func (le *Lessor) grant(c *pendingAcquire, r table.Result) leases.Grant {
 		le.cfg.Metrics.grants.Inc()
 	}
 	waited := c.waited || le.replicator.unconfirmed(r.Lease)
-	return leases.Grant{Token: r.Lease.Token, Proof: le.signer.Sign(r.Lease.Ref()), AcquiredAt: r.Lease.AcquiredAt, Waited: waited}
+	return leases.Grant{
+		Token: r.Lease.Token, Proof: le.signer.Sign(r.Lease.Ref()), AcquiredAt: r.Lease.AcquiredAt, Waited: waited,
+	}
 }

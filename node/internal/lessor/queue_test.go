@@ -214,7 +214,8 @@ func TestLongQueueIsGrantedInFIFOOrder(t *testing.T) {
 			log.next().commit()
 			entry := log.next()
 			if ops := entry.ops(); len(ops) != 1 || ops[0].Attempt != w.request.Attempt {
-				t.Fatalf("release %d: proposed %d acquires, the first under attempt %v, want that of waiter %d", i, len(ops), ops[0].Attempt, i)
+				t.Fatalf("release %d: proposed %d acquires, the first under attempt %v, want that of waiter %d",
+					i, len(ops), ops[0].Attempt, i)
 			}
 			entry.commit()
 			a := received(t, w.got)
@@ -324,7 +325,8 @@ func (c *workload) pick() *member {
 func (c *workload) join(m *member) {
 	ctx, leave := context.WithCancel(context.Background())
 	m.cancel, m.result = leave, nil
-	if got := make(chan acquireResult, 1); c.rand.IntN(2) == 0 && m.session.StartAcquire(m.request, func(g leases.Grant, err error) { got <- acquireResult{g, err} }) {
+	if got := make(chan acquireResult, 1); c.rand.IntN(2) == 0 &&
+		m.session.StartAcquire(m.request, func(g leases.Grant, err error) { got <- acquireResult{g, err} }) {
 		m.got = got // only closing the session cancels it
 		return
 	}

@@ -31,7 +31,9 @@ type quorumCheck struct {
 	done  chan struct{}
 }
 
-func newQuorumChecker(c clock.Clock, set rules.Set, timeout time.Duration, check func(context.Context) error) *quorumChecker {
+func newQuorumChecker(
+	c clock.Clock, set rules.Set, timeout time.Duration, check func(context.Context) error,
+) *quorumChecker {
 	return &quorumChecker{clock: c, rules: set, timeout: timeout, check: check, wake: make(chan struct{}, 1)}
 }
 

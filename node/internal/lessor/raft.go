@@ -78,9 +78,13 @@ func (r *raftReplicator) run(ctx context.Context, running *sync.WaitGroup) {
 
 func (r *raftReplicator) stoppedError() error {
 	if r.lessor.authority != nil {
-		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving in term %d", r.lessor.cfg.Node, r.lessor.cfg.Term)}
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("%s is no longer serving in term %d", r.lessor.cfg.Node, r.lessor.cfg.Term),
+		}
 	}
-	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer the leader of term %d", r.lessor.cfg.Node, r.lessor.cfg.Term)}
+	return &leases.UnavailableError{
+		Reason: fmt.Sprintf("%s is no longer the leader of term %d", r.lessor.cfg.Node, r.lessor.cfg.Term),
+	}
 }
 
 func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {

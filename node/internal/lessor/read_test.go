@@ -25,27 +25,35 @@ func TestGet(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !s.Held || s.Token != q.grant.Token || s.TTL != time.Minute || s.MaxRemaining != leases.AddDrift(time.Minute)-10*time.Second || s.Waiters != 2 || s.Broken || !s.AcquiredAt.Equal(q.grant.AcquiredAt) {
+		if !s.Held || s.Token != q.grant.Token || s.TTL != time.Minute ||
+			s.MaxRemaining != leases.AddDrift(time.Minute)-10*time.Second || s.Waiters != 2 || s.Broken ||
+			!s.AcquiredAt.Equal(q.grant.AcquiredAt) {
 			t.Errorf("a held name: got %+v", s)
 		}
-		if p, err := q.lessor.List(t.Context(), "x", "", 1); err != nil || len(p.Leases) != 1 || p.Leases[0].Waiters != 2 {
+		if p, err := q.lessor.List(t.Context(), "x", "", 1); err != nil || len(p.Leases) != 1 ||
+			p.Leases[0].Waiters != 2 {
 			t.Errorf("the same name in a list: got %+v, %v, want 2 waiters", p, err)
 		}
 		release(q.holder, q.grant.Token)
 		q.log.next().commit()
 		entry := q.log.next()
-		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || s.Held || s.Waiters != 1 || s.Last.Token != q.grant.Token || s.Last.Reason != leases.ReasonReleased {
+		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || s.Held || s.Waiters != 1 ||
+			s.Last.Token != q.grant.Token || s.Last.Reason != leases.ReasonReleased {
 			t.Errorf("a name that was released: got %+v, %v", s, err)
 		}
 		entry.apply()
 		// The grant is in the table, but its deadline is not tracked yet.
-		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Held || s.MaxRemaining != leases.AddDrift(time.Minute) {
-			t.Errorf("a name that is just being granted: got %+v, %v, want at most %v", s, err, leases.AddDrift(time.Minute))
+		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Held ||
+			s.MaxRemaining != leases.AddDrift(time.Minute) {
+			t.Errorf("a name that is just being granted: got %+v, %v, want at most %v",
+				s, err, leases.AddDrift(time.Minute))
 		}
 		entry.close()
 		synctest.Wait()
-		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Held || s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) {
-			t.Errorf("a name granted from the queue: got %+v, %v, want at most %v", s, err, leases.AddDrift(leases.FirstDeadline))
+		if s, err := q.lessor.Get(t.Context(), "x"); err != nil || !s.Held ||
+			s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) {
+			t.Errorf("a name granted from the queue: got %+v, %v, want at most %v",
+				s, err, leases.AddDrift(leases.FirstDeadline))
 		}
 	})
 }
@@ -86,7 +94,8 @@ func TestList(t *testing.T) {
 			}
 			var got []string
 			for _, l := range p.Leases {
-				if got = append(got, l.Name); !l.Held || l.MaxRemaining != leases.AddDrift(time.Minute) || l.TTL != time.Minute || l.Token == 0 {
+				if got = append(got, l.Name); !l.Held || l.MaxRemaining != leases.AddDrift(time.Minute) ||
+					l.TTL != time.Minute || l.Token == 0 {
 					t.Errorf("got %+v", l)
 				}
 			}
@@ -116,7 +125,9 @@ func TestQueue(t *testing.T) {
 			c.Owner = leases.Owner{Label: fmt.Sprint("worker ", i), PID: uint32(i)}
 			q.addWaiter(c)
 			time.Sleep(10 * time.Second)
-			want = append(want, leases.Waiter{Position: i + 1, ID: q.waiterID(i), Owner: c.Owner, Waiting: time.Duration(3-i) * 10 * time.Second})
+			want = append(want, leases.Waiter{
+				Position: i + 1, ID: q.waiterID(i), Owner: c.Owner, Waiting: time.Duration(3-i) * 10 * time.Second,
+			})
 		}
 		goAcquire(t.Context(), q.waiter[1], q.requests[1]) // a retry keeps its position and waiting time
 		got, err := q.lessor.Queue(t.Context(), "x")

@@ -105,7 +105,9 @@ func (r *ownedTable) endRecord(h leases.Ref) (e leases.EndRecord) {
 
 // reclaim renews. There is nothing to reclaim, but a holder may have started to reclaim just before
 // the failback.
-func (r *ownedTable) reclaim(ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest) ([]error, error) {
+func (r *ownedTable) reclaim(
+	ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest,
+) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
 		refs[i] = c.Ref

@@ -10,11 +10,15 @@ import (
 func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
 	switch {
 	case p.TTL != retry.TTL:
-		return &leases.InvalidError{Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String()}
+		return &leases.InvalidError{
+			Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String(),
+		}
 	case string(p.Attributes) != string(retry.Attributes):
 		return &leases.InvalidError{Field: "attributes", Value: "changed", Want: "the attempt's original value"}
 	case p.Owner != retry.Owner:
-		return &leases.InvalidError{Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String()}
+		return &leases.InvalidError{
+			Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String(),
+		}
 	}
 	return nil
 }
@@ -35,7 +39,9 @@ func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
 	case l == nil || l.Token != found.Token: // a later grant may not be safe to acknowledge (A1)
 		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
 	default:
-		granted := &pendingAcquire{AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes}}
+		granted := &pendingAcquire{
+			AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes},
+		}
 		if err := granted.mismatch(c); err != nil {
 			c.reply(leases.Grant{}, err)
 			return

@@ -258,9 +258,14 @@ func (le *Lessor) validate(c leases.AcquireRequest) error {
 	switch limit := le.cfg.Limits.TTL; {
 	case limit == 0 || c.TTL <= limit:
 	case le.domain != "":
-		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: fmt.Sprintf("at most %v in domain %s (the members' --max-delegated-ttl)", limit, le.domain)}
+		return &leases.InvalidError{
+			Field: "ttl", Value: c.TTL.String(),
+			Want: fmt.Sprintf("at most %v in domain %s (the members' --max-delegated-ttl)", limit, le.domain),
+		}
 	default:
-		return &leases.InvalidError{Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)"}
+		return &leases.InvalidError{
+			Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)",
+		}
 	}
 	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {
 		return &leases.CeilingError{TTL: c.TTL, Ceiling: r.epoch.Ceiling, Fallback: true}

@@ -309,7 +309,12 @@ func TestAsyncAcquireTimesOut(t *testing.T) {
 	}{
 		{"taken", func(*session, *session, leases.Grant, *fakeLog) {}, leases.ErrHeld},
 		{"closed", func(s, _ *session, _ leases.Grant, _ *fakeLog) { s.Close() }, leases.ErrUnknownOutcome},
-		{"granted", func(_, holder *session, g leases.Grant, log *fakeLog) { release(holder, g.Token); log.commitAll() }, nil},
+		{
+			"granted", func(_, holder *session, g leases.Grant, log *fakeLog) {
+				release(holder, g.Token)
+				log.commitAll()
+			}, nil,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {

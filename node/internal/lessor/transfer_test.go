@@ -66,7 +66,8 @@ func (q *queueFixture) addWaiter(c leases.AcquireRequest) {
 	s, h := openWithEvents(q.t, q.lessor)
 	ctx, leave := context.WithCancel(context.Background())
 	q.t.Cleanup(leave)
-	q.requests, q.waiter, q.events, q.cancel = append(q.requests, c), append(q.waiter, s), append(q.events, h), append(q.cancel, leave)
+	q.requests, q.waiter, q.events, q.cancel = append(q.requests, c), append(q.waiter, s), append(q.events,
+		h), append(q.cancel, leave)
 	q.got = append(q.got, goAcquire(ctx, s, c))
 }
 
@@ -195,13 +196,17 @@ func TestTransferSkipsQueue(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if s.Token != token || s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) || s.Last.Reason != leases.ReasonTransferred || s.Last.Token != q.grant.Token || s.Last.Next != token {
-			t.Errorf("got %+v, want token %v, for %v, after one that was transferred", s, token, leases.AddDrift(leases.FirstDeadline))
+		if s.Token != token || s.MaxRemaining != leases.AddDrift(leases.FirstDeadline) ||
+			s.Last.Reason != leases.ReasonTransferred || s.Last.Token != q.grant.Token || s.Last.Next != token {
+			t.Errorf("got %+v, want token %v, for %v, after one that was transferred",
+				s, token, leases.AddDrift(leases.FirstDeadline))
 		}
-		if errs, err := q.holder.Renew(t.Context(), []leases.Ref{{Name: "x", Token: q.grant.Token}}); err != nil || endReason(errs[0]) != leases.ReasonTransferred {
+		if errs, err := q.holder.Renew(t.Context(), []leases.Ref{{Name: "x", Token: q.grant.Token}}); err != nil ||
+			endReason(errs[0]) != leases.ReasonTransferred {
 			t.Errorf("a renewal by the holder: got %v, %v, want ReasonTransferred", errs, err)
 		}
-		if errs, err := q.waiter[1].Renew(t.Context(), []leases.Ref{{Name: "x", Token: token}}); err != nil || errs[0] != nil {
+		if errs, err := q.waiter[1].Renew(t.Context(), []leases.Ref{{Name: "x", Token: token}}); err != nil ||
+			errs[0] != nil {
 			t.Errorf("the successor's confirmation: got %v, %v", errs, err)
 		}
 		release(q.waiter[1], token)
@@ -263,8 +268,16 @@ func TestOnlyHolderCanTransfer(t *testing.T) {
 		from func(q *queueFixture) (*session, tokens.Token)
 		want leases.EndReason
 	}{
-		{"another session", func(q *queueFixture) (*session, tokens.Token) { return q.waiter[1], q.grant.Token }, leases.ReasonUnknown},
-		{"another token", func(q *queueFixture) (*session, tokens.Token) { return q.holder, q.grant.Token + 7 }, leases.ReasonUnknown},
+		{
+			"another session", func(q *queueFixture) (*session, tokens.Token) {
+				return q.waiter[1], q.grant.Token
+			}, leases.ReasonUnknown,
+		},
+		{
+			"another token", func(q *queueFixture) (*session, tokens.Token) {
+				return q.holder, q.grant.Token + 7
+			}, leases.ReasonUnknown,
+		},
 		{"a delayed duplicate", func(q *queueFixture) (*session, tokens.Token) {
 			old := q.grant.Token
 			release(q.holder, old)
@@ -360,7 +373,9 @@ func TestSuccessorChangesDuringTransfer(t *testing.T) {
 			outcome{successor: leases.ErrUnavailable},
 		},
 		{
-			"is withdrawn", func(q *queueFixture) { go q.waiter[1].Withdraw(context.Background(), "x", q.requests[1].Attempt) },
+			"is withdrawn", func(q *queueFixture) {
+				go q.waiter[1].Withdraw(context.Background(), "x", q.requests[1].Attempt)
+			},
 			outcome{},
 			outcome{successor: leases.ErrNotHeld}, // its Withdraw comes after the grant
 		},
@@ -478,7 +493,11 @@ func TestTransferRacesWithExpiryAndBreak(t *testing.T) {
 		{"marked after", transfers, brk(false), true},
 		{"broken before", brk(true), transfers, false},
 		{"broken after", transfers, brk(true), true},
-		{"released before", func(q *queueFixture) { go q.holder.Release(context.Background(), q.held()) }, transfers, false},
+		{
+			"released before", func(q *queueFixture) {
+				go q.holder.Release(context.Background(), q.held())
+			}, transfers, false,
+		},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -516,7 +535,8 @@ func TestTermEndsDuringATransfer(t *testing.T) {
 		q.checkTransfer(got, false, leases.ErrUnknownOutcome)
 		q.checkRejected(1, leases.ErrUnknownOutcome)
 		q.checkRejected(0, leases.ErrUnavailable)
-		if g := received(t, goTransfer(q.holder, q.grant.Token, q.waiterID(1))); !errors.Is(g.err, leases.ErrUnavailable) && !errors.Is(g.err, leases.ErrUnknownOutcome) {
+		if g := received(t, goTransfer(q.holder, q.grant.Token, q.waiterID(1))); !errors.Is(g.err,
+			leases.ErrUnavailable) && !errors.Is(g.err, leases.ErrUnknownOutcome) {
 			t.Errorf("after the end: got %v, want an indeterminate error", g.err)
 		}
 		w.commit()
@@ -531,7 +551,8 @@ func TestTransferDuringEpochBump(t *testing.T) {
 		t.Run(fmt.Sprintf("withdrawn %v", withdrawn), func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				q := newQueueFixture(t, 2)
-				if err := raftOf(q.lessor).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2}, func(table.Result, error) {}); err != nil {
+				if err := raftOf(q.lessor).proposer.Propose(table.Op{Kind: table.KindBump, Epoch: 2},
+					func(table.Result, error) {}); err != nil {
 					t.Fatal(err)
 				}
 				bump := q.log.next()

@@ -26,7 +26,9 @@ func (s *Set) CounterVec(name, label, help string, initial ...string) *prometheu
 
 // Histogram adds a histogram.
 func (s *Set) Histogram(name, help string, buckets []float64) prometheus.Histogram {
-	return add(s, prometheus.NewHistogram(prometheus.HistogramOpts{Namespace: "coordd", Name: name, Help: help, Buckets: buckets}))
+	return add(s, prometheus.NewHistogram(prometheus.HistogramOpts{
+		Namespace: "coordd", Name: name, Help: help, Buckets: buckets,
+	}))
 }
 
 func add[C prometheus.Collector](s *Set, c C) C {

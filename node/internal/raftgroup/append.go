@@ -74,7 +74,8 @@ func readUvarints(r *binenc.Reader, values ...*uint64) {
 // writeRequest omits Leader, which Addr replaces, and AppendedAt, which is only for metrics.
 func (c *appendConn) writeRequest(req *raft.AppendEntriesRequest) error {
 	return c.writeFrame(func(b []byte) []byte {
-		b = appendUvarints(b, uint64(req.ProtocolVersion), req.Term, req.PrevLogEntry, req.PrevLogTerm, req.LeaderCommitIndex)
+		b = appendUvarints(b, uint64(req.ProtocolVersion), req.Term, req.PrevLogEntry, req.PrevLogTerm,
+			req.LeaderCommitIndex)
 		b = binenc.AppendBytes(binenc.AppendBytes(b, req.ID), req.Addr)
 		for _, e := range req.Entries {
 			b = appendUvarints(append(b, byte(e.Type)), e.Index, e.Term)

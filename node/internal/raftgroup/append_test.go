@@ -40,7 +40,9 @@ func sampleRequest() *raft.AppendEntriesRequest {
 }
 
 func TestAppendEntriesRoundTrip(t *testing.T) {
-	for v, fields := range map[any]int{&raft.AppendEntriesRequest{}: 7, &raft.AppendEntriesResponse{}: 5, &raft.RPCHeader{}: 3, &raft.Log{}: 6} {
+	for v, fields := range map[any]int{
+		&raft.AppendEntriesRequest{}: 7, &raft.AppendEntriesResponse{}: 5, &raft.RPCHeader{}: 3, &raft.Log{}: 6,
+	} {
 		if n := reflect.TypeOf(v).Elem().NumField(); n != fields {
 			t.Errorf("%T has %d fields instead of %d: update the encoding", v, n, fields)
 		}
@@ -50,7 +52,9 @@ func TestAppendEntriesRoundTrip(t *testing.T) {
 	if got, err := c.readRequest(); err != nil || !reflect.DeepEqual(got, sampleRequest()) {
 		t.Errorf("got %+v, %v, want %+v", got, err, sampleRequest())
 	}
-	for _, want := range []raft.AppendEntriesResponse{{Term: 1, LastLog: 2, Success: true}, {Term: 3, NoRetryBackoff: true}} {
+	for _, want := range []raft.AppendEntriesResponse{
+		{Term: 1, LastLog: 2, Success: true}, {Term: 3, NoRetryBackoff: true},
+	} {
 		must(t, c.writeResponse(raft.RPCResponse{Response: &want}))
 		var got raft.AppendEntriesResponse
 		if err := c.readResponse(&got); err != nil || !reflect.DeepEqual(got, want) {
@@ -58,7 +62,8 @@ func TestAppendEntriesRoundTrip(t *testing.T) {
 		}
 	}
 	must(t, c.writeResponse(raft.RPCResponse{Error: errors.New("disk full")}))
-	if err := c.readResponse(new(raft.AppendEntriesResponse)); err == nil || !strings.Contains(err.Error(), "disk full") {
+	if err := c.readResponse(new(raft.AppendEntriesResponse)); err == nil ||
+		!strings.Contains(err.Error(), "disk full") {
 		t.Errorf("got %v, want the peer's error", err)
 	}
 }
@@ -96,7 +101,9 @@ func TestInvalidEntriesAreNotStored(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				b, _ := startServer(t, "b", boltstore.Memory(), nil)
 				c, _ := startServer(t, "c", boltstore.Memory(), b)
-				req := &raft.AppendEntriesRequest{RPCHeader: sampleRequest().RPCHeader, Term: 1, Entries: []*raft.Log{e}, LeaderCommitIndex: e.Index}
+				req := &raft.AppendEntriesRequest{
+					RPCHeader: sampleRequest().RPCHeader, Term: 1, Entries: []*raft.Log{e}, LeaderCommitIndex: e.Index,
+				}
 				for _, tr := range []raft.Transport{c.transport, c.transport.NetworkTransport} {
 					err := tr.AppendEntries("b", "b", req, new(raft.AppendEntriesResponse))
 					if err == nil || !strings.Contains(err.Error(), errMalformed.Error()) || b.Raft.LastIndex() != 0 {

@@ -32,7 +32,8 @@ func TestLogIsLimitedByBytes(t *testing.T) {
 				first, err := g.cfg.Storage.Logs.FirstIndex()
 				must(t, err)
 				kept := int(g.Raft.LastIndex() - first + 1)
-				if least, most := min(i, retainedSegments*perSegment), (retainedSegments+1)*perSegment+3; kept < least || kept > most {
+				if least, most := min(i, retainedSegments*perSegment),
+					(retainedSegments+1)*perSegment+3; kept < least || kept > most {
 					t.Fatalf("%s keeps %d of %d entries, want %d to %d", g.cfg.ServerID, kept, i+1, least, most)
 				}
 			}
@@ -60,7 +61,9 @@ type hungSnapshots struct {
 	resume  chan struct{}
 }
 
-func (s *hungSnapshots) Create(raft.SnapshotVersion, uint64, uint64, raft.Configuration, uint64, raft.Transport) (raft.SnapshotSink, error) {
+func (s *hungSnapshots) Create(
+	raft.SnapshotVersion, uint64, uint64, raft.Configuration, uint64, raft.Transport,
+) (raft.SnapshotSink, error) {
 	s.writing.Store(true)
 	<-s.resume
 	return nil, errors.New("the disk failed")

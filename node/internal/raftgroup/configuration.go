@@ -106,7 +106,8 @@ func (c *configurations) add(entry *raft.Log) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if entry.Index > c.snapshot.Index {
-		c.logged = append(c.logged, Configuration{Servers: raft.DecodeConfiguration(entry.Data).Servers, Index: entry.Index})
+		c.logged = append(c.logged,
+			Configuration{Servers: raft.DecodeConfiguration(entry.Data).Servers, Index: entry.Index})
 	}
 }
 
@@ -173,7 +174,9 @@ type trackedSnapshots struct {
 	segments *segmenter
 }
 
-func (s trackedSnapshots) Create(v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (s trackedSnapshots) Create(
+	v raft.SnapshotVersion, index, term uint64, config raft.Configuration, configIndex uint64, t raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink, err := s.SnapshotStore.Create(v, index, term, config, configIndex, t)
 	if err != nil {
 		return nil, err

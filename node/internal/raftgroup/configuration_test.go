@@ -32,7 +32,9 @@ func must(t *testing.T, err error) {
 }
 
 // startServer starts a server that can reach only peer, which may be nil. Server "a" bootstraps.
-func startServer(t *testing.T, id string, storage boltstore.Storage, peer *Group, configure ...func(*Config)) (g *Group, stop func()) {
+func startServer(
+	t *testing.T, id string, storage boltstore.Storage, peer *Group, configure ...func(*Config),
+) (g *Group, stop func()) {
 	cfg := Config{
 		ServerID: id, Bootstrap: id == "a", ElectionTimeout: time.Second, FSM: emptyFSM{}, Storage: storage,
 		Log: slog.New(slog.DiscardHandler), Fail: func(err error) { t.Error(err) },
@@ -66,7 +68,8 @@ func TestUncommittedRemovalDoesNotExclude(t *testing.T) {
 		a.Raft.RemoveServer("c", 0, 0) // returns to an earlier configuration, but cannot commit
 		synctest.Wait()
 		if a.Raft.State() != raft.Leader || a.Excludes("c") {
-			t.Errorf("state %v, Excludes(c) = %v, want a leader that does not exclude c", a.Raft.State(), a.Excludes("c"))
+			t.Errorf("state %v, Excludes(c) = %v, want a leader that does not exclude c",
+				a.Raft.State(), a.Excludes("c"))
 		}
 		check := func(when string) {
 			if len(a.Servers()) != 2 || len(a.Committed()) != 3 {
@@ -122,7 +125,9 @@ func TestTruncationRestoresPreviousConfiguration(t *testing.T) {
 	c := &configurations{}
 	logs := trackedLog{raft.NewInmemStore(), c, newSegmenter()}
 	for i := range uint64(2) {
-		must(t, logs.StoreLog(&raft.Log{Index: i + 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(raft.Configuration{})}))
+		must(t, logs.StoreLog(&raft.Log{
+			Index: i + 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(raft.Configuration{}),
+		}))
 	}
 	must(t, logs.DeleteRange(2, 2))
 	if latest, _ := c.get(func() uint64 { return 2 }); latest.Index != 1 {

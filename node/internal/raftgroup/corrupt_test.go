@@ -34,7 +34,8 @@ func TestDamageAfterStartIsFatalWithoutPanic(t *testing.T) {
 		for _, restart := range []bool{false, true} { // a restart empties the cache
 			g, err := Start(t.Context(), Config{
 				ServerID: "a.01", Bootstrap: true, ElectionTimeout: time.Second, FSM: &raft.MockFSM{}, Storage: storage,
-				Log: slog.New(slog.DiscardHandler), Fail: func(err error) { fatal <- err }, Configure: func(c *raft.Config) *raft.Config { return c },
+				Log: slog.New(slog.DiscardHandler), Fail: func(err error) { fatal <- err },
+				Configure: func(c *raft.Config) *raft.Config { return c },
 			})
 			if err != nil {
 				t.Fatal(err)

@@ -89,7 +89,11 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		if err := g.configs.load(logs, cfg.Storage.Snapshots); err != nil {
 			return err
 		}
-		store := checkedStore{trackedLog{logs, &g.configs, g.segments}, trackedSnapshots{cfg.Storage.Snapshots, &g.configs, g.segments}, cfg.Fail}
+		store := checkedStore{
+			trackedLog{logs, &g.configs, g.segments},
+			trackedSnapshots{cfg.Storage.Snapshots, &g.configs, g.segments},
+			cfg.Fail,
+		}
 		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
 		return err
 	})
@@ -140,7 +144,8 @@ func (g *Group) bootstrapLog(logs raft.LogStore) error {
 	}
 	id := g.cfg.ServerID
 	initial := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
-	return raft.BootstrapCluster(g.raftConfig(nil), logs, g.watchdog.Stable(), g.cfg.Storage.Snapshots, g.transport, initial)
+	return raft.BootstrapCluster(g.raftConfig(nil), logs, g.watchdog.Stable(), g.cfg.Storage.Snapshots,
+		g.transport, initial)
 }
 
 // watchLeadership consumes Raft's notifications so that Raft never blocks on them.

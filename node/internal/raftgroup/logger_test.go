@@ -17,12 +17,13 @@ import (
 // recordLog returns a logger and what it has written so far, without times.
 func recordLog(level slog.Level) (hclog.Logger, func() string) {
 	var b bytes.Buffer
-	h := slog.NewTextHandler(&b, &slog.HandlerOptions{Level: level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
-		if a.Key == slog.TimeKey {
-			return slog.Attr{}
-		}
-		return a
-	}})
+	h := slog.NewTextHandler(&b,
+		&slog.HandlerOptions{Level: level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+			if a.Key == slog.TimeKey {
+				return slog.Attr{}
+			}
+			return a
+		}})
 	return NewLogger(slog.New(h)), func() string { defer b.Reset(); return b.String() }
 }
 

@@ -54,7 +54,9 @@ func (e *exchange) Request() *raft.AppendEntriesRequest   { return e.req }
 func (e *exchange) Response() *raft.AppendEntriesResponse { return e.resp }
 
 // AppendEntries returns no future, because Raft takes them from Consumer.
-func (p *pipeline) AppendEntries(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
+func (p *pipeline) AppendEntries(
+	req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) (raft.AppendFuture, error) {
 	select {
 	case <-p.failed: // even if pending has room
 		return nil, p.err

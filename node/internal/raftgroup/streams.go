@@ -30,7 +30,9 @@ type streamLayer struct {
 var _ raft.StreamLayer = (*streamLayer)(nil)
 
 func newStreamLayer(ctx context.Context, cfg Config) *streamLayer {
-	s := &streamLayer{ctx: ctx, cfg: cfg, queue: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{}}
+	s := &streamLayer{
+		ctx: ctx, cfg: cfg, queue: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
+	}
 	s.close = sync.OnceFunc(func() { close(s.closed) })
 	return s
 }

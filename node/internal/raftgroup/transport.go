@@ -164,7 +164,9 @@ func (t *transport) conn(id raft.ServerID, target raft.ServerAddress) (c *append
 }
 
 // AppendEntries implements raft.Transport.
-func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (t *transport) AppendEntries(
+	id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	if req.PrevLogEntry == 0 && len(req.Entries) == 0 {
 		return t.heartbeat(id, target, req, resp)
 	}
@@ -185,7 +187,9 @@ func (t *transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 }
 
 // heartbeat uses Raft's own encoding, for which the receiver has a fast path.
-func (t *transport) heartbeat(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (t *transport) heartbeat(
+	id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
 	t.update(id, func(p *peer) {

@@ -21,7 +21,9 @@ func connect(t *testing.T, roundTrip time.Duration) (*transport, <-chan raft.RPC
 	listener, err := fabric.Host("b").Listen(t.Context(), "b:1")
 	must(t, err)
 	start := func(stream raft.StreamLayer) *transport {
-		tr := newTransport(raft.NetworkTransportConfig{Stream: stream, MaxPool: 1, Timeout: time.Second, Logger: hclog.NewNullLogger()})
+		tr := newTransport(raft.NetworkTransportConfig{
+			Stream: stream, MaxPool: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
+		})
 		t.Cleanup(func() { tr.CloseStreams(); must(t, tr.Close()) })
 		return tr
 	}
@@ -34,7 +36,9 @@ func connect(t *testing.T, roundTrip time.Duration) (*transport, <-chan raft.RPC
 	}{Listener: listener})
 	b.SetHeartbeatHandler(func(rpc raft.RPC) { rpc.Respond(&raft.AppendEntriesResponse{Success: true}, nil) })
 	for range minSamples {
-		must(t, a.AppendEntries("b", "b", &raft.AppendEntriesRequest{Term: 1, RPCHeader: raft.RPCHeader{Addr: []byte("a")}}, &raft.AppendEntriesResponse{}))
+		must(t, a.AppendEntries("b", "b", &raft.AppendEntriesRequest{
+			Term: 1, RPCHeader: raft.RPCHeader{Addr: []byte("a")},
+		}, &raft.AppendEntriesResponse{}))
 	}
 	return a, b.Consumer()
 }
@@ -54,7 +58,9 @@ func TestNearbyPeerGetsNoPipeline(t *testing.T) {
 
 // Raft's consumer stops after the first bad response, while its sender keeps sending.
 func TestPipelineSenderDoesNotHang(t *testing.T) {
-	for name, bad := range map[string]*raft.AppendEntriesResponse{"rejection": {Term: 1}, "newer term": {Term: 2, Success: true}, "silence": nil} {
+	for name, bad := range map[string]*raft.AppendEntriesResponse{
+		"rejection": {Term: 1}, "newer term": {Term: 2, Success: true}, "silence": nil,
+	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				const good = 3 * maxPipelined
@@ -89,7 +95,8 @@ func TestPipelineSenderDoesNotHang(t *testing.T) {
 				}()
 				sent := 0
 				for ; sent < 10*good; sent++ {
-					if _, err := p.AppendEntries(&raft.AppendEntriesRequest{Term: 1, PrevLogEntry: 1}, &raft.AppendEntriesResponse{}); err != nil {
+					if _, err := p.AppendEntries(&raft.AppendEntriesRequest{Term: 1, PrevLogEntry: 1},
+						&raft.AppendEntriesResponse{}); err != nil {
 						break
 					}
 				}

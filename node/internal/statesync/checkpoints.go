@@ -36,7 +36,9 @@ type writeResult struct {
 
 // confirm applies a change to a key and waits until it is confirmed or ctx ends. It reports a
 // change as stored locally only once it is on disk.
-func (s *Syncer) confirm(ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func())) (peers.Receipt, error) {
+func (s *Syncer) confirm(
+	ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func()),
+) (peers.Receipt, error) {
 	s.Refresh() // a member that just joined may confirm the change
 	results := make(chan writeResult, 1)
 	var cancel func()
@@ -70,7 +72,9 @@ func (r writeResult) waitStored(ctx context.Context) bool {
 }
 
 // Put implements checkpoints.Backend.
-func (s checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (r peers.Receipt, err error) {
+func (s checkpointBackend) Put(
+	ctx context.Context, p checkpoints.Put, want peers.Confirmation,
+) (r peers.Receipt, err error) {
 	if err := checkpoints.ValidateKey(p.Key); err != nil {
 		return peers.Receipt{}, err
 	}
@@ -111,7 +115,9 @@ func (s *Syncer) callContext(ctx context.Context) (context.Context, func()) {
 }
 
 // Drop implements checkpoints.Backend.
-func (s checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want peers.Confirmation) (peers.Receipt, error) {
+func (s checkpointBackend) Drop(
+	ctx context.Context, d checkpoints.Drop, want peers.Confirmation,
+) (peers.Receipt, error) {
 	if err := checkpoints.ValidateKey(d.Key); err != nil {
 		return peers.Receipt{}, err
 	}
@@ -126,7 +132,9 @@ func (s checkpointBackend) Drop(ctx context.Context, d checkpoints.Drop, want pe
 }
 
 // Get implements checkpoints.Backend.
-func (s checkpointBackend) Get(ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (s checkpointBackend) Get(
+	ctx context.Context, k checkpoints.Key, r checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	if err := checkpoints.ValidateKey(k); err != nil {
 		return checkpoints.ReadResult{}, err
 	}
@@ -250,7 +258,9 @@ func (s checkpointBackend) Watch(ctx context.Context, prefix string, on func(*ch
 }
 
 // sendViews sends the current state of the keys to a watcher.
-func (s checkpointBackend) sendViews(ctx context.Context, keys []checkpoints.Key, on func(*checkpoints.View) error) error {
+func (s checkpointBackend) sendViews(
+	ctx context.Context, keys []checkpoints.Key, on func(*checkpoints.View) error,
+) error {
 	for chunk := range slices.Chunk(keys, batchSize) {
 		for _, v := range s.views(chunk) {
 			if err := cmp.Or(context.Cause(ctx), on(&v)); err != nil {

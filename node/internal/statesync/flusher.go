@@ -94,7 +94,9 @@ func (f *flusher) setOwner(id string) {
 
 func (f *flusher) nextBatch() *flushBatch {
 	if f.next == nil {
-		f.next = &flushBatch{keys: map[checkpoints.Key]struct{}{}, topics: map[string]struct{}{}, done: make(chan struct{})}
+		f.next = &flushBatch{
+			keys: map[checkpoints.Key]struct{}{}, topics: map[string]struct{}{}, done: make(chan struct{}),
+		}
 		f.wake <- struct{}{} // never blocks: the receiver also takes next
 	}
 	return f.next

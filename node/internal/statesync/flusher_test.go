@@ -197,7 +197,8 @@ func TestFailedFlushIsFatal(t *testing.T) {
 				if !errors.Is(err, c.want) || time.Since(began) != c.in {
 					t.Errorf("got %v after %v, want %v after %v", err, time.Since(began), c.want, c.in)
 				}
-				if c.want == stall.ErrFailed && (!errors.Is(err, full) || !strings.Contains(err.Error(), "free space")) {
+				if c.want == stall.ErrFailed &&
+					(!errors.Is(err, full) || !strings.Contains(err.Error(), "free space")) {
 					t.Errorf("got %v, want the cause and what to do", err)
 				}
 				f.close()
@@ -220,7 +221,9 @@ func TestMessagesWaitForDisk(t *testing.T) {
 		f := memnet.New(1)
 		var stored chan struct{} // guarded by the links' mu
 		a := startPeer(t, f, "a.1", func(cfg *linkConfig) {
-			cfg.stored = map[server.Channel]func() <-chan struct{}{server.Checkpoints: func() <-chan struct{} { return stored }}
+			cfg.stored = map[server.Channel]func() <-chan struct{}{
+				server.Checkpoints: func() <-chan struct{} { return stored },
+			}
 		})
 		b := startPeer(t, f, "b.1")
 		defer func() { a.stop(); b.stop() }()
@@ -246,7 +249,9 @@ func TestMessagesWaitForDisk(t *testing.T) {
 			t.Errorf("b received %d messages, want the first 100 and 150 from the other channel", got)
 		}
 		f.Partition([]string{"a"}, []string{"b"}) // drops the waiting messages
-		eventually(t, 20*time.Second, "the stream closes", func() bool { return len(a.connected())+len(b.connected()) == 0 })
+		eventually(t, 20*time.Second, "the stream closes", func() bool {
+			return len(a.connected())+len(b.connected()) == 0
+		})
 		f.HealAll()
 		a.update(func() { stored = nil })
 		eventually(t, 20*time.Second, "all messages are resent", func() bool { return b.received("a.1") == 300 })

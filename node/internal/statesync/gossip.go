@@ -147,7 +147,9 @@ func (g *gossiper) tick(self string, members []peers.Member) {
 func (g *gossiper) recordAddresses(hints []gossip.Hint, members []peers.Member) {
 	cfg := &g.syncer.cfg
 	for _, h := range hints {
-		known := slices.ContainsFunc(members, func(m peers.Member) bool { return m.ID == h.ServerID && m.Name == h.Name })
+		known := slices.ContainsFunc(members, func(m peers.Member) bool {
+			return m.ID == h.ServerID && m.Name == h.Name
+		})
 		if known && h.Name != cfg.Name {
 			cfg.Membership.Hint(identity.Member{ServerID: h.ServerID, Address: h.Address}) // has the lowest precedence
 		}

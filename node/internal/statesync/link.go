@@ -158,7 +158,8 @@ func (l *linkSet) receive(k *link) {
 func (l *linkSet) deliver(k *link, c server.Channel, message []byte) error {
 	err, rejected := l.dispatch(k, c, message)
 	if rejected {
-		l.cfg.log.Warn("closing peer stream after invalid message", "member", k.remote.id, "channel", c, "bytes", len(message), "err", err)
+		l.cfg.log.Warn("closing peer stream after invalid message", "member", k.remote.id, "channel", c,
+			"bytes", len(message), "err", err)
 	}
 	return err
 }

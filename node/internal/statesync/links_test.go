@@ -115,7 +115,10 @@ func hostOf(id string) string { return id[:1] }
 func startPeer(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linkConfig)) *testPeer {
 	t.Helper()
 	h := f.Host(hostOf(id))
-	k := &testPeer{id: id, actor: vclock.NewActor(), channels: [2]*seqReplica{newSeqReplica(), newSeqReplica()}, epochs: make(chan uint32, 100), t: t}
+	k := &testPeer{
+		id: id, actor: vclock.NewActor(), channels: [2]*seqReplica{newSeqReplica(), newSeqReplica()},
+		epochs: make(chan uint32, 100), t: t,
+	}
 	cfg := linkConfig{
 		actor:    k.actor,
 		replicas: map[server.Channel]replica{server.Checkpoints: k.channels[0], server.Topics: k.channels[1]},
@@ -133,7 +136,9 @@ func startPeer(t *testing.T, f *memnet.Fabric, id string, changes ...func(*linkC
 		t.Fatal(err)
 	}
 	k.server = server.New(server.Config{
-		Listener: listener, Peer: &streamPeer{links: k.linkSet}, AcceptRaft: func(mux.Hello) error { return errors.New("none here") },
+		Listener: listener, Peer: &streamPeer{links: k.linkSet}, AcceptRaft: func(mux.Hello) error {
+			return errors.New("none here")
+		},
 	})
 	k.server.Start()
 	return k
@@ -157,7 +162,8 @@ func (k *testPeer) stop() {
 	}
 	for i, c := range k.channels {
 		if len(c.faults) > 0 || len(c.streams) > 0 {
-			k.t.Errorf("%s, channel %d: %d streams still open, faults: %q", k.id, i+1, len(c.streams), c.faults[:min(len(c.faults), 5)])
+			k.t.Errorf("%s, channel %d: %d streams still open, faults: %q",
+				k.id, i+1, len(c.streams), c.faults[:min(len(c.faults), 5)])
 		}
 	}
 }
@@ -187,7 +193,8 @@ func (k *testPeer) received(from string) (n uint64) {
 func (k *testPeer) history(of string) (events string) {
 	k.update(func() {
 		if !slices.Equal(k.channels[0].history, k.channels[1].history) {
-			k.t.Errorf("%s: the replicas' histories differ: %v and %v", k.id, k.channels[0].history, k.channels[1].history)
+			k.t.Errorf("%s: the replicas' histories differ: %v and %v",
+				k.id, k.channels[0].history, k.channels[1].history)
 		}
 		for _, h := range k.channels[0].history {
 			if strings.HasSuffix(h, of) {
@@ -265,7 +272,8 @@ func TestLinksConnectMembers(t *testing.T) {
 			k.setSendCount(50)
 		}
 		eventually(t, time.Second, "all messages arrive", func() bool {
-			return a.received("b.1") == 100 && a.received("c.1") == 100 && b.received("a.1") == 100 && b.received("c.1") == 100 && c.received("a.1") == 100 && c.received("b.1") == 100
+			return a.received("b.1") == 100 && a.received("c.1") == 100 && b.received("a.1") == 100 &&
+				b.received("c.1") == 100 && c.received("a.1") == 100 && c.received("b.1") == 100
 		})
 		for _, k := range []*testPeer{a, b, c} {
 			if got := k.stats(); got != (linkCounts{opened: 2}) {
@@ -295,7 +303,9 @@ func TestLinksReconnectAfterPartition(t *testing.T) {
 		time.Sleep(time.Minute)
 		f.HealAll()
 		eventually(t, 8*time.Second, "all are connected again", allConnected(a, b, c))
-		eventually(t, time.Second, "both sides start over", func() bool { return a.received("b.1") == 40 && b.received("a.1") == 40 })
+		eventually(t, time.Second, "both sides start over", func() bool {
+			return a.received("b.1") == 40 && b.received("a.1") == 40
+		})
 		if got := b.history("a.1"); got != "+a.1 -a.1 +a.1" {
 			t.Errorf("history of a.1 on b.1: %s", got)
 		}
@@ -332,7 +342,8 @@ func TestNewStreamReplacesOld(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, _, err := first.Receive(func(uint32) {}); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "another stream") {
+			if _, _, err := first.Receive(func(uint32) {}); !errors.Is(err, leases.ErrUnavailable) ||
+				!strings.Contains(err.Error(), "another stream") {
 				t.Errorf("old stream: got %v, want errReplaced", err)
 			}
 			synctest.Wait()
@@ -408,8 +419,16 @@ func TestLinksRejectNonMembers(t *testing.T) {
 		{"non-member", nil, "x.1", leases.ErrUnavailable, "not a known member"},
 		{"an earlier incarnation", nil, "a.0", leases.ErrUnavailable, "not a known member"},
 		{"wrong dial direction", nil, "c.1", leases.ErrInvalid, "caller"},
-		{"unknown address", func(cfg *linkConfig) { cfg.address = func(string) string { return "" } }, "a.1", leases.ErrUnavailable, "address"},
-		{"non-member with the rule disabled", func(cfg *linkConfig) { cfg.rules = rules.Without(rules.StreamMembers) }, "a.7", nil, ""},
+		{
+			"unknown address", func(cfg *linkConfig) {
+				cfg.address = func(string) string { return "" }
+			}, "a.1", leases.ErrUnavailable, "address",
+		},
+		{
+			"non-member with the rule disabled", func(cfg *linkConfig) {
+				cfg.rules = rules.Without(rules.StreamMembers)
+			}, "a.7", nil, "",
+		},
 		{"a member", nil, "a.1", nil, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -421,7 +440,8 @@ func TestLinksRejectNonMembers(t *testing.T) {
 					}
 				})
 				defer b.stop()
-				if _, err := dialAs(t, f, handshake(tt.from, b), b); !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "not joined a cluster") {
+				if _, err := dialAs(t, f, handshake(tt.from, b), b); !errors.Is(err, leases.ErrUnavailable) ||
+					!strings.Contains(err.Error(), "not joined a cluster") {
 					t.Errorf("before it belongs to a cluster: got %v", err)
 				}
 				b.setMembers(testCluster, "b.1", []string{"a.1", "b.1", "c.1"})
@@ -478,7 +498,9 @@ func TestInvalidMessageClosesStream(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
 		var log strings.Builder
-		a, b := startPeer(t, f, "a.1"), startPeer(t, f, "b.1", func(cfg *linkConfig) { cfg.log = slog.New(slog.NewTextHandler(&log, nil)) })
+		a, b := startPeer(t, f, "a.1"), startPeer(t, f, "b.1", func(cfg *linkConfig) {
+			cfg.log = slog.New(slog.NewTextHandler(&log, nil))
+		})
 		defer func() { a.stop(); b.stop() }()
 		b.channels[1].reject = func(number uint64) error {
 			if number < 3 {
@@ -606,7 +628,8 @@ func TestLinksUnderFaults(t *testing.T) {
 				k.setSendCount(6)
 			}
 			eventually(t, 30*time.Second, fmt.Sprintf("seed %d: all messages arrive", seed), func() bool {
-				return all[0].received("b.1")+all[0].received("c.1")+all[1].received("a.1")+all[1].received("c.1")+all[2].received("a.1")+all[2].received("b.1") == 72
+				return all[0].received("b.1")+all[0].received("c.1")+all[1].received("a.1")+all[1].received("c.1")+
+					all[2].received("a.1")+all[2].received("b.1") == 72
 			})
 			var opened uint64
 			for _, k := range all {

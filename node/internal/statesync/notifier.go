@@ -68,7 +68,8 @@ func (n notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if f.changed == nil {
-		return nil, errs.Errorf(leases.ErrUnavailable, "fell behind by more than %d changes; restart the watch, and read faster or watch fewer keys", maxBacklog)
+		return nil, errs.Errorf(leases.ErrUnavailable,
+			"fell behind by more than %d changes; restart the watch, and read faster or watch fewer keys", maxBacklog)
 	}
 	all := make([]T, 0, len(f.changed))
 	for t := range f.changed {

@@ -46,7 +46,8 @@ func TestSlowSubscriberOverflowsAlone(t *testing.T) {
 	if taken != maxBacklog+3 {
 		t.Errorf("the fast subscriber took %d changes, want %d", taken, maxBacklog+3)
 	}
-	if all, err := a.take(t.Context(), slow); !errors.Is(err, leases.ErrUnavailable) || len(all) != 0 || !strings.Contains(err.Error(), "10000") {
+	if all, err := a.take(t.Context(), slow); !errors.Is(err, leases.ErrUnavailable) || len(all) != 0 ||
+		!strings.Contains(err.Error(), "10000") {
 		t.Errorf("got %d changes and %v, want an overflow error", len(all), err)
 	}
 	stopped, cancel := context.WithCancel(t.Context())

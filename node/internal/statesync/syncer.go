@@ -57,7 +57,10 @@ const (
 
 // New returns a Syncer that stops when ctx ends. Call Restore, if there is a file, and then Run.
 func New(ctx context.Context, cfg Config) *Syncer {
-	s := &Syncer{ctx: ctx, cfg: cfg, keyChanges: newNotifier[checkpoints.Key](), topicChanges: newNotifier[string](), flusher: newFlusher(cfg.Fail)}
+	s := &Syncer{
+		ctx: ctx, cfg: cfg, keyChanges: newNotifier[checkpoints.Key](), topicChanges: newNotifier[string](),
+		flusher: newFlusher(cfg.Fail),
+	}
 	self := peers.Member{ID: cfg.Membership.Identity().ServerID(), Name: cfg.Name, Site: cfg.Site}
 	actor := vclock.NewActor()
 	s.checkpoints = checkpointsync.NewReplica(checkpointsync.ReplicaConfig{
@@ -68,7 +71,8 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		SyncChanged: func(state string) { s.syncState = state; s.flusher.setOwner(savefile.JoinOwner(s.self, state)) },
 	})
 	s.topics = topicsync.New(topicsync.Config{
-		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics, Total: cfg.MaxTopicBytes,
+		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics,
+		Total:   cfg.MaxTopicBytes,
 		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
 	s.actor, s.flusher.topic = actor, s.topics.TakeUnsaved
@@ -83,7 +87,9 @@ func New(ctx context.Context, cfg Config) *Syncer {
 			return transport.NewClientConn(address, cfg.TLS, cfg.Network)
 		},
 		onEpoch: cfg.Tokens.ObserveEpoch,
-		stored:  map[server.Channel]func() <-chan struct{}{server.Checkpoints: s.flusher.stored, server.Topics: s.flusher.stored},
+		stored: map[server.Channel]func() <-chan struct{}{
+			server.Checkpoints: s.flusher.stored, server.Topics: s.flusher.stored,
+		},
 	})
 	s.flusher.lock, s.flusher.state = s.links.locked, s.checkpoints.Store().State
 	return s
@@ -291,7 +297,8 @@ func (s *Syncer) Status() Status {
 		}
 	})
 	counts := s.links.stats()
-	all.Connected, all.Opened, all.Rejected, all.Failed = len(s.links.connected()), counts.opened, counts.rejected, counts.failed
+	all.Connected, all.Opened, all.Rejected, all.Failed = len(s.links.connected()), counts.opened, counts.rejected,
+		counts.failed
 	all.Gossip = s.gossip.status()
 	return all
 }

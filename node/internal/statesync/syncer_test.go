@@ -55,8 +55,9 @@ func (*fakeNode) Flush()                                                        
 func newSyncer(t *testing.T, n *fakeNode) *Syncer {
 	return New(t.Context(), Config{
 		Name: n.name, ElectionTimeout: time.Second, Network: transport.TCP(),
-		CheckpointLimits: checkpoints.DefaultLimits(), TopicLimits: topics.DefaultLimits(), JournalLimits: topics.DefaultLimits(),
-		Membership: n, Tokens: n, Journal: n,
+		CheckpointLimits: checkpoints.DefaultLimits(), TopicLimits: topics.DefaultLimits(),
+		JournalLimits: topics.DefaultLimits(),
+		Membership:    n, Tokens: n, Journal: n,
 		Fail: func(err error) { t.Error(err) }, Clock: clock.System(), Log: slog.New(slog.DiscardHandler),
 		Gossip: func(cluster leases.ID) gossip.Config {
 			return gossip.Config{Cluster: cluster, Name: n.name, Address: n.addresses[n.name+".1"], Bind: "127.0.0.1:0"}
@@ -131,7 +132,8 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 			f, content, err := savefile.Open(dir)
 			must(t, err)
 			must(t, f.Close())
-			if inMemory, onDisk := s.Status().Messages > 0, len(content.Topics) > 0; inMemory != c.keeps || onDisk != c.keeps {
+			if inMemory, onDisk := s.Status().Messages > 0, len(content.Topics) > 0; inMemory != c.keeps ||
+				onDisk != c.keeps {
 				t.Errorf("messages in memory: %v, on disk: %v, want %v", inMemory, onDisk, c.keeps)
 			}
 			owner, names := readKeys(t, dir)

@@ -55,7 +55,9 @@ func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 	}
 	until := s.confirmDeadline(ctx)
 	s.links.update(func() {
-		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) { results <- writeResult{r, err, s.storedMessage(r)} })
+		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) {
+			results <- writeResult{r, err, s.storedMessage(r)}
+		})
 	})
 	select {
 	case a := <-results:
@@ -80,7 +82,9 @@ func (s *Syncer) storedMessage(r peers.Receipt) <-chan struct{} {
 const batchSize = 256
 
 // Subscribe implements topics.Backend.
-func (s topicBackend) Subscribe(ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error) error {
+func (s topicBackend) Subscribe(
+	ctx context.Context, topic string, from vclock.Context, follow bool, on func(topics.Event) error,
+) error {
 	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
 	defer stop()
 	f, unsubscribe := s.topicChanges.subscribe(func(t string) bool { return t == topic })

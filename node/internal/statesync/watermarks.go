@@ -67,7 +67,9 @@ func (m *watermarks) load(
 	if json.Unmarshal(reg.Data, &d) != nil || d.Token == 0 || len(d.Writer) != len(checkpoints.Writer{}) {
 		return checkpointsync.LoadedWatermark{Damaged: true}, reg.Version, nil
 	}
-	w := checkpointsync.Watermark{Token: d.Token, N: d.N, Writer: checkpoints.Writer(d.Writer), Deleted: d.Deleted, Exact: d.Exact}
+	w := checkpointsync.Watermark{
+		Token: d.Token, N: d.N, Writer: checkpoints.Writer(d.Writer), Deleted: d.Deleted, Exact: d.Exact,
+	}
 	return checkpointsync.LoadedWatermark{Watermark: w}, reg.Version, nil
 }
 

@@ -73,7 +73,9 @@ func Collect(ctx context.Context, cfg Config) (survey.Response, error) {
 	return tally.Latest(), nil
 }
 
-func (c *Config) requestWithRetries(ctx context.Context, server string, known survey.Position) (survey.Response, error) {
+func (c *Config) requestWithRetries(
+	ctx context.Context, server string, known survey.Position,
+) (survey.Response, error) {
 	for failures := 0; ; failures++ {
 		r, err := c.request(ctx, server, known)
 		if err == nil || ctx.Err() != nil {
@@ -100,7 +102,8 @@ func (c *Config) request(ctx context.Context, server string, known survey.Positi
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	stream, err := client.Survey(ctx, &peerv1.SurveyRequest{Cluster: c.Cluster[:], ServerId: server, KnownTerm: known.Term, KnownIndex: known.Index})
+	stream, err := client.Survey(ctx,
+		&peerv1.SurveyRequest{Cluster: c.Cluster[:], ServerId: server, KnownTerm: known.Term, KnownIndex: known.Index})
 	if err != nil {
 		return survey.Response{}, err
 	}
@@ -111,7 +114,9 @@ func (c *Config) request(ctx context.Context, server string, known survey.Positi
 			return survey.Response{}, err
 		}
 		if len(msg.GetLeases()) == 0 {
-			return survey.Response{Last: survey.Position{Term: msg.GetLastTerm(), Index: msg.GetLastIndex()}, Leases: held}, nil
+			return survey.Response{
+				Last: survey.Position{Term: msg.GetLastTerm(), Index: msg.GetLastIndex()}, Leases: held,
+			}, nil
 		}
 		part, _, err := table.DecodeOp(msg.GetLeases())
 		if err != nil {
@@ -125,7 +130,9 @@ func (c *Config) request(ctx context.Context, server string, known survey.Positi
 func Respond(req *peerv1.SurveyRequest, r survey.Response, send func(*peerv1.SurveyResponse) error) error {
 	if r.Last.After(survey.Position{Term: req.GetKnownTerm(), Index: req.GetKnownIndex()}) {
 		for part := range slices.Chunk(r.Leases, table.MaxPart) {
-			if err := send(&peerv1.SurveyResponse{Leases: table.AppendOp(nil, table.Op{Kind: table.KindImportPart, Leases: part})}); err != nil {
+			if err := send(&peerv1.SurveyResponse{
+				Leases: table.AppendOp(nil, table.Op{Kind: table.KindImportPart, Leases: part}),
+			}); err != nil {
 				return err
 			}
 		}

@@ -49,7 +49,9 @@ func grant(index, term, decided uint64, name string) *raft.Log {
 }
 
 func TestReadReplaysStoredLog(t *testing.T) {
-	log := []*raft.Log{grant(1, 1, 1, "a"), {Index: 2, Term: 2, Type: raft.LogBarrier}, grant(3, 2, 1, "skipped"), grant(4, 2, 2, "b")}
+	log := []*raft.Log{
+		grant(1, 1, 1, "a"), {Index: 2, Term: 2, Type: raft.LogBarrier}, grant(3, 2, 1, "skipped"), grant(4, 2, 2, "b"),
+	}
 	for name, c := range map[string]struct {
 		applied, snapshot int // number of entries
 		stored            []*raft.Log
@@ -78,7 +80,8 @@ func TestReadReplaysStoredLog(t *testing.T) {
 			s := storage{raft.NewInmemStore(), raft.NewInmemSnapshotStore()}
 			must(t, s.logs.StoreLogs(c.stored))
 			if c.snapshot > 0 {
-				sink, err := s.snapshots.Create(1, uint64(c.snapshot), log[c.snapshot-1].Term, raft.Configuration{}, 0, nil)
+				sink, err := s.snapshots.Create(1, uint64(c.snapshot), log[c.snapshot-1].Term,
+					raft.Configuration{}, 0, nil)
 				must(t, err)
 				snapshot, err := applied(c.snapshot).Snapshot()
 				must(t, err)
@@ -107,7 +110,8 @@ func TestReadIgnoresIncompleteSnapshot(t *testing.T) {
 	sink, err := s.Snapshots.Create(1, 100, 1, raft.Configuration{}, 0, nil)
 	must(t, err)
 	for _, state := range []string{"in progress", "canceled"} {
-		if r, err := Read(rules.Set{}, storage{s.Logs, s.Snapshots}, fsm.New(rules.Set{}, nil)); err != nil || len(r.Leases) != 1 {
+		if r, err := Read(rules.Set{}, storage{s.Logs, s.Snapshots}, fsm.New(rules.Set{}, nil)); err != nil ||
+			len(r.Leases) != 1 {
 			t.Errorf("%s: got %v, %v; want the lease from the log", state, r, err)
 		}
 		must(t, sink.Cancel())
@@ -123,7 +127,9 @@ type flakyVoter struct {
 	calls, largest int
 }
 
-func (v *flakyVoter) Survey(_ context.Context, req *peerv1.SurveyRequest, _ ...grpc.CallOption) (peerv1.Peer_SurveyClient, error) {
+func (v *flakyVoter) Survey(
+	_ context.Context, req *peerv1.SurveyRequest, _ ...grpc.CallOption,
+) (peerv1.Peer_SurveyClient, error) {
 	err := Respond(req, v.response, func(m *peerv1.SurveyResponse) error {
 		v.queued, v.largest = append(v.queued, m), max(v.largest, proto.Size(m))
 		return nil
@@ -145,7 +151,10 @@ func (v *flakyVoter) Recv() (m *peerv1.SurveyResponse, err error) {
 func TestCollectTransfersOnlyLaterLogsInSmallMessages(t *testing.T) {
 	held := make([]*leases.Lease, 100_000)
 	for i := range held {
-		held[i] = &leases.Lease{Name: fmt.Sprint("job/", i), Session: leases.ID{2}, Attempt: leases.ID{3}, Token: tokens.New(1, uint32(i+1)), TTL: time.Minute}
+		held[i] = &leases.Lease{
+			Name: fmt.Sprint("job/", i), Session: leases.ID{2}, Attempt: leases.ID{3},
+			Token: tokens.New(1, uint32(i+1)), TTL: time.Minute,
+		}
 	}
 	local := survey.Response{Last: survey.Position{Term: 2, Index: 9}, Leases: held[:1]}
 	for _, c := range []struct {
@@ -160,7 +169,8 @@ func TestCollectTransfersOnlyLaterLogsInSmallMessages(t *testing.T) {
 			defer cancel()
 			b := &flakyVoter{response: survey.Response{Last: c.remote, Leases: held}}
 			r, err := Collect(ctx, Config{
-				Self: "a", Voters: []string{"a", "b", "c", "d"}, Timeout: time.Second, Clock: clock.NewRuntime(), Log: slog.New(slog.DiscardHandler),
+				Self: "a", Voters: []string{"a", "b", "c", "d"}, Timeout: time.Second, Clock: clock.NewRuntime(),
+				Log:   slog.New(slog.DiscardHandler),
 				Local: func() (survey.Response, error) { return local, nil },
 				Dial: func(id string) (peerv1.PeerClient, error) {
 					if id != "b" {
@@ -170,8 +180,10 @@ func TestCollectTransfersOnlyLaterLogsInSmallMessages(t *testing.T) {
 				},
 			})
 			must(t, err)
-			if len(r.Leases) != c.leases || r.Leases[0].Attempt != held[0].Attempt || b.calls != 2 || b.largest > c.maxMessage {
-				t.Errorf("%+v: got %d leases in %d calls, and a message of %d bytes", c, len(r.Leases), b.calls, b.largest)
+			if len(r.Leases) != c.leases || r.Leases[0].Attempt != held[0].Attempt || b.calls != 2 ||
+				b.largest > c.maxMessage {
+				t.Errorf("%+v: got %d leases in %d calls, and a message of %d bytes",
+					c, len(r.Leases), b.calls, b.largest)
 			}
 		})
 	}

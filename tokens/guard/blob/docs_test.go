@@ -39,7 +39,9 @@ func readDocs(t *testing.T) (claim, write string) {
 // send sends a documented request, after replacing the old/new pairs in values.
 func send(t *testing.T, key, text string, values ...string) (status int, etag string) {
 	t.Helper()
-	lines := textproto.NewReader(bufio.NewReader(strings.NewReader(strings.NewReplacer(values...).Replace(text) + "\n")))
+	lines := textproto.NewReader(
+		bufio.NewReader(strings.NewReader(strings.NewReplacer(values...).Replace(text) + "\n")),
+	)
 	first, err := lines.ReadLine()
 	if err != nil {
 		t.Fatal(err)
@@ -55,7 +57,8 @@ func send(t *testing.T, key, text string, values ...string) (status int, etag st
 	method, path, _ := strings.Cut(first, " ")
 	_, query, _ := strings.Cut(path, "?")
 	container, signature, _ := strings.Cut(created.url, "?")
-	r, err := http.NewRequestWithContext(t.Context(), method, container+"/"+key+"?"+query+"&"+signature, strings.NewReader(strings.TrimSpace(string(body))))
+	r, err := http.NewRequestWithContext(t.Context(), method, container+"/"+key+"?"+query+"&"+signature,
+		strings.NewReader(strings.TrimSpace(string(body))))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,14 +80,17 @@ func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 	key := uniqueName("cursor")
 	const claimed, written = `"0x8DE2F1C3A5B7D90"`, `"0x8DE2F1C3A5B7D91"`
 	status, etag := send(t, key, write, "If-Match: "+written, "If-None-Match: *", "RANDOM", "a")
-	if again, _ := send(t, key, write, "If-Match: "+written, "If-None-Match: *", "RANDOM", "b"); status != http.StatusCreated || again != http.StatusConflict {
+	if again, _ := send(t, key, write, "If-Match: "+written,
+		"If-None-Match: *", "RANDOM", "b"); status != http.StatusCreated || again != http.StatusConflict {
 		t.Errorf("first writes: got %d and %d, want 201 and 409", status, again)
 	}
 	status, current := send(t, key, claim, claimed, etag, "4294967313", "4294967314", "RANDOM", "a")
-	if late, _ := send(t, key, write, written, etag, "RANDOM", "c"); status != http.StatusOK || late != http.StatusPreconditionFailed {
+	if late, _ := send(t, key, write, written, etag, "RANDOM", "c"); status != http.StatusOK ||
+		late != http.StatusPreconditionFailed {
 		t.Errorf("claim, then a write with the old ETag: got %d and %d, want 200 and 412", status, late)
 	}
-	if status, current = send(t, key, write, written, current, "4294967313", "4294967314", "RANDOM", "d"); status != http.StatusCreated {
+	if status, current = send(t, key, write, written, current,
+		"4294967313", "4294967314", "RANDOM", "d"); status != http.StatusCreated {
 		t.Errorf("a write after the claim: got %d", status)
 	}
 	if got, err := g.Get(withToken(t, "nightly-billing", 4294967315), key); string(got) != "2026-11-02" || err != nil {

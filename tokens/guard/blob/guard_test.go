@@ -44,7 +44,8 @@ func TestClaimPreservesLegacyBlob(t *testing.T) {
 	g := New(connect(t, someRetries, nil), scope)
 	for token, wantErr := range map[string]error{
 		"": nil, "6": nil, "7": nil, "8": guard.ErrStale,
-		"x": guard.ErrCorruptToken, "06": guard.ErrCorruptToken, "6 ": nil, "+6": guard.ErrCorruptToken, "6.5": guard.ErrCorruptToken, "0": guard.ErrCorruptToken, "9007199254740992": guard.ErrCorruptToken,
+		"x": guard.ErrCorruptToken, "06": guard.ErrCorruptToken, "6 ": nil, "+6": guard.ErrCorruptToken,
+		"6.5": guard.ErrCorruptToken, "0": guard.ErrCorruptToken, "9007199254740992": guard.ErrCorruptToken,
 	} {
 		key := uniqueName("document")
 		m := metadata{"author": &author}
@@ -60,7 +61,8 @@ func TestClaimPreservesLegacyBlob(t *testing.T) {
 			t.Errorf("token %q: the blob was changed", token)
 		}
 		current, err := g.store.fields.item(key, after.Metadata)
-		if wantErr == nil && (metadata(after.Metadata).get("author") != author || *after.ContentType != "text/plain" || current.Token != 7 || err != nil) {
+		if wantErr == nil && (metadata(after.Metadata).get("author") != author || *after.ContentType != "text/plain" ||
+			current.Token != 7 || err != nil) {
 			t.Errorf("token %q: got metadata %v of type %s after a claim", token, after.Metadata, *after.ContentType)
 		}
 	}
@@ -80,13 +82,15 @@ func TestBlobNameAndMetadataFormat(t *testing.T) {
 		t.Fatal(err)
 	}
 	r, err := g.store.client.NewBlobClient(key).GetProperties(t.Context(), nil)
-	if err != nil || metadata(r.Metadata).get("last_fencing_token") != "7" || metadata(r.Metadata).get("last_fencing_scope") != scope {
+	if err != nil || metadata(r.Metadata).get("last_fencing_token") != "7" ||
+		metadata(r.Metadata).get("last_fencing_scope") != scope {
 		t.Errorf("got %v, %v", r.Metadata, err)
 	}
 	if err := g.Delete(withToken(t, scope, 7), key); err != nil {
 		t.Fatal(err)
 	}
-	if p := g.store.properties(t, key); *p.ContentLength != 0 || metadata(p.Metadata).get("last_fencing_deleted") != "true" {
+	if p := g.store.properties(t, key); *p.ContentLength != 0 ||
+		metadata(p.Metadata).get("last_fencing_deleted") != "true" {
 		t.Errorf("got %d bytes, %v, want a tombstone", *p.ContentLength, p.Metadata)
 	}
 	if err := g.Put(withToken(t, scope, 7), key, make([]byte, maxData+1)); !errors.Is(err, guard.ErrInvalid) {
@@ -153,7 +157,8 @@ func TestServiceErrorsAreClassified(t *testing.T) {
 				t.Fatal(err)
 			}
 			err := g.Put(ctx, key, []byte("b"))
-			if tt.wantErr == nil && err != nil || !errors.Is(err, tt.wantErr) || tt.notErr != nil && errors.Is(err, tt.notErr) {
+			if tt.wantErr == nil && err != nil || !errors.Is(err, tt.wantErr) ||
+				tt.notErr != nil && errors.Is(err, tt.notErr) {
 				t.Errorf("got %v, want %v", err, tt.wantErr)
 			}
 			want := "a"
@@ -174,7 +179,9 @@ func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	} {
 		ctx := withToken(t, "scope", 7)
 		_, published := g.Published(ctx, "k")
-		for call, err := range map[string]error{"Put": g.Put(ctx, "k", nil), "Publish": g.Publish(ctx, "k", nil), "Published": published} {
+		for call, err := range map[string]error{
+			"Put": g.Put(ctx, "k", nil), "Publish": g.Publish(ctx, "k", nil), "Published": published,
+		} {
 			if !errors.Is(err, guard.ErrInvalid) {
 				t.Errorf("%s: %s: got %v, want ErrInvalid", name, call, err)
 			}
@@ -185,7 +192,9 @@ func TestInvalidOptionsFailEveryCall(t *testing.T) {
 // The limit also applies to responses without a Content-Length.
 func TestOversizedBlobsAreRejected(t *testing.T) {
 	scope, key := uniqueName("scope"), uniqueName("document")
-	for name, wrap := range map[string]func(http.RoundTripper) http.RoundTripper{"with length": nil, "without length": withoutLength} {
+	for name, wrap := range map[string]func(http.RoundTripper) http.RoundTripper{
+		"with length": nil, "without length": withoutLength,
+	} {
 		g := New(connect(t, someRetries, wrap), scope)
 		if g.store.maxSize != maxData {
 			t.Fatalf("got a limit of %d bytes, want %d", g.store.maxSize, maxData)
@@ -225,7 +234,9 @@ func (f roundTrip) RoundTrip(r *http.Request) (*http.Response, error) { return f
 func TestOnlyTrueIsTombstone(t *testing.T) {
 	g := New(connect(t, someRetries, nil), "scope")
 	ctx := withToken(t, "scope", 7)
-	for deleted, want := range map[string]string{"false": "data!", "False": "data!", "null": "data!", "0": "data!", "true": "!", "True": "!"} {
+	for deleted, want := range map[string]string{
+		"false": "data!", "False": "data!", "null": "data!", "0": "data!", "true": "!", "True": "!",
+	} {
 		key := uniqueName("document")
 		g.store.seed(t, key, "data", metadata{"last_fencing_deleted": &deleted})
 		err := g.Update(ctx, key, func(old []byte) ([]byte, error) { return append(old, '!'), nil })

@@ -54,9 +54,14 @@ func (f fields) setMeta(m metadata, s items.Meta) {
 func (f fields) item(key string, m metadata) (items.Item, error) {
 	scope, err := url.PathUnescape(m.get(f.scope))
 	if err != nil {
-		return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.scope, Value: fmt.Sprintf("%.40s", m.get(f.scope))}
+		return items.Item{}, &guard.CorruptTokenError{
+			Key: key, Field: f.scope, Value: fmt.Sprintf("%.40s", m.get(f.scope)),
+		}
 	}
-	i := items.Item{Meta: items.Meta{Scope: scope, WriteID: m.get(f.write)}, Exists: true, Deleted: strings.EqualFold(m.get(f.deleted), "true")}
+	i := items.Item{
+		Meta: items.Meta{Scope: scope, WriteID: m.get(f.write)}, Exists: true,
+		Deleted: strings.EqualFold(m.get(f.deleted), "true"),
+	}
 	if text := m.get(f.token); text != "" {
 		if i.Token, err = tokens.Parse(text); err != nil {
 			return items.Item{}, &guard.CorruptTokenError{Key: key, Field: f.token, Value: fmt.Sprintf("%.40s", text)}

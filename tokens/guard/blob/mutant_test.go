@@ -60,7 +60,8 @@ func (m *mutant) fetch(r *http.Request) (tokens.Token, string, error) {
 	read := r.Clone(context.WithoutCancel(r.Context()))
 	read.Method, read.Body, read.ContentLength = http.MethodHead, nil, 0
 	for name := range read.Header {
-		if strings.HasPrefix(strings.ToLower(name), "x-ms-meta-") || strings.HasPrefix(name, "If-") || strings.HasPrefix(name, "Content-") {
+		if strings.HasPrefix(strings.ToLower(name), "x-ms-meta-") || strings.HasPrefix(name, "If-") ||
+			strings.HasPrefix(name, "Content-") {
 			delete(read.Header, name)
 		}
 	}

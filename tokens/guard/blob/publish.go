@@ -37,7 +37,8 @@ func (s *store) upload(ctx context.Context, object string, file io.ReadSeeker) e
 	if _, err := file.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	_, err := s.client.NewBlockBlobClient(object).Upload(ctx, content(file), &blockblob.UploadOptions{AccessConditions: replaces("")})
+	_, err := s.client.NewBlockBlobClient(object).Upload(ctx, content(file),
+		&blockblob.UploadOptions{AccessConditions: replaces("")})
 	if bloberror.HasCode(err, bloberror.BlobAlreadyExists, bloberror.ConditionNotMet) {
 		return nil // the SDK retried a request that had succeeded
 	}

@@ -28,8 +28,10 @@ func suiteStore(t *testing.T) guardtest.Store {
 		Name: "blob", Raw: raw,
 		UpdateConcurrency: tier.Size(8, 64),
 		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, o, raw.chain) },
-		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Skips:             map[string]string{"stored text": "all metadata values are text"},
+		Mutants: []guardtest.Mutant{
+			guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID,
+		},
+		Skips: map[string]string{"stored text": "all metadata values are text"},
 	}
 }
 
@@ -87,7 +89,8 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	default:
 		m.set(r.store.fields.token, fmt.Sprint(v))
 	}
-	if _, err := r.store.blob(key).Upload(t.Context(), content(bytes.NewReader(data)), &blockblob.UploadOptions{Metadata: m}); err != nil {
+	if _, err := r.store.blob(key).Upload(t.Context(), content(bytes.NewReader(data)),
+		&blockblob.UploadOptions{Metadata: m}); err != nil {
 		t.Fatal(err)
 	}
 }

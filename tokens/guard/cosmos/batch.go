@@ -157,7 +157,8 @@ func (b *batch) resolve(current state) error {
 	case current.token < token:
 		return b.finalError(&guard.FenceLostError{Scope: scope, Claimed: token, Found: current.token})
 	case b.uncertain:
-		return fmt.Errorf("%w: no response to a batch for lease %q, and the fence does not show its result", guard.ErrUnknown, scope)
+		return fmt.Errorf("%w: no response to a batch for lease %q, and the fence does not show its result",
+			guard.ErrUnknown, scope)
 	}
 	return errBatchConflict
 }

@@ -28,7 +28,10 @@ type fixture struct {
 }
 
 func newFixture(t testing.TB) *fixture {
-	raw := &raw{store: New(connect(t, byMonth, noRetries, nil), "raw", Partition(onePartition)).store, chain: new(guardtest.VersionChain)}
+	raw := &raw{
+		store: New(connect(t, byMonth, noRetries, nil), "raw", Partition(onePartition)).store,
+		chain: new(guardtest.VersionChain),
+	}
 	return &fixture{TB: t, scope: uniqueName("scope"), raw: raw}
 }
 
@@ -107,12 +110,14 @@ func TestBatchRejectsStaleToken(t *testing.T) {
 		}
 		err := older.Batch(r.withToken(5), r.upsertBoth("stale"))
 		r.check(err, "Batch by the old holder", guard.ErrStale)
-		if stale, _ := errors.AsType[*guard.StaleError](err); stale.Offered != 5 || stale.Seen != 6 || stale.Scope != r.scope {
+		if stale, _ := errors.AsType[*guard.StaleError](err); stale.Offered != 5 || stale.Seen != 6 ||
+			stale.Scope != r.scope {
 			t.Errorf("got %+v, want offered 5, seen 6", stale)
 		}
 		r.wantText("older again")
 		r.check(newer.Batch(r.withToken(6), r.upsertBoth("newer")), "Batch by the new holder")
-		r.check(r.guard(nil, false, options...).Batch(r.withToken(5), r.upsertBoth("stale")), "Batch by the old holder on a new guard", guard.ErrStale)
+		r.check(r.guard(nil, false, options...).Batch(r.withToken(5), r.upsertBoth("stale")),
+			"Batch by the old holder on a new guard", guard.ErrStale)
 		r.wantText("newer")
 		r.check(newer.Batch(t.Context(), r.upsertBoth("nobody")), "Batch without a token", guard.ErrNoToken)
 	})
@@ -127,7 +132,9 @@ func TestBatchIsAtomic(t *testing.T) {
 			fail func(*azcosmos.TransactionalBatch)
 			code int
 		}{
-			"absent": {func(b *azcosmos.TransactionalBatch) { b.DeleteItem(r.key("absent"), nil) }, http.StatusNotFound},
+			"absent": {
+				func(b *azcosmos.TransactionalBatch) { b.DeleteItem(r.key("absent"), nil) }, http.StatusNotFound,
+			},
 			"present": {func(b *azcosmos.TransactionalBatch) {
 				b.CreateItem(fmt.Appendf(nil, `{"id":%q,"billing":{"month":%q}}`, r.key("b"), onePartition), nil)
 			}, http.StatusConflict},
@@ -163,7 +170,8 @@ func TestInvalidBatchesAreRejected(t *testing.T) {
 	r.check(g.Batch(r.withToken(5), many(99)), "Batch of 99 operations")
 	r.wantText("many")
 	r.check(g.Batch(r.withToken(5), many(0)), "empty Batch")
-	r.check(g.Batch(r.withToken(5), func(b *azcosmos.TransactionalBatch) { b.UpsertItem([]byte(`{"id":`), nil) }), "Batch with invalid JSON", guard.ErrNotSent)
+	r.check(g.Batch(r.withToken(5), func(b *azcosmos.TransactionalBatch) { b.UpsertItem([]byte(`{"id":`), nil) }),
+		"Batch with invalid JSON", guard.ErrNotSent)
 	r.check(g.Batch(r.withToken(5), func(b *azcosmos.TransactionalBatch) {
 		b.UpsertItem([]byte(`{"id":"x","billing":{"month":"other"}}`), nil)
 	}), "Batch of another partition", items.ErrRejected)
@@ -188,7 +196,9 @@ func TestDelayedBatchDoesNotUndoLaterWrite(t *testing.T) {
 				r, inj := newFixture(t), new(guardtest.Injector)
 				g := r.guard(inj, retries)
 				r.check(g.Claim(r.withToken(5)), "Claim")
-				r.wantUnknown(inj, guardtest.Delay, func(ctx context.Context) error { return g.Batch(ctx, r.upsertBoth("late")) })
+				r.wantUnknown(inj, guardtest.Delay, func(ctx context.Context) error {
+					return g.Batch(ctx, r.upsertBoth("late"))
+				})
 				r.check(later(r, g), "the later write")
 				inj.Release()
 				r.wantText("later")
@@ -211,7 +221,9 @@ func TestDelayedCreateDoesNotUndoDelete(t *testing.T) {
 	r, inj := newFixture(t), new(guardtest.Injector)
 	g := r.guard(inj, false)
 	r.check(g.Claim(r.withToken(5)), "Claim")
-	r.wantUnknown(inj, guardtest.Delay, func(ctx context.Context) error { return g.Put(ctx, r.key("a"), []byte("late")) })
+	r.wantUnknown(inj, guardtest.Delay, func(ctx context.Context) error {
+		return g.Put(ctx, r.key("a"), []byte("late"))
+	})
 	r.check(g.Put(r.withToken(5), r.key("a"), []byte("later")), "Put")
 	r.check(g.Batch(r.withToken(5), func(b *azcosmos.TransactionalBatch) { b.DeleteItem(r.key("a"), nil) }), "deletion")
 	inj.Release()
@@ -282,7 +294,9 @@ func first(fault guardtest.Fault) func(int) guardtest.Fault {
 
 func TestBatchAppliesOnceDespiteLostMessages(t *testing.T) {
 	for _, retries := range []bool{false, true} {
-		for name, fault := range map[string]guardtest.Fault{"response": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
+		for name, fault := range map[string]guardtest.Fault{
+			"response": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay,
+		} {
 			t.Run(fmt.Sprintf("%s lost, retries %v", name, retries), func(t *testing.T) {
 				r, inj := newFixture(t), new(guardtest.Injector)
 				var reads int
@@ -320,8 +334,16 @@ func TestLostBatchIsUnknownOnlyAfterAnotherBatch(t *testing.T) {
 		want  []error
 	}{
 		{"claims", func(r *fixture) { r.check(r.guard(nil, false).Claim(r.withToken(6)), "Claim") }, nil},
-		{"writes", func(r *fixture) { r.check(r.guard(nil, false).Batch(r.withToken(6), r.upsertBoth("newer")), "Batch") }, []error{guard.ErrStale, guard.ErrUnknown}},
-		{"writes with the same token", func(r *fixture) { r.check(r.guard(nil, false).Batch(r.withToken(5), r.upsertBoth("other")), "Batch") }, []error{guard.ErrUnknown}},
+		{
+			"writes", func(r *fixture) {
+				r.check(r.guard(nil, false).Batch(r.withToken(6), r.upsertBoth("newer")), "Batch")
+			}, []error{guard.ErrStale, guard.ErrUnknown},
+		},
+		{
+			"writes with the same token", func(r *fixture) {
+				r.check(r.guard(nil, false).Batch(r.withToken(5), r.upsertBoth("other")), "Batch")
+			}, []error{guard.ErrUnknown},
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newFixture(t)
@@ -371,7 +393,8 @@ func TestHighestTokenWinsConcurrentBatches(t *testing.T) {
 		all.Go(func() {
 			for range 2 {
 				err := g.Batch(r.withToken(token), r.upsertBoth(token.String()))
-				if err != nil && (token == holders || !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown)) {
+				if err != nil &&
+					(token == holders || !errors.Is(err, guard.ErrStale) || errors.Is(err, guard.ErrUnknown)) {
 					t.Errorf("Batch with %v: %v", token, err)
 				}
 			}
@@ -399,7 +422,8 @@ func TestConcurrentBatchesOfOneHolderSucceed(t *testing.T) {
 				all.Go(func() {
 					for i := range 3 {
 						name := fmt.Sprintf("%d-%d-%d", process, writer, i)
-						if err := g.Batch(r.withToken(5), func(b *azcosmos.TransactionalBatch) { r.upsert(b, name, "there") }); err != nil {
+						if err := g.Batch(r.withToken(5),
+							func(b *azcosmos.TransactionalBatch) { r.upsert(b, name, "there") }); err != nil {
 							t.Errorf("Batch %s: %v", name, err)
 						}
 						if _, data := r.raw.Inspect(t, r.scope, r.key(name)); data == nil {
@@ -432,7 +456,8 @@ func TestBatchReportsLostFence(t *testing.T) {
 func TestBatchMutantsAreDetected(t *testing.T) {
 	held := func(t *testing.T, kind guardtest.Mutant) string {
 		r, inj := newFixture(t), new(guardtest.Injector)
-		older := open(t, byMonth, []Option{Partition(onePartition)}, guardtest.Options{Scope: r.scope, Injector: inj, Mutant: kind}, r.raw.chain)
+		older := open(t, byMonth, []Option{Partition(onePartition)},
+			guardtest.Options{Scope: r.scope, Injector: inj, Mutant: kind}, r.raw.chain)
 		r.check(older.Batch(r.withToken(5), r.upsertBoth("before")), "Batch")
 		inj.Plan(first(guardtest.Hold))
 		response := make(chan error)
@@ -446,7 +471,9 @@ func TestBatchMutantsAreDetected(t *testing.T) {
 		_, data := r.raw.Inspect(t, r.scope, r.key("a"))
 		return string(data)
 	}
-	for _, kind := range []guardtest.Mutant{guardtest.NoMutant, guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.UnlockedFence} {
+	for _, kind := range []guardtest.Mutant{
+		guardtest.NoMutant, guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.UnlockedFence,
+	} {
 		got := held(t, kind)
 		if applied := strings.Contains(got, "stale"); applied != (kind != guardtest.NoMutant) {
 			t.Errorf("mutant %q: the document is %s", kind, got)

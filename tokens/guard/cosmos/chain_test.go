@@ -61,7 +61,8 @@ func (c *versionRecorder) RoundTrip(r *http.Request) (*http.Response, error) {
 func (c *versionRecorder) recordBatch(text, response []byte) error {
 	var all []writeOp
 	var results []struct{ ETag string }
-	if err := errors.Join(json.Unmarshal(text, &all), json.Unmarshal(response, &results)); err != nil || len(all) != len(results) {
+	if err := errors.Join(json.Unmarshal(text, &all), json.Unmarshal(response, &results)); err != nil ||
+		len(all) != len(results) {
 		return fmt.Errorf("%d results of %d operations: %w", len(results), len(all), err)
 	}
 	for i, w := range all {

@@ -101,14 +101,18 @@ func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 	container := connect(t, byMonth, noRetries, nil)
 	base := &http.Transport{}
 	defer base.CloseIdleConnections()
-	r := &docClient{t: t, docs: readDocs(t), endpoint: strings.TrimSuffix(cosmoslocal.Endpoint(t), "/"), client: &http.Client{Transport: base}, partition: uniqueName("docs")}
+	r := &docClient{
+		t: t, docs: readDocs(t), endpoint: strings.TrimSuffix(cosmoslocal.Endpoint(t), "/"),
+		client: &http.Client{Transport: base}, partition: uniqueName("docs"),
+	}
 	expect := func(name string, offered tokens.Token, write, previous string, want int) {
 		t.Helper()
 		status, each := r.send(name, offered, write, previous)
 		if status != want {
 			t.Errorf("%s with %v: got %d, want %d", name, offered, status, want)
 		}
-		if want == http.StatusMultiStatus && (len(each) != 2 || each[0] != http.StatusPreconditionFailed || each[1] != http.StatusFailedDependency) {
+		if want == http.StatusMultiStatus &&
+			(len(each) != 2 || each[0] != http.StatusPreconditionFailed || each[1] != http.StatusFailedDependency) {
 			t.Errorf("%s with %v: got the codes %v, want 412 and 424", name, offered, each)
 		}
 	}

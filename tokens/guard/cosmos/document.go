@@ -55,7 +55,10 @@ func (s *store) encode(key string, path []string, it items.Item) ([]byte, error)
 	}
 	if s.perDocument {
 		if ttl, ok := doc[ttlField]; ok && string(ttl) != strconv.Itoa(forever) {
-			return nil, &guard.InvalidError{Field: "data", Value: "ttl " + string(ttl), Want: "no ttl, because the token would expire with the document"}
+			return nil, &guard.InvalidError{
+				Field: "data", Value: "ttl " + string(ttl),
+				Want: "no ttl, because the token would expire with the document",
+			}
 		}
 		doc.set(ttlField, forever)
 	}
@@ -68,7 +71,8 @@ func (s *store) encode(key string, path []string, it items.Item) ([]byte, error)
 // parse reports whether data is a JSON object with the given ID, and returns it.
 func parse(data []byte, id string) (doc document, ok bool) {
 	var value string
-	ok = utf8.Valid(data) && json.Unmarshal(data, &doc) == nil && json.Unmarshal(doc[idField], &value) == nil && value == id
+	ok = utf8.Valid(data) && json.Unmarshal(data, &doc) == nil && json.Unmarshal(doc[idField], &value) == nil &&
+		value == id
 	return doc, ok
 }
 
@@ -114,7 +118,9 @@ func (d document) setPath(path []string, text string) error {
 }
 
 func partitionMismatch(field string, existing json.RawMessage, want string) error {
-	return &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%s: %.40s", field, existing), Want: field + " to be " + want}
+	return &guard.InvalidError{
+		Field: "data", Value: fmt.Sprintf("%s: %.40s", field, existing), Want: field + " to be " + want,
+	}
 }
 
 // decode is the inverse of encode.
@@ -137,7 +143,8 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 		}
 		return it, nil
 	}
-	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted, s.fields.data}, systemFields...) {
+	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted, s.fields.data},
+		systemFields...) {
 		delete(doc, f)
 	}
 	if s.perDocument {

@@ -18,7 +18,8 @@ func TestDocumentIDsAreValidAndUnique(t *testing.T) {
 	ids := map[string]string{fenceID(scope): "the fence"}
 	allowed := regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._:@-]*$`)
 	keys := []string{
-		"cursor", "invoice-2026-11.json", "a:b@c", "a/b", "a_b", "a?b", "a#b", `a\b`, `a"b`, "a b", "a b ", "a%20b", "ä", "\x00", ".", "..", "a.",
+		"cursor", "invoice-2026-11.json", "a:b@c", "a/b", "a_b", "a?b", "a#b", `a\b`, `a"b`, "a b", "a b ", "a%20b",
+		"ä", "\x00", ".", "..", "a.",
 		"-a", "A", "a", fenceID(scope), "fence-", "key-", "key", documentID("a/b"), documentID(documentID("a/b")),
 		strings.Repeat("x", 512), strings.Repeat("/", 512),
 	}
@@ -42,7 +43,9 @@ func TestDocumentIDsAreValidAndUnique(t *testing.T) {
 var testPath = []string{"billing", "month"}
 
 func testStore(perDocument bool) *store {
-	return &store{scope: "nightly", fields: newFields(items.DefaultField), partition: "2026-11", perDocument: perDocument}
+	return &store{
+		scope: "nightly", fields: newFields(items.DefaultField), partition: "2026-11", perDocument: perDocument,
+	}
 }
 
 func TestDocumentEncodingRoundTrips(t *testing.T) {
@@ -56,7 +59,8 @@ func TestDocumentEncodingRoundTrips(t *testing.T) {
 			`{"billing":{"month":"2026-11","x":1},"id":"k","n":12345678901234567890}`,
 		},
 		{
-			"a guard's own fields", `{"id":"k","last_fencing_token":1,"last_fencing_deleted":true,"last_fencing_data":"AA=="}`,
+			"a guard's own fields",
+			`{"id":"k","last_fencing_token":1,"last_fencing_deleted":true,"last_fencing_data":"AA=="}`,
 			`{"billing":{"month":"2026-11"},"id":"k","last_fencing_scope":"nightly","last_fencing_token":9007199254740991,"last_fencing_write":"W1"}`,
 			`{"billing":{"month":"2026-11"},"id":"k"}`,
 		},
@@ -111,20 +115,27 @@ func TestTombstoneEncodingRoundTrips(t *testing.T) {
 func TestPerDocumentDisablesTTL(t *testing.T) {
 	s := testStore(true)
 	got, err := s.encode("k", []string{"id"}, items.Item{Meta: items.Meta{Token: 7}, Data: []byte(`{"id":"k","a":1}`)})
-	if want := `{"a":1,"id":"k","last_fencing_scope":"","last_fencing_token":7,"last_fencing_write":"","ttl":-1}`; err != nil || string(got) != want {
+	if want := `{"a":1,"id":"k","last_fencing_scope":"","last_fencing_token":7,"last_fencing_write":"","ttl":-1}`; err !=
+		nil ||
+		string(got) != want {
 		t.Errorf("got %s %v, want %s", got, err, want)
 	}
 	if back, err := s.decode("k", got, ""); err != nil || string(back.Data) != `{"a":1,"id":"k"}` {
 		t.Errorf("decoded %s %v", back.Data, err)
 	}
-	if _, err := s.encode("k", []string{"id"}, items.Item{Data: []byte(`{"id":"k","ttl":60}`)}); !errors.Is(err, guard.ErrInvalid) {
+	if _, err := s.encode("k", []string{"id"}, items.Item{Data: []byte(`{"id":"k","ttl":60}`)}); !errors.Is(err,
+		guard.ErrInvalid) {
 		t.Errorf("ttl 60: got %v, want ErrInvalid", err)
 	}
 }
 
 func TestWrongPartitionKeyIsRejected(t *testing.T) {
-	for _, data := range []string{`{"id":"k","billing":1}`, `{"id":"k","billing":null}`, `{"id":"k","billing":{"month":"2026-12"}}`, `{"id":"k","billing":{"month":7}}`} {
-		if _, err := testStore(false).encode("k", testPath, items.Item{Data: []byte(data)}); !errors.Is(err, guard.ErrInvalid) {
+	for _, data := range []string{
+		`{"id":"k","billing":1}`, `{"id":"k","billing":null}`, `{"id":"k","billing":{"month":"2026-12"}}`,
+		`{"id":"k","billing":{"month":7}}`,
+	} {
+		if _, err := testStore(false).encode("k", testPath, items.Item{Data: []byte(data)}); !errors.Is(err,
+			guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", data, err)
 		}
 	}
@@ -179,7 +190,8 @@ func TestFenceDocumentIsValidated(t *testing.T) {
 		`{"last_fencing_token":5,"last_fencing_scope":"nightly"}`:     nil,
 		`{"last_fencing_token":5,"last_fencing_write":"claim-ABC-1"}`: nil,
 	} {
-		if current, err := newFence(testStore(false), false).decode([]byte(text)); !errors.Is(err, want) || err == nil && current.token != 5 {
+		if current, err := newFence(testStore(false), false).decode([]byte(text)); !errors.Is(err, want) ||
+			err == nil && current.token != 5 {
 			t.Errorf("%s: got %v %v, want %v", text, current, err, want)
 		}
 	}
@@ -209,7 +221,8 @@ func TestInvalidOptionsFailEveryCall(t *testing.T) {
 			t.Errorf("%s: Batch: got %v, want ErrInvalid", name, err)
 		}
 	}
-	if err := New(nil, "nightly", PerDocument()).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
+	if err := New(nil, "nightly", PerDocument()).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err,
+		guard.ErrInvalid) {
 		t.Errorf("no container: got %v, want ErrInvalid", err)
 	}
 }
@@ -238,7 +251,9 @@ func TestSessionTokenOnlyAdvances(t *testing.T) {
 }
 
 func TestOnlyTrueIsTombstone(t *testing.T) {
-	for _, field := range []string{`"last_fencing_deleted":false`, `"last_fencing_deleted":null`, `"last_fencing_data":null`} {
+	for _, field := range []string{
+		`"last_fencing_deleted":false`, `"last_fencing_deleted":null`, `"last_fencing_data":null`,
+	} {
 		got, err := testStore(false).decode("k", []byte(`{"id":"k",`+field+`}`), "")
 		if err != nil || got.Deleted || string(got.Data) != `{"id":"k"}` {
 			t.Errorf("%s: got %+v, %v, want the document", field, got, err)

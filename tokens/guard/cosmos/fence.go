@@ -96,8 +96,10 @@ func (f *fence) patch(ctx context.Context, t tokens.Token) error {
 // so that corrupt values and other leases' documents are not overwritten.
 func (f *fence) notAbove(t tokens.Token) string {
 	s := f.store
-	return fmt.Sprintf("FROM c WHERE c.%s <= %d AND c.%[1]s >= 1 AND FLOOR(c.%[1]s) = c.%[1]s", s.fields.token, uint64(t)) +
-		fmt.Sprintf(" AND (NOT IS_DEFINED(c.%s) OR IS_NULL(c.%[1]s) OR c.%[1]s = '' OR c.%[1]s = '%s')", s.fields.scope, escape(s.scope))
+	return fmt.Sprintf("FROM c WHERE c.%s <= %d AND c.%[1]s >= 1 AND FLOOR(c.%[1]s) = c.%[1]s",
+		s.fields.token, uint64(t)) +
+		fmt.Sprintf(" AND (NOT IS_DEFINED(c.%s) OR IS_NULL(c.%[1]s) OR c.%[1]s = '' OR c.%[1]s = '%s')",
+			s.fields.scope, escape(s.scope))
 }
 
 // escape encodes text for a string literal in a condition. The backslashes are doubled because the
@@ -179,7 +181,8 @@ func isPermanent(err error) bool {
 func (f *fence) change(ctx context.Context, op string, p azcosmos.PatchOperations) (state, error) {
 	s := f.store
 	r, err := s.send(ctx, op, func(ctx context.Context) (azcosmos.ItemResponse, error) {
-		return s.container.PatchItem(ctx, s.partitionOf(f.id), f.id, p, &azcosmos.ItemOptions{EnableContentResponseOnWrite: true})
+		return s.container.PatchItem(ctx, s.partitionOf(f.id), f.id, p,
+			&azcosmos.ItemOptions{EnableContentResponseOnWrite: true})
 	})
 	if err != nil {
 		return state{}, err
@@ -274,7 +277,9 @@ func (f *fence) request(condition, write string, fill func(*azcosmos.Transaction
 
 // execute sends a batch that changes the fence to next, and returns the results of the caller's
 // operations. errMoved and *OperationError mean that the request wrote nothing.
-func (f *fence) execute(ctx context.Context, op string, next state, b azcosmos.TransactionalBatch) ([]azcosmos.TransactionalBatchResult, error) {
+func (f *fence) execute(
+	ctx context.Context, op string, next state, b azcosmos.TransactionalBatch,
+) ([]azcosmos.TransactionalBatchResult, error) {
 	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := f.store.container.ExecuteTransactionalBatch(ctx, b, nil)
 	if err = f.store.observe(op, r.RawResponse, err); err == nil {
@@ -330,7 +335,9 @@ func (f *fence) lock(ctx context.Context) (func(), error) {
 // swap applies the single-document write that fill adds. The ETag deduplicates replacements. A
 // create also depends on the fence's write ID, because a delayed copy could otherwise restore a
 // document that Batch has deleted.
-func (f *fence) swap(ctx context.Context, next items.Meta, creates bool, fill func(*azcosmos.TransactionalBatch)) (string, error) {
+func (f *fence) swap(
+	ctx context.Context, next items.Meta, creates bool, fill func(*azcosmos.TransactionalBatch),
+) (string, error) {
 	release, err := f.lock(ctx)
 	if err != nil {
 		return "", err

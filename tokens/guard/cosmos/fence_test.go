@@ -86,7 +86,8 @@ func TestCorruptFenceIsNotOverwritten(t *testing.T) {
 		} {
 			err := call(r.guard(nil, false))
 			stored, ok := errors.AsType[*guard.CorruptTokenError](err)
-			if !ok || stored.Key != fenceID(r.scope) || stored.Field != "last_fencing_token" || stored.Value == "" || errors.Is(err, guard.ErrUnknown) {
+			if !ok || stored.Key != fenceID(r.scope) || stored.Field != "last_fencing_token" || stored.Value == "" ||
+				errors.Is(err, guard.ErrUnknown) {
 				t.Errorf("token %v: %s: got %v, want ErrCorruptToken", token, desc, err)
 			}
 			if current := r.fence(); current != before {
@@ -150,7 +151,8 @@ func TestClaimKeepsForeignScope(t *testing.T) {
 			err := r.guard(nil, false).Claim(r.withToken(7))
 			if stored != "other" {
 				r.check(errors.Join(readErr, err), "Claim")
-			} else if after := r.fence(); !errors.Is(err, guard.ErrScope) || !errors.Is(readErr, guard.ErrScope) || after != before {
+			} else if after := r.fence(); !errors.Is(err, guard.ErrScope) || !errors.Is(readErr, guard.ErrScope) ||
+				after != before {
 				t.Errorf("got %v, %v and the fence %s, want ErrScope and %s", err, readErr, after, before)
 			}
 		}

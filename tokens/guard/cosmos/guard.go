@@ -103,12 +103,18 @@ func (c *config) validate(container *azcosmos.ContainerClient) error {
 	case c.partitioned && !validPartition(c.partition):
 		return &guard.InvalidError{
 			Field: "partition", Value: fmt.Sprintf("%.40s", c.partition),
-			Want: fmt.Sprintf("1 to %d bytes of UTF-8 without control characters or characters above U+FFFF", maxPartition),
+			Want: fmt.Sprintf("1 to %d bytes of UTF-8 without control characters or characters above U+FFFF",
+				maxPartition),
 		}
 	case c.perDocument && c.parallel:
-		return &guard.InvalidError{Field: "option", Value: "Parallel", Want: "either this option or PerDocument, which always writes in parallel"}
+		return &guard.InvalidError{
+			Field: "option", Value: "Parallel",
+			Want: "either this option or PerDocument, which always writes in parallel",
+		}
 	case c.field == idField || c.field == ttlField:
-		return &guard.InvalidError{Field: "field", Value: c.field, Want: "a name other than " + idField + " and " + ttlField}
+		return &guard.InvalidError{
+			Field: "field", Value: c.field, Want: "a name other than " + idField + " and " + ttlField,
+		}
 	case strings.HasPrefix(c.field, "_"):
 		return &guard.InvalidError{Field: "field", Value: c.field, Want: "a name without the reserved prefix _"}
 	}

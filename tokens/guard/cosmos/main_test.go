@@ -36,7 +36,9 @@ var created struct {
 }
 
 // connect returns a new client whose transport is wrapped by wrap, if that is not nil.
-func connect(t testing.TB, container string, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *azcosmos.ContainerClient {
+func connect(
+	t testing.TB, container string, retries int32, wrap func(http.RoundTripper) http.RoundTripper,
+) *azcosmos.ContainerClient {
 	t.Helper()
 	endpoint := cosmoslocal.Endpoint(t)
 	created.once.Do(func() { created.err = create(t, endpoint) })
@@ -57,14 +59,17 @@ func create(t testing.TB, endpoint string) error {
 	}
 	for id, path := range map[string]string{byMonth: "/billing/month", byID: "/id"} {
 		definition := azcosmos.PartitionKeyDefinition{Paths: []string{path}}
-		if _, err := db.CreateContainer(t.Context(), azcosmos.ContainerProperties{ID: id, PartitionKeyDefinition: definition}, nil); err != nil {
+		if _, err := db.CreateContainer(t.Context(),
+			azcosmos.ContainerProperties{ID: id, PartitionKeyDefinition: definition}, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func client(t testing.TB, endpoint string, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *azcosmos.Client {
+func client(
+	t testing.TB, endpoint string, retries int32, wrap func(http.RoundTripper) http.RoundTripper,
+) *azcosmos.Client {
 	t.Helper()
 	base := &http.Transport{MaxIdleConnsPerHost: 8}
 	t.Cleanup(base.CloseIdleConnections)
@@ -87,7 +92,9 @@ func client(t testing.TB, endpoint string, retries int32, wrap func(http.RoundTr
 	return c
 }
 
-func dial(t testing.TB, endpoint, container string, retries int32, wrap func(http.RoundTripper) http.RoundTripper) *azcosmos.ContainerClient {
+func dial(
+	t testing.TB, endpoint, container string, retries int32, wrap func(http.RoundTripper) http.RoundTripper,
+) *azcosmos.ContainerClient {
 	t.Helper()
 	c, err := client(t, endpoint, retries, wrap).NewContainer(database, container)
 	if err != nil {

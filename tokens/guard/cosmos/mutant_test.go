@@ -64,7 +64,8 @@ func fakeResponse(r *http.Request, status int, etag string, content any) (*http.
 	}
 	return &http.Response{
 		StatusCode: status, Status: strconv.Itoa(status), Request: r, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
-		Header: http.Header{"Content-Type": {"application/json"}, "Etag": {etag}}, Body: io.NopCloser(bytes.NewReader(text)),
+		Header: http.Header{"Content-Type": {"application/json"}, "Etag": {etag}},
+		Body:   io.NopCloser(bytes.NewReader(text)),
 	}, nil
 }
 
@@ -127,7 +128,8 @@ func (m *mutant) batch(r *http.Request, text []byte) (*http.Response, error) {
 		unconditional(all[1:])
 	case guardtest.NoClaim:
 		patch["condition"] = strings.Replace(patch["condition"].(string), " = ", " <= ", 1)
-		patch["operations"] = append(patch["operations"].([]any), operation{"op": "set", "path": "/" + m.fields.token, "value": token})
+		patch["operations"] = append(patch["operations"].([]any),
+			operation{"op": "set", "path": "/" + m.fields.token, "value": token})
 	case guardtest.NoWriteID:
 		patch["condition"] = is[0]
 		unconditional(all[1:])
@@ -213,7 +215,8 @@ func (m *mutant) write(r *http.Request, text []byte) (*http.Response, error) {
 	id := doc["id"].(string)
 	switch m.kind {
 	case guardtest.NoClaim:
-		if doc[m.fields.deleted] == true && r.Method == http.MethodPost && strings.HasPrefix(fmt.Sprint(doc[m.fields.write]), "claim-") {
+		if doc[m.fields.deleted] == true && r.Method == http.MethodPost &&
+			strings.HasPrefix(fmt.Sprint(doc[m.fields.write]), "claim-") {
 			return fakeResponse(r, http.StatusCreated, `"none"`, doc)
 		}
 	case guardtest.ReadThenWrite, guardtest.NoCondition:
@@ -222,7 +225,8 @@ func (m *mutant) write(r *http.Request, text []byte) (*http.Response, error) {
 			return nil, err
 		}
 		if m.kind == guardtest.ReadThenWrite && m.tokenIn(current) > m.tokenIn(doc) {
-			return fakeResponse(r, cmp.Or(map[string]int{http.MethodPost: http.StatusConflict}[r.Method], http.StatusPreconditionFailed), "", operation{})
+			return fakeResponse(r, cmp.Or(map[string]int{http.MethodPost: http.StatusConflict}[r.Method],
+				http.StatusPreconditionFailed), "", operation{})
 		}
 		return m.send(asUpsert(r), text)
 	case guardtest.NoWriteID:
@@ -258,5 +262,8 @@ func (m *mutant) ifLower(r *http.Request, text []byte, id string, doc map[string
 	r.Method, r.URL.Path, r.URL.RawPath = http.MethodPatch, at+"/docs/"+id, ""
 	r.Header.Del("If-Match")
 	c := "c." + m.fields.token
-	return m.send(r, operation{"operations": sets, "condition": fmt.Sprintf("FROM c WHERE NOT IS_DEFINED(%s) OR %s <= %d", c, c, m.tokenIn(doc))})
+	return m.send(r, operation{
+		"operations": sets, "condition": fmt.Sprintf("FROM c WHERE NOT IS_DEFINED(%s) OR %s <= %d",
+			c, c, m.tokenIn(doc)),
+	})
 }

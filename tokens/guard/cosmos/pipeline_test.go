@@ -79,7 +79,9 @@ func (s *service) guard(t *testing.T) *Guard {
 
 // createAgain creates a document that already exists.
 func createAgain(t *testing.T, g *Guard) error {
-	_, err := g.store.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "w"}, Exists: true}})
+	_, err := g.store.Swap(t.Context(), items.Swap{
+		Key: "k", Next: items.Item{Meta: items.Meta{Scope: "nightly", Token: 7, WriteID: "w"}, Exists: true},
+	})
 	return err
 }
 
@@ -94,11 +96,13 @@ func TestCredentialRequestsDoNotCountAsRetries(t *testing.T) {
 			return http.StatusConflict
 		}
 		err := createAgain(t, s.guard(t))
-		if _, changed := errors.AsType[*items.ConflictError](err); !changed || errors.Is(err, items.ErrRetried) != (busy > 0) {
+		if _, changed := errors.AsType[*items.ConflictError](err); !changed ||
+			errors.Is(err, items.ErrRetried) != (busy > 0) {
 			t.Errorf("throttled %d times: got %v, want a ConflictError with retried = %v", busy, err, busy > 0)
 		}
 		if n := s.tokens.Load(); n < 3 || sent.Load() != busy+1 {
-			t.Errorf("got %d credential requests and %d document requests, want credentials fetched for each request", n, sent.Load())
+			t.Errorf("got %d credential requests and %d document requests, want credentials fetched for each request",
+				n, sent.Load())
 		}
 	}
 }

@@ -46,7 +46,8 @@ func (s *store) observe(op string, response *http.Response, err error) error {
 	}
 	if response != nil {
 		s.session.merge(response.Header.Get(headerSession))
-		if ru, parseErr := strconv.ParseFloat(response.Header.Get(headerCharge), 32); parseErr == nil && s.charge != nil {
+		if ru, parseErr := strconv.ParseFloat(response.Header.Get(headerCharge), 32); parseErr == nil &&
+			s.charge != nil {
 			s.charge(op, float32(ru))
 		}
 	}

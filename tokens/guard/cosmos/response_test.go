@@ -93,7 +93,8 @@ func TestBatchErrorFindsCause(t *testing.T) {
 			t.Errorf("%v: got %v, want %v", tt.codes, err, tt.want)
 		}
 	}
-	if failed, _ := errors.AsType[*OperationError](batchError(response(424, 424, 409))); failed == nil || *failed != (OperationError{1, 409}) {
+	if failed, _ := errors.AsType[*OperationError](batchError(response(424, 424, 409))); failed == nil ||
+		*failed != (OperationError{1, 409}) {
 		t.Errorf("424 424 409: got %+v, want operation 1, status 409", failed)
 	}
 	if err := batchError(response(424, 424)); err == nil || errors.Is(err, errMoved) {
@@ -104,7 +105,8 @@ func TestBatchErrorFindsCause(t *testing.T) {
 func TestUnsuitableContainersAreRejected(t *testing.T) {
 	ctx := withToken(t, "nightly", 5)
 	for container, mode := range map[string]Option{byID: Partition("p"), byMonth: PerDocument()} {
-		if err := New(connect(t, container, noRetries, nil), "nightly", mode).Put(ctx, "k", nil); !errors.Is(err, guard.ErrInvalid) {
+		if err := New(connect(t, container, noRetries, nil), "nightly", mode).Put(ctx, "k", nil); !errors.Is(err,
+			guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", container, err)
 		}
 	}
@@ -134,9 +136,16 @@ func TestUniqueKeysAreRejectedWithSharedFence(t *testing.T) {
 		mode Option
 		want error
 	}{
-		"Partition":                     {"/billing/month", []azcosmos.UniqueKey{{Paths: []string{"/customer", "/night"}}}, Partition("p"), guard.ErrInvalid},
+		"Partition": {
+			"/billing/month",
+			[]azcosmos.UniqueKey{{Paths: []string{"/customer", "/night"}}},
+			Partition("p"),
+			guard.ErrInvalid,
+		},
 		"Partition without unique keys": {"/billing/month", nil, Partition("p"), nil},
-		"PerDocument":                   {"/id", []azcosmos.UniqueKey{{Paths: []string{"/customer"}}}, PerDocument(), nil},
+		"PerDocument": {
+			"/id", []azcosmos.UniqueKey{{Paths: []string{"/customer"}}}, PerDocument(), nil,
+		},
 	} {
 		container := connect(t, uniqueName("unique"), noRetries, nil)
 		if _, err := db.CreateContainer(t.Context(), azcosmos.ContainerProperties{
@@ -155,8 +164,10 @@ func TestUniqueKeysAreRejectedWithSharedFence(t *testing.T) {
 }
 
 func TestSeveralWriteRegionsAreRejected(t *testing.T) {
-	container := connect(t, byMonth, noRetries, func(base http.RoundTripper) http.RoundTripper { return manyRegions{base} })
-	if err := New(container, "nightly", Partition("p")).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err, guard.ErrInvalid) {
+	container := connect(t, byMonth, noRetries,
+		func(base http.RoundTripper) http.RoundTripper { return manyRegions{base} })
+	if err := New(container, "nightly", Partition("p")).Put(withToken(t, "nightly", 5), "k", nil); !errors.Is(err,
+		guard.ErrInvalid) {
 		t.Errorf("got %v, want ErrInvalid", err)
 	}
 }
@@ -233,7 +244,8 @@ func TestFencesAndTombstonesNeverExpire(t *testing.T) {
 	}
 	scope, key := uniqueName("scope"), uniqueName("key")
 	ctx := withToken(t, scope, 5)
-	fenced, each := New(connect(t, byMonth, noRetries, nil), scope, Partition(onePartition)), New(connect(t, byID, noRetries, nil), scope, PerDocument())
+	fenced, each := New(connect(t, byMonth, noRetries, nil), scope, Partition(onePartition)),
+		New(connect(t, byID, noRetries, nil), scope, PerDocument())
 	for _, g := range []*Guard{fenced, each} {
 		if err := errors.Join(g.Put(ctx, key, nil), g.Delete(ctx, key)); err != nil {
 			t.Fatal(err)
@@ -266,7 +278,8 @@ func TestUpdateKeepsJSONDocument(t *testing.T) {
 		return bytes.Replace(old, []byte("before"), []byte("after"), 1), nil
 	}), "Update")
 	text, _, err := r.raw.store.read(t.Context(), key)
-	if err != nil || !bytes.Contains(text, []byte(`"text":"after"`)) || !bytes.Contains(text, []byte(`"last_fencing_token":5`)) {
+	if err != nil || !bytes.Contains(text, []byte(`"text":"after"`)) ||
+		!bytes.Contains(text, []byte(`"last_fencing_token":5`)) {
 		t.Errorf("got %s %v, want the updated document with the token", text, err)
 	}
 	got, err := g.Get(r.withToken(5), key)
@@ -330,5 +343,8 @@ func (b *rejectBatches) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	resp.Body.Close()
 	body := fmt.Sprintf(`[{"statusCode": 424}, {"statusCode": %d}]`, b.code)
-	return &http.Response{StatusCode: http.StatusMultiStatus, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body)), Request: r}, nil
+	return &http.Response{
+		StatusCode: http.StatusMultiStatus, Header: http.Header{},
+		Body: io.NopCloser(strings.NewReader(body)), Request: r,
+	}, nil
 }

@@ -45,7 +45,10 @@ func (s *store) ensureChecked(ctx context.Context) ([]string, error) {
 		return nil, fmt.Errorf("read container %q: %w", s.container.ID(), err)
 	}
 	if q := r.RawResponse.Request; q != nil && q.Header.Get(headerTentative) != "" {
-		return nil, &guard.InvalidError{Field: "account of container", Value: s.container.ID(), Want: "a single write region, because conditions are checked in one region only"}
+		return nil, &guard.InvalidError{
+			Field: "account of container", Value: s.container.ID(),
+			Want: "a single write region, because conditions are checked in one region only",
+		}
 	}
 	var properties azcosmos.ContainerProperties
 	if r.ContainerProperties != nil {
@@ -70,7 +73,9 @@ func (s *store) checkContainer(p azcosmos.ContainerProperties) ([]string, error)
 	default:
 		return strings.Split(strings.TrimPrefix(paths[0], "/"), "/"), s.checkUniqueKeys(p.UniqueKeyPolicy)
 	}
-	return nil, &guard.InvalidError{Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: want}
+	return nil, &guard.InvalidError{
+		Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: want,
+	}
 }
 
 // checkUniqueKeys rejects a unique key policy with a shared fence. A partition accepts only one
@@ -97,7 +102,9 @@ func (s *store) partitionOf(id string) azcosmos.PartitionKey {
 }
 
 // send makes a single-document request and classifies its error.
-func (s *store) send(ctx context.Context, op string, request func(context.Context) (azcosmos.ItemResponse, error)) (azcosmos.ItemResponse, error) {
+func (s *store) send(
+	ctx context.Context, op string, request func(context.Context) (azcosmos.ItemResponse, error),
+) (azcosmos.ItemResponse, error) {
 	ctx, attempts := items.CountAttempts(ctx, headerPartition)
 	r, err := request(ctx)
 	return r, attempts.Mark(s.observe(op, r.RawResponse, err))

@@ -37,7 +37,9 @@ func suiteStores(t *testing.T) []guardtest.Store {
 }
 
 func suiteStore(t *testing.T, name, container string, mutants []guardtest.Mutant, mode ...Option) guardtest.Store {
-	raw := &raw{store: New(connect(t, container, noRetries, nil), "raw", mode...).store, chain: new(guardtest.VersionChain)}
+	raw := &raw{
+		store: New(connect(t, container, noRetries, nil), "raw", mode...).store, chain: new(guardtest.VersionChain),
+	}
 	return guardtest.Store{
 		Name: name, SharedFence: container == byMonth, Raw: raw, Mutants: mutants,
 		UpdateConcurrency: tier.Size(8, 64),

@@ -27,7 +27,9 @@ type result struct {
 }
 
 // call invokes an SDK operation and classifies its result.
-func call[In, Out any](ctx context.Context, f func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In) (Out, result) {
+func call[In, Out any](
+	ctx context.Context, f func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In,
+) (Out, result) {
 	var a attempts
 	out, err := f(ctx, in, func(o *sdk.Options) { o.APIOptions = append(o.APIOptions, a.watch) })
 	if err == nil {
@@ -42,19 +44,25 @@ func call[In, Out any](ctx context.Context, f func(context.Context, In, ...func(
 
 // watch adds middleware inside the SDK's retry loop and just before the HTTP client.
 func (a *attempts) watch(stack *middleware.Stack) error {
-	attempt := middleware.FinalizeMiddlewareFunc("coorddAttempt", func(ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler) (middleware.FinalizeOutput, middleware.Metadata, error) {
-		a.sent = false
-		out, meta, err := next.HandleFinalize(ctx, in)
-		a.last = ddb.Classify(err, a.sent && !items.IsConnectError(err))
-		if a.last == ddb.Lost {
-			a.lost++
-		}
-		return out, meta, err
-	})
-	sending := middleware.DeserializeMiddlewareFunc("coorddLeaving", func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
-		a.sent = true
-		return next.HandleDeserialize(ctx, in)
-	})
+	attempt := middleware.FinalizeMiddlewareFunc("coorddAttempt",
+		func(
+			ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler,
+		) (middleware.FinalizeOutput, middleware.Metadata, error) {
+			a.sent = false
+			out, meta, err := next.HandleFinalize(ctx, in)
+			a.last = ddb.Classify(err, a.sent && !items.IsConnectError(err))
+			if a.last == ddb.Lost {
+				a.lost++
+			}
+			return out, meta, err
+		})
+	sending := middleware.DeserializeMiddlewareFunc("coorddLeaving",
+		func(
+			ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler,
+		) (middleware.DeserializeOutput, middleware.Metadata, error) {
+			a.sent = true
+			return next.HandleDeserialize(ctx, in)
+		})
 	if err := stack.Finalize.Insert(attempt, "Retry", middleware.After); err != nil {
 		return err
 	}

@@ -26,7 +26,9 @@ var (
 
 // itemJSON returns an item as it appears in a failed condition's response.
 func itemJSON(token, write string) object {
-	return object{"id": object{"S": "k"}, "last_fencing_token": object{"N": token}, "last_fencing_write": object{"S": write}}
+	return object{
+		"id": object{"S": "k"}, "last_fencing_token": object{"N": token}, "last_fencing_write": object{"S": write},
+	}
 }
 
 func TestSwapClassifiesErrors(t *testing.T) {
@@ -58,8 +60,16 @@ func TestSwapClassifiesErrors(t *testing.T) {
 		{"transaction on the item", []roundTrip{resp("TransactionConflictException", none)}, guard.ErrBusy, false},
 		{"no permission", []roundTrip{resp("AccessDeniedException", none)}, items.ErrRejected, false},
 		{"too large", []roundTrip{resp("ValidationException", none)}, items.ErrRejected, false},
-		{"request too large", []roundTrip{func(r *http.Request) (*http.Response, error) { return respond(r, 413, object{}) }}, items.ErrRejected, false},
-		{"disconnected, then no permission", []roundTrip{disconnect, resp("AccessDeniedException", none)}, items.ErrRejected, true},
+		{
+			"request too large", []roundTrip{
+				func(r *http.Request) (*http.Response, error) { return respond(r, 413, object{}) },
+			}, items.ErrRejected, false,
+		},
+		{
+			"disconnected, then no permission",
+			[]roundTrip{disconnect, resp("AccessDeniedException", none)},
+			items.ErrRejected, true,
+		},
 		{"no connection", []roundTrip{dial, dial, dial}, guard.ErrNotSent, false},
 		{"disconnected, then no connection", []roundTrip{disconnect, dial, dial}, guard.ErrNotSent, true},
 		{"always disconnected", []roundTrip{disconnect, disconnect, disconnect}, errDisconnected, false},
@@ -74,7 +84,9 @@ func TestSwapClassifiesErrors(t *testing.T) {
 				return tt.responses[n-1](r)
 			}), true), "documents", scope, PerItem()).store
 			s.checked.Store(true)
-			_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
+			_, err := s.Swap(t.Context(), items.Swap{
+				Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true},
+			})
 			if n != len(tt.responses) {
 				t.Errorf("%s: %d attempts, want %d", tt.name, n, len(tt.responses))
 			}
@@ -104,10 +116,22 @@ func TestSwapClassifiesCanceledTransactions(t *testing.T) {
 	}{
 		{"fence", []object{{"Code": failed, "Item": itemJSON("9", "x")}, {"Code": "None"}}, items.ErrFenceMismatch},
 		{"no fence", []object{{"Code": failed}, {"Code": "None"}}, items.ErrFenceMismatch},
-		{"corrupt fence", []object{{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"}}, guard.ErrCorruptToken},
+		{
+			"corrupt fence", []object{
+				{"Code": failed, "Item": object{"last_fencing_token": object{"S": "7"}}}, {"Code": "None"},
+			}, guard.ErrCorruptToken,
+		},
 		{"item", []object{{"Code": "None"}, {"Code": failed, "Item": itemJSON("9", "x")}}, nil},
-		{"both", []object{{"Code": failed, "Item": itemJSON("9", "x")}, {"Code": failed, "Item": itemJSON("9", "x")}}, items.ErrFenceMismatch},
-		{"item and a conflict", []object{{"Code": "TransactionConflict"}, {"Code": failed, "Item": itemJSON("9", "x")}}, nil},
+		{
+			"both", []object{
+				{"Code": failed, "Item": itemJSON("9", "x")}, {"Code": failed, "Item": itemJSON("9", "x")},
+			}, items.ErrFenceMismatch,
+		},
+		{
+			"item and a conflict", []object{
+				{"Code": "TransactionConflict"}, {"Code": failed, "Item": itemJSON("9", "x")},
+			}, nil,
+		},
 		{"conflict", []object{{"Code": "TransactionConflict"}, {"Code": "None"}}, guard.ErrBusy},
 		{"throttled", []object{{"Code": "None"}, {"Code": "ThrottlingError"}}, guard.ErrBusy},
 		{"too large", []object{{"Code": "None"}, {"Code": "ValidationError"}}, items.ErrRejected},
@@ -116,7 +140,9 @@ func TestSwapClassifiesCanceledTransactions(t *testing.T) {
 			return exception(r, "TransactionCanceledException", object{"CancellationReasons": tt.reasons})
 		}), false), "documents", scope).store
 		s.checked.Store(true)
-		_, err := s.Swap(t.Context(), items.Swap{Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true}})
+		_, err := s.Swap(t.Context(), items.Swap{
+			Key: "k", Next: items.Item{Meta: items.Meta{Scope: scope, Token: 7, WriteID: "w"}, Exists: true},
+		})
 		changed, ok := errors.AsType[*items.ConflictError](err)
 		if ok != (tt.want == nil) || !ok && !errors.Is(err, tt.want) || ok && changed.Current.Token != 9 {
 			t.Errorf("%s: got %v, want %v", tt.name, err, tt.want)
@@ -133,7 +159,9 @@ func TestFailureBeforeSendIsErrNotSent(t *testing.T) {
 	cancel()
 	client := newClient("http://127.0.0.1:1", never, true)
 	anonymous := sdk.New(client.Options(), func(o *sdk.Options) {
-		o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return aws.Credentials{}, errors.New("no credentials") })
+		o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
+			return aws.Credentials{}, errors.New("no credentials")
+		})
 	})
 	for _, tt := range []struct {
 		ctx    context.Context
@@ -160,8 +188,16 @@ func TestLoadRetriesTransientErrors(t *testing.T) {
 			return respond(r, 200, object{"Responses": []object{{"Item": itemJSON("7", "w")}}})
 		}, nil, 2},
 		{"always disconnected", maxReads, nil, errDisconnected, maxReads},
-		{"always throttled", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "ThrottlingException", nil) }, guard.ErrBusy, maxReads},
-		{"no permission", 0, func(r *http.Request) (*http.Response, error) { return exception(r, "AccessDeniedException", nil) }, items.ErrRejected, 1},
+		{
+			"always throttled", 0, func(r *http.Request) (*http.Response, error) {
+				return exception(r, "ThrottlingException", nil)
+			}, guard.ErrBusy, maxReads,
+		},
+		{
+			"no permission", 0, func(r *http.Request) (*http.Response, error) {
+				return exception(r, "AccessDeniedException", nil)
+			}, items.ErrRejected, 1,
+		},
 		{"no connection", 0, func(*http.Request) (*http.Response, error) { return nil, errDial }, guard.ErrNotSent, 1},
 	} {
 		bubble.Test(t, func(t *testing.T) {
@@ -175,7 +211,8 @@ func TestLoadRetriesTransientErrors(t *testing.T) {
 			}), false), "documents", scope).store
 			found, err := s.Load(t.Context(), "k")
 			if !errors.Is(err, tt.want) || n != tt.reads || err == nil && found.Token != 7 {
-				t.Errorf("%s: got %v, %v after %d reads, want %v after %d", tt.name, found.Token, err, n, tt.want, tt.reads)
+				t.Errorf("%s: got %v, %v after %d reads, want %v after %d",
+					tt.name, found.Token, err, n, tt.want, tt.reads)
 			}
 		})
 	}

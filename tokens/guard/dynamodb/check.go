@@ -88,11 +88,18 @@ func (s *store) checkTable(t *types.TableDescription) error {
 		found = append(found, fmt.Sprintf("%s %s (%s)", k.KeyType, name, kinds[name]))
 	}
 	if got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", s.names.key); got != want {
-		return s.invalidTable(fmt.Sprintf("key schema %s, got %s; set the Key option, or give the guard its own table and write this one with Transact", want, got))
+		return s.invalidTable(
+			fmt.Sprintf(
+				"key schema %s, got %s; "+
+					"set the Key option, or give the guard its own table and write this one with Transact", want, got,
+			),
+		)
 	}
 	global := len(t.Replicas) > 0 || t.GlobalTableVersion != nil
 	if global && t.MultiRegionConsistency != types.MultiRegionConsistencyStrong {
-		return s.invalidTable("a table without replicas or with strong consistency, because conditions are checked in one region only")
+		return s.invalidTable(
+			"a table without replicas or with strong consistency, because conditions are checked in one region only",
+		)
 	}
 	return nil
 }

@@ -21,7 +21,9 @@ func TestCheckRejectsMissingTableAndWrongKey(t *testing.T) {
 		"a table that exists": New(l.client, "absent", scope),
 	} {
 		ctx := withToken(t, scope, 7)
-		for call, err := range map[string]error{"check": g.Check(ctx), "put": g.Put(ctx, "k", nil), "claim": g.Claim(ctx)} {
+		for call, err := range map[string]error{
+			"check": g.Check(ctx), "put": g.Put(ctx, "k", nil), "claim": g.Claim(ctx),
+		} {
 			if !errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), desc) {
 				t.Errorf("%s: got %v, want ErrInvalid and %q", call, err, desc)
 			}
@@ -50,12 +52,26 @@ func TestCheckRejectsUnsafeTableSettings(t *testing.T) {
 		{"plain", table(nil), "other", ""},
 		{"not permitted", nil, "", ""},
 		{"time to live not permitted", table(nil), "", ""},
-		{"eventual replicas", table(object{"Replicas": replicas, "MultiRegionConsistency": "EVENTUAL"}), "", "without replicas"},
+		{
+			"eventual replicas", table(object{"Replicas": replicas, "MultiRegionConsistency": "EVENTUAL"}), "",
+			"without replicas",
+		},
 		{"replicas with unspecified consistency", table(object{"Replicas": replicas}), "", "without replicas"},
 		{"legacy global table", table(object{"GlobalTableVersion": "2017.11.29"}), "", "without replicas"},
 		{"strong replicas", table(object{"Replicas": replicas, "MultiRegionConsistency": "STRONG"}), "", ""},
-		{"numeric key", table(object{"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "N"}}}), "", "key schema"},
-		{"sort key", table(object{"KeySchema": []object{{"AttributeName": "id", "KeyType": "HASH"}, {"AttributeName": "at", "KeyType": "RANGE"}}}), "", "key schema"},
+		{
+			"numeric key", table(object{
+				"AttributeDefinitions": []object{{"AttributeName": "id", "AttributeType": "N"}},
+			}), "", "key schema",
+		},
+		{
+			"sort key",
+			table(object{
+				"KeySchema": []object{
+					{"AttributeName": "id", "KeyType": "HASH"}, {"AttributeName": "at", "KeyType": "RANGE"},
+				},
+			}), "", "key schema",
+		},
 		{"time to live on the token attribute", table(nil), "last_fencing_token", "time to live"},
 		{"time to live of tombstones", table(nil), "gone_at", ""},
 	} {
@@ -70,7 +86,8 @@ func TestCheckRejectsUnsafeTableSettings(t *testing.T) {
 				return exception(r, "AccessDeniedException", nil)
 			case "DescribeTimeToLive":
 				if tt.ttl != "" {
-					return respond(r, 200, object{"TimeToLiveDescription": object{"TimeToLiveStatus": "ENABLED", "AttributeName": tt.ttl}})
+					return respond(r, 200,
+						object{"TimeToLiveDescription": object{"TimeToLiveStatus": "ENABLED", "AttributeName": tt.ttl}})
 				}
 				return exception(r, "AccessDeniedException", nil)
 			}
@@ -80,7 +97,8 @@ func TestCheckRejectsUnsafeTableSettings(t *testing.T) {
 		ctx := withToken(t, scope, 7)
 		for range 2 {
 			for call, err := range map[string]error{"check": g.Check(ctx), "claim": g.Claim(ctx)} {
-				if tt.want == "" && err != nil || tt.want != "" && (!errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), tt.want)) {
+				if tt.want == "" && err != nil ||
+					tt.want != "" && (!errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), tt.want)) {
 					t.Errorf("%s: %s: got %v, want %q", tt.name, call, err, tt.want)
 				}
 			}

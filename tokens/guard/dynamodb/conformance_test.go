@@ -39,7 +39,9 @@ func conformance(t *testing.T, fenced bool) guardtest.Store {
 	s := guardtest.Store{
 		Name: "dynamodb", SharedFence: fenced, Raw: raw{l, fenced, l.newStream()},
 		UpdateConcurrency: tier.Size(8, 64),
-		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		Mutants: []guardtest.Mutant{
+			guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID,
+		},
 	}
 	if fenced {
 		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)

@@ -35,7 +35,8 @@ func readDocs(t *testing.T) map[string]request {
 		found[b[2]] = request{b[1], b[3]}
 	}
 	if n := strings.Count(string(text), "```json dynamodb"); len(found) != 5 || n != 5 {
-		t.Fatalf("the docs have %d requests with %d names, want 5: claim, transaction, item-claim, item, repair", n, len(found))
+		t.Fatalf("the docs have %d requests with %d names, want 5: claim, transaction, item-claim, item, repair",
+			n, len(found))
 	}
 	return found
 }
@@ -65,7 +66,8 @@ func (l *local) send(t *testing.T, r request, token, found tokens.Token, write, 
 		return nil
 	}
 	var rej rejection
-	if err := json.Unmarshal(resp, &rej); err != nil || !strings.Contains(rej.Type, "ConditionalCheckFailed") && !strings.Contains(rej.Type, "TransactionCanceled") {
+	if err := json.Unmarshal(resp, &rej); err != nil || !strings.Contains(rej.Type, "ConditionalCheckFailed") &&
+		!strings.Contains(rej.Type, "TransactionCanceled") {
 		t.Fatalf("%s: %s\n%s", r.operation, resp, body)
 	}
 	return &rej
@@ -77,7 +79,8 @@ func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 	claim := func(token, seen tokens.Token) {
 		t.Helper()
 		rej := l.send(t, docs["claim"], token, 0, rand.Text(), "")
-		if seen == token && rej != nil || seen != token && (rej == nil || rej.Item["last_fencing_token"].N != seen.String()) {
+		if seen == token && rej != nil ||
+			seen != token && (rej == nil || rej.Item["last_fencing_token"].N != seen.String()) {
 			t.Errorf("claim with %v: got %+v, want rejected = %v with fence %v", token, rej, seen != token, seen)
 		}
 	}
@@ -131,10 +134,12 @@ type step struct {
 func TestDocumentedItemRequestsRejectDelayedCopies(t *testing.T) {
 	l, docs := newLocal(t), readDocs(t)
 	docs["item-claim-fresh"] = docs["item-claim"].withCondition(t, "attribute_not_exists(#t)", ":found", ":previous")
-	docs["item-claim-unsigned"] = docs["item-claim"].withCondition(t, "#t = :found AND attribute_not_exists(#w)", ":previous")
+	docs["item-claim-unsigned"] = docs["item-claim"].withCondition(t,
+		"#t = :found AND attribute_not_exists(#w)", ":previous")
 	docs["item-claim-absent"] = docs["item-claim-fresh"].withTombstone()
 	l.runStep(t, docs, step{"claim of a missing key", "item-claim-absent", 5, 0, "0", "", true})
-	if _, err := l.guard("nightly-billing", PerItem()).Get(withToken(t, "nightly-billing", 5), "cursor"); !errors.Is(err, guard.ErrNotFound) {
+	if _, err := l.guard("nightly-billing", PerItem()).Get(withToken(t, "nightly-billing", 5),
+		"cursor"); !errors.Is(err, guard.ErrNotFound) {
 		t.Errorf("the guard after a claim of a missing key: got %v, want guard.ErrNotFound", err)
 	}
 	steps := []step{
@@ -164,7 +169,8 @@ func TestDocumentedItemRequestsRejectDelayedCopies(t *testing.T) {
 	delete(item, "last_fencing_token")
 	l.put(item)
 	l.runStep(t, docs, step{"claim of an item without a token", "item-claim-fresh", 4, 0, "6", "", true})
-	if err := l.guard("nightly-billing", PerItem()).Put(withToken(t, "nightly-billing", 3), "cursor", nil); !errors.Is(err, guard.ErrStale) {
+	if err := l.guard("nightly-billing", PerItem()).Put(withToken(t, "nightly-billing", 3),
+		"cursor", nil); !errors.Is(err, guard.ErrStale) {
 		t.Errorf("the guard with a lower token: got %v, want guard.ErrStale", err)
 	}
 }
@@ -208,5 +214,9 @@ func (r request) withCondition(t *testing.T, condition string, unused ...string)
 
 // withTombstone makes the claim create a tombstone.
 func (r request) withTombstone() request {
-	return request{r.operation, strings.NewReplacer(`#w = :w"`, `#w = :w, last_fencing_deleted = :true"`, `":w":`, `":true":{"BOOL":true},":w":`).Replace(r.body)}
+	return request{
+		r.operation,
+		strings.NewReplacer(`#w = :w"`,
+			`#w = :w, last_fencing_deleted = :true"`, `":w":`, `":true":{"BOOL":true},":w":`).Replace(r.body),
+	}
 }

@@ -30,10 +30,14 @@ func Example() {
 			ConditionExpression: aws.String("attribute_not_exists(customer)"),
 		}
 		total := types.Update{
-			TableName:                 aws.String("accounts"),
-			Key:                       map[string]types.AttributeValue{"customer": &types.AttributeValueMemberS{Value: "c-17"}},
-			UpdateExpression:          aws.String("ADD invoices :one"),
-			ExpressionAttributeValues: map[string]types.AttributeValue{":one": &types.AttributeValueMemberN{Value: "1"}},
+			TableName: aws.String("accounts"),
+			Key: map[string]types.AttributeValue{
+				"customer": &types.AttributeValueMemberS{Value: "c-17"},
+			},
+			UpdateExpression: aws.String("ADD invoices :one"),
+			ExpressionAttributeValues: map[string]types.AttributeValue{
+				":one": &types.AttributeValueMemberN{Value: "1"},
+			},
 		}
 		err = g.Transact(ctx, types.TransactWriteItem{Put: &invoice}, types.TransactWriteItem{Update: &total})
 		if condErr := new(dynamodb.ConditionError); errors.As(err, &condErr) && !errors.Is(err, guard.ErrUnknown) {

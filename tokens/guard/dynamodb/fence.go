@@ -77,7 +77,8 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 }
 
 func (f *fence) decode(a attributes) (tokens.Token, error) {
-	if stored, ok := a[f.names.scope].(*types.AttributeValueMemberS); ok && stored.Value != "" && stored.Value != f.scope {
+	if stored, ok := a[f.names.scope].(*types.AttributeValueMemberS); ok && stored.Value != "" &&
+		stored.Value != f.scope {
 		return 0, &guard.ScopeError{Key: f.key(), Scope: f.scope, Stored: stored.Value}
 	}
 	if _, null := a[f.names.token].(*types.AttributeValueMemberNULL); null {

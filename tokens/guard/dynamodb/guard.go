@@ -110,11 +110,17 @@ func (c *config) validate(table string) error {
 	all := c.names.all()
 	slices.Sort(all)
 	if unique := slices.Compact(slices.Clone(all)); len(unique) < len(all) {
-		return &guard.InvalidError{Field: "attributes", Value: strings.Join(all, " "), Want: "distinct names for key, data, token, scope, write ID, tombstone and expiry"}
+		return &guard.InvalidError{
+			Field: "attributes", Value: strings.Join(all, " "),
+			Want: "distinct names for key, data, token, scope, write ID, tombstone and expiry",
+		}
 	}
 	switch {
 	case c.expiring && c.perItem:
-		return &guard.InvalidError{Field: "option", Value: "ExpireTombstones", Want: "either this option or PerItem, whose tombstones must never expire"}
+		return &guard.InvalidError{
+			Field: "option", Value: "ExpireTombstones",
+			Want: "either this option or PerItem, whose tombstones must never expire",
+		}
 	case c.expiring && c.keep < minKeep:
 		return &guard.InvalidError{Field: "keep", Value: c.keep.String(), Want: fmt.Sprintf("at least %v", minKeep)}
 	}

@@ -142,7 +142,9 @@ func errOf[T any](_ T, err error) error { return err }
 func TestLegacyItemsAreAccepted(t *testing.T) {
 	l := newLocal(t)
 	l.put(attributes{"id": text("none"), "data": text("old"), "color": text("red")})
-	l.put(attributes{"id": text("null"), "data": text("old"), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true}})
+	l.put(attributes{
+		"id": text("null"), "data": text("old"), "last_fencing_token": &types.AttributeValueMemberNULL{Value: true},
+	})
 	l.put(attributes{"id": text("three"), "data": text("old"), "last_fencing_token": number(3)})
 	l.put(attributes{"id": text("nine"), "data": text("old"), "last_fencing_token": number(9)})
 	g := l.guard(scope, PerItem())
@@ -258,7 +260,8 @@ func TestInvalidOptionsFailEveryCall(t *testing.T) {
 		g := New(newClient("http://127.0.0.1:1", nil, false), tt.table, scope, tt.options...)
 		ctx := withToken(t, scope, 7)
 		for desc, err := range map[string]error{
-			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx), "highest": errOf(g.HighestToken(ctx, "k")),
+			"put": g.Put(ctx, "k", nil), "transact": g.Transact(ctx), "check": g.Check(ctx),
+			"highest": errOf(g.HighestToken(ctx, "k")),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) {
 				t.Errorf("%s: %s: got %v, want ErrInvalid", tt.name, desc, err)
@@ -273,7 +276,8 @@ func TestKeysOfFencesAreReserved(t *testing.T) {
 	for _, m := range modes {
 		g := l.guard(scope, m.options...)
 		for desc, err := range map[string]error{
-			"put": g.Put(ctx, fencePrefix+scope, nil), "get": errOf(g.Get(ctx, fencePrefix+scope)), "delete": g.Delete(ctx, fencePrefix+"x"),
+			"put": g.Put(ctx, fencePrefix+scope, nil), "get": errOf(g.Get(ctx, fencePrefix+scope)),
+			"delete": g.Delete(ctx, fencePrefix+"x"),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) || !strings.Contains(err.Error(), "key") {
 				t.Errorf("%s, %s: got %v, want ErrInvalid", m.name, desc, err)
@@ -321,7 +325,9 @@ func TestUpdateRetriesTransactionConflicts(t *testing.T) {
 	var all sync.WaitGroup
 	for range 8 {
 		all.Go(func() {
-			if err := g.Update(ctx, "k", func(old []byte) ([]byte, error) { return append(old, 'x'), nil }); err != nil {
+			if err := g.Update(ctx, "k", func(old []byte) ([]byte, error) {
+				return append(old, 'x'), nil
+			}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -355,7 +361,8 @@ func TestClaimKeepsForeignScope(t *testing.T) {
 	l := newLocal(t)
 	l.put(attributes{"id": text(fencePrefix + scope), defaultNames.token: number(5), defaultNames.scope: text("other")})
 	err := l.guard(scope).Claim(withToken(t, scope, 7))
-	if got, _ := defaultNames.decode("", l.get(fencePrefix+scope)); !errors.Is(err, guard.ErrScope) || got.Scope != "other" || got.Token != 5 {
+	if got, _ := defaultNames.decode("", l.get(fencePrefix+scope)); !errors.Is(err, guard.ErrScope) ||
+		got.Scope != "other" || got.Token != 5 {
 		t.Errorf("got %v and the fence %+v, want ErrScope and no change", err, got)
 	}
 }

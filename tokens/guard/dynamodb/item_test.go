@@ -22,8 +22,15 @@ func TestConditionMatchesPreviousItem(t *testing.T) {
 	}{
 		{"missing item", "attribute_not_exists(#k)", items.Item{}},
 		{"token and write ID", "#t = :pt AND #w = :pw", existing(items.Meta{Scope: scope, Token: 5, WriteID: "old"})},
-		{"token only", "#t = :pt AND attribute_exists(#k) AND attribute_not_exists(#w)", existing(items.Meta{Token: 5})},
-		{"no metadata", "(attribute_not_exists(#t) OR attribute_type(#t, :null)) AND attribute_exists(#k) AND attribute_not_exists(#w)", existing(items.Meta{})},
+		{
+			"token only", "#t = :pt AND attribute_exists(#k) AND attribute_not_exists(#w)",
+			existing(items.Meta{Token: 5}),
+		},
+		{
+			"no metadata",
+			"(attribute_not_exists(#t) OR attribute_type(#t, " +
+				":null)) AND attribute_exists(#k) AND attribute_not_exists(#w)", existing(items.Meta{}),
+		},
 	} {
 		if got := defaultNames.replaces(tt.prev); got.expression != tt.want {
 			t.Errorf("%s: got %s, want %s", tt.name, got.expression, tt.want)
@@ -47,7 +54,8 @@ func TestItemEncodingRoundTrips(t *testing.T) {
 		t.Errorf("got %+v, %v, want nothing", got, err)
 	}
 	for field, a := range map[string]types.AttributeValue{
-		defaultNames.token: &types.AttributeValueMemberB{}, defaultNames.scope: number(1), defaultNames.write: &types.AttributeValueMemberL{},
+		defaultNames.token: &types.AttributeValueMemberB{}, defaultNames.scope: number(1),
+		defaultNames.write: &types.AttributeValueMemberL{},
 	} {
 		_, err := defaultNames.decode("k", attributes{"id": text("k"), field: a})
 		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
@@ -58,7 +66,9 @@ func TestItemEncodingRoundTrips(t *testing.T) {
 }
 
 func TestOnlyTrueIsTombstone(t *testing.T) {
-	for _, deleted := range []types.AttributeValue{&types.AttributeValueMemberBOOL{}, &types.AttributeValueMemberNULL{Value: true}} {
+	for _, deleted := range []types.AttributeValue{
+		&types.AttributeValueMemberBOOL{}, &types.AttributeValueMemberNULL{Value: true},
+	} {
 		got, err := defaultNames.decode("k", attributes{defaultNames.deleted: deleted, defaultNames.data: text("data")})
 		if err != nil || got.Deleted || string(got.Data) != "data" {
 			t.Errorf("%T: got %+v, %v, want the data", deleted, got, err)

@@ -56,10 +56,12 @@ func newLocal(t testing.TB) *local {
 	l := &local{t: t, endpoint: dynamolocal.Endpoint(t), table: "documents-" + rand.Text()}
 	l.client = newClient(l.endpoint, newTransport(t), true)
 	_, err := l.client.CreateTable(t.Context(), &sdk.CreateTableInput{
-		TableName:            &l.table,
-		BillingMode:          types.BillingModePayPerRequest,
-		AttributeDefinitions: []types.AttributeDefinition{{AttributeName: aws.String("id"), AttributeType: types.ScalarAttributeTypeS}},
-		KeySchema:            []types.KeySchemaElement{{AttributeName: aws.String("id"), KeyType: types.KeyTypeHash}},
+		TableName:   &l.table,
+		BillingMode: types.BillingModePayPerRequest,
+		AttributeDefinitions: []types.AttributeDefinition{
+			{AttributeName: aws.String("id"), AttributeType: types.ScalarAttributeTypeS},
+		},
+		KeySchema: []types.KeySchemaElement{{AttributeName: aws.String("id"), KeyType: types.KeyTypeHash}},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -87,7 +89,9 @@ func (l *local) post(t testing.TB, target, body string) (status int, content []b
 	r.Header.Set("Content-Type", "application/x-amz-json-1.0")
 	r.Header.Set("X-Amz-Target", target)
 	r.Header.Set("X-Amz-Date", "20260101T000000Z")
-	r.Header.Set("Authorization", "AWS4-HMAC-SHA256 Credential=dummy/20260101/eu-central-1/dynamodb/aws4_request, SignedHeaders=host, Signature=0")
+	r.Header.Set("Authorization",
+		"AWS4-HMAC-SHA256 Credential=dummy/20260101/eu-central-1/dynamodb/aws4_request, "+
+			"SignedHeaders=host, Signature=0")
 	resp, err := (&http.Client{Transport: newTransport(t)}).Do(r)
 	if err != nil {
 		t.Fatal(err)
@@ -101,7 +105,8 @@ func (l *local) post(t testing.TB, target, body string) (status int, content []b
 
 func (l *local) get(key string) attributes {
 	l.t.Helper()
-	out, err := l.client.GetItem(l.t.Context(), &sdk.GetItemInput{TableName: &l.table, Key: attributes{"id": text(key)}, ConsistentRead: aws.Bool(true)})
+	out, err := l.client.GetItem(l.t.Context(),
+		&sdk.GetItemInput{TableName: &l.table, Key: attributes{"id": text(key)}, ConsistentRead: aws.Bool(true)})
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -117,7 +122,8 @@ func (l *local) put(item attributes) {
 
 func (l *local) remove(key string) {
 	l.t.Helper()
-	if _, err := l.client.DeleteItem(l.t.Context(), &sdk.DeleteItemInput{TableName: &l.table, Key: attributes{"id": text(key)}}); err != nil {
+	if _, err := l.client.DeleteItem(l.t.Context(),
+		&sdk.DeleteItemInput{TableName: &l.table, Key: attributes{"id": text(key)}}); err != nil {
 		l.t.Fatal(err)
 	}
 }

@@ -138,7 +138,8 @@ func (m *mutant) readFence(r *http.Request, request object) (*http.Response, err
 	if tokenOf(found.Item[m.field]) >= m.claimed {
 		return respond(r, http.StatusOK, object{"Item": found.Item})
 	}
-	return respond(r, http.StatusOK, object{"Item": object{"id": object{"S": m.fence}, m.field: object{"N": m.claimed.String()}}})
+	return respond(r, http.StatusOK,
+		object{"Item": object{"id": object{"S": m.fence}, m.field: object{"N": m.claimed.String()}}})
 }
 
 func decodeBody(r *http.Request) (request object, err error) {
@@ -158,7 +159,8 @@ func unconditional(parts ...object) {
 func isClaim(p object) bool {
 	values, _ := p["ExpressionAttributeValues"].(object)
 	item, _ := p["Item"].(object)
-	return strings.HasPrefix(textOf(values[":w"]), "claim-") || strings.HasPrefix(textOf(item["last_fencing_write"]), "claim-")
+	return strings.HasPrefix(textOf(values[":w"]), "claim-") ||
+		strings.HasPrefix(textOf(item["last_fencing_write"]), "claim-")
 }
 
 // read checks the token with a separate GetItem, and fakes the rejection of a request with n parts
@@ -190,14 +192,17 @@ func (m *mutant) read(r *http.Request, p object, n int) (rej *http.Response, err
 		return nil, nil
 	}
 	if n == 1 {
-		return respond(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException", "Item": found.Item})
+		return respond(r, http.StatusBadRequest,
+			object{"__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException", "Item": found.Item})
 	}
 	reasons := make([]object, n)
 	for i := range reasons {
 		reasons[i] = object{"Code": "None"}
 	}
 	reasons[0] = object{"Code": "ConditionalCheckFailed", "Item": found.Item}
-	return respond(r, http.StatusBadRequest, object{"__type": "com.amazonaws.dynamodb.v20120810#TransactionCanceledException", "CancellationReasons": reasons})
+	return respond(r, http.StatusBadRequest, object{
+		"__type": "com.amazonaws.dynamodb.v20120810#TransactionCanceledException", "CancellationReasons": reasons,
+	})
 }
 
 func tokenOf(v any) tokens.Token {

@@ -58,7 +58,9 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 const maxReads = 3
 
 // get reads an item and retries transient failures.
-func (s *store) get(ctx context.Context, key string, read func(context.Context, string) (attributes, result)) (attributes, error) {
+func (s *store) get(
+	ctx context.Context, key string, read func(context.Context, string) (attributes, result),
+) (attributes, error) {
 	var last error
 	failures := 0
 	for n := range backoff.MaxConflicts {
@@ -83,7 +85,8 @@ func (s *store) get(ctx context.Context, key string, read func(context.Context, 
 }
 
 func (s *store) getItem(ctx context.Context, key string) (attributes, result) {
-	out, a := call(ctx, s.client.GetItem, &sdk.GetItemInput{TableName: &s.table, Key: s.keyOf(key), ConsistentRead: aws.Bool(true)})
+	out, a := call(ctx, s.client.GetItem,
+		&sdk.GetItemInput{TableName: &s.table, Key: s.keyOf(key), ConsistentRead: aws.Bool(true)})
 	if a.err != nil {
 		return nil, a
 	}
@@ -92,12 +95,15 @@ func (s *store) getItem(ctx context.Context, key string) (attributes, result) {
 
 func (s *store) transactGetItem(ctx context.Context, key string) (attributes, result) {
 	get := types.TransactGetItem{Get: &types.Get{TableName: &s.table, Key: s.keyOf(key)}}
-	out, a := call(ctx, s.client.TransactGetItems, &sdk.TransactGetItemsInput{TransactItems: []types.TransactGetItem{get}})
+	out, a := call(ctx, s.client.TransactGetItems,
+		&sdk.TransactGetItemsInput{TransactItems: []types.TransactGetItem{get}})
 	switch {
 	case a.err != nil:
 		return nil, a
 	case len(out.Responses) != 1:
-		return nil, result{outcome: ddb.Lost, err: fmt.Errorf("TransactGetItems returned %d items, want 1", len(out.Responses))}
+		return nil, result{
+			outcome: ddb.Lost, err: fmt.Errorf("TransactGetItems returned %d items, want 1", len(out.Responses)),
+		}
 	}
 	return out.Responses[0].Item, a
 }
@@ -142,7 +148,9 @@ func (s *store) Raise(ctx context.Context, key string, prev items.Item, next ite
 
 // write sends a Put or Update. With a shared fence it uses a transaction that checks for token t,
 // with request as the ClientRequestToken.
-func (s *store) write(ctx context.Context, key string, t tokens.Token, request string, w types.TransactWriteItem) error {
+func (s *store) write(
+	ctx context.Context, key string, t tokens.Token, request string, w types.TransactWriteItem,
+) error {
 	if err := checkKey(key); err != nil {
 		return err
 	}
@@ -212,7 +220,9 @@ func anyBusy(reasons []types.CancellationReason) bool {
 // checkKey rejects the keys that are reserved for fences.
 func checkKey(key string) error {
 	if strings.HasPrefix(key, fencePrefix) {
-		return &guard.InvalidError{Field: "key", Value: key, Want: "a key without the prefix " + fencePrefix + " (reserved for fences)"}
+		return &guard.InvalidError{
+			Field: "key", Value: key, Want: "a key without the prefix " + fencePrefix + " (reserved for fences)",
+		}
 	}
 	return nil
 }

@@ -24,8 +24,10 @@ type stream struct {
 func (l *local) newStream() *stream {
 	l.t.Helper()
 	out, err := l.client.UpdateTable(l.t.Context(), &sdk.UpdateTableInput{
-		TableName:           &l.table,
-		StreamSpecification: &types.StreamSpecification{StreamEnabled: aws.Bool(true), StreamViewType: types.StreamViewTypeNewImage},
+		TableName: &l.table,
+		StreamSpecification: &types.StreamSpecification{
+			StreamEnabled: aws.Bool(true), StreamViewType: types.StreamViewTypeNewImage,
+		},
 	})
 	if err != nil {
 		l.t.Fatal(err)
@@ -42,7 +44,9 @@ func (s *stream) tokensOf(t testing.TB, keys ...string) (all []tokens.Token) {
 	s.call(t, "DescribeStream", object{"StreamArn": s.arn}, &described)
 	for _, shard := range described.StreamDescription.Shards {
 		var at struct{ ShardIterator string }
-		s.call(t, "GetShardIterator", object{"StreamArn": s.arn, "ShardId": shard.ShardID, "ShardIteratorType": "TRIM_HORIZON"}, &at)
+		s.call(t, "GetShardIterator", object{
+			"StreamArn": s.arn, "ShardId": shard.ShardID, "ShardIteratorType": "TRIM_HORIZON",
+		}, &at)
 		for next := at.ShardIterator; next != ""; {
 			var page struct {
 				Records []struct {
@@ -57,7 +61,8 @@ func (s *stream) tokensOf(t testing.TB, keys ...string) (all []tokens.Token) {
 				break
 			}
 			for _, r := range page.Records {
-				if token, err := tokens.Parse(r.DynamoDB.NewImage[items.DefaultField].N); err == nil && slices.Contains(keys, r.DynamoDB.Keys["id"].S) {
+				if token, err := tokens.Parse(r.DynamoDB.NewImage[items.DefaultField].N); err == nil &&
+					slices.Contains(keys, r.DynamoDB.Keys["id"].S) {
 					all = append(all, token)
 				}
 			}

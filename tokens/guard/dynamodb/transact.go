@@ -66,7 +66,8 @@ func (g *Guard) Transact(ctx context.Context, operations ...types.TransactWriteI
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, retryTimeout, fmt.Errorf("transaction timed out after %v", retryTimeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, retryTimeout, fmt.Errorf("transaction timed out after %v",
+		retryTimeout))
 	defer cancel()
 	t := transaction{guard: g, token: f.Token, in: &sdk.TransactWriteItemsInput{
 		ClientRequestToken: aws.String(rand.Text()),
@@ -80,9 +81,13 @@ func (g *Guard) checkTransact(n int) error {
 	case g.Err != nil:
 		return g.Err
 	case !g.store.fenced:
-		return &guard.InvalidError{Field: "option", Value: "PerItem", Want: "a guard with a shared fence, which Transact requires"}
+		return &guard.InvalidError{
+			Field: "option", Value: "PerItem", Want: "a guard with a shared fence, which Transact requires",
+		}
 	case n == 0 || n > maxItems:
-		return &guard.InvalidError{Field: "number of operations", Value: strconv.Itoa(n), Want: fmt.Sprintf("1 to %d", maxItems)}
+		return &guard.InvalidError{
+			Field: "number of operations", Value: strconv.Itoa(n), Want: fmt.Sprintf("1 to %d", maxItems),
+		}
 	}
 	return nil
 }
@@ -108,7 +113,8 @@ func (t *transaction) run(ctx context.Context) error {
 		}
 		last = errors.New(err.Error()) // keep only the text, so that a cancellation is not ErrBusy
 	}
-	return t.finalError(fmt.Errorf("%w: transaction for lease %q failed after %d attempts: %w", guard.ErrBusy, t.guard.Scope(), backoff.MaxConflicts, last))
+	return t.finalError(fmt.Errorf("%w: transaction for lease %q failed after %d attempts: %w",
+		guard.ErrBusy, t.guard.Scope(), backoff.MaxConflicts, last))
 }
 
 // send makes one attempt and reports whether to retry.
@@ -164,5 +170,6 @@ func (t *transaction) finalError(err error) error {
 	if errors.Is(err, guard.ErrBusy) || errors.Is(err, guard.ErrNotSent) || errors.Is(err, items.ErrRejected) {
 		err = errors.New(err.Error())
 	}
-	return fmt.Errorf("%w: lost %d responses to a transaction for lease %q: %w", guard.ErrUnknown, t.lost, t.guard.Scope(), err)
+	return fmt.Errorf("%w: lost %d responses to a transaction for lease %q: %w",
+		guard.ErrUnknown, t.lost, t.guard.Scope(), err)
 }

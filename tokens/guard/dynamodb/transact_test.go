@@ -90,7 +90,9 @@ func TestTransactAppliesOnceDespiteLostMessages(t *testing.T) {
 		if err := g.Claim(ctx); err != nil {
 			t.Fatal(err)
 		}
-		for key, fault := range map[string]guardtest.Fault{"response": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay} {
+		for key, fault := range map[string]guardtest.Fault{
+			"response": guardtest.DropResponse, "request": guardtest.DropRequest, "late": guardtest.Delay,
+		} {
 			inj.Plan(first(fault))
 			if err := g.Transact(ctx, l.add(key), l.add(key+"2")); err != nil {
 				t.Errorf("%s: %v", key, err)
@@ -206,7 +208,8 @@ func TestTransactValidatesBeforeSending(t *testing.T) {
 		many[i] = l.add(strings.Repeat("k", i+1))
 	}
 	for desc, err := range map[string]error{
-		"100": g.Transact(ctx, many...), "none": g.Transact(ctx), "per item": l.faultyGuard(scope, inj, false, PerItem()).Transact(ctx, many[:1]...),
+		"100": g.Transact(ctx, many...), "none": g.Transact(ctx),
+		"per item": l.faultyGuard(scope, inj, false, PerItem()).Transact(ctx, many[:1]...),
 	} {
 		if !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", desc, err)
@@ -221,7 +224,8 @@ func TestTransactValidatesBeforeSending(t *testing.T) {
 	if err := g.Transact(ctx, many[:99]...); err != nil {
 		t.Error(err)
 	}
-	if err := g.Transact(ctx, l.add("k"), l.add("k")); !errors.Is(err, items.ErrRejected) || errors.Is(err, guard.ErrUnknown) {
+	if err := g.Transact(ctx, l.add("k"), l.add("k")); !errors.Is(err, items.ErrRejected) ||
+		errors.Is(err, guard.ErrUnknown) {
 		t.Errorf("one item twice: got %v, want ErrRejected", err)
 	}
 }
@@ -336,7 +340,11 @@ func TestTransactRetriesWithSameRequestToken(t *testing.T) {
 			}
 			return respond(r, 200, object{})
 		}, nil, 4},
-		{"endless server errors", func(_ int, r *http.Request) (*http.Response, error) { return respond(r, 500, object{}) }, guard.ErrUnknown, backoff.MaxSends},
+		{
+			"endless server errors", func(_ int, r *http.Request) (*http.Response, error) {
+				return respond(r, 500, object{})
+			}, guard.ErrUnknown, backoff.MaxSends,
+		},
 		{"lost, then endless conflicts", func(n int, r *http.Request) (*http.Response, error) {
 			if n == 0 {
 				return nil, errors.New("disconnected")
@@ -359,11 +367,15 @@ func TestTransactRetriesWithSameRequestToken(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			s := &scripted{transact: tt.each}
 			g := New(newClient("http://127.0.0.1:1", s, false), "documents", scope)
-			err := g.Transact(withToken(t, scope, 7), types.TransactWriteItem{Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}}})
+			err := g.Transact(withToken(t, scope, 7), types.TransactWriteItem{
+				Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}},
+			})
 			if !errors.Is(err, tt.want) || s.n != tt.sends || len(s.tokens) != 1 {
-				t.Errorf("%s: got %v after %d requests with %d request tokens, want %v after %d with one", tt.name, err, s.n, len(s.tokens), tt.want, tt.sends)
+				t.Errorf("%s: got %v after %d requests with %d request tokens, want %v after %d with one",
+					tt.name, err, s.n, len(s.tokens), tt.want, tt.sends)
 			}
-			if errors.Is(err, guard.ErrUnknown) && (errors.Is(err, guard.ErrBusy) || errors.Is(err, items.ErrRejected)) {
+			if errors.Is(err, guard.ErrUnknown) &&
+				(errors.Is(err, guard.ErrBusy) || errors.Is(err, items.ErrRejected)) {
 				t.Errorf("%s: %v also matches an error that implies no effect", tt.name, err)
 			}
 		})
@@ -384,7 +396,9 @@ func TestCanceledTransactIsUnknownOnlyAfterLostResponse(t *testing.T) {
 				return canceled(r, "TransactionConflict", "None")
 			}}
 			g := New(newClient("http://127.0.0.1:1", s, false), "documents", scope)
-			err := g.Transact(ctx, types.TransactWriteItem{Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}}})
+			err := g.Transact(ctx, types.TransactWriteItem{
+				Delete: &types.Delete{TableName: aws.String("others"), Key: attributes{"id": text("k")}},
+			})
 			if !errors.Is(err, context.Canceled) || errors.Is(err, guard.ErrUnknown) != lostOne {
 				t.Errorf("lost %v: got %v", lostOne, err)
 			}
@@ -399,7 +413,8 @@ func TestUpdateDetectsConcurrentTransact(t *testing.T) {
 	set := func(key, data string) error {
 		return g.Transact(ctx, types.TransactWriteItem{Update: &types.Update{
 			TableName: &l.table, Key: attributes{"id": text(key)}, UpdateExpression: aws.String("SET #d = :d"),
-			ExpressionAttributeNames: map[string]string{"#d": "data"}, ExpressionAttributeValues: attributes{":d": text(data)},
+			ExpressionAttributeNames:  map[string]string{"#d": "data"},
+			ExpressionAttributeValues: attributes{":d": text(data)},
 		}})
 	}
 	for key, before := range map[string]func(key string) error{
@@ -417,7 +432,9 @@ func TestUpdateDetectsConcurrentTransact(t *testing.T) {
 			t.Fatalf("%s: %v", key, err)
 		}
 		between := sync.OnceValue(func() error { return set(key, "b") })
-		if err := g.Update(ctx, key, func(old []byte) ([]byte, error) { return append(old, '+'), between() }); err != nil {
+		if err := g.Update(ctx, key, func(old []byte) ([]byte, error) {
+			return append(old, '+'), between()
+		}); err != nil {
 			t.Fatalf("%s: %v", key, err)
 		}
 		if got, err := g.Get(ctx, key); string(got) != "b+" || err != nil {

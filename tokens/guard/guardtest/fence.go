@@ -31,7 +31,8 @@ func fenceLost(c *fixture, to tokens.Token) {
 			err := op.do(c.withFence(g.Scope(), t), g, c.key)
 			c.wantErr(err, op.name+" with "+name+" token", guard.ErrFenceLost)
 			c.wantNotErr(err, op.name+" with "+name+" token", guard.ErrUnknown, guard.ErrStale)
-			if lost, ok := errors.AsType[*guard.FenceLostError](err); ok && (lost.Scope != g.Scope() || lost.Claimed != base+5 || lost.Found != to) {
+			if lost, ok := errors.AsType[*guard.FenceLostError](err); ok &&
+				(lost.Scope != g.Scope() || lost.Claimed != base+5 || lost.Found != to) {
 				c.Errorf("%s with %s token: got %+v, want claimed %v, found %v", op.name, name, lost, base+5, to)
 			}
 			if _, after := c.store.Raw.Inspect(c.TB, g.Scope(), c.key); string(after) != string(before) {

@@ -35,7 +35,9 @@ func acceptUnfenced(c *fixture) {
 	c.store.Raw.Seed(c.TB, c.key, []byte("legacy"), nil)
 	g := c.newGuard()
 	c.get(g, base+1, "legacy")
-	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) { return append(old, " updated"...), nil }), "Update")
+	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) {
+		return append(old, " updated"...), nil
+	}), "Update")
 	c.wantStored(base+1, "legacy updated")
 	c.wantErr(writes[0].do(c.withToken(base), c.newGuard(), c.key), "Put with a lower token", guard.ErrStale)
 	for _, op := range writes { // without a prior read
@@ -93,7 +95,8 @@ func corruptToken(c *fixture, injected any) {
 		err := op.do(c.withToken(base+1), g, c.key)
 		c.wantErr(err, op.name, guard.ErrCorruptToken)
 		c.wantNotErr(err, op.name, guard.ErrUnknown)
-		if bad, ok := errors.AsType[*guard.CorruptTokenError](err); ok && (bad.Key != c.key || bad.Field == "" || bad.Value == "") {
+		if bad, ok := errors.AsType[*guard.CorruptTokenError](err); ok &&
+			(bad.Key != c.key || bad.Field == "" || bad.Value == "") {
 			c.Errorf("%s: got %+v, want key %q, the field and its value", op.name, bad, c.key)
 		}
 		if c.data() != "legacy" {
@@ -106,7 +109,8 @@ func fieldName(c *fixture) {
 	for _, bad := range []string{"1a", "a b", `a"b`, "a-b", "a.b", "ä", strings.Repeat("f", 65)} {
 		g := c.open(Options{Field: bad})
 		for _, op := range operations() {
-			c.wantErr(op.do(c.withToken(base+1), g, c.key), fmt.Sprintf("%s with field %.9q", op.name, bad), guard.ErrInvalid)
+			c.wantErr(op.do(c.withToken(base+1), g, c.key), fmt.Sprintf("%s with field %.9q", op.name, bad),
+				guard.ErrInvalid)
 		}
 	}
 	g := c.open(Options{Field: "my_Token2"})

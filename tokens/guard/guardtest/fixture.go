@@ -35,7 +35,8 @@ type fixture struct {
 
 // execute runs the case and waits for the goroutines that it started.
 func (tc testCase) execute(t testing.TB, s Store, m Mutant) {
-	ctx, cancel := context.WithTimeoutCause(t.Context(), caseTimeout, fmt.Errorf("case timed out after %v", caseTimeout))
+	ctx, cancel := context.WithTimeoutCause(t.Context(), caseTimeout, fmt.Errorf("case timed out after %v",
+		caseTimeout))
 	c := &fixture{TB: t, store: s, mutant: m, ctx: ctx, scope: "scope-" + rand.Text(), key: "key-" + rand.Text()}
 	defer func() {
 		cancel()
@@ -158,7 +159,9 @@ var (
 		_, err := g.Get(ctx, key)
 		return err
 	}}
-	claim = operation{"Claim", func(ctx context.Context, g guard.Documents, key string) error { return g.Claim(ctx, key) }}
+	claim = operation{
+		"Claim", func(ctx context.Context, g guard.Documents, key string) error { return g.Claim(ctx, key) },
+	}
 )
 
 func operations() []operation { return append(writes[:len(writes):len(writes)], read, claim) }

@@ -60,7 +60,9 @@ func sameToken(c *fixture) {
 	g, other := c.newGuard(), c.newGuard()
 	c.put(g, base+1, "a")
 	c.put(g, base+1, "b")
-	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) { return append(old, 'c'), nil }), "Update")
+	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) {
+		return append(old, 'c'), nil
+	}), "Update")
 	c.wantStored(base+1, "bc")
 	c.put(other, base+1, "d")
 	c.put(g, base+1, "e") // g's cached version is outdated
@@ -74,7 +76,8 @@ func higherToken(c *fixture) {
 	c.get(other, base+2, "a")
 	c.put(other, base+2, "b")
 	c.put(g, base+3, "c")
-	c.must(other.Update(c.withToken(base+4), c.key, func(old []byte) ([]byte, error) { return append(old, 'd'), nil }), "Update")
+	c.must(other.Update(c.withToken(base+4), c.key, func(old []byte) ([]byte, error) { return append(old, 'd'), nil }),
+		"Update")
 	c.wantStored(base+4, "cd")
 }
 
@@ -83,8 +86,11 @@ func lowerToken(c *fixture) {
 	c.put(oldHolder, base+1, "older")
 	c.put(newer, base+7, "newer")
 	for _, op := range operations() {
-		for name, g := range map[string]guard.Documents{"new": c.newGuard(), "the old holder's": oldHolder, "the new holder's": newer} {
-			c.wantStale(op.do(c.withToken(base+1), g, c.key), fmt.Sprintf("%s on %s guard", op.name, name), base+1, base+7)
+		for name, g := range map[string]guard.Documents{
+			"new": c.newGuard(), "the old holder's": oldHolder, "the new holder's": newer,
+		} {
+			c.wantStale(op.do(c.withToken(base+1), g, c.key), fmt.Sprintf("%s on %s guard", op.name, name),
+				base+1, base+7)
 		}
 	}
 	c.wantStored(base+7, "newer")
@@ -98,7 +104,8 @@ func (c *fixture) wantStale(err error, desc string, offered, seen tokens.Token) 
 	c.wantNotErr(err, desc, guard.ErrUnknown)
 	stale, ok := errors.AsType[*guard.StaleError](err)
 	if ok && (stale.Scope != c.scope || stale.Offered != offered || stale.Seen != seen) {
-		c.Errorf("%s: got scope %q, offered %v, seen %v; want %q, %v, %v", desc, stale.Scope, stale.Offered, stale.Seen, c.scope, offered, seen)
+		c.Errorf("%s: got scope %q, offered %v, seen %v; want %q, %v, %v",
+			desc, stale.Scope, stale.Offered, stale.Seen, c.scope, offered, seen)
 	}
 }
 
@@ -129,7 +136,8 @@ func badTokens(c *fixture) {
 func writeOnce(c *fixture) {
 	inj := c.newInjector()
 	g, other := c.open(Options{WriteOnce: true, Injector: inj}), c.open(Options{WriteOnce: true})
-	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound) // a claim is not a write
+	// a claim is not a write
+	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound)
 	inj.Plan(func(n int) Fault { return []Fault{DropResponse, Pass}[min(n, 1)] })
 	c.put(g, base+1, "once") // a retry is not a second write
 	inj.Plan(nil)
@@ -140,7 +148,8 @@ func writeOnce(c *fixture) {
 	c.get(other, base+1, "once")
 	c.get(other, base+2, "once")
 	c.put(other, base+2, "twice")
-	c.wantErr(writes[0].do(c.withToken(base+2), c.open(Options{WriteOnce: true}), c.key), "Put again", guard.ErrAlreadyWritten)
+	c.wantErr(writes[0].do(c.withToken(base+2), c.open(Options{WriteOnce: true}), c.key),
+		"Put again", guard.ErrAlreadyWritten)
 	c.wantStored(base+2, "twice")
 }
 
@@ -214,7 +223,10 @@ func keys(c *fixture) {
 			c.wantErr(op.do(c.withToken(base+1), g, bad), fmt.Sprintf("%s of key %.9q", op.name, bad), guard.ErrInvalid)
 		}
 	}
-	odd := []string{c.key + " /ü?#\\'\"%41+&", c.key + "/../x", c.key + "é", strings.ToUpper(c.key) + "x", strings.ToLower(c.key) + "x"}
+	odd := []string{
+		c.key + " /ü?#\\'\"%41+&", c.key + "/../x", c.key + "é", strings.ToUpper(c.key) + "x",
+		strings.ToLower(c.key) + "x",
+	}
 	for _, k := range odd {
 		c.must(g.Put(c.withToken(base+1), k, []byte(k)), "Put "+k)
 	}

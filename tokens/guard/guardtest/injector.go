@@ -75,7 +75,9 @@ func (inj *Injector) Do(ctx context.Context, send func(context.Context) error) e
 }
 
 // arrive counts a request and returns its fault. For Hold, Release closes the returned channel.
-func (inj *Injector) arrive(ctx context.Context, send func(context.Context) error) (fault Fault, released chan struct{}) {
+func (inj *Injector) arrive(
+	ctx context.Context, send func(context.Context) error,
+) (fault Fault, released chan struct{}) {
 	inj.mu.Lock()
 	defer inj.mu.Unlock()
 	if inj.plan != nil {

@@ -104,7 +104,11 @@ func TestTransportInjectsOnlyIntoWrites(t *testing.T) {
 	var inj Injector
 	faults := []Fault{Pass, DropResponse, Delay, DropRequest}
 	inj.Plan(func(n int) Fault { return faults[n] })
-	client := &http.Client{Transport: inj.Transport(server.Client().Transport, func(r *http.Request) bool { return r.Method == http.MethodPut })}
+	client := &http.Client{
+		Transport: inj.Transport(server.Client().Transport, func(r *http.Request) bool {
+			return r.Method == http.MethodPut
+		}),
+	}
 	put := func(body string) error {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, server.URL, strings.NewReader(body))
 		if err != nil {

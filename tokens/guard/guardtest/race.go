@@ -21,7 +21,8 @@ func raceCases() []testCase {
 		{name: "64 writers of a new document", run: func(c *fixture) { writers(c, false) }, detects: racing},
 		{name: "64 writers of an existing document", run: func(c *fixture) { writers(c, true) }, detects: racing},
 		{name: "64 updates", run: updates, detects: []Mutant{NoWriteID, NoCondition}},
-	}, retryVariants(testCase{name: "64 updates, a quarter of the responses lost", detects: []Mutant{NoWriteID}}, lossyUpdates)...)
+	}, retryVariants(testCase{name: "64 updates, a quarter of the responses lost", detects: []Mutant{NoWriteID}},
+		lossyUpdates)...)
 }
 
 const numWriters = 64

@@ -16,7 +16,11 @@ func TestRecorderCapturesFailures(t *testing.T) {
 		{name: "error", run: func(t testing.TB) { t.Errorf("a %d", 1); t.Error("b") }, failed: true, first: "a 1"},
 		{name: "fatal", run: func(t testing.TB) { t.Fatal("a"); t.Error("b") }, failed: true, first: "a"},
 		{name: "skips", run: func(t testing.TB) { t.Skip("a"); t.Error("b") }, skipped: true, first: "no message"},
-		{name: "cleanup fails", run: func(t testing.TB) { t.Cleanup(func() { t.Fatal("late") }) }, failed: true, first: "late"},
+		{
+			name: "cleanup fails", run: func(t testing.TB) {
+				t.Cleanup(func() { t.Fatal("late") })
+			}, failed: true, first: "late",
+		},
 	} {
 		r := &recorder{TB: t}
 		var order []string

@@ -26,7 +26,10 @@ func (c *fixture) withFence(scope string, t tokens.Token) context.Context {
 }
 
 func names(c *fixture) {
-	for i, scope := range []string{"@eu-west/" + c.scope, c.scope + " /ü?#\\'\"%41+", c.scope + "é", c.scope + ".a_b-c", c.scope + "X", c.scope + "x"} {
+	for i, scope := range []string{
+		"@eu-west/" + c.scope, c.scope + " /ü?#\\'\"%41+", c.scope + "é", c.scope + ".a_b-c", c.scope + "X",
+		c.scope + "x",
+	} {
 		g, key := c.open(Options{Scope: scope}), c.key+string(rune('a'+i))
 		c.must(g.Put(c.withFence(scope, base+tokens.Token(9-i)), key, []byte(scope)), "Put in "+scope)
 		c.wantErr(g.Put(c.withFence(scope, base), key, nil), "Put with a lower token", guard.ErrStale)
@@ -56,7 +59,8 @@ func wrongScope(c *fixture) {
 			err := op.do(c.withFence(other, t), g, c.key)
 			c.wantErr(err, op.name, guard.ErrScope)
 			c.wantNotErr(err, op.name, guard.ErrStale, guard.ErrUnknown)
-			if wrong, ok := errors.AsType[*guard.ScopeError](err); ok && (wrong.Key != c.key || wrong.Scope != other || wrong.Stored != c.scope) {
+			if wrong, ok := errors.AsType[*guard.ScopeError](err); ok &&
+				(wrong.Key != c.key || wrong.Scope != other || wrong.Stored != c.scope) {
 				c.Errorf("%s: got %+v, want key %q, scope %q, stored %q", op.name, wrong, c.key, other, c.scope)
 			}
 		}
@@ -76,7 +80,8 @@ func otherToken(c *fixture) {
 		c.wantErr(op.do(c.ctx, g, c.key), op.name+" without a token", guard.ErrNoToken)
 		err := op.do(ctx, g, c.key)
 		c.wantErr(err, op.name+" with other tokens", guard.ErrNoToken)
-		if noToken, ok := errors.AsType[*guard.NoTokenError](err); ok && (noToken.Scope != c.scope || !slices.Equal(noToken.Others, others)) {
+		if noToken, ok := errors.AsType[*guard.NoTokenError](err); ok &&
+			(noToken.Scope != c.scope || !slices.Equal(noToken.Others, others)) {
 			c.Errorf("%s: got %+v, want scope %q, others %q", op.name, noToken, c.scope, others)
 		}
 	}

@@ -13,10 +13,19 @@ import (
 func staleHolderCases() []testCase {
 	return []testCase{
 		{name: "claim before read", run: claimBeforeRead, detects: []Mutant{NoClaim, NoCondition}},
-		{name: "claim before read of a missing key", run: claimBeforeReadOfMissing, detects: []Mutant{NoClaim, NoCondition}},
+		{
+			name: "claim before read of a missing key", run: claimBeforeReadOfMissing,
+			detects: []Mutant{NoClaim, NoCondition},
+		},
 		{name: "claim covers all documents", run: claimCovers, fenced: true, detects: []Mutant{NoClaim, NoCondition}},
-		{name: "write held in flight", run: func(c *fixture) { heldWrite(c, false) }, detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
-		{name: "first write held in flight", run: func(c *fixture) { heldWrite(c, true) }, detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim}},
+		{
+			name: "write held in flight", run: func(c *fixture) { heldWrite(c, false) },
+			detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim},
+		},
+		{
+			name: "first write held in flight", run: func(c *fixture) { heldWrite(c, true) },
+			detects: []Mutant{NoCondition, ReadThenWrite, UnlockedFence, NoClaim},
+		},
 	}
 }
 
@@ -29,7 +38,8 @@ func claimBeforeRead(c *fixture) {
 		newer := c.newGuard()
 		c.get(newer, base+2, "a")
 		c.wantErr(op.do(c.withToken(base+1), oldHolder, c.key), op.name+" by the old holder", guard.ErrStale)
-		c.wantErr(op.do(c.withToken(base+1), c.newGuard(), c.key), op.name+" by the old holder on a new guard", guard.ErrStale)
+		c.wantErr(op.do(c.withToken(base+1), c.newGuard(), c.key), op.name+" by the old holder on a new guard",
+			guard.ErrStale)
 		c.wantStored(base+1, "a")
 		c.put(newer, base+2, "b")
 		c.wantStored(base+2, "b")

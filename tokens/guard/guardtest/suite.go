@@ -21,7 +21,8 @@ type testCase struct {
 }
 
 func cases() []testCase {
-	return slices.Concat(holderCases(), fieldCases(), scopeCases(), fenceCases(), staleHolderCases(), raceCases(), unknownCases())
+	return slices.Concat(holderCases(), fieldCases(), scopeCases(), fenceCases(), staleHolderCases(), raceCases(),
+		unknownCases())
 }
 
 // mutantAttempts limits the runs per mutant. Detecting a race can take more than one.

@@ -47,10 +47,15 @@ func TestDetectMutantHasNoFalsePositives(t *testing.T) {
 		open func(testing.TB, Options) guard.Documents
 		want string
 	}{
-		"no mutant":    {good, "not detected in 5 attempts"},
-		"broken guard": {func(t testing.TB, o Options) guard.Documents { return brokenGuard{good(t, o)} }, "fails even for a single holder: Put "},
+		"no mutant": {good, "not detected in 5 attempts"},
+		"broken guard": {
+			func(t testing.TB, o Options) guard.Documents {
+				return brokenGuard{good(t, o)}
+			}, "fails even for a single holder: Put ",
+		},
 	} {
-		summary, err := detectMutant(t, Store{Name: name, SharedFence: true, Open: tt.open, Raw: rawMemory{store}}, injected)
+		summary, err := detectMutant(t, Store{Name: name, SharedFence: true, Open: tt.open, Raw: rawMemory{store}},
+			injected)
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: got %q, %v, want an error containing %q", name, summary, err, tt.want)
 		}

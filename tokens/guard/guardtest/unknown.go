@@ -13,13 +13,25 @@ import (
 func unknownCases() []testCase {
 	return slices.Concat(
 		retryVariants(testCase{name: "lost request"}, func(c *fixture, retries bool) { lost(c, retries, DropRequest) }),
-		retryVariants(testCase{name: "lost response"}, func(c *fixture, retries bool) { lost(c, retries, DropResponse) }),
-		retryVariants(testCase{name: "delayed write, then a write with the same token", detects: []Mutant{NoWriteID, NoCondition, ReadThenWrite}}, delayedThenSame),
-		retryVariants(testCase{name: "delayed write, then a newer claim", detects: []Mutant{NoCondition, ReadThenWrite, NoClaim}}, delayedThenNewer),
+		retryVariants(testCase{name: "lost response"}, func(c *fixture, retries bool) {
+			lost(c, retries, DropResponse)
+		}),
+		retryVariants(testCase{
+			name:    "delayed write, then a write with the same token",
+			detects: []Mutant{NoWriteID, NoCondition, ReadThenWrite},
+		}, delayedThenSame),
+		retryVariants(testCase{
+			name: "delayed write, then a newer claim", detects: []Mutant{NoCondition, ReadThenWrite, NoClaim},
+		}, delayedThenNewer),
 		retryVariants(testCase{name: "delayed claim"}, delayedClaim),
-		retryVariants(testCase{name: "unacknowledged update, then another update", detects: []Mutant{NoWriteID}}, unknownUpdate),
-		retryVariants(testCase{name: "unacknowledged write, then a newer claim"}, func(c *fixture, retries bool) { unknownThenNewer(c, retries, Delay) }),
-		retryVariants(testCase{name: "lost response, then a newer write"}, func(c *fixture, retries bool) { unknownThenNewer(c, retries, DropResponse) }),
+		retryVariants(testCase{name: "unacknowledged update, then another update", detects: []Mutant{NoWriteID}},
+			unknownUpdate),
+		retryVariants(testCase{name: "unacknowledged write, then a newer claim"}, func(c *fixture, retries bool) {
+			unknownThenNewer(c, retries, Delay)
+		}),
+		retryVariants(testCase{name: "lost response, then a newer write"}, func(c *fixture, retries bool) {
+			unknownThenNewer(c, retries, DropResponse)
+		}),
 		[]testCase{{name: "context canceled in flight", run: canceledInFlight}},
 	)
 }
@@ -81,7 +93,9 @@ func delayedThenSame(c *fixture, retries bool) {
 				}
 				g, inj := c.newFaultyGuard(retries)
 				c.claim(g, base+1)
-				c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+				c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error {
+					return op.do(ctx, g, c.key)
+				})
 				later := g
 				if !sameGuard {
 					later = c.newGuard()
@@ -111,7 +125,9 @@ func delayedThenNewer(c *fixture, retries bool) {
 			}
 			g, inj := c.newFaultyGuard(retries)
 			c.claim(g, base+1)
-			c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error { return op.do(ctx, g, c.key) })
+			c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error {
+				return op.do(ctx, g, c.key)
+			})
 			newer := c.newGuard()
 			got, err := newer.Get(c.withToken(base+2), c.key)
 			if existing {
@@ -121,7 +137,8 @@ func delayedThenNewer(c *fixture, retries bool) {
 			}
 			inj.Release()
 			if c.data() != want || string(got) != want {
-				c.Errorf("the new holder read %q; after a delayed %s the store has %q, want %q", got, op.name, c.data(), want)
+				c.Errorf("the new holder read %q; after a delayed %s the store has %q, want %q",
+					got, op.name, c.data(), want)
 			}
 			c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name+" by the old holder", guard.ErrStale)
 			c.put(newer, base+2, "newer")
@@ -163,13 +180,16 @@ func unknownUpdate(c *fixture, retries bool) {
 		c.must(increment(c.withToken(base+1), c.newGuard(), c.key), "Update")
 		g, inj := c.newFaultyGuard(retries)
 		c.claim(g, base+1)
-		c.wantUnknown(inj, fault, c.withToken(base+1), func(ctx context.Context) error { return increment(ctx, g, c.key) })
+		c.wantUnknown(inj, fault, c.withToken(base+1), func(ctx context.Context) error {
+			return increment(ctx, g, c.key)
+		})
 		c.must(increment(c.withToken(base+1), g, c.key), "Update after an unknown outcome")
 		before := number([]byte(c.data()))
 		inj.Release()
 		after := number([]byte(c.data()))
 		if before < 2 || before > 3 || after < before || after > 3 {
-			c.Errorf("fault %d: counter is %d before and %d after Release, want 2 or 3 and no decrease", fault, before, after)
+			c.Errorf("fault %d: counter is %d before and %d after Release, want 2 or 3 and no decrease",
+				fault, before, after)
 		}
 	}
 }

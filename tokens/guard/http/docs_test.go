@@ -36,7 +36,8 @@ func TestDocumentedCurlCommandIsFenced(t *testing.T) {
 	}
 	g := memory.New(memory.NewStore(), "nightly-billing")
 	var saved []string
-	guarded := httpguard.New(httpguard.FixedScope(g.Scope()), func(string) guard.Guard { return g }, httpguard.Key("fence"))
+	guarded := httpguard.New(httpguard.FixedScope(g.Scope()), func(string) guard.Guard { return g },
+		httpguard.Key("fence"))
 	s := httptest.NewServer(guarded(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		saved = append(saved, r.Method+" "+r.URL.Path+" "+string(body))

@@ -57,7 +57,8 @@ func (d *drain) supersede(ctx context.Context, f guard.Fence) error {
 		select {
 		case <-e.done:
 		case <-ctx.Done():
-			return newProblem(TypeDraining, "requests with older tokens are still running; this request was not processed, retry it")
+			return newProblem(TypeDraining,
+				"requests with older tokens are still running; this request was not processed, retry it")
 		}
 	}
 	return nil

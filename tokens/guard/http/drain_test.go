@@ -32,7 +32,10 @@ type blockingHandler struct {
 }
 
 func newBlockingHandler(g guard.Documents, cancelable bool) *blockingHandler {
-	h := &blockingHandler{guard: g, cancelable: cancelable, held: make(chan struct{}, 8), release: make(chan struct{}), ended: make(chan error, 8), wrote: map[string]chan error{}}
+	h := &blockingHandler{
+		guard: g, cancelable: cancelable, held: make(chan struct{}, 8), release: make(chan struct{}),
+		ended: make(chan error, 8), wrote: map[string]chan error{},
+	}
 	h.unblock = sync.OnceFunc(func() { close(h.release) })
 	for _, token := range []string{"5", "6", "7"} {
 		h.wrote[token] = make(chan error, 8)
@@ -152,7 +155,8 @@ func TestDrainWaitsForUncancelableHandler(t *testing.T) {
 	shortCtx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	rejected := make(chan error, 8)
-	guarded := httpguard.New(fixed(), state, httpguard.Drain(), httpguard.OnReject(func(_ *http.Request, err error) { rejected <- err }))(h)
+	guarded := httpguard.New(fixed(), state, httpguard.Drain(),
+		httpguard.OnReject(func(_ *http.Request, err error) { rejected <- err }))(h)
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/cancel" {
 			r = r.WithContext(shortCtx)
@@ -171,7 +175,8 @@ func TestDrainWaitsForUncancelableHandler(t *testing.T) {
 	receive(t, claimed)
 	cancel()
 	var p *httpguard.Problem
-	if got := receive(t, short); got.status != 503 || !errors.As(got.err, &p) || p.Type != httpguard.TypeDraining || p.Offered != "6" {
+	if got := receive(t, short); got.status != 503 || !errors.As(got.err, &p) || p.Type != httpguard.TypeDraining ||
+		p.Offered != "6" {
 		t.Errorf("6, canceled: got %d %s", got.status, got.body)
 	}
 	receive(t, rejected)
@@ -212,9 +217,10 @@ func TestDrainCancelsRequestDuringTokenCheck(t *testing.T) {
 		return current, err
 	}})
 	started := make(chan string, 2)
-	s := serve(t, httpguard.New(fixed(), state, httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		started <- r.Header.Get(httpguard.HeaderToken)
-	})))
+	s := serve(t,
+		httpguard.New(fixed(), state, httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			started <- r.Header.Get(httpguard.HeaderToken)
+		})))
 	old := putAsync(s, "5")
 	receive(t, read)
 	if got := s.put("6"); got.status != 200 || receive(t, started) != "6" || len(started) != 0 {
@@ -228,18 +234,20 @@ func TestDrainInterruptsBodyRead(t *testing.T) {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			reading := make(chan struct{}, 1)
 			readErr := make(chan error, 1)
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if r.Header.Get(httpguard.HeaderToken) != "5" {
-					io.Copy(w, r.Body)
-					return
-				}
-				b := make([]byte, 1)
-				io.ReadFull(r.Body, b)
-				reading <- struct{}{}
-				_, err := io.ReadAll(r.Body)
-				readErr <- err
-				http.Error(w, "gone", http.StatusConflict)
-			})))
+			s := serveVersion(t, version,
+				httpguard.New(fixed(), httpguard.InMemory(),
+					httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					if r.Header.Get(httpguard.HeaderToken) != "5" {
+						io.Copy(w, r.Body)
+						return
+					}
+					b := make([]byte, 1)
+					io.ReadFull(r.Body, b)
+					reading <- struct{}{}
+					_, err := io.ReadAll(r.Body)
+					readErr <- err
+					http.Error(w, "gone", http.StatusConflict)
+				})))
 			body, stopped := io.Pipe()
 			defer stopped.Close()
 			old := make(chan error, 1)
@@ -274,7 +282,8 @@ func TestDrainInterruptsBodyRead(t *testing.T) {
 // The expired deadline may have canceled the context of later requests on the connection.
 func TestDrainAtEOFClosesConnection(t *testing.T) {
 	atEnd, set := make(chan struct{}), make(chan struct{})
-	guarded := httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	guarded := httpguard.New(fixed(), httpguard.InMemory(),
+		httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		io.Copy(io.Discard, r.Body)
 	}))
 	s := serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -329,13 +338,15 @@ func TestDrainInterruptsBodyClose(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		t.Run(fmt.Sprint("HTTP/", version), func(t *testing.T) {
 			started, closed := make(chan struct{}), make(chan error, 1)
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-				if r.Header.Get(httpguard.HeaderToken) == "5" {
-					close(started)
-					<-r.Context().Done()
-					closed <- r.Body.Close()
-				}
-			})))
+			s := serveVersion(t, version,
+				httpguard.New(fixed(), httpguard.InMemory(),
+					httpguard.Drain())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+					if r.Header.Get(httpguard.HeaderToken) == "5" {
+						close(started)
+						<-r.Context().Done()
+						closed <- r.Body.Close()
+					}
+				})))
 			body, stopped := io.Pipe()
 			t.Cleanup(func() { stopped.Close() }) // before the server is closed
 			old := make(chan struct{})
@@ -363,16 +374,18 @@ func TestDrainInterruptsBodyClose(t *testing.T) {
 
 func TestDrainPreventsRequestSmuggling(t *testing.T) {
 	started := make(chan struct{})
-	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != "/closes" {
-			return
-		}
-		http.NewResponseController(w).EnableFullDuplex()
-		http.NewResponseController(w).Flush()
-		close(started)
-		<-r.Context().Done()
-		r.Body.Close()
-	})))
+	s := serve(t,
+		httpguard.New(fixed(), httpguard.InMemory(),
+			httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path != "/closes" {
+				return
+			}
+			http.NewResponseController(w).EnableFullDuplex()
+			http.NewResponseController(w).Flush()
+			close(started)
+			<-r.Context().Done()
+			r.Body.Close()
+		})))
 	const smuggled = "PUT / HTTP/1.1\r\nHost: a\r\nFencing-Token: 6\r\n\r\n"
 	conn, err := net.Dial("tcp", s.Listener.Addr().String())
 	if err != nil {
@@ -380,28 +393,32 @@ func TestDrainPreventsRequestSmuggling(t *testing.T) {
 	}
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(10 * time.Second))
-	fmt.Fprintf(conn, "PUT /closes HTTP/1.1\r\nHost: a\r\nFencing-Token: 5\r\nContent-Length: %d\r\n\r\n", len(smuggled))
+	fmt.Fprintf(conn, "PUT /closes HTTP/1.1\r\nHost: a\r\nFencing-Token: 5\r\nContent-Length: %d\r\n\r\n",
+		len(smuggled))
 	receive(t, started)
 	if got := receive(t, putAsync(s, "6")); got.status != 200 {
 		t.Errorf("6: got %d %s", got.status, got.body)
 	}
 	io.WriteString(conn, smuggled)
-	if all, err := io.ReadAll(conn); strings.Count(string(all), "HTTP/1.1 ") != 1 || errors.Is(err, os.ErrDeadlineExceeded) {
+	if all, err := io.ReadAll(conn); strings.Count(string(all), "HTTP/1.1 ") != 1 ||
+		errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("got %q, %v, want one response and a closed connection", all, err)
 	}
 }
 
 func TestDrainAfterFullReadDeliversResponse(t *testing.T) {
 	started := make(chan struct{})
-	s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		defer r.Body.Close()
-		io.Copy(io.Discard, r.Body)
-		if r.Header.Get(httpguard.HeaderToken) == "5" {
-			close(started)
-			<-r.Context().Done()
-			httpguard.WriteError(w, r, context.Cause(r.Context()))
-		}
-	})))
+	s := serve(t,
+		httpguard.New(fixed(), httpguard.InMemory(),
+			httpguard.Drain())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			defer r.Body.Close()
+			io.Copy(io.Discard, r.Body)
+			if r.Header.Get(httpguard.HeaderToken) == "5" {
+				close(started)
+				<-r.Context().Done()
+				httpguard.WriteError(w, r, context.Cause(r.Context()))
+			}
+		})))
 	r := request(t, "PUT", s.URL, http.Header{httpguard.HeaderToken: {"5"}})
 	r.Body = io.NopCloser(strings.NewReader("invoice"))
 	old := make(chan result, 1)

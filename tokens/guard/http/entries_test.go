@@ -14,7 +14,8 @@ func TestDrainRemovesFinishedRequests(t *testing.T) {
 	_, second := d.register(t.Context(), f)
 	d.unregister(f.Scope, first)
 	if context.Cause(ctx) == nil || len(d.scopes["a"]) != 1 {
-		t.Errorf("after the first request: cause %v, %d entries; want a cause and 1 entry", context.Cause(ctx), len(d.scopes["a"]))
+		t.Errorf("after the first request: cause %v, %d entries; want a cause and 1 entry",
+			context.Cause(ctx), len(d.scopes["a"]))
 	}
 	d.unregister(f.Scope, second)
 	if len(d.scopes) != 0 {

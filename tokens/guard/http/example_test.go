@@ -30,7 +30,8 @@ func Example() {
 	api := &http.Client{Transport: httpguard.NewTransport(nil, httpguard.Origins{s.URL: "nightly-billing"})}
 	defer api.CloseIdleConnections()
 	pay := func(f guard.Fence) error {
-		r, err := http.NewRequestWithContext(guard.With(context.Background(), f), "PUT", s.URL+"/invoices/7", strings.NewReader("paid"))
+		r, err := http.NewRequestWithContext(guard.With(context.Background(), f), "PUT", s.URL+"/invoices/7",
+			strings.NewReader("paid"))
 		if err != nil {
 			return err
 		}
@@ -60,7 +61,8 @@ func ExampleNew() {
 	}
 	guarded := httpguard.New(scope, httpguard.InMemory(), httpguard.Drain())
 	mux := http.NewServeMux()
-	mux.Handle("/accounts/{id}", guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })))
+	mux.Handle("/accounts/{id}",
+		guarded(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })))
 
 	for _, token := range []string{"8", "7", ""} {
 		r := httptest.NewRequest("PUT", "/accounts/12", nil)

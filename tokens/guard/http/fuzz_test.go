@@ -26,7 +26,8 @@ func FuzzHeaders(f *testing.F) {
 	f.Add("5", "a b/c%\u00e9\x00\xff\"")
 	f.Fuzz(func(t *testing.T, token, name string) {
 		var got guard.Fence
-		h := httpguard.New(func(*http.Request) (string, error) { return name, nil }, httpguard.InMemory())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		h := httpguard.New(func(*http.Request) (string, error) { return name, nil },
+			httpguard.InMemory())(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			var err error
 			if got, err = guard.From(r.Context(), name); err != nil {
 				t.Error(err)
@@ -60,7 +61,9 @@ func FuzzHeaders(f *testing.F) {
 
 // FuzzScope checks that any Fencing-Scope either matches or is rejected with 400.
 func FuzzScope(f *testing.F) {
-	for _, value := range []string{"", "nightly-billing", "nightly%2Dbilling", "%", "%z", "%00", "nightly-billing, a", "é", "%C3"} {
+	for _, value := range []string{
+		"", "nightly-billing", "nightly%2Dbilling", "%", "%z", "%00", "nightly-billing, a", "é", "%C3",
+	} {
 		f.Add(value)
 	}
 	h := httpguard.New(fixed(), httpguard.InMemory())(ok)

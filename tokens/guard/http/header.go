@@ -53,7 +53,8 @@ func checkScope(lines []string, scope string) error {
 	case err != nil:
 		return newProblem(TypeMalformed, HeaderScope+": "+err.Error())
 	case sent != scope:
-		return newProblem(TypeScope, fmt.Sprintf("the token is for lease %.40q, but the resource belongs to lease %q", sent, scope))
+		return newProblem(TypeScope, fmt.Sprintf("the token is for lease %.40q, but the resource belongs to lease %q",
+			sent, scope))
 	}
 	return nil
 }

@@ -139,7 +139,8 @@ func (m *middleware) fence(r *http.Request) (f guard.Fence, err error) {
 
 // verifyToken claims the fence and checks that it equals f's token.
 func (m *middleware) verifyToken(ctx context.Context, f guard.Fence) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, m.timeout, fmt.Errorf("token check for lease %q timed out after %v", f.Scope, m.timeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, m.timeout, fmt.Errorf("token check for lease %q timed out after %v",
+		f.Scope, m.timeout))
 	defer cancel()
 	g := m.state(f.Scope)
 	if g == nil {

@@ -76,9 +76,15 @@ func statusCases() (rows []statusCase) {
 		{name: "missing, OPTIONS", method: "OPTIONS", status: 200},
 		{name: "lower, GET", method: "GET", token: at("99"), status: 200},
 		{name: "missing, GET, all methods", method: "GET", options: all, status: 428, kind: httpguard.TypeMissing},
-		{name: "lower, GET, all methods", method: "GET", options: all, token: at("99"), status: 412, kind: httpguard.TypeStale, offered: "99", seen: "100"},
+		{
+			name: "lower, GET, all methods", method: "GET", options: all, token: at("99"), status: 412,
+			kind: httpguard.TypeStale, offered: "99", seen: "100",
+		},
 		{name: "lower", token: at("99"), status: 412, kind: httpguard.TypeStale, offered: "99", seen: "100"},
-		{name: "lower, draining", options: []httpguard.Option{httpguard.Drain()}, token: at("99"), status: 412, kind: httpguard.TypeStale, offered: "99", seen: "100"},
+		{
+			name: "lower, draining", options: []httpguard.Option{httpguard.Drain()}, token: at("99"), status: 412,
+			kind: httpguard.TypeStale, offered: "99", seen: "100",
+		},
 		{name: "one", token: at("1"), status: 412, kind: httpguard.TypeStale, offered: "1", seen: "100"},
 		{name: "equal", token: at("100"), status: 200},
 		{name: "higher", token: at("101"), status: 200},
@@ -86,19 +92,53 @@ func statusCases() (rows []statusCase) {
 		{name: "maximum", token: at("9007199254740991"), status: 200},
 		{name: "matching scope", token: at("100"), scope: at(scope), status: 200},
 		{name: "escaped scope", token: at("100"), scope: at("%6eightly%2Dbilling"), status: 200},
-		{name: "another scope", token: at("101"), scope: at("nightly"), status: 400, kind: httpguard.TypeScope, offered: "101"},
-		{name: "scope in different case", token: at("101"), scope: at("Nightly-billing"), status: 400, kind: httpguard.TypeScope, offered: "101"},
-		{name: "empty scope", token: at("101"), scope: at(""), status: 400, kind: httpguard.TypeMalformed, offered: "101"},
-		{name: "a malformed scope", token: at("101"), scope: at("%zz"), status: 400, kind: httpguard.TypeMalformed, offered: "101"},
-		{name: "two scopes", token: at("101"), scope: []string{scope, scope}, status: 400, kind: httpguard.TypeMalformed, offered: "101"},
-		{name: "the state is down", options: soon, token: at("101"), before: down, status: 503, kind: httpguard.TypeState, offered: "101"},
-		{name: "the state is down, lower", options: soon, token: at("99"), before: down, status: 503, kind: httpguard.TypeState, offered: "99"},
+		{
+			name: "another scope", token: at("101"), scope: at("nightly"), status: 400, kind: httpguard.TypeScope,
+			offered: "101",
+		},
+		{
+			name: "scope in different case", token: at("101"), scope: at("Nightly-billing"), status: 400,
+			kind: httpguard.TypeScope, offered: "101",
+		},
+		{
+			name: "empty scope", token: at("101"), scope: at(""), status: 400, kind: httpguard.TypeMalformed,
+			offered: "101",
+		},
+		{
+			name: "a malformed scope", token: at("101"), scope: at("%zz"), status: 400, kind: httpguard.TypeMalformed,
+			offered: "101",
+		},
+		{
+			name: "two scopes", token: at("101"), scope: []string{scope, scope}, status: 400,
+			kind: httpguard.TypeMalformed, offered: "101",
+		},
+		{
+			name: "the state is down", options: soon, token: at("101"), before: down, status: 503,
+			kind: httpguard.TypeState, offered: "101",
+		},
+		{
+			name: "the state is down, lower", options: soon, token: at("99"), before: down, status: 503,
+			kind: httpguard.TypeState, offered: "99",
+		},
 		{name: "the state is down, GET", method: "GET", before: down, status: 200},
-		{name: "State returns nil", token: at("101"), state: func(string) guard.Guard { return nil }, status: 503, kind: httpguard.TypeState, offered: "101"},
-		{name: "guard has another scope", token: at("101"), scopeFunc: is("other", nil), status: 503, kind: httpguard.TypeState, offered: "101"},
-		{name: "Scope returns no name", token: at("101"), scopeFunc: is("", nil), status: 503, kind: httpguard.TypeState},
+		{
+			name: "State returns nil", token: at("101"), state: func(string) guard.Guard { return nil }, status: 503,
+			kind: httpguard.TypeState, offered: "101",
+		},
+		{
+			name: "guard has another scope", token: at("101"), scopeFunc: is("other", nil), status: 503,
+			kind: httpguard.TypeState, offered: "101",
+		},
+		{
+			name: "Scope returns no name", token: at("101"), scopeFunc: is("", nil), status: 503,
+			kind: httpguard.TypeState,
+		},
 		{name: "Scope fails", token: at("101"), scopeFunc: is("", errDown), status: 503, kind: httpguard.TypeState},
-		{name: "a path without a lease", token: at("101"), scopeFunc: is("", &guard.InvalidError{Field: "path", Value: "/x", Want: "an invoice"}), status: 400, kind: httpguard.TypeScope},
+		{
+			name: "a path without a lease", token: at("101"), scopeFunc: is("", &guard.InvalidError{
+				Field: "path", Value: "/x", Want: "an invoice",
+			}), status: 400, kind: httpguard.TypeScope,
+		},
 	}...)
 }
 
@@ -121,11 +161,15 @@ func (tt *statusCase) check(t *testing.T) {
 	}
 	var rejections []error
 	called := false
-	options := append(tt.options, httpguard.OnReject(func(_ *http.Request, err error) { rejections = append(rejections, err) }))
-	s := serve(t, httpguard.New(tt.scopeFunc, tt.state, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		called = true
-		ok(w, r)
-	})))
+	options := append(tt.options, httpguard.OnReject(func(_ *http.Request, err error) {
+		rejections = append(rejections, err)
+	}))
+	s := serve(t,
+		httpguard.New(tt.scopeFunc, tt.state,
+			options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			called = true
+			ok(w, r)
+		})))
 	h := http.Header{httpguard.HeaderToken: tt.token, httpguard.HeaderScope: tt.scope}
 	if tt.method == "" {
 		tt.method = "PUT"
@@ -134,7 +178,8 @@ func (tt *statusCase) check(t *testing.T) {
 	if got.status != tt.status {
 		t.Errorf("got %d %s, want %d", got.status, got.body, tt.status)
 	}
-	if accepted := tt.kind == ""; called != accepted || (len(rejections) == 0) != accepted || (got.err == nil) != accepted {
+	if accepted := tt.kind == ""; called != accepted || (len(rejections) == 0) != accepted ||
+		(got.err == nil) != accepted {
 		t.Errorf("handler called: %v; OnReject: %v; ErrorFromResponse: %v", called, rejections, got.err)
 	}
 	if tt.kind != "" {
@@ -147,7 +192,8 @@ func (tt *statusCase) checkProblem(t *testing.T, got result) {
 	if err := json.Unmarshal([]byte(got.body), &p); err != nil {
 		t.Fatalf("the body %q: %v", got.body, err)
 	}
-	if p.Type != tt.kind || p.Status != tt.status || p.Offered != tt.offered || p.Seen != tt.seen || p.Title == "" || p.Detail == "" {
+	if p.Type != tt.kind || p.Status != tt.status || p.Offered != tt.offered || p.Seen != tt.seen || p.Title == "" ||
+		p.Detail == "" {
 		t.Errorf("got %+v, want type %s, status %d, offered %q, seen %q", p, tt.kind, tt.status, tt.offered, tt.seen)
 	}
 	if named, _ := tt.scopeFunc(nil); p.Scope != named {
@@ -190,31 +236,35 @@ func TestHeaderWhitespaceIsIgnored(t *testing.T) {
 }
 
 func TestHandlerContextCarriesFence(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		f, err := guard.From(r.Context(), scope)
-		fmt.Fprint(w, f.Token, err)
-	})))
+	s := serve(t,
+		httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			f, err := guard.From(r.Context(), scope)
+			fmt.Fprint(w, f.Token, err)
+		})))
 	if got := s.put("38654705665"); got.body != "38654705665 <nil>" {
 		t.Errorf("got %q", got.body)
 	}
 }
 
 func TestIfMatchFailureIsNotStale(t *testing.T) {
-	s := serve(t, httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get("If-Match") != `"b"` {
-			w.Header().Set("Content-Type", "application/problem+json")
-			w.WriteHeader(http.StatusPreconditionFailed)
-			fmt.Fprint(w, `{"type":"about:blank","status":412}`)
-		}
-	})))
+	s := serve(t,
+		httpguard.New(fixed(), httpguard.InMemory())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.Header.Get("If-Match") != `"b"` {
+				w.Header().Set("Content-Type", "application/problem+json")
+				w.WriteHeader(http.StatusPreconditionFailed)
+				fmt.Fprint(w, `{"type":"about:blank","status":412}`)
+			}
+		})))
 	for _, tt := range []struct {
 		token, etag string
 		status      int
 		stale       bool
 	}{{"5", `"a"`, 412, false}, {"5", `"b"`, 200, false}, {"4", `"b"`, 412, true}, {"4", `"a"`, 412, true}} {
-		got := do(t, s.Client(), request(t, "PUT", s.URL, http.Header{httpguard.HeaderToken: {tt.token}, "If-Match": {tt.etag}}))
+		got := do(t, s.Client(),
+			request(t, "PUT", s.URL, http.Header{httpguard.HeaderToken: {tt.token}, "If-Match": {tt.etag}}))
 		if got.status != tt.status || errors.Is(got.err, guard.ErrStale) != tt.stale {
-			t.Errorf("token %s, If-Match %s: got %d %v, want %d, stale: %v", tt.token, tt.etag, got.status, got.err, tt.status, tt.stale)
+			t.Errorf("token %s, If-Match %s: got %d %v, want %d, stale: %v", tt.token, tt.etag, got.status, got.err,
+				tt.status, tt.stale)
 		}
 	}
 }
@@ -223,14 +273,18 @@ func TestLostFenceRejectsAllTokens(t *testing.T) {
 	for _, left := range []tokens.Token{0, 4} {
 		shared := &store{}
 		var cause error
-		s := serve(t, httpguard.New(fixed(), fixedState(shared.replica()), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
+		s := serve(t,
+			httpguard.New(fixed(), fixedState(shared.replica()),
+				httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
 		if got := s.put("5"); got.status != 200 {
 			t.Fatalf("got %d", got.status)
 		}
 		shared.set(false, left)
 		for _, token := range []string{"5", "6"} {
-			if got := s.put(token); got.status != 503 || !errors.Is(cause, guard.ErrFenceLost) || !strings.Contains(got.body, "needs repair") {
-				t.Errorf("%s, fence lowered to %d: got %d %s (%v), want 503, ErrFenceLost and a repair hint", token, left, got.status, got.body, cause)
+			if got := s.put(token); got.status != 503 || !errors.Is(cause, guard.ErrFenceLost) ||
+				!strings.Contains(got.body, "needs repair") {
+				t.Errorf("%s, fence lowered to %d: got %d %s (%v), want 503, ErrFenceLost and a repair hint",
+					token, left, got.status, got.body, cause)
 			}
 		}
 	}
@@ -240,7 +294,8 @@ func TestLostFenceRejectsAllTokens(t *testing.T) {
 func TestMiddlewareDetectsFenceLostAfterClaim(t *testing.T) {
 	g := &hooked{Guard: (&store{}).replica(), highest: func(context.Context) (tokens.Token, error) { return 4, nil }}
 	var cause error
-	s := serve(t, httpguard.New(fixed(), fixedState(g), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
+	s := serve(t,
+		httpguard.New(fixed(), fixedState(g), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok))
 	if got := s.put("5"); got.status != 503 || !errors.Is(cause, guard.ErrFenceLost) {
 		t.Errorf("got %d %s (%v), want 503 and ErrFenceLost", got.status, got.body, cause)
 	}
@@ -250,16 +305,23 @@ func TestSlowStateTimesOut(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		for _, hang := range []*hooked{
 			{Guard: (&store{}).replica(), claim: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }},
-			{Guard: (&store{}).replica(), highest: func(ctx context.Context) (tokens.Token, error) { <-ctx.Done(); return 0, ctx.Err() }},
+			{
+				Guard: (&store{}).replica(), highest: func(ctx context.Context) (tokens.Token, error) {
+					<-ctx.Done()
+					return 0, ctx.Err()
+				},
+			},
 		} {
 			var cause error
-			h := httpguard.New(fixed(), fixedState(hang), httpguard.StateTimeout(2*time.Second), httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok)
+			h := httpguard.New(fixed(), fixedState(hang), httpguard.StateTimeout(2*time.Second),
+				httpguard.OnReject(func(_ *http.Request, err error) { cause = err }))(ok)
 			w := httptest.NewRecorder()
 			r := httptest.NewRequestWithContext(t.Context(), "PUT", "/", nil)
 			r.Header.Set(httpguard.HeaderToken, "5")
 			begun := time.Now()
 			h.ServeHTTP(w, r)
-			if took := time.Since(begun); w.Code != 503 || took != 2*time.Second || !strings.Contains(cause.Error(), "timed out after 2s") {
+			if took := time.Since(begun); w.Code != 503 || took != 2*time.Second ||
+				!strings.Contains(cause.Error(), "timed out after 2s") {
 				t.Errorf("got %d after %v: %v", w.Code, took, cause)
 			}
 		}
@@ -277,8 +339,17 @@ func TestScopesAreIndependent(t *testing.T) {
 	for _, tt := range []struct {
 		path, token string
 		want        int
-	}{{"/a", "9", 200}, {"/b", "5", 200}, {"/a", "8", 412}, {"/b", "5", 200}, {"/c", "1", 200}, {"/b", "4", 412}, {"/a", "9", 200}} {
-		if got := do(t, s.Client(), request(t, "PUT", s.URL+tt.path, http.Header{httpguard.HeaderToken: {tt.token}})); got.status != tt.want {
+	}{
+		{"/a", "9", 200},
+		{"/b", "5", 200},
+		{"/a", "8", 412},
+		{"/b", "5", 200},
+		{"/c", "1", 200},
+		{"/b", "4", 412},
+		{"/a", "9", 200},
+	} {
+		if got := do(t, s.Client(),
+			request(t, "PUT", s.URL+tt.path, http.Header{httpguard.HeaderToken: {tt.token}})); got.status != tt.want {
 			t.Errorf("%s %s: got %d, want %d", tt.path, tt.token, got.status, tt.want)
 		}
 	}

@@ -82,12 +82,14 @@ func problemOf(f guard.Fence, err error) *Problem {
 		clone := *p
 		p = &clone
 	case errors.As(err, &stale):
-		p = newProblem(TypeStale, (&guard.StaleError{Scope: stale.Scope, Offered: stale.Offered, Seen: stale.Seen}).Error())
+		p = newProblem(TypeStale,
+			(&guard.StaleError{Scope: stale.Scope, Offered: stale.Offered, Seen: stale.Seen}).Error())
 		p.Seen = formatToken(stale.Seen)
 	case f.Scope == "" && errors.Is(err, guard.ErrInvalid):
 		p = newProblem(TypeScope, err.Error())
 	default:
-		p = newProblem(TypeState, "the request was not processed, retry it; if this persists, the service's fence needs repair")
+		p = newProblem(TypeState,
+			"the request was not processed, retry it; if this persists, the service's fence needs repair")
 	}
 	p.Scope, p.Offered = f.Scope, formatToken(f.Token)
 	return p

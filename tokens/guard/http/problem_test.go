@@ -15,7 +15,9 @@ import (
 )
 
 func response(status int, media, body string) *http.Response {
-	return &http.Response{StatusCode: status, Header: http.Header{"Content-Type": {media}}, Body: io.NopCloser(strings.NewReader(body))}
+	return &http.Response{
+		StatusCode: status, Header: http.Header{"Content-Type": {media}}, Body: io.NopCloser(strings.NewReader(body)),
+	}
 }
 
 func TestErrorFromResponseDecodesOnlyRejections(t *testing.T) {
@@ -32,7 +34,10 @@ func TestErrorFromResponseDecodesOnlyRejections(t *testing.T) {
 		{"missing", response(428, media, problem(httpguard.TypeMissing, "")), guard.ErrNoToken},
 		{"malformed", response(400, media, problem(httpguard.TypeMalformed, "")), guard.ErrInvalid},
 		{"scope", response(400, media, problem(httpguard.TypeScope, "")), guard.ErrScope},
-		{"large body", response(412, media, problem(httpguard.TypeStale, `,"x":"`+strings.Repeat("x", 60<<10)+`"`)), guard.ErrStale},
+		{
+			"large body", response(412, media, problem(httpguard.TypeStale, `,"x":"`+strings.Repeat("x", 60<<10)+`"`)),
+			guard.ErrStale,
+		},
 		{"If-Match", response(412, media, problem("about:blank", "")), nil},
 		{"another status", response(409, media, stale), nil},
 		{"another media type", response(412, "application/json", stale), nil},
@@ -57,7 +62,8 @@ func TestErrorFromResponseDecodesOnlyRejections(t *testing.T) {
 func TestUnavailableProblemsMatchNoSentinel(t *testing.T) {
 	for _, kind := range []string{httpguard.TypeState, httpguard.TypeDraining} {
 		var p *httpguard.Problem
-		err := httpguard.ErrorFromResponse(response(503, "application/problem+json", fmt.Sprintf(`{"type":%q,"status":503,"title":"T","detail":"d"}`, kind)))
+		err := httpguard.ErrorFromResponse(response(503,
+			"application/problem+json", fmt.Sprintf(`{"type":%q,"status":503,"title":"T","detail":"d"}`, kind)))
 		if !errors.As(err, &p) || p.Type != kind || err.Error() != "503 T: d" {
 			t.Errorf("%s: got %v", kind, err)
 		}
@@ -71,7 +77,9 @@ func TestUnavailableProblemsMatchNoSentinel(t *testing.T) {
 
 func TestErrorFromResponseIgnoresMalformedTokens(t *testing.T) {
 	var stale *guard.StaleError
-	err := httpguard.ErrorFromResponse(response(412, "application/problem+json", fmt.Sprintf(`{"type":%q,"scope":"a","offered":"05","seen":"9007199254740992"}`, httpguard.TypeStale)))
+	err := httpguard.ErrorFromResponse(response(412,
+		"application/problem+json", fmt.Sprintf(`{"type":%q,"scope":"a","offered":"05","seen":"9007199254740992"}`,
+			httpguard.TypeStale)))
 	if !errors.As(err, &stale) || *stale != (guard.StaleError{Scope: "a"}) {
 		t.Errorf("got %#v", err)
 	}
@@ -79,7 +87,8 @@ func TestErrorFromResponseIgnoresMalformedTokens(t *testing.T) {
 
 func TestWriteErrorHandlesOnlyOwnFence(t *testing.T) {
 	stale := func(scope string, offered tokens.Token, unknown bool) error {
-		return fmt.Errorf("bill: %w", &guard.StaleError{Scope: scope, Key: "invoice", Offered: offered, Seen: 6, Unknown: unknown})
+		return fmt.Errorf("bill: %w",
+			&guard.StaleError{Scope: scope, Key: "invoice", Offered: offered, Seen: 6, Unknown: unknown})
 	}
 	for _, tt := range []struct {
 		err  error
@@ -87,7 +96,11 @@ func TestWriteErrorHandlesOnlyOwnFence(t *testing.T) {
 		want guard.StaleError
 	}{
 		{stale(scope, 5, false), httpguard.TypeStale, guard.StaleError{Scope: scope, Offered: 5, Seen: 6}},
-		{stale(scope, 5, true), httpguard.TypeStale, guard.StaleError{Scope: scope, Offered: 5, Seen: 6, Unknown: true}},
+		{
+			stale(scope, 5, true), httpguard.TypeStale, guard.StaleError{
+				Scope: scope, Offered: 5, Seen: 6, Unknown: true,
+			},
+		},
 		{stale("another", 5, false), "", guard.StaleError{}},
 		{stale(scope, 4, false), "", guard.StaleError{}},
 		{&guard.FenceLostError{Scope: scope, Claimed: 5}, httpguard.TypeState, guard.StaleError{}},
@@ -106,10 +119,12 @@ func TestWriteErrorHandlesOnlyOwnFence(t *testing.T) {
 		wrote := httpguard.WriteError(w, r, tt.err)
 		resp := w.Result()
 		err := httpguard.ErrorFromResponse(resp)
-		if wrote != (tt.kind != "") || wrote != (err != nil) || wrote != strings.Contains(w.Body.String(), tt.kind+`"`) || strings.Contains(w.Body.String(), "secret") {
+		if wrote != (tt.kind != "") || wrote != (err != nil) ||
+			wrote != strings.Contains(w.Body.String(), tt.kind+`"`) || strings.Contains(w.Body.String(), "secret") {
 			t.Errorf("%v: wrote = %v, response %d %s, want %q", tt.err, wrote, resp.StatusCode, w.Body, tt.kind)
 		}
-		if got, ok := errors.AsType[*guard.StaleError](err); ok != (tt.kind == httpguard.TypeStale) || ok && *got != tt.want {
+		if got, ok := errors.AsType[*guard.StaleError](err); ok != (tt.kind == httpguard.TypeStale) ||
+			ok && *got != tt.want {
 			t.Errorf("%v: ErrorFromResponse: got %#v, want %+v", tt.err, err, tt.want)
 		}
 	}

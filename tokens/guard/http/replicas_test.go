@@ -40,7 +40,9 @@ var (
 	}
 	mutants = map[string]guardFactory{
 		"no check": func(shared *store, between func()) guard.Guard {
-			return &hooked{Guard: shared.replica(), claim: func(context.Context) error { between(); return nil }, highest: offered}
+			return &hooked{
+				Guard: shared.replica(), claim: func(context.Context) error { between(); return nil }, highest: offered,
+			}
 		},
 		"cached claim only": func(shared *store, between func()) guard.Guard {
 			g := shared.replica()
@@ -220,7 +222,8 @@ func overtaken(attempts []*attempt) string {
 	for _, late := range attempts {
 		for _, high := range attempts {
 			if late.accepted != 0 && high.accepted != 0 && high.token > late.token && high.accepted < late.begun {
-				return fmt.Sprintf("%v was accepted although it started (event %d) after %v was accepted (event %d)", late.token, late.begun, high.token, high.accepted)
+				return fmt.Sprintf("%v was accepted although it started (event %d) after %v was accepted (event %d)",
+					late.token, late.begun, high.token, high.accepted)
 			}
 		}
 	}

@@ -28,27 +28,29 @@ func TestHandlerCanStream(t *testing.T) {
 	for _, version := range []int{1, 2} {
 		for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
 			proceed := make(chan struct{})
-			s := serveVersion(t, version, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if r.ProtoMajor != version {
-					t.Errorf("got HTTP/%d, want %d", r.ProtoMajor, version)
-				}
-				if _, ok := w.(http.Flusher); !ok {
-					t.Error("the writer does not implement http.Flusher")
-				}
-				c := http.NewResponseController(w)
-				if err := c.SetWriteDeadline(time.Time{}); err != nil {
-					t.Error(err)
-				}
-				if err := c.EnableFullDuplex(); err != nil && version == 1 {
-					t.Error(err)
-				}
-				io.WriteString(w, "first\n")
-				if err := c.Flush(); err != nil {
-					t.Error(err)
-				}
-				<-proceed
-				io.WriteString(w, "second\n")
-			})))
+			s := serveVersion(t, version,
+				httpguard.New(fixed(), httpguard.InMemory(),
+					options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					if r.ProtoMajor != version {
+						t.Errorf("got HTTP/%d, want %d", r.ProtoMajor, version)
+					}
+					if _, ok := w.(http.Flusher); !ok {
+						t.Error("the writer does not implement http.Flusher")
+					}
+					c := http.NewResponseController(w)
+					if err := c.SetWriteDeadline(time.Time{}); err != nil {
+						t.Error(err)
+					}
+					if err := c.EnableFullDuplex(); err != nil && version == 1 {
+						t.Error(err)
+					}
+					io.WriteString(w, "first\n")
+					if err := c.Flush(); err != nil {
+						t.Error(err)
+					}
+					<-proceed
+					io.WriteString(w, "second\n")
+				})))
 			resp, err := s.Client().Do(request(t, "POST", s.URL, http.Header{httpguard.HeaderToken: {"5"}}))
 			if err != nil {
 				t.Fatal(err)
@@ -69,24 +71,27 @@ func TestHandlerCanStream(t *testing.T) {
 
 func TestHandlerCanHijack(t *testing.T) {
 	for _, options := range [][]httpguard.Option{nil, {httpguard.Drain()}} {
-		s := serve(t, httpguard.New(fixed(), httpguard.InMemory(), options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			conn, rw, err := http.NewResponseController(w).Hijack()
-			if err != nil {
-				t.Error(err)
-				return
-			}
-			defer conn.Close()
-			fmt.Fprint(rw, "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
-			rw.Flush()
-			line, _ := rw.ReadString('\n')
-			fmt.Fprint(rw, line)
-			rw.Flush()
-		})))
+		s := serve(t,
+			httpguard.New(fixed(), httpguard.InMemory(),
+				options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				conn, rw, err := http.NewResponseController(w).Hijack()
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				defer conn.Close()
+				fmt.Fprint(rw, "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
+				rw.Flush()
+				line, _ := rw.ReadString('\n')
+				fmt.Fprint(rw, line)
+				rw.Flush()
+			})))
 		conn, err := net.Dial("tcp", s.Listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
-		fmt.Fprint(conn, "POST / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: echo\r\nFencing-Token: 5\r\n\r\n")
+		fmt.Fprint(conn,
+			"POST / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: echo\r\nFencing-Token: 5\r\n\r\n")
 		r := bufio.NewReader(conn)
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil || resp.StatusCode != 101 {

@@ -37,8 +37,11 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 	t := &Transport{base: base, scopes: Origins{}}
 	for o, scope := range origins {
 		u, err := url.Parse(o)
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || *u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
-			t.err = &guard.InvalidError{Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "http://host[:port] or https://host[:port]"}
+		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+			*u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
+			t.err = &guard.InvalidError{
+				Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "http://host[:port] or https://host[:port]",
+			}
 			continue
 		}
 		if before, ok := t.scopes[originOf(u)]; ok && before != scope {

@@ -159,7 +159,8 @@ func TestRedirectChainDoesNotLeakToken(t *testing.T) {
 			delete(origins, middle.URL)
 		}
 		send(t, client(t, origins), fenced(t.Context(), "a", 5), "PUT", first.URL, "x", manual)
-		if got := []string{first.saw(), middle.saw(), last.saw()}; !slices.Equal(got, []string{"4 ", tt.wantMiddle, tt.want}) {
+		if got := []string{first.saw(), middle.saw(), last.saw()}; !slices.Equal(got,
+			[]string{"4 ", tt.wantMiddle, tt.want}) {
 			t.Errorf("%s: got %q, want %q", tt.name, got, []string{"4 ", tt.wantMiddle, tt.want})
 		}
 	}
@@ -176,7 +177,8 @@ func TestTransportRetriesNothing(t *testing.T) {
 	var calls int
 	failing := roundTripper(func(*http.Request) (*http.Response, error) { calls++; return nil, io.ErrUnexpectedEOF })
 	r := httptest.NewRequestWithContext(fenced(t.Context(), "a", 5), "PUT", "http://a/", nil)
-	if _, err := httpguard.NewTransport(failing, httpguard.Origins{"http://a": "a"}).RoundTrip(r); !errors.Is(err, io.ErrUnexpectedEOF) || calls != 1 {
+	if _, err := httpguard.NewTransport(failing, httpguard.Origins{"http://a": "a"}).RoundTrip(r); !errors.Is(err,
+		io.ErrUnexpectedEOF) || calls != 1 {
 		t.Errorf("got %v after %d requests", err, calls)
 	}
 }
@@ -246,7 +248,10 @@ func TestTransportRejectsInvalidInput(t *testing.T) {
 		{httpguard.Origins{"http://a": "a", "http://A:80": "b"}, 5, guard.ErrInvalid},
 		{httpguard.Origins{"http://a": "a"}, tokens.Max + 1, guard.ErrNoToken},
 	} {
-		base := roundTripper(func(*http.Request) (*http.Response, error) { t.Error("the request was sent"); return nil, nil })
+		base := roundTripper(func(*http.Request) (*http.Response, error) {
+			t.Error("the request was sent")
+			return nil, nil
+		})
 		body := &closeSpy{Reader: strings.NewReader("x")}
 		r := httptest.NewRequestWithContext(fenced(t.Context(), "a", tt.token), "PUT", "http://a/", body)
 		if _, err := httpguard.NewTransport(base, tt.origins).RoundTrip(r); !errors.Is(err, tt.want) || !body.closed {

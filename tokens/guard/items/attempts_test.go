@@ -91,7 +91,8 @@ func TestConnectErrorIsCertainOnlyIfTraced(t *testing.T) {
 		if !traced {
 			ctx = t.Context()
 		}
-		_, err := server.Client().Transport.RoundTrip(httptest.NewRequestWithContext(ctx, http.MethodPut, server.URL, nil))
+		_, err := server.Client().Transport.RoundTrip(httptest.NewRequestWithContext(ctx, http.MethodPut,
+			server.URL, nil))
 		if !items.IsConnectError(err) {
 			t.Fatalf("got %v, want a refused connection", err)
 		}

@@ -50,7 +50,11 @@ func (r raiser) Raise(ctx context.Context, key string, prev items.Item, next ite
 		w.mu.Lock()
 		current := clone(w.items[key])
 		w.mu.Unlock()
-		return w.apply(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Deleted: current.Deleted, Data: current.Data}})
+		return w.apply(ctx, items.Swap{
+			Key: key, Prev: prev, Next: items.Item{
+				Meta: next, Exists: true, Deleted: current.Deleted, Data: current.Data,
+			},
+		})
 	})
 }
 
@@ -86,7 +90,8 @@ func (f fence) Read(ctx context.Context) (tokens.Token, error) {
 func (w *model) request(ctx context.Context, deliver func(context.Context) (string, error)) (string, error) {
 	wasRetried := false
 	for {
-		fault := w.pick("pass", "pass", "pass", "pass", "pass", "lose", "no response", "late", "busy", "dial", "retry", "retry late")
+		fault := w.pick("pass",
+			"pass", "pass", "pass", "pass", "lose", "no response", "late", "busy", "dial", "retry", "retry late")
 		time.Sleep(w.randDuration(10 * time.Millisecond))
 		if ctx.Err() != nil && fault == "pass" {
 			fault = "no response"
@@ -163,11 +168,13 @@ func (w *model) check(c *call, current items.Item, s items.Swap) {
 	if s.Next.Token < current.Token {
 		w.violation("event %d: token %v replaces %v", w.now, s.Next.Token, current.Token)
 	}
-	if string(current.Data) == string(s.Next.Data) && current.Deleted == s.Next.Deleted && len(s.Next.WriteID) > 6 && s.Next.WriteID[:6] == "claim-" {
+	if string(current.Data) == string(s.Next.Data) && current.Deleted == s.Next.Deleted && len(s.Next.WriteID) > 6 &&
+		s.Next.WriteID[:6] == "claim-" {
 		return // a claim, which changes no data
 	}
 	if minToken := w.minToken[s.Key]; s.Next.Token < minToken {
-		w.violation("event %d: write with token %v applied after a call with %v returned", w.now, s.Next.Token, minToken)
+		w.violation("event %d: write with token %v applied after a call with %v returned",
+			w.now, s.Next.Token, minToken)
 	}
 	if c.op == "get" || c.op == "claim" {
 		if current.Exists || len(s.Next.Data) > 0 {

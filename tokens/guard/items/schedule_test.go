@@ -54,7 +54,8 @@ func TestGuaranteesHoldUnderRandomFaults(t *testing.T) {
 // This shows why a Store must report ErrRetried.
 func TestHiddenRetriesCauseViolations(t *testing.T) {
 	for seed := range uint64(150) {
-		if violations := schedule(t, variant{name: "hides", returnsCurrent: true, hidesRetries: true}, seed); len(violations) > 0 {
+		if violations := schedule(t, variant{name: "hides", returnsCurrent: true, hidesRetries: true},
+			seed); len(violations) > 0 {
 			t.Logf("seed %d: %s", seed, violations[0])
 			return
 		}
@@ -101,7 +102,8 @@ type callKey struct{}
 func schedule(t *testing.T, s variant, seed uint64) (violations []string) {
 	bubble.Test(t, func(t *testing.T) {
 		w := &model{
-			variant: s, rng: rand.New(rand.NewPCG(seed, 7)), items: map[string]items.Item{}, history: map[string][]version{},
+			variant: s, rng: rand.New(rand.NewPCG(seed, 7)), items: map[string]items.Item{},
+			history:  map[string][]version{},
 			minToken: map[string]tokens.Token{}, saved: map[*call]int{},
 		}
 		var all sync.WaitGroup
@@ -141,7 +143,9 @@ func (w *model) open() *items.Documents {
 func (w *model) work(ctx context.Context, g *items.Documents, t tokens.Token) (calls []*call) {
 	ctx = guard.With(ctx, guard.Fence{Scope: "s", Token: t})
 	for range 5 {
-		c := &call{op: w.pick("put", "put", "update", "update", "delete", "get", "claim"), key: w.pick("a", "b"), token: t}
+		c := &call{
+			op: w.pick("put", "put", "update", "update", "delete", "get", "claim"), key: w.pick("a", "b"), token: t,
+		}
 		calls = append(calls, c)
 		w.execute(ctx, g, c)
 		time.Sleep(w.randDuration(50 * time.Millisecond))
@@ -151,7 +155,8 @@ func (w *model) work(ctx context.Context, g *items.Documents, t tokens.Token) (c
 
 // execute makes a call with a random timeout.
 func (w *model) execute(ctx context.Context, g *items.Documents, c *call) {
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, callKey{}, c), 20*time.Millisecond+w.randDuration(time.Second))
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, callKey{}, c),
+		20*time.Millisecond+w.randDuration(time.Second))
 	defer cancel()
 	w.mu.Lock()
 	w.now++
@@ -229,7 +234,9 @@ func (w *model) verify(calls []*call) {
 		case c.op == "get" && c.err == nil && !w.validRead(c):
 			w.violation("%s: got %q, which was not stored during the call", target, c.got)
 		}
-		for _, never := range []error{guard.ErrFenceLost, guard.ErrScope, guard.ErrCorruptToken, guard.ErrAlreadyWritten, guard.ErrInvalid} {
+		for _, never := range []error{
+			guard.ErrFenceLost, guard.ErrScope, guard.ErrCorruptToken, guard.ErrAlreadyWritten, guard.ErrInvalid,
+		} {
 			if errors.Is(c.err, never) {
 				w.violation("%s: unexpected error for an intact fence", target)
 			}

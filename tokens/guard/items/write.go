@@ -70,16 +70,19 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 			return nil
 		case o.err != nil && (uncertain || !errors.Is(o.err, guard.ErrBusy)):
 			return d.finalError(uncertain, o.err)
-		case uncertain && c.needsOld && (o.current.Token == c.fence.Token || d.Fence != nil) && !isClaim(o.current.WriteID):
+		case uncertain && c.needsOld && (o.current.Token == c.fence.Token || d.Fence != nil) &&
+			!isClaim(o.current.WriteID):
 			// Another write with this token may have replaced ours, so a retry could apply the
 			// update twice. A claim cannot have, because it replaces only lower tokens. With a
 			// shared fence any intervening write has this token, even one that left no metadata or
 			// no item.
-			return fmt.Errorf("%w: another write to %q with the same token may have followed this update", guard.ErrUnknown, c.key)
+			return fmt.Errorf("%w: another write to %q with the same token may have followed this update",
+				guard.ErrUnknown, c.key)
 		}
 		last, prev, known = o.err, o.current, o.err == nil && !c.needsOld
 	}
-	return unknownIf(uncertain, fmt.Errorf("%w: cannot write %q after %d attempts", guard.ErrBusy, c.key, backoff.MaxConflicts))
+	return unknownIf(uncertain, fmt.Errorf("%w: cannot write %q after %d attempts",
+		guard.ErrBusy, c.key, backoff.MaxConflicts))
 }
 
 // assumedState returns the state to base c on, or false if the item must be read first.
@@ -103,7 +106,9 @@ func (d *Documents) prepare(c change, prev Item) (Swap, error) {
 	case err != nil:
 		return Swap{}, err
 	case d.MaxData > 0 && len(data) > d.MaxData:
-		return Swap{}, &guard.InvalidError{Field: "data", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("at most %d", d.MaxData)}
+		return Swap{}, &guard.InvalidError{
+			Field: "data", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("at most %d", d.MaxData),
+		}
 	}
 	return Swap{
 		Key: c.key, Prev: prev,
@@ -146,7 +151,10 @@ func (d *Documents) send(ctx context.Context, s Swap) (o outcome) {
 		}
 		return d.resolveRejection(ctx, s, err, seen, o.uncertain)
 	}
-	return outcome{uncertain: true, err: fmt.Errorf("%w: no response after %d attempts to write %q: %w", guard.ErrUnknown, backoff.MaxSends, s.Key, last)}
+	return outcome{
+		uncertain: true, err: fmt.Errorf("%w: no response after %d attempts to write %q: %w",
+			guard.ErrUnknown, backoff.MaxSends, s.Key, last),
+	}
 }
 
 // isTransient reports whether err is unrelated to the item's state, so that a retry may succeed.
@@ -155,7 +163,9 @@ func isTransient(err error) bool {
 }
 
 // resolveRejection determines the outcome of a rejected swap from the current state of the item.
-func (d *Documents) resolveRejection(ctx context.Context, s Swap, rejection error, seen tokens.Token, uncertain bool) outcome {
+func (d *Documents) resolveRejection(
+	ctx context.Context, s Swap, rejection error, seen tokens.Token, uncertain bool,
+) outcome {
 	f := guard.Fence{Scope: s.Next.Scope, Token: s.Next.Token}
 	var conflict *ConflictError
 	isConflict := errors.As(rejection, &conflict)
@@ -198,7 +208,8 @@ func (d *Documents) fenceMoved(ctx context.Context, f guard.Fence) error {
 func isDefinite(err error) bool {
 	var conflict *ConflictError
 	for _, e := range []error{
-		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken, guard.ErrScope,
+		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken,
+		guard.ErrScope,
 		guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
 	} {
 		if errors.Is(err, e) {

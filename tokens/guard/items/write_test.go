@@ -85,7 +85,10 @@ func retried(resp func(items.Swap) error) func(items.Swap) error {
 }
 
 func storedItem(t tokens.Token, write string) items.Item {
-	return items.Item{Meta: items.Meta{Scope: "s", Token: t, WriteID: write}, Exists: true, Version: "v-" + write, Data: []byte(write)}
+	return items.Item{
+		Meta: items.Meta{Scope: "s", Token: t, WriteID: write}, Exists: true, Version: "v-" + write,
+		Data: []byte(write),
+	}
 }
 
 func holder(t *testing.T) context.Context {
@@ -119,46 +122,160 @@ func TestWriteOutcomeForEachResponseSequence(t *testing.T) {
 	}{
 		{name: "saved", call: put, swaps: responses{saved}, sent: 1},
 		{name: "conflict", call: put, swaps: responses{changedTo(storedItem(6, "racer")), saved}, sent: 2},
-		{name: "bare conflict", call: put, swaps: responses{bareConflict, saved}, loads: []items.Item{storedItem(6, "racer")}, sent: 2},
-		{name: "conflict during update", call: update, swaps: responses{changedTo(other), saved}, loads: []items.Item{other}, sent: 2},
+		{
+			name: "bare conflict", call: put, swaps: responses{bareConflict, saved},
+			loads: []items.Item{storedItem(6, "racer")}, sent: 2,
+		},
+		{
+			name: "conflict during update", call: update, swaps: responses{changedTo(other), saved},
+			loads: []items.Item{other}, sent: 2,
+		},
 		{name: "no response, then saved", call: put, swaps: responses{noResponse, saved}, sent: 2, resent: true},
-		{name: "no response, then own write ID", call: update, swaps: responses{noResponse, changedTo(storedItem(ownToken, ""))}, sent: 2, resent: true},
-		{name: "no response, then another write with the token", call: put, swaps: responses{noResponse, changedTo(other), saved}, sent: 3, resent: true},
-		{name: "no response to update, then another write with the token", call: update, swaps: responses{noResponse, changedTo(other)}, want: []error{guard.ErrUnknown}, not: []error{guard.ErrStale}, sent: 2, resent: true},
-		{name: "no response, then a claim with the token", call: update, swaps: responses{noResponse, changedTo(claimed), saved}, loads: []items.Item{claimed}, sent: 3, resent: true},
-		{name: "no response, then a lower token", call: update, swaps: responses{noResponse, changedTo(storedItem(6, "racer")), saved}, loads: []items.Item{storedItem(6, "racer")}, sent: 3, resent: true},
-		{name: "no response, then a higher token", call: put, swaps: responses{noResponse, changedTo(newer)}, want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "higher token", call: put, swaps: responses{changedTo(newer)}, want: []error{guard.ErrStale}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "all responses lost", call: put, swaps: responses{noResponse}, want: []error{guard.ErrUnknown, errLost}, not: []error{guard.ErrStale}, sent: 6, resent: true},
+		{
+			name: "no response, then own write ID", call: update,
+			swaps: responses{noResponse, changedTo(storedItem(ownToken, ""))}, sent: 2, resent: true,
+		},
+		{
+			name: "no response, then another write with the token", call: put,
+			swaps: responses{noResponse, changedTo(other), saved}, sent: 3, resent: true,
+		},
+		{
+			name: "no response to update, then another write with the token", call: update,
+			swaps: responses{noResponse, changedTo(other)}, want: []error{guard.ErrUnknown},
+			not: []error{guard.ErrStale}, sent: 2, resent: true,
+		},
+		{
+			name: "no response, then a claim with the token", call: update,
+			swaps: responses{noResponse, changedTo(claimed), saved}, loads: []items.Item{claimed}, sent: 3,
+			resent: true,
+		},
+		{
+			name: "no response, then a lower token", call: update, swaps: responses{
+				noResponse, changedTo(storedItem(6, "racer")), saved,
+			}, loads: []items.Item{storedItem(6, "racer")}, sent: 3, resent: true,
+		},
+		{
+			name: "no response, then a higher token", call: put, swaps: responses{noResponse, changedTo(newer)},
+			want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 2, resent: true,
+		},
+		{
+			name: "higher token", call: put, swaps: responses{changedTo(newer)}, want: []error{guard.ErrStale},
+			not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "all responses lost", call: put, swaps: responses{noResponse},
+			want: []error{guard.ErrUnknown, errLost}, not: []error{guard.ErrStale}, sent: 6, resent: true,
+		},
 		{name: "throttled", call: put, swaps: responses{throttled, saved}, sent: 2},
-		{name: "no response, then throttled", call: update, swaps: responses{noResponse, throttled, saved}, sent: 3, resent: true},
-		{name: "unreachable", call: put, swaps: responses{unreachable}, want: []error{guard.ErrNotSent}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "no response, then unreachable", call: put, swaps: responses{noResponse, unreachable, saved}, sent: 3, resent: true},
-		{name: "rejected", call: put, swaps: responses{rejected}, want: []error{items.ErrRejected}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "no response, then rejected", call: put, swaps: responses{noResponse, rejected}, want: []error{items.ErrRejected, guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "rejected after SDK retries", call: put, swaps: responses{retried(rejected)}, want: []error{guard.ErrUnknown}, sent: 1},
-		{name: "conflict after SDK retries", call: update, swaps: responses{retried(changedTo(other))}, want: []error{guard.ErrUnknown}, sent: 1},
-		{name: "own write ID after SDK retries", call: update, swaps: responses{retried(changedTo(storedItem(ownToken, "")))}, sent: 1},
-		{name: "higher token after SDK retries", call: put, swaps: responses{retried(changedTo(newer))}, want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 1},
-		{name: "unreachable after SDK retries", call: put, swaps: responses{retried(unreachable), saved}, sent: 2, resent: true},
-		{name: "conflict, read fails", call: put, swaps: responses{bareConflict}, loadErr: errLost, want: []error{errLost}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "no response, conflict, read fails", call: put, swaps: responses{noResponse, bareConflict}, loadErr: errLost, want: []error{errLost, guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "endless conflicts", call: put, swaps: responses{changedTo(storedItem(6, "racer"))}, want: []error{guard.ErrBusy}, not: []error{guard.ErrUnknown}, sent: 100},
-		{name: "write-once, no response", call: put, writeOnce: true, swaps: responses{noResponse, changedTo(storedItem(ownToken, ""))}, sent: 2, resent: true},
-		{name: "write-once, conflict", call: put, writeOnce: true, swaps: responses{changedTo(other)}, want: []error{guard.ErrAlreadyWritten}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "item rolled back", call: put, swaps: responses{changedTo(storedItem(4, "back"))}, sent: 100, want: []error{guard.ErrBusy}}, // no higher token is cached
-		{name: "fence moved", call: put, fenced: true, fence: 9, swaps: responses{fenceMismatch}, want: []error{guard.ErrStale}, not: []error{guard.ErrUnknown}, sent: 1},
-		{name: "no response, then fence moved", call: put, fenced: true, fence: 9, swaps: responses{noResponse, fenceMismatch}, loads: []items.Item{newer}, want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "fence moved, unreadable", call: put, fenced: true, readErr: errLost, swaps: responses{fenceMismatch}, want: []error{guard.ErrStale}, sent: 1},
-		{name: "fence deleted", call: put, fenced: true, fence: 0, swaps: responses{fenceMismatch}, want: []error{guard.ErrFenceLost}, not: []error{guard.ErrStale}, sent: 1},
-		{name: "fence lowered", call: put, fenced: true, fence: 6, swaps: responses{fenceMismatch}, want: []error{guard.ErrFenceLost}, sent: 1},
-		{name: "shared fence, no response, then an item without a token", call: update, fenced: true, fence: ownToken, swaps: responses{noResponse, changedTo(items.Item{Exists: true, Meta: items.Meta{WriteID: "theirs"}})}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "shared fence, no response, then a missing item", call: update, fenced: true, fence: ownToken, swaps: responses{noResponse, changedTo(items.Item{})}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
-		{name: "no response, then fence changed and restored", call: update, fenced: true, fence: ownToken, swaps: responses{noResponse, fenceMismatch}, loads: []items.Item{other}, want: []error{guard.ErrUnknown}, sent: 2, resent: true},
+		{
+			name: "no response, then throttled", call: update, swaps: responses{noResponse, throttled, saved}, sent: 3,
+			resent: true,
+		},
+		{
+			name: "unreachable", call: put, swaps: responses{unreachable}, want: []error{guard.ErrNotSent},
+			not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "no response, then unreachable", call: put, swaps: responses{noResponse, unreachable, saved},
+			sent: 3, resent: true,
+		},
+		{
+			name: "rejected", call: put, swaps: responses{rejected}, want: []error{items.ErrRejected},
+			not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "no response, then rejected", call: put, swaps: responses{noResponse, rejected},
+			want: []error{items.ErrRejected, guard.ErrUnknown}, sent: 2, resent: true,
+		},
+		{
+			name: "rejected after SDK retries", call: put, swaps: responses{retried(rejected)},
+			want: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "conflict after SDK retries", call: update, swaps: responses{retried(changedTo(other))},
+			want: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "own write ID after SDK retries", call: update,
+			swaps: responses{retried(changedTo(storedItem(ownToken, "")))}, sent: 1,
+		},
+		{
+			name: "higher token after SDK retries", call: put, swaps: responses{retried(changedTo(newer))},
+			want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "unreachable after SDK retries", call: put, swaps: responses{retried(unreachable), saved}, sent: 2,
+			resent: true,
+		},
+		{
+			name: "conflict, read fails", call: put, swaps: responses{bareConflict}, loadErr: errLost,
+			want: []error{errLost}, not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "no response, conflict, read fails", call: put, swaps: responses{noResponse, bareConflict},
+			loadErr: errLost, want: []error{errLost, guard.ErrUnknown}, sent: 2, resent: true,
+		},
+		{
+			name: "endless conflicts", call: put, swaps: responses{changedTo(storedItem(6, "racer"))},
+			want: []error{guard.ErrBusy}, not: []error{guard.ErrUnknown}, sent: 100,
+		},
+		{
+			name: "write-once, no response", call: put, writeOnce: true,
+			swaps: responses{noResponse, changedTo(storedItem(ownToken, ""))}, sent: 2, resent: true,
+		},
+		{
+			name: "write-once, conflict", call: put, writeOnce: true, swaps: responses{changedTo(other)},
+			want: []error{guard.ErrAlreadyWritten}, not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		// no higher token is cached
+		{
+			name: "item rolled back", call: put, swaps: responses{changedTo(storedItem(4, "back"))}, sent: 100,
+			want: []error{guard.ErrBusy},
+		},
+		{
+			name: "fence moved", call: put, fenced: true, fence: 9, swaps: responses{fenceMismatch},
+			want: []error{guard.ErrStale}, not: []error{guard.ErrUnknown}, sent: 1,
+		},
+		{
+			name: "no response, then fence moved", call: put, fenced: true, fence: 9,
+			swaps: responses{noResponse, fenceMismatch}, loads: []items.Item{newer},
+			want: []error{guard.ErrStale, guard.ErrUnknown}, sent: 2, resent: true,
+		},
+		{
+			name: "fence moved, unreadable", call: put, fenced: true, readErr: errLost,
+			swaps: responses{fenceMismatch}, want: []error{guard.ErrStale}, sent: 1,
+		},
+		{
+			name: "fence deleted", call: put, fenced: true, fence: 0, swaps: responses{fenceMismatch},
+			want: []error{guard.ErrFenceLost}, not: []error{guard.ErrStale}, sent: 1,
+		},
+		{
+			name: "fence lowered", call: put, fenced: true, fence: 6, swaps: responses{fenceMismatch},
+			want: []error{guard.ErrFenceLost}, sent: 1,
+		},
+		{
+			name: "shared fence, no response, then an item without a token", call: update, fenced: true,
+			fence: ownToken, swaps: responses{
+				noResponse, changedTo(items.Item{Exists: true, Meta: items.Meta{WriteID: "theirs"}}),
+			}, want: []error{guard.ErrUnknown}, sent: 2, resent: true,
+		},
+		{
+			name: "shared fence, no response, then a missing item", call: update, fenced: true, fence: ownToken,
+			swaps: responses{noResponse, changedTo(items.Item{})}, want: []error{guard.ErrUnknown}, sent: 2,
+			resent: true,
+		},
+		{
+			name: "no response, then fence changed and restored", call: update, fenced: true, fence: ownToken,
+			swaps: responses{noResponse, fenceMismatch}, loads: []items.Item{other}, want: []error{guard.ErrUnknown},
+			sent: 2, resent: true,
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				s := &script{item: before, loads: append([]items.Item{before}, tt.loads...), swaps: tt.swaps, loadErr: tt.loadErr, fence: tt.fence, readErr: tt.readErr}
+				s := &script{
+					item: before, loads: append([]items.Item{before}, tt.loads...), swaps: tt.swaps,
+					loadErr: tt.loadErr, fence: tt.fence, readErr: tt.readErr,
+				}
 				c := items.Config{Scope: "s", Store: s, WriteOnce: tt.writeOnce}
 				if tt.fenced {
 					c.Fence = s
@@ -268,7 +385,8 @@ func TestOptimisticPutSkipsRead(t *testing.T) {
 		t.Errorf("higher token: got %v, %d loads; want 1 load", err, s.loaded)
 	}
 	s = &script{swaps: []func(items.Swap) error{saved}}
-	if err := update(holder(t), items.New(items.Config{Scope: "s", Store: s, Optimistic: true})); err != nil || s.loaded != 1 {
+	if err := update(holder(t), items.New(items.Config{Scope: "s", Store: s, Optimistic: true})); err != nil ||
+		s.loaded != 1 {
 		t.Errorf("update: got %v, %d loads; want 1 load", err, s.loaded)
 	}
 }
@@ -307,12 +425,16 @@ func TestCachedItemNeedsNoRead(t *testing.T) {
 }
 
 func TestRolledBackItemIsFenceLost(t *testing.T) {
-	s := &script{item: storedItem(5, "before"), swaps: []func(items.Swap) error{saved, changedTo(storedItem(5, "before"))}}
+	s := &script{
+		item: storedItem(5, "before"), swaps: []func(items.Swap) error{saved, changedTo(storedItem(5, "before"))},
+	}
 	g := items.New(items.Config{Scope: "s", Store: s})
 	if err := put(holder(t), g); err != nil {
 		t.Fatal(err)
 	}
-	for name, err := range map[string]error{"put": put(holder(t), g), "update": update(holder(t), g), "highest": highestTokenErr(t, g)} {
+	for name, err := range map[string]error{
+		"put": put(holder(t), g), "update": update(holder(t), g), "highest": highestTokenErr(t, g),
+	} {
 		var lost *guard.FenceLostError
 		if !errors.As(err, &lost) || lost.Claimed != ownToken || lost.Found != 5 {
 			t.Errorf("%s: got %v, want FenceLostError with Found 5, Claimed %v", name, err, ownToken)
@@ -355,7 +477,10 @@ func TestClaimRetriesRaise(t *testing.T) {
 }
 
 func TestRescopeRejectsStaleToken(t *testing.T) {
-	s := &script{item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9, swaps: []func(items.Swap) error{fenceMismatch}}
+	s := &script{
+		item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9,
+		swaps: []func(items.Swap) error{fenceMismatch},
+	}
 	g := items.New(items.Config{Scope: "s", Store: s, Fence: s})
 	if err := g.Rescope(holder(t), "old", "k"); !errors.Is(err, guard.ErrStale) {
 		t.Errorf("got %v, want ErrStale", err)
@@ -365,9 +490,13 @@ func TestRescopeRejectsStaleToken(t *testing.T) {
 func TestRescopeReportsUnknownOutcome(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		for name, swaps := range map[string][]func(items.Swap) error{
-			"resent by the guard": {noResponse, fenceMismatch}, "retried by the client library": {retried(fenceMismatch)},
+			"resent by the guard":           {noResponse, fenceMismatch},
+			"retried by the client library": {retried(fenceMismatch)},
 		} {
-			s := &script{item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9, swaps: swaps}
+			s := &script{
+				item: items.Item{Meta: items.Meta{Scope: "old", Token: 50, WriteID: "w"}, Exists: true}, fence: 9,
+				swaps: swaps,
+			}
 			g := items.New(items.Config{Scope: "s", Store: s, Fence: s})
 			err := g.Rescope(holder(t), "old", "k")
 			if !errors.Is(err, guard.ErrStale) || !errors.Is(err, guard.ErrUnknown) {
@@ -395,7 +524,9 @@ func TestRescopeLowersCachedToken(t *testing.T) {
 
 // This must hold even if the store returns nil data for both.
 func TestEmptyDataDiffersFromMissing(t *testing.T) {
-	for name, i := range map[string]items.Item{"empty": {Exists: true}, "nothing": {}, "deleted": {Exists: true, Deleted: true}} {
+	for name, i := range map[string]items.Item{
+		"empty": {Exists: true}, "nothing": {}, "deleted": {Exists: true, Deleted: true},
+	} {
 		i.Meta = items.Meta{Scope: "s", Token: ownToken, WriteID: "w"}
 		if !i.Exists {
 			i.Meta = items.Meta{}
@@ -422,12 +553,16 @@ func TestConfigIsValidated(t *testing.T) {
 	fault := errors.New("a bad option")
 	s := &script{swaps: []func(items.Swap) error{saved}}
 	for name, c := range map[string]items.Config{
-		"no scope": {}, "long scope": {Scope: strings.Repeat("s", 513)}, "invalid UTF-8 scope": {Scope: "\xff"}, "fault": {Scope: "s", Err: fault},
+		"no scope": {}, "long scope": {Scope: strings.Repeat("s", 513)}, "invalid UTF-8 scope": {Scope: "\xff"},
+		"fault": {Scope: "s", Err: fault},
 	} {
 		c.Store = s
 		g := items.New(c)
 		_, err := g.Get(t.Context(), "k")
-		for _, err := range []error{put(t.Context(), g), err, g.Claim(t.Context(), "k"), highestTokenErr(t, g), g.Rescope(t.Context(), "old", "k")} {
+		for _, err := range []error{
+			put(t.Context(), g), err, g.Claim(t.Context(), "k"), highestTokenErr(t, g),
+			g.Rescope(t.Context(), "old", "k"),
+		} {
 			if c.Err == nil && !errors.Is(err, guard.ErrInvalid) || c.Err != nil && err != fault {
 				t.Errorf("%s: got %v, want ErrInvalid or Config.Err", name, err)
 			}

@@ -52,7 +52,9 @@ func newSuiteStore(v variant) guardtest.Store {
 	raw := &raw{store: NewStore(), perDocument: v.perDocument, history: map[string][]tokens.Token{}}
 	s := guardtest.Store{
 		Name: v.name, SharedFence: !v.perDocument, Raw: raw,
-		Mutants: []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
+		Mutants: []guardtest.Mutant{
+			guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID,
+		},
 		Open: func(_ testing.TB, o guardtest.Options) guard.Documents {
 			return open(v, raw, o)
 		},
@@ -206,7 +208,9 @@ func (c *connection) swap(ctx context.Context, s items.Swap) (version string, er
 
 // Raise implements items.Raiser.
 func (r *raising) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
-	return r.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Deleted: prev.Deleted, Data: prev.Data}})
+	return r.Swap(ctx, items.Swap{
+		Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Deleted: prev.Deleted, Data: prev.Data},
+	})
 }
 
 // Raise implements items.Fence.

@@ -36,7 +36,8 @@ func readDocs(t *testing.T) (data, manifest string) {
 // send sends a documented request, after replacing the old/new pairs in values.
 func send(t *testing.T, endpoint, text string, values ...string) (status int, etag string) {
 	t.Helper()
-	values = append(values, "/billing/", "/"+bucket+"/", "4294967313", "7", "If-Match: \"9b2cf535f27731c974343645a3985328\"", "If-None-Match: *")
+	values = append(values, "/billing/", "/"+bucket+"/",
+		"4294967313", "7", "If-Match: \"9b2cf535f27731c974343645a3985328\"", "If-None-Match: *")
 	lines := textproto.NewReader(bufio.NewReader(strings.NewReader(strings.NewReplacer(values...).Replace(text))))
 	first, err := lines.ReadLine()
 	if err != nil {
@@ -51,7 +52,8 @@ func send(t *testing.T, endpoint, text string, values ...string) (status int, et
 		t.Fatal(err)
 	}
 	method, path, _ := strings.Cut(first, " ")
-	r, err := http.NewRequestWithContext(t.Context(), method, endpoint+path, strings.NewReader(strings.TrimSpace(string(body))))
+	r, err := http.NewRequestWithContext(t.Context(), method, endpoint+path,
+		strings.NewReader(strings.TrimSpace(string(body))))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,20 +77,23 @@ func TestDocumentedRequestsShareFenceWithGuard(t *testing.T) {
 		}
 	}
 	status, etag := send(t, endpoint, manifest, "RANDOM", "a", "…", sum)
-	if again, _ := send(t, endpoint, manifest, "RANDOM", "b", "…", sum); status != http.StatusOK || again != http.StatusPreconditionFailed {
+	if again, _ := send(t, endpoint, manifest, "RANDOM", "b", "…", sum); status != http.StatusOK ||
+		again != http.StatusPreconditionFailed {
 		t.Errorf("first manifests: got %d and %d, want 200 and 412", status, again)
 	}
 	if got, err := g.Get(withToken(t, "nightly-billing", 7), "cursor"); string(got) != "2026-11-02" || err != nil {
 		t.Errorf("the guard: got %q, %v", got, err)
 	}
 	match := `If-Match: "9b2cf535f27731c974343645a3985328"`
-	if status, etag = send(t, endpoint, manifest, match, "If-Match: "+etag, "RANDOM", "c", "…", sum); status != http.StatusOK {
+	if status, etag = send(t, endpoint, manifest, match, "If-Match: "+etag,
+		"RANDOM", "c", "…", sum); status != http.StatusOK {
 		t.Errorf("next manifest: got %d", status)
 	}
 	if err := g.Claim(withToken(t, "nightly-billing", 8), "cursor"); err != nil {
 		t.Error(err)
 	}
-	if status, _ = send(t, endpoint, manifest, match, "If-Match: "+etag, "RANDOM", "d", "…", sum); status != http.StatusPreconditionFailed {
+	if status, _ = send(t, endpoint, manifest, match, "If-Match: "+etag,
+		"RANDOM", "d", "…", sum); status != http.StatusPreconditionFailed {
 		t.Errorf("after a claim: got %d, want 412", status)
 	}
 	if highest, err := g.HighestToken(t.Context(), "cursor"); highest != 8 || err != nil {

@@ -20,7 +20,9 @@ const (
 )
 
 // transientCodes are rejections for which a retry may succeed.
-var transientCodes = []string{"ConditionalRequestConflict", "OperationAborted", "SlowDown", "TooManyRequests", "RequestTimeout"}
+var transientCodes = []string{
+	"ConditionalRequestConflict", "OperationAborted", "SlowDown", "TooManyRequests", "RequestTimeout",
+}
 
 // swapError converts the error of a conditional write to the errors of items.Store.Swap.
 func swapError(err error) error {

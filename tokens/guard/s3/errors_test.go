@@ -21,7 +21,8 @@ func TestCredentialFailureOnRetryAppliesOnce(t *testing.T) {
 		Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusForbidden}},
 		Err:      &smithy.GenericAPIError{Code: "AccessDenied"},
 	}
-	_, session := newClient(serve(t), newTransport(t), false).HeadBucket(t.Context(), &s3.HeadBucketInput{Bucket: aws.String("none")})
+	_, session := newClient(serve(t), newTransport(t), false).HeadBucket(t.Context(),
+		&s3.HeadBucketInput{Bucket: aws.String("none")})
 	for name, credErr := range map[string]error{
 		"an endpoint": endpoint,
 		"STS":         &smithy.OperationError{ServiceID: "STS", OperationName: "AssumeRole", Err: endpoint},

@@ -24,7 +24,8 @@ import (
 
 func (s *store) dataObjects(t testing.TB, key string) (all []string) {
 	t.Helper()
-	out, err := s.client.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: &s.bucket, Prefix: aws.String(objects.DataPrefix(key))})
+	out, err := s.client.ListObjectsV2(t.Context(),
+		&s3.ListObjectsV2Input{Bucket: &s.bucket, Prefix: aws.String(objects.DataPrefix(key))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +115,8 @@ func TestMissingOrModifiedDataIsReported(t *testing.T) {
 	for name, damage := range map[string]func(object string){
 		"changed": func(object string) { r.put(t, object, []byte("other")) },
 		"gone": func(object string) {
-			if _, err := g.store.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
+			if _, err := g.store.client.DeleteObject(ctx,
+				&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
 				t.Fatal(err)
 			}
 		},
@@ -124,7 +126,8 @@ func TestMissingOrModifiedDataIsReported(t *testing.T) {
 		}
 		object := g.store.dataObjects(t, name)[0]
 		damage(object)
-		if _, err := g.Get(ctx, name); err == nil || !strings.Contains(err.Error(), object) || errors.Is(err, guard.ErrNotFound) || !errors.Is(err, items.ErrRejected) {
+		if _, err := g.Get(ctx, name); err == nil || !strings.Contains(err.Error(), object) ||
+			errors.Is(err, guard.ErrNotFound) || !errors.Is(err, items.ErrRejected) {
 			t.Errorf("%s: got %v, want an error that names %s", name, err, object)
 		}
 	}
@@ -233,7 +236,8 @@ func TestServiceErrorsAreClassified(t *testing.T) {
 				t.Fatal(err)
 			}
 			err := g.Put(ctx, key, []byte("b"))
-			if tt.wantErr == nil && err != nil || !errors.Is(err, tt.wantErr) || tt.notErr != nil && errors.Is(err, tt.notErr) {
+			if tt.wantErr == nil && err != nil || !errors.Is(err, tt.wantErr) ||
+				tt.notErr != nil && errors.Is(err, tt.notErr) {
 				t.Errorf("got %v, want %v", err, tt.wantErr)
 			}
 			want := "a"
@@ -256,7 +260,8 @@ func TestInvalidOptionsFailEveryCall(t *testing.T) {
 		ctx := withToken(t, "scope", 7)
 		_, published := g.Published(ctx, "k")
 		for call, err := range map[string]error{
-			"Put": g.Put(ctx, "k", nil), "Publish": g.Publish(ctx, "k", nil), "Published": published, "Check": g.Check(ctx),
+			"Put": g.Put(ctx, "k", nil), "Publish": g.Publish(ctx, "k", nil), "Published": published,
+			"Check": g.Check(ctx),
 		} {
 			if !errors.Is(err, guard.ErrInvalid) {
 				t.Errorf("%s: %s: got %v, want ErrInvalid", name, call, err)
@@ -352,7 +357,8 @@ func TestLostResponseIsUnknownWithoutTrace(t *testing.T) {
 		o.Credentials = aws.CredentialsProviderFunc(func(ctx context.Context) (aws.Credentials, error) {
 			if credentialsFail && lost.Load() {
 				return aws.Credentials{}, &smithyhttp.ResponseError{
-					Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusForbidden}}, Err: errors.New("expired"),
+					Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusForbidden}},
+					Err:      errors.New("expired"),
 				}
 			}
 			return valid.Retrieve(ctx)

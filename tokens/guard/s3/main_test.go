@@ -41,7 +41,8 @@ func serveBehind(t testing.TB, before func(store http.Handler) http.Handler) str
 func serveVersions(t testing.TB) (endpoint string, backend *s3mem.Backend) {
 	t.Helper()
 	backend = newBackend(t)
-	if err := backend.SetVersioningConfiguration(bucket, gofakes3.VersioningConfiguration{Status: gofakes3.VersioningEnabled}); err != nil {
+	if err := backend.SetVersioningConfiguration(bucket,
+		gofakes3.VersioningConfiguration{Status: gofakes3.VersioningEnabled}); err != nil {
 		t.Fatal(err)
 	}
 	return serveBackend(t, backend, func(store http.Handler) http.Handler { return store }), backend

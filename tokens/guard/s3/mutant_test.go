@@ -47,7 +47,8 @@ func (m *mutant) RoundTrip(r *http.Request) (*http.Response, error) {
 		case err != nil:
 			return nil, err
 		case token > offered:
-			return fakeResponse(r, http.StatusPreconditionFailed, "", "<Error><Code>PreconditionFailed</Code></Error>"), nil
+			return fakeResponse(r, http.StatusPreconditionFailed,
+				"", "<Error><Code>PreconditionFailed</Code></Error>"), nil
 		case m.kind == guardtest.NoWriteID && etag != "":
 			sent.Header.Del("If-None-Match")
 			sent.Header.Set("If-Match", etag) // as if the store compared only tokens
@@ -70,7 +71,8 @@ func (m *mutant) read(text []byte) (token tokens.Token, claim bool) {
 
 // fetch returns the token and ETag of a request's object, or zero values if it is missing.
 func (m *mutant) fetch(r *http.Request) (tokens.Token, string, error) {
-	read, err := http.NewRequestWithContext(context.WithoutCancel(r.Context()), http.MethodGet, r.URL.Scheme+"://"+r.URL.Host+r.URL.EscapedPath(), nil)
+	read, err := http.NewRequestWithContext(context.WithoutCancel(r.Context()), http.MethodGet,
+		r.URL.Scheme+"://"+r.URL.Host+r.URL.EscapedPath(), nil)
 	if err != nil {
 		return 0, "", err
 	}

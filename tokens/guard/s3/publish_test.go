@@ -61,7 +61,8 @@ func TestPutAndPublishBothDetectLostFence(t *testing.T) {
 			t.Fatal(err)
 		}
 		object := objects.Name(key)
-		if _, err := g.store.client.DeleteObject(t.Context(), &s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
+		if _, err := g.store.client.DeleteObject(t.Context(),
+			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
 			t.Fatal(err)
 		}
 		if err := tt.second(g, withToken(t, scope, tt.token), key); !errors.Is(err, guard.ErrFenceLost) {

@@ -84,7 +84,10 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 			current.Data = content
 			return current, nil
 		case found != "" || etag == before:
-			return items.Item{}, fmt.Errorf("%w: manifest %q refers to missing or modified object %q; restore it or rewrite the manifest", items.ErrRejected, key, d.Object)
+			return items.Item{}, fmt.Errorf(
+				"%w: manifest %q refers to missing or modified object %q; restore it or rewrite the manifest",
+				items.ErrRejected, key, d.Object,
+			)
 		}
 		before = etag
 	}
@@ -174,14 +177,17 @@ func (s *store) Raise(ctx context.Context, key string, prev items.Item, next ite
 }
 
 // swap writes key's manifest if the current one is prev.
-func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Item, next items.Meta) (etag string, err error) {
+func (s *store) swap(
+	ctx context.Context, key string, m manifest, prev items.Item, next items.Meta,
+) (etag string, err error) {
 	s.fields.setMeta(m, next)
 	text, err := json.Marshal(m)
 	if err != nil {
 		return "", err
 	}
 	in := &s3.PutObjectInput{
-		Bucket: &s.bucket, Key: aws.String(objects.Name(key)), Body: bytes.NewReader(text), ContentType: aws.String("application/json"),
+		Bucket: &s.bucket, Key: aws.String(objects.Name(key)), Body: bytes.NewReader(text),
+		ContentType: aws.String("application/json"),
 	}
 	prevETag, _ := parseVersion(prev.Version)
 	switch {
@@ -206,14 +212,19 @@ func (s *store) swap(ctx context.Context, key string, m manifest, prev items.Ite
 
 // onSent calls f after each attempt that may have reached the server. It does not need httptrace.
 func onSent(f func()) func(*s3.Options) {
-	watch := middleware.DeserializeMiddlewareFunc("coorddSent", func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
-		out, meta, err := next.HandleDeserialize(ctx, in)
-		if !items.IsConnectError(err) {
-			f()
-		}
-		return out, meta, err
+	watch := middleware.DeserializeMiddlewareFunc("coorddSent",
+		func(
+			ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler,
+		) (middleware.DeserializeOutput, middleware.Metadata, error) {
+			out, meta, err := next.HandleDeserialize(ctx, in)
+			if !items.IsConnectError(err) {
+				f()
+			}
+			return out, meta, err
+		})
+	return s3.WithAPIOptions(func(stack *middleware.Stack) error {
+		return stack.Deserialize.Add(watch, middleware.After)
 	})
-	return s3.WithAPIOptions(func(stack *middleware.Stack) error { return stack.Deserialize.Add(watch, middleware.After) })
 }
 
 // create writes an object with a unique name. It is idempotent.
@@ -221,7 +232,8 @@ func (s *store) create(ctx context.Context, object string, content io.ReadSeeker
 	if _, err := content.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	_, err := s.client.PutObject(ctx, &s3.PutObjectInput{Bucket: &s.bucket, Key: &object, Body: content, IfNoneMatch: aws.String("*")})
+	_, err := s.client.PutObject(ctx,
+		&s3.PutObjectInput{Bucket: &s.bucket, Key: &object, Body: content, IfNoneMatch: aws.String("*")})
 	if isPreconditionFailed(err) {
 		return nil // an earlier attempt succeeded
 	}

@@ -38,7 +38,8 @@ func suiteStores(t *testing.T) []guardtest.Store {
 	allWrites := suiteStore("s3-all-writes", endpoint, puts, newRaw(t, endpoint))
 	allWrites.Skips = map[string]string{}
 	for _, name := range []string{"unacknowledged write, then a newer claim", "lost response, then a newer write"} {
-		allWrites.Skips[name+", retries on"] = "the fault hits the data upload, which the SDK retries and which has no effect by itself"
+		allWrites.Skips[name+
+			", retries on"] = "the fault hits the data upload, which the SDK retries and which has no effect by itself"
 	}
 	for _, name := range []string{"64 writers of a new document", "64 writers of an existing document", "64 updates"} {
 		allWrites.Skips[name] = "no requests are lost, so the s3 configuration covers it"
@@ -50,8 +51,12 @@ func suiteStore(name, endpoint string, writes func(*http.Request) bool, raw guar
 	return guardtest.Store{
 		Name: name, Raw: raw,
 		UpdateConcurrency: tier.Size(8, 64),
-		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return open(t, endpoint, writes, o) },
+		Mutants: []guardtest.Mutant{
+			guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID,
+		},
+		Open: func(t testing.TB, o guardtest.Options) guard.Documents {
+			return open(t, endpoint, writes, o)
+		},
 	}
 }
 
@@ -97,7 +102,8 @@ type raw struct{ store *store }
 
 func (r *raw) put(t testing.TB, object string, content []byte) {
 	t.Helper()
-	if _, err := r.store.client.PutObject(t.Context(), &s3.PutObjectInput{Bucket: aws.String(bucket), Key: &object, Body: bytes.NewReader(content)}); err != nil {
+	if _, err := r.store.client.PutObject(t.Context(),
+		&s3.PutObjectInput{Bucket: aws.String(bucket), Key: &object, Body: bytes.NewReader(content)}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -157,7 +163,8 @@ func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 func (r *raw) SetFence(t testing.TB, _, key string, token tokens.Token) {
 	t.Helper()
 	if token == 0 {
-		if _, err := r.store.client.DeleteObject(t.Context(), &s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: aws.String(objects.Name(key))}); err != nil {
+		if _, err := r.store.client.DeleteObject(t.Context(),
+			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: aws.String(objects.Name(key))}); err != nil {
 			t.Fatal(err)
 		}
 		return

@@ -127,8 +127,11 @@ func (s *statements) useSessionTimeouts(idle time.Duration) {
 	if idle == 0 {
 		return
 	}
-	s.setTimeouts = fmt.Sprintf(`SET @coordd_wait = @@SESSION.wait_timeout, @coordd_write = @@SESSION.net_write_timeout,`+
-		` SESSION wait_timeout = %d, SESSION net_write_timeout = %[1]d`, idle/time.Second)
+	s.setTimeouts = fmt.Sprintf(
+		`SET @coordd_wait = @@SESSION.wait_timeout, @coordd_write = @@SESSION.net_write_timeout,`+
+			` SESSION wait_timeout = %d, SESSION net_write_timeout = %[1]d`,
+		idle/time.Second,
+	)
 	s.restoreTimeouts = `SET SESSION wait_timeout = @coordd_wait, SESSION net_write_timeout = @coordd_write, @coordd_wait = NULL, @coordd_write = NULL`
 }
 
@@ -141,20 +144,26 @@ func (s *statements) useSessionTimeouts(idle time.Duration) {
 func (s *statements) useAdvisoryLock(idle time.Duration) {
 	timeouts := ""
 	if idle != 0 {
-		timeouts = fmt.Sprintf(`set_config('idle_in_transaction_session_timeout', '%d', true), set_config('tcp_user_timeout', '%[1]d', true), `, idle.Milliseconds())
+		timeouts = fmt.Sprintf(
+			`set_config('idle_in_transaction_session_timeout', '%d', true), set_config('tcp_user_timeout', '%[1]d', true), `,
+			idle.Milliseconds(),
+		)
 	}
 	gate := `WITH gate AS MATERIALIZED (SELECT ` + timeouts + `%s(hashtextextended('coordd_fence ' || $1::text, 0))) `
 	const locked = ` FROM coordd_fence f, gate WHERE f.scope = $1::text `
 	exclusive := fmt.Sprintf(gate, "pg_advisory_xact_lock")
-	s.share = fmt.Sprintf(gate, "pg_advisory_xact_lock_shared") + `SELECT f.token, txid_current()` + locked + `FOR SHARE OF f`
+	s.share = fmt.Sprintf(gate, "pg_advisory_xact_lock_shared") + `SELECT f.token, txid_current()` + locked +
+		`FOR SHARE OF f`
 	s.exclusive = exclusive + `SELECT f.token` + locked + `FOR UPDATE OF f`
-	s.raise = exclusive + `INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate` + neverLower
+	s.raise = exclusive + `INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate` +
+		neverLower
 }
 
 // numberParams replaces each ? with $1, $2 and so on.
 func (s *statements) numberParams() {
 	for _, p := range []*string{
-		&s.readFence, &s.insertMarker, &s.readMarker, &s.deleteMarkers, &s.load, &s.insert, &s.replace, &s.replaceLegacy,
+		&s.readFence, &s.insertMarker, &s.readMarker, &s.deleteMarkers, &s.load, &s.insert, &s.replace,
+		&s.replaceLegacy,
 	} {
 		parts := strings.Split(*p, "?")
 		*p = parts[0]

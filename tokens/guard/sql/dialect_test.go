@@ -51,7 +51,8 @@ func TestStatementsMatchDialect(t *testing.T) {
 			}
 		}
 		for i := range all.NumField() {
-			if s := all.Field(i).String(); strings.Contains(s, "{") || c.dialect == PostgreSQL && strings.Contains(s, "?") {
+			if s := all.Field(i).String(); strings.Contains(s, "{") ||
+				c.dialect == PostgreSQL && strings.Contains(s, "?") {
 				t.Errorf("%v %s has an unexpanded placeholder: %s", c.dialect, all.Type().Field(i).Name, s)
 			}
 		}
@@ -61,7 +62,10 @@ func TestStatementsMatchDialect(t *testing.T) {
 func TestSchemaUsesConfiguredNames(t *testing.T) {
 	for _, d := range []Dialect{PostgreSQL, MySQL, SQLite} {
 		all := Schema(d, Table("mine"), Field("x"))
-		for _, want := range []string{"coordd_fence (", "coordd_fence_write (", "mine (", " x_scope ", " x_write ", "BETWEEN 1 AND 9007199254740991"} {
+		for _, want := range []string{
+			"coordd_fence (", "coordd_fence_write (", "mine (", " x_scope ", " x_write ",
+			"BETWEEN 1 AND 9007199254740991",
+		} {
 			if !strings.Contains(all, want) {
 				t.Errorf("%v: the schema has no %q:\n%s", d, want, all)
 			}
@@ -80,8 +84,10 @@ func TestSchemaUsesConfiguredNames(t *testing.T) {
 
 func TestInvalidOptionsFailEveryCall(t *testing.T) {
 	for _, g := range []*Guard{
-		New(nil, 0, "s"), New(nil, 4, "s"), New(nil, SQLite, ""), New(nil, SQLite, "s", Table("a b")), New(nil, SQLite, "s", Table("")), New(nil, SQLite, "s", Field("1")),
-		New(nil, MySQL, "s", IdleTimeout(-time.Second)), New(nil, MySQL, "s", IdleTimeout(time.Millisecond)), New(nil, MySQL, "s", IdleTimeout(25*time.Hour)),
+		New(nil, 0, "s"), New(nil, 4, "s"), New(nil, SQLite, ""), New(nil, SQLite, "s", Table("a b")),
+		New(nil, SQLite, "s", Table("")), New(nil, SQLite, "s", Field("1")),
+		New(nil, MySQL, "s", IdleTimeout(-time.Second)), New(nil, MySQL, "s", IdleTimeout(time.Millisecond)),
+		New(nil, MySQL, "s", IdleTimeout(25*time.Hour)),
 	} {
 		ctx := guard.With(t.Context(), guard.Fence{Scope: g.Scope(), Token: tokens.New(1, 1)})
 		_, err := g.Exec(ctx, "DELETE FROM x")

@@ -75,7 +75,9 @@ func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bo
 	if !w.Next.Deleted {
 		data = append([]byte{}, w.Next.Data...)
 	}
-	args := []any{data, int64(w.Next.Token), s.dialect.text(w.Next.Scope), s.dialect.text(w.Next.WriteID), s.dialect.text(w.Key)}
+	args := []any{
+		data, int64(w.Next.Token), s.dialect.text(w.Next.Scope), s.dialect.text(w.Next.WriteID), s.dialect.text(w.Key),
+	}
 	switch {
 	case w.Prev.WriteID != "":
 		return changed(tx.ExecContext(ctx, s.sql.replace, append(args, s.dialect.text(w.Prev.WriteID))...))

@@ -96,7 +96,10 @@ func TestClassifyNonDriverErrors(t *testing.T) {
 	dial := &net.OpError{Op: "dial", Net: "tcp", Err: errors.New("connection refused")}
 	read := &net.OpError{Op: "read", Net: "tcp", Err: errors.New("connection reset")}
 	for _, d := range []Dialect{PostgreSQL, MySQL, SQLite} {
-		for _, err := range []error{nil, read, io.ErrUnexpectedEOF, driver.ErrBadConn, context.Canceled, errors.New("Error 1213 (40001): Deadlock")} {
+		for _, err := range []error{
+			nil, read, io.ErrUnexpectedEOF, driver.ErrBadConn, context.Canceled,
+			errors.New("Error 1213 (40001): Deadlock"),
+		} {
 			if got := d.classify(err); got != uncertain {
 				t.Errorf("%v: %v: got %d, want %d", d, err, got, uncertain)
 			}
@@ -128,7 +131,8 @@ func TestWrapAddsSentinel(t *testing.T) {
 		{"57P01", nil, guard.ErrNotSent},
 	} {
 		err := pgError(c.code)
-		if got := PostgreSQL.wrap(err); !errors.Is(got, err) || c.want != nil && !errors.Is(got, c.want) || c.want == nil && got != err {
+		if got := PostgreSQL.wrap(err); !errors.Is(got, err) || c.want != nil && !errors.Is(got, c.want) ||
+			c.want == nil && got != err {
 			t.Errorf("wrap(%v) = %v, want it to match %v", err, got, c.want)
 		}
 		if got := PostgreSQL.uncommitted(err); !errors.Is(got, err) || !errors.Is(got, c.uncommitted) {
@@ -186,7 +190,9 @@ func TestParseToken(t *testing.T) {
 			t.Errorf("%v: got %v (%v)", good, got, err)
 		}
 	}
-	for _, bad := range []any{int64(0), int64(-1), int64(1 << 53), "17", 17.0, 17.5, 17e15, []byte("x"), []byte(""), true, nil} {
+	for _, bad := range []any{
+		int64(0), int64(-1), int64(1 << 53), "17", 17.0, 17.5, 17e15, []byte("x"), []byte(""), true, nil,
+	} {
 		got, err := parseToken("k", "f", bad)
 		stored, ok := errors.AsType[*guard.CorruptTokenError](err)
 		if !ok || got != 0 || stored.Key != "k" || stored.Field != "f" {

@@ -21,7 +21,8 @@ func Example() {
 	ctx := guard.With(context.Background(), fence)
 	g := sqlguard.New(db, sqlguard.MySQL, fence.Scope)
 	err = g.WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
-		if _, err := tx.ExecContext(ctx, `UPDATE account SET balance = balance - ? WHERE id = ?`, 100, "a"); err != nil {
+		if _, err := tx.ExecContext(ctx, `UPDATE account SET balance = balance - ? WHERE id = ?`, 100,
+			"a"); err != nil {
 			return err
 		}
 		_, err := tx.ExecContext(ctx, `UPDATE account SET balance = balance + ? WHERE id = ?`, 100, "b")

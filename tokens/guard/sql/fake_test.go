@@ -90,7 +90,8 @@ func (f *fake) record(word, query string) error {
 
 func (c *fakeConn) ExecContext(_ context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	word := strings.Fields(query)[0]
-	isMark := strings.HasPrefix(query, "INSERT INTO coordd_fence_write ") && strings.Contains(query, "txid_current_if_assigned() = $5::bigint")
+	isMark := strings.HasPrefix(query, "INSERT INTO coordd_fence_write ") &&
+		strings.Contains(query, "txid_current_if_assigned() = $5::bigint")
 	isClaim := strings.Contains(query, "INSERT INTO coordd_fence ")
 	switch {
 	case isMark:

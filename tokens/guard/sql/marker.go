@@ -62,7 +62,8 @@ var errEnded = errors.New("transaction is no longer active")
 func (g *Guard) writeMarker(ctx context.Context, tx *transaction, m marker) error {
 	err := g.tryWriteMarker(ctx, tx, m)
 	if errors.Is(err, errEnded) || errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil {
-		return fmt.Errorf("%w: %w; the WithinTx function must not commit, roll back, run DDL or ignore errors", guard.ErrUnknown, err)
+		return fmt.Errorf("%w: %w; the WithinTx function must not commit, roll back, run DDL or ignore errors",
+			guard.ErrUnknown, err)
 	}
 	return err
 }
@@ -109,7 +110,8 @@ func (g *Guard) resolve(ctx context.Context, m marker, commitErr error) (retryab
 		case current > m.token: // the newer claim may have deleted the marker
 			return false, &guard.StaleError{Scope: g.Scope(), Offered: m.token, Seen: current, Unknown: true}
 		default:
-			return false, g.unresolved(commitErr, &guard.FenceLostError{Scope: g.Scope(), Claimed: m.token, Found: current})
+			return false, g.unresolved(commitErr,
+				&guard.FenceLostError{Scope: g.Scope(), Claimed: m.token, Found: current})
 		}
 	}
 	return false, g.unresolved(commitErr, last)

@@ -78,7 +78,8 @@ CREATE TABLE IF NOT EXISTS {table} (
 // Never delete rows from coordd_fence.
 func Schema(d Dialect, opts ...Option) string {
 	_, t := configure(opts)
-	return strings.NewReplacer("{table}", t.name, "{token}", t.token, "{scope}", t.scope, "{write}", t.write).Replace(schemas[d])
+	return strings.NewReplacer("{table}", t.name, "{token}", t.token, "{scope}", t.scope,
+		"{write}", t.write).Replace(schemas[d])
 }
 
 // CreateTables creates any missing tables. It needs no token, and processes may call it

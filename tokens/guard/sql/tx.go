@@ -37,7 +37,9 @@ import (
 // with f's context, and may deadlock with any other.
 func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(context.Context, *sql.Tx) error) error {
 	if opts != nil && opts.ReadOnly {
-		return &guard.InvalidError{Field: "opts.ReadOnly", Value: "true", Want: "false, because a guarded transaction locks the fence"}
+		return &guard.InvalidError{
+			Field: "opts.ReadOnly", Value: "true", Want: "false, because a guarded transaction locks the fence",
+		}
 	}
 	if err := g.checkNotNested(ctx); err != nil {
 		return err
@@ -60,7 +62,8 @@ func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(contex
 		}
 		last = err
 	}
-	return fmt.Errorf("%w: transaction for lease %q failed after %d attempts: %w", guard.ErrBusy, g.Scope(), backoff.MaxConflicts, last)
+	return fmt.Errorf("%w: transaction for lease %q failed after %d attempts: %w",
+		guard.ErrBusy, g.Scope(), backoff.MaxConflicts, last)
 }
 
 // Exec runs one statement with WithinTx. The statement must not commit implicitly.
@@ -87,7 +90,9 @@ func (g *Guard) checkNotNested(ctx context.Context) error {
 	if ctx.Value(txKey{g.db, g.Scope()}) == nil {
 		return nil
 	}
-	return &guard.InvalidError{Field: "context", Value: "inside WithinTx", Want: "no nested guard calls; use tx instead"}
+	return &guard.InvalidError{
+		Field: "context", Value: "inside WithinTx", Want: "no nested guard calls; use tx instead",
+	}
 }
 
 // movedError reports that the fence does not equal a transaction's token.
@@ -130,7 +135,9 @@ func (g *Guard) begin(ctx context.Context, opts *sql.TxOptions, t tokens.Token) 
 }
 
 // attempt runs the transaction once and reports whether to retry.
-func (g *Guard) attempt(ctx context.Context, opts *sql.TxOptions, t tokens.Token, f func(context.Context, *sql.Tx) error) (retryable bool, err error) {
+func (g *Guard) attempt(
+	ctx context.Context, opts *sql.TxOptions, t tokens.Token, f func(context.Context, *sql.Tx) error,
+) (retryable bool, err error) {
 	tx, err := g.begin(ctx, opts, t)
 	if moved := (*movedError)(nil); errors.As(err, &moved) {
 		return false, moved.Unwrap()
@@ -156,7 +163,8 @@ func (g *Guard) attempt(ctx context.Context, opts *sql.TxOptions, t tokens.Token
 	switch {
 	case errors.Is(err, guard.ErrUnknown):
 		return false, errors.Join(err, fnErr)
-	case err != nil && g.dialect.classify(err) == uncertain && ctx.Err() == nil && g.idle != 0 && time.Since(start) >= g.idle:
+	case err != nil && g.dialect.classify(err) == uncertain && ctx.Err() == nil && g.idle != 0 &&
+		time.Since(start) >= g.idle:
 		_ = tx.Rollback() // idleError needs a connection
 		return false, g.idleError(ctx, t, cmp.Or(fnErr, g.dialect.uncommitted(err)))
 	case fnErr != nil:

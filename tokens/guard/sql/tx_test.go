@@ -118,14 +118,27 @@ func TestLostCommitIsResolvedByMarker(t *testing.T) {
 		calls  int
 		want   []error
 	}{
-		"saved":                         {commit: []commit{{err: disconnect, saved: true}}, calls: 1},
-		"not saved":                     {commit: []commit{{err: disconnect}, {err: disconnect}}, calls: 3},
-		"rejected":                      {commit: []commit{{err: pgError("23503")}}, calls: 1, want: []error{pgError("23503")}},
-		"server shutdown":               {commit: []commit{{err: pgError("57P01"), saved: true}}, calls: 1},
-		"a newer claim":                 {commit: []commit{{err: disconnect, saved: true, raiseTo: 6}}, calls: 1, want: []error{guard.ErrStale, guard.ErrUnknown}},
-		"not saved, then a newer claim": {commit: []commit{{err: disconnect, raiseTo: 6}}, calls: 1, want: []error{guard.ErrStale, guard.ErrUnknown}},
-		"fence lowered":                 {commit: []commit{{err: disconnect, raiseTo: 4}}, calls: 1, want: []error{guard.ErrFenceLost, guard.ErrUnknown}},
-		"lock timeout":                  {commit: []commit{{err: disconnect, saved: true}}, find: pgError("55P03"), calls: 1, want: []error{guard.ErrUnknown, disconnect}},
+		"saved":     {commit: []commit{{err: disconnect, saved: true}}, calls: 1},
+		"not saved": {commit: []commit{{err: disconnect}, {err: disconnect}}, calls: 3},
+		"rejected": {
+			commit: []commit{{err: pgError("23503")}}, calls: 1, want: []error{pgError("23503")},
+		},
+		"server shutdown": {commit: []commit{{err: pgError("57P01"), saved: true}}, calls: 1},
+		"a newer claim": {
+			commit: []commit{{err: disconnect, saved: true, raiseTo: 6}}, calls: 1,
+			want: []error{guard.ErrStale, guard.ErrUnknown},
+		},
+		"not saved, then a newer claim": {
+			commit: []commit{{err: disconnect, raiseTo: 6}}, calls: 1, want: []error{guard.ErrStale, guard.ErrUnknown},
+		},
+		"fence lowered": {
+			commit: []commit{{err: disconnect, raiseTo: 4}}, calls: 1,
+			want: []error{guard.ErrFenceLost, guard.ErrUnknown},
+		},
+		"lock timeout": {
+			commit: []commit{{err: disconnect, saved: true}}, find: pgError("55P03"), calls: 1,
+			want: []error{guard.ErrUnknown, disconnect},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -168,7 +181,8 @@ func TestLostCommitIsUnknownAfterCancel(t *testing.T) {
 		}
 		return nil
 	}
-	if err := g.WithinTx(ctx, nil, updateAccount); !errors.Is(err, guard.ErrUnknown) || !errors.Is(err, context.Canceled) || errors.Is(err, guard.ErrNotSent) {
+	if err := g.WithinTx(ctx, nil, updateAccount); !errors.Is(err, guard.ErrUnknown) ||
+		!errors.Is(err, context.Canceled) || errors.Is(err, guard.ErrNotSent) {
 		t.Errorf("got %v, want ErrUnknown and context.Canceled", err)
 	}
 }
@@ -202,12 +216,17 @@ func TestNestedCallsAreRejected(t *testing.T) {
 		"Swap":         func(ctx context.Context) error { _, err := documents{g}.Swap(ctx, items.Swap{}); return err },
 		"HighestToken": func(ctx context.Context) error { _, err := g.HighestToken(ctx); return err },
 		"WithinTx":     func(ctx context.Context) error { return g.WithinTx(ctx, nil, updateAccount) },
-		"Exec":         func(ctx context.Context) error { _, err := g.Exec(ctx, "UPDATE account SET n = 1"); return err },
-		"Claim":        func(ctx context.Context) error { return again.Claim(ctx) },
+		"Exec": func(ctx context.Context) error {
+			_, err := g.Exec(ctx, "UPDATE account SET n = 1")
+			return err
+		},
+		"Claim": func(ctx context.Context) error { return again.Claim(ctx) },
 	} {
 		began := f.sentTimes("BEGIN")
-		err := g.WithinTx(withToken(t.Context(), 5), nil, func(ctx context.Context, _ *sql.Tx) error { return call(ctx) })
-		if _, ok := errors.AsType[*guard.InvalidError](err); !ok || !errors.Is(err, guard.ErrInvalid) || f.sentTimes("BEGIN") != began+1 {
+		err := g.WithinTx(withToken(t.Context(), 5), nil,
+			func(ctx context.Context, _ *sql.Tx) error { return call(ctx) })
+		if _, ok := errors.AsType[*guard.InvalidError](err); !ok || !errors.Is(err, guard.ErrInvalid) ||
+			f.sentTimes("BEGIN") != began+1 {
 			t.Errorf("%s: got %v, want a *guard.InvalidError, and one transaction", name, err)
 		}
 	}
@@ -297,7 +316,10 @@ func TestEndingTransactionEarlyIsErrUnknown(t *testing.T) {
 		"Commit":   func(_ context.Context, tx *sql.Tx) error { return tx.Commit() },
 		"Rollback": func(_ context.Context, tx *sql.Tx) error { return tx.Rollback() },
 		"COMMIT":   func(ctx context.Context, tx *sql.Tx) error { _, err := tx.ExecContext(ctx, "COMMIT"); return err },
-		"ROLLBACK": func(ctx context.Context, tx *sql.Tx) error { _, err := tx.ExecContext(ctx, "ROLLBACK"); return err },
+		"ROLLBACK": func(ctx context.Context, tx *sql.Tx) error {
+			_, err := tx.ExecContext(ctx, "ROLLBACK")
+			return err
+		},
 	} {
 		for _, fnErr := range []error{nil, errors.New("no"), pgError("23505"), pgError("40001")} {
 			f, calls := &fake{fence: 5}, 0
@@ -308,8 +330,12 @@ func TestEndingTransactionEarlyIsErrUnknown(t *testing.T) {
 				}
 				return fnErr
 			})
-			if !errors.Is(err, guard.ErrUnknown) || !errors.Is(err, fnErr) && fnErr != nil || calls != 1 || len(f.markers) != 0 {
-				t.Errorf("%s, then %v: got %v, %d calls, %d markers; want ErrUnknown and the function's error, one call and no marker", name, fnErr, err, calls, len(f.markers))
+			if !errors.Is(err, guard.ErrUnknown) || !errors.Is(err, fnErr) && fnErr != nil || calls != 1 ||
+				len(f.markers) != 0 {
+				t.Errorf(
+					"%s, then %v: got %v, %d calls, %d markers; want ErrUnknown and the function's error, "+
+						"one call and no marker", name, fnErr, err, calls, len(f.markers),
+				)
 			}
 		}
 	}
@@ -327,14 +353,16 @@ func TestFunctionErrorOverridesMarkerError(t *testing.T) {
 		}
 		err := f.open(t).WithinTx(withToken(t.Context(), 5), nil, func(context.Context, *sql.Tx) error { return fnErr })
 		if err != fnErr || f.sentTimes("ROLLBACK") != 1 || f.sentTimes("COMMIT") != 0 {
-			t.Errorf("marker error %v: got %v after %s, want the function's error and a ROLLBACK", markerErr, err, f.log())
+			t.Errorf("marker error %v: got %v after %s, want the function's error and a ROLLBACK",
+				markerErr, err, f.log())
 		}
 	}
 }
 
 func TestReadOnlyTransactionIsRejected(t *testing.T) {
 	f := &fake{fence: 5}
-	if err := f.open(t).WithinTx(withToken(t.Context(), 5), &sql.TxOptions{ReadOnly: true}, updateAccount); !errors.Is(err, guard.ErrInvalid) || f.log() != "" {
+	if err := f.open(t).WithinTx(withToken(t.Context(), 5), &sql.TxOptions{ReadOnly: true},
+		updateAccount); !errors.Is(err, guard.ErrInvalid) || f.log() != "" {
 		t.Errorf("got %v after %q, want guard.ErrInvalid and nothing sent", err, f.log())
 	}
 }

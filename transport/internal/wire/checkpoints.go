@@ -57,7 +57,10 @@ func FromContext(field, s string) (vclock.Context, error) {
 		err = fmt.Errorf("got %d", c.Len())
 	}
 	if err != nil {
-		return vclock.Context{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 40)], Want: fmt.Sprintf("a value from an earlier response, with at most %d intervals (%v)", MaxPosition, err)}
+		return vclock.Context{}, &leases.InvalidError{
+			Field: field, Value: s[:min(len(s), 40)],
+			Want: fmt.Sprintf("a value from an earlier response, with at most %d intervals (%v)", MaxPosition, err),
+		}
 	}
 	return c, nil
 }
@@ -65,15 +68,19 @@ func FromContext(field, s string) (vclock.Context, error) {
 func FromDot(field, s string) (vclock.Dot, error) {
 	d, err := vclock.ParseDot(s)
 	if err != nil {
-		return vclock.Dot{}, &leases.InvalidError{Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, from an earlier response"}
+		return vclock.Dot{}, &leases.InvalidError{
+			Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, from an earlier response",
+		}
 	}
 	return d, nil
 }
 
 func toVersion(v checkpoints.Version) *coorddv1.CheckpointVersion {
 	return &coorddv1.CheckpointVersion{
-		Dot: v.Dot.String(), Token: uint64(v.Value.Token), Writer: leases.ID(v.Value.Writer).String(), N: v.Value.N, Deleted: v.Value.Deleted,
-		Data: v.Value.Data, Bytes: uint32(len(v.Value.Data)), Node: v.Value.Node, Site: v.Value.Site, AtUnixMs: v.Value.At,
+		Dot: v.Dot.String(), Token: uint64(v.Value.Token), Writer: leases.ID(v.Value.Writer).String(), N: v.Value.N,
+		Deleted: v.Value.Deleted,
+		Data:    v.Value.Data, Bytes: uint32(len(v.Value.Data)), Node: v.Value.Node, Site: v.Value.Site,
+		AtUnixMs: v.Value.At,
 	}
 }
 
@@ -87,7 +94,8 @@ func fromVersion(v *coorddv1.CheckpointVersion) (checkpoints.Version, error) {
 		return checkpoints.Version{}, err
 	}
 	return checkpoints.Version{Dot: d, Value: checkpoints.Value{
-		Token: tokens.Token(v.Token), Writer: checkpoints.Writer(w), N: v.N, Deleted: v.Deleted, Data: v.Data, Node: v.Node, Site: v.Site, At: v.AtUnixMs,
+		Token: tokens.Token(v.Token), Writer: checkpoints.Writer(w), N: v.N, Deleted: v.Deleted, Data: v.Data,
+		Node: v.Node, Site: v.Site, At: v.AtUnixMs,
 	}}, nil
 }
 
@@ -134,7 +142,9 @@ func toDot(d vclock.Dot) string {
 }
 
 func ToReceipt(r peers.Receipt) *coorddv1.Receipt {
-	return &coorddv1.Receipt{Dot: toDot(r.Dot), Context: ToContext(r.Context), Confirmed: ToConfirmation(r.Confirmed), Missing: r.Missing}
+	return &coorddv1.Receipt{
+		Dot: toDot(r.Dot), Context: ToContext(r.Context), Confirmed: ToConfirmation(r.Confirmed), Missing: r.Missing,
+	}
 }
 
 // FromReceipt treats a malformed receipt as an unknown outcome, because the write may be stored.
@@ -164,13 +174,18 @@ func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
 
 func ToPutRequest(p checkpoints.Put, want peers.Confirmation) *coorddv1.PutCheckpointRequest {
 	return &coorddv1.PutCheckpointRequest{
-		Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Writer: leases.ID(p.Writer).String(), N: p.N, Delete: p.Delete, Data: p.Data,
-		Context: ToContext(p.Context), Confirm: ToConfirmation(want), ReadToken: uint64(p.Read), Proof: p.Proof.String(),
+		Lease: p.Key.Lease, Key: p.Key.Name, Token: uint64(p.Token), Writer: leases.ID(p.Writer).String(), N: p.N,
+		Delete: p.Delete, Data: p.Data,
+		Context: ToContext(p.Context), Confirm: ToConfirmation(want), ReadToken: uint64(p.Read),
+		Proof: p.Proof.String(),
 	}
 }
 
 func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want peers.Confirmation, err error) {
-	p = checkpoints.Put{Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token), N: r.N, Delete: r.Delete, Data: r.Data, Read: tokens.Token(r.ReadToken)}
+	p = checkpoints.Put{
+		Key: checkpoints.Key{Lease: r.Lease, Name: r.Key}, Token: tokens.Token(r.Token), N: r.N, Delete: r.Delete,
+		Data: r.Data, Read: tokens.Token(r.ReadToken),
+	}
 	if err = checkpoints.ValidateKey(p.Key); err != nil {
 		return p, want, err
 	}
@@ -193,7 +208,10 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 }
 
 func ToResolveRequest(d checkpoints.Drop, want peers.Confirmation) *coorddv1.ResolveCheckpointRequest {
-	r := &coorddv1.ResolveCheckpointRequest{Lease: d.Key.Lease, Key: d.Key.Name, Token: uint64(d.Token), Proof: d.Proof.String(), Confirm: ToConfirmation(want)}
+	r := &coorddv1.ResolveCheckpointRequest{
+		Lease: d.Key.Lease, Key: d.Key.Name, Token: uint64(d.Token), Proof: d.Proof.String(),
+		Confirm: ToConfirmation(want),
+	}
 	for _, dot := range d.Dots {
 		r.Drop = append(r.Drop, dot.String())
 	}

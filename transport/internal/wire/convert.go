@@ -24,7 +24,10 @@ func toOwner(o leases.Owner) *coorddv1.Owner {
 	if o == (leases.Owner{}) {
 		return nil
 	}
-	return &coorddv1.Owner{Label: Truncate(o.Label, leases.MaxLabel), Site: Truncate(o.Site, leases.MaxLabel), Host: Truncate(o.Host, leases.MaxLabel), Pid: o.PID}
+	return &coorddv1.Owner{
+		Label: Truncate(o.Label, leases.MaxLabel), Site: Truncate(o.Site, leases.MaxLabel),
+		Host: Truncate(o.Host, leases.MaxLabel), Pid: o.PID,
+	}
 }
 
 func fromOwner(o *coorddv1.Owner) leases.Owner {
@@ -47,13 +50,17 @@ func (m *AcquireCall) Set(c leases.AcquireRequest) error {
 	}
 	a := &m.acquire
 	m.Call.Call, m.oneof.Acquire, m.attempt = &m.oneof, a, c.Attempt
-	a.Name, a.Attempt, a.TtlMs, a.WaitMs, a.Attributes = c.Name, m.attempt[:], MillisUp(c.TTL), waitForever, c.Attributes
+	a.Name, a.Attempt, a.TtlMs, a.WaitMs, a.Attributes = c.Name, m.attempt[:], MillisUp(c.TTL), waitForever,
+		c.Attributes
 	if o := c.Owner; o != (leases.Owner{}) {
 		a.Owner, m.owner.Label, m.owner.Site, m.owner.Host, m.owner.Pid = &m.owner, o.Label, o.Site, o.Host, o.PID
 	}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
-			return &leases.InvalidError{Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever", fromMillis(waitForever-1))}
+			return &leases.InvalidError{
+				Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever",
+					fromMillis(waitForever-1)),
+			}
 		}
 	}
 	return nil
@@ -102,7 +109,10 @@ func FromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
 	if err != nil {
 		return leases.AcquireRequest{}, err
 	}
-	c := leases.AcquireRequest{Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs), Owner: fromOwner(a.Owner), Attributes: a.Attributes}
+	c := leases.AcquireRequest{
+		Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs),
+		Owner: fromOwner(a.Owner), Attributes: a.Attributes,
+	}
 	if a.WaitMs == waitForever {
 		c.Wait = leases.Forever
 	}
@@ -139,7 +149,10 @@ func FromRef(h *coorddv1.LeaseRef) (leases.Ref, error) {
 
 func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
 	if len(r.Leases) == 0 || len(r.Leases) > MaxRenewLeases {
-		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases", MaxRenewLeases)}
+		return nil, &leases.InvalidError{
+			Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases",
+				MaxRenewLeases),
+		}
 	}
 	held := make([]leases.Ref, len(r.Leases))
 	for i, h := range r.Leases {
@@ -180,7 +193,9 @@ func ToGranted(g leases.Grant) *coorddv1.Granted {
 		granted coorddv1.Granted
 		proof   leases.Proof
 	}{proof: g.Proof}
-	m.granted = coorddv1.Granted{Token: uint64(g.Token), Proof: m.proof[:], AcquiredAtUnixMs: ToUnixMillis(g.AcquiredAt), Waited: g.Waited}
+	m.granted = coorddv1.Granted{
+		Token: uint64(g.Token), Proof: m.proof[:], AcquiredAtUnixMs: ToUnixMillis(g.AcquiredAt), Waited: g.Waited,
+	}
 	return &m.granted
 }
 
@@ -188,7 +203,10 @@ func FromGranted(g *coorddv1.Granted) (leases.Grant, error) {
 	if g.GetToken() == 0 || g.GetToken() > uint64(tokens.Max) {
 		return leases.Grant{}, fmt.Errorf("%w: acquire response has no valid token", leases.ErrUnknownOutcome)
 	}
-	return leases.Grant{Token: tokens.Token(g.Token), Proof: fromProof(g.Proof), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs), Waited: g.Waited}, nil
+	return leases.Grant{
+		Token: tokens.Token(g.Token), Proof: fromProof(g.Proof), AcquiredAt: fromUnixMillis(g.AcquiredAtUnixMs),
+		Waited: g.Waited,
+	}, nil
 }
 
 // fromProof treats a proof of the wrong length as unset, which no node accepts.
@@ -208,7 +226,11 @@ func ParseProof(s string) (leases.Proof, error) {
 }
 
 func ToOpened(i leases.Info) *coorddv1.Opened {
-	return &coorddv1.Opened{Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift, MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout), AuthorityLeaseMs: MillisUp(i.AuthorityLease)}
+	return &coorddv1.Opened{
+		Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift,
+		MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout),
+		AuthorityLeaseMs: MillisUp(i.AuthorityLease),
+	}
 }
 
 func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
@@ -217,17 +239,30 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 		return leases.Info{}, err
 	}
 	if !(o.MaxClockDrift >= 0 && o.MaxClockDrift <= 0.5) {
-		return leases.Info{}, &leases.InvalidError{Field: "max_clock_drift", Value: fmt.Sprint(o.MaxClockDrift), Want: "from 0 to 0.5"}
+		return leases.Info{}, &leases.InvalidError{
+			Field: "max_clock_drift", Value: fmt.Sprint(o.MaxClockDrift), Want: "from 0 to 0.5",
+		}
 	}
-	return leases.Info{Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs), ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs)}, nil
+	return leases.Info{
+		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
+		ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs),
+	}, nil
 }
 
 func ToEvent(e leases.Event) *coorddv1.Event {
 	switch e := e.(type) {
 	case leases.Queued:
-		return &coorddv1.Event{Event: &coorddv1.Event_Queued{Queued: &coorddv1.Queued{Name: Truncate(e.Name, MaxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0))}}}
+		return &coorddv1.Event{
+			Event: &coorddv1.Event_Queued{
+				Queued: &coorddv1.Queued{
+					Name: Truncate(e.Name, MaxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0)),
+				},
+			},
+		}
 	case leases.Ended:
-		return &coorddv1.Event{Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Lease: ToRef(e.Ref), Status: ToStatus(e.Err)}}}
+		return &coorddv1.Event{
+			Event: &coorddv1.Event_Ended{Ended: &coorddv1.Ended{Lease: ToRef(e.Ref), Status: ToStatus(e.Err)}},
+		}
 	case leases.Breaking:
 		return &coorddv1.Event{Event: &coorddv1.Event_Breaking{Breaking: ToRef(e.Ref)}}
 	}
@@ -306,7 +341,9 @@ func ParseID(field, s string) (leases.ID, error) {
 		return leases.ID{}, invalid
 	}
 	if id.IsZero() {
-		return leases.ID{}, &leases.InvalidError{Field: field, Value: "zeros", Want: "32 hexadecimal digits, chosen at random"}
+		return leases.ID{}, &leases.InvalidError{
+			Field: field, Value: "zeros", Want: "32 hexadecimal digits, chosen at random",
+		}
 	}
 	return id, nil
 }

@@ -160,7 +160,8 @@ func FromGRPC(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case !ok && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) && !errors.Is(err, leases.ErrUnknownOutcome):
+	case !ok && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) &&
+		!errors.Is(err, leases.ErrUnknownOutcome):
 		return noResponse(err)
 	case !ok:
 		return err
@@ -187,7 +188,9 @@ func FromGRPC(err error) error {
 	case codes.InvalidArgument:
 		return fmt.Errorf("%w: %s", leases.ErrInvalid, msg)
 	case codes.Unimplemented:
-		return &leases.UnavailableError{Reason: "node does not support this call and may run another release (" + msg + ")"}
+		return &leases.UnavailableError{
+			Reason: "node does not support this call and may run another release (" + msg + ")",
+		}
 	}
 	return &InternalError{Reason: msg}
 }
@@ -215,7 +218,8 @@ func encodeDetails(err error, s *coorddv1.Status) {
 	case coorddv1.Code_CODE_NOT_HELD:
 		if e, ok := errors.AsType[*leases.NotHeldError](err); ok {
 			s.Details = &coorddv1.Status_NotHeld{NotHeld: &coorddv1.NotHeld{
-				Name: detail(e.Name), Token: uint64(e.Token), Reason: coorddv1.EndReason(e.Reason), NextToken: uint64(e.Next),
+				Name: detail(e.Name), Token: uint64(e.Token), Reason: coorddv1.EndReason(e.Reason),
+				NextToken: uint64(e.Next),
 			}}
 		}
 	case coorddv1.Code_CODE_NOT_LEADER:
@@ -225,7 +229,9 @@ func encodeDetails(err error, s *coorddv1.Status) {
 		}
 	case coorddv1.Code_CODE_WRONG_CLUSTER:
 		if e, ok := errors.AsType[*leases.WrongClusterError](err); ok {
-			s.Details = &coorddv1.Status_WrongCluster{WrongCluster: &coorddv1.WrongCluster{Want: e.Want[:], Got: e.Got[:]}}
+			s.Details = &coorddv1.Status_WrongCluster{
+				WrongCluster: &coorddv1.WrongCluster{Want: e.Want[:], Got: e.Got[:]},
+			}
 		}
 	case coorddv1.Code_CODE_INVALID:
 		if e, ok := errors.AsType[*leases.InvalidError](err); ok {
@@ -239,7 +245,9 @@ func encodeDetails(err error, s *coorddv1.Status) {
 		}
 	case coorddv1.Code_CODE_GRACE:
 		if e, ok := errors.AsType[*leases.GraceError](err); ok {
-			s.Details = &coorddv1.Status_Grace{Grace: &coorddv1.Grace{Epoch: e.Epoch, GraceRemainingMs: MillisUp(e.Remaining)}}
+			s.Details = &coorddv1.Status_Grace{
+				Grace: &coorddv1.Grace{Epoch: e.Epoch, GraceRemainingMs: MillisUp(e.Remaining)},
+			}
 		}
 	case coorddv1.Code_CODE_MISSED:
 		if e, ok := errors.AsType[*leases.MissedError](err); ok {
@@ -283,7 +291,8 @@ func decodeDetails(s *coorddv1.Status) error {
 		}
 	case *coorddv1.NotHeld:
 		return &leases.NotHeldError{
-			Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Reason), Next: tokens.Token(d.NextToken),
+			Name: d.Name, Token: tokens.Token(d.Token), Reason: fromEndReason(d.Reason),
+			Next: tokens.Token(d.NextToken),
 		}
 	case *coorddv1.NotLeader:
 		return &leases.NotLeaderError{Node: d.Node, Leader: d.Leader, Domain: d.Domain}
@@ -300,11 +309,15 @@ func decodeDetails(s *coorddv1.Status) error {
 	case *coorddv1.Grace:
 		return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.GraceRemainingMs)}
 	case *coorddv1.Missed:
-		return &leases.MissedError{From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest)}
+		return &leases.MissedError{
+			From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest),
+		}
 	case *coorddv1.Stale:
 		return &checkpoints.StaleError{Lease: d.Lease, Token: tokens.Token(d.Token), Known: tokens.Token(d.Known)}
 	case *coorddv1.Unconfirmed:
-		r := &coorddv1.Receipt{Dot: d.Dot, Context: d.Context, Confirmed: coorddv1.Confirmation(d.Confirmed), Missing: d.Missing}
+		r := &coorddv1.Receipt{
+			Dot: d.Dot, Context: d.Context, Confirmed: coorddv1.Confirmation(d.Confirmed), Missing: d.Missing,
+		}
 		if receipt, err := parseReceipt(r); err == nil {
 			return &peers.UnconfirmedError{Receipt: receipt}
 		}

@@ -20,7 +20,10 @@ func ValidateReclaim(c leases.ReclaimRequest) error {
 		return err
 	}
 	if ms := ToUnixMillis(c.AcquiredAt); ms < 0 || ms > maxMillis {
-		return &leases.InvalidError{Field: "acquired at", Value: fmt.Sprint(ms), Want: fmt.Sprintf("milliseconds since 1970, at most %d", int64(maxMillis))}
+		return &leases.InvalidError{
+			Field: "acquired at", Value: fmt.Sprint(ms), Want: fmt.Sprintf("milliseconds since 1970, at most %d",
+				int64(maxMillis)),
+		}
 	}
 	return nil
 }
@@ -28,23 +31,28 @@ func ValidateReclaim(c leases.ReclaimRequest) error {
 // ValidateReclaimEpoch checks the epoch of a reclaim request.
 func ValidateReclaimEpoch(epoch uint32) error {
 	if epoch == 0 || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("from 1 to %d, as returned by the failed renewal", tokens.MaxEpoch)}
+		return &leases.InvalidError{
+			Field: "epoch", Value: fmt.Sprint(epoch),
+			Want: fmt.Sprintf("from 1 to %d, as returned by the failed renewal", tokens.MaxEpoch),
+		}
 	}
 	return nil
 }
 
 func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.ReclaimLease {
 	return &coorddv1.ReclaimLease{
-		Lease: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes, AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
-		Proof: c.Proof[:],
+		Lease: ToRef(c.Ref), TtlMs: MillisUp(c.TTL), Owner: toOwner(c.Owner), Attributes: c.Attributes,
+		AcquiredAtUnixMs: ToUnixMillis(c.AcquiredAt),
+		Proof:            c.Proof[:],
 	}
 }
 
 func FromReclaimLease(c *coorddv1.ReclaimLease) (leases.ReclaimRequest, error) {
 	lease := leases.ReclaimRequest{
 		Ref: leases.Ref{Name: c.GetLease().GetName(), Token: tokens.Token(c.GetLease().GetToken())},
-		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(), AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
-		Proof: fromProof(c.GetProof()),
+		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(),
+		AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
+		Proof:      fromProof(c.GetProof()),
 	}
 	return lease, ValidateReclaim(lease)
 }
@@ -54,7 +62,10 @@ func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 		return nil, err
 	}
 	if len(r.Leases) == 0 || len(r.Leases) > MaxReclaimLeases {
-		return nil, &leases.InvalidError{Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases", MaxReclaimLeases)}
+		return nil, &leases.InvalidError{
+			Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases",
+				MaxReclaimLeases),
+		}
 	}
 	all := make([]leases.ReclaimRequest, len(r.Leases))
 	for i, c := range r.Leases {

@@ -14,7 +14,8 @@ var outcomes = []runs.Outcome{"", runs.Started, runs.Interrupted, runs.Failed, r
 func ToRun(r runs.Run) *coorddv1.Run {
 	return &coorddv1.Run{
 		Key: r.Key, Token: uint64(r.Token), Owner: toOwner(r.Owner), Attempt: r.Attempt, ExitCode: uint32(r.ExitCode),
-		Outcome: coorddv1.RunOutcome(slices.Index(outcomes, r.Outcome)), Previous: coorddv1.RunOutcome(slices.Index(outcomes, r.Previous)),
+		Outcome:         coorddv1.RunOutcome(slices.Index(outcomes, r.Outcome)),
+		Previous:        coorddv1.RunOutcome(slices.Index(outcomes, r.Previous)),
 		StartedAtUnixMs: ToUnixMillis(r.StartedAt), FinishedAtUnixMs: ToUnixMillis(r.FinishedAt),
 	}
 }
@@ -28,9 +29,11 @@ func FromRun(r *coorddv1.Run) runs.Run {
 		return outcomes[o]
 	}
 	return runs.Run{
-		Key: r.GetKey(), Token: tokens.Token(r.GetToken()), Owner: fromOwner(r.GetOwner()), Attempt: r.GetAttempt(), ExitCode: uint8(r.GetExitCode()),
-		Outcome: outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
-		StartedAt: fromUnixMillis(r.GetStartedAtUnixMs()).UTC(), FinishedAt: fromUnixMillis(r.GetFinishedAtUnixMs()).UTC(),
+		Key: r.GetKey(), Token: tokens.Token(r.GetToken()), Owner: fromOwner(r.GetOwner()), Attempt: r.GetAttempt(),
+		ExitCode: uint8(r.GetExitCode()),
+		Outcome:  outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
+		StartedAt:  fromUnixMillis(r.GetStartedAtUnixMs()).UTC(),
+		FinishedAt: fromUnixMillis(r.GetFinishedAtUnixMs()).UTC(),
 	}
 }
 
@@ -38,7 +41,8 @@ func ToJob(j runs.Job) *coorddv1.Job {
 	job := &coorddv1.Job{
 		Lease: j.Lease, Schedule: j.Schedule, OtherSchedule: j.OtherSchedule, Overdue: j.Overdue,
 		Failing: j.Failing(), Warning: j.Warning(), Unlisted: j.Unlisted,
-		SinceUnixMs: ToUnixMillis(j.Since), NextDueUnixMs: ToUnixMillis(j.NextDue), LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
+		SinceUnixMs: ToUnixMillis(j.Since), NextDueUnixMs: ToUnixMillis(j.NextDue),
+		LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
 		DueAtChangeUnixMs: ToUnixMillis(j.DueAtChange),
 	}
 	for _, r := range j.Recent {

@@ -10,7 +10,9 @@ import (
 )
 
 func ToPublishRequest(p topics.Publish, want peers.Confirmation) *coorddv1.PublishRequest {
-	r := &coorddv1.PublishRequest{Topic: p.Topic, Payload: p.Payload, After: ToContext(p.After), Count: p.ID.Count, Confirm: ToConfirmation(want)}
+	r := &coorddv1.PublishRequest{
+		Topic: p.Topic, Payload: p.Payload, After: ToContext(p.After), Count: p.ID.Count, Confirm: ToConfirmation(want),
+	}
 	if !p.ID.IsZero() {
 		r.Publisher = leases.ID(p.ID.Publisher).String()
 	}
@@ -48,7 +50,8 @@ func ToSubscribeResponse(e topics.Event) *coorddv1.SubscribeResponse {
 
 func toMessage(m *topics.Message) *coorddv1.Message {
 	t := &coorddv1.Message{
-		Id: m.Dot.String(), After: ToContext(m.After), Payload: m.Payload, Count: m.ID.Count, Node: m.Node, Site: m.Site, AtUnixMs: m.At,
+		Id: m.Dot.String(), After: ToContext(m.After), Payload: m.Payload, Count: m.ID.Count, Node: m.Node,
+		Site: m.Site, AtUnixMs: m.At,
 	}
 	if !m.ID.IsZero() {
 		t.Publisher = leases.ID(m.ID.Publisher).String()
@@ -89,7 +92,9 @@ func fromMessage(topic string, t *coorddv1.Message) (m *topics.Message, err erro
 }
 
 func ToTopic(t topics.Topic) *coorddv1.TopicStatus {
-	return &coorddv1.TopicStatus{Topic: t.Name, Messages: uint64(t.Messages), Bytes: t.Bytes, Position: ToContext(t.Has)}
+	return &coorddv1.TopicStatus{
+		Topic: t.Name, Messages: uint64(t.Messages), Bytes: t.Bytes, Position: ToContext(t.Has),
+	}
 }
 
 func FromTopics(r *coorddv1.ListTopicsResponse) (all []topics.Topic, err error) {

@@ -53,7 +53,8 @@ func validateAdoption(shards leases.Shards, lease time.Duration) error {
 	case shards.Count > leases.MaxShards:
 		return cli.Usagef("invalid --shards %d: want 1 to %d", shards.Count, leases.MaxShards)
 	case shards.Bytes != 0 && shards.Bytes < leases.MinShardBytes || shards.Bytes > leases.MaxShardBytes:
-		return cli.Usagef("invalid --shard-bytes %d: want %d to %d", shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes)
+		return cli.Usagef("invalid --shard-bytes %d: want %d to %d", shards.Bytes, leases.MinShardBytes,
+			leases.MaxShardBytes)
 	case lease != 0:
 		return validateLease(lease)
 	}
@@ -62,7 +63,8 @@ func validateAdoption(shards leases.Shards, lease time.Duration) error {
 
 func validateLease(lease time.Duration) error {
 	if lease < authority.MinLease || lease > authority.MaxLease || lease%time.Millisecond != 0 {
-		return cli.Usagef("invalid --authority-lease %v: want %v to %v, in whole milliseconds", lease, authority.MinLease, authority.MaxLease)
+		return cli.Usagef("invalid --authority-lease %v: want %v to %v, in whole milliseconds",
+			lease, authority.MinLease, authority.MaxLease)
 	}
 	return nil
 }

@@ -23,7 +23,8 @@ import (
 
 // replicatedLimits rates one store of several.
 var replicatedLimits = check.Limits{
-	Warn: 100 * time.Millisecond, Fail: 150 * time.Millisecond, Reason: "a takeover through a slower store can end jobs",
+	Warn: 100 * time.Millisecond, Fail: 150 * time.Millisecond,
+	Reason: "a takeover through a slower store can end jobs",
 }
 
 func newArbiterCheck() *cobra.Command {
@@ -47,7 +48,10 @@ has a vote. Run it on every member's machine.`,
 				return err
 			}
 			store.Timeout = min(dynamodb.DefaultTimeout, authority.CallTimeout(lease))
-			limits := check.Limits{Warn: store.Timeout / 4, Reason: fmt.Sprintf("calls time out after %v, including retries", store.Timeout)}
+			limits := check.Limits{
+				Warn: store.Timeout / 4, Reason: fmt.Sprintf("calls time out after %v, including retries",
+					store.Timeout),
+			}
 			if len(store.URLs) > 1 {
 				limits = replicatedLimits
 			}
@@ -60,7 +64,8 @@ has a vote. Run it on every member's machine.`,
 		},
 	}
 	store.RegisterBare(cmd.Flags())
-	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease, "the cluster's authority lease, which sets the request timeout")
+	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease,
+		"the cluster's authority lease, which sets the request timeout")
 	out.Register(cmd)
 	return cmd
 }
@@ -137,7 +142,9 @@ func printReport(w io.Writer, out cli.Output, v ReportView) error {
 			failed = append(failed, c.Name)
 		}
 	}
-	return cli.Exit(cli.ExitUnavailable, errors.New("this machine cannot use every store of the arbiter; fix the failed checks: "+strings.Join(failed, ", ")))
+	return cli.Exit(cli.ExitUnavailable,
+		errors.New("this machine cannot use every store of the arbiter; fix the failed checks: "+
+			strings.Join(failed, ", ")))
 }
 
 // ReportView is the output of arbiter check.
@@ -171,7 +178,8 @@ func (v ReportView) WriteText(w io.Writer) {
 		if !slices.Contains(stores, c.Store) {
 			stores = append(stores, c.Store)
 			fmt.Fprintf(w, "\n%s\n", cmp.Or(c.Store, "All stores"))
-			writeFindings(w, "CHECK", slices.DeleteFunc(slices.Clone(v.Checks), func(o findingView) bool { return o.Store != c.Store }))
+			writeFindings(w, "CHECK", slices.DeleteFunc(slices.Clone(v.Checks),
+				func(o findingView) bool { return o.Store != c.Store }))
 		}
 	}
 }

@@ -81,7 +81,8 @@ func (o *recoverOptions) validate() error {
 		return cli.Usagef("invalid --cluster-id %q: want 32 hexadecimal digits", o.cluster)
 	}
 	p := &o.known.Params
-	p.LeaseMs, p.MinGraceMs, p.MaxClockDrift, p.Hash = o.lease.Milliseconds(), o.minGrace.Milliseconds(), leases.MaxClockDrift, leases.ShardHash
+	p.LeaseMs, p.MinGraceMs, p.MaxClockDrift, p.Hash = o.lease.Milliseconds(), o.minGrace.Milliseconds(),
+		leases.MaxClockDrift, leases.ShardHash
 	o.known.CeilingMs = o.maxTTL.Milliseconds()
 	return validateLease(o.lease)
 }
@@ -115,9 +116,11 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 	missing := table.Health().Store + " does not exist"
 	switch {
 	case !o.create: // a recovery in a mistyped table would start a second cluster
-		return cli.Usagef("%s: check --table and --region, or pass --create-table if the members' table was deleted", missing)
+		return cli.Usagef("%s: check --table and --region, or pass --create-table if the members' table was deleted",
+			missing)
 	case o.check:
-		return cli.Exit(cli.ExitUnavailable, errors.New(missing+", so there is no plan yet; omit --check to create it and recover"))
+		return cli.Exit(cli.ExitUnavailable,
+			errors.New(missing+", so there is no plan yet; omit --check to create it and recover"))
 	}
 	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.")
 	if err := o.confirm(cmd); err != nil {
@@ -145,9 +148,11 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 }
 
 func (o *recoverOptions) confirm(cmd *cobra.Command) error {
-	fmt.Fprintln(cmd.ErrOrStderr(), "Warning: if this arbiter replaces one that is only unreachable, a recovery creates two clusters.\n"+
-		"Both grant the same leases when the old one returns. Delete it, or stop every member that uses it.")
-	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "This interrupts service. Type the cluster's name ("+o.store.Name+") to continue: ", o.store.Name) {
+	fmt.Fprintln(cmd.ErrOrStderr(),
+		"Warning: if this arbiter replaces one that is only unreachable, a recovery creates two clusters.\n"+
+			"Both grant the same leases when the old one returns. Delete it, or stop every member that uses it.")
+	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(),
+		"This interrupts service. Type the cluster's name ("+o.store.Name+") to continue: ", o.store.Name) {
 		return cli.Usagef("canceled: the name did not match")
 	}
 	return nil
@@ -166,7 +171,9 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	case err != nil:
 		return err
 	}
-	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds(), root.Ceiling(), o.maxTTL}); err != nil || o.check {
+	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{
+		root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds(), root.Ceiling(), o.maxTTL,
+	}); err != nil || o.check {
 		return err
 	}
 	if err := confirm(cmd); err != nil {
@@ -230,7 +237,11 @@ that may retry one.`,
 			}
 			root, err := authority.DecodeRoot(reg.Data)
 			if err != nil {
-				return cli.Exit(cli.ExitBadData, fmt.Errorf("cluster %q has no valid root register: check --name, or run coordd arbiter recover first", flags.Name))
+				return cli.Exit(cli.ExitBadData,
+					fmt.Errorf(
+						"cluster %q has no valid root register: check --name, or run coordd arbiter recover first",
+						flags.Name,
+					))
 			}
 			var accepted bool
 			if len(args) == 0 {

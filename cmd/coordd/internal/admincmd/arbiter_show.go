@@ -93,7 +93,11 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 		return view, err
 	}
 	if reg.Version == 0 {
-		return view, cli.Exit(cli.ExitMissed, fmt.Errorf("register %s does not exist; check the arbiter and --name, or run coordd arbiter recover if the cluster has used it", view.Key))
+		return view, cli.Exit(cli.ExitMissed,
+			fmt.Errorf(
+				"register %s does not exist; "+
+					"check the arbiter and --name, or run coordd arbiter recover if the cluster has used it", view.Key,
+			))
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
@@ -120,7 +124,9 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 	return view, nil
 }
 
-func inspectShard(ctx context.Context, store arbiter.Store, name string, root authority.Root, shard uint32, all bool) (shardView, error) {
+func inspectShard(
+	ctx context.Context, store arbiter.Store, name string, root authority.Root, shard uint32, all bool,
+) (shardView, error) {
 	key := authority.ShardKey(name, root.Cluster, shard)
 	reg, err := store.Load(ctx, key)
 	if err != nil {
@@ -130,7 +136,10 @@ func inspectShard(ctx context.Context, store arbiter.Store, name string, root au
 	if err != nil {
 		return shardView{}, decodeError(key, reg, err)
 	}
-	view := shardView{Shard: shard, Version: reg.Version, Epoch: content.Epoch, State: shardState(content, root), Leases: len(content.Leases)}
+	view := shardView{
+		Shard: shard, Version: reg.Version, Epoch: content.Epoch, State: shardState(content, root),
+		Leases: len(content.Leases),
+	}
 	for _, fill := range leasetable.OpenShard(rules.Set{}, content, shard, root.Params.Shards, 0).Fill() {
 		view.Bytes = fill
 	}
@@ -185,7 +194,8 @@ func (v RegistersView) writeRoot(w io.Writer) {
 	}
 	cli.WriteFields(w,
 		"cluster", fmt.Sprintf("%s, id %v", v.Name, r.Cluster),
-		"root register", fmt.Sprintf("%s, version %d, last written by %s", v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
+		"root register", fmt.Sprintf("%s, version %d, last written by %s",
+			v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
 		"mode", string(r.Mode)+pinnedSuffix(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),
@@ -193,7 +203,8 @@ func (v RegistersView) writeRoot(w io.Writer) {
 		"candidates", orNone(strings.Join(r.Candidates, ", ")),
 		"TTL ceiling", fmt.Sprintf("%v (minimum %v)", r.Ceiling(), r.Params.MinGrace()),
 		"authority lease", fmt.Sprintf("%v (maximum clock drift %g%%)", r.Params.Lease(), r.Params.MaxClockDrift*100),
-		"shards", fmt.Sprintf("%d of %d bytes each, hash %s", r.Params.Shards.Count, r.Params.Shards.Bytes, r.Params.Hash))
+		"shards", fmt.Sprintf("%d of %d bytes each, hash %s", r.Params.Shards.Count, r.Params.Shards.Bytes,
+			r.Params.Hash))
 }
 
 func (v RegistersView) writeShards(w io.Writer) {
@@ -204,7 +215,8 @@ func (v RegistersView) writeShards(w io.Writer) {
 	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tVERSION", len(v.Shards), func(i int) []string {
 		s := v.Shards[i]
 		return []string{
-			strconv.FormatUint(uint64(s.Shard), 10), strconv.FormatUint(uint64(s.Epoch), 10), s.State, strconv.Itoa(s.Leases),
+			strconv.FormatUint(uint64(s.Shard), 10), strconv.FormatUint(uint64(s.Epoch), 10), s.State,
+			strconv.Itoa(s.Leases),
 			formatUsage(s.Bytes, v.Root.Params.Shards.Bytes), strconv.FormatUint(uint64(s.Version), 10),
 		}
 	})

@@ -36,7 +36,8 @@ func (r *testArbiter) write(key string, data []byte) {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	if err := r.store.CompareAndSwap(r.t.Context(), key, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {
+	if err := r.store.CompareAndSwap(r.t.Context(), key, reg.Version,
+		arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {
 		r.t.Fatal(err)
 	}
 }
@@ -48,8 +49,11 @@ func (r *testArbiter) root(change func(*authority.Root)) {
 	root := authority.Root{
 		Cluster: r.cluster, Epoch: 8, RaftEpoch: 7, Mode: authority.Fallback, Group: leases.ID{0: 3, 15: 4},
 		ProofKey: [32]byte{1},
-		Params:   authority.Params{LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: leases.Shards{Count: 4, Bytes: 1024}, MinGraceMs: 30000},
-		Owner:    authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,
+		Params: authority.Params{
+			LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+			Shards: leases.Shards{Count: 4, Bytes: 1024}, MinGraceMs: 30000,
+		},
+		Owner: authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,
 		Members: []authority.Member{
 			{Name: "n1", ServerID: "n1.0a0b", Address: "10.0.0.1:7420"},
 			{Name: "n2", ServerID: "n2.0c0d", Address: "10.0.0.2:7420"},
@@ -82,7 +86,9 @@ func TestArbiterShowOutput(t *testing.T) {
 	broken.Broken = true
 	full := func(r *testArbiter) {
 		r.shard(0, leasetable.Shard{Epoch: 8, Leases: []*leases.Lease{heldLease("billing/a", 7, 41)}})
-		r.shard(1, leasetable.Shard{Epoch: 8, Closed: true, Counter: 1, Leases: []*leases.Lease{heldLease("billing/b", 7, 42), broken}})
+		r.shard(1, leasetable.Shard{
+			Epoch: 8, Closed: true, Counter: 1, Leases: []*leases.Lease{heldLease("billing/b", 7, 42), broken},
+		})
 		r.shard(2, leasetable.Shard{Epoch: 8})
 		r.shard(3, leasetable.Shard{Epoch: 6, Closed: true, Leases: []*leases.Lease{heldLease("weekly", 5, 43)}})
 	}
@@ -109,11 +115,19 @@ func TestArbiterShowOutput(t *testing.T) {
 			})
 			full(r)
 		}},
-		{name: "garbage", code: cli.ExitBadData, fill: func(r *testArbiter) { r.write(authority.RootKey("billing"), []byte("hello")) }},
+		{
+			name: "garbage", code: cli.ExitBadData, fill: func(r *testArbiter) {
+				r.write(authority.RootKey("billing"), []byte("hello"))
+			},
+		},
 		{name: "foreign", code: cli.ExitBadData, fill: func(r *testArbiter) {
 			r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`))
 		}},
-		{name: "later-release", code: cli.ExitBadData, fill: func(r *testArbiter) { r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`)) }},
+		{
+			name: "later-release", code: cli.ExitBadData, fill: func(r *testArbiter) {
+				r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`))
+			},
+		},
 		{name: "garbage-shard", code: cli.ExitBadData, fill: func(r *testArbiter) {
 			r.root(nil)
 			r.write(authority.ShardKey("billing", r.cluster, 2), []byte("[]"))
@@ -161,7 +175,8 @@ func TestArbiterCheckOutput(t *testing.T) {
 	view := func(last check.Finding) ReportView {
 		const name = "DynamoDB table coordd in eu-central-1"
 		v := ReportView{Stores: []checkedStore{{name, "aws", 10, 900, 1200, 31000}}}
-		v.add(name, check.Pass("table", "arn:aws:dynamodb:eu-central-1:1:table/coordd"), check.Warn("deletion protection", "off"), last)
+		v.add(name, check.Pass("table", "arn:aws:dynamodb:eu-central-1:1:table/coordd"),
+			check.Warn("deletion protection", "off"), last)
 		v.add("", check.Pass("majority", "2 of 3 stores vote"))
 		return v
 	}

@@ -63,7 +63,8 @@ func printHistory(w io.Writer, out cli.Output, resp *coorddv1.StatusResponse) er
 	c := resp.GetCluster()
 	if !knowsRoot(resp) {
 		arbiter := health.DescribeArbiter(c.GetAuthority().GetArbiter())
-		return cli.Exit(cli.ExitUnavailable, fmt.Errorf("member %s has not read the arbiter yet: %s", c.GetNode(), arbiter))
+		return cli.Exit(cli.ExitUnavailable, fmt.Errorf("member %s has not read the arbiter yet: %s",
+			c.GetNode(), arbiter))
 	}
 	view := HistoryView{Epoch: c.GetEpoch(), Changes: transitions(c.GetAuthority().GetHistory())}
 	if a := c.GetAuthority(); a != nil {
@@ -102,7 +103,10 @@ func (v HistoryView) WriteText(w io.Writer) {
 func writeChanges(w io.Writer, changes []authority.Transition) {
 	cli.WriteTable(w, "EPOCH\tMODE\tREASON\tBY\tAT", len(changes), func(i int) []string {
 		c := changes[i]
-		return []string{strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Reason), c.Node, c.At.Format(time.RFC3339)}
+		return []string{
+			strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Reason), c.Node,
+			c.At.Format(time.RFC3339),
+		}
 	})
 }
 

@@ -30,7 +30,8 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch {
 			case !cmd.Flags().Changed("to"):
-				return cli.Usagef("--to (or %s) is required: pass the new epoch, from 1 to %d", cli.EnvName("to"), node.MaxRequestedEpoch)
+				return cli.Usagef("--to (or %s) is required: pass the new epoch, from 1 to %d",
+					cli.EnvName("to"), node.MaxRequestedEpoch)
 			case to < 1 || to > node.MaxRequestedEpoch:
 				return cli.Usagef("invalid --to %d: want 1 to %d", to, node.MaxRequestedEpoch)
 			}
@@ -51,7 +52,9 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 func raiseEpoch(ctx context.Context, op *cli.AdminFlags, to uint32) (view RaisedView, err error) {
 	err = op.Run(ctx, func(ctx context.Context, c adminv1.AdminClient) error {
 		resp, err := c.RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: to})
-		view = RaisedView{Epoch: resp.GetEpoch(), Before: resp.GetPreviousEpoch(), Next: tokens.Token(resp.GetNextToken())}
+		view = RaisedView{
+			Epoch: resp.GetEpoch(), Before: resp.GetPreviousEpoch(), Next: tokens.Token(resp.GetNextToken()),
+		}
 		return err
 	})
 	return view, err

@@ -24,7 +24,9 @@ func (a *adminCall) register(cmd *cobra.Command, timeout time.Duration) *cobra.C
 }
 
 // print runs call with the retries of Run, and prints its result if it succeeds.
-func (a *adminCall) print(cmd *cobra.Command, call func(context.Context, adminv1.AdminClient) (cli.Document, error)) error {
+func (a *adminCall) print(
+	cmd *cobra.Command, call func(context.Context, adminv1.AdminClient) (cli.Document, error),
+) error {
 	var view cli.Document
 	err := a.Run(cmd.Context(), func(ctx context.Context, c adminv1.AdminClient) (err error) {
 		view, err = call(ctx, c)

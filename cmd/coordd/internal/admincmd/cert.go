@@ -34,7 +34,8 @@ List the member's advertised host and any other by which it is dialed.` + renewa
 	}, func(dir, name string, lifetime time.Duration) (pki.Files, error) {
 		return pki.Member(dir, name, lifetime, hosts...)
 	})
-	member.Flags().StringSliceVar(&hosts, "host", nil, "the member's `hosts`: DNS names or IP addresses, comma-separated")
+	member.Flags().StringSliceVar(&hosts, "host", nil,
+		"the member's `hosts`: DNS names or IP addresses, comma-separated")
 	client := certCommand(365, &cobra.Command{
 		Use: "client NAME", Short: "Create or renew a client certificate", Args: cobra.ExactArgs(1),
 		Long:    `Writes NAME.pem and NAME.key, with the common name NAME.` + renewal,
@@ -50,7 +51,9 @@ List the member's advertised host and any other by which it is dialed.` + renewa
 }
 
 // certCommand adds the common flags to cmd, and makes it run create. days is the default lifetime.
-func certCommand(days int, cmd *cobra.Command, create func(dir, name string, lifetime time.Duration) (pki.Files, error)) *cobra.Command {
+func certCommand(
+	days int, cmd *cobra.Command, create func(dir, name string, lifetime time.Duration) (pki.Files, error),
+) *cobra.Command {
 	const maxDays = 36500
 	var out cli.Output
 	dir := cmd.Flags().String("dir", ".", "`directory` of the CA and the certificates")
@@ -79,5 +82,6 @@ func (v certView) WriteText(w io.Writer) {
 	if v.Cert != v.CA {
 		flags = fmt.Sprintf("--cert %s --key %s %s", cli.ShellQuote(v.Cert), cli.ShellQuote(v.Key), flags)
 	}
-	cli.WriteFields(w, "wrote", wrote, "hosts", strings.Join(v.Hosts, ", "), "expires", v.Expires.Format(time.RFC3339), "flags", flags)
+	cli.WriteFields(w, "wrote", wrote, "hosts", strings.Join(v.Hosts, ", "), "expires", v.Expires.Format(time.RFC3339),
+		"flags", flags)
 }

@@ -105,7 +105,10 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if !force {
-				return cli.Usagef("--force is required to confirm that all takeover candidates are permanently lost; coordd arbiter show lists them")
+				return cli.Usagef(
+					"--force is required to confirm that all takeover candidates are permanently lost; " +
+						"coordd arbiter show lists them",
+				)
 			}
 			op.OneMember = true
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.Timeout)()

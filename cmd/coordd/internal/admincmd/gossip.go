@@ -70,7 +70,9 @@ finish each step on all members before you start the next:
 			use: "list", short: "List the key fingerprints",
 			long:    `Lists the fingerprints of the member's keys, primary key first.`,
 			example: `  coordd gossip key list --data-dir /var/lib/coordd`,
-			request: func(io.Reader, string) (*adminv1.GossipKeysRequest, error) { return &adminv1.GossipKeysRequest{}, nil },
+			request: func(io.Reader, string) (*adminv1.GossipKeysRequest, error) {
+				return &adminv1.GossipKeysRequest{}, nil
+			},
 		}),
 	)
 }

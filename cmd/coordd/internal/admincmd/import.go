@@ -48,7 +48,8 @@ are still held, the command lists up to %d of them and does nothing.`, locktable
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if i.table.Table == "" {
-				return cli.Usagef("--table (or %s) is required: pass the name of the DynamoDB lock table", cli.EnvName("table"))
+				return cli.Usagef("--table (or %s) is required: pass the name of the DynamoDB lock table",
+					cli.EnvName("table"))
 			}
 			view, failed := i.run(cmd.Context())
 			if view.Table != "" {
@@ -74,8 +75,10 @@ func (i *lockImport) register(fs *pflag.FlagSet) {
 	fs.StringVar(&i.names.Session, "session-attribute", n.Session, "`attribute` with a lock's holder")
 	fs.StringVar(&i.names.Expiry, "expiry-attribute", n.Expiry, "`attribute` with a lock's expiry time")
 	fs.StringVar(&i.names.Token, "token-attribute", n.Token, "`attribute` with a lock's fencing token")
-	fs.StringVar(&i.names.Generator, "generator", n.Generator, "`key` of the token counter item, or empty if there is none")
-	fs.StringVar(&i.names.Counter, "counter-attribute", n.Counter, "`attribute` of the counter item with the last token")
+	fs.StringVar(&i.names.Generator, "generator", n.Generator,
+		"`key` of the token counter item, or empty if there is none")
+	fs.StringVar(&i.names.Counter, "counter-attribute", n.Counter,
+		"`attribute` of the counter item with the last token")
 	fs.BoolVar(&i.dryRun, "dry-run", false, "report without raising the epoch")
 	i.op.Register(fs, cli.AdminTimeout)
 }
@@ -97,7 +100,11 @@ func (i *lockImport) run(ctx context.Context) (ImportedView, error) {
 	view.fill(i, found)
 	switch {
 	case found.Live > 0:
-		return view, cli.Exit(cli.ExitHeld, fmt.Errorf("table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks))
+		return view, cli.Exit(cli.ExitHeld,
+			fmt.Errorf(
+				"table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire",
+				i.table.Table, found.Live, found.Locks,
+			))
 	case i.dryRun || view.alreadyAbove():
 		return view, nil
 	}

@@ -46,7 +46,8 @@ type invalidKeyView struct {
 
 func (v *ImportedView) fill(i *lockImport, f locktable.Findings) {
 	v.Table, v.DryRun = i.table.Table, i.dryRun
-	v.Locks, v.MaxToken, v.MaxTokenKey, v.Counter, v.IssuedDuringScan = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter, f.IssuedDuringScan
+	v.Locks, v.MaxToken, v.MaxTokenKey, v.Counter, v.IssuedDuringScan = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter,
+		f.IssuedDuringScan
 	v.Units = []string{}
 	for _, u := range f.Units {
 		v.Units = append(v.Units, u.String())
@@ -102,13 +103,16 @@ func (v ImportedView) WriteText(w io.Writer) {
 func (v *ImportedView) outcome() string {
 	switch {
 	case v.Raised:
-		return fmt.Sprintf("epoch raised to %d (was %d); the next token is at least %v", v.Cluster.Epoch, v.Cluster.Before, v.Cluster.Next)
+		return fmt.Sprintf("epoch raised to %d (was %d); the next token is at least %v",
+			v.Cluster.Epoch, v.Cluster.Before, v.Cluster.Next)
 	case v.Live > 0:
 		return "epoch unchanged because locks are held"
 	case v.alreadyAbove():
-		return fmt.Sprintf("nothing to do: the epoch is already %d; the next token is at least %v", v.Cluster.Epoch, v.Cluster.Next)
+		return fmt.Sprintf("nothing to do: the epoch is already %d; the next token is at least %v",
+			v.Cluster.Epoch, v.Cluster.Next)
 	case v.Cluster == nil:
-		return fmt.Sprintf("if the cluster's epoch is below %d, run coordd authority raise-epoch --to %d", v.RequiredEpoch, v.RequiredEpoch)
+		return fmt.Sprintf("if the cluster's epoch is below %d, run coordd authority raise-epoch --to %d",
+			v.RequiredEpoch, v.RequiredEpoch)
 	}
 	return fmt.Sprintf("would raise the epoch to %d (now %d)", v.RequiredEpoch, v.Cluster.Epoch)
 }

@@ -67,7 +67,8 @@ NAME, it acts as coordd lease get.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
-	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false, "also show the state of the protocol, checkpoints and topics")
+	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false,
+		"also show the state of the protocol, checkpoints and topics")
 	conn.Register(cmd.Flags())
 	out.Register(cmd)
 	return cmd
@@ -177,14 +178,15 @@ func writeSection[T any](w io.Writer, head string, items []T, row func(T) []stri
 func writeMembers(w io.Writer, members []*coorddv1.Member) {
 	byName := func(a, b *coorddv1.Member) int { return strings.Compare(a.Name, b.Name) }
 	members = slices.SortedStableFunc(slices.Values(members), byName)
-	writeSection(w, "MEMBER\tADDRESS\tSITE\tROLE\tREACHABLE\tROUND TRIP\tNOTE", members, func(m *coorddv1.Member) []string {
-		note := m.Note
-		if m.Unsynced && m.Reachable { // an unreachable member's report may be outdated
-			note = strings.TrimPrefix(note+"; not synced", "; ")
-		}
-		latency := roundTrip(m.RoundTripUs, m.Reachable)
-		return []string{m.Name, m.Address, dash(m.Site), role(m), yesNo(m.Reachable), latency, dash(note)}
-	})
+	writeSection(w, "MEMBER\tADDRESS\tSITE\tROLE\tREACHABLE\tROUND TRIP\tNOTE", members,
+		func(m *coorddv1.Member) []string {
+			note := m.Note
+			if m.Unsynced && m.Reachable { // an unreachable member's report may be outdated
+				note = strings.TrimPrefix(note+"; not synced", "; ")
+			}
+			latency := roundTrip(m.RoundTripUs, m.Reachable)
+			return []string{m.Name, m.Address, dash(m.Site), role(m), yesNo(m.Reachable), latency, dash(note)}
+		})
 }
 
 func role(m *coorddv1.Member) string {

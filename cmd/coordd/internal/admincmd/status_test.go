@@ -18,12 +18,23 @@ func TestStatusOutput(t *testing.T) {
 		Leader: "n2", LeaderAddress: "10.0.0.2:7420", Serving: true, State: "serving",
 		Term: 3, Epoch: 1, Revision: 1234, Leases: 2, Waiters: 1, ElectionTimeoutMs: 1000,
 		Domains: []*coorddv1.Domain{
-			{Name: "@jobs", Delegate: "n1", Reported: true, Leases: 12}, {Name: "@mail", Delegate: "n4"}, {Name: "@new", Delegate: "n3"},
+			{Name: "@jobs", Delegate: "n1", Reported: true, Leases: 12},
+			{Name: "@mail", Delegate: "n4"},
+			{Name: "@new", Delegate: "n3"},
 		},
 		Members: []*coorddv1.Member{
-			{Name: "n2", ServerId: "n2.0c0d", Address: "10.0.0.2:7420", Site: "aws", Voter: true, Leader: true, Reachable: true},
-			{Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Site: "aws", Voter: true, Reachable: true, RoundTripUs: 412},
-			{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Site: "azure-west", Reachable: true, RoundTripUs: 23100, Note: "catching up"},
+			{
+				Name: "n2", ServerId: "n2.0c0d", Address: "10.0.0.2:7420", Site: "aws", Voter: true, Leader: true,
+				Reachable: true,
+			},
+			{
+				Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Site: "aws", Voter: true, Reachable: true,
+				RoundTripUs: 412,
+			},
+			{
+				Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Site: "azure-west", Reachable: true,
+				RoundTripUs: 23100, Note: "catching up",
+			},
 			{Name: "n4", ServerId: "n4.1011", Address: "10.1.0.2:7420", Voter: true},
 		},
 	}
@@ -33,32 +44,49 @@ func TestStatusOutput(t *testing.T) {
 		code int
 	}{
 		{name: "cluster", code: cli.ExitDegraded, resp: &coorddv1.StatusResponse{Cluster: serving}},
-		{name: "cluster-without-leader", code: cli.ExitUnavailable, resp: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
-			Cluster: serving.Cluster, Node: "n3", Version: "0.1.0", State: "looking for a leader", Term: 4, Epoch: 1, ElectionTimeoutMs: 1000,
-			Members: []*coorddv1.Member{
-				{Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Voter: true, RoundTripUs: 412},
-				{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Reachable: true},
-				{Name: "n4", ServerId: "n4.1011", Address: "10.1.0.2:7420", Reachable: true},
+		{name: "cluster-without-leader", code: cli.ExitUnavailable, resp: &coorddv1.StatusResponse{
+			Cluster: &coorddv1.ClusterStatus{
+				Cluster: serving.Cluster, Node: "n3", Version: "0.1.0", State: "looking for a leader",
+				Term: 4, Epoch: 1,
+				ElectionTimeoutMs: 1000,
+				Members: []*coorddv1.Member{
+					{Name: "n1", ServerId: "n1.0a0b", Address: "10.0.0.1:7420", Voter: true, RoundTripUs: 412},
+					{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Reachable: true},
+					{Name: "n4", ServerId: "n4.1011", Address: "10.1.0.2:7420", Reachable: true},
+				},
 			},
-		}}},
-		{name: "cluster-not-bootstrapped", code: cli.ExitUnavailable, resp: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{
-			Node: "n1", Version: "0.1.0", State: "waiting for n2 at 10.0.0.2:7420", ElectionTimeoutMs: 1000,
-		}}},
+		}},
+		{name: "cluster-not-bootstrapped", code: cli.ExitUnavailable, resp: &coorddv1.StatusResponse{
+			Cluster: &coorddv1.ClusterStatus{
+				Node: "n1", Version: "0.1.0", State: "waiting for n2 at 10.0.0.2:7420", ElectionTimeoutMs: 1000,
+			},
+		}},
 		{name: "raft-window", resp: arbiterStatus(nil)},
 		{name: "store-failed", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Members[0].Site, c.Members[1].Site = "aws", "azure"
 			c.Members[0].FailedStores = []string{"PostgreSQL db.example/coordd"}
 			c.Members[1].FailedStores = c.Members[0].FailedStores
-			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "3 stores", Reachable: true, RoundTripUs: 21000, Stores: []*coorddv1.ArbiterHealth{
-				{Store: "DynamoDB table coordd in eu-central-1", Provider: "aws", Reachable: true, RoundTripUs: 21000},
-				{Store: "Blob container acme/coordd", Provider: "azure", Reachable: true, RoundTripUs: 4100},
-				{Store: "PostgreSQL db.example/coordd", Site: "gcp", RoundTripUs: 9000, Errors: 17, Error: "connection refused"},
-				{Store: "PostgreSQL old.example/coordd", Unused: true, Error: "no such host"},
-			}}
+			c.Authority.Arbiter = &coorddv1.ArbiterHealth{
+				Store: "3 stores", Reachable: true, RoundTripUs: 21000, Stores: []*coorddv1.ArbiterHealth{
+					{
+						Store: "DynamoDB table coordd in eu-central-1", Provider: "aws", Reachable: true,
+						RoundTripUs: 21000,
+					},
+					{Store: "Blob container acme/coordd", Provider: "azure", Reachable: true, RoundTripUs: 4100},
+					{
+						Store: "PostgreSQL db.example/coordd", Site: "gcp", RoundTripUs: 9000, Errors: 17,
+						Error: "connection refused",
+					},
+					{Store: "PostgreSQL old.example/coordd", Unused: true, Error: "no such host"},
+				},
+			}
 		})},
 		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
 		{name: "job-state", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.JobState = &coorddv1.JobState{Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789, GossipMembers: new(uint32(3))}
+			c.JobState = &coorddv1.JobState{
+				Checkpoints: 12, CheckpointBytes: 34567, Synced: true, Topics: 2, Messages: 40, TopicBytes: 56789,
+				GossipMembers: new(uint32(3)),
+			}
 			c.Members[0].Unsynced = true
 		})},
 		{name: "job-state-unsynced", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
@@ -68,16 +96,23 @@ func TestStatusOutput(t *testing.T) {
 			}
 			c.Members[1].Unsynced = true
 			c.Members[0].Voter, c.Members[0].Note, c.Members[0].Unsynced = false, "catching up", true
-			c.Members = append(c.Members, &coorddv1.Member{Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Unsynced: true})
+			c.Members = append(c.Members, &coorddv1.Member{
+				Name: "n3", ServerId: "n3.0e0f", Address: "10.1.0.1:7420", Voter: true, Unsynced: true,
+			})
 		})},
 		{name: "raft-unanimity", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Authority.WindowSource, c.Authority.WindowRemainingMs = "unanimity", 2345
-			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", RoundTripUs: 4100, Errors: 17, Error: "dial tcp: i/o timeout"}
+			c.Authority.Arbiter = &coorddv1.ArbiterHealth{
+				Store: "DynamoDB table coordd in eu-central-1", RoundTripUs: 4100, Errors: 17,
+				Error: "dial tcp: i/o timeout",
+			}
 		})},
 		{name: "raft-no-window", code: cli.ExitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.Serving, c.State = false, "waiting for a window"
 			c.Authority.WindowSource, c.Authority.WindowRemainingMs = "", 0
-			c.Authority.Arbiter = &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Errors: 17, Error: "dial tcp: i/o timeout"}
+			c.Authority.Arbiter = &coorddv1.ArbiterHealth{
+				Store: "DynamoDB table coordd in eu-central-1", Errors: 17, Error: "dial tcp: i/o timeout",
+			}
 		})},
 		{name: "fallback-grace", code: cli.ExitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			fallback(c)
@@ -96,15 +131,27 @@ func TestStatusOutput(t *testing.T) {
 			fallback(c)
 			c.Serving, c.State = false, "importing leases"
 			c.Leader, c.LeaderAddress = "n3", "10.1.0.1:7420"
-			c.Authority.Mode, c.Authority.Epoch, c.Authority.GraceDone, c.Authority.Owner, c.Authority.OwnerTerm = "importing", 9, true, "n3", 5
+			c.Authority.Mode, c.Authority.Epoch, c.Authority.GraceDone, c.Authority.Owner, c.Authority.OwnerTerm = "importing",
+				9, true, "n3", 5
 		})},
 		{name: "arbiter-not-read", code: cli.ExitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false, "looking for the cluster", nil
-			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Errors: 2, Error: "no such host"}}
+			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false,
+				"looking for the cluster", nil
+			c.Authority = &coorddv1.Authority{
+				Arbiter: &coorddv1.ArbiterHealth{
+					Store: "DynamoDB table coordd in eu-central-1", Errors: 2, Error: "no such host",
+				},
+			}
 		})},
 		{name: "arbiter-foreign", code: cli.ExitUnavailable, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
-			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false, "looking for the cluster", nil
-			c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100, Error: "the arbiter's root register does not belong to this cluster"}}
+			c.Cluster, c.Leader, c.LeaderAddress, c.Serving, c.State, c.Members = "", "", "", false,
+				"looking for the cluster", nil
+			c.Authority = &coorddv1.Authority{
+				Arbiter: &coorddv1.ArbiterHealth{
+					Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100,
+					Error: "the arbiter's root register does not belong to this cluster",
+				},
+			}
 		})},
 	} {
 		view := statusView{cluster: c.resp.Cluster, verdict: health.Assess(c.resp.Cluster), verbose: true}
@@ -120,12 +167,15 @@ func TestStatusOutput(t *testing.T) {
 // Without --verbose the text has no protocol state. The JSON is a StatusResponse.
 func TestDefaultStatusOutput(t *testing.T) {
 	c := arbiterStatus(nil).Cluster
-	silent := &coorddv1.Verdict{Health: health.Unavailable, Problems: []*coorddv1.Problem{{Cause: "no member responded", NextStep: "check"}}}
+	silent := &coorddv1.Verdict{
+		Health: health.Unavailable, Problems: []*coorddv1.Problem{{Cause: "no member responded", NextStep: "check"}},
+	}
 	for name, view := range map[string]statusView{
 		"default":   {cluster: c, verdict: health.Assess(c), jobs: "2, none overdue or failing"},
 		"no-member": {verdict: silent},
 	} {
-		compare(t, filepath.Join("testdata", "status", name), 0, func(w io.Writer, out cli.Output) error { return out.Print(w, view) })
+		compare(t, filepath.Join("testdata", "status", name), 0,
+			func(w io.Writer, out cli.Output) error { return out.Print(w, view) })
 	}
 }
 
@@ -141,10 +191,13 @@ func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusRespons
 		},
 		Authority: &coorddv1.Authority{
 			Mode: "raft", Epoch: 7, RaftEpoch: 7, Group: "101112131415161718191a1b1c1d1e1f", Owner: "n2", OwnerTerm: 3,
-			Sequence: 4321, TakeoverCandidates: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000, MaxClockDrift: 0.01,
+			Sequence: 4321, TakeoverCandidates: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000,
+			MaxClockDrift:     0.01,
 			WindowRemainingMs: 7200, WindowSource: "arbiter",
-			Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100},
-			Shards:  &coorddv1.Shards{Count: 256, Bytes: 65536, Fullest: 17, FullestBytes: 12345},
+			Arbiter: &coorddv1.ArbiterHealth{
+				Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100,
+			},
+			Shards: &coorddv1.Shards{Count: 256, Bytes: 65536, Fullest: 17, FullestBytes: 12345},
 			History: []*coorddv1.AuthorityChange{
 				{Epoch: 7, Mode: "raft", Node: "n1", Reason: "imported", AtUnixMs: 1767225600000},
 			},
@@ -154,7 +207,9 @@ func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusRespons
 		change(c)
 	}
 	if h := c.GetAuthority().GetArbiter(); h != nil && h.Stores == nil { // as a node lists its only store
-		h.Stores = []*coorddv1.ArbiterHealth{{Store: h.Store, Provider: "aws", Reachable: h.Reachable, RoundTripUs: h.RoundTripUs}}
+		h.Stores = []*coorddv1.ArbiterHealth{
+			{Store: h.Store, Provider: "aws", Reachable: h.Reachable, RoundTripUs: h.RoundTripUs},
+		}
 	}
 	return &coorddv1.StatusResponse{Cluster: c}
 }
@@ -166,12 +221,15 @@ func fallback(c *coorddv1.ClusterStatus) {
 	c.Members[1].Leader, c.Members[1].Reachable = false, false
 	c.Epoch, a.Epoch, a.Mode, a.Owner, a.OwnerTerm = 8, 8, "fallback", "n1", 0
 	a.WindowSource, a.WindowRemainingMs = "", 0
-	a.History = append(a.History, &coorddv1.AuthorityChange{Epoch: 8, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225611234})
+	a.History = append(a.History,
+		&coorddv1.AuthorityChange{Epoch: 8, Mode: "fallback", Node: "n1", Reason: "takeover", AtUnixMs: 1767225611234})
 }
 
 func TestHistoryOutput(t *testing.T) {
 	unread := arbiterStatus(func(c *coorddv1.ClusterStatus) {
-		c.Authority = &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd", Error: "no such host"}}
+		c.Authority = &coorddv1.Authority{
+			Arbiter: &coorddv1.ArbiterHealth{Store: "DynamoDB table coordd", Error: "no such host"},
+		}
 	})
 	without := arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Authority = nil })
 	for _, c := range []struct {

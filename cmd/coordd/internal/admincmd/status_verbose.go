@@ -45,7 +45,9 @@ func authorityFields(c *coorddv1.ClusterStatus) []string {
 	case mode == authority.Fallback && !a.GraceDone:
 		grace = health.DescribeGrace(a.GraceRemainingMs)
 	case mode == authority.Raft && a.WindowRemainingMs > 0:
-		source := map[string]string{"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates"}
+		source := map[string]string{
+			"arbiter": "renewed by the arbiter", "unanimity": "promised by all takeover candidates",
+		}
 		window = fmt.Sprintf("open for %v, %s", cli.Milliseconds(a.WindowRemainingMs), source[a.WindowSource])
 	case mode == authority.Raft && c.Leader == c.Node:
 		window = "closed"

@@ -19,30 +19,46 @@ func TestVerdict(t *testing.T) {
 	}{
 		{"no arbiter", func(c *status) { c.Authority = nil }, health.Healthy, "", ""},
 		{"permanent non-voter", func(c *status) { c.Members[0].Voter = false }, health.Healthy, "", ""},
-		{"new member", func(c *status) { c.Members[0].CatchingUp = true }, health.Degraded, "n1 to catch up", "do not restart"},
 		{
-			"lost before a rebootstrap", func(c *status) { c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true} },
+			"new member", func(c *status) {
+				c.Members[0].CatchingUp = true
+			}, health.Degraded, "n1 to catch up", "do not restart",
+		},
+		{
+			"lost before a rebootstrap", func(c *status) {
+				c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true}
+			},
 			health.Degraded, "cannot reach n1", "coordd remove",
 		},
 		{
 			"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },
 			health.Degraded, "network partition", "repair the network",
 		},
-		{"back after a rebootstrap", func(c *status) { c.Members[0].Excluded = true }, health.Degraded, "n1 to join", "log"},
+		{
+			"back after a rebootstrap", func(c *status) {
+				c.Members[0].Excluded = true
+			}, health.Degraded, "n1 to join", "log",
+		},
 		{
 			"follower without the arbiter", func(c *status) { c.Members[0].NoArbiter = true },
 			health.Degraded, "n1 cannot use the arbiter", "arbiter check",
 		},
 		{
-			"duplicate comes first", func(c *status) { c.Members[0].Reachable, c.Members[1].Duplicates = false, []string{"a:1", "b:1"} },
+			"duplicate comes first", func(c *status) {
+				c.Members[0].Reachable, c.Members[1].Duplicates = false, []string{"a:1", "b:1"}
+			},
 			health.Degraded, "runs as n2, at a:1 and b:1", "stop the extra process",
 		},
 		{
-			"bad root with an open window", func(c *status) { c.Authority.Arbiter.Error, c.Authority.Arbiter.NextStep = "it is gone", "restore it" },
+			"bad root with an open window", func(c *status) {
+				c.Authority.Arbiter.Error, c.Authority.Arbiter.NextStep = "it is gone", "restore it"
+			},
 			health.Degraded, "it is gone", "restore it",
 		},
 		{
-			"restarted delegate", func(c *status) { c.Domains = []*coorddv1.Domain{{Name: "@jobs", Delegate: "n1", Blocked: true}} },
+			"restarted delegate", func(c *status) {
+				c.Domains = []*coorddv1.Domain{{Name: "@jobs", Delegate: "n1", Blocked: true}}
+			},
 			health.Degraded, "no delegate serves @jobs", "lease get @jobs",
 		},
 		{"before a takeover", leaderless, health.Unavailable, "1 of 2 voters", "wait for an election or a takeover"},
@@ -54,7 +70,11 @@ func TestVerdict(t *testing.T) {
 			"no quorum and no arbiter", func(c *status) { leaderless(c); c.Authority.Arbiter.Reachable = false },
 			health.Unavailable, "cannot use the arbiter", "coordd arbiter check",
 		},
-		{"hung leader", func(c *status) { c.Serving, c.Node = false, "n1" }, health.Unavailable, "does not respond", "check that member"},
+		{
+			"hung leader", func(c *status) {
+				c.Serving, c.Node = false, "n1"
+			}, health.Unavailable, "does not respond", "check that member",
+		},
 		{"fallback without the arbiter", func(c *status) {
 			fallback(c)
 			c.Authority.GraceDone, c.RenewError = true, "cannot reach the arbiter"
@@ -62,7 +82,8 @@ func TestVerdict(t *testing.T) {
 	} {
 		got := health.Assess(arbiterStatus(c.change).Cluster)
 		first := append(got.Problems, &coorddv1.Problem{})[0]
-		if got.Health != c.health || !strings.Contains(first.Cause, c.cause) || !strings.Contains(first.NextStep, c.next) {
+		if got.Health != c.health || !strings.Contains(first.Cause, c.cause) ||
+			!strings.Contains(first.NextStep, c.next) {
 			t.Errorf("%s: got %+v, want %s with %q and %q", c.name, got, c.health, c.cause, c.next)
 		}
 	}
@@ -77,8 +98,12 @@ func TestNextStepsInFallbackMode(t *testing.T) {
 	} {
 		v := &coorddv1.ClusterStatus{
 			Serving: true, Node: "n1",
-			Members:   []*coorddv1.Member{{Name: "n1", Reachable: true}, {Name: "n2", Reachable: true}, {Name: "n3"}, {Name: "n4"}},
-			Authority: &coorddv1.Authority{Mode: "fallback", GraceDone: true, Arbiter: &coorddv1.ArbiterHealth{Reachable: true}},
+			Members: []*coorddv1.Member{
+				{Name: "n1", Reachable: true}, {Name: "n2", Reachable: true}, {Name: "n3"}, {Name: "n4"},
+			},
+			Authority: &coorddv1.Authority{
+				Mode: "fallback", GraceDone: true, Arbiter: &coorddv1.ArbiterHealth{Reachable: true},
+			},
 		}
 		change(v)
 		got := health.Assess(v).Problems

@@ -54,11 +54,15 @@ func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
 	addrs, network := f.addrs, transport.TCP()
 	var tls *transport.TLS
 	if f.dataDir != "" || f.socket != "" {
-		addrs, network = Addresses{"coordd"}, unixSocket(cmp.Or(f.socket, filepath.Join(f.dataDir, node.AdminSocketName)))
+		addrs, network = Addresses{"coordd"},
+			unixSocket(cmp.Or(f.socket, filepath.Join(f.dataDir, node.AdminSocketName)))
 	} else if tls, err = f.tls.Load(); err != nil {
 		return nil, err
 	} else if tls == nil || len(addrs) == 0 {
-		return nil, Usagef("--data-dir (or %s) is required: for a local member, pass it or --admin-socket; for a remote one, pass --addr and an admin's TLS credentials", EnvName("data-dir"))
+		return nil, Usagef(
+			"--data-dir (or %s) is required: for a local member, pass it or --admin-socket; "+
+				"for a remote one, pass --addr and an admin's TLS credentials", EnvName("data-dir"),
+		)
 	}
 	if f.OneMember && len(addrs) > 1 {
 		return nil, Usagef("this command acts on one member: pass only its address as --addr")
@@ -93,8 +97,10 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
-			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying", leases.ErrUnknownOutcome, f.Timeout))
-		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late || tries < len(conns)):
+			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying",
+				leases.ErrUnknownOutcome, f.Timeout))
+		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) ||
+			errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late || tries < len(conns)):
 			if !Sleep(ctx, pause) {
 				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(f.Timeout, "--timeout")))
 			}
@@ -110,7 +116,8 @@ func firstReady(ctx context.Context, conns []*grpc.ClientConn) *grpc.ClientConn 
 		limited, cancel := context.WithTimeout(ctx, time.Second)
 		conn.Connect()
 		state := conn.GetState()
-		for (state == connectivity.Idle || state == connectivity.Connecting) && conn.WaitForStateChange(limited, state) {
+		for (state == connectivity.Idle || state == connectivity.Connecting) &&
+			conn.WaitForStateChange(limited, state) {
 			state = conn.GetState()
 		}
 		cancel()

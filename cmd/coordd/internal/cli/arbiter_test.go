@@ -41,8 +41,10 @@ func TestArbiterURLsComeFromFlagsOrTheEnvironment(t *testing.T) {
 }
 
 func TestEachKindOfStoreHasAName(t *testing.T) {
-	got, _ := listStores(t, "--arbiter", "azblob://acme/coordd?site=azure&key_file=/k", "--arbiter", "postgresql://u@DB.example.com/d?table=s.t")
-	if want := "Azure Blob container coordd in acme [azure]\nPostgreSQL table s.t in d at db.example.com:5432 []\n"; got != want {
+	got, _ := listStores(t, "--arbiter", "azblob://acme/coordd?site=azure&key_file=/k", "--arbiter",
+		"postgresql://u@DB.example.com/d?table=s.t")
+	if want := "Azure Blob container coordd in acme [azure]\n" +
+		"PostgreSQL table s.t in d at db.example.com:5432 []\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
@@ -62,14 +64,17 @@ func TestBadArbiterURLsAreRejectedWithoutTheirSecrets(t *testing.T) {
 		"--arbiter postgres://u@[::1]:5432":                                                    "a database are required",
 		"--arbiter postgres://u@h/db?table=a%3Bb":                                              "invalid table",
 		"--arbiter s3://hunter2":                                                               "want dynamodb://TABLE",
-		"--arbiter " + a + "&secret=hunter2":                                                   `unknown parameter "secret"`,
-		"--arbiter " + a + "&region=s":                                                         "region is repeated",
-		"--arbiter dynamodb://a/b?region=r":                                                    "want dynamodb://TABLE",
-		"--arbiter " + a + " --arbiter " + a + "&site=x":                                       "lists DynamoDB table a in r twice",
-		"--arbiter dynamodb --arbiter " + a:                                                    "cannot be combined",
-		"--arbiter " + a + " --arbiter dynamodb":                                               "cannot be combined",
-		"--table t --arbiter " + a:                                                             "--table cannot be combined",
-		strings.Repeat("--arbiter "+a+" ", 5):                                                  "has 5 URLs",
+		"--arbiter " + a +
+			"&secret=hunter2": `unknown parameter "secret"`,
+		"--arbiter " + a + "&region=s":      "region is repeated",
+		"--arbiter dynamodb://a/b?region=r": "want dynamodb://TABLE",
+		"--arbiter " + a + " --arbiter " + a +
+			"&site=x": "lists DynamoDB table a in r twice",
+		"--arbiter dynamodb --arbiter " + a:      "cannot be combined",
+		"--arbiter " + a + " --arbiter dynamodb": "cannot be combined",
+		"--table t --arbiter " +
+			a: "--table cannot be combined",
+		strings.Repeat("--arbiter "+a+" ", 5): "has 5 URLs",
 	} {
 		got, code := listStores(t, strings.Fields(line)...)
 		if code != ExitUsage || !strings.Contains(got, want) || strings.Contains(got, "hunter2") {

@@ -92,13 +92,17 @@ func openURL(ctx context.Context, raw string, timeout time.Duration, log *slog.L
 
 // parseStoreURL checks what the URLs of all stores have in common.
 func parseStoreURL(raw string) (*url.URL, url.Values, error) {
-	errSecret := errors.New("it has a password or signature; pass secrets in a file or the environment (see coordd arbiter --help)")
+	errSecret := errors.New(
+		"it has a password or signature; pass secrets in a file or the environment (see coordd arbiter --help)",
+	)
 	if urlSecret.MatchString(raw) {
 		return nil, nil, errSecret
 	}
 	u, err := url.Parse(strings.Replace(raw, "postgresql://", "postgres://", 1))
 	if err != nil || storeParameters[u.Scheme] == nil || u.Host == "" || u.Fragment != "" {
-		return nil, nil, errors.New("want dynamodb://TABLE, azblob://ACCOUNT/CONTAINER or postgres://USER@HOST/DATABASE")
+		return nil, nil, errors.New(
+			"want dynamodb://TABLE, azblob://ACCOUNT/CONTAINER or postgres://USER@HOST/DATABASE",
+		)
 	}
 	q, err := url.ParseQuery(u.RawQuery)
 	if err != nil {

@@ -36,7 +36,9 @@ func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 // Env returns the variables that make a child process connect in the same way, from any directory.
 func (c *ClientFlags) Env() []string {
 	env := []string{EnvName("addr") + "=" + c.Addrs.String()}
-	for flag, file := range map[string]string{"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token} {
+	for flag, file := range map[string]string{
+		"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token,
+	} {
 		if abs, err := filepath.Abs(file); err == nil && file != "" {
 			env = append(env, EnvName(flag)+"="+abs)
 		} else if os.Getenv(EnvName(flag)) != "" { // overridden
@@ -74,7 +76,9 @@ func (c *ClientFlags) WithClient(ctx context.Context, fn func(context.Context, *
 
 // Status polls the cluster status until done accepts it. After --timeout it returns the last
 // response, or an error if there was none.
-func (c *ClientFlags) Status(ctx context.Context, done func(*coorddv1.StatusResponse) bool) (*coorddv1.StatusResponse, error) {
+func (c *ClientFlags) Status(
+	ctx context.Context, done func(*coorddv1.StatusResponse) bool,
+) (*coorddv1.StatusResponse, error) {
 	var last *coorddv1.StatusResponse
 	err := c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
 		resp, err := conn.Status(ctx, "")
@@ -104,14 +108,19 @@ func (c *ClientFlags) Call(ctx context.Context, call func(context.Context, *tran
 
 // CallInSession connects to the cluster and retries call in the given session until --timeout.
 // The call must concern only the named lease.
-func (c *ClientFlags) CallInSession(ctx context.Context, session leases.ID, name string, call func(context.Context, leases.Session) error) error {
+func (c *ClientFlags) CallInSession(
+	ctx context.Context, session leases.ID, name string, call func(context.Context, leases.Session) error,
+) error {
 	return c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
 		return inSession(ctx, conn, session, name, call)
 	})
 }
 
 // inSession makes one call on a new stream to the node that serves name. Leases outlive the stream.
-func inSession(ctx context.Context, b leases.Backend, session leases.ID, name string, call func(context.Context, leases.Session) error) error {
+func inSession(
+	ctx context.Context, b leases.Backend, session leases.ID, name string,
+	call func(context.Context, leases.Session) error,
+) error {
 	s, err := b.Open(ctx, session, leases.DomainOf(name), func(leases.Event) {})
 	if err != nil {
 		return err

@@ -54,7 +54,8 @@ func Setup(root *cobra.Command) *cobra.Command {
 	root.SetFlagErrorFunc(FlagError)
 	root.SetUsageFunc(writeUsage)
 	root.SetHelpCommand(newHelp(root))
-	Group(root, &cobra.Command{Use: "exit-codes", Long: exitCodesHelp}, &cobra.Command{Use: "environment", Long: environmentHelp})
+	Group(root, &cobra.Command{Use: "exit-codes", Long: exitCodesHelp},
+		&cobra.Command{Use: "environment", Long: environmentHelp})
 	for _, cmd := range Subcommands(root) {
 		cmd.Flags().SortFlags = false
 		bindEnv(cmd.Flags())
@@ -115,7 +116,8 @@ func withUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
 // FlagError rewrites a flag parsing error for users, and suggests similar flags.
 func FlagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
-		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(), ExpectedValue(invalid.GetFlag(), invalid.Unwrap()))
+		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(),
+			ExpectedValue(invalid.GetFlag(), invalid.Unwrap()))
 	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok || unknown.GetSpecifiedShortnames() != "" {

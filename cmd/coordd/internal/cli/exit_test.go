@@ -53,8 +53,14 @@ func TestErrorsEndWithTheNextStep(t *testing.T) {
 		{errors.New("disk full"), "disk full"},
 		{leases.ErrHeld, leases.ErrHeld.Error() + "; retry later or increase --wait"},
 		{late(leases.ErrNoQuorum), "no quorum, gave up after 1s (--timeout); see coordd status for the cause"},
-		{late(errs.Errorf(leases.ErrUnavailable, "n1 is down; start it")), "n1 is down, gave up after 1s (--timeout); start it"},
-		{late(&leases.UnavailableError{Reason: "n1 hangs"}), "n1 hangs, gave up after 1s (--timeout); check the nodes with coordd status"},
+		{
+			late(errs.Errorf(leases.ErrUnavailable, "n1 is down; start it")),
+			"n1 is down, gave up after 1s (--timeout); start it",
+		},
+		{
+			late(&leases.UnavailableError{Reason: "n1 hangs"}),
+			"n1 hangs, gave up after 1s (--timeout); check the nodes with coordd status",
+		},
 	} {
 		if got := explain(c.err); got != c.want {
 			t.Errorf("got %q, want %q", got, c.want)

@@ -67,7 +67,8 @@ func ApplyEnv(fs *pflag.FlagSet) error {
 			return
 		}
 		if err := f.Value.Set(value); err != nil {
-			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s", env[0], value, ExpectedValue(f, err)))
+			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s",
+				env[0], value, ExpectedValue(f, err)))
 			return
 		}
 		f.Changed = true

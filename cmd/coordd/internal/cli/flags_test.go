@@ -20,9 +20,18 @@ func TestFlagsOverrideEnvironment(t *testing.T) {
 		{name: "default", want: time.Second},
 		{name: "environment", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"}, want: 3 * time.Second},
 		{name: "empty is not set", env: map[string]string{"COORDD_ELECTION_TIMEOUT": ""}, want: time.Second},
-		{name: "flag overrides variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
-		{name: "flag overrides invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "x"}, args: []string{"--election-timeout", "2s"}, want: 2 * time.Second},
-		{name: "invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "soon"}, err: `COORDD_ELECTION_TIMEOUT="soon"`},
+		{
+			name: "flag overrides variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "3s"},
+			args: []string{"--election-timeout", "2s"}, want: 2 * time.Second,
+		},
+		{
+			name: "flag overrides invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "x"},
+			args: []string{"--election-timeout", "2s"}, want: 2 * time.Second,
+		},
+		{
+			name: "invalid variable", env: map[string]string{"COORDD_ELECTION_TIMEOUT": "soon"},
+			err: `COORDD_ELECTION_TIMEOUT="soon"`,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for k, v := range c.env {

@@ -63,7 +63,8 @@ func writeUsage(cmd *cobra.Command) error {
 			}
 		}
 	}
-	fmt.Fprintf(w, "\nMore help: %s COMMAND --help, coordd help exit-codes, coordd help environment\n", cmd.CommandPath())
+	fmt.Fprintf(w, "\nMore help: %s COMMAND --help, coordd help exit-codes, coordd help environment\n",
+		cmd.CommandPath())
 	return nil
 }
 

@@ -31,7 +31,9 @@ func WithFlagTimeout(ctx context.Context, after time.Duration, flag string) (con
 }
 
 // WithFlagDeadline is like WithFlagTimeout for a limit that began earlier and lasts until end.
-func WithFlagDeadline(ctx context.Context, end time.Time, after time.Duration, flag string) (context.Context, context.CancelFunc) {
+func WithFlagDeadline(
+	ctx context.Context, end time.Time, after time.Duration, flag string,
+) (context.Context, context.CancelFunc) {
 	return context.WithDeadlineCause(ctx, end, timeoutError(after, flag))
 }
 

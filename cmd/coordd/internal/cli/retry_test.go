@@ -37,7 +37,8 @@ func TestRetryReportsCauseAndTimeout(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			err := Retry(t.Context(), timeout, "--timeout", c.call)
-			if want := c.wantText + ": gave up after 400ms (--timeout)"; err.Error() != want || ExitCode(err) != ExitUnavailable {
+			if want := c.wantText + ": gave up after 400ms (--timeout)"; err.Error() != want ||
+				ExitCode(err) != ExitUnavailable {
 				t.Errorf("got %q with code %d, want %q with %d", err, ExitCode(err), want, ExitUnavailable)
 			}
 		})

@@ -41,7 +41,8 @@ func (r *runner) newClient(name string) (*drillClient, error) {
 	machine := faulty.NewClock(r.clock)
 	c := &drillClient{
 		runner: r, name: name, clock: machine, conn: conn,
-		client: client.New(r.history.Backend(name, conn), client.WithClock(machine), client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
+		client: client.New(r.history.Backend(name, conn), client.WithClock(machine),
+			client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
 	}
 	r.clients, r.clientNames = append(r.clients, c), append(r.clientNames, name)
 	return c, nil
@@ -78,7 +79,9 @@ func (c *drillClient) hold(l *client.Lease, err error) (*hold, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := c.runner.history.BeginHold(c.name, l.Name(), l.Token(), func() clock.Instant { return c.clock.ToReal(l.Deadline()) })
+	b := c.runner.history.BeginHold(c.name, l.Name(), l.Token(), func() clock.Instant {
+		return c.clock.ToReal(l.Deadline())
+	})
 	context.AfterFunc(l.Context(), b.End)
 	h := &hold{Lease: l, owner: c, record: b}
 	c.mu.Lock()

@@ -71,7 +71,8 @@ func (r *runner) connect(ctx context.Context) error {
 	for _, m := range c.GetMembers() {
 		addrs[m.GetName()] = m.GetAddress()
 		if !m.GetVoter() {
-			return errs.Errorf(leases.ErrUnavailable, "%s is not a voter (%s); wait until all members are voters", m.GetName(), m.GetNote())
+			return errs.Errorf(leases.ErrUnavailable, "%s is not a voter (%s); wait until all members are voters",
+				m.GetName(), m.GetNote())
 		}
 	}
 	if len(addrs) < 3 {
@@ -82,7 +83,8 @@ func (r *runner) connect(ctx context.Context) error {
 		return err
 	}
 	a := c.GetAuthority()
-	r.times = newTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap, millis(a.GetTtlCeilingMs()))
+	r.times = newTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap,
+		millis(a.GetTtlCeilingMs()))
 	r.times.unevenSites = 2*max(len(r.namesAt(r.sites[0])), len(r.namesAt(r.sites[1]))) > len(r.members)
 	r.env.canLoseSite = len(r.losableSites()) > 0
 	return nil
@@ -103,7 +105,9 @@ func clusterStatus(ctx context.Context, cluster *Staging) (*coorddv1.ClusterStat
 }
 
 // addMembers connects to each member, in site order. It returns their longest rebootstrap delay.
-func (r *runner) addMembers(ctx context.Context, members []*coorddv1.Member, addrs map[string]string) (rebootstrap time.Duration, err error) {
+func (r *runner) addMembers(
+	ctx context.Context, members []*coorddv1.Member, addrs map[string]string,
+) (rebootstrap time.Duration, err error) {
 	slices.SortFunc(members, func(a, b *coorddv1.Member) int {
 		return cmp.Or(strings.Compare(a.GetSite(), b.GetSite()), strings.Compare(a.GetName(), b.GetName()))
 	})
@@ -129,7 +133,9 @@ func (r *runner) addMembers(ctx context.Context, members []*coorddv1.Member, add
 // into sites A and B.
 func assignSites(members []*member) (sites [2]string) {
 	sites = [2]string{members[0].site, members[len(members)-1].site}
-	two := !slices.ContainsFunc(members, func(m *member) bool { return m.site == "" || m.site != sites[0] && m.site != sites[1] })
+	two := !slices.ContainsFunc(members, func(m *member) bool {
+		return m.site == "" || m.site != sites[0] && m.site != sites[1]
+	})
 	if two && sites[0] != sites[1] {
 		return sites
 	}

@@ -31,13 +31,15 @@ func TestMembersAreSplitIntoTwoSites(t *testing.T) {
 	} {
 		s := staging(tt.members...)
 		if got := strings.Join(s.losableSites(), " "); s.sites != tt.sites || got != tt.losableSites {
-			t.Errorf("%q: got sites %q, of which %q can be lost, want %q and %q", tt.members, s.sites, got, tt.sites, tt.losableSites)
+			t.Errorf("%q: got sites %q, of which %q can be lost, want %q and %q", tt.members, s.sites, got, tt.sites,
+				tt.losableSites)
 		}
 	}
 }
 
 func TestUnsupportedDrillsAreSkipped(t *testing.T) {
-	const localOnly = "clock-drift delegate-killed delegate-paused delegate-partitioned delegate-restarted delegate-takeover"
+	const localOnly = "clock-drift delegate-killed delegate-paused delegate-partitioned delegate-restarted " +
+		"delegate-takeover"
 	for _, tt := range []struct {
 		env  Environment
 		skip string

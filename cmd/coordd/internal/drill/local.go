@@ -55,7 +55,8 @@ func (r *runner) localMembers() (all []*member) {
 
 func (r *runner) bootstrap(ctx context.Context, replicated bool) (err error) {
 	if replicated {
-		r.events.record(NoteEvent, "creating 3 in-memory stores, at sites %s, %s and %s", localSites[0], localSites[1], storeSite)
+		r.events.record(NoteEvent, "creating 3 in-memory stores, at sites %s, %s and %s",
+			localSites[0], localSites[1], storeSite)
 		r.stores, err = subject.NewStores(ctx, localSites[0], localSites[1], storeSite)
 	} else {
 		err = r.pingArbiter(ctx)
@@ -64,7 +65,8 @@ func (r *runner) bootstrap(ctx context.Context, replicated bool) (err error) {
 		return err
 	}
 	r.members = r.localMembers()
-	r.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s", nodeCount, localSites[0], localSites[1])
+	r.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s",
+		nodeCount, localSites[0], localSites[1])
 	for _, m := range r.members {
 		if err := m.start(ctx); err != nil {
 			return err

@@ -67,7 +67,8 @@ func (r *runner) timeline(h history.History, writes []write, faults []fault, gra
 	}
 	for _, g := range gaps(grants, r.startedAt, r.endedAt) {
 		if g.length() >= minReportedGap {
-			t.Gaps = append(t.Gaps, r.span(g.from, g.to, SpanGap, fmt.Sprintf("no new grants for %.1fs", g.length().Seconds())))
+			t.Gaps = append(t.Gaps,
+				r.span(g.from, g.to, SpanGap, fmt.Sprintf("no new grants for %.1fs", g.length().Seconds())))
 		}
 	}
 	return t
@@ -100,7 +101,8 @@ func (r *runner) holders(h history.History, writes []write) (lanes []Lane) {
 		l := Lane{Name: name}
 		for _, b := range h.Holds {
 			if b.Client == name && b.From.Before(r.endedAt) {
-				l.Spans = append(l.Spans, r.span(b.From, b.Until, SpanHeld, fmt.Sprintf("%s, token %v", b.Name, b.Token)))
+				l.Spans = append(l.Spans,
+					r.span(b.From, b.Until, SpanHeld, fmt.Sprintf("%s, token %v", b.Name, b.Token)))
 			}
 		}
 		for _, w := range writes {

@@ -91,7 +91,9 @@ func (n *remoteNode) describe(ctx context.Context) (*drillv1.DescribeResponse, e
 	defer cancel()
 	d, err := n.drills.Describe(ctx, &drillv1.DescribeRequest{})
 	if err == nil && d.GetNode() != n.name {
-		err = &leases.InvalidError{Field: "node", Value: d.GetNode(), Want: n.name + ", the member registered at this address"}
+		err = &leases.InvalidError{
+			Field: "node", Value: d.GetNode(), Want: n.name + ", the member registered at this address",
+		}
 	}
 	return d, n.wrapErr(err)
 }
@@ -110,7 +112,9 @@ func (n *remoteNode) status(ctx context.Context) (node.Status, bool) {
 }
 
 func (n *remoteNode) inject(ctx context.Context, f faults) error {
-	req := &drillv1.InjectRequest{Isolate: f.isolated, Arbiter: drillv1.ArbiterFault(f.arbiter), DurationMs: uint32(faultTTL.Milliseconds())}
+	req := &drillv1.InjectRequest{
+		Isolate: f.isolated, Arbiter: drillv1.ArbiterFault(f.arbiter), DurationMs: uint32(faultTTL.Milliseconds()),
+	}
 	for _, name := range f.cut {
 		req.Cut = append(req.Cut, n.addrs[name])
 	}
@@ -154,7 +158,9 @@ func (n *remoteNode) start(ctx context.Context) error {
 
 func (n *remoteNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	r, err := n.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
-	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond}, n.wrapErr(err)
+	return node.AuthorityChange{
+		Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond,
+	}, n.wrapErr(err)
 }
 
 func (n *remoteNode) close() {
@@ -165,7 +171,9 @@ func (n *remoteNode) close() {
 
 // fromStatus converts the status fields that a drill uses.
 func fromStatus(c *coorddv1.ClusterStatus) node.Status {
-	s := node.Status{Node: c.GetNode(), State: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm()}
+	s := node.Status{
+		Node: c.GetNode(), State: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm(),
+	}
 	for _, m := range c.GetMembers() {
 		s.Members = append(s.Members, node.Member{Name: m.GetName(), Voter: m.GetVoter(), Reachable: m.GetReachable()})
 	}

@@ -41,7 +41,8 @@ func checkPhases(t *testing.T, r Result) {
 	}
 	killed := r.Phases[1]
 	if killed.WithoutGrantsMS < 100 || killed.Limit == nil || r.WithoutGrantsMS < killed.WithoutGrantsMS {
-		t.Errorf("got %+v and a longest gap of %d ms, want a gap in grants during the election", killed, r.WithoutGrantsMS)
+		t.Errorf("got %+v and a longest gap of %d ms, want a gap in grants during the election",
+			killed, r.WithoutGrantsMS)
 	}
 	for i, p := range r.Phases {
 		if p.ToMS < p.FromMS || i > 0 && p.FromMS != r.Phases[i-1].ToMS {

@@ -149,9 +149,12 @@ func describeRoot(root node.AuthorityStatus) (SpanKind, string) {
 	case root.Mode == node.ModeRaft:
 		return SpanRaft, fmt.Sprintf("Raft mode, epoch %d: the leader grants leases", root.Epoch)
 	case root.Mode == node.ModeImporting:
-		return SpanImporting, fmt.Sprintf("importing, epoch %d: %s imports the leases from the arbiter", root.Epoch, root.Owner)
+		return SpanImporting, fmt.Sprintf("importing, epoch %d: %s imports the leases from the arbiter",
+			root.Epoch, root.Owner)
 	case !root.GraceDone:
-		return SpanGrace, fmt.Sprintf("fallback mode, epoch %d, started by %s: grace period, renewals and reclaims only", root.Epoch, root.Owner)
+		return SpanGrace, fmt.Sprintf(
+			"fallback mode, epoch %d, started by %s: grace period, renewals and reclaims only", root.Epoch, root.Owner,
+		)
 	default:
 		return SpanFallback, fmt.Sprintf("fallback mode, epoch %d: nodes grant leases through the arbiter", root.Epoch)
 	}

@@ -14,7 +14,9 @@ func sampleAt(name string, at float64, mode node.Mode, epoch uint32, window time
 	t := seconds(at, at+0.1)
 	return newSample(name, t[0], t[1], node.Status{
 		Node: name, Serving: serving, Term: 3, Leader: "n1",
-		Authority: &node.AuthorityStatus{Mode: mode, Epoch: epoch, GraceDone: true, Sequence: uint64(epoch), WindowRemaining: window},
+		Authority: &node.AuthorityStatus{
+			Mode: mode, Epoch: epoch, GraceDone: true, Sequence: uint64(epoch), WindowRemaining: window,
+		},
 	})
 }
 
@@ -61,11 +63,15 @@ func TestAuthorityCheckDetectsOverlap(t *testing.T) {
 
 func TestViewUsesNewestRoot(t *testing.T) {
 	down := sample{node: "n4"}
-	fallback := view{sampleAt("n1", 1, node.ModeRaft, 1, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down}
+	fallback := view{
+		sampleAt("n1", 1, node.ModeRaft, 1, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down,
+	}
 	if !fallback.grantsIn(node.ModeFallback) || fallback.grantsIn(node.ModeRaft) || fallback.newest().Epoch != 2 {
 		t.Errorf("got %v, want the newest root register's mode", fallback)
 	}
-	raft := view{sampleAt("n1", 1, node.ModeRaft, 3, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down}
+	raft := view{
+		sampleAt("n1", 1, node.ModeRaft, 3, time.Second, true), sampleAt("n2", 1, node.ModeFallback, 2, 0, true), down,
+	}
 	if !raft.grantsIn(node.ModeRaft) || raft.leader() != "n1" || raft.healthy() {
 		t.Errorf("got %v, want leader n1 and an unhealthy cluster", raft)
 	}

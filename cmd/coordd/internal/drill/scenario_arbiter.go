@@ -9,7 +9,8 @@ var arbiterMajority = scenario{
 	Scenario: Scenario{
 		Name:        "partition-arbiter-majority",
 		Description: "The leader and half of the workers are cut off from the other nodes and the arbiter.",
-		Expected:    "The other nodes elect a new leader. The old leader's authority expires, and its workers stop at their lease deadlines.",
+		Expected: "The other nodes elect a new leader. " +
+			"The old leader's authority expires, and its workers stop at their lease deadlines.",
 	},
 	limit: timings.leaderChange,
 	run: func(s *script) {
@@ -31,9 +32,11 @@ var arbiterMajority = scenario{
 
 var arbiterMinority = scenario{
 	Scenario: Scenario{
-		Name:        "partition-arbiter-minority",
-		Description: "One follower and half of the workers are cut off from the other nodes. Only that follower reaches the arbiter.",
-		Expected:    "The leader cannot renew its authority lease. The follower takes over and grants leases in fallback mode.",
+		Name: "partition-arbiter-minority",
+		Description: "One follower and half of the workers are cut off from the other nodes. " +
+			"Only that follower reaches the arbiter.",
+		Expected: "The leader cannot renew its authority lease. " +
+			"The follower takes over and grants leases in fallback mode.",
 	},
 	limit: timings.takeover,
 	run: func(s *script) {
@@ -57,8 +60,9 @@ var arbiterNeither = scenario{
 	Scenario: Scenario{
 		Name:        "partition-arbiter-neither",
 		Description: "The two sites are cut off from each other, and neither reaches the arbiter.",
-		Expected:    "Grants and renewals stop, and holders stop at their lease deadlines. After the partition heals, Raft resumes or a node takes over.",
-		Limit:       " after the partition heals",
+		Expected: "Grants and renewals stop, and holders stop at their lease deadlines. " +
+			"After the partition heals, Raft resumes or a node takes over.",
+		Limit: " after the partition heals",
 		NotGuaranteed: map[Invariant]string{
 			Continuity: "the outage can outlast a lease",
 		},

@@ -27,9 +27,10 @@ func delegation(about Scenario, limit func(timings) *Limit, run func(s *script, 
 var delegatedLeasesEnd = map[Invariant]string{Continuity: "delegated leases end with their delegate"}
 
 var delegateKilled = delegation(Scenario{
-	Name:          "delegate-killed",
-	Description:   "The delegate of a domain is killed and later restarted.",
-	Expected:      "The domain's leases end. Another node takes the domain when its TTL has passed, and grants higher tokens.",
+	Name:        "delegate-killed",
+	Description: "The delegate of a domain is killed and later restarted.",
+	Expected: "The domain's leases end. Another node takes the domain when its TTL has passed, " +
+		"and grants higher tokens.",
 	NotGuaranteed: delegatedLeasesEnd,
 }, timings.delegateLoss, func(s *script, d *member) {
 	s.replaceDelegate(d, s.times.delegateLoss(), "killed", func() { s.kill(d.name) }, func() { s.restart(d.name) })
@@ -49,9 +50,10 @@ var delegatePaused = delegation(Scenario{
 })
 
 var delegatePartitioned = delegation(Scenario{
-	Name:          "delegate-partitioned",
-	Description:   "The delegate of a domain and half of the workers are cut off from the other nodes and the arbiter.",
-	Expected:      "The delegate grants and renews only leases that end before its domain does. Another node then takes the domain.",
+	Name:        "delegate-partitioned",
+	Description: "The delegate of a domain and half of the workers are cut off from the other nodes and the arbiter.",
+	Expected: "The delegate grants and renews only leases that end before its domain does. " +
+		"Another node then takes the domain.",
 	NotGuaranteed: delegatedLeasesEnd,
 }, timings.delegateLoss, func(s *script, d *member) {
 	s.replaceDelegate(d, s.times.delegateLoss(), "cut off", func() {

@@ -15,10 +15,12 @@ const ledger = "ledger"
 
 var zombieWorker = scenario{
 	Scenario: Scenario{
-		Name:        "zombie-worker",
-		Description: "A worker is paused between checking its lease and writing. It resumes and writes after another worker has acquired the lease.",
-		Expected:    "A lease alone cannot prevent the write. The store rejects it because it has seen a higher fencing token.",
-		Limit:       noInterruptionText,
+		Name: "zombie-worker",
+		Description: "A worker is paused between checking its lease and writing. " +
+			"It resumes and writes after another worker has acquired the lease.",
+		Expected: "A lease alone cannot prevent the write. " +
+			"The store rejects it because it has seen a higher fencing token.",
+		Limit: noInterruptionText,
 	},
 	run: func(s *script) {
 		zombie, successor := s.addClient("zombie"), s.addClient("successor")
@@ -84,10 +86,12 @@ const driftRate = 3
 
 var clockDrift = scenario{
 	Scenario: Scenario{
-		Name:        "clock-drift",
-		Description: "One node's clock runs at three times the normal rate. That node is cut off from the others, and only it reaches the arbiter.",
-		Expected:    "The node takes over too early and grants a lease that is still held. Fencing does not depend on clocks, so the store rejects the earlier holder's writes.",
-		Limit:       "none",
+		Name: "clock-drift",
+		Description: "One node's clock runs at three times the normal rate. " +
+			"That node is cut off from the others, and only it reaches the arbiter.",
+		Expected: "The node takes over too early and grants a lease that is still held. " +
+			"Fencing does not depend on clocks, so the store rejects the earlier holder's writes.",
+		Limit: "none",
 		NotGuaranteed: map[Invariant]string{
 			Authority:  "clock drift exceeds the allowed 1%",
 			Exclusion:  "clock drift exceeds the allowed 1%",

@@ -33,7 +33,8 @@ var memoryLost = scenario{
 	Scenario: Scenario{
 		Name:        "memory-lost",
 		Description: "All nodes are killed at once and restart without their logs and leases.",
-		Expected:    "The arbiter still records the epoch. A node takes over, holders reclaim their leases, and the nodes form a new Raft group.",
+		Expected: "The arbiter still records the epoch. A node takes over, holders reclaim their leases, " +
+			"and the nodes form a new Raft group.",
 	},
 	limit: timings.takeover,
 	skip: func(env Environment) string {
@@ -62,7 +63,8 @@ var quorumLost = scenario{
 	Scenario: Scenario{
 		Name:        "quorum-lost",
 		Description: "One of two sites is cut off, so Raft loses its quorum. The site returns later.",
-		Expected:    "The remaining nodes take over, recover the leases from their logs and grant again. They then form a new Raft group, which the returning nodes join.",
+		Expected: "The remaining nodes take over, recover the leases from their logs and grant again. " +
+			"They then form a new Raft group, which the returning nodes join.",
 	},
 	limit: timings.siteLoss,
 	skip: func(env Environment) string {
@@ -83,9 +85,11 @@ const cloudLostGrants = 10 * time.Second
 
 var cloudLost = scenario{
 	Scenario: Scenario{
-		Name:        "cloud-lost",
-		Description: "One of two sites is cut off together with its store, one of the arbiter's three. The site returns later.",
-		Expected:    "The remaining nodes take over through the other two stores and grant within 10 seconds. In the end, every node uses all three stores again.",
+		Name: "cloud-lost",
+		Description: "One of two sites is cut off together with its store, one of the arbiter's three. " +
+			"The site returns later.",
+		Expected: "The remaining nodes take over through the other two stores and grant within 10 seconds. " +
+			"In the end, every node uses all three stores again.",
 	},
 	limit:      timings.siteLoss,
 	replicated: true,
@@ -130,8 +134,9 @@ var planned = scenario{
 	Scenario: Scenario{
 		Name:        "planned",
 		Description: "An operator switches the cluster to fallback mode and back to Raft.",
-		Expected:    "There is no grace period. The leader finishes its pending requests and copies the leases to the arbiter.",
-		Limit:       "1s each way",
+		Expected: "There is no grace period. " +
+			"The leader finishes its pending requests and copies the leases to the arbiter.",
+		Limit: "1s each way",
 	},
 	run: func(s *script) {
 		s.phase(handoverLimit, "handover to fallback")

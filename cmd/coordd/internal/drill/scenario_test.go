@@ -39,9 +39,12 @@ func TestTakeoverLimitFollowsTimings(t *testing.T) {
 
 func TestTTLScalesWithTimeouts(t *testing.T) {
 	for want, times := range map[string]timings{
-		"(production defaults): election timeout 1s, authority lease 5s, TTL 20s, TTL ceiling 30s, rebootstrap after 30s": quorumLost.localTimings(true),
-		"(not the defaults): election timeout 300ms, authority lease 2s, TTL 8s, TTL ceiling 8s, rebootstrap after 3s":    quorumLost.localTimings(false),
-		"(not the defaults): election timeout 5s, authority lease 5s, TTL 40s, TTL ceiling 1m0s, rebootstrap after 9s":    newTimings(5*time.Second, 5*time.Second, 9*time.Second, time.Minute),
+		"(production defaults): election timeout 1s, authority lease 5s, TTL 20s, TTL ceiling 30s, " +
+			"rebootstrap after 30s": quorumLost.localTimings(true),
+		"(not the defaults): election timeout 300ms, authority lease 2s, TTL 8s, TTL ceiling 8s, " +
+			"rebootstrap after 3s": quorumLost.localTimings(false),
+		"(not the defaults): election timeout 5s, authority lease 5s, TTL 40s, TTL ceiling 1m0s, " +
+			"rebootstrap after 9s": newTimings(5*time.Second, 5*time.Second, 9*time.Second, time.Minute),
 	} {
 		if got := times.export().String(); got != "Timings "+want {
 			t.Errorf("got %q, want %q", got, want)

@@ -7,7 +7,9 @@ func TestSummarizeAggregatesRounds(t *testing.T) {
 		return Result{
 			Scenario: "planned", WithoutGrantsMS: ms,
 			Verdicts: []Verdict{{Invariant: Authority, Outcome: o}},
-			Phases:   []Phase{{Name: "one", WithoutGrantsMS: ms, Limit: &Limit{MaxMS: 30}}, {Name: "two", WithoutGrantsMS: 1}},
+			Phases: []Phase{
+				{Name: "one", WithoutGrantsMS: ms, Limit: &Limit{MaxMS: 30}}, {Name: "two", WithoutGrantsMS: 1},
+			},
 		}
 	}
 	cut := round(20, Passed)

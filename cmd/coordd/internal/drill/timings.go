@@ -24,7 +24,8 @@ type timings struct {
 // The timings of a local cluster.
 var (
 	shortTimings      = newTimings(300*time.Millisecond, 2*time.Second, 3*time.Second, 0)
-	productionTimings = newTimings(node.DefaultElectionTimeout, authority.DefaultLease, node.DefaultRebootstrapAfter, authority.DefaultCeiling)
+	productionTimings = newTimings(node.DefaultElectionTimeout, authority.DefaultLease, node.DefaultRebootstrapAfter,
+		authority.DefaultCeiling)
 )
 
 // newTimings chooses a TTL with the default ratio to the authority lease, unless an election needs
@@ -46,7 +47,10 @@ type Timings struct {
 }
 
 func (t timings) export() Timings {
-	return Timings{t.election.Milliseconds(), t.lease.Milliseconds(), t.ttl.Milliseconds(), t.ceiling.Milliseconds(), t.rebootstrap.Milliseconds(), t.domainTTL.Milliseconds()}
+	return Timings{
+		t.election.Milliseconds(), t.lease.Milliseconds(), t.ttl.Milliseconds(), t.ceiling.Milliseconds(),
+		t.rebootstrap.Milliseconds(), t.domainTTL.Milliseconds(),
+	}
 }
 
 // String lists the timings and says whether they are the defaults.
@@ -86,7 +90,8 @@ var (
 func (t timings) leaderChange() *Limit { return newLimit(3*t.election+time.Second, "leader election") }
 
 func (t timings) takeover() *Limit {
-	return newLimit(t.takeoverTime(), fmt.Sprintf("takeover with a %v authority lease and a %v grace period", t.lease, t.ceiling))
+	return newLimit(t.takeoverTime(), fmt.Sprintf("takeover with a %v authority lease and a %v grace period",
+		t.lease, t.ceiling))
 }
 
 // siteLoss allows for no grace period if half of the voters survive, whose logs hold every grant.
@@ -101,7 +106,8 @@ func (t timings) siteLoss() *Limit {
 // TTL and adds an authority lease to it.
 func (t timings) delegateLoss() *Limit {
 	election := time.Duration(t.leaderChange().MaxMS) * time.Millisecond
-	return newLimit(election+leases.AddDrift(t.domainTTL+t.lease), fmt.Sprintf("%v domain TTL after a leader change", t.domainTTL))
+	return newLimit(election+leases.AddDrift(t.domainTTL+t.lease), fmt.Sprintf("%v domain TTL after a leader change",
+		t.domainTTL))
 }
 
 func newLimit(limit time.Duration, reason string) *Limit {

@@ -70,7 +70,9 @@ type findings struct {
 }
 
 func newFindings() *findings {
-	return &findings{violations: map[Invariant][]string{}, unknown: map[Invariant]string{}, summary: map[Invariant]string{}}
+	return &findings{
+		violations: map[Invariant][]string{}, unknown: map[Invariant]string{}, summary: map[Invariant]string{},
+	}
 }
 
 func (f *findings) add(i Invariant, evidence ...string) {
@@ -131,7 +133,8 @@ func (f *findings) checkHistory(h history.History) {
 	}
 	f.checkEpochs(h)
 	c := h.Counts()
-	f.summary[Exclusion] = fmt.Sprintf("%d leases held without overlap; %d requests are linearizable", len(h.Holds), c.Events)
+	f.summary[Exclusion] = fmt.Sprintf("%d leases held without overlap; %d requests are linearizable",
+		len(h.Holds), c.Events)
 }
 
 // orderInvariant returns the invariant that a decreasing token violates.
@@ -187,7 +190,9 @@ func firstGrants(h history.History) []*history.Event {
 			byEpoch[e.Token.Epoch()] = e
 		}
 	}
-	return slices.SortedFunc(maps.Values(byEpoch), func(a, b *history.Event) int { return cmp.Compare(a.Return, b.Return) })
+	return slices.SortedFunc(maps.Values(byEpoch), func(a, b *history.Event) int {
+		return cmp.Compare(a.Return, b.Return)
+	})
 }
 
 func (f *findings) addSamples(evidence []string, samples int) {
@@ -216,7 +221,8 @@ func (f *findings) checkWrites(writes []write, h history.History) {
 	users, rejected := map[tokens.Token]use{}, 0
 	for _, w := range writes {
 		if u, ok := users[w.token]; ok && u != (use{w.by, w.name}) {
-			f.add(Tokens, fmt.Sprintf("token %v was used by %s for %q and by %s for %q", w.token, u.by, u.name, w.by, w.name))
+			f.add(Tokens, fmt.Sprintf("token %v was used by %s for %q and by %s for %q",
+				w.token, u.by, u.name, w.by, w.name))
 		}
 		users[w.token] = use{w.by, w.name}
 		if w.accepted {
@@ -225,8 +231,11 @@ func (f *findings) checkWrites(writes []write, h history.History) {
 		rejected++
 		mine, greater := first[w.token], first[w.fence]
 		if mine != nil && greater != nil && greater.Return.Before(mine.Invoke) {
-			f.add(f.orderInvariant(), fmt.Sprintf("the store rejected %s's write to %q with token %v, although it was granted after %v", w.by, w.name, w.token, w.fence))
+			f.add(f.orderInvariant(),
+				fmt.Sprintf("the store rejected %s's write to %q with token %v, although it was granted after %v",
+					w.by, w.name, w.token, w.fence))
 		}
 	}
-	f.summary[Tokens] = fmt.Sprintf("%d grants; %d writes accepted, %d rejected as stale", len(first), len(writes)-rejected, rejected)
+	f.summary[Tokens] = fmt.Sprintf("%d grants; %d writes accepted, %d rejected as stale",
+		len(first), len(writes)-rejected, rejected)
 }

@@ -34,7 +34,9 @@ func (p *fixture) request(e history.Event, o history.Outcome, t tokens.Token) {
 
 // grant records a granted lease that the client considers valid for d.
 func (p *fixture) grant(client, name string, t tokens.Token, d time.Duration) *history.ActiveHold {
-	p.request(history.Event{Kind: history.Acquire, Client: client, Session: session(client), Name: name, Attempt: leases.NewID(), TTL: d}, history.Done, t)
+	p.request(history.Event{
+		Kind: history.Acquire, Client: client, Session: session(client), Name: name, Attempt: leases.NewID(), TTL: d,
+	}, history.Done, t)
 	deadline := p.clock.Now().Add(d)
 	return p.recorder.BeginHold(client, name, t, func() clock.Instant { return deadline })
 }
@@ -47,7 +49,8 @@ func session(client string) (id leases.ID) {
 
 func (p *fixture) release(client, name string, t tokens.Token, h *history.ActiveHold) {
 	h.End()
-	p.request(history.Event{Kind: history.Release, Client: client, Session: session(client), Name: name, Token: t}, history.Done, 0)
+	p.request(history.Event{Kind: history.Release, Client: client, Session: session(client), Name: name, Token: t},
+		history.Done, 0)
 }
 
 func (p *fixture) check(notGuaranteed map[Invariant]string) map[Invariant]Verdict {
@@ -80,7 +83,10 @@ func TestViolationsMapToTheirInvariants(t *testing.T) {
 			p.grant("b", "x", second, 10*time.Second)
 		}},
 		{"a free name is reported as held", []Invariant{Exclusion}, func(p *fixture) {
-			p.request(history.Event{Kind: history.Acquire, Client: "a", Session: session("a"), Name: "x", Attempt: leases.NewID(), TTL: time.Second}, history.Held, 0)
+			p.request(history.Event{
+				Kind: history.Acquire, Client: "a", Session: session("a"), Name: "x", Attempt: leases.NewID(),
+				TTL: time.Second,
+			}, history.Held, 0)
 		}},
 		{"a token granted twice", []Invariant{Tokens}, func(p *fixture) {
 			p.grant("a", "x", first, time.Second)
@@ -112,7 +118,8 @@ func TestViolationsMapToTheirInvariants(t *testing.T) {
 		}},
 		{"a renewal is rejected before the deadline", []Invariant{Continuity, Exclusion}, func(p *fixture) {
 			p.grant("a", "x", first, 10*time.Second)
-			p.request(history.Event{Kind: history.Renew, Client: "a", Session: session("a"), Name: "x", Token: first}, history.NotHeld, 0)
+			p.request(history.Event{Kind: history.Renew, Client: "a", Session: session("a"), Name: "x", Token: first},
+				history.NotHeld, 0)
 		}},
 		{"an older epoch grants after a newer", []Invariant{Authority}, func(p *fixture) {
 			p.grant("a", "x", 2<<32+1, time.Second)
@@ -152,7 +159,8 @@ func TestWaivedInvariantStillReportsEvidence(t *testing.T) {
 	p.grant("a", "x", 1, 10*time.Second)
 	p.grant("b", "x", 2, 10*time.Second)
 	v := p.check(map[Invariant]string{Exclusion: "clocks are wrong"})[Exclusion]
-	if v.Outcome != NotGuaranteed || !strings.Contains(v.Detail, "clocks are wrong; 2 violations") || len(v.Evidence) == 0 {
+	if v.Outcome != NotGuaranteed || !strings.Contains(v.Detail, "clocks are wrong; 2 violations") ||
+		len(v.Evidence) == 0 {
 		t.Errorf("got %+v", v)
 	}
 }

@@ -129,7 +129,8 @@ func (v view) String() string {
 			s += "down"
 			continue
 		}
-		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters reachable, %s", l.kind(), l.Term, cmp.Or(l.Leader, "none"), l.reachable, l.voters, l.State)
+		s += fmt.Sprintf("%s, term %d, leader %s, %d of %d voters reachable, %s",
+			l.kind(), l.Term, cmp.Or(l.Leader, "none"), l.reachable, l.voters, l.State)
 		if l.failedStores > 0 {
 			s += fmt.Sprintf(", failed stores: %d", l.failedStores)
 		}

@@ -174,7 +174,8 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	done, failed := o.runRounds(ctx, config, names, cmd.ErrOrStderr())
 	if ctx.Err() != nil && cmd.Context().Err() == nil {
 		stop() // let a second signal kill the process
-		failed = cli.Interrupted(cli.Exit(exitInterrupted, errors.New("interrupted; the remaining drills were skipped")))
+		failed = cli.Interrupted(cli.Exit(exitInterrupted,
+			errors.New("interrupted; the remaining drills were skipped")))
 	}
 	view := DrillView{Drills: done, Skipped: skipped, eventsPrinted: o.showsProgress(cmd.ErrOrStderr())}
 	view.OK = failed == nil && !view.failed()
@@ -192,7 +193,9 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 		return c, cli.Usagef("--cluster and --arbiter are mutually exclusive: a staging cluster has its own arbiter")
 	}
 	if o.defaults {
-		return c, cli.Usagef("--cluster and --default-timings are mutually exclusive: a staging cluster has its own timings")
+		return c, cli.Usagef(
+			"--cluster and --default-timings are mutually exclusive: a staging cluster has its own timings",
+		)
 	}
 	tls, err := o.tls.Load()
 	c.Staging = &drill.Staging{Addrs: o.cluster, TLS: tls}
@@ -201,7 +204,9 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 
 // filterDrills separates the drills that the cluster supports from those it does not. Unless all is
 // set, an unsupported drill is an error.
-func filterDrills(ctx context.Context, config drill.Config, names []string, all bool) (supported []string, skipped []skippedDrill, err error) {
+func filterDrills(
+	ctx context.Context, config drill.Config, names []string, all bool,
+) (supported []string, skipped []skippedDrill, err error) {
 	if config.Staging == nil {
 		return names, nil, nil
 	}
@@ -223,7 +228,9 @@ func filterDrills(ctx context.Context, config drill.Config, names []string, all 
 }
 
 // runRounds runs each drill --rounds times. On error it also returns the finished drills.
-func (o *drillOptions) runRounds(ctx context.Context, config drill.Config, names []string, stderr io.Writer) (done []drill.Summary, err error) {
+func (o *drillOptions) runRounds(
+	ctx context.Context, config drill.Config, names []string, stderr io.Writer,
+) (done []drill.Summary, err error) {
 	progress := o.showsProgress(stderr)
 	for i, name := range names {
 		var rounds []drill.Result

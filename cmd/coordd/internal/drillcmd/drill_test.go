@@ -31,18 +31,36 @@ func sampleResult(o drill.Outcome) drill.Result {
 		Scenario: "zombie-worker", Seed: 7, TookMS: 10_000, WithoutGrantsMS: 2500, StallMS: 400,
 		Verdicts: []drill.Verdict{
 			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "sampled"},
-			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: o, Detail: "a detail", Evidence: []string{"a\n\tb"}},
+			{
+				Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: o, Detail: "a detail",
+				Evidence: []string{"a\n\tb"},
+			},
 			{Invariant: drill.Tokens, Name: "tokens only grow", Outcome: drill.Passed},
 			{Invariant: drill.Continuity, Name: "a lease that is renewed is kept", Outcome: drill.Passed},
 		},
-		Phases: []drill.Phase{{Name: "first phase", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}}},
+		Phases: []drill.Phase{
+			{
+				Name: "first phase", FromMS: 0, ToMS: 10_000, WithoutGrantsMS: 2500,
+				Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"},
+			},
+		},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: "something happens"}},
 		Timeline: drill.Timeline{
-			Authority: []drill.Span{{FromMS: 0, ToMS: 5000, Kind: drill.SpanRaft}, {FromMS: 5000, ToMS: 10_000, Kind: drill.SpanGrace}},
-			Nodes:     []drill.Lane{{Name: "n1", Site: "east", Spans: []drill.Span{{FromMS: 0, ToMS: 10_000, Kind: drill.SpanWindow}}}},
-			Holders:   []drill.Lane{{Name: "w1", Spans: []drill.Span{{FromMS: 0, ToMS: 5000, Kind: drill.SpanHeld, Text: "job, token 5"}}, Marks: []drill.Mark{{AtMS: 9999}}}},
-			Faults:    []drill.Span{{FromMS: 2500, ToMS: 2501, Kind: drill.SpanFault, Text: "a fault"}},
-			Gaps:      []drill.Span{{FromMS: 5000, ToMS: 7500, Kind: drill.SpanGap}},
+			Authority: []drill.Span{
+				{FromMS: 0, ToMS: 5000, Kind: drill.SpanRaft}, {FromMS: 5000, ToMS: 10_000, Kind: drill.SpanGrace},
+			},
+			Nodes: []drill.Lane{
+				{Name: "n1", Site: "east", Spans: []drill.Span{{FromMS: 0, ToMS: 10_000, Kind: drill.SpanWindow}}},
+			},
+			Holders: []drill.Lane{
+				{
+					Name: "w1", Spans: []drill.Span{
+						{FromMS: 0, ToMS: 5000, Kind: drill.SpanHeld, Text: "job, token 5"},
+					}, Marks: []drill.Mark{{AtMS: 9999}},
+				},
+			},
+			Faults: []drill.Span{{FromMS: 2500, ToMS: 2501, Kind: drill.SpanFault, Text: "a fault"}},
+			Gaps:   []drill.Span{{FromMS: 5000, ToMS: 7500, Kind: drill.SpanGap}},
 		},
 	}
 }
@@ -94,12 +112,18 @@ func TestDrillOutcomeSetsExitCode(t *testing.T) {
 		failure string
 		code    int
 	}{
-		{drill.Passed, "", 0}, {drill.NotGuaranteed, "", 0}, {drill.Violated, "", exitViolated}, {drill.Inconclusive, "", exitViolated}, {drill.Passed, "stuck", exitViolated},
+		{drill.Passed, "", 0},
+		{drill.NotGuaranteed, "", 0},
+		{drill.Violated, "", exitViolated},
+		{drill.Inconclusive, "", exitViolated},
+		{drill.Passed, "stuck", exitViolated},
 	} {
 		r := sampleResult(tt.outcome)
 		r.Failure = tt.failure
 		view := DrillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{r})}}
-		o := drillOptions{report: filepath.Join(t.TempDir(), "report.html"), out: cli.Output{Format: cli.NewChoice("text", "json")}}
+		o := drillOptions{
+			report: filepath.Join(t.TempDir(), "report.html"), out: cli.Output{Format: cli.NewChoice("text", "json")},
+		}
 		page, err := o.openReport()
 		if err != nil {
 			t.Fatal(err)
@@ -108,7 +132,8 @@ func TestDrillOutcomeSetsExitCode(t *testing.T) {
 		if got := cli.ExitCode(o.finish(&out, page, report.Header{}, view, nil)); got != tt.code {
 			t.Errorf("%s, %q: got code %d, want %d", tt.outcome, tt.failure, got, tt.code)
 		}
-		if written, err := os.ReadFile(o.report); err != nil || !strings.Contains(string(written), "zombie-worker") || out.Len() == 0 {
+		if written, err := os.ReadFile(o.report); err != nil || !strings.Contains(string(written), "zombie-worker") ||
+			out.Len() == 0 {
 			t.Errorf("got a report of %d bytes (%v), and %d printed", len(written), err, out.Len())
 		}
 	}

@@ -13,7 +13,8 @@ const timelineWidth = 72
 
 var symbols = map[drill.SpanKind]byte{
 	drill.SpanRaft: 'R', drill.SpanFallback: 'F', drill.SpanGrace: 'g', drill.SpanImporting: 'i',
-	drill.SpanDown: 'x', drill.SpanNoLeader: '?', drill.SpanFollower: '.', drill.SpanLeader: 'l', drill.SpanWindow: 'L', drill.SpanRegisters: 'F',
+	drill.SpanDown: 'x', drill.SpanNoLeader: '?', drill.SpanFollower: '.', drill.SpanLeader: 'l',
+	drill.SpanWindow: 'L', drill.SpanRegisters: 'F',
 	drill.SpanFault: '#', drill.SpanGap: '!', "": '+',
 }
 
@@ -36,7 +37,8 @@ func writeTimeline(w io.Writer, r drill.Result) {
 		t.spans(w, laneName(n), n.Spans, kindSymbol)
 	}
 	for _, h := range r.Timeline.Holders {
-		cells := t.fill(h.Spans, func(s drill.Span) byte { return s.Text[strings.IndexByte(s.Text, '/')+1] }) // skips a domain
+		// skips a domain
+		cells := t.fill(h.Spans, func(s drill.Span) byte { return s.Text[strings.IndexByte(s.Text, '/')+1] })
 		for _, m := range h.Marks {
 			cells[t.cell(m.AtMS)] = '*'
 		}

@@ -152,7 +152,8 @@ func (a *acquirer) run(ctx context.Context, print func(AcquiredView) error) erro
 	}
 	sig, signal := errors.AsType[*cli.SignalError](err)
 	if signal {
-		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), a.request.Name))
+		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
+			unix.SignalName(sig.Signal), a.request.Name))
 	}
 	if left := a.withdraw(ctx); left != nil {
 		err = fmt.Errorf("%w; %w", err, left)
@@ -288,7 +289,9 @@ func (a *acquirer) withdraw(ctx context.Context) error {
 	case !a.maybeGranted:
 		return nil
 	case !a.attempt.IsZero():
-		return errors.New("the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire")
+		return errors.New(
+			"the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire",
+		)
 	}
 	err := cli.Retry(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
 		s, err := a.connect(ctx)
@@ -303,7 +306,8 @@ func (a *acquirer) withdraw(ctx context.Context) error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v", leases.AddDrift(a.request.TTL))
+		return fmt.Errorf("cannot withdraw the attempt, so the lease may stay held for up to %v",
+			leases.AddDrift(a.request.TTL))
 	}
 	return nil
 }
@@ -340,7 +344,8 @@ func (v AcquiredView) WriteText(w io.Writer) {
 		"token", v.Token.String(),
 		"proof", v.Proof,
 		"attempt", v.Attempt.String(),
-		"valid for", fmt.Sprintf("%v unless renewed (TTL %v)", time.Duration(v.ValidMS)*time.Millisecond, cli.Milliseconds(v.TTLMS)))
+		"valid for", fmt.Sprintf("%v unless renewed (TTL %v)", time.Duration(v.ValidMS)*time.Millisecond,
+			cli.Milliseconds(v.TTLMS)))
 }
 
 // WriteShell omits the attempt, because the next acquire would reuse it from the environment.

@@ -41,7 +41,8 @@ to the TTL, and only fencing protects your data.`,
 				return err
 			}
 			if token == 0 {
-				return cli.Usagef("--token (or %s) is required: coordd lease get %s shows it", cli.EnvName("token"), held.Name)
+				return cli.Usagef("--token (or %s) is required: coordd lease get %s shows it",
+					cli.EnvName("token"), held.Name)
 			}
 			if now && !yes {
 				if err := confirmNow(cmd.InOrStdin(), cmd.ErrOrStderr(), held); err != nil {
@@ -80,7 +81,8 @@ func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
 		return cli.Usagef("--now lets two holders of lease %q overlap, protected only by fencing; "+
 			"pass --yes to confirm", held.Name)
 	}
-	fmt.Fprintf(out, "Two holders of lease %q may overlap; only stores that check fencing tokens are protected.\n", held.Name)
+	fmt.Fprintf(out, "Two holders of lease %q may overlap; only stores that check fencing tokens are protected.\n",
+		held.Name)
 	if !cli.PromptFor(in, out, "Type the lease's name to free it now: ", held.Name) {
 		return cli.Usagef("canceled: the name did not match")
 	}

@@ -224,7 +224,8 @@ func (v PageView) WriteText(w io.Writer) {
 	fmt.Fprintf(w, "Follow changes with %s --from %s\n", watchCommand(v.prefix), v.At)
 	i := slices.IndexFunc(v.Leases, func(l listedView) bool { return leases.IsDomain(sortGroup(l.Name)) })
 	if i >= 0 && leases.DomainOf(v.prefix) == "" {
-		fmt.Fprintf(w, "Each domain needs its own watch, such as coordd lease watch %s --list\n", sortGroup(v.Leases[i].Name))
+		fmt.Fprintf(w, "Each domain needs its own watch, such as coordd lease watch %s --list\n",
+			sortGroup(v.Leases[i].Name))
 	}
 }
 
@@ -295,6 +296,9 @@ func (v QueueView) WriteText(w io.Writer) {
 	}
 	cli.WriteTable(w, "POSITION\tWAITER\tWAITING\tID", len(v.Waiters), func(i int) []string {
 		x := v.Waiters[i]
-		return []string{strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(), x.ID.String()}
+		return []string{
+			strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(),
+			x.ID.String(),
+		}
 	})
 }

@@ -52,10 +52,14 @@ func (h *holderFlags) ref(name string) (leases.Ref, error) {
 		return leases.Ref{}, err
 	}
 	if h.session.String() == "" {
-		return leases.Ref{}, cli.Usagef("--session (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("session"))
+		return leases.Ref{}, cli.Usagef(
+			"--session (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("session"),
+		)
 	}
 	if h.token == 0 {
-		return leases.Ref{}, cli.Usagef("--token (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("token"))
+		return leases.Ref{}, cli.Usagef(
+			"--token (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("token"),
+		)
 	}
 	return leases.Ref{Name: name, Token: tokens.Token(h.token)}, nil
 }
@@ -87,12 +91,18 @@ elapsed since your last successful renewal began.`,
 			}
 			r := renewal{held: held}
 			if reclaim != 0 {
-				r.reclaim = &leases.ReclaimRequest{Ref: held, Proof: leases.Proof(proof), TTL: reclaim, Owner: parentOwner(label), Attributes: []byte(attributes)}
+				r.reclaim = &leases.ReclaimRequest{
+					Ref: held, Proof: leases.Proof(proof), TTL: reclaim, Owner: parentOwner(label),
+					Attributes: []byte(attributes),
+				}
 				if err := r.reclaim.Validate(); err != nil {
 					return err
 				}
 				if r.reclaim.Proof.IsZero() {
-					return cli.Usagef("--proof (or %s) is required with --reclaim: pass the value that coordd lease acquire printed", cli.EnvName("proof"))
+					return cli.Usagef(
+						"--proof (or %s) is required with --reclaim: pass the value that coordd lease acquire printed",
+						cli.EnvName("proof"),
+					)
 				}
 			}
 			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, r.call)
@@ -183,9 +193,10 @@ code, you no longer hold the lease.`,
 			if err != nil {
 				return err
 			}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, func(ctx context.Context, s leases.Session) error {
-				return s.Release(ctx, held)
-			})
+			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name,
+				func(ctx context.Context, s leases.Session) error {
+					return s.Release(ctx, held)
+				})
 			if err != nil && endReason(err) != leases.ReasonReleased {
 				return err
 			}
@@ -234,14 +245,16 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return err
 			}
 			if to.String() == "" {
-				return cli.Usagef("--to (or %s) is required: pass an ID from coordd lease queue %s", cli.EnvName("to"), args[0])
+				return cli.Usagef("--to (or %s) is required: pass an ID from coordd lease queue %s",
+					cli.EnvName("to"), args[0])
 			}
 			view := TransferredView{Ref: held}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, func(ctx context.Context, s leases.Session) error {
-				var err error
-				view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
-				return err
-			})
+			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name,
+				func(ctx context.Context, s leases.Session) error {
+					var err error
+					view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
+					return err
+				})
 			if reason := endReason(err); reason == leases.ReasonTransferred || reason == leases.ReasonReleased {
 				view.Transferred, err = reason == leases.ReasonTransferred, nil
 			}

@@ -165,44 +165,63 @@ func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 		},
 		{
 			name: "confirmation response lost", calls: "acquire renew acquire renew",
-			cluster: &scripted{acquires: results{returning(waited, nil), returning(waited, nil)}, renewals: []error{unknown}},
+			cluster: &scripted{
+				acquires: results{returning(waited, nil), returning(waited, nil)}, renewals: []error{unknown},
+			},
 		},
 		{
 			name: "expired before the confirmation", calls: "acquire renew withdraw acquire",
 			cluster: &scripted{acquires: results{returning(waited, nil)}, renewals: []error{notHeld}},
 		},
 		{
-			name: "expired before the confirmation with --attempt", calls: "acquire renew", code: cli.ExitLost, wantText: "expired",
-			cluster: &scripted{acquires: results{returning(waited, nil)}, renewals: []error{notHeld}},
-			change:  func(c *acquirer) { c.attempt = leases.ID{1} },
+			name: "expired before the confirmation with --attempt", calls: "acquire renew", code: cli.ExitLost,
+			wantText: "expired",
+			cluster:  &scripted{acquires: results{returning(waited, nil)}, renewals: []error{notHeld}},
+			change:   func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
 		{
 			name: "--attempt is always confirmed", calls: "acquire renew",
 			change: func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
-		{name: "response lost", cluster: &scripted{acquires: results{returning(granted, unknown)}}, calls: "acquire acquire"},
-		{name: "held", cluster: &scripted{acquires: results{returning(granted, held)}}, code: cli.ExitHeld, wantText: "other"},
+		{
+			name: "response lost", cluster: &scripted{acquires: results{returning(granted, unknown)}},
+			calls: "acquire acquire",
+		},
+		{
+			name: "held", cluster: &scripted{acquires: results{returning(granted, held)}}, code: cli.ExitHeld,
+			wantText: "other",
+		},
 		{
 			name: "held after a lost response", calls: "acquire acquire withdraw", code: cli.ExitHeld,
 			cluster: &scripted{acquires: results{returning(granted, unknown), returning(granted, held)}},
 		},
-		{name: "limit reached", cluster: &scripted{acquires: results{returning(granted, &leases.ExhaustedError{Resource: "waiters"})}}, code: cli.ExitUnavailable, wantText: "waiters"},
 		{
-			name: "grace period ends", calls: "acquire acquire",
-			cluster: &scripted{acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})}},
+			name: "limit reached", cluster: &scripted{
+				acquires: results{returning(granted, &leases.ExhaustedError{Resource: "waiters"})},
+			}, code: cli.ExitUnavailable, wantText: "waiters",
 		},
 		{
-			name: "grace period outlasts the timeout", calls: "acquire", code: cli.ExitUnavailable, wantText: "epoch 2: new grants resume within 1m0s",
-			cluster: &scripted{acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})}},
-			change:  func(c *acquirer) { c.timeout = 10 * time.Millisecond },
+			name: "grace period ends", calls: "acquire acquire",
+			cluster: &scripted{
+				acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})},
+			},
+		},
+		{
+			name: "grace period outlasts the timeout", calls: "acquire", code: cli.ExitUnavailable,
+			wantText: "epoch 2: new grants resume within 1m0s",
+			cluster: &scripted{
+				acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Minute})},
+			},
+			change: func(c *acquirer) { c.timeout = 10 * time.Millisecond },
 		},
 		{
 			name: "not printed", cluster: &scripted{acquires: results{returning(granted, nil)}}, print: failedIO,
 			calls: "acquire withdraw", code: cli.ExitInternal, wantText: "no space left",
 		},
 		{
-			name: "not printed with --attempt", print: failedIO, code: cli.ExitInternal, wantText: "repeat it with the same --session",
-			calls: "acquire renew", change: func(c *acquirer) { c.attempt = leases.ID{1} },
+			name: "not printed with --attempt", print: failedIO, code: cli.ExitInternal,
+			wantText: "repeat it with the same --session",
+			calls:    "acquire renew", change: func(c *acquirer) { c.attempt = leases.ID{1} },
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -229,7 +248,8 @@ func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 				t.Errorf("got calls %q, want %q", got, c.calls)
 			}
 			valid := time.Duration(view.ValidMS) * time.Millisecond
-			if err == nil && (view.Token != 7 || view.Session != leases.ID{9} || view.Attempt.IsZero() || valid < 29*time.Second || valid >= time.Minute) {
+			if err == nil && (view.Token != 7 || view.Session != leases.ID{9} || view.Attempt.IsZero() ||
+				valid < 29*time.Second || valid >= time.Minute) {
 				t.Errorf("got %+v, want a lease that is valid for most of its TTL", view)
 			}
 		})
@@ -255,7 +275,8 @@ func TestWaitingAcquireLeavesSilentNode(t *testing.T) {
 		start := time.Now()
 		_, err := a.send(t.Context(), cluster, clock.System().Now().Add(a.wait))
 		if took := time.Since(start); !cli.Retryable(err) || len(cluster.calls) != 3 || took != 6*time.Second {
-			t.Errorf("got %v after %v and calls %q, want the third request to time out after 6s", err, took, cluster.kinds())
+			t.Errorf("got %v after %v and calls %q, want the third request to time out after 6s",
+				err, took, cluster.kinds())
 		}
 	})
 }
@@ -273,9 +294,15 @@ func TestRenewReclaimsOnlyWhenAllowed(t *testing.T) {
 		calls   string
 	}{
 		{name: "renewed", claimed: claimed, calls: "renew 7"},
-		{name: "lost", claimed: claimed, cluster: &scripted{renewals: []error{&leases.NotHeldError{}}}, want: leases.ErrNotHeld, calls: "renew 7"},
+		{
+			name: "lost", claimed: claimed, cluster: &scripted{renewals: []error{&leases.NotHeldError{}}},
+			want: leases.ErrNotHeld, calls: "renew 7",
+		},
 		{name: "without --reclaim", cluster: &scripted{renewals: []error{grace(2)}}, grace: true, calls: "renew 7"},
-		{name: "reclaimed", claimed: claimed, cluster: &scripted{renewals: []error{grace(2)}}, calls: "renew 7, reclaim 2 7 1m0s"},
+		{
+			name: "reclaimed", claimed: claimed, cluster: &scripted{renewals: []error{grace(2)}},
+			calls: "renew 7, reclaim 2 7 1m0s",
+		},
 		{
 			name: "lost in the takeover", claimed: claimed, want: leases.ErrNotHeld, calls: "renew 7, reclaim 2 7 1m0s",
 			cluster: &scripted{renewals: []error{grace(2)}, reclaims: []error{&leases.NotHeldError{}}},
@@ -305,7 +332,9 @@ func TestAcquireAttempts(t *testing.T) {
 	cluster := &scripted{acquires: []func(context.Context, leases.AcquireRequest) (leases.Grant, error){
 		returning(leases.Grant{}, leases.ErrUnknownOutcome), returning(leases.Grant{Token: 7, Waited: true}, nil),
 	}, renewals: []error{&leases.NotHeldError{}}}
-	c := &acquirer{backend: cluster, timeout: 20 * time.Second, request: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
+	c := &acquirer{
+		backend: cluster, timeout: 20 * time.Second, request: leases.AcquireRequest{Name: "job", TTL: time.Minute},
+	}
 	if err := c.validate(); err != nil {
 		t.Fatal(err)
 	}
@@ -335,23 +364,30 @@ func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 	}{
 		{name: "too long", code: cli.ExitUnavailable, wantText: "gave up after 200ms (--timeout)"},
 		{name: "waited for too long", wait: 10 * time.Millisecond, code: cli.ExitUnavailable, wantText: "--wait"},
-		{name: "TERM", sig: syscall.SIGTERM, wait: leases.Forever, code: 143, wantText: "SIGTERM before lease \"job\" was acquired"},
+		{
+			name: "TERM", sig: syscall.SIGTERM, wait: leases.Forever, code: 143,
+			wantText: "SIGTERM before lease \"job\" was acquired",
+		},
 		{name: "INT", sig: syscall.SIGINT, wait: leases.Forever, code: 130, wantText: "SIGINT"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			ctx, cancel := context.WithCancelCause(t.Context())
 			defer cancel(nil)
 			cluster := &scripted{}
-			cluster.acquires = append(cluster.acquires, func(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
-				if req.Wait > c.wait || (req.Wait == leases.Forever) != (c.wait == leases.Forever) {
-					t.Errorf("got a request that waits for %v, want at most %v", req.Wait, c.wait)
-				}
-				if c.sig != 0 {
-					cancel(&cli.SignalError{Signal: c.sig})
-				}
-				return hang(ctx, req)
-			}, hang, hang)
-			a := &acquirer{backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait, request: leases.AcquireRequest{Name: "job", TTL: time.Minute}}
+			cluster.acquires = append(cluster.acquires,
+				func(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
+					if req.Wait > c.wait || (req.Wait == leases.Forever) != (c.wait == leases.Forever) {
+						t.Errorf("got a request that waits for %v, want at most %v", req.Wait, c.wait)
+					}
+					if c.sig != 0 {
+						cancel(&cli.SignalError{Signal: c.sig})
+					}
+					return hang(ctx, req)
+				}, hang, hang)
+			a := &acquirer{
+				backend: cluster, timeout: 200 * time.Millisecond, wait: c.wait,
+				request: leases.AcquireRequest{Name: "job", TTL: time.Minute},
+			}
 			if err := a.validate(); err != nil {
 				t.Fatal(err)
 			}
@@ -371,7 +407,10 @@ func TestCanceledAcquireIsWithdrawn(t *testing.T) {
 
 func TestShellOutputIsQuoted(t *testing.T) {
 	var b bytes.Buffer
-	AcquiredView{Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Proof: "03", Attempt: leases.ID{2}}.WriteShell(&b)
+	AcquiredView{
+		Ref: leases.Ref{Name: "it's $HOME", Token: 4294967297}, Session: leases.ID{1}, Proof: "03",
+		Attempt: leases.ID{2},
+	}.WriteShell(&b)
 	const want = `export COORDD_LEASE='it'\''s $HOME'
 export COORDD_SESSION=01000000000000000000000000000000
 export COORDD_FENCING_TOKEN=4294967297
@@ -410,7 +449,8 @@ func TestListPaginates(t *testing.T) {
 	}
 	cut := pages()
 	cut.pages = cut.pages[:1]
-	if _, err = read(cut, 100*time.Millisecond, "", 0); cli.ExitCode(err) != cli.ExitUnavailable || !strings.Contains(err.Error(), "no quorum: gave up after 100ms (--timeout)") {
+	if _, err = read(cut, 100*time.Millisecond, "", 0); cli.ExitCode(err) != cli.ExitUnavailable ||
+		!strings.Contains(err.Error(), "no quorum: gave up after 100ms (--timeout)") {
 		t.Errorf("got %v, want no quorum", err)
 	}
 }
@@ -452,7 +492,8 @@ func TestListExpandsDomains(t *testing.T) {
 						t.Errorf("got warning %q, want it to name the delegate", err)
 					}
 				}
-				if err := l.list(t.Context(), "", time.Minute); err != nil || l.page.At.Revision != 1 || limit > 0 && len(l.page.Leases) > limit {
+				if err := l.list(t.Context(), "", time.Minute); err != nil || l.page.At.Revision != 1 ||
+					limit > 0 && len(l.page.Leases) > limit {
 					t.Fatalf("limit %d after %q: got %+v, %v", limit, after, l.page, err)
 				}
 				for _, s := range l.page.Leases {
@@ -460,7 +501,8 @@ func TestListExpandsDomains(t *testing.T) {
 				}
 				after = l.page.Next
 			}
-			if got := strings.Join(names, " "); got != want || fmt.Sprint(slices.Compact(skipped)) != "[@down1 @down2]" {
+			if got := strings.Join(names, " "); got != want ||
+				fmt.Sprint(slices.Compact(skipped)) != "[@down1 @down2]" {
 				t.Errorf("limit %d: got %s without %v, want %s", limit, got, skipped, want)
 			}
 			if took := time.Since(start); limit == 0 && took != delegateTimeout {
@@ -475,7 +517,9 @@ func TestListHintFitsDomains(t *testing.T) {
 		"@jobs": "Follow changes with coordd lease watch " + cli.ShellQuote("@jobs/") + " --from 1/42\n",
 		"":      "watch --from 1/42\nEach domain needs its own watch, such as coordd lease watch @jobs --list\n",
 	} {
-		view := viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{{Name: "@jobs/1", Held: true}}})
+		view := viewPage(leases.Page{
+			At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{{Name: "@jobs/1", Held: true}},
+		})
 		view.prefix = leasePrefix([]string{prefix})
 		var got strings.Builder
 		if view.WriteText(&got); !strings.HasSuffix(got.String(), want) {
@@ -506,7 +550,9 @@ func TestWatchResumesAfterDisconnect(t *testing.T) {
 		}
 	}
 	cluster := &scripted{
-		pages: []leases.Page{{At: at(3), Leases: []leases.State{{Name: "job", Held: true, Token: 3, TTL: time.Second}}}},
+		pages: []leases.Page{
+			{At: at(3), Leases: []leases.State{{Name: "job", Held: true, Token: 3, TTL: time.Second}}},
+		},
 		watches: []func(leases.Position, func(leases.Batch) error) error{
 			broken(), // no node yet
 			broken(leases.Batch{At: at(3)}, leases.Batch{At: at(5), Changes: []leases.Change{granted(4), granted(5)}}),
@@ -535,17 +581,20 @@ func TestWatchResumesAfterDisconnect(t *testing.T) {
 func TestWatchStopsOnTimeoutOrWriteError(t *testing.T) {
 	nowhere := &scripted{}
 	for range 100 {
-		nowhere.watches = append(nowhere.watches, func(leases.Position, func(leases.Batch) error) error { return leases.ErrNoQuorum })
+		nowhere.watches = append(nowhere.watches,
+			func(leases.Position, func(leases.Batch) error) error { return leases.ErrNoQuorum })
 	}
 	f := &watcher{timeout: 100 * time.Millisecond, print: func(ChangeView) error { return nil }}
 	err := f.run(t.Context(), newTestClient(t, nowhere), false)
-	if cli.ExitCode(err) != cli.ExitUnavailable || !strings.Contains(fmt.Sprint(err), "no quorum: gave up after 100ms (--timeout)") {
+	if cli.ExitCode(err) != cli.ExitUnavailable ||
+		!strings.Contains(fmt.Sprint(err), "no quorum: gave up after 100ms (--timeout)") {
 		t.Errorf("got %v, want no quorum", err)
 	}
 	f = &watcher{timeout: time.Minute, print: cli.PrintLines[ChangeView](fullDisk{}, true)}
-	err = f.run(t.Context(), newTestClient(t, &scripted{watches: []func(leases.Position, func(leases.Batch) error) error{
-		func(_ leases.Position, on func(leases.Batch) error) error { return on(leases.Batch{}) },
-	}}), false)
+	err = f.run(t.Context(),
+		newTestClient(t, &scripted{watches: []func(leases.Position, func(leases.Batch) error) error{
+			func(_ leases.Position, on func(leases.Batch) error) error { return on(leases.Batch{}) },
+		}}), false)
 	if cli.ExitCode(err) != cli.ExitInternal || !strings.Contains(fmt.Sprint(err), "no space left") {
 		t.Errorf("got %v, want the write error", err)
 	}
@@ -598,8 +647,11 @@ func TestWatchWarnsOncePerOutage(t *testing.T) {
 
 func TestLeaseOutput(t *testing.T) {
 	held := leases.State{
-		Name: "nightly", Held: true, Token: 4294967298, Owner: leases.Owner{Label: "backup", Site: "aws", Host: "host7", PID: 12},
-		TTL: 15 * time.Second, MaxRemaining: 12345 * time.Millisecond, AcquiredAt: time.UnixMilli(1767323045000), Attributes: []byte("v=1"), Waiters: 2,
+		Name: "nightly", Held: true, Token: 4294967298, Owner: leases.Owner{
+			Label: "backup", Site: "aws", Host: "host7", PID: 12,
+		},
+		TTL: 15 * time.Second, MaxRemaining: 12345 * time.Millisecond, AcquiredAt: time.UnixMilli(1767323045000),
+		Attributes: []byte("v=1"), Waiters: 2,
 		Last: leases.EndRecord{Name: "nightly", Token: 4294967297, Reason: leases.ReasonTransferred, Next: 4294967298},
 	}
 	broken := held
@@ -610,18 +662,34 @@ func TestLeaseOutput(t *testing.T) {
 		Revision: 7, Kind: leases.ChangeTransferred, Name: "nightly", Token: 4294967297, Next: 4294967298,
 		Owner: held.Owner, TTL: held.TTL, AcquiredAt: held.AcquiredAt, Attributes: held.Attributes,
 	}
-	released := leases.Change{Revision: 8, Kind: leases.ChangeReleased, Name: "nightly", Token: 4294967298, Free: true, Owner: held.Owner}
+	released := leases.Change{
+		Revision: 8, Kind: leases.ChangeReleased, Name: "nightly", Token: 4294967298, Free: true, Owner: held.Owner,
+	}
 	for _, c := range []struct {
 		name string
 		view cli.Document
 	}{
 		{"get-held", viewState(held)},
 		{"get-broken", viewState(broken)},
-		{"get-free", viewState(leases.State{Name: "nightly", Last: leases.EndRecord{Name: "nightly", Token: 4294967298, Reason: leases.ReasonBroken}})},
+		{
+			"get-free",
+			viewState(leases.State{
+				Name: "nightly", Last: leases.EndRecord{
+					Name: "nightly", Token: 4294967298, Reason: leases.ReasonBroken,
+				},
+			}),
+		},
 		{"get-never-held", viewState(leases.State{Name: "nightly"})},
-		{"list", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{listed}, Next: "nightly"})},
+		{
+			"list", viewPage(leases.Page{
+				At: leases.Position{Epoch: 1, Revision: 42}, Leases: []leases.State{listed}, Next: "nightly",
+			}),
+		},
 		{"list-empty", viewPage(leases.Page{At: leases.Position{Epoch: 1, Revision: 42}})},
-		{"queue", viewQueue("nightly", []leases.Waiter{{Position: 1, ID: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}})},
+		{
+			"queue", viewQueue("nightly",
+				[]leases.Waiter{{Position: 1, ID: leases.ID{1}, Owner: held.Owner, Waiting: 1234 * time.Millisecond}}),
+		},
 		{"queue-empty", viewQueue("nightly", nil)},
 		{"acquired", AcquiredView{
 			Proof: leases.Proof{3}.String(),

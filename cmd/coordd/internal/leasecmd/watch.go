@@ -105,7 +105,8 @@ func (w *watcher) list(ctx context.Context, c *client.Client) error {
 	for _, s := range l.page.Leases {
 		err := w.print(ChangeView{
 			Kind: "held", Name: s.Name, Token: s.Token, Owner: &s.Owner,
-			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes, AcquiredAt: cli.OptionalTime(s.AcquiredAt),
+			TTLMS: uint32(s.TTL / time.Millisecond), Attributes: s.Attributes,
+			AcquiredAt: cli.OptionalTime(s.AcquiredAt),
 		})
 		if err != nil {
 			return err
@@ -145,7 +146,9 @@ type warningBackend struct {
 	outage  cli.Outage
 }
 
-func (w *warningBackend) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
+func (w *warningBackend) Watch(
+	ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error,
+) error {
 	err := w.Backend.Watch(ctx, prefix, from, func(b leases.Batch) error {
 		w.observe(nil)
 		return on(b)
@@ -184,8 +187,10 @@ type ChangeView struct {
 
 func ViewChange(c leases.Change, at leases.Position) ChangeView {
 	return ChangeView{
-		At: at.String(), Kind: c.Kind.String(), Revision: c.Revision, Name: c.Name, Token: c.Token, NextToken: c.Next, Free: c.Free,
-		Owner: &c.Owner, TTLMS: uint32(c.TTL / time.Millisecond), Attributes: c.Attributes, AcquiredAt: cli.OptionalTime(c.AcquiredAt),
+		At: at.String(), Kind: c.Kind.String(), Revision: c.Revision, Name: c.Name, Token: c.Token, NextToken: c.Next,
+		Free:  c.Free,
+		Owner: &c.Owner, TTLMS: uint32(c.TTL / time.Millisecond), Attributes: c.Attributes,
+		AcquiredAt: cli.OptionalTime(c.AcquiredAt),
 	}
 }
 

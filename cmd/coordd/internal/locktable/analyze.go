@@ -57,7 +57,8 @@ func (e *itemError) Error() string {
 	if e.Value.Type == "" {
 		return fmt.Sprintf("item %.60q has no attribute %s: %s", e.Key, e.Attribute, e.Advice)
 	}
-	return fmt.Sprintf("item %.60q: invalid %s %.60s (of type %s): %s", e.Key, e.Attribute, e.Value.Text, e.Value.Type, e.Advice)
+	return fmt.Sprintf("item %.60q: invalid %s %.60s (of type %s): %s",
+		e.Key, e.Attribute, e.Value.Text, e.Value.Type, e.Advice)
 }
 
 func (e *itemError) Is(target error) bool { return target == ErrNotImportable }
@@ -89,7 +90,8 @@ func (an *analyzer) Add(item Item) {
 		return
 	}
 	an.found.Locks++
-	if n, ok := an.token(key, item, an.names.Token, "set --token-attribute to the attribute that holds the fencing token"); ok {
+	if n, ok := an.token(key, item, an.names.Token,
+		"set --token-attribute to the attribute that holds the fencing token"); ok {
 		an.addLock(Lock{Key: key, Session: item[an.names.Session].Text, Token: n}, item)
 	}
 }
@@ -143,10 +145,15 @@ func (an *analyzer) Generator(item Item) {
 		return
 	}
 	if item == nil {
-		an.addError(&itemError{an.names.Generator, an.names.Counter, Value{}, "item not found; set --generator to the key of the token counter, or to '' if there is none"})
+		an.addError(&itemError{
+			an.names.Generator, an.names.Counter,
+			Value{},
+			"item not found; set --generator to the key of the token counter, or to '' if there is none",
+		})
 		return
 	}
-	n, ok := an.token(an.names.Generator, item, an.names.Counter, "set --counter-attribute to the attribute that holds the token counter")
+	n, ok := an.token(an.names.Generator, item, an.names.Counter,
+		"set --counter-attribute to the attribute that holds the token counter")
 	if !ok {
 		return
 	}
@@ -169,7 +176,9 @@ func (an *analyzer) Findings() (Findings, error) {
 	slices.SortFunc(an.found.Units, func(a, b Unit) int { return cmp.Compare(b, a) })
 	switch {
 	case len(an.errs) == 0 && an.names.Generator == "" && an.found.Locks == 0:
-		return Findings{}, fmt.Errorf("%w: it is empty and has no token counter, so the highest issued token is unknown", ErrNotImportable)
+		return Findings{}, fmt.Errorf(
+			"%w: it is empty and has no token counter, so the highest issued token is unknown", ErrNotImportable,
+		)
 	case len(an.errs) == 0:
 		return an.found, nil
 	}

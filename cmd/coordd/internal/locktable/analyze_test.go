@@ -16,7 +16,9 @@ func text(s string) Value { return Value{Type: "S", Text: s} }
 
 // lock returns an item as a worker writes it.
 func lock(key string, token, expires any) Item {
-	return Item{"LockKey": text(key), "SessionId": text("s-" + key), "FencingToken": num(token), "ExpirationTime": num(expires)}
+	return Item{
+		"LockKey": text(key), "SessionId": text("s-" + key), "FencingToken": num(token), "ExpirationTime": num(expires),
+	}
 }
 
 func generator(counter Value) Item {
@@ -37,8 +39,10 @@ const past = 1_789_999_000
 
 func TestFindingsReportHighestToken(t *testing.T) {
 	f, err := analyze(DefaultNames(),
-		lock("a", 7, past), lock("b", 41, past), lock("@c", 3, past*1000), lock("nöt\nprintable", 4, 0), generator(num(40)))
-	if err != nil || f.Locks != 4 || f.MaxToken != 41 || f.MaxTokenKey != "b" || f.Counter != 40 || f.IssuedDuringScan != 0 || f.Live != 0 || f.Invalid != 2 {
+		lock("a", 7, past), lock("b", 41, past), lock("@c", 3, past*1000), lock("nöt\nprintable", 4, 0),
+		generator(num(40)))
+	if err != nil || f.Locks != 4 || f.MaxToken != 41 || f.MaxTokenKey != "b" || f.Counter != 40 ||
+		f.IssuedDuringScan != 0 || f.Live != 0 || f.Invalid != 2 {
 		t.Errorf("got %+v, %v", f, err)
 	}
 	if want := []Unit{Seconds, Milliseconds}; !slices.Equal(f.Units, want) {
@@ -48,7 +52,8 @@ func TestFindingsReportHighestToken(t *testing.T) {
 		t.Errorf("got %+v, want the two invalid keys", f.InvalidKeys)
 	}
 	// The counter can exceed every lock's token, because failed acquires use up tokens too.
-	if f, err := analyze(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.MaxToken != 1e9 || f.MaxTokenKey != "FencingTokenGenerator" {
+	if f, err := analyze(DefaultNames(), lock("a", 7, past), generator(num(1e9))); err != nil || f.MaxToken != 1e9 ||
+		f.MaxTokenKey != "FencingTokenGenerator" {
 		t.Errorf("got %+v, %v, want the counter's token", f, err)
 	}
 	if f, err := analyze(DefaultNames(), generator(num(12))); err != nil || f.Locks != 0 || f.MaxToken != 12 {
@@ -90,13 +95,15 @@ func TestExpiryIsComparedInWholeUnits(t *testing.T) {
 		if err != nil || (f.Live == 1) != c.live || f.Units[0] != c.unit {
 			t.Errorf("until %v: got %+v, %v, want live %v, in %v", c.expires, f, err, c.live, c.unit)
 		}
-		if c.live && (f.LiveList[0].Key != "a" || f.LiveList[0].Session != "s-a" || f.LiveList[0].Expiry.Year() < 2026 || f.LiveList[0].Expiry.Year() > 2027) {
+		if c.live && (f.LiveList[0].Key != "a" || f.LiveList[0].Session != "s-a" ||
+			f.LiveList[0].Expiry.Year() < 2026 || f.LiveList[0].Expiry.Year() > 2027) {
 			t.Errorf("until %v: got %+v", c.expires, f.LiveList)
 		}
 	}
 	forever := lock("a", 1, 0)
 	delete(forever, "ExpirationTime")
-	if f, err := analyze(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 || !f.LiveList[0].Expiry.IsZero() {
+	if f, err := analyze(DefaultNames(), forever, generator(num(1))); err != nil || f.Live != 1 ||
+		!f.LiveList[0].Expiry.IsZero() {
 		t.Errorf("no expiry: got %+v, %v, want a lock that never expires", f, err)
 	}
 }
@@ -118,19 +125,39 @@ func TestMalformedItemsAreRejected(t *testing.T) {
 		items []Item
 		want  []string
 	}{
-		{"no token", []Item{without("FencingToken"), good}, []string{`item "a" has no attribute FencingToken`, "--token-attribute"}},
-		{"a token beyond all epochs", []Item{lock("a", uint64(1)<<53, past), good}, []string{"9007199254740992", "at most 4503595331354623"}},
+		{
+			"no token",
+			[]Item{without("FencingToken"), good},
+			[]string{`item "a" has no attribute FencingToken`, "--token-attribute"},
+		},
+		{
+			"a token beyond all epochs",
+			[]Item{lock("a", uint64(1)<<53, past), good},
+			[]string{"9007199254740992", "at most 4503595331354623"},
+		},
 		{"a token above the limit", []Item{lock("a", MaxToken+1, past), good}, []string{fmt.Sprint(MaxToken)}},
-		{"nanoseconds as a token", []Item{lock("a", now.UnixNano(), past), good}, []string{"1790000000500000000", "reset the tokens"}},
+		{
+			"nanoseconds as a token",
+			[]Item{lock("a", now.UnixNano(), past), good},
+			[]string{"1790000000500000000", "reset the tokens"},
+		},
 		{"a huge token", []Item{lock("a", "1E+125", past), good}, []string{"1E+125", "at most"}},
 		{"a fraction", []Item{lock("a", "7.5", past), good}, []string{"7.5", "whole number"}},
 		{"a negative token", []Item{lock("a", -7, past), good}, []string{"-7", "negative"}},
 		{"a string", []Item{with("FencingToken", text("7")), good}, []string{"of type S", "type N"}},
 		{"a boolean", []Item{with("FencingToken", Value{Type: "BOOL", Text: "true"}), good}, []string{"of type BOOL"}},
-		{"a date", []Item{with("ExpirationTime", text("2026-01-01")), good}, []string{"ExpirationTime", "2026-01-01", "since 1970"}},
+		{
+			"a date",
+			[]Item{with("ExpirationTime", text("2026-01-01")), good},
+			[]string{"ExpirationTime", "2026-01-01", "since 1970"},
+		},
 		{"a negative time", []Item{lock("a", 1, -5), good}, []string{"-5", "since 1970"}},
 		{"a time out of range", []Item{lock("a", 1, "1E+30"), good}, []string{"2255"}},
-		{"a generator without a counter", []Item{{"LockKey": text("FencingTokenGenerator")}}, []string{"no attribute TokenValue", "--counter-attribute"}},
+		{
+			"a generator without a counter",
+			[]Item{{"LockKey": text("FencingTokenGenerator")}},
+			[]string{"no attribute TokenValue", "--counter-attribute"},
+		},
 		{"a string counter", []Item{generator(text("7"))}, []string{`item "FencingTokenGenerator"`, "of type S"}},
 		{"no generator", []Item{lock("a", 1, past), nil}, []string{"item not found", "--generator"}},
 	} {
@@ -178,15 +205,18 @@ func TestListsAreTruncatedButCountsAreExact(t *testing.T) {
 		items = append(items, lock(fmt.Sprint("@", i), i, now.Unix()+5))
 	}
 	f, err := analyze(DefaultNames(), append(items, generator(num(1)))...)
-	if err != nil || f.Live != 2*MaxListed || len(f.LiveList) != MaxListed || f.Invalid != 2*MaxListed || len(f.InvalidKeys) != MaxListed {
-		t.Errorf("got %d live (%d listed), %d invalid (%d listed), %v", f.Live, len(f.LiveList), f.Invalid, len(f.InvalidKeys), err)
+	if err != nil || f.Live != 2*MaxListed || len(f.LiveList) != MaxListed || f.Invalid != 2*MaxListed ||
+		len(f.InvalidKeys) != MaxListed {
+		t.Errorf("got %d live (%d listed), %d invalid (%d listed), %v", f.Live, len(f.LiveList), f.Invalid,
+			len(f.InvalidKeys), err)
 	}
 }
 
 func TestEpochAboveIsLowestSafeEpoch(t *testing.T) {
 	const epoch = 1 << 32
 	for token, want := range map[uint64]uint32{
-		0: 1, 1: 1, epoch - Margin - 1: 1, epoch - Margin: 2, epoch - 1: 2, epoch: 2, 2*epoch - Margin - 1: 2, 2*epoch - Margin: 3,
+		0: 1, 1: 1, epoch - Margin - 1: 1, epoch - Margin: 2, epoch - 1: 2, epoch: 2, 2*epoch - Margin - 1: 2,
+		2*epoch - Margin:  3,
 		1_790_000_000_500: 417, MaxToken: 1<<20 - 1,
 	} {
 		got := EpochAbove(token)

@@ -67,7 +67,10 @@ func token(v Value) (uint64, error) {
 	case !n.IsInt():
 		return 0, fmt.Errorf("must be a whole number; stop the workers, round it up and import again")
 	case n.Cmp(new(big.Rat).SetInt(new(big.Int).SetUint64(MaxToken))) > 0:
-		return 0, fmt.Errorf("must be at most %d for coordd's tokens to exceed it; instead of importing, reset the tokens in your data stores or store coordd's tokens in a new field", MaxToken)
+		return 0, fmt.Errorf(
+			"must be at most %d for coordd's tokens to exceed it; instead of importing, "+
+				"reset the tokens in your data stores or store coordd's tokens in a new field", MaxToken,
+		)
 	}
 	return n.Num().Uint64(), nil
 }
@@ -76,7 +79,9 @@ func token(v Value) (uint64, error) {
 func expiry(v Value) (at time.Time, unit Unit, err error) {
 	n, ok := number(v)
 	if !ok || n.Sign() < 0 {
-		return at, unit, fmt.Errorf("must be a number (type N) of seconds, milliseconds, microseconds or nanoseconds since 1970")
+		return at, unit, fmt.Errorf(
+			"must be a number (type N) of seconds, milliseconds, microseconds or nanoseconds since 1970",
+		)
 	}
 	per := new(big.Rat)
 	for _, u := range []struct {

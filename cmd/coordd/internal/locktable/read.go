@@ -42,7 +42,8 @@ func Open(ctx context.Context, c Config) (*Table, error) {
 			return nil, fmt.Errorf("invalid endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
 		}
 	}
-	loaded, err := config.LoadDefaultConfig(ctx, config.WithRegion(c.Region), config.WithSharedConfigProfile(c.Profile), config.WithLogger(logging.Nop{}))
+	loaded, err := config.LoadDefaultConfig(ctx, config.WithRegion(c.Region),
+		config.WithSharedConfigProfile(c.Profile), config.WithLogger(logging.Nop{}))
 	if err != nil {
 		return nil, fmt.Errorf("cannot load the AWS configuration: %w", err)
 	}
@@ -78,7 +79,8 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 	for first := true; first || after != nil; first = false {
 		var page *sdk.ScanOutput
 		err := t.do(ctx, func(ctx context.Context) (err error) {
-			page, err = t.client.Scan(ctx, &sdk.ScanInput{TableName: &t.name, ConsistentRead: aws.Bool(true), ExclusiveStartKey: after})
+			page, err = t.client.Scan(ctx,
+				&sdk.ScanInput{TableName: &t.name, ConsistentRead: aws.Bool(true), ExclusiveStartKey: after})
 			return err
 		})
 		if err != nil {
@@ -93,7 +95,8 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 		var got *sdk.GetItemOutput
 		err := t.do(ctx, func(ctx context.Context) (err error) {
 			key := map[string]types.AttributeValue{names.Key: &types.AttributeValueMemberS{Value: names.Generator}}
-			got, err = t.client.GetItem(ctx, &sdk.GetItemInput{TableName: &t.name, ConsistentRead: aws.Bool(true), Key: key})
+			got, err = t.client.GetItem(ctx,
+				&sdk.GetItemInput{TableName: &t.name, ConsistentRead: aws.Bool(true), Key: key})
 			return err
 		})
 		if err != nil {
@@ -118,13 +121,16 @@ func (t *Table) checkKey(ctx context.Context, names Names) error {
 	hash := aws.ToString(keys[0].AttributeName)
 	switch {
 	case len(keys) > 1:
-		return fmt.Errorf("%w: %s has sort key %s, but locks must have only a partition key", ErrNotImportable, t.name, aws.ToString(keys[1].AttributeName))
+		return fmt.Errorf("%w: %s has sort key %s, but locks must have only a partition key",
+			ErrNotImportable, t.name, aws.ToString(keys[1].AttributeName))
 	case hash != names.Key:
-		return fmt.Errorf("%w: the key of %s is %s, not %s; set --key-attribute", ErrNotImportable, t.name, hash, names.Key)
+		return fmt.Errorf("%w: the key of %s is %s, not %s; set --key-attribute",
+			ErrNotImportable, t.name, hash, names.Key)
 	}
 	for _, a := range d.Table.AttributeDefinitions {
 		if aws.ToString(a.AttributeName) == hash && a.AttributeType != types.ScalarAttributeTypeS {
-			return fmt.Errorf("%w: in %s, key %s has type %s, want S (string)", ErrNotImportable, t.name, hash, a.AttributeType)
+			return fmt.Errorf("%w: in %s, key %s has type %s, want S (string)",
+				ErrNotImportable, t.name, hash, a.AttributeType)
 		}
 	}
 	return nil

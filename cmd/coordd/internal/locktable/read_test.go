@@ -66,16 +66,19 @@ func TestReadDistinguishesWrongSchemaFromMissingTable(t *testing.T) {
 	locktabletest.New(t, endpoint, "sorted", "Sort")
 	locktabletest.New(t, endpoint, "empty", "")
 	for name, want := range map[string]string{"sorted": "sort key Sort", "empty": "item not found"} {
-		if _, err := open(t, name).Read(t.Context(), DefaultNames(), time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), want) {
+		if _, err := open(t, name).Read(t.Context(), DefaultNames(), time.Now()); !errors.Is(err, ErrNotImportable) ||
+			!strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want ErrNotImportable with %s", name, err, want)
 		}
 	}
 	names := DefaultNames()
 	names.Key = "id"
-	if _, err := open(t, "empty").Read(t.Context(), names, time.Now()); !errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "LockKey, not id") {
+	if _, err := open(t, "empty").Read(t.Context(), names, time.Now()); !errors.Is(err, ErrNotImportable) ||
+		!strings.Contains(err.Error(), "LockKey, not id") {
 		t.Errorf("got %v, want an error that names the actual key", err)
 	}
-	if _, err := open(t, "nowhere").Read(t.Context(), DefaultNames(), time.Now()); err == nil || errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "ResourceNotFoundException") {
+	if _, err := open(t, "nowhere").Read(t.Context(), DefaultNames(), time.Now()); err == nil ||
+		errors.Is(err, ErrNotImportable) || !strings.Contains(err.Error(), "ResourceNotFoundException") {
 		t.Errorf("got %v, want a missing table", err)
 	}
 }

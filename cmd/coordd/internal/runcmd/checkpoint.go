@@ -41,7 +41,8 @@ const (
 )
 
 func (f *dirFlags) register(fs *pflag.FlagSet) {
-	fs.StringVar(&f.path, "checkpoint-dir", "", "`directory` to restore before the command starts and save while it runs")
+	fs.StringVar(&f.path,
+		"checkpoint-dir", "", "`directory` to restore before the command starts and save while it runs")
 	fs.StringVar((*string)(&f.key), "checkpoint-key", dirKey, "checkpoint `name` for --checkpoint-dir")
 	f.restore = cli.NewChoice(restoreComplete, restoreAny)
 	fs.Var(&f.restore, "restore", "require a complete read, or accept any state after --restore-wait")
@@ -97,7 +98,8 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 // interruptedBeforeStart records a signal that arrived between the grant and the command's start.
 func (j *job) interruptedBeforeStart(sig unix.Signal) error {
 	j.stopOn(sig)
-	return j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started", unix.SignalName(sig), j.name))
+	return j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started",
+		unix.SignalName(sig), j.name))
 }
 
 func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lease) (*saver, error) {
@@ -122,7 +124,8 @@ func (j *job) saveFinal(s *saver) error {
 		return nil
 	}
 	defer s.close()
-	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout, fmt.Errorf("timed out after %v", finalSaveTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout,
+		fmt.Errorf("timed out after %v", finalSaveTimeout))
 	defer cancel()
 	sig, err := j.interruptible(ctx, s.saveFinal)
 	j.stopping = j.stopping || sig != 0

@@ -37,7 +37,10 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 		ValidArgsFunction:     completeRun,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.ArgsLenAtDash() != 2 || len(args) == 2 {
-				return cli.Usagef("cron needs a NAME, a quoted SCHEDULE, -- and a COMMAND, as in coordd cron billing '0 2 * * *' -- ./bill")
+				return cli.Usagef(
+					"cron needs a NAME, a quoted SCHEDULE, -- and a COMMAND, " +
+						"as in coordd cron billing '0 2 * * *' -- ./bill",
+				)
 			}
 			name, argv := args[0], args[2:]
 			o.schedule.expr = args[1]
@@ -52,7 +55,8 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 		},
 	}
 	fs, shared := cmd.Flags(), pflag.NewFlagSet("run", pflag.ContinueOnError)
-	fs.DurationVar(&p.startDelay, "start-delay", 0, "start this long after each time, so that another site is preferred")
+	fs.DurationVar(&p.startDelay, "start-delay", 0,
+		"start this long after each time, so that another site is preferred")
 	fs.IntVar(&p.catchUp, "catch-up", 3, "how many missed times to run before the latest one")
 	fs.Uint32Var(&p.maxAttempts, "max-attempts", 5, "give up on a time after this many attempts at all sites")
 	fs.DurationVar(&p.retryDelay, "retry-delay", time.Minute, "delay after the first failed attempt; it then doubles")
@@ -60,7 +64,8 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 	o.register(shared)
 	shared.SortFlags = false
 	shared.VisitAll(func(f *pflag.Flag) {
-		if !slices.Contains([]string{"wait", "elect", "once", "schedule", "no-retry", "at-least", "held-exit"}, f.Name) {
+		if !slices.Contains([]string{"wait", "elect", "once", "schedule", "no-retry", "at-least", "held-exit"},
+			f.Name) {
 			fs.AddFlag(f)
 		}
 	})
@@ -95,7 +100,8 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 		due, at := s.plan.next(now)
 		if !due.Equal(announced) {
 			announced = due
-			s.infof("cron %s: next is key %q, in %v", s.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
+			s.infof("cron %s: next is key %q, in %v",
+				s.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
 		}
 		if at.After(now) {
 			s.sleepUntil(at)
@@ -159,7 +165,9 @@ func isBrokenPipe(f *os.File) bool {
 
 // startWithinLimits is Client.StartRun within the plan's limits. The lease keeps other
 // schedulers from starting an attempt between the two calls.
-func (s *scheduler) startWithinLimits(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
+func (s *scheduler) startWithinLimits(
+	ctx context.Context, c *client.Client, lease *client.Lease,
+) (runs.Run, bool, error) {
 	if s.staleAt.Before(clock.System().Now()) {
 		return runs.Run{}, false, errors.New("this process was suspended for too long")
 	}

@@ -19,7 +19,8 @@ import (
 func (j *job) acquireError(err error) error {
 	if sig, ok := errors.AsType[*cli.SignalError](err); ok {
 		j.stopOn(sig.Signal)
-		return j.routineExit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired", unix.SignalName(sig.Signal), j.name))
+		return j.routineExit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
+			unix.SignalName(sig.Signal), j.name))
 	}
 	if errors.Is(err, leases.ErrHeld) {
 		return j.routineExit(j.heldExit, err)
@@ -99,7 +100,8 @@ func lookPath(command string) (path string, err error) {
 	if !strings.ContainsRune(command, filepath.Separator) {
 		for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
 			if info, e := os.Stat(filepath.Join(dir, command)); e == nil && info.Mode().IsRegular() {
-				return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable", filepath.Join(dir, command)))
+				return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable",
+					filepath.Join(dir, command)))
 			}
 		}
 		return "", cli.Exit(cli.ExitNotFound, fmt.Errorf("command %q not found in PATH", command))
@@ -107,5 +109,6 @@ func lookPath(command string) (path string, err error) {
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
 		return "", cli.Exit(cli.ExitNotFound, fmt.Errorf("command %s not found", command))
 	}
-	return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable: %w", command, errors.Unwrap(err)))
+	return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable: %w",
+		command, errors.Unwrap(err)))
 }

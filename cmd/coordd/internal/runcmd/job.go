@@ -169,7 +169,8 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		lost = cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
 	}
 	if result.CutShort {
-		j.warnf("run %s: terminated processes that outlived the command; make it wait for them, or raise --linger", j.name)
+		j.warnf("run %s: terminated processes that outlived the command; make it wait for them, or raise --linger",
+			j.name)
 	}
 	saveErr := j.saveFinal(s)
 	outcome, recordErr := j.finishRun(c, lease, result)
@@ -283,7 +284,8 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 	if warning := cli.TTLWarning(info, j.ttl, j.limits.Grace); warning != "" {
 		j.infof("%s", warning)
 	} else if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
-		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)", j.ttl, safe, safeElections)
+		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)",
+			j.ttl, safe, safeElections)
 	}
 	return nil
 }
@@ -338,7 +340,8 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 			result = tree.Wait()
 			typed := tty.close(tree.Group(), result, forwarded)
 			j.interrupted = typed == unix.SIGINT
-			j.stopping = typed != 0 || endsJob(forwarded, result.Status) || j.once.key != "" && result.Signal == unix.SIGINT
+			j.stopping = typed != 0 || endsJob(forwarded, result.Status) ||
+				j.once.key != "" && result.Signal == unix.SIGINT
 			j.signaled = j.stopping || forwarded[unix.SIGHUP] || result.Signal != 0
 			return result, startTime, nil
 		}
@@ -360,7 +363,8 @@ func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
 		return
 	}
 	if !j.stopping {
-		j.infof("run %s: command exited; keeping the lease for %v (--at-least %v)", j.name, left.Round(time.Millisecond), j.atLeast)
+		j.infof("run %s: command exited; keeping the lease for %v (--at-least %v)",
+			j.name, left.Round(time.Millisecond), j.atLeast)
 		j.stopOn(j.idle(until, lease.Done()))
 		lost := lease.Err()
 		if lost != nil {

@@ -37,22 +37,25 @@ func (v jobsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no jobs are recorded; start one with coordd cron, or coordd run with --schedule or --once")
 		return
 	}
-	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", len(v.Jobs), func(i int) []string {
-		j, last := v.Jobs[i], runs.Run{Key: "-", Outcome: "-"}
-		if len(j.Recent) > 0 { // a run in progress explains why later times are missed
-			last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == runs.Started }), 0)]
-		}
-		state := "ok"
-		if j.Overdue {
-			state = "OVERDUE"
-		} else if j.Failing() {
-			state = "FAILING"
-		}
-		return []string{
-			j.Lease, state, cmp.Or(j.Schedule, "-"), last.Key, describeOutcome(last), cmp.Or(last.Owner.Site, "-"),
-			formatTime(j.LastSuccess, "never"), formatTime(j.NextDue, "-"),
-		}
-	})
+	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", len(v.Jobs),
+		func(i int) []string {
+			j, last := v.Jobs[i], runs.Run{Key: "-", Outcome: "-"}
+			if len(j.Recent) > 0 { // a run in progress explains why later times are missed
+				last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool {
+					return r.Outcome == runs.Started
+				}), 0)]
+			}
+			state := "ok"
+			if j.Overdue {
+				state = "OVERDUE"
+			} else if j.Failing() {
+				state = "FAILING"
+			}
+			return []string{
+				j.Lease, state, cmp.Or(j.Schedule, "-"), last.Key, describeOutcome(last), cmp.Or(last.Owner.Site, "-"),
+				formatTime(j.LastSuccess, "never"), formatTime(j.NextDue, "-"),
+			}
+		})
 	for _, j := range v.Jobs {
 		if warning := j.Warning(); warning != "" {
 			fmt.Fprintln(w, "warning:", warning)

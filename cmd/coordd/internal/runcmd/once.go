@@ -32,7 +32,8 @@ type onceFlags struct {
 func (f *onceFlags) register(fs *pflag.FlagSet) {
 	fs.StringVar(&f.key, "once", "", "skip the command if this `key`, such as a date, is recorded as completed")
 	fs.BoolVar(&f.noRetry, "no-retry", false, "with --once, exit 73 if an earlier attempt failed or was interrupted")
-	fs.StringVar(&f.kubernetesJob, "kubernetes-job", "", "`name` of this pod's Job; one created by hand exits 73 if its key is completed")
+	fs.StringVar(&f.kubernetesJob,
+		"kubernetes-job", "", "`name` of this pod's Job; one created by hand exits 73 if its key is completed")
 }
 
 func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
@@ -42,7 +43,8 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 	case !given("once"):
 		return nil
 	case strings.HasPrefix(f.key, "-"): // as in --once $UNSET -- COMMAND
-		return cli.Usagef("invalid --once %q: want a key that does not start with -; check that its variable is set", f.key)
+		return cli.Usagef("invalid --once %q: want a key that does not start with -; check that its variable is set",
+			f.key)
 	case elect:
 		return cli.Usagef("--once and --elect are mutually exclusive; use --wait forever to wait for the holder")
 	}
@@ -72,8 +74,10 @@ func (j *job) skipError() error {
 	if j.once.kubernetesJob == "" || isFromCronJob(j.once.kubernetesJob, time.Now()) {
 		return nil
 	}
-	return cli.Exit(cli.ExitNotRetried, fmt.Errorf("run %s: Job %s did not run, because its key is completed; to repeat the work, run coordd runs clear %s %s",
-		j.name, j.once.kubernetesJob, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+	return cli.Exit(cli.ExitNotRetried,
+		fmt.Errorf("run %s: Job %s did not run, because its key is completed; "+
+			"to repeat the work, run coordd runs clear %s %s",
+			j.name, j.once.kubernetesJob, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
 }
 
 // isFromCronJob reports whether a Job's name ends with a recent time in minutes since 1970, as those
@@ -104,14 +108,16 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	case sig != 0:
 		return false, j.interruptedBeforeStart(sig)
 	case errors.Is(err, runs.ErrNotRetried):
-		return false, cli.Exit(cli.ExitNotRetried, fmt.Errorf("run %s: %w; check its effects, then run coordd runs clear %s %s",
-			j.name, err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+		return false, cli.Exit(cli.ExitNotRetried,
+			fmt.Errorf("run %s: %w; check its effects, then run coordd runs clear %s %s",
+				j.name, err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
 	case err != nil:
 		return false, fmt.Errorf("run %s: %w", j.name, err)
 	case !execute:
 		j.skip(j.attempt)
 	case j.attempt.Attempt > 1:
-		j.infof("run %s: retrying key %q: attempt %d was recorded as %s", j.name, j.once.key, j.attempt.Attempt-1, j.attempt.Previous)
+		j.infof("run %s: retrying key %q: attempt %d was recorded as %s", j.name, j.once.key, j.attempt.Attempt-1,
+			j.attempt.Previous)
 	}
 	return execute, nil
 }
@@ -189,7 +195,8 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 			return err
 		case <-lost:
 			lost = nil
-			j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first", j.name, j.once.key)
+			j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first",
+				j.name, j.once.key)
 		case sig := <-j.signals:
 			switch {
 			case sig == unix.SIGTSTP:
@@ -198,7 +205,8 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 			case firstSignal.IsZero():
 				firstSignal = time.Now()
 				j.stopOn(sig.(unix.Signal))
-				j.warnf("run %s: recording the result first; repeat the signal to give up, and key %q may run again", j.name, j.once.key)
+				j.warnf("run %s: recording the result first; repeat the signal to give up, and key %q may run again",
+					j.name, j.once.key)
 			case time.Since(firstSignal) > duplicateSignal:
 				cancel(&cli.SignalError{Signal: sig.(unix.Signal)})
 			}

@@ -12,7 +12,9 @@ import (
 )
 
 // launcher matches programs whose name says nothing about the job.
-var launcher = regexp.MustCompile(`^((ba|da|a|k|z)?sh|python[0-9.]*|perl|ruby|node|php|java|env|nice|ionice|nohup|sudo|time|timeout)$`)
+var launcher = regexp.MustCompile(
+	`^((ba|da|a|k|z)?sh|python[0-9.]*|perl|ruby|node|php|java|env|nice|ionice|nohup|sudo|time|timeout)$`,
+)
 
 // owner describes this process to other clients.
 func (j *job) owner() leases.Owner {
@@ -35,7 +37,8 @@ func programName(argv []string) string {
 	for _, arg := range argv {
 		info, statErr := os.Stat(arg)
 		_, pathErr := exec.LookPath(arg)
-		if name := filepath.Base(arg); !launcher.MatchString(name) && (pathErr == nil || statErr == nil && info.Mode().IsRegular()) {
+		if name := filepath.Base(arg); !launcher.MatchString(name) &&
+			(pathErr == nil || statErr == nil && info.Mode().IsRegular()) {
 			return name
 		}
 	}

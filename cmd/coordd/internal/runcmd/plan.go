@@ -60,7 +60,8 @@ func (p *plan) observe(job runs.Job, now time.Time, uptime time.Duration) {
 	// Nothing runs after a later time has completed. That keeps the order. It also protects old times
 	// under a short retention, because only later runs remove their records.
 	for _, r := range job.Recent {
-		if at := runs.ScheduledTime(r.Key); r.Outcome == runs.Completed && p.schedule.Has(at) && at.Before(job.NextDue) {
+		if at := runs.ScheduledTime(r.Key); r.Outcome == runs.Completed && p.schedule.Has(at) &&
+			at.Before(job.NextDue) {
 			p.finish(at)
 		}
 	}

@@ -90,7 +90,10 @@ func TestPlan(t *testing.T) {
 	}{
 		{"nothing from before the job", "01 12:00", "03 12:00", func(*world) {}, "02@02 02:00, 03@03 02:00"},
 		{"start delay", "01 12:00", "02 12:00", func(w *world) { w.startDelay = 5 * time.Minute }, "02@02 02:05"},
-		{"bounded catch-up in order", "09 12:00", "09 13:00", func(*world) {}, "06@09 12:00, 07@09 12:00, 08@09 12:00, 09@09 12:00"},
+		{
+			"bounded catch-up in order", "09 12:00", "09 13:00", func(*world) {},
+			"06@09 12:00, 07@09 12:00, 08@09 12:00, 09@09 12:00",
+		},
 		{"no catch-up", "09 12:00", "09 13:00", func(w *world) { w.catchUp = 0 }, "09@09 12:00"},
 		{"nothing before a completed time", "09 12:00", "09 13:00", func(w *world) {
 			w.completed = []string{"2026-12-07T02:00:00Z", "2027-01-01T02:00:00Z", "manual"}
@@ -98,18 +101,31 @@ func TestPlan(t *testing.T) {
 		{"nothing older than the retention", "09 12:00", "09 13:00", func(w *world) {
 			w.schedule, w.since = mustParse(t, "0 2 5 */3 *"), w.since.Add(-year)
 		}, ""},
-		{"first start in an outage", "02 03:00", "02 12:00", func(w *world) { w.since, w.uptime = w.now, 2*time.Hour }, "02@02 03:00"},
+		{
+			"first start in an outage", "02 03:00", "02 12:00", func(w *world) {
+				w.since, w.uptime = w.now, 2*time.Hour
+			}, "02@02 03:00",
+		},
 		{"not listed", "09 12:00", "10 12:00", func(w *world) { w.unlisted = true }, "10@10 02:00"},
-		{"another schedule moves Since", "01 12:00", "02 12:00", func(w *world) { w.tick = func() { w.since = w.now } }, "02@02 02:00"},
+		{
+			"another schedule moves Since", "01 12:00", "02 12:00", func(w *world) {
+				w.tick = func() { w.since = w.now }
+			}, "02@02 02:00",
+		},
 		{
 			"backoff up to the limit", "01 12:00", "03 12:00", func(w *world) { w.failures["02"] = 9 },
 			"02@02 02:00, 02@02 02:01, 02@02 02:03, 02@02 02:07, 02@02 02:15, 03@03 02:00",
 		},
 		{
-			"attempts at the other site", "01 12:00", "02 12:00", func(w *world) { w.failures["02"], w.attempts["02"] = 9, 3 },
+			"attempts at the other site", "01 12:00", "02 12:00", func(w *world) {
+				w.failures["02"], w.attempts["02"] = 9, 3
+			},
 			"02@02 02:00, 02@02 02:08",
 		},
-		{"a retry precedes later times", "03 12:00", "03 13:00", func(w *world) { w.failures["02"] = 1 }, "02@03 12:00, 02@03 12:01, 03@03 12:01"},
+		{
+			"a retry precedes later times", "03 12:00", "03 13:00", func(w *world) { w.failures["02"] = 1 },
+			"02@03 12:00, 02@03 12:01, 03@03 12:01",
+		},
 		{"retries fit before the next time", "01 12:00", "02 23:00", func(w *world) {
 			w.failures["02"], w.retryDelay, w.maxAttempts = 9, year, 3
 		}, "02@02 02:00, 02@02 10:00, 02@02 18:00"},
@@ -126,13 +142,16 @@ func TestPlan(t *testing.T) {
 			once(w, "01 13:00", func() { w.skew = 0 })
 		}, "02@02 02:00"},
 		{
-			"clock set back", "01 12:00", "03 12:00", func(w *world) { once(w, "02 02:30", func() { w.skew = -2 * time.Hour }) },
+			"clock set back", "01 12:00", "03 12:00", func(w *world) {
+				once(w, "02 02:30", func() { w.skew = -2 * time.Hour })
+			},
 			"02@02 02:00, 03@03 04:00",
 		},
 	} {
 		w := &world{
 			plan: plan{schedule: mustParse(t, "0 2 * * *"), catchUp: 3, maxAttempts: 5, retryDelay: time.Minute},
-			now:  at(c.start), since: at("01 12:00"), attempts: map[string]uint32{}, failures: map[string]uint32{}, tick: func() {},
+			now:  at(c.start), since: at("01 12:00"), attempts: map[string]uint32{}, failures: map[string]uint32{},
+			tick: func() {},
 		}
 		c.setUp(w)
 		if got := w.run(at(c.end)); got != c.want {

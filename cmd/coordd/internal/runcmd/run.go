@@ -83,12 +83,15 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&o.ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 3s to 5m")
 	fs.Var(&o.wait, "wait", "how long to wait for the holder, or for an outage to end, before the command starts")
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
-	fs.StringVar(&o.schedule.expr, "schedule", "", "like --once, with the latest time of this crontab `expression` as the key")
+	fs.StringVar(&o.schedule.expr,
+		"schedule", "", "like --once, with the latest time of this crontab `expression` as the key")
 	o.once.register(fs)
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
-	fs.DurationVar(&o.killAfter, "kill-after", 0, "time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 3s)")
-	fs.DurationVar(&o.linger, "linger", 10*time.Second, "time for remaining processes to finish after the command succeeds")
+	fs.DurationVar(&o.killAfter, "kill-after", 0,
+		"time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 3s)")
+	fs.DurationVar(&o.linger, "linger", 10*time.Second,
+		"time for remaining processes to finish after the command succeeds")
 	fs.StringVar(&o.label, "label", "", "`name` shown for the holder (default: the program or script, or else NAME)")
 	fs.StringVar(&o.site, "site", "", "`name` of this machine's site, shown for the holder")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
@@ -122,8 +125,9 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 		return name, nil, fmt.Errorf("run %s needs a COMMAND", name)
 	}
 	if flags, rest := extractFlags(fs, argv); len(flags) > 0 && fs.ArgsLenAtDash() != 0 {
-		return name, nil, fmt.Errorf("%s follows the command; use %s, or put -- before the command to pass the flag to it",
-			flags[0], commandLine(fs, name, flags, rest))
+		return name, nil,
+			fmt.Errorf("%s follows the command; use %s, or put -- before the command to pass the flag to it",
+				flags[0], commandLine(fs, name, flags, rest))
 	}
 	return name, argv, nil
 }
@@ -194,7 +198,8 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 // setLimits validates the durations and derives the supervisor's limits.
 func (o *runOptions) setLimits(killAfterSet bool) error {
 	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
-		return cli.Usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds", o.ttl, leases.MinCommandTTL, leases.MaxTTL)
+		return cli.Usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds",
+			o.ttl, leases.MinCommandTTL, leases.MaxTTL)
 	}
 	o.limits = supervisor.LimitsFor(o.ttl)
 	if killAfterSet {

@@ -33,14 +33,20 @@ func TestSplitArgs(t *testing.T) {
 		{args: "job -- cmd --ttl 5s", name: "job", argv: []string{"cmd", "--ttl", "5s"}, ttl: leases.DefaultTTL},
 		{args: "job cmd --help --all", name: "job", argv: []string{"cmd", "--help", "--all"}, ttl: leases.DefaultTTL},
 		{args: "billing ./bill --once KEY", fail: "use coordd run billing --once KEY -- ./bill,"},
-		{args: "--ttl 9s job cmd --no-retry * --once=a", fail: "use coordd run job --ttl=9s --no-retry --once=a -- cmd '*',"},
+		{
+			args: "--ttl 9s job cmd --no-retry * --once=a",
+			fail: "use coordd run job --ttl=9s --no-retry --once=a -- cmd '*',",
+		},
 		{args: "-- nice cmd", fail: "use coordd run NAME -- nice cmd"},
 		{args: "--once a -- ./bill", fail: "use coordd run NAME --once=a -- ./bill"},
 		{args: "job --ttl 5s -- cmd -x", name: "job", argv: []string{"cmd", "-x"}, ttl: 5 * time.Second},
 		{args: "job -- --odd", name: "job", argv: []string{"--odd"}, ttl: leases.DefaultTTL},
 		{args: "job -- cmd -- x", name: "job", argv: []string{"cmd", "--", "x"}, ttl: leases.DefaultTTL},
 		{args: "job cmd -- x", name: "job", argv: []string{"cmd", "--", "x"}, ttl: leases.DefaultTTL},
-		{args: "--ttl 5s -- job -- cmd --ttl 9s", name: "job", argv: []string{"cmd", "--ttl", "9s"}, ttl: 5 * time.Second},
+		{
+			args: "--ttl 5s -- job -- cmd --ttl 9s", name: "job", argv: []string{"cmd", "--ttl", "9s"},
+			ttl: 5 * time.Second,
+		},
 		{args: "-- job -- cmd", name: "job", argv: []string{"cmd"}, ttl: leases.DefaultTTL},
 		{args: "-q job cmd -q", name: "job", argv: []string{"cmd", "-q"}, ttl: leases.DefaultTTL},
 		{args: "", fail: "NAME"},
@@ -107,10 +113,22 @@ func TestQuietHidesOnlyRoutineExits(t *testing.T) {
 		{name: "a code, quietly", quiet: true, result: supervisor.Result{Status: 3 << 8}, code: 3},
 		{name: "a signal", result: supervisor.Result{Status: 15}, code: 143, wantText: "SIGTERM"},
 		{name: "a signal, quietly", quiet: true, result: supervisor.Result{Status: 15}, code: 143},
-		{name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired, code: cli.ExitLost, wantText: "expired"},
-		{name: "terminated before the deadline", quiet: true, result: supervisor.Result{Lost: true}, code: cli.ExitLost, wantText: "not renewed"},
-		{name: "supervisor killed", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137, wantText: "supervisor"},
-		{name: "timed out", quiet: true, result: supervisor.Result{TimedOut: true}, code: cli.ExitLost, wantText: "ran longer than --at-most 2h0m0s"},
+		{
+			name: "lost", quiet: true, result: supervisor.Result{Lost: true}, lost: leases.ErrExpired,
+			code: cli.ExitLost, wantText: "expired",
+		},
+		{
+			name: "terminated before the deadline", quiet: true, result: supervisor.Result{Lost: true},
+			code: cli.ExitLost, wantText: "not renewed",
+		},
+		{
+			name: "supervisor killed", quiet: true, result: supervisor.Result{SupervisorKilled: true}, code: 137,
+			wantText: "supervisor",
+		},
+		{
+			name: "timed out", quiet: true, result: supervisor.Result{TimedOut: true}, code: cli.ExitLost,
+			wantText: "ran longer than --at-most 2h0m0s",
+		},
 	} {
 		j := &job{name: "job", runOptions: runOptions{quiet: c.quiet, atMost: 2 * time.Hour}}
 		err := j.resultError(c.result, c.lost)
@@ -138,7 +156,10 @@ func TestStartErrorSetsExitCode(t *testing.T) {
 		{&exec.Error{Name: "/x", Err: unix.ENOENT}, cli.ExitNotFound, "the interpreter"},
 		{&exec.Error{Name: "/x", Err: unix.ENOEXEC}, cli.ExitNotExecutable, "#!/bin/sh"},
 		{&exec.Error{Name: "/x", Err: unix.E2BIG}, cli.ExitNotExecutable, "too long"},
-		{fmt.Errorf("start the supervisor: %w", &os.PathError{Op: "fork/exec", Path: "/x", Err: unix.ENOENT}), cli.ExitInternal, "start the supervisor"},
+		{
+			fmt.Errorf("start the supervisor: %w", &os.PathError{Op: "fork/exec", Path: "/x", Err: unix.ENOENT}),
+			cli.ExitInternal, "start the supervisor",
+		},
 	} {
 		err := j.startError(c.err)
 		if got := cli.ExitCode(err); got != c.want || !strings.Contains(err.Error(), c.wantText) {

@@ -60,7 +60,9 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 			view, err := listRuns(cmd.Context(), &conn, runs.ListRequest{Lease: args[0], Key: key}, limit)
 			if _, notDate := time.Parse(time.DateOnly, key); err == nil && notDate == nil && len(view.Runs) == 0 {
 				view, err = listRuns(cmd.Context(), &conn, runs.ListRequest{Lease: args[0]}, 0)
-				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool { return !strings.HasPrefix(r.Key, key) })
+				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
+					return !strings.HasPrefix(r.Key, key)
+				})
 			}
 			if err != nil {
 				return err
@@ -111,7 +113,8 @@ type runsView struct {
 
 func (v runsView) WriteText(w io.Writer) {
 	if v.Blocked {
-		defer fmt.Fprintln(w, "a recovery may have lost records, so no key starts; see coordd arbiter accept-lost-runs --help")
+		defer fmt.Fprintln(w,
+			"a recovery may have lost records, so no key starts; see coordd arbiter accept-lost-runs --help")
 	}
 	if len(v.Runs) == 0 {
 		fmt.Fprintln(w, "no runs are recorded; coordd runs list shows the jobs")
@@ -127,7 +130,10 @@ func (v runsView) WriteText(w io.Writer) {
 		} else if r.Outcome == runs.Started {
 			took = max(time.Since(r.StartedAt), 0).Round(time.Second).String() + " so far"
 		}
-		return []string{r.Key, describeOutcome(r), strconv.Itoa(int(r.Attempt)), r.StartedAt.Format(time.RFC3339), took, r.Token.String(), r.Owner.String()}
+		return []string{
+			r.Key, describeOutcome(r), strconv.Itoa(int(r.Attempt)), r.StartedAt.Format(time.RFC3339), took,
+			r.Token.String(), r.Owner.String(),
+		}
 	})
 	if v.More {
 		fmt.Fprintln(w, "there are earlier runs; raise --limit")
@@ -152,7 +158,8 @@ is running.`,
 			var unknown error
 			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
-					unknown, err = errs.Advise(err, "check with coordd runs list"), nil // a retry could clear a later run
+					// a retry could clear a later run
+					unknown, err = errs.Advise(err, "check with coordd runs list"), nil
 				}
 				return err
 			})
@@ -173,5 +180,6 @@ type clearedView struct {
 }
 
 func (v clearedView) WriteText(w io.Writer) {
-	fmt.Fprintf(w, "cleared: %v\nto run it now, use coordd run with --once %s\n", v.Cleared, cli.ShellQuote(v.Cleared.Key))
+	fmt.Fprintf(w, "cleared: %v\nto run it now, use coordd run with --once %s\n",
+		v.Cleared, cli.ShellQuote(v.Cleared.Key))
 }

@@ -93,11 +93,15 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.
 		if files, err = savedir.Decode(view.Winner.Value.Data); err != nil {
-			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w", view.Winner.Dot, s.job.dir.key, err))
+			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w",
+				view.Winner.Dot, s.job.dir.key, err))
 		}
 	}
 	if n := len(view.Others); n > 0 {
-		s.job.warnf("run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s", s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key)
+		s.job.warnf(
+			"run %s: %d other versions of %s conflict with the restored one; see coordd checkpoint get %s --name %s",
+			s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key,
+		)
 	}
 	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
 		if err := s.dir.RecordSaved(nil); err != nil {
@@ -115,7 +119,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 }
 
 // open reads the checkpoint. With --restore any, it falls back to an incomplete read.
-func (s *saver) open(ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof) (*client.Checkpoint, error) {
+func (s *saver) open(
+	ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof,
+) (*client.Checkpoint, error) {
 	f := s.job.dir
 	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.Confirmation())}
 	completeCtx, cancel := cli.WithFlagTimeout(ctx, f.wait, "--restore-wait")
@@ -227,7 +233,8 @@ func (s *saver) reportSites() {
 	before := s.oneSite
 	switch s.oneSite = s.checkpoint.OneSite(); {
 	case s.oneSite && !before:
-		s.job.warnf("run %s: %s is saved at one site only, because the other site does not respond", s.job.name, s.job.dir.path)
+		s.job.warnf("run %s: %s is saved at one site only, because the other site does not respond",
+			s.job.name, s.job.dir.path)
 	case before && !s.oneSite:
 		s.job.infof("run %s: %s is saved at two sites again", s.job.name, s.job.dir.path)
 	}
@@ -283,7 +290,8 @@ func (s *saver) saveFinal(ctx context.Context) error {
 		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
 			lastErr = err
 		}
-		if problem := problemOf(err); problem == problemNone || problem == problemInvalid || problem == problemUnconfirmed && !cli.Retryable(err) || !cli.Sleep(ctx, saveInterval) {
+		if problem := problemOf(err); problem == problemNone || problem == problemInvalid ||
+			problem == problemUnconfirmed && !cli.Retryable(err) || !cli.Sleep(ctx, saveInterval) {
 			return lastErr
 		}
 	}

@@ -38,15 +38,20 @@ type fakeCheckpoints struct {
 	values  []checkpoints.Value
 }
 
-func (s fakeCheckpoints) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (s fakeCheckpoints) Get(
+	_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	if s.down {
 		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "cluster is down"}
 	}
 	var state checkpoints.State
 	for i, v := range s.values {
-		state.Versions = append(state.Versions, checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
+		state.Versions = append(state.Versions,
+			checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
 	}
-	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil && !s.lost, Missing: s.missing, Lost: s.lost}, nil
+	return checkpoints.ReadResult{
+		View: checkpoints.NewView(k, state), Complete: s.missing == nil && !s.lost, Missing: s.missing, Lost: s.lost,
+	}, nil
 }
 
 // newTestSaver returns a saver for a directory with the given files, and its stderr.
@@ -65,7 +70,9 @@ func newTestSaver(t *testing.T, files map[string]string) (*saver, *bytes.Buffer)
 	}
 	logs := new(bytes.Buffer)
 	j := &job{name: "job", stderr: logs, signals: make(chan os.Signal, 1)}
-	j.dir = dirFlags{path: path, key: dirKey, restore: cli.NewChoice(restoreComplete, restoreAny), wait: 300 * time.Millisecond}
+	j.dir = dirFlags{
+		path: path, key: dirKey, restore: cli.NewChoice(restoreComplete, restoreAny), wait: 300 * time.Millisecond,
+	}
 	return &saver{job: j, dir: dir, clock: clock.System()}, logs
 }
 
@@ -101,15 +108,44 @@ func TestSaverRestore(t *testing.T) {
 		{name: "nothing saved", wantText: "moved unsaved files"},
 		{name: "saved", stored: fakeCheckpoints{values: []checkpoints.Value{one}}, left: "a=1"},
 		{name: "deleted", stored: fakeCheckpoints{values: []checkpoints.Value{one, deleted}}},
-		{name: "in conflict", stored: fakeCheckpoints{values: []checkpoints.Value{one, other}}, left: "a=1", wantText: "1 other versions"},
-		{name: "incomplete", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, code: cli.ExitUnavailable, left: "b=1", wantText: "n2, n3"},
-		{name: "incomplete with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, missing: []string{"n2", "n3"}}, any: true, left: "a=1", wantText: "n2, n3"},
-		{name: "lost", stored: fakeCheckpoints{lost: true}, code: cli.ExitStateLost, left: "b=1", wantText: "may have been lost; use --restore any"},
-		{name: "lost with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, lost: true}, any: true, left: "a=1", wantText: "may have been lost"},
-		{name: "silent", stored: fakeCheckpoints{down: true}, code: cli.ExitUnavailable, left: "b=1", wantText: "cluster is down"},
-		{name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable, left: "b=1", wantText: "cluster is down"},
-		{name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}}, code: cli.ExitInternal, left: "b=1", wantText: "malformed"},
-		{name: "no bytes", stored: fakeCheckpoints{values: []checkpoints.Value{none}}, code: cli.ExitInternal, left: "b=1", wantText: "malformed"},
+		{
+			name: "in conflict", stored: fakeCheckpoints{values: []checkpoints.Value{one, other}}, left: "a=1",
+			wantText: "1 other versions",
+		},
+		{
+			name: "incomplete", stored: fakeCheckpoints{
+				values: []checkpoints.Value{one}, missing: []string{"n2", "n3"},
+			}, code: cli.ExitUnavailable, left: "b=1", wantText: "n2, n3",
+		},
+		{
+			name: "incomplete with --restore any", stored: fakeCheckpoints{
+				values: []checkpoints.Value{one}, missing: []string{"n2", "n3"},
+			}, any: true, left: "a=1", wantText: "n2, n3",
+		},
+		{
+			name: "lost", stored: fakeCheckpoints{lost: true}, code: cli.ExitStateLost, left: "b=1",
+			wantText: "may have been lost; use --restore any",
+		},
+		{
+			name: "lost with --restore any", stored: fakeCheckpoints{values: []checkpoints.Value{one}, lost: true},
+			any: true, left: "a=1", wantText: "may have been lost",
+		},
+		{
+			name: "silent", stored: fakeCheckpoints{down: true}, code: cli.ExitUnavailable, left: "b=1",
+			wantText: "cluster is down",
+		},
+		{
+			name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable,
+			left: "b=1", wantText: "cluster is down",
+		},
+		{
+			name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}},
+			code: cli.ExitInternal, left: "b=1", wantText: "malformed",
+		},
+		{
+			name: "no bytes", stored: fakeCheckpoints{values: []checkpoints.Value{none}}, code: cli.ExitInternal,
+			left: "b=1", wantText: "malformed",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -181,7 +217,10 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		}
 		left, kept := dirContents(t, s.job.dir.path), dirContents(t, filepath.Join(s.job.dir.path, ".before-7"))
 		if left != "" || kept != c.kept || (logs.Len() == 0) != (c.kept == "") {
-			t.Errorf("%s: got files %q, backup %q and output %q; want no files, backup %q and output only for a backup", name, left, kept, logs, c.kept)
+			t.Errorf(
+				"%s: got files %q, backup %q and output %q; want no files, backup %q and output only for a backup",
+				name, left, kept, logs, c.kept,
+			)
 		}
 	}
 }
@@ -340,10 +379,13 @@ func TestFinalSaveRetriesTemporaryErrors(t *testing.T) {
 		}
 	}
 	s, _ := newTestSaver(t, map[string]string{"a": "1"})
-	s.checkpoint = &putRecorder{errs: []error{errStored, errStored, errStored, errStored, errStored, errStored, errStored, errStored}}
+	s.checkpoint = &putRecorder{
+		errs: []error{errStored, errStored, errStored, errStored, errStored, errStored, errStored, errStored},
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
-	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) || !strings.Contains(err.Error(), "--confirm local") {
+	if err := s.saveFinal(ctx); !errors.Is(err, peers.ErrUnconfirmed) ||
+		!strings.Contains(err.Error(), "--confirm local") {
 		t.Errorf("got %v, want %v and advice", err, peers.ErrUnconfirmed)
 	}
 }

@@ -32,7 +32,8 @@ func TestFullListOfJobsStopsNoRun(t *testing.T) {
 	n := startNode(t)
 	c := client.New(fullNode{n})
 	defer c.Close(t.Context())
-	if _, ran, err := c.RunScheduled(t.Context(), "go", mustParse(t, "@daily"), func(context.Context, runs.Run) error { return nil }); !ran || err != nil {
+	if _, ran, err := c.RunScheduled(t.Context(), "go", mustParse(t, "@daily"),
+		func(context.Context, runs.Run) error { return nil }); !ran || err != nil {
 		t.Errorf("RunScheduled: got %v and %v, want a run", ran, err)
 	}
 
@@ -45,7 +46,8 @@ func TestFullListOfJobsStopsNoRun(t *testing.T) {
 	if err := j.validate(j.name, fs.Changed); err != nil {
 		t.Fatal(err)
 	}
-	if err := j.runScheduled(t.Context(), c); err != nil || j.attempt.Attempt != 1 || !strings.Contains(stderr.String(), "are not reported: the list is full") {
+	if err := j.runScheduled(t.Context(), c); err != nil || j.attempt.Attempt != 1 ||
+		!strings.Contains(stderr.String(), "are not reported: the list is full") {
 		t.Errorf("got %v, attempt %d and %q, want a run and a warning", err, j.attempt.Attempt, &stderr)
 	}
 }

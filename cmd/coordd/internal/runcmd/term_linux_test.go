@@ -104,7 +104,8 @@ func (o *outageJob) start(name, flags string) {
 
 func (o *outageJob) await(text string) {
 	o.t.Helper()
-	for end, tick := time.Now().Add(time.Minute), time.Tick(10*time.Millisecond); !strings.Contains(o.said(), text); <-tick {
+	for end, tick := time.Now().Add(time.Minute), time.Tick(10*time.Millisecond); !strings.Contains(o.said(),
+		text); <-tick {
 		if len(o.ended) > 0 || time.Now().After(end) {
 			o.t.Fatalf("got %q, want %q before the term ends", o.said(), text)
 		}
@@ -140,8 +141,9 @@ func (o *outageJob) want(outcome outcome, code int) {
 func startNode(t *testing.T) *node.Node {
 	t.Helper()
 	n, err := node.New(node.Config{
-		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory(), ElectionTimeout: 300 * time.Millisecond,
-		AdminSocket: filepath.Join(t.TempDir(), "admin"),
+		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory(),
+		ElectionTimeout: 300 * time.Millisecond,
+		AdminSocket:     filepath.Join(t.TempDir(), "admin"),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -158,7 +160,8 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 	n := startNode(t)
 	ready := client.New(n)
 	defer ready.Close(t.Context())
-	if _, _, err := ready.RunOnce(t.Context(), "ready", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
+	if _, _, err := ready.RunOnce(t.Context(),
+		"ready", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
 		t.Fatal(err)
 	}
 	var all sync.WaitGroup // the cases mostly wait, so t.Parallel's limit would only slow them down
@@ -205,7 +208,8 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.await("keeping the lease")
 			o.job.signals <- unix.SIGTERM
 			o.await("repeat the signal")
-			for end, tick := time.Now().Add(time.Minute), time.Tick(50*time.Millisecond); len(o.ended) == 0 && time.Now().Before(end); <-tick {
+			for end, tick := time.Now().Add(time.Minute), time.Tick(50*time.Millisecond); len(o.ended) == 0 &&
+				time.Now().Before(end); <-tick {
 				select {
 				case o.job.signals <- unix.SIGTERM:
 				default:

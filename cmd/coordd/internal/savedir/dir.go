@@ -33,7 +33,10 @@ var (
 type EntryError struct{ Name, Kind string }
 
 func (e *EntryError) Error() string {
-	return fmt.Sprintf("%s is %s: only regular files can be saved; to skip it, start its name with a dot or end it with .tmp", e.Name, e.Kind)
+	return fmt.Sprintf(
+		"%s is %s: only regular files can be saved; to skip it, start its name with a dot or end it with .tmp",
+		e.Name, e.Kind,
+	)
 }
 
 // Dir is an open directory. It never accesses files outside that directory, even if the path is

@@ -33,9 +33,13 @@ func TestOpenAndCheckAcceptOnlyDirectories(t *testing.T) {
 	if info, err := os.Stat(path); err != nil || info.Mode() != fs.ModeDir|0o700 {
 		t.Errorf("got %v, %v, want a directory of mode 0700", info.Mode(), err)
 	}
-	link, dangling, file := filepath.Join(parent, "link"), filepath.Join(parent, "dangling"), filepath.Join(parent, "file")
+	link, dangling, file := filepath.Join(parent, "link"), filepath.Join(parent, "dangling"),
+		filepath.Join(parent, "file")
 	pipe := filepath.Join(parent, "pipe")
-	for _, err := range []error{unix.Mkfifo(pipe, 0o600), os.Symlink(path, link), os.Symlink("nowhere", dangling), os.WriteFile(file, nil, 0o600)} {
+	for _, err := range []error{
+		unix.Mkfifo(pipe, 0o600), os.Symlink(path, link), os.Symlink("nowhere", dangling),
+		os.WriteFile(file, nil, 0o600),
+	} {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -45,7 +49,9 @@ func TestOpenAndCheckAcceptOnlyDirectories(t *testing.T) {
 	} else {
 		d.Close()
 	}
-	for _, bad := range []string{dangling, dangling + "/", pipe, file, filepath.Join(file, "x"), filepath.Join(parent, "missing", "dir")} {
+	for _, bad := range []string{
+		dangling, dangling + "/", pipe, file, filepath.Join(file, "x"), filepath.Join(parent, "missing", "dir"),
+	} {
 		if d, err := Open(bad); err == nil {
 			d.Close()
 			t.Errorf("Open(%s) succeeded, want an error", bad)
@@ -83,7 +89,9 @@ func TestLockIsExclusiveUntilClose(t *testing.T) {
 }
 
 func TestKindDescribesFileTypes(t *testing.T) {
-	for mode, want := range map[uint32]string{unix.S_IFCHR: "a device", unix.S_IFBLK: "a device", unix.S_IFDIR: "a directory"} {
+	for mode, want := range map[uint32]string{
+		unix.S_IFCHR: "a device", unix.S_IFBLK: "a device", unix.S_IFDIR: "a directory",
+	} {
 		if got := kind(mode | 0o644); got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}

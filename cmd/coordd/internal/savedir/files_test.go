@@ -12,7 +12,11 @@ func TestEncodingRoundTrip(t *testing.T) {
 	for name, want := range map[string]Files{
 		"empty": {},
 		"one":   {{Name: "a", Mode: 0o644, Data: []byte("1")}},
-		"some":  {{Name: "A", Mode: 0, Data: []byte{}}, {Name: "a", Mode: 0o777, Data: bytes.Repeat([]byte("x"), 300)}, {Name: "a b\n\xff", Mode: 0o600, Data: []byte{0}}},
+		"some": {
+			{Name: "A", Mode: 0, Data: []byte{}},
+			{Name: "a", Mode: 0o777, Data: bytes.Repeat([]byte("x"), 300)},
+			{Name: "a b\n\xff", Mode: 0o600, Data: []byte{0}},
+		},
 	} {
 		b, err := want.Encode()
 		if err != nil {

@@ -66,7 +66,11 @@ func TestReadSkipsIgnoredNames(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := readStable(t, d)
-	want := Files{{Name: "a", Mode: 0o755, Data: []byte("1")}, {Name: "b", Mode: 0o600, Data: []byte("2")}, {Name: "empty", Mode: 0o600, Data: []byte{}}}
+	want := Files{
+		{Name: "a", Mode: 0o755, Data: []byte("1")},
+		{Name: "b", Mode: 0o600, Data: []byte("2")},
+		{Name: "empty", Mode: 0o600, Data: []byte{}},
+	}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, %v, want %v", got, err, want)
 	}
@@ -97,7 +101,9 @@ func TestSpecialFilesAreRejected(t *testing.T) {
 		_, list := d.List()
 		_, _, read := d.Read(Listing{})
 		_, restore := d.Restore(t.Context(), Files{}, "7")
-		for what, err := range map[string]error{"Check": Check(d.path), "Look": list, "Read": read, "Restore": restore} {
+		for what, err := range map[string]error{
+			"Check": Check(d.path), "Look": list, "Read": read, "Restore": restore,
+		} {
 			if e, ok := errors.AsType[*EntryError](err); !ok || *e != (EntryError{Name: "odd", Kind: kind}) {
 				t.Errorf("%s with %s: got %v, want a matching EntryError", what, kind, err)
 			}
@@ -110,7 +116,12 @@ func TestSpecialFilesAreRejected(t *testing.T) {
 
 // If a file is replaced after it is listed, Read must not follow a link or block on a pipe.
 func TestReadDetectsReplacedFile(t *testing.T) {
-	replacements := map[string]func(string) error{"a named pipe": specialFiles["a named pipe"], "a symbolic link": specialFiles["a symbolic link"], "nothing": func(string) error { return nil }, "a file": func(path string) error { return os.WriteFile(path, []byte("2"), 0o600) }}
+	replacements := map[string]func(string) error{
+		"a named pipe": specialFiles["a named pipe"], "a symbolic link": specialFiles["a symbolic link"],
+		"nothing": func(string) error { return nil }, "a file": func(path string) error {
+			return os.WriteFile(path, []byte("2"), 0o600)
+		},
+	}
 	for kind, make := range replacements {
 		d := openTemp(t, map[string]string{"a": "1", "b": "1"})
 		readStable(t, d)

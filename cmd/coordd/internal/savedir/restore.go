@@ -117,8 +117,10 @@ func (d *Dir) digest(e entry) (sum digest, known bool) {
 }
 
 func (d *Dir) mark(token string) error {
-	text := fmt.Sprintf("coordd run is restoring this directory with token %s. If it is no longer running, the restore was\n"+
-		"interrupted and the files may be inconsistent. Run coordd run --checkpoint-dir again to restore them.\n", token)
+	text := fmt.Sprintf("coordd run is restoring this directory with token %s. "+
+		"If it is no longer running, the restore was\n"+
+		"interrupted and the files may be inconsistent. Run coordd run --checkpoint-dir again to restore them.\n",
+		token)
 	if err := d.write(File{Name: markerName, Mode: 0o600, Data: []byte(text)}, true); err != nil {
 		return err
 	}
@@ -158,8 +160,13 @@ func (d *Dir) check(files Files) error {
 	if err != nil {
 		return err
 	}
-	if !slices.EqualFunc(current.entries, files, func(e entry, f File) bool { return e.name == f.Name && e.size == int64(len(f.Data)) }) {
-		return fmt.Errorf("restored files in %s do not match the checkpoint; check for another writer, or for names that the file system treats as equal among %s", d.path, strings.Join(files.names(), ", "))
+	if !slices.EqualFunc(current.entries, files, func(e entry, f File) bool {
+		return e.name == f.Name && e.size == int64(len(f.Data))
+	}) {
+		return fmt.Errorf(
+			"restored files in %s do not match the checkpoint; check for another writer, "+
+				"or for names that the file system treats as equal among %s", d.path, strings.Join(files.names(), ", "),
+		)
 	}
 	return nil
 }

@@ -108,7 +108,9 @@ func TestRestorePreservesModes(t *testing.T) {
 }
 
 func TestRestoreRejectsInvalidFiles(t *testing.T) {
-	for _, bad := range []Files{{{Name: "../x"}}, {{Name: "/x"}}, {{Name: "b"}, {Name: "a"}}, {{Name: savedName}}, make(Files, maxFiles+1)} {
+	for _, bad := range []Files{
+		{{Name: "../x"}}, {{Name: "/x"}}, {{Name: "b"}, {Name: "a"}}, {{Name: savedName}}, make(Files, maxFiles+1),
+	} {
 		d := openTemp(t, map[string]string{"a": "1"})
 		if _, err := d.Restore(t.Context(), bad, "7"); err == nil {
 			t.Errorf("%v was restored", bad)
@@ -243,8 +245,10 @@ func testRestoreKilled(t testing.TB, at int, later string, without rules.Set) (d
 			neverSaved += visible(t, filepath.Join(path, dir)) + " "
 		}
 	}
-	if fields := strings.Fields(neverSaved); !slices.Equal(slices.Sorted(slices.Values(fields)), []string{"b=never", "x=never"}) {
-		t.Errorf("after %q: backup directory %s, all backups %s; want exactly the unsaved files", last, backup, neverSaved)
+	if fields := strings.Fields(neverSaved); !slices.Equal(slices.Sorted(slices.Values(fields)),
+		[]string{"b=never", "x=never"}) {
+		t.Errorf("after %q: backup directory %s, all backups %s; want exactly the unsaved files",
+			last, backup, neverSaved)
 	}
 	return false
 }
@@ -310,7 +314,8 @@ func TestRestoreDetectsMissingFile(t *testing.T) {
 		}
 		return nil
 	}
-	if _, err := d.Restore(t.Context(), parseFiles("A=1 a=1"), "7"); err == nil || !strings.Contains(err.Error(), "A, a") {
+	if _, err := d.Restore(t.Context(), parseFiles("A=1 a=1"), "7"); err == nil ||
+		!strings.Contains(err.Error(), "A, a") {
 		t.Errorf("got %v, want an error listing A and a", err)
 	}
 	if _, err := os.Lstat(filepath.Join(d.path, markerName)); err != nil {

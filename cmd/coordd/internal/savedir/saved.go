@@ -51,7 +51,9 @@ func (d *Dir) RecordSaved(f Files) error { return d.writeDigests(f.digests()) }
 // writeDigests does not sync. A line damaged by a crash simply matches no file.
 func (d *Dir) writeDigests(saved []digest) error {
 	var b bytes.Buffer
-	b.WriteString("SHA-256 of the name, mode and contents of each file that coordd last saved or restored in this directory\n")
+	b.WriteString(
+		"SHA-256 of the name, mode and contents of each file that coordd last saved or restored in this directory\n",
+	)
 	for _, item := range saved[:min(len(saved), maxSaved)] {
 		fmt.Fprintf(&b, "%x\n", item[:])
 	}
@@ -68,7 +70,8 @@ func (d *Dir) readDigests() (saved []digest) {
 	lines := bufio.NewScanner(io.LimitReader(f, (maxSaved+2)*(2*sha256.Size+1)))
 	for lines.Scan() && len(saved) < maxSaved {
 		var item digest
-		if n, err := hex.Decode(item[:], lines.Bytes()[:min(len(lines.Bytes()), 2*sha256.Size)]); err == nil && n == len(item) {
+		if n, err := hex.Decode(item[:], lines.Bytes()[:min(len(lines.Bytes()), 2*sha256.Size)]); err == nil &&
+			n == len(item) {
 			saved = append(saved, item)
 		}
 	}

@@ -84,7 +84,9 @@ func TestEveryFlagIsAKey(t *testing.T) {
 }
 
 func TestConfigPrecedence(t *testing.T) {
-	file := tempFile(t, "election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\narbiter: [dynamodb://file]\n")
+	file := tempFile(t,
+		"election-timeout: 4s\nmax-inflight-acquires: 4\nlisten: 127.0.0.1:4\njoin: 10.0.0.4:4,10.0.0.5:5\narbiter: "+
+			"[dynamodb://file]\n")
 	t.Setenv("COORDD_ARBITER", "dynamodb://env")
 	t.Setenv("COORDD_ELECTION_TIMEOUT", "3s")
 	t.Setenv("COORDD_MAX_INFLIGHT_ACQUIRES", "3")
@@ -179,11 +181,26 @@ func TestConfigErrorsNameFlags(t *testing.T) {
 		{"no data", func(c *node.Config) { c.DataDir = "" }, "--data-dir (or COORDD_DATA_DIR) is required"},
 		{"timeout", func(c *node.Config) { c.ElectionTimeout = time.Hour }, `invalid --election-timeout "1h0m0s"`},
 		{"negative limit", func(c *node.Config) { c.MaxInflightAcquires = -1 }, `invalid --max-inflight-acquires "-1"`},
-		{"plaintext", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420" }, "set --cert, --key and --ca, or pass --insecure"},
-		{"advertised wildcard", func(c *node.Config) { c.Advertise = "0.0.0.0:7420" }, `invalid --advertise "0.0.0.0:7420"`},
+		{
+			"plaintext", func(c *node.Config) {
+				c.Listen = "0.0.0.0:7420"
+				c.Advertise = "10.0.0.1:7420"
+			}, "set --cert, --key and --ca, or pass --insecure",
+		},
+		{
+			"advertised wildcard", func(c *node.Config) {
+				c.Advertise = "0.0.0.0:7420"
+			}, `invalid --advertise "0.0.0.0:7420"`,
+		},
 		{"advertised port 0", func(c *node.Config) { c.Advertise = "10.0.0.1:0" }, "invalid --advertise"},
 		{"advertised without a port", func(c *node.Config) { c.Advertise = "10.0.0.1" }, "invalid --advertise"},
-		{"insecure", func(c *node.Config) { c.Listen = "0.0.0.0:7420"; c.Advertise = "10.0.0.1:7420"; c.Insecure = true }, ""},
+		{
+			"insecure", func(c *node.Config) {
+				c.Listen = "0.0.0.0:7420"
+				c.Advertise = "10.0.0.1:7420"
+				c.Insecure = true
+			}, "",
+		},
 		{"two at once", func(c *node.Config) { c.Name, c.DataDir = "", "" }, "; --data-dir"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

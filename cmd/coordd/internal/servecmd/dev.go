@@ -71,7 +71,10 @@ func NewDev() *cobra.Command {
 				store.Name = devPrefix + strings.ToLower(rand.Text()[:8])
 			}
 			if !strings.HasPrefix(store.Name, devPrefix) {
-				return cli.Usagef("invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster", store.Name, devPrefix)
+				return cli.Usagef(
+					"invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster",
+					store.Name, devPrefix,
+				)
 			}
 			level := new(slog.LevelVar) // defaults to Info
 			onStop := func() {}
@@ -102,7 +105,8 @@ func NewDev() *cobra.Command {
 			members := devMembers(addrs, sockets, registers, store.Name, log)
 			for i := range members {
 				m := &members[i]
-				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics, limits.MaxTopics, limits.MaxTopicBytes
+				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics,
+					limits.MaxTopics, limits.MaxTopicBytes
 				setJournalLimits(m)
 			}
 			onReady := func(state string, took time.Duration) {
@@ -128,12 +132,14 @@ func devAddresses(first string) ([]string, error) {
 		return nil, cli.Usagef("invalid --listen %q: %w", first, err)
 	}
 	if !isLoopback(host) {
-		return nil, cli.Usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access", first)
+		return nil, cli.Usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access",
+			first)
 	}
 	port, err := strconv.Atoi(portText)
 	const limit = 1<<16 - 1 - devNodes*devPortStep
 	if err != nil || port < 1 || port > limit {
-		return nil, cli.Usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)", first, limit, devPortStep)
+		return nil, cli.Usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)",
+			first, limit, devPortStep)
 	}
 	var addrs []string
 	for i := range devNodes {
@@ -143,7 +149,9 @@ func devAddresses(first string) ([]string, error) {
 }
 
 // runDev runs the members until a signal arrives or one of them fails.
-func runDev(ctx context.Context, members []node.Config, onReady func(state string, took time.Duration), onStop func()) (err error) {
+func runDev(
+	ctx context.Context, members []node.Config, onReady func(state string, took time.Duration), onStop func(),
+) (err error) {
 	ctx, stop := cli.NotifyShutdown(ctx)
 	defer stop()
 	startTime := time.Now() // for display only
@@ -182,7 +190,9 @@ func runDev(ctx context.Context, members []node.Config, onReady func(state strin
 
 // devMembers returns the members' configurations, with their admin sockets in the directory
 // sockets. A nil store means no arbiter.
-func devMembers(addrs []string, sockets string, store arbiter.Store, cluster string, log *slog.Logger) (members []node.Config) {
+func devMembers(
+	addrs []string, sockets string, store arbiter.Store, cluster string, log *slog.Logger,
+) (members []node.Config) {
 	for i, addr := range addrs {
 		name := fmt.Sprintf("n%d", i+1)
 		config := node.Config{
@@ -230,7 +240,8 @@ func waitForFailure(ctx context.Context, nodes []*node.Node) error {
 
 // closeAll closes the nodes one at a time, so that a leader can transfer its leadership.
 func closeAll(nodes []*node.Node) error {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), devStopTimeout, fmt.Errorf("timed out after %v", devStopTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), devStopTimeout,
+		fmt.Errorf("timed out after %v", devStopTimeout))
 	defer cancel()
 	var errs []error
 	for _, n := range nodes {
@@ -286,7 +297,8 @@ func devBanner(self string, members []node.Config, showCmd, state string, took t
 	if addrs[0] != cli.DefaultAddr {
 		fmt.Fprintf(&b, "  export COORDD_ADDR=%s\n", strings.Join(addrs, ","))
 	}
-	fmt.Fprintf(&b, "  %s run nightly --wait forever -- sh -c 'echo \"my token is $COORDD_FENCING_TOKEN\"; sleep 10'\n\n", self)
+	fmt.Fprintf(&b,
+		"  %s run nightly --wait forever -- sh -c 'echo \"my token is $COORDD_FENCING_TOKEN\"; sleep 10'\n\n", self)
 	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
 	fmt.Fprintf(&b, "  %s status\n", self)
 	fmt.Fprintf(&b, "  %s status nightly\n", self)
@@ -316,7 +328,8 @@ func startError(err error, flags string) error {
 		case errors.Is(err, syscall.EADDRINUSE):
 			err = fmt.Errorf("%v is in use; stop the other process or change %s", op.Addr, flags)
 		case errors.Is(err, syscall.EADDRNOTAVAIL):
-			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise", op.Addr, flags)
+			err = fmt.Errorf("%v is not a local address; change %s, and set the public address with --advertise",
+				op.Addr, flags)
 		}
 	}
 	return cli.Exit(cli.ExitInternal, err)

@@ -36,7 +36,10 @@ Fail over to the arbiter and back; holders keep their leases:
 	table := strings.Replace(withArbiter, "All data is in memory and is lost on exit",
 		"Only the arbiter's data is kept on exit", 1) +
 		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
-	local := cli.ArbiterFlags{Kind: cli.Choice{Value: cli.DynamoDBArbiter}, Table: "coordd", Name: "dev-x", Region: "local", Endpoint: "http://127.0.0.1:8000"}
+	local := cli.ArbiterFlags{
+		Kind: cli.Choice{Value: cli.DynamoDBArbiter}, Table: "coordd", Name: "dev-x", Region: "local",
+		Endpoint: "http://127.0.0.1:8000",
+	}
 	for _, c := range []struct {
 		name  string
 		store arbiter.Store
@@ -44,7 +47,10 @@ Fail over to the arbiter and back; holders keep their leases:
 		want  string
 	}{
 		{"none", nil, (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.NoArbiter}}).ShowCommand(), plain},
-		{"memory", arbiter.NewMemory(), (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.MemoryArbiter}}).ShowCommand(), withArbiter},
+		{
+			"memory", arbiter.NewMemory(),
+			(&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.MemoryArbiter}}).ShowCommand(), withArbiter,
+		},
 		{"dynamodb", arbiter.NewMemory(), local.ShowCommand(), table},
 	} {
 		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
@@ -56,12 +62,14 @@ Fail over to the arbiter and back; holders keep their leases:
 
 func TestDevMembersBootstrapOnlyWithoutArbiter(t *testing.T) {
 	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
-		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store, "dev-x", nil) {
+		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store,
+			"dev-x", nil) {
 			if err := validate(&m); err != nil {
 				t.Errorf("%s: invalid configuration: %v", m.Name, err)
 			}
 			if alone := store == nil; m.Bootstrap != alone || len(m.Join) > 0 != alone {
-				t.Errorf("%s: got bootstrap %v and join %v, want them only without an arbiter", m.Name, m.Bootstrap, m.Join)
+				t.Errorf("%s: got bootstrap %v and join %v, want them only without an arbiter",
+					m.Name, m.Bootstrap, m.Join)
 			}
 		}
 	}

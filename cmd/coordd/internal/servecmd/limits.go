@@ -13,9 +13,12 @@ import (
 func registerLimits(fs *pflag.FlagSet, c *node.Config) {
 	checkpointLimits, topicLimits := checkpoints.DefaultLimits(), topics.DefaultLimits()
 	fs.IntVar(&c.Checkpoints.Value, "checkpoint-value-bytes", checkpointLimits.Value, "maximum size of one checkpoint")
-	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", checkpointLimits.Lease, "maximum size of one lease's checkpoints")
-	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", checkpointLimits.Total, "maximum size of all checkpoints")
-	fs.IntVar(&c.Checkpoints.Siblings, "checkpoint-siblings", checkpointLimits.Siblings, "maximum conflicting versions of a checkpoint")
+	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", checkpointLimits.Lease,
+		"maximum size of one lease's checkpoints")
+	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", checkpointLimits.Total,
+		"maximum size of all checkpoints")
+	fs.IntVar(&c.Checkpoints.Siblings, "checkpoint-siblings", checkpointLimits.Siblings,
+		"maximum conflicting versions of a checkpoint")
 	fs.IntVar(&c.Topics.Messages, "topic-messages", topicLimits.Messages, "messages to retain per topic")
 	fs.Uint64Var(&c.Topics.Bytes, "topic-bytes", topicLimits.Bytes, "bytes to retain per topic")
 	fs.DurationVar(&c.Topics.Age, "topic-age", topicLimits.Age, "how long to retain a message")
@@ -28,6 +31,7 @@ func registerLimits(fs *pflag.FlagSet, c *node.Config) {
 func setJournalLimits(c *node.Config) {
 	minimum := topics.DefaultLimits()
 	c.Journal = topics.Limits{
-		Messages: max(c.Topics.Messages, minimum.Messages), Bytes: max(c.Topics.Bytes, minimum.Bytes), Age: max(c.Topics.Age, minimum.Age),
+		Messages: max(c.Topics.Messages, minimum.Messages), Bytes: max(c.Topics.Bytes, minimum.Bytes),
+		Age: max(c.Topics.Age, minimum.Age),
 	}
 }

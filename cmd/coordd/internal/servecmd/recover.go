@@ -36,7 +36,8 @@ have missed an earlier recovery, import or raise-epoch.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if data == "" {
-				return cli.Usagef("--data-dir (or %s) is required: pass the data directory of the member to recover", cli.EnvName("data-dir"))
+				return cli.Usagef("--data-dir (or %s) is required: pass the data directory of the member to recover",
+					cli.EnvName("data-dir"))
 			}
 			if out.JSON() && !yes && !check {
 				return cli.Usagef("-o json requires --check or --yes")
@@ -52,19 +53,22 @@ have missed an earlier recovery, import or raise-epoch.`,
 				}
 			}
 			if r.CheckpointsLost {
-				fmt.Fprintln(cmd.ErrOrStderr(), "Warning: checkpoints.db is missing. Put it back, or the member starts without checkpoints.")
+				fmt.Fprintln(cmd.ErrOrStderr(),
+					"Warning: checkpoints.db is missing. Put it back, or the member starts without checkpoints.")
 			}
 			view := newRecoveryView(r, stopped)
 			if err := out.Print(cmd.OutOrStdout(), view); err != nil || check {
 				return err
 			}
-			if !yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to continue: ", r.Name) {
+			if !yes &&
+				!cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(), "Type the member's name to continue: ", r.Name) {
 				return cli.Usagef("canceled: the name did not match")
 			}
 			if err := r.Apply(stopped); err != nil {
 				return err
 			}
-			fmt.Fprintf(cmd.ErrOrStderr(), "Done. Start %s, then start the others with empty data directories.\n", r.Name)
+			fmt.Fprintf(cmd.ErrOrStderr(), "Done. Start %s, then start the others with empty data directories.\n",
+				r.Name)
 			return nil
 		},
 	}

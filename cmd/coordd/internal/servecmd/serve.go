@@ -100,7 +100,8 @@ func reloadPolicy(ctx context.Context, signals <-chan os.Signal, config node.Con
 		case <-signals:
 		}
 		if err := config.Policy.Reload(); err != nil {
-			config.Log.Error("cannot reload the policy; the previous one stays in effect", "node", config.Name, "err", err)
+			config.Log.Error("cannot reload the policy; the previous one stays in effect",
+				"node", config.Name, "err", err)
 		} else {
 			config.Log.Info("reloaded the policy", "node", config.Name)
 		}
@@ -126,29 +127,36 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.check, "check", false, "validate the configuration, certificates and policy, then exit")
 	fs.StringVar(&c.Name, "name", "", "unique member `name` (required)")
 	fs.StringVar(&c.Site, "site", "", "failure domain, such as aws or azure-west")
-	fs.StringVar(&c.DataDir, "data-dir", "", "`directory` for the log, checkpoints and topics (required without an arbiter)")
+	fs.StringVar(&c.DataDir,
+		"data-dir", "", "`directory` for the log, checkpoints and topics (required without an arbiter)")
 	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
 	o.log.register(fs)
 	cli.EndFlagSection(fs, "Member")
 
 	fs.Var((*cli.Address)(&c.Listen), "listen", "listen address for clients and members")
 	fs.Var((*cli.Address)(&c.Advertise), "advertise", "address announced to others (default: --listen)")
-	fs.Var(&o.http, "http", "address of the JSON API and status page (default: the next port; without TLS, on loopback)")
-	fs.Var((*cli.Address)(&c.MetricsListen), "metrics", "address that serves only metrics and health checks, in plaintext")
-	fs.StringVar(&c.AdminSocket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
+	fs.Var(&o.http,
+		"http", "address of the JSON API and status page (default: the next port; without TLS, on loopback)")
+	fs.Var((*cli.Address)(&c.MetricsListen),
+		"metrics", "address that serves only metrics and health checks, in plaintext")
+	fs.StringVar(&c.AdminSocket,
+		"admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.BoolVar(&c.Reflection, "reflection", false, "enable gRPC server reflection")
 	cli.EndFlagSection(fs, "Network")
 
 	fs.Var((*cli.Addresses)(&c.Join), "join", "member addresses; may include this member")
 	fs.BoolVar(&c.Bootstrap, "bootstrap", false, "create the cluster if it does not exist")
-	fs.BoolVar(&o.rejoin, "rejoin", false, "if this member was removed, set its data aside, so that the next start joins as a new one")
+	fs.BoolVar(&o.rejoin, "rejoin", false,
+		"if this member was removed, set its data aside, so that the next start joins as a new one")
 	fs.Uint32Var(&c.FirstEpoch, "first-epoch", 1, "initial epoch; set it above that of a cluster you replace")
-	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout, "Raft election timeout; use the same on all members")
+	fs.DurationVar(&c.ElectionTimeout, "election-timeout", node.DefaultElectionTimeout,
+		"Raft election timeout; use the same on all members")
 	cli.EndFlagSection(fs, "Cluster")
 
 	o.tls.Register(fs)
 	fs.StringVar(&o.policy, "policy", "", "YAML `file` with OIDC issuers and access rules; SIGHUP reloads it")
-	fs.BoolVar(&c.Insecure, "insecure", false, "allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
+	fs.BoolVar(&c.Insecure, "insecure", false,
+		"allow plaintext on non-loopback addresses; anyone who can connect can take any lease")
 	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
 	cli.EndFlagSection(fs, "Security")
 
@@ -157,32 +165,44 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long an isolated leader keeps authority")
 	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "number of shards for fallback mode")
 	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
-	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling, "minimum pause in new grants if over half of the voters are lost")
-	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter, "time without a leader in fallback mode before a new Raft group forms")
-	fs.DurationVar(&c.RunRetention, "run-retention", runs.DefaultRetention, "least time to keep the records of run --once")
+	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling,
+		"minimum pause in new grants if over half of the voters are lost")
+	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter,
+		"time without a leader in fallback mode before a new Raft group forms")
+	fs.DurationVar(&c.RunRetention, "run-retention", runs.DefaultRetention,
+		"least time to keep the records of run --once")
 	cli.EndFlagSection(fs, "Arbiter and failover")
 
-	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains, "maximum domains, such as @jobs, that this member takes")
-	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL, "longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 10s longer")
-	fs.Var((*domainSites)(&c.DomainSites), "domain-site", "pin a domain to a site; repeatable; use the same on all members")
+	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains,
+		"maximum domains, such as @jobs, that this member takes")
+	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL,
+		"longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 10s longer")
+	fs.Var((*domainSites)(&c.DomainSites),
+		"domain-site", "pin a domain to a site; repeatable; use the same on all members")
 	cli.EndFlagSection(fs, "Delegation")
 
 	fs.Var((*cli.Address)(&c.Gossip), "gossip", "IP address and port for gossip over UDP and TCP (default: off)")
-	fs.Var((*cli.Address)(&c.GossipAdvertise), "gossip-advertise", "gossip address announced to other members (default: --gossip)")
-	fs.StringVar(&c.GossipKeyring, "gossip-keyring", "", "`file` with the gossip keys; required on non-loopback addresses")
+	fs.Var((*cli.Address)(&c.GossipAdvertise),
+		"gossip-advertise", "gossip address announced to other members (default: --gossip)")
+	fs.StringVar(&c.GossipKeyring,
+		"gossip-keyring", "", "`file` with the gossip keys; required on non-loopback addresses")
 	fs.BoolVar(&c.GossipWAN, "gossip-wan", false, "use timeouts suited to several sites; set it on all members")
 	cli.EndFlagSection(fs, "Gossip")
 
 	fs.DurationVar(&c.MaxTTL, "max-ttl", leases.MaxTTL, "longest TTL to grant; use the same value on all members")
-	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires, "maximum acquires in progress")
+	fs.IntVar(&c.MaxInflightAcquires, "max-inflight-acquires", node.DefaultMaxInflightAcquires,
+		"maximum acquires in progress")
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
-	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName, "maximum queued acquires per lease")
+	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName,
+		"maximum queued acquires per lease")
 	registerLimits(fs, c)
 	cli.EndFlagSection(fs, "Limits")
 }
 
 // config builds and validates the node's configuration. The caller must close its Arbiter.
-func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *logqueue.Writer) (c node.Config, err error) {
+func (o *serveOptions) config(
+	ctx context.Context, fs *pflag.FlagSet, stderr *logqueue.Writer,
+) (c node.Config, err error) {
 	if o.file != "" {
 		if err := applyConfig(fs, o.file); err != nil {
 			return c, err
@@ -214,7 +234,10 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 		return c, err
 	}
 	if host, _, _ := cli.SplitAddress(c.Listen); o.drills && c.TLS == nil && !isLoopback(host) {
-		return c, cli.Usagef("--enable-drills requires TLS on non-loopback address %s, even with --insecure; set --cert, --key and --ca", c.Listen)
+		return c, cli.Usagef(
+			"--enable-drills requires TLS on non-loopback address %s, even with --insecure; "+
+				"set --cert, --key and --ca", c.Listen,
+		)
 	}
 	return c, nil
 }
@@ -222,7 +245,8 @@ func (o *serveOptions) config(ctx context.Context, fs *pflag.FlagSet, stderr *lo
 // openArbiter checks the arbiter-related flags and sets c.Arbiter.
 func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
 	if unused := o.arbiter.Unused(fs); len(unused) > 0 {
-		return cli.Usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s", strings.Join(unused, ", "), cli.DynamoDBArbiter, cli.NoArbiter)
+		return cli.Usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s",
+			strings.Join(unused, ", "), cli.DynamoDBArbiter, cli.NoArbiter)
 	}
 	arbiter := o.arbiter.Enabled()
 	switch {
@@ -231,9 +255,15 @@ func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *no
 	case c.InMemory && c.DataDir != "":
 		return cli.Usagef("--memory and --data-dir are mutually exclusive")
 	case arbiter && c.Bootstrap:
-		return cli.Usagef("--bootstrap and --arbiter are mutually exclusive; remove --bootstrap, since the members bootstrap through the arbiter")
+		return cli.Usagef(
+			"--bootstrap and --arbiter are mutually exclusive; " +
+				"remove --bootstrap, since the members bootstrap through the arbiter",
+		)
 	case arbiter && c.FirstEpoch != 1:
-		return cli.Usagef("--first-epoch and --arbiter are mutually exclusive; bootstrap without an arbiter, then run coordd arbiter adopt")
+		return cli.Usagef(
+			"--first-epoch and --arbiter are mutually exclusive; " +
+				"bootstrap without an arbiter, then run coordd arbiter adopt",
+		)
 	case !arbiter:
 		return nil
 	}
@@ -255,21 +285,29 @@ func newService(config node.Config, drills bool) (service, error) {
 	if !drills {
 		return node.New(config)
 	}
-	config.Log.Warn("DRILLS: coordd drill can partition or restart this member and trigger a failover; never use --enable-drills in production",
+	config.Log.Warn("DRILLS: coordd drill can partition or restart this member and trigger a failover; "+
+		"never use --enable-drills in production",
 		"listen", config.Listen)
 	return subject.NewService(config)
 }
 
 func warnInsecure(config node.Config) {
 	if config.TLS == nil && config.Insecure {
-		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; set --cert, --key and --ca",
+		config.Log.Warn("INSECURE: TLS is off, so anyone who can connect can take any lease; "+
+			"set --cert, --key and --ca",
 			"listen", config.Listen)
 	}
 	if host, _, err := cli.SplitAddress(config.HTTP); err == nil && config.TLS == nil && !isLoopback(host) {
-		config.Log.Warn("INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease", "http", config.HTTP)
+		config.Log.Warn(
+			"INSECURE: HTTP is exposed without authentication, so anyone who can connect can take any lease",
+			"http", config.HTTP,
+		)
 	}
 	if host, _, err := cli.SplitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
-		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; set --gossip-keyring", "gossip", config.Gossip)
+		config.Log.Warn(
+			"INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; "+
+				"set --gossip-keyring", "gossip", config.Gossip,
+		)
 	}
 }
 
@@ -282,7 +320,8 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err != nil {
 		return err
 	}
-	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen, "http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
+	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen,
+		"http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
 	if err := n.Start(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil // interrupted by a signal
@@ -297,7 +336,8 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err = n.Err(); err == nil {
 		config.Log.Info("stopping; signal again to exit immediately", "reason", context.Cause(ctx))
 	}
-	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout, fmt.Errorf("timed out after %v", stopTimeout))
+	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout,
+		fmt.Errorf("timed out after %v", stopTimeout))
 	defer cancel()
 	if closed := n.Close(closing); err == nil && closed != nil {
 		err = fmt.Errorf("graceful shutdown failed: %w", closed)
@@ -325,7 +365,8 @@ func validate(config *node.Config) error {
 // replace it with the default.
 func rejectZeros(fs *pflag.FlagSet) (err error) {
 	fs.VisitAll(func(f *pflag.Flag) {
-		if value := f.Value.String(); f.Value.Type() != "string" && value != f.DefValue && (value == "0" || value == "0s") {
+		if value := f.Value.String(); f.Value.Type() != "string" && value != f.DefValue &&
+			(value == "0" || value == "0s") {
 			err = cli.Usagef("invalid --%s 0: want more than 0 (the default is %s)", f.Name, f.DefValue)
 		}
 	})
@@ -335,7 +376,8 @@ func rejectZeros(fs *pflag.FlagSet) (err error) {
 // describeProblem returns the text of a configuration error. For a missing flag, it adds the variable.
 func describeProblem(problem error) string {
 	if e, ok := errors.AsType[*leases.InvalidError](problem); ok && e.Value == "" {
-		return fmt.Sprintf("%s (or %s) is required: want %s", e.Field, cli.EnvName(strings.TrimPrefix(e.Field, "--")), e.Want)
+		return fmt.Sprintf("%s (or %s) is required: want %s",
+			e.Field, cli.EnvName(strings.TrimPrefix(e.Field, "--")), e.Want)
 	}
 	return problem.Error()
 }

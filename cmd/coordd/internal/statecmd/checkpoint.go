@@ -33,7 +33,8 @@ To save a whole directory, use coordd run --checkpoint-dir.`,
   coordd checkpoint get nightly --complete
   coordd checkpoint list`,
 		DisableFlagsInUseLine: true,
-	}, newCheckpointPut(), newCheckpointGet(), newCheckpointList(), newCheckpointWatch(), newCheckpointDelete(), newCheckpointResolve())
+	}, newCheckpointPut(), newCheckpointGet(), newCheckpointList(), newCheckpointWatch(), newCheckpointDelete(),
+		newCheckpointResolve())
 }
 
 // grantFlags holds the flags with which a command acts for a lease's holder.
@@ -52,7 +53,10 @@ func (g *grantFlags) require() error {
 	case g.token == 0:
 		return cli.Usagef("--token (or %s) is required: pass the holder's fencing token", cli.EnvName("token"))
 	case g.proof.String() == "":
-		return cli.Usagef("--proof (or %s) is required: run this command under coordd run, or pass the value that coordd lease acquire printed", cli.EnvName("proof"))
+		return cli.Usagef(
+			"--proof (or %s) is required: run this command under coordd run, "+
+				"or pass the value that coordd lease acquire printed", cli.EnvName("proof"),
+		)
 	}
 	return nil
 }
@@ -64,7 +68,10 @@ func inheritedFromOtherLease(fs *pflag.FlagSet, lease string) bool {
 }
 
 // putCheckpoint reads the checkpoint and replaces the version that it read.
-func putCheckpoint(ctx context.Context, c *cli.ClientFlags, key checkpoints.Key, grant grantFlags, confirm peers.Confirmation, data []byte) (view CheckpointView, err error) {
+func putCheckpoint(
+	ctx context.Context, c *cli.ClientFlags, key checkpoints.Key, grant grantFlags, confirm peers.Confirmation,
+	data []byte,
+) (view CheckpointView, err error) {
 	err = c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
 		k, err := readFirst(ctx, cl, min(cli.AnyReadTimeout, c.Timeout/3), key, grant, client.WithConfirmation(confirm))
 		if err != nil {
@@ -92,7 +99,10 @@ func putValue(ctx context.Context, k *client.Checkpoint, value []byte) error {
 
 // readFirst reads the version that a put will replace. After wait it settles for an incomplete
 // read. While no node responds, it retries until ctx is done.
-func readFirst(ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, grant grantFlags, opts ...client.CheckpointOption) (*client.Checkpoint, error) {
+func readFirst(
+	ctx context.Context, c *client.Client, wait time.Duration, key checkpoints.Key, grant grantFlags,
+	opts ...client.CheckpointOption,
+) (*client.Checkpoint, error) {
 	opts = append(opts, client.WithKey(key.Name), client.WithAnyRead())
 	for {
 		readCtx, cancel := cli.WithTimeout(ctx, wait)
@@ -137,10 +147,13 @@ fencing token and proof, which coordd run provides in the environment.`,
 				return err
 			}
 			if v.OneSite {
-				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved at one site only, because the other site does not respond")
+				fmt.Fprintln(cmd.ErrOrStderr(),
+					"coordd: saved at one site only, because the other site does not respond")
 			}
 			if !v.Complete {
-				fmt.Fprintln(cmd.ErrOrStderr(), "coordd: saved after an incomplete read, so an earlier write with the same token may win; verify with coordd checkpoint get --complete")
+				fmt.Fprintln(cmd.ErrOrStderr(),
+					"coordd: saved after an incomplete read, so an earlier write with the same token may win; "+
+						"verify with coordd checkpoint get --complete")
 			}
 			return out.Print(cmd.OutOrStdout(), v)
 		},
@@ -221,7 +234,9 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 	return cmd
 }
 
-func readCheckpoint(ctx context.Context, conn *cli.ClientFlags, k checkpoints.Key, complete bool) (f checkpoints.ReadResult, err error) {
+func readCheckpoint(
+	ctx context.Context, conn *cli.ClientFlags, k checkpoints.Key, complete bool,
+) (f checkpoints.ReadResult, err error) {
 	err = conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
@@ -236,7 +251,8 @@ func readCheckpoint(ctx context.Context, conn *cli.ClientFlags, k checkpoints.Ke
 		})
 	})
 	if errors.Is(err, checkpoints.ErrStateLost) {
-		err = fmt.Errorf("checkpoint %q of lease %q: %w; put a new value or delete the checkpoint", k.Name, k.Lease, err)
+		err = fmt.Errorf("checkpoint %q of lease %q: %w; put a new value or delete the checkpoint",
+			k.Name, k.Lease, err)
 	}
 	return f, err
 }
@@ -288,7 +304,10 @@ func (e *checkpointEditor) register(fs *pflag.FlagSet) {
 }
 
 // write calls the given function while it holds the lease.
-func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confirm peers.Confirmation, write func(*client.Checkpoint, context.Context) error) (v checkpoints.View, err error) {
+func (e *checkpointEditor) write(
+	ctx context.Context, key checkpoints.Key, confirm peers.Confirmation,
+	write func(*client.Checkpoint, context.Context) error,
+) (v checkpoints.View, err error) {
 	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 		lease, err := e.acquire(ctx, c, key.Lease)
 		if err != nil {
@@ -297,7 +316,8 @@ func (e *checkpointEditor) write(ctx context.Context, key checkpoints.Key, confi
 		defer release(ctx, lease)
 		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
 		if errors.Is(err, checkpoints.ErrStateLost) { // the operator is replacing it
-			k, err = c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm), client.WithAnyRead())
+			k, err = c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm),
+				client.WithAnyRead())
 		}
 		if err != nil {
 			return err
@@ -402,7 +422,9 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 }
 
 // drop discards versions. It acquires the lease unless d has a proof.
-func (e *checkpointEditor) drop(ctx context.Context, d checkpoints.Drop, confirm peers.Confirmation) (v checkpoints.View, err error) {
+func (e *checkpointEditor) drop(
+	ctx context.Context, d checkpoints.Drop, confirm peers.Confirmation,
+) (v checkpoints.View, err error) {
 	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 		b, err := c.Checkpoints()
 		if err != nil {
@@ -430,7 +452,9 @@ func (e *checkpointEditor) drop(ctx context.Context, d checkpoints.Drop, confirm
 }
 
 // take replaces both the winner and version d with the value of d.
-func (e *checkpointEditor) take(ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation) (checkpoints.View, error) {
+func (e *checkpointEditor) take(
+	ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation,
+) (checkpoints.View, error) {
 	return e.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
 		return c.Take(ctx, d)
 	})

@@ -30,7 +30,9 @@ func newCheckpointList() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				for l := (checkpoints.ListRequest{Prefix: cli.PrefixArg(args), Limit: checkpoints.MaxPage, Deleted: deleted}); ; {
+				for l := (checkpoints.ListRequest{
+					Prefix: cli.PrefixArg(args), Limit: checkpoints.MaxPage, Deleted: deleted,
+				}); ; {
 					page, err := b.List(ctx, l)
 					if err != nil {
 						return err

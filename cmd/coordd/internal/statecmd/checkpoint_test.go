@@ -38,7 +38,8 @@ func TestPutAcceptsIncompleteRead(t *testing.T) {
 	defer cancel()
 	c := client.New(fakeCluster{of: fakeCheckpoints{down: true}})
 	defer c.Close(t.Context())
-	if _, err := readFirst(ctx, c, wait, key, grantFlags{token: 5}); !errors.Is(err, leases.ErrUnavailable) || cli.ExitCode(err) != cli.ExitUnavailable || ctx.Err() == nil {
+	if _, err := readFirst(ctx, c, wait, key, grantFlags{token: 5}); !errors.Is(err, leases.ErrUnavailable) ||
+		cli.ExitCode(err) != cli.ExitUnavailable || ctx.Err() == nil {
 		t.Errorf("got %v, want ErrUnavailable after the full timeout", err)
 	}
 }
@@ -95,13 +96,18 @@ type fakeCheckpoints struct {
 	values  []checkpoints.Value
 }
 
-func (s fakeCheckpoints) Get(_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest) (checkpoints.ReadResult, error) {
+func (s fakeCheckpoints) Get(
+	_ context.Context, k checkpoints.Key, _ checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
 	if s.down {
 		return checkpoints.ReadResult{}, &leases.UnavailableError{Reason: "cluster is down"}
 	}
 	var state checkpoints.State
 	for i, v := range s.values {
-		state.Versions = append(state.Versions, checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
+		state.Versions = append(state.Versions,
+			checkpoints.Version{Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: uint64(i + 1)}, Value: v})
 	}
-	return checkpoints.ReadResult{View: checkpoints.NewView(k, state), Complete: s.missing == nil, Missing: s.missing}, nil
+	return checkpoints.ReadResult{
+		View: checkpoints.NewView(k, state), Complete: s.missing == nil, Missing: s.missing,
+	}, nil
 }

@@ -51,7 +51,8 @@ func viewCheckpoint(v checkpoints.View, complete bool) CheckpointView {
 
 func viewSibling(v checkpoints.Version) siblingView {
 	view := siblingView{
-		Version: v.Dot.String(), Token: v.Value.Token, N: v.Value.N, Deleted: v.Value.Deleted, Bytes: len(v.Value.Data), Data: v.Value.Data,
+		Version: v.Dot.String(), Token: v.Value.Token, N: v.Value.N, Deleted: v.Value.Deleted,
+		Bytes: len(v.Value.Data), Data: v.Value.Data,
 		Node: v.Value.Node, Site: v.Value.Site,
 	}
 	if v.Value.At != 0 { // zero for a version that this process has just written
@@ -114,18 +115,19 @@ func (v checkpointsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no checkpoints")
 		return
 	}
-	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", len(v.Checkpoints), func(i int) []string {
-		c := v.Checkpoints[i]
-		row := []string{c.Lease, c.Key, "", "", "", "", strconv.Itoa(len(c.Others))}
-		if c.Winner != nil {
-			row[2], row[3], row[5] = c.Winner.Token.String(), strconv.Itoa(c.Winner.Bytes), c.Winner.Node
-			if c.Winner.Deleted {
-				row[3] = "deleted"
+	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", len(v.Checkpoints),
+		func(i int) []string {
+			c := v.Checkpoints[i]
+			row := []string{c.Lease, c.Key, "", "", "", "", strconv.Itoa(len(c.Others))}
+			if c.Winner != nil {
+				row[2], row[3], row[5] = c.Winner.Token.String(), strconv.Itoa(c.Winner.Bytes), c.Winner.Node
+				if c.Winner.Deleted {
+					row[3] = "deleted"
+				}
+				if c.Winner.At != nil {
+					row[4] = c.Winner.At.Format(time.DateTime)
+				}
 			}
-			if c.Winner.At != nil {
-				row[4] = c.Winner.At.Format(time.DateTime)
-			}
-		}
-		return row
-	})
+			return row
+		})
 }

@@ -41,7 +41,10 @@ conflicts. Events are in causal order where it is known, and otherwise by time.`
 				return err
 			}
 			defer c.Close()
-			e := &eventPrinter{conn: c, timeout: conn.Timeout, stderr: cmd.ErrOrStderr(), print: cli.PrintLines[EventView](cmd.OutOrStdout(), out.JSON())}
+			e := &eventPrinter{
+				conn: c, timeout: conn.Timeout, stderr: cmd.ErrOrStderr(),
+				print: cli.PrintLines[EventView](cmd.OutOrStdout(), out.JSON()),
+			}
 			if concurrent {
 				e.seen = printedSpans{}
 			}

@@ -142,7 +142,8 @@ func (s printedSpans) concurrent(v EventView) (all []rangeView) {
 		if other.site != m.Site && actor != m.Dot.Actor && from <= other.last {
 			all = append(all, rangeView{
 				Node: other.node, Site: other.site,
-				From: vclock.Dot{Actor: actor, Counter: from}.String(), To: vclock.Dot{Actor: actor, Counter: other.last}.String(),
+				From: vclock.Dot{Actor: actor, Counter: from}.String(),
+				To:   vclock.Dot{Actor: actor, Counter: other.last}.String(),
 			})
 		}
 	}

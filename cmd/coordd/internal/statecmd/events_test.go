@@ -89,7 +89,8 @@ func TestLeaseChangesFollowEpochs(t *testing.T) {
 	fallback := node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback"}
 	journal := sortCausally([]EventView{
 		a.record(t, time.Minute, fallback),
-		a.record(t, 2*time.Minute, node.Event{Kind: node.EventGrant, Lease: "job", Token: uint64(token(2, 1)), Epoch: 2}),
+		a.record(t, 2*time.Minute,
+			node.Event{Kind: node.EventGrant, Lease: "job", Token: uint64(token(2, 1)), Epoch: 2}),
 		a.record(t, 3*time.Minute, node.Event{Kind: node.EventAuthority, Epoch: 3, Mode: "raft"}),
 		late.record(t, time.Hour, fallback),
 	})
@@ -103,7 +104,11 @@ func TestLeaseChangesFollowEpochs(t *testing.T) {
 		changes []leases.Change
 		want    string
 	}{
-		{"release after a failback", 3, []leases.Change{release, grant(3, 2*time.Hour)}, "n1:1 n1:2 n1:3 released n2:1 granted"},
+		{
+			"release after a failback", 3,
+			[]leases.Change{release, grant(3, 2*time.Hour)},
+			"n1:1 n1:2 n1:3 released n2:1 granted",
+		},
 		{"slow clock after a failback", 3, []leases.Change{grant(3, 0)}, "n1:1 n1:2 n1:3 granted n2:1"},
 		{"fast clock before a takeover", 1, []leases.Change{grant(1, 2*time.Hour)}, "granted n1:1 n1:2 n1:3 n2:1"},
 	} {
@@ -168,13 +173,19 @@ func TestEventsOutput(t *testing.T) {
 	a, b := newPublisher("n1", "aws"), newPublisher("n2", "azure")
 	journal := []EventView{
 		viewEntry(topics.Event{Missed: vclock.UpTo(a.actor, 7)}),
-		a.record(t, time.Second, node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"}),
-		a.record(t, 2*time.Second, node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
+		a.record(t, time.Second,
+			node.Event{Kind: node.EventAuthority, Epoch: 2, Mode: "fallback", By: "n1", Reason: "takeover"}),
+		a.record(t, 2*time.Second,
+			node.Event{Kind: node.EventGrant, Lease: "nightly", Token: uint64(token(1)), Epoch: 2, Owner: &owner}),
 		a.record(t, 62*time.Second, node.Event{Kind: node.EventGrant, More: 7}),
-		b.record(t, 3*time.Second, node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
+		b.record(t, 3*time.Second,
+			node.Event{Kind: node.EventStale, Lease: "nightly", Key: "checkpoint", Token: 5, Known: uint64(token(1))}),
 		b.record(t, 4*time.Second, node.Event{Kind: "future kind", Lease: "nightly"}),
 	}
-	granted := leases.Change{Revision: 41, Kind: leases.ChangeGranted, Name: "nightly", Token: token(2), Owner: owner, TTL: 15 * time.Second, AcquiredAt: noon.Add(70 * time.Second)}
+	granted := leases.Change{
+		Revision: 41, Kind: leases.ChangeGranted, Name: "nightly", Token: token(2), Owner: owner,
+		TTL: 15 * time.Second, AcquiredAt: noon.Add(70 * time.Second),
+	}
 	released := granted
 	released.Revision, released.Kind, released.Free = 42, leases.ChangeReleased, true
 	version := func(p *publisher, n uint64, after time.Duration) checkpoints.Version {
@@ -183,8 +194,12 @@ func TestEventsOutput(t *testing.T) {
 		}}
 	}
 	winner := version(a, 9, 80*time.Second)
-	conflict := checkpoints.View{Key: checkpoints.Key{Lease: "nightly", Name: "checkpoint"}, Winner: &winner, Others: []checkpoints.Version{version(b, 8, 75*time.Second)}}
-	all := insertChanges(mergeByTime(sortCausally(journal), []EventView{viewConflict(conflict, 2)}), []EventView{viewLease(granted, 2), viewLease(released, 2)})
+	conflict := checkpoints.View{
+		Key: checkpoints.Key{Lease: "nightly", Name: "checkpoint"}, Winner: &winner,
+		Others: []checkpoints.Version{version(b, 8, 75*time.Second)},
+	}
+	all := insertChanges(mergeByTime(sortCausally(journal), []EventView{viewConflict(conflict, 2)}),
+		[]EventView{viewLease(granted, 2), viewLease(released, 2)})
 	for _, format := range []string{"text", "json"} {
 		var b strings.Builder
 		e := eventPrinter{print: cli.PrintLines[EventView](&b, format == "json"), seen: printedSpans{}}

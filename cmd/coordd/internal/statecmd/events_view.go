@@ -57,7 +57,8 @@ func viewEntry(e topics.Event) EventView {
 		return EventView{Source: fromJournal, Kind: "missed", Missed: e.Missed.Count()}
 	}
 	v := EventView{
-		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: cli.OptionalTime(time.UnixMilli(m.At)), Node: m.Node, Site: m.Site, message: m,
+		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: cli.OptionalTime(time.UnixMilli(m.At)),
+		Node: m.Node, Site: m.Site, message: m,
 	}
 	var entry node.Event
 	if json.Unmarshal(m.Payload, &entry) == nil {
@@ -130,7 +131,8 @@ func (v EventView) WriteText(w io.Writer) {
 		if r.To != r.From {
 			to = " to " + shortID(r.To)
 		}
-		fmt.Fprintf(w, "%24s  %-16s  concurrent with %s%s of %s (%s)\n", "", "", shortID(r.From), to, cli.Printable(r.Node), cli.Printable(r.Site))
+		fmt.Fprintf(w, "%24s  %-16s  concurrent with %s%s of %s (%s)\n",
+			"", "", shortID(r.From), to, cli.Printable(r.Node), cli.Printable(r.Site))
 	}
 }
 
@@ -157,17 +159,21 @@ func (v EventView) describe() string {
 	}
 	switch n.Kind {
 	case node.EventAuthority:
-		return fmt.Sprintf("mode %s in epoch %d: %s by %s", cli.Printable(n.Mode), n.Epoch, cli.Printable(n.Reason), cli.Printable(n.By))
+		return fmt.Sprintf("mode %s in epoch %d: %s by %s", cli.Printable(n.Mode), n.Epoch, cli.Printable(n.Reason),
+			cli.Printable(n.By))
 	case node.EventStale:
 		if n.Known == 0 {
-			return fmt.Sprintf("rejected checkpoint %s of %s: token %d was never issued", cli.ShellQuote(n.Key), cli.ShellQuote(n.Lease), n.Token)
+			return fmt.Sprintf("rejected checkpoint %s of %s: token %d was never issued",
+				cli.ShellQuote(n.Key), cli.ShellQuote(n.Lease), n.Token)
 		}
-		return fmt.Sprintf("rejected stale checkpoint %s of %s: token %d, newest %d", cli.ShellQuote(n.Key), cli.ShellQuote(n.Lease), n.Token, n.Known)
+		return fmt.Sprintf("rejected stale checkpoint %s of %s: token %d, newest %d",
+			cli.ShellQuote(n.Key), cli.ShellQuote(n.Lease), n.Token, n.Known)
 	case node.EventGrant:
 		if n.More > 0 {
 			return fmt.Sprintf("granted %d more leases in fallback mode", n.More)
 		}
-		return fmt.Sprintf("granted %s in fallback mode: token %v, %v", cli.ShellQuote(n.Lease), tokens.Token(n.Token), n.Owner)
+		return fmt.Sprintf("granted %s in fallback mode: token %v, %v",
+			cli.ShellQuote(n.Lease), tokens.Token(n.Token), n.Owner)
 	}
 	return cli.Printable(string(v.Entry))
 }

@@ -78,7 +78,8 @@ To keep two messages in order, pass the first one's position as --after.`,
 				return err
 			}
 			view := PublishedView{
-				Topic: p.Topic, ID: r.Dot.String(), Position: r.Context.String(), Confirmed: r.Confirmed.String(), Missing: append([]string{}, r.Missing...),
+				Topic: p.Topic, ID: r.Dot.String(), Position: r.Context.String(), Confirmed: r.Confirmed.String(),
+				Missing: append([]string{}, r.Missing...),
 			}
 			return errors.Join(out.Print(cmd.OutOrStdout(), view), err)
 		},
@@ -93,7 +94,9 @@ To keep two messages in order, pass the first one's position as --after.`,
 
 // publish retries until the message is confirmed or --timeout elapses. If it returns both a receipt
 // and an error, the message is stored but not confirmed.
-func publish(ctx context.Context, conn *cli.ClientFlags, p topics.Publish, confirm peers.Confirmation) (r peers.Receipt, err error) {
+func publish(
+	ctx context.Context, conn *cli.ClientFlags, p topics.Publish, confirm peers.Confirmation,
+) (r peers.Receipt, err error) {
 	err = conn.Call(ctx, func(ctx context.Context, c *transport.Conn) (err error) {
 		got, err := c.Topics().Publish(ctx, p, confirm)
 		if stored, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
@@ -142,15 +145,21 @@ payload. JSON output includes the position to resume from.`,
 				return err
 			}
 			defer c.Close()
-			s := subscriber{topic: args[0], at: vclock.Context(from), follow: follow, timeout: conn.Timeout, stderr: cmd.ErrOrStderr()}
+			s := subscriber{
+				topic: args[0], at: vclock.Context(from), follow: follow, timeout: conn.Timeout,
+				stderr: cmd.ErrOrStderr(),
+			}
 			print := cli.PrintLines[MessageView](cmd.OutOrStdout(), out.JSON())
 			return s.run(cmd.Context(), c, func(e topics.Event) error {
 				if e.Lost() && !out.JSON() {
-					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: the cluster lost %d messages that were already read, and possibly later ones\n", e.Missed.Count())
+					fmt.Fprintf(cmd.ErrOrStderr(),
+						"coordd: the cluster lost %d messages that were already read, and possibly later ones\n",
+						e.Missed.Count())
 					return nil
 				}
 				if e.Message == nil && !out.JSON() {
-					fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %d messages were missed because no reachable member retains them\n", e.Missed.Count())
+					fmt.Fprintf(cmd.ErrOrStderr(),
+						"coordd: %d messages were missed because no reachable member retains them\n", e.Missed.Count())
 					return nil
 				}
 				return print(viewMessage(e))
@@ -190,7 +199,8 @@ func newTopicList() *cobra.Command {
 			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
 				all, err := c.Topics().Topics(ctx, cli.PrefixArg(args))
 				for _, t := range all {
-					view.Topics = append(view.Topics, topicView{Topic: t.Name, Messages: t.Messages, Bytes: t.Bytes, Position: t.Has.String()})
+					view.Topics = append(view.Topics,
+						topicView{Topic: t.Name, Messages: t.Messages, Bytes: t.Bytes, Position: t.Has.String()})
 				}
 				return err
 			})

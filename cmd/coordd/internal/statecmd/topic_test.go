@@ -14,7 +14,8 @@ func TestSubscriberReportsUnresponsiveNode(t *testing.T) {
 	cause := errors.New("over")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(cause)
-	if err := s.stopError(ctx, nil); !errors.Is(err, cause) || !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), `topic "stock"`) {
+	if err := s.stopError(ctx, nil); !errors.Is(err, cause) || !errors.Is(err, leases.ErrUnavailable) ||
+		!strings.Contains(err.Error(), `topic "stock"`) {
 		t.Errorf("got %v, want ErrUnavailable with the topic's name", err)
 	}
 	s.follow = true

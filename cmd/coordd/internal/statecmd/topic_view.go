@@ -36,7 +36,8 @@ func viewMessage(e topics.Event) MessageView {
 		return v
 	}
 	payload := append([]byte{}, m.Payload...)
-	v.ID, v.Payload, v.Node, v.Site, v.At = m.Dot.String(), &payload, m.Node, m.Site, cli.OptionalTime(time.UnixMilli(m.At))
+	v.ID, v.Payload, v.Node, v.Site, v.At = m.Dot.String(), &payload, m.Node, m.Site,
+		cli.OptionalTime(time.UnixMilli(m.At))
 	return v
 }
 

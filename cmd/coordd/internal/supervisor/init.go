@@ -35,7 +35,8 @@ func runAsInit() {
 		defer unix.Close(tty)
 		attr.Foreground, attr.Ctty = attr.Setpgid, tty
 	}
-	child, err := syscall.ForkExec(self, os.Args, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
+	child, err := syscall.ForkExec(self, os.Args,
+		&syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
 	if err != nil {
 		return
 	}

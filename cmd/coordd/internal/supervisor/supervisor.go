@@ -316,7 +316,8 @@ func (t *Tree) read(reports *os.File, orphans *tree) (final bool) {
 		case reportCutShort:
 			t.result.CutShort = true
 		case reportExited, reportLost, reportTimedOut:
-			t.result.Status, t.result.Lost, t.result.TimedOut = syscall.WaitStatus(f.value), f.kind == reportLost, f.kind == reportTimedOut
+			t.result.Status, t.result.Lost, t.result.TimedOut = syscall.WaitStatus(f.value), f.kind == reportLost,
+				f.kind == reportTimedOut
 			final = true
 		}
 	}

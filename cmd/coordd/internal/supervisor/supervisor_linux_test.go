@@ -101,7 +101,9 @@ func runWrapper(argv []string) int {
 		fmt.Fprintln(os.Stderr, err)
 		return codeFailed
 	}
-	t, err := Start(Command{Path: argv[0], Args: argv, Env: os.Environ(), Limits: limits, Deadline: clock.System().Now().Add(first)})
+	t, err := Start(Command{
+		Path: argv[0], Args: argv, Env: os.Environ(), Limits: limits, Deadline: clock.System().Now().Add(first),
+	})
 	switch {
 	case errors.Is(err, ErrTooLate):
 		return codeLate
@@ -176,9 +178,13 @@ func wrap(t *testing.T, env []string, argv ...string) *wrapper {
 	}
 	r, w := pipe(t)
 	held, hold := pipe(t)
-	x := &wrapper{t: t, mark: rand.Text(), file: filepath.Join(t.TempDir(), "deadline"), out: bufio.NewReader(r), outPipe: r, held: held}
+	x := &wrapper{
+		t: t, mark: rand.Text(), file: filepath.Join(t.TempDir(), "deadline"), out: bufio.NewReader(r),
+		outPipe: r, held: held,
+	}
 	x.cmd = exec.Command(self(t), append([]string{"wrap", path}, argv[1:]...)...)
-	x.cmd.Env = append(os.Environ(), markVar+"="+x.mark, deadlineVar+"="+x.file, firstVar+"=60s", ttlVar+"=7s", maxRuntimeVar+"=0s",
+	x.cmd.Env = append(os.Environ(), markVar+"="+x.mark, deadlineVar+"="+x.file, firstVar+"=60s", ttlVar+"=7s",
+		maxRuntimeVar+"=0s",
 		"GORACE=atexit_sleep_ms=0") // the race detector otherwise delays exit by a second
 	x.cmd.Env = append(x.cmd.Env, env...)
 	stderr, err := os.Create(filepath.Join(filepath.Dir(x.file), "stderr"))
@@ -322,7 +328,9 @@ func (x *wrapper) deadline() clock.Instant {
 }
 
 // victims are modes of testdata/victim.c.
-var victims = []string{"plain", "child", "ignore-signals", "sessions", "daemon", "stopped", "many", "fork-loop", "session fork-loop"}
+var victims = []string{
+	"plain", "child", "ignore-signals", "sessions", "daemon", "stopped", "many", "fork-loop", "session fork-loop",
+}
 
 var victimDir string
 
@@ -447,10 +455,14 @@ func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 func TestCommandEndsBeforeLeaseExpires(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ script, output string }{
-		"exits on TERM":   {`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
-		"stopped":         {`trap "echo term; exit 0" TERM; echo ready; kill -STOP $$; while :; do sleep 0.05; done`, "term"},
-		"survives TERM":   {`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
-		"leaves children": {`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, "term"},
+		"exits on TERM": {`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
+		"stopped": {
+			`trap "echo term; exit 0" TERM; echo ready; kill -STOP $$; while :; do sleep 0.05; done`, "term",
+		},
+		"survives TERM": {`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`, "term"},
+		"leaves children": {
+			`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, "term",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -483,12 +495,22 @@ func TestMaxRuntimeEndsCommandDespiteRenewals(t *testing.T) {
 		output      []string
 		minDuration time.Duration
 	}{
-		"exits on TERM":   {`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, []string{"term"}, maxRuntime},
-		"survives TERM":   {`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`, []string{"term"}, maxRuntime + limits.Grace},
-		"ignore-signals":  {`exec "$0" ignore-signals`, nil, maxRuntime + limits.Grace},
-		"stopped":         {`exec "$0" stopped`, nil, maxRuntime},
-		"grandchildren":   {`exec "$0" sessions`, nil, maxRuntime},
-		"leaves children": {`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`, []string{"term"}, maxRuntime},
+		"exits on TERM": {
+			`trap "echo term; exit 0" TERM; echo ready; while :; do sleep 0.05; done`, []string{"term"}, maxRuntime,
+		},
+		"survives TERM": {
+			`trap "echo term" TERM; echo ready; while :; do sleep 0.05; done`,
+			[]string{"term"},
+			maxRuntime + limits.Grace,
+		},
+		"ignore-signals": {`exec "$0" ignore-signals`, nil, maxRuntime + limits.Grace},
+		"stopped":        {`exec "$0" stopped`, nil, maxRuntime},
+		"grandchildren":  {`exec "$0" sessions`, nil, maxRuntime},
+		"leaves children": {
+			`(trap "echo term; exit" TERM; while :; do sleep 0.05; done) & echo ready; sleep 300`,
+			[]string{"term"},
+			maxRuntime,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -710,7 +732,8 @@ func TestCommandInheritsFileDescriptors(t *testing.T) {
 	x := wrap(t, nil, "/bin/true")
 	x.code()
 	list := func(command string) map[string]string {
-		cmd := exec.Command("sh", "-c", `exec 5</etc/passwd 7</etc/hosts; exec `+command+` /bin/sh -c 'for f in /proc/$$/fd/*; do echo ${f##*/}=$(readlink $f); done'`, self(t))
+		cmd := exec.Command("sh", "-c", `exec 5</etc/passwd 7</etc/hosts; exec `+command+
+			` /bin/sh -c 'for f in /proc/$$/fd/*; do echo ${f##*/}=$(readlink $f); done'`, self(t))
 		cmd.Env = x.cmd.Env
 		out, err := cmd.Output()
 		if err != nil {
@@ -733,7 +756,9 @@ func TestCommandInheritsFileDescriptors(t *testing.T) {
 }
 
 func TestHookRejectsManualInvocation(t *testing.T) {
-	for _, args := range [][]string{{}, {"1000", "1001", "1s", "1s", "0s", "/bin/true", "true"}, {"a", "b", "c", "d", "e", "f", "g"}} {
+	for _, args := range [][]string{
+		{}, {"1000", "1001", "1s", "1s", "0s", "/bin/true", "true"}, {"a", "b", "c", "d", "e", "f", "g"},
+	} {
 		out, err := exec.Command(self(t), append([]string{subcommand}, args...)...).CombinedOutput()
 		if err == nil || !strings.Contains(string(out), "internal use") {
 			t.Errorf("%v: got %q, %v, want a usage error", args, out, err)
@@ -765,8 +790,10 @@ func TestResultReportsStopSignals(t *testing.T) {
 		settle string
 		send   func(command, witness int, sig syscall.Signal)
 	}{
-		"group":        {"1ns", func(command, _ int, sig syscall.Signal) { unix.Kill(-command, sig) }},
-		"command last": {"1ns", func(command, witness int, sig syscall.Signal) { unix.Kill(witness, sig); unix.Kill(command, sig) }},
+		"group": {"1ns", func(command, _ int, sig syscall.Signal) { unix.Kill(-command, sig) }},
+		"command last": {
+			"1ns", func(command, witness int, sig syscall.Signal) { unix.Kill(witness, sig); unix.Kill(command, sig) },
+		},
 		"stopped group": {"1ns", func(command, _ int, sig syscall.Signal) {
 			unix.Kill(-command, unix.SIGSTOP)
 			unix.Kill(-command, sig)
@@ -790,7 +817,8 @@ func TestResultReportsStopSignals(t *testing.T) {
 				if c.settle != "1ns" && i > 0 {
 					break
 				}
-				x := wrapScript(t, []string{settleVar + "=" + c.settle}, `trap "exit 0" TERM HUP INT QUIT; echo ready; echo $$; while :; do :; done`)
+				x := wrapScript(t, []string{settleVar + "=" + c.settle},
+					`trap "exit 0" TERM HUP INT QUIT; echo ready; echo $$; while :; do :; done`)
 				x.ready()
 				command, _ := strconv.Atoi(x.line())
 				pids := children(x.supervisor())
@@ -810,7 +838,11 @@ func TestResultReportsStopSignals(t *testing.T) {
 func TestWitnessJoinsBeforeCommandRuns(t *testing.T) {
 	t.Parallel()
 	for range tier.Size(10, 200) {
-		x := wrapScript(t, nil, `for p in $(cat /proc/$PPID/task/*/children); do read _ _ _ _ group _ </proc/$p/stat; [ $group = $$ ] || exit 1; done`)
+		x := wrapScript(
+			t,
+			nil,
+			`for p in $(cat /proc/$PPID/task/*/children); do read _ _ _ _ group _ </proc/$p/stat; [ $group = $$ ] || exit 1; done`,
+		)
 		if got := x.code(); got != 0 {
 			t.Fatalf("got code %d, want all of the supervisor's children in the command's group", got)
 		}

@@ -68,7 +68,8 @@ func forkWitness(set uint64, parent uintptr) (uintptr, syscall.Errno) {
 		if now, _, _ := syscall.RawSyscall6(unix.SYS_GETPPID, 0, 0, 0, 0, 0, 0); now != parent {
 			syscall.RawSyscall6(unix.SYS_EXIT, 0, 0, 0, 0, 0, 0)
 		}
-		sig, _, errno := syscall.RawSyscall6(unix.SYS_RT_SIGTIMEDWAIT, uintptr(unsafe.Pointer(&set)), uintptr(unsafe.Pointer(&info)), 0, 8, 0, 0)
+		sig, _, errno := syscall.RawSyscall6(unix.SYS_RT_SIGTIMEDWAIT, uintptr(unsafe.Pointer(&set)),
+			uintptr(unsafe.Pointer(&info)), 0, 8, 0, 0)
 		command, _, _ := syscall.RawSyscall6(unix.SYS_GETPGID, 0, 0, 0, 0, 0, 0)
 		switch sender := uintptr(info.sender); {
 		case errno != 0:
@@ -94,7 +95,8 @@ func (w witness) forkExec(path string, argv []string, attr *syscall.ProcAttr) (i
 	socket := os.NewFile(uintptr(fds[0]), "command")
 	defer socket.Close()
 	self, _ := executable() // it cannot fail on Linux
-	pid, err := syscall.ForkExec(self, append([]string{os.Args[0], execSubcommand, strconv.Itoa(fds[1]), path}, argv...), attr)
+	pid, err := syscall.ForkExec(self, append([]string{os.Args[0], execSubcommand, strconv.Itoa(fds[1]), path},
+		argv...), attr)
 	unix.Close(fds[1])
 	if err != nil {
 		return 0, err

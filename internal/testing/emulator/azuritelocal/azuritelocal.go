@@ -38,7 +38,8 @@ func Endpoint(t testing.TB) string {
 func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.Main(m, store) }
 
 func start() (*localstore.Process, error) {
-	program, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("azurite-%.8x", sha256.Sum256(lock)), "node_modules/azurite/dist/src/blob/main.js"))
+	program, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("azurite-%.8x", sha256.Sum256(lock)),
+		"node_modules/azurite/dist/src/blob/main.js"))
 	node, err2 := localstore.LookPath("node")
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
@@ -47,5 +48,7 @@ func start() (*localstore.Process, error) {
 		"--blobHost", "127.0.0.1", "--blobPort", "0", "--inMemoryPersistence",
 		"--silent", "--disableTelemetry", "--skipApiVersionCheck")
 	cmd.Dir = os.TempDir()
-	return localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.AddressAfter("successfully listens on ")})
+	return localstore.Launch(localstore.Program{
+		Command: cmd, Ready: localstore.AddressAfter("successfully listens on "),
+	})
 }

@@ -33,7 +33,9 @@ type probe struct {
 	documents string // URL of the document collection
 }
 
-func (p *probe) send(method, url, partition, body string, header ...string) (status int, payload json.RawMessage, err error) {
+func (p *probe) send(
+	method, url, partition, body string, header ...string,
+) (status int, payload json.RawMessage, err error) {
 	r, err := http.NewRequestWithContext(p.ctx, method, url, strings.NewReader(body))
 	if err != nil {
 		return 0, nil, err
@@ -61,7 +63,8 @@ func (p *probe) create(endpoint string) error {
 		{"/dbs", `{"id":"check"}`},
 		{"/dbs/check/colls", `{"id":"check","partitionKey":{"paths":["/p"],"kind":"Hash"}}`},
 	} {
-		if status, payload, err := p.send(http.MethodPost, endpoint+resource.path, "", resource.body); err != nil || status != http.StatusCreated {
+		if status, payload, err := p.send(http.MethodPost, endpoint+resource.path, "", resource.body); err != nil ||
+			status != http.StatusCreated {
 			return fmt.Errorf("POST %s: got %d %s, %v", resource.path, status, payload, err)
 		}
 	}
@@ -71,7 +74,8 @@ func (p *probe) create(endpoint string) error {
 // batch verifies that a failed batch is rolled back and reported as failed.
 func (p *probe) batch() error {
 	const operations = `[{"operationType":"Create","resourceBody":{"id":"first","p":"batch"}},{"operationType":"Delete","id":"absent"}]`
-	status, payload, err := p.send(http.MethodPost, p.documents, "batch", operations, "X-Ms-Cosmos-Is-Batch-Request", "X-Ms-Cosmos-Batch-Atomic")
+	status, payload, err := p.send(http.MethodPost, p.documents, "batch", operations,
+		"X-Ms-Cosmos-Is-Batch-Request", "X-Ms-Cosmos-Batch-Atomic")
 	if err != nil {
 		return fmt.Errorf("send batch: %w", err)
 	}
@@ -83,10 +87,12 @@ func (p *probe) batch() error {
 	for _, r := range results {
 		got = append(got, r.StatusCode)
 	}
-	if want := []int{http.StatusFailedDependency, http.StatusNotFound}; status != http.StatusMultiStatus || !slices.Equal(got, want) {
+	if want := []int{http.StatusFailedDependency, http.StatusNotFound}; status != http.StatusMultiStatus ||
+		!slices.Equal(got, want) {
 		return fmt.Errorf("batch with a failing second operation: got %d and %v, want 207 and %v", status, got, want)
 	}
-	if status, _, err := p.send(http.MethodGet, p.documents+"/first", "batch", ""); err != nil || status != http.StatusNotFound {
+	if status, _, err := p.send(http.MethodGet, p.documents+"/first", "batch", ""); err != nil ||
+		status != http.StatusNotFound {
 		return fmt.Errorf("batches are not atomic: read after a failed batch: got %d, %v, want 404", status, err)
 	}
 	return nil
@@ -96,14 +102,17 @@ func (p *probe) batch() error {
 func (p *probe) condition() error {
 	for partition, n := range map[string]int{"high": 100, "low": 1} {
 		doc := fmt.Sprintf(`{"id":"same","p":%q,"someField":%d}`, partition, n)
-		if status, payload, err := p.send(http.MethodPost, p.documents, partition, doc); err != nil || status != http.StatusCreated {
+		if status, payload, err := p.send(http.MethodPost, p.documents, partition, doc); err != nil ||
+			status != http.StatusCreated {
 			return fmt.Errorf("create a document: got %d %s, %v", status, payload, err)
 		}
 	}
 	const patch = `{"condition":"FROM c WHERE c.someField <= 50","operations":[{"op":"set","path":"/patched","value":true}]}`
 	for partition, want := range map[string]int{"high": http.StatusPreconditionFailed, "low": http.StatusOK} {
-		if status, _, err := p.send(http.MethodPatch, p.documents+"/same", partition, patch); err != nil || status != want {
-			return fmt.Errorf("patch conditions cross partitions: partition %s: got %d, %v, want %d", partition, status, err, want)
+		if status, _, err := p.send(http.MethodPatch, p.documents+"/same", partition, patch); err != nil ||
+			status != want {
+			return fmt.Errorf("patch conditions cross partitions: partition %s: got %d, %v, want %d",
+				partition, status, err, want)
 		}
 	}
 	return nil

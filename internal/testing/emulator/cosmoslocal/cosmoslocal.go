@@ -39,7 +39,8 @@ func Endpoint(t testing.TB) string {
 func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.Main(m, store) }
 
 func start() (*localstore.Process, error) {
-	modules, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("cosmos-emulator-%.8x", sha256.Sum256(lock)), "node_modules"))
+	modules, err1 := localstore.Dependency(filepath.Join(fmt.Sprintf("cosmos-emulator-%.8x", sha256.Sum256(lock)),
+		"node_modules"))
 	node, err2 := localstore.LookPath("node")
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err

@@ -39,7 +39,9 @@ func Main(m interface{ Run() int }) interface{ Run() int } { return localstore.M
 func start() (*localstore.Process, error) {
 	fields := strings.Fields(pin)
 	if len(fields) != 3 || len(fields[2]) != 64 {
-		return nil, fmt.Errorf("internal/testing/emulator/dynamolocal/pin.txt: got %q, want a package, its version and a SHA-256", pin)
+		return nil, fmt.Errorf(
+			"internal/testing/emulator/dynamolocal/pin.txt: got %q, want a package, its version and a SHA-256", pin,
+		)
 	}
 	jar, err1 := localstore.Dependency(filepath.Join("dynamodb-local-"+fields[2][:16], "DynamoDBLocal.jar"))
 	java, err2 := localstore.LookPath("java")

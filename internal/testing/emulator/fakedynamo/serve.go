@@ -18,7 +18,8 @@ const targetPrefix = "DynamoDB_20120810."
 
 // ServeHTTP handles one DynamoDB API call.
 func (t *Table) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	response, err := t.call(strings.TrimPrefix(r.Header.Get("X-Amz-Target"), targetPrefix), http.MaxBytesReader(w, r.Body, maxBody))
+	response, err := t.call(strings.TrimPrefix(r.Header.Get("X-Amz-Target"), targetPrefix),
+		http.MaxBytesReader(w, r.Body, maxBody))
 	w.Header().Set("Content-Type", "application/x-amz-json-1.0")
 	if err != nil {
 		w.WriteHeader(http.StatusBadRequest)
@@ -53,7 +54,8 @@ func (t *Table) call(operation string, body io.Reader) (any, *apiError) {
 		return nil, invalid("%s: %v", operation, err)
 	}
 	if in.TableName != t.name {
-		return nil, newError("ResourceNotFoundException", "Requested resource not found: Table: %s not found", in.TableName)
+		return nil, newError("ResourceNotFoundException", "Requested resource not found: Table: %s not found",
+			in.TableName)
 	}
 	switch operation {
 	case "GetItem":

@@ -62,7 +62,8 @@ func TestForeignItemIsNotOverwritten(t *testing.T) {
 		t.Errorf("got %v, want a malformed register", err)
 	}
 	for _, from := range []arbiter.Version{0, 1} {
-		if err := s.CompareAndSwap(t.Context(), "a", from, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("x")}); !errors.Is(err, arbiter.ErrUnreachable) {
+		if err := s.CompareAndSwap(t.Context(), "a", from,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("x")}); !errors.Is(err, arbiter.ErrUnreachable) {
 			t.Errorf("from version %d: got %v, want ErrUnreachable", from, err)
 		}
 	}
@@ -82,7 +83,12 @@ func TestUnsupportedCallsAreRejected(t *testing.T) {
 		{"GetItem", `{` + table + `,"ConsistentRead":true,"Key":{"Other":{"S":"a"}}}`, "the key is"},
 		{"PutItem", `{` + table + `,` + item + `}`, "the condition is"},
 		{"PutItem", `{` + table + `,"Item":{"Version":{"N":"1"}}}`, "the item has no LockKey"},
-		{"PutItem", `{` + table + `,` + item + `,"ConditionExpression":"attribute_not_exists(#v)","ExpressionAttributeNames":{"#v":"Version"}}`, "want the key"},
+		{
+			"PutItem",
+			`{` + table + `,` + item +
+				`,"ConditionExpression":"attribute_not_exists(#v)","ExpressionAttributeNames":{"#v":"Version"}}`,
+			"want the key",
+		},
 		{"PutItem", `{` + table + `,` + item + `,"Expected":{}}`, "unknown field"},
 		{"DeleteItem", `{` + table + `}`, "UnknownOperationException"},
 		{"GetItem", `{"TableName":"other"}`, "ResourceNotFoundException"},

@@ -98,7 +98,8 @@ func TestLaunchErrorIncludesOutput(t *testing.T) {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}
-	if _, err := Launch(Program{Command: exec.Command("/no/such/program"), Ready: never}); !errors.Is(err, os.ErrNotExist) {
+	if _, err := Launch(Program{Command: exec.Command("/no/such/program"), Ready: never}); !errors.Is(err,
+		os.ErrNotExist) {
 		t.Errorf("got %v, want %v", err, os.ErrNotExist)
 	}
 }
@@ -121,7 +122,8 @@ func TestLaunchAtRetriesOtherPorts(t *testing.T) {
 			p.Stop()
 		}
 		if want := min(tt.taken+1, portAttempts); (err == nil) != tt.works || len(used) != want {
-			t.Errorf("%d ports taken: got %v after ports %v, want success=%v after %d ports", tt.taken, err, used, tt.works, want)
+			t.Errorf("%d ports taken: got %v after ports %v, want success=%v after %d ports",
+				tt.taken, err, used, tt.works, want)
 		}
 	}
 }
@@ -130,7 +132,8 @@ func TestRunErrorIncludesOutput(t *testing.T) {
 	if err := Run(shell("echo fine")); err != nil {
 		t.Error(err)
 	}
-	if err := Run(shell("echo no space >&2; exit 4")); err == nil || !strings.Contains(err.Error(), "exit status 4\nno space") {
+	if err := Run(shell("echo no space >&2; exit 4")); err == nil ||
+		!strings.Contains(err.Error(), "exit status 4\nno space") {
 		t.Errorf("got %v, want the exit status and output", err)
 	}
 }

@@ -13,7 +13,9 @@ var (
 		return nil, err
 	}}
 	present = &Store{Name: "Present", Start: func() (*Process, error) {
-		return Launch(Program{Command: shell("echo listening at $$; exec sleep 60"), Ready: AddressAfter("listening at ")})
+		return Launch(Program{
+			Command: shell("echo listening at $$; exec sleep 60"), Ready: AddressAfter("listening at "),
+		})
 	}}
 )
 
@@ -30,7 +32,8 @@ func TestAddressSkipsOrFailsByTier(t *testing.T) {
 			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestHelperProcess$", "-test.v")
 			cmd.Env = append(os.Environ(), envRole+"="+tt.role, envDepsDir+"="+t.TempDir(), "COORDD_TIER="+tt.stores)
 			out, err := cmd.CombinedOutput()
-			if (err != nil) != (tt.want == "--- FAIL") || !strings.Contains(string(out), tt.want) || !strings.Contains(string(out), tt.hint) {
+			if (err != nil) != (tt.want == "--- FAIL") || !strings.Contains(string(out), tt.want) ||
+				!strings.Contains(string(out), tt.hint) {
 				t.Errorf("got %v, want %s and %q:\n%s", err, tt.want, tt.hint, out)
 			}
 		})

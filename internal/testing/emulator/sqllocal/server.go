@@ -60,7 +60,10 @@ func startMariaDB() (*localstore.Process, error) {
 }
 
 // start initializes a temporary directory with prepare and runs the server in it. Stop removes it.
-func start(name string, prepare func(dir string, cred *syscall.Credential) error, serve func(dir string, cred *syscall.Credential, port int) localstore.Program) (*localstore.Process, error) {
+func start(
+	name string, prepare func(dir string, cred *syscall.Credential) error,
+	serve func(dir string, cred *syscall.Credential, port int) localstore.Program,
+) (*localstore.Process, error) {
 	cred, err := account(name)
 	if err != nil {
 		return nil, err
@@ -101,7 +104,8 @@ func account(name string) (*syscall.Credential, error) {
 			return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, errors.Join(err1, err2)
 		}
 	}
-	return nil, fmt.Errorf("cannot run the server as root, and users %s and nobody do not exist: %w", name, localstore.ErrMissing)
+	return nil, fmt.Errorf("cannot run the server as root, and users %s and nobody do not exist: %w",
+		name, localstore.ErrMissing)
 }
 
 func command(cred *syscall.Credential, dir, name string, args ...string) *exec.Cmd {

@@ -112,7 +112,9 @@ func TestDamageToOpenFileIsDetected(t *testing.T) {
 	f := open(t, path)
 	must(t, fill(f, 0, 1, 9))
 	whole := read(t, path)
-	for _, damaged := range [][]byte{bytes.ReplaceAll(whole, []byte("vvvv"), []byte("wvvv")), whole[:2*os.Getpagesize()]} {
+	for _, damaged := range [][]byte{
+		bytes.ReplaceAll(whole, []byte("vvvv"), []byte("wvvv")), whole[:2*os.Getpagesize()],
+	} {
 		must(t, os.WriteFile(path, damaged, 0o600))
 		if err := f.View(func(tx *Tx) error { tx.Get(key(0)); return nil }); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("got %v, want %v", err, ErrCorrupt)

@@ -170,7 +170,8 @@ func (v *verifier) walkBucket(bucket []byte, visit func(key, value []byte)) {
 // walk verifies the tree below a page and returns its first key.
 func (v *verifier) walk(page []byte, visit func(key, value []byte)) (first []byte) {
 	kind, count := u16(page[8:]), u16(page[10:])
-	require((kind == leafPage || kind == branchPage && count > 0) && headerSize+count*elementSize <= uint64(len(page)), "invalid page header")
+	require((kind == leafPage || kind == branchPage && count > 0) && headerSize+count*elementSize <= uint64(len(page)),
+		"invalid page header")
 	for i := range count {
 		element := page[headerSize+i*elementSize:]
 		var key []byte

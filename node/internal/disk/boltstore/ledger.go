@@ -54,7 +54,9 @@ func cutTrailer(seed uint32, stored []byte) (value []byte, _ trailer, _ error) {
 	if n > 0 {
 		value = stored[:n]
 	}
-	return value, trailer{binary.BigEndian.Uint64(stored[n:]), binary.BigEndian.Uint64(stored[n+8:]), checksum(seed, value)}, nil
+	return value, trailer{
+		binary.BigEndian.Uint64(stored[n:]), binary.BigEndian.Uint64(stored[n+8:]), checksum(seed, value),
+	}, nil
 }
 
 // ledger tracks what the file must contain once the write in progress has committed.

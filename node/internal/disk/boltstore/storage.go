@@ -52,7 +52,8 @@ func Memory() Storage {
 // Reset durably replaces the closed storage in dir with an empty one. After an error or a crash,
 // old data may remain and Reset must be called again. It returns the same errors as Open.
 func Reset(dir string) error {
-	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)), os.RemoveAll(filepath.Join(dir, identity.LogFile)))
+	err := errors.Join(os.RemoveAll(filepath.Join(dir, identity.SnapshotsDir)),
+		os.RemoveAll(filepath.Join(dir, identity.LogFile)))
 	if err != nil {
 		return err
 	}

@@ -36,7 +36,9 @@ func mustClose(t *testing.T, s Storage) {
 func entries(first, last uint64) []*raft.Log {
 	var logs []*raft.Log
 	for i := first; i <= last; i++ {
-		logs = append(logs, &raft.Log{Index: i, Term: 3, Data: []byte(strings.Repeat("x", 300)), Type: raft.LogBarrier, Extensions: []byte("e")})
+		logs = append(logs, &raft.Log{
+			Index: i, Term: 3, Data: []byte(strings.Repeat("x", 300)), Type: raft.LogBarrier, Extensions: []byte("e"),
+		})
 	}
 	return logs
 }

@@ -29,8 +29,13 @@ func key(name string) checkpoints.Key { return checkpoints.Key{Lease: "job", Nam
 func state(versions, size int) (s checkpoints.State) {
 	for i := range versions {
 		d := vclock.Dot{Actor: vclock.Actor{1, byte(i), byte(i >> 8)}, Counter: 7}
-		v := checkpoints.Value{Token: 5, Writer: checkpoints.Writer{1}, N: 3, Data: bytes.Repeat([]byte{byte(i)}, size), Node: "n1", Site: "aws", At: 9}
-		s = s.Join(checkpoints.State{Context: vclock.UpTo(d.Actor, d.Counter), Versions: []checkpoints.Version{{Dot: d, Value: v}}})
+		v := checkpoints.Value{
+			Token: 5, Writer: checkpoints.Writer{1}, N: 3, Data: bytes.Repeat([]byte{byte(i)}, size), Node: "n1",
+			Site: "aws", At: 9,
+		}
+		s = s.Join(checkpoints.State{
+			Context: vclock.UpTo(d.Actor, d.Counter), Versions: []checkpoints.Version{{Dot: d, Value: v}},
+		})
 	}
 	return s
 }
@@ -110,7 +115,8 @@ func TestLocked(t *testing.T) {
 	f, _, err := Open(dir)
 	must(t, err)
 	defer f.Close()
-	if _, _, err := Open(dir); !errors.Is(err, boltfile.ErrLocked) || !strings.Contains(err.Error(), filepath.Join(dir, Name)) {
+	if _, _, err := Open(dir); !errors.Is(err, boltfile.ErrLocked) ||
+		!strings.Contains(err.Error(), filepath.Join(dir, Name)) {
 		t.Errorf("got %v, want %v", err, boltfile.ErrLocked)
 	}
 }

@@ -22,7 +22,8 @@ func checkVersion(key, value []byte) error {
 	case len(value) == 0 || value[0] == 0:
 		return fmt.Errorf("record %.200q: missing version", key)
 	case value[0] > version:
-		return fmt.Errorf("%w: record %.200q has version %d, but this release supports up to %d; upgrade coordd", ErrVersion, key, value[0], version)
+		return fmt.Errorf("%w: record %.200q has version %d, but this release supports up to %d; upgrade coordd",
+			ErrVersion, key, value[0], version)
 	}
 	return nil
 }

@@ -57,7 +57,9 @@ func decodeEntry(key, value []byte, now time.Time) (e topicsync.Entry, err error
 		e.Message, err = topicsync.ParseMessage(e.Topic, v.Rest())
 	} else {
 		e.Index = v.Uvarint("index", vclock.MaxCounter)
-		e.Floor = binenc.Read(&v, func(b []byte) (vclock.Context, []byte, error) { return vclock.ReadContext(b, math.MaxInt) })
+		e.Floor = binenc.Read(&v, func(b []byte) (vclock.Context, []byte, error) {
+			return vclock.ReadContext(b, math.MaxInt)
+		})
 		err = v.Finish()
 	}
 	if err = errors.Join(k.Finish(), v.Err(), err); err != nil {

@@ -15,7 +15,8 @@ import (
 
 func message(topic string, index uint64, size int) topicsync.Entry {
 	return topicsync.Entry{Topic: topic, Index: index, Age: time.Hour, Message: &topics.Message{
-		Topic: topic, Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: index + 1}, ID: topics.ID{Publisher: [16]byte{2}, Count: 3},
+		Topic: topic, Dot: vclock.Dot{Actor: vclock.Actor{1}, Counter: index + 1},
+		ID:    topics.ID{Publisher: [16]byte{2}, Count: 3},
 		After: vclock.UpTo(vclock.Actor{2}, 4), Payload: make([]byte, size), Node: "n1", Site: "aws", At: 7,
 	}}
 }
@@ -49,7 +50,9 @@ func writeEntries(t *testing.T, dir string, batches ...[]topicsync.Entry) Conten
 
 func TestTopicsRoundTrip(t *testing.T) {
 	got := writeEntries(t, t.TempDir(),
-		[]topicsync.Entry{message("t", 0, 1), message("t", 1, 1), message("tt", 0, 1), header("u", 1), message("u", 1, 1)},
+		[]topicsync.Entry{
+			message("t", 0, 1), message("t", 1, 1), message("tt", 0, 1), header("u", 1), message("u", 1, 1),
+		},
 		[]topicsync.Entry{header("t", 1), message("t", 2, 1), {Topic: "u", Index: 2}},
 	)
 	for i := range got.Topics {

@@ -26,9 +26,11 @@ type WriteError struct {
 
 func (e *WriteError) Error() string {
 	if e.Cause != nil {
-		return fmt.Sprintf("%v: %s: %v; check the data directory's disk and free space, then restart the node", ErrFailed, e.Write, e.Cause)
+		return fmt.Sprintf("%v: %s: %v; check the data directory's disk and free space, then restart the node",
+			ErrFailed, e.Write, e.Cause)
 	}
-	return fmt.Sprintf("%v: %s took longer than %v; check the data directory's disk, then restart the node", ErrStalled, e.Write, e.Limit)
+	return fmt.Sprintf("%v: %s took longer than %v; check the data directory's disk, then restart the node",
+		ErrStalled, e.Write, e.Limit)
 }
 
 // Is matches ErrStalled or ErrFailed.

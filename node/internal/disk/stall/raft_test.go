@@ -265,8 +265,10 @@ func TestLeaderStepsDownIfSavingTermStalls(t *testing.T) {
 		rest := others(members, old)
 		// Request a vote for a newer term, as a partitioned member might.
 		req := &raft.RequestVoteRequest{
-			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(rest[0].id), Addr: []byte(rest[0].id)},
-			Term:      old.raft.CurrentTerm() + 1, LastLogIndex: 1000, LastLogTerm: 1000, LeadershipTransfer: true,
+			RPCHeader: raft.RPCHeader{
+				ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(rest[0].id), Addr: []byte(rest[0].id),
+			},
+			Term: old.raft.CurrentTerm() + 1, LastLogIndex: 1000, LastLogTerm: 1000, LeadershipTransfer: true,
 		}
 		var resp raft.RequestVoteResponse
 		_ = rest[0].trans.RequestVote(old.id, old.trans.LocalAddr(), req, &resp)

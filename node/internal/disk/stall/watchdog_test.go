@@ -83,9 +83,17 @@ type storeOp struct {
 
 var storeOps = []storeOp{
 	{"StoreLog", func(b *fixture) error { return b.logs.StoreLog(entries(10, 10)[0]) }, "storing log entry 10", false},
-	{"StoreLogs", func(b *fixture) error { return b.logs.StoreLogs(entries(10, 12)) }, "storing log entries 10 to 12", false},
+	{
+		"StoreLogs", func(b *fixture) error {
+			return b.logs.StoreLogs(entries(10, 12))
+		}, "storing log entries 10 to 12", false,
+	},
 	{"DeleteRange", func(b *fixture) error { return b.logs.DeleteRange(1, 4) }, "deleting log entries 1 to 4", false},
-	{"Set", func(b *fixture) error { return b.stable.Set([]byte("LastVoteCand"), []byte("a")) }, "saving LastVoteCand", true},
+	{
+		"Set", func(b *fixture) error {
+			return b.stable.Set([]byte("LastVoteCand"), []byte("a"))
+		}, "saving LastVoteCand", true,
+	},
 	{"SetUint64", func(b *fixture) error { return b.stable.SetUint64(term, 8) }, "saving CurrentTerm", true},
 }
 
@@ -276,7 +284,8 @@ func TestFailedWriteIsFatal(t *testing.T) {
 				full := broken{b.inner}
 				b.watchdog = New(full, full, limit, b.watchdog.onFatal)
 				b.logs, b.stable = b.watchdog.Logs(), b.watchdog.Stable()
-				if err, ok := returns(func() error { return op.do(b) }); op.exits == ok || !op.exits && !errors.Is(err, errFull) {
+				if err, ok := returns(func() error { return op.do(b) }); op.exits == ok ||
+					!op.exits && !errors.Is(err, errFull) {
 					t.Errorf("returned %v with %v, want %v", ok, err, errFull)
 				}
 				synctest.Wait()

@@ -12,7 +12,9 @@ import (
 )
 
 func TestNameEncodesUnsafeKeys(t *testing.T) {
-	for _, key := range []string{"cursor", "2026-11/invoices.csv", "a/_b", "A:b@c", "x.data.y", strings.Repeat("k", 512)} {
+	for _, key := range []string{
+		"cursor", "2026-11/invoices.csv", "a/_b", "A:b@c", "x.data.y", strings.Repeat("k", 512),
+	} {
 		if got := Name(key); got != key {
 			t.Errorf("%q: got %q, want the key itself", key, got)
 		}
@@ -47,7 +49,8 @@ func TestListHashesFilesAndRoundTrips(t *testing.T) {
 	if a.Name != "a" || a.Size != 3 || a.SHA256 != "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad" {
 		t.Errorf("got %+v", a)
 	}
-	if b.Name != "b c" || b.Size != 0 || !strings.HasPrefix(a.Object, "night.data/") || !strings.HasSuffix(a.Object, "/a") || a.Object == b.Object {
+	if b.Name != "b c" || b.Size != 0 || !strings.HasPrefix(a.Object, "night.data/") ||
+		!strings.HasSuffix(a.Object, "/a") || a.Object == b.Object {
 		t.Errorf("got %+v, %+v", a, b)
 	}
 	again, err := Decode("night", Encode(list))
@@ -65,7 +68,8 @@ func TestListHashesFilesAndRoundTrips(t *testing.T) {
 
 func TestInvalidFilesAreRejected(t *testing.T) {
 	for _, name := range []string{"", "\xff", strings.Repeat("f", 201)} {
-		if _, err := List("k", map[string]io.ReadSeeker{name: strings.NewReader("")}); !errors.Is(err, guard.ErrInvalid) {
+		if _, err := List("k", map[string]io.ReadSeeker{name: strings.NewReader("")}); !errors.Is(err,
+			guard.ErrInvalid) {
 			t.Errorf("file %.9q: got %v, want ErrInvalid", name, err)
 		}
 	}
@@ -76,12 +80,15 @@ func TestInvalidFilesAreRejected(t *testing.T) {
 	if _, err := List("k", map[string]io.ReadSeeker{"a": broken}); !errors.Is(err, errBroken) {
 		t.Errorf("got %v, want %v", err, errBroken)
 	}
-	for _, text := range []string{"", "legacy", "null", "{}", `[1]`, `[{"name":"a"}]`, `[{"name":"a","object":"b","other":1}]`} {
+	for _, text := range []string{
+		"", "legacy", "null", "{}", `[1]`, `[{"name":"a"}]`, `[{"name":"a","object":"b","other":1}]`,
+	} {
 		if _, err := Decode("k", []byte(text)); !errors.Is(err, guard.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", text, err)
 		}
 	}
-	long, err := List(strings.Repeat("ü", 256), map[string]io.ReadSeeker{strings.Repeat("ü", 100): strings.NewReader("")})
+	long, err := List(strings.Repeat("ü", 256),
+		map[string]io.ReadSeeker{strings.Repeat("ü", 100): strings.NewReader("")})
 	if err != nil || len(long[0].Object) > 1024 {
 		t.Errorf("got %v, %v, want an object of at most 1024 bytes", long, err)
 	}
@@ -110,7 +117,8 @@ func TestReadStopsAtLimit(t *testing.T) {
 		r := strings.NewReader(tt.content)
 		got, err := Read("night", r, tt.size, 3)
 		if !errors.Is(err, tt.wantErr) || err == nil && string(got) != tt.content || r.Len() != tt.unread {
-			t.Errorf("%q: got %q, %v, %d bytes left, want %v and %d", tt.content, got, err, r.Len(), tt.wantErr, tt.unread)
+			t.Errorf("%q: got %q, %v, %d bytes left, want %v and %d",
+				tt.content, got, err, r.Len(), tt.wantErr, tt.unread)
 		}
 	}
 	if _, err := Read("night", io.NewSectionReader(failing{}, 0, 1), nil, 3); !errors.Is(err, errBroken) {
@@ -128,7 +136,8 @@ func TestDocsDescribeSafeCleanup(t *testing.T) {
 		text := strings.Join(strings.Fields(strings.ReplaceAll(string(source), "\n//", "\n")), " ")
 		for _, part := range []string{
 			"list the objects first, then read the publication.",
-			"Remove an object only if it is not listed, is older than the longest Publish, and has been unlisted for longer than the longest read.",
+			"Remove an object only if it is not listed, is older than the longest Publish, " +
+				"and has been unlisted for longer than the longest read.",
 		} {
 			if !strings.Contains(text, part) {
 				t.Errorf("%s does not contain: %s", file, part)

@@ -38,7 +38,8 @@ func TestLostCommitAppliesOnce(t *testing.T) {
 				return add(ctx, tx)
 			})
 			if err != nil || calls != want || b.balance(t) != before+1 {
-				t.Errorf("fault %d: got %v, %d calls, balance +%d; want %d calls, balance +1", fault, err, calls, b.balance(t)-before, want)
+				t.Errorf("fault %d: got %v, %d calls, balance +%d; want %d calls, balance +1",
+					fault, err, calls, b.balance(t)-before, want)
 			}
 		}
 	})
@@ -47,7 +48,9 @@ func TestLostCommitAppliesOnce(t *testing.T) {
 // lateCommit delays a COMMIT (or, if never is set, rolls it back) while the guard resolves its
 // outcome. It returns an error if the guard misbehaves.
 func (b *fixture) lateCommit(t *testing.T, m guardtest.Mutant, never bool) error {
-	c := &connector{late: make(chan driver.Tx, 1), rewrite: mutant{Mutant: m, dialect: b.dialect, scope: b.scope}.rewrite}
+	c := &connector{
+		late: make(chan driver.Tx, 1), rewrite: mutant{Mutant: m, dialect: b.dialect, scope: b.scope}.rewrite,
+	}
 	g := b.faultyGuard(t, c)
 	before := b.balance(t)
 	var calls atomic.Int64
@@ -66,7 +69,8 @@ func (b *fixture) lateCommit(t *testing.T, m guardtest.Mutant, never bool) error
 	}
 	select {
 	case err := <-errc:
-		return errors.Join(fmt.Errorf("returned while COMMIT was in flight, after %d calls: %w", calls.Load(), err), end())
+		return errors.Join(fmt.Errorf("returned while COMMIT was in flight, after %d calls: %w",
+			calls.Load(), err), end())
 	case <-time.After(blockedAfter):
 	}
 	if err := end(); err != nil {
@@ -77,7 +81,8 @@ func (b *fixture) lateCommit(t *testing.T, m guardtest.Mutant, never bool) error
 		want = 2
 	}
 	if err := await(t, errc); err != nil || calls.Load() != want || b.balance(t) != before+1 {
-		return fmt.Errorf("got %v, %d calls, balance +%d; want %d calls, balance +1", err, calls.Load(), b.balance(t)-before, want)
+		return fmt.Errorf("got %v, %d calls, balance +%d; want %d calls, balance +1",
+			err, calls.Load(), b.balance(t)-before, want)
 	}
 	return nil
 }

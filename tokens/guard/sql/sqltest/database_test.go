@@ -38,7 +38,8 @@ func databases() []database {
 		name: "sqlite", dialect: sqlguard.SQLite, serial: true, unreachable: "file:/nonexistent/dir/x.db",
 		dsn: func(t testing.TB) string {
 			tier.Require(t, tier.Integration)
-			return "file:" + filepath.Join(t.TempDir(), "x.db") + "?_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(OFF)"
+			return "file:" + filepath.Join(t.TempDir(), "x.db") +
+				"?_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(OFF)"
 		},
 	}}
 	for _, isolation := range []string{"read committed", "serializable"} {
@@ -54,12 +55,19 @@ func databases() []database {
 	}
 	for _, s := range []struct{ name, parameters string }{
 		{"repeatable read", "?innodb_snapshot_isolation=OFF"},
-		{"read committed, clientFoundRows", "?tx_isolation=%27READ-COMMITTED%27&clientFoundRows=true&interpolateParams=true"},
+		{
+			"read committed, clientFoundRows",
+			"?tx_isolation=%27READ-COMMITTED%27&clientFoundRows=true&interpolateParams=true",
+		},
 		{"repeatable read, snapshot isolation, clientFoundRows", "?innodb_snapshot_isolation=ON&clientFoundRows=true"},
-		{"serializable, snapshot isolation", "?tx_isolation=%27SERIALIZABLE%27&innodb_snapshot_isolation=ON&interpolateParams=true"},
+		{
+			"serializable, snapshot isolation",
+			"?tx_isolation=%27SERIALIZABLE%27&innodb_snapshot_isolation=ON&interpolateParams=true",
+		},
 	} {
 		all = append(all, database{
-			name: "mariadb, " + s.name, dialect: sqlguard.MySQL, serial: strings.HasPrefix(s.name, "serializable"), unreachable: "root@tcp(127.0.0.1:1)/test",
+			name: "mariadb, " + s.name, dialect: sqlguard.MySQL, serial: strings.HasPrefix(s.name, "serializable"),
+			unreachable: "root@tcp(127.0.0.1:1)/test",
 			dsn: func(t testing.TB) string {
 				dsn := sqllocal.MariaDB(t)
 				return strings.TrimSuffix(dsn, "test") + createSchema(t, "mysql", dsn) + s.parameters

@@ -25,7 +25,9 @@ const (
 )
 
 // names maps dialects to their tags in the docs.
-var names = map[sqlguard.Dialect]string{sqlguard.PostgreSQL: "postgresql", sqlguard.MySQL: "mysql", sqlguard.SQLite: "sqlite"}
+var names = map[sqlguard.Dialect]string{
+	sqlguard.PostgreSQL: "postgresql", sqlguard.MySQL: "mysql", sqlguard.SQLite: "sqlite",
+}
 
 // Code blocks are tagged with dialects and a name, as in "sql postgresql,sqlite claim".
 var (
@@ -84,7 +86,9 @@ func (b *fixture) newDocClient(t *testing.T) *docClient {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	return &docClient{fixture: b, t: t, blocks: readDocs(t, b.dialect), used: map[string]bool{}, conn: c, scope: b.scope}
+	return &docClient{
+		fixture: b, t: t, blocks: readDocs(t, b.dialect), used: map[string]bool{}, conn: c, scope: b.scope,
+	}
 }
 
 // block returns the statements of a block.
@@ -254,7 +258,8 @@ func (r *docClient) wantWrite(ownToken tokens.Token, write string, want bool) {
 	before := r.balance(r.t)
 	fenced, err := r.transaction(ownToken, write, func() {})
 	if err != nil || fenced == want || r.balance(r.t) != before+map[bool]int{true: 1}[want] {
-		r.t.Errorf("transaction with %v: fenced = %v (%v), balance +%d; want saved = %v", ownToken, fenced, err, r.balance(r.t)-before, want)
+		r.t.Errorf("transaction with %v: fenced = %v (%v), balance +%d; want saved = %v",
+			ownToken, fenced, err, r.balance(r.t)-before, want)
 	}
 }
 
@@ -382,7 +387,9 @@ func (r *docClient) rowClaim(ownToken tokens.Token, write string) (body string, 
 }
 
 func (r *docClient) testRow() {
-	exec(r.t, r.db, "CREATE TABLE document (id varchar(100) PRIMARY KEY, body varchar(100), last_fencing_token bigint, last_fencing_write varchar(64))")
+	exec(r.t, r.db,
+		"CREATE TABLE document (id varchar(100) PRIMARY KEY, body varchar(100), last_fencing_token bigint, "+
+			"last_fencing_write varchar(64))")
 	for _, s := range []struct {
 		name            string
 		body            string
@@ -436,7 +443,8 @@ func (r *docClient) testRepair() {
 	if err := restarted.Put(r.withToken(ctx, ownToken+1), "cursor-"+r.scope, []byte("2")); err != nil {
 		r.t.Errorf("the next holder: %v", err)
 	}
-	if err := g.Put(r.withToken(ctx, ownToken+2), "cursor-"+r.scope, []byte("3")); !errors.Is(err, guard.ErrStale) && !errors.Is(err, guard.ErrFenceLost) {
+	if err := g.Put(r.withToken(ctx, ownToken+2), "cursor-"+r.scope, []byte("3")); !errors.Is(err, guard.ErrStale) &&
+		!errors.Is(err, guard.ErrFenceLost) {
 		r.t.Errorf("a process that was not restarted: got %v, want guard.ErrStale or ErrFenceLost", err)
 	}
 }

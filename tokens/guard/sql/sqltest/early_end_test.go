@@ -20,7 +20,9 @@ type ending struct {
 }
 
 var endings = map[sqlguard.Dialect][]ending{
-	sqlguard.PostgreSQL: {{"COMMIT", false}, {"ROLLBACK", false}, {"COMMIT AND CHAIN", true}, {"ROLLBACK AND CHAIN", true}},
+	sqlguard.PostgreSQL: {
+		{"COMMIT", false}, {"ROLLBACK", false}, {"COMMIT AND CHAIN", true}, {"ROLLBACK AND CHAIN", true},
+	},
 	sqlguard.MySQL: {
 		{"TRUNCATE TABLE entry", false},
 		{"CREATE TABLE IF NOT EXISTS other (id integer)", false},
@@ -42,7 +44,10 @@ var endings = map[sqlguard.Dialect][]ending{
 
 // harmless lists statements that keep the transaction open, even if they fail.
 var harmless = map[sqlguard.Dialect][]string{
-	sqlguard.PostgreSQL: {"SAVEPOINT mine", "INSERT INTO account (id, n) VALUES (1, 0)", "ROLLBACK TO SAVEPOINT mine", "CREATE TEMPORARY TABLE scratch (id integer) ON COMMIT DROP"},
+	sqlguard.PostgreSQL: {
+		"SAVEPOINT mine", "INSERT INTO account (id, n) VALUES (1, 0)", "ROLLBACK TO SAVEPOINT mine",
+		"CREATE TEMPORARY TABLE scratch (id integer) ON COMMIT DROP",
+	},
 	sqlguard.MySQL: {
 		"INSERT INTO account (id, n) VALUES (1, 0)",
 		"SAVEPOINT mine", "DELETE FROM entry", "ROLLBACK TO SAVEPOINT mine",
@@ -90,7 +95,8 @@ func (b *fixture) checkEnding(t *testing.T, g *sqlguard.Guard, e ending, fnErr e
 	}
 	err := g.WithinTx(b.withToken(t.Context(), base+1), nil, ignoreErrors(fnErr, e.statement))
 	if !errors.Is(err, guard.ErrUnknown) || fnErr != nil && !errors.Is(err, fnErr) {
-		return fmt.Errorf("%s, then %v: got %v, want guard.ErrUnknown and the function's error", e.statement, fnErr, err)
+		return fmt.Errorf("%s, then %v: got %v, want guard.ErrUnknown and the function's error",
+			e.statement, fnErr, err)
 	}
 	if n := b.balance(t) - before; n != want {
 		return fmt.Errorf("%s: balance +%d, want +%d", e.statement, n, want)
@@ -131,7 +137,8 @@ func TestHarmlessStatementsKeepTransactionOpen(t *testing.T) {
 	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		g := b.guard(t)
 		ctx := b.withToken(t.Context(), base+1)
-		if err := g.WithinTx(ctx, nil, ignoreErrors(errFunc, harmless[b.dialect]...)); !errors.Is(err, errFunc) || errors.Is(err, guard.ErrUnknown) || b.balance(t) != 0 {
+		if err := g.WithinTx(ctx, nil, ignoreErrors(errFunc, harmless[b.dialect]...)); !errors.Is(err, errFunc) ||
+			errors.Is(err, guard.ErrUnknown) || b.balance(t) != 0 {
 			t.Errorf("got %v, balance is %d; want only the function's error, and 0", err, b.balance(t))
 		}
 		if err := g.WithinTx(ctx, nil, ignoreErrors(nil, harmless[b.dialect]...)); err != nil || b.balance(t) != 1 {
@@ -151,7 +158,8 @@ func TestAbortedTransactionHasKnownOutcome(t *testing.T) {
 			_ = ignoreErrors(nil, "INSERT INTO account (id, n) VALUES (1, 0)")(ctx, tx)
 			return nil
 		})
-		if err == nil || !strings.Contains(err.Error(), "25P02") || errors.Is(err, guard.ErrUnknown) || b.balance(t) != 0 {
+		if err == nil || !strings.Contains(err.Error(), "25P02") || errors.Is(err, guard.ErrUnknown) ||
+			b.balance(t) != 0 {
 			t.Errorf("got %v, balance is %d; want error 25P02, and 0", err, b.balance(t))
 		}
 	})
@@ -166,7 +174,9 @@ func TestInterruptedWriteIsErrUnknown(t *testing.T) {
 		err := b.guard(t).WithinTx(b.withToken(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
 			short, cancel := context.WithTimeout(ctx, blockedAfter)
 			defer cancel()
-			_, err := tx.ExecContext(short, "WITH RECURSIVE n(i) AS (SELECT 100 UNION ALL SELECT i + 1 FROM n) INSERT INTO entry SELECT i, 0 FROM n")
+			_, err := tx.ExecContext(short,
+				"WITH RECURSIVE n(i) AS (SELECT 100 UNION ALL SELECT i + 1 FROM n) INSERT INTO entry "+
+					"SELECT i, 0 FROM n")
 			if err == nil {
 				t.Error("the statement was not interrupted")
 			}
@@ -186,7 +196,8 @@ func TestUnguardedWriteAfterNewerClaimIsErrUnknown(t *testing.T) {
 			if _, err := tx.ExecContext(ctx, "ROLLBACK"); err != nil {
 				return err
 			}
-			if _, err := newer.Exec(b.withToken(t.Context(), base+2), "UPDATE account SET n = 100 WHERE id = 1"); err != nil {
+			if _, err := newer.Exec(b.withToken(t.Context(), base+2),
+				"UPDATE account SET n = 100 WHERE id = 1"); err != nil {
 				return err
 			}
 			return add(ctx, tx)

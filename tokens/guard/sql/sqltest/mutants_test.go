@@ -58,7 +58,8 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 		s.query = strings.TrimSuffix(strings.TrimSuffix(s.query, " FOR UPDATE"), " FOR UPDATE OF f")
 		s.query = strings.Replace(s.query, "pg_advisory_xact_lock(", "pg_try_advisory_xact_lock(", 1)
 	case noAdvisoryLock:
-		s.query = strings.Replace(strings.Replace(s.query, "pg_advisory_xact_lock(", "abs(", 1), "pg_advisory_xact_lock_shared(", "abs(", 1)
+		s.query = strings.Replace(strings.Replace(s.query, "pg_advisory_xact_lock(", "abs(", 1),
+			"pg_advisory_xact_lock_shared(", "abs(", 1)
 	case noEndCheck:
 		s.done = strings.HasSuffix(s.query, "SAVEPOINT coordd_fence")
 		s.query = strings.Replace(s.query, "txid_current_if_assigned() = $5::bigint", "$5::bigint > 0", 1)
@@ -74,7 +75,8 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 
 // isFenceCheck reports whether query is the first statement of a guarded transaction.
 func (m mutant) isFenceCheck(query string) bool {
-	return strings.HasSuffix(query, "FOR SHARE OF f") || strings.HasSuffix(query, "LOCK IN SHARE MODE") || strings.HasSuffix(query, "RETURNING token")
+	return strings.HasSuffix(query, "FOR SHARE OF f") || strings.HasSuffix(query, "LOCK IN SHARE MODE") ||
+		strings.HasSuffix(query, "RETURNING token")
 }
 
 // selectToken returns a stand-in for the fence check that yields t.
@@ -117,7 +119,8 @@ func (m mutant) withoutCondition(s *statement) {
 
 // withoutClaim raises the fence only on writes, but lets claims and reads see it as raised.
 func (m mutant) withoutClaim(s *statement, t tokens.Token) {
-	greatest, conflict := "GREATEST", "ON CONFLICT (scope) DO UPDATE SET token = GREATEST(coordd_fence.token, excluded.token)"
+	greatest, conflict := "GREATEST",
+		"ON CONFLICT (scope) DO UPDATE SET token = GREATEST(coordd_fence.token, excluded.token)"
 	switch m.dialect {
 	case sqlguard.MySQL:
 		conflict = "ON DUPLICATE KEY UPDATE token = GREATEST(token, VALUES(token))"
@@ -128,8 +131,12 @@ func (m mutant) withoutClaim(s *statement, t tokens.Token) {
 	case isClaim(s.query):
 		s.done = true
 	case m.isFenceCheck(s.query):
-		s.before = []string{fmt.Sprintf("INSERT INTO coordd_fence (scope, token) VALUES ('%s', %d) %s", m.scope, t, conflict)}
+		s.before = []string{
+			fmt.Sprintf("INSERT INTO coordd_fence (scope, token) VALUES ('%s', %d) %s", m.scope, t, conflict),
+		}
 	case strings.HasPrefix(s.query, readFence) && t != 0:
-		s.query, s.args = fmt.Sprintf("SELECT %s(COALESCE((SELECT token FROM coordd_fence WHERE scope = '%s'), 0), %d)", greatest, m.scope, t), nil
+		s.query, s.args = fmt.Sprintf(
+			"SELECT %s(COALESCE((SELECT token FROM coordd_fence WHERE scope = '%s'), 0), %d)", greatest, m.scope, t,
+		), nil
 	}
 }

@@ -96,14 +96,17 @@ func (b *fixture) writeRow(ctx context.Context, id, body string, t tokens.Token,
 
 func (b *fixture) row(ctx context.Context, id string) (token tokens.Token, body string) {
 	var n sql.NullInt64
-	_ = b.db.QueryRowContext(ctx, b.rebind("SELECT last_fencing_token, body FROM document WHERE id = ?"), id).Scan(&n, &body)
+	_ = b.db.QueryRowContext(ctx, b.rebind("SELECT last_fencing_token, body FROM document WHERE id = ?"), id).Scan(&n,
+		&body)
 	return tokens.Token(n.Int64), body
 }
 
 // The highest of 64 tokens must win, and no write may succeed after a higher one was acknowledged.
 func TestRowTokenOrdersConcurrentWriters(t *testing.T) {
 	forEachDatabase(t, func(t *testing.T, b *fixture) {
-		exec(t, b.db, "CREATE TABLE document (id varchar(100) PRIMARY KEY, body varchar(100), last_fencing_token bigint, last_fencing_write varchar(64))")
+		exec(t, b.db,
+			"CREATE TABLE document (id varchar(100) PRIMARY KEY, body varchar(100), last_fencing_token bigint, "+
+				"last_fencing_write varchar(64))")
 		exec(t, b.db, "INSERT INTO document (id, body) VALUES ('old', 'without a token')")
 		for _, id := range []string{"new", "old"} {
 			var mu sync.Mutex // guards highest
@@ -176,7 +179,8 @@ func TestGuardHonorsExternalClaimsAndLocks(t *testing.T) {
 		case sqlguard.PostgreSQL:
 			exec(t, b.db, s.claim[0], scope, int64(base+2))
 		case sqlguard.SQLite:
-			exec(t, b.db, strings.ReplaceAll(fenceStatements[sqlguard.PostgreSQL].claim[0], "$", "?"), scope, int64(base+2))
+			exec(t, b.db, strings.ReplaceAll(fenceStatements[sqlguard.PostgreSQL].claim[0], "$", "?"), scope,
+				int64(base+2))
 		default:
 			scope = []byte(b.scope)
 			exec(t, b.db, s.claim[0], int64(base+2), scope, int64(base+2))
@@ -259,7 +263,8 @@ func TestMarkersDoNotAccumulate(t *testing.T) {
 			if b.dialect == sqlguard.MySQL {
 				scope = []byte(b.scope)
 			}
-			if err := b.db.QueryRowContext(t.Context(), b.rebind("SELECT COUNT(*) FROM coordd_fence_write WHERE scope = ?"), scope).Scan(&n); err != nil {
+			if err := b.db.QueryRowContext(t.Context(),
+				b.rebind("SELECT COUNT(*) FROM coordd_fence_write WHERE scope = ?"), scope).Scan(&n); err != nil {
 				t.Fatal(err)
 			}
 			return n
@@ -284,7 +289,9 @@ func TestMarkersDoNotAccumulate(t *testing.T) {
 func TestEmptyWriteIDCountsAsLegacyRow(t *testing.T) {
 	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		key := cryptorand.Text()
-		exec(t, b.db, b.rebind("INSERT INTO coordd_document (id, last_fencing_scope, last_fencing_write) VALUES (?, '', '')"), b.argument(key))
+		exec(t, b.db,
+			b.rebind("INSERT INTO coordd_document (id, last_fencing_scope, last_fencing_write) VALUES (?, '', '')"),
+			b.argument(key))
 		g := b.guard(t)
 		if err := g.Put(b.withToken(t.Context(), base+1), key, []byte("1")); err != nil {
 			t.Error(err)

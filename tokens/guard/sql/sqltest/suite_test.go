@@ -39,8 +39,10 @@ func (d database) store(t *testing.T) guardtest.Store {
 	s := guardtest.Store{
 		Name: d.name, SharedFence: true, Raw: r,
 		UpdateConcurrency: tier.Size(8, 64),
-		Mutants:           []guardtest.Mutant{guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID},
-		Open:              func(t testing.TB, o guardtest.Options) guard.Documents { return r.open(t, dsn, o) },
+		Mutants: []guardtest.Mutant{
+			guardtest.NoCondition, guardtest.ReadThenWrite, guardtest.NoClaim, guardtest.NoWriteID,
+		},
+		Open: func(t testing.TB, o guardtest.Options) guard.Documents { return r.open(t, dsn, o) },
 	}
 	if !d.serial {
 		s.Mutants = append(s.Mutants, guardtest.UnlockedFence)
@@ -64,7 +66,10 @@ func (r *raw) open(t testing.TB, dsn string, o guardtest.Options) guard.Document
 	}
 	c := &connector{Connector: r.connector(t, dsn), injector: o.Injector, retries: o.Retries}
 	if o.Mutant != guardtest.NoMutant {
-		c.rewrite = mutant{Mutant: o.Mutant, dialect: r.dialect, scope: o.Scope, read: func(scope string) tokens.Token { return r.fence(t, scope) }}.rewrite
+		c.rewrite = mutant{
+			Mutant: o.Mutant, dialect: r.dialect, scope: o.Scope,
+			read: func(scope string) tokens.Token { return r.fence(t, scope) },
+		}.rewrite
 	}
 	g := sqlguard.New(pool(t, c, 4), r.dialect, o.Scope, opts...)
 	if o.Field == "my_Token2" {
@@ -121,7 +126,8 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 			t.Skip("the token column holds only integers")
 		}
 	}
-	exec(t, r.db, r.rebind("INSERT INTO suite_document (id, data, last_fencing_token) VALUES (?, ?, ?)"), key, data, token)
+	exec(t, r.db, r.rebind("INSERT INTO suite_document (id, data, last_fencing_token) VALUES (?, ?, ?)"), key,
+		data, token)
 }
 
 // Inspect implements guardtest.Raw.
@@ -157,7 +163,8 @@ func (r *raw) SetFence(t testing.TB, scope, _ string, token tokens.Token) {
 
 // History implements guardtest.History.
 func (r *raw) History(t testing.TB, _, key string) (all []tokens.Token) {
-	rows, err := r.db.QueryContext(t.Context(), r.rebind("SELECT token FROM suite_history WHERE id = ? ORDER BY n"), r.text(key))
+	rows, err := r.db.QueryContext(t.Context(), r.rebind("SELECT token FROM suite_history WHERE id = ? ORDER BY n"),
+		r.text(key))
 	if err != nil {
 		t.Error(err)
 		return nil

@@ -48,7 +48,10 @@ func TestHolderProcess(t *testing.T) {
 		return
 	}
 	all := databases()
-	b := &fixture{database: all[slices.IndexFunc(all, func(d database) bool { return d.name == args[0] })], source: args[1], scope: args[2]}
+	b := &fixture{
+		database: all[slices.IndexFunc(all, func(d database) bool { return d.name == args[0] })], source: args[1],
+		scope: args[2],
+	}
 	g := sqlguard.New(pool(t, b.connector(t, b.source), 1), b.dialect, b.scope, sqlguard.IdleTimeout(time.Second))
 	err := g.WithinTx(b.withToken(t.Context(), base+1), nil, func(ctx context.Context, tx *sql.Tx) error {
 		if err := add(ctx, tx); err != nil {
@@ -56,7 +59,8 @@ func TestHolderProcess(t *testing.T) {
 		}
 		if args[3] == "reading" { // the result is larger than the socket buffers
 			rows, err := tx.QueryContext(ctx, b.pick("SELECT repeat('x', 65536) FROM generate_series(1, 1000)",
-				"WITH RECURSIVE s (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 900) SELECT repeat('x', 65536) FROM s"))
+				"WITH RECURSIVE s (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 900) SELECT repeat('x', "+
+					"65536) FROM s"))
 			if err != nil {
 				return err
 			}
@@ -77,7 +81,8 @@ func TestStoppedHolderDoesNotBlockSuccessor(t *testing.T) {
 			b.scope += state
 			before := b.balance(t)
 			holder := osexec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestHolderProcess$")
-			holder.Env = append(os.Environ(), holderEnv+"="+strings.Join([]string{b.name, b.source, b.scope, state}, "\n"))
+			holder.Env = append(os.Environ(),
+				holderEnv+"="+strings.Join([]string{b.name, b.source, b.scope, state}, "\n"))
 			stdin, inErr := holder.StdinPipe()
 			stdout, outErr := holder.StdoutPipe()
 			if err := errors.Join(inErr, outErr, holder.Start()); err != nil {
@@ -102,7 +107,8 @@ func TestStoppedHolderDoesNotBlockSuccessor(t *testing.T) {
 			}
 			report, _ := io.ReadAll(out)
 			if err := holder.Wait(); err != nil || b.balance(t) != before+1 {
-				t.Errorf("%s: balance is %d, want %d; the resumed holder: %v\n%s", state, b.balance(t), before+1, err, report)
+				t.Errorf("%s: balance is %d, want %d; the resumed holder: %v\n%s",
+					state, b.balance(t), before+1, err, report)
 			}
 		}
 	})
@@ -112,16 +118,18 @@ func TestIdleTimeoutAllowsLongTransactions(t *testing.T) {
 	forEachServer(t, func(t *testing.T, b *fixture) {
 		db, ctx := pool(t, b.connector(t, b.source), 1), b.withToken(t.Context(), base+1)
 		run := func(timeout time.Duration, pause func(context.Context, *sql.Tx) error) error {
-			return sqlguard.New(db, b.dialect, b.scope, sqlguard.IdleTimeout(timeout)).WithinTx(ctx, nil, func(ctx context.Context, tx *sql.Tx) error {
-				return errors.Join(pause(ctx, tx), add(ctx, tx))
-			})
+			return sqlguard.New(db, b.dialect, b.scope, sqlguard.IdleTimeout(timeout)).WithinTx(ctx, nil,
+				func(ctx context.Context, tx *sql.Tx) error {
+					return errors.Join(pause(ctx, tx), add(ctx, tx))
+				})
 		}
 		idle := func(context.Context, *sql.Tx) error { <-time.After(2500 * time.Millisecond); return nil }
 		busy := func(ctx context.Context, tx *sql.Tx) error {
 			_, err := tx.ExecContext(ctx, b.pick("SELECT pg_sleep(2)", "DO sleep(2)"))
 			return err
 		}
-		if err := run(time.Second, idle); err == nil || errors.Is(err, guard.ErrUnknown) || !strings.Contains(err.Error(), "IdleTimeout") {
+		if err := run(time.Second, idle); err == nil || errors.Is(err, guard.ErrUnknown) ||
+			!strings.Contains(err.Error(), "IdleTimeout") {
 			t.Errorf("idle for too long: got %v, want an error that names the option", err)
 		}
 		if err := errors.Join(run(time.Second, busy), run(time.Minute, idle)); err != nil || b.balance(t) != 2 {
@@ -134,7 +142,8 @@ func TestIdleTimeoutEndsWithTransaction(t *testing.T) {
 	forEachServer(t, func(t *testing.T, b *fixture) {
 		db := pool(t, b.connector(t, b.source), 1)
 		g := sqlguard.New(db, b.dialect, b.scope)
-		query := b.pick("SELECT current_setting('idle_in_transaction_session_timeout') || ' ' || current_setting('tcp_user_timeout')",
+		query := b.pick("SELECT current_setting('idle_in_transaction_session_timeout') || ' ' || "+
+			"current_setting('tcp_user_timeout')",
 			"SELECT concat(@@wait_timeout, ' ', @@net_write_timeout)")
 		scan := func(row *sql.Row) (s string) {
 			if err := row.Scan(&s); err != nil {
@@ -166,7 +175,8 @@ func TestIdleTimeoutEndsWithTransaction(t *testing.T) {
 			}()
 			cancel()
 			// A cancellation may close the connection.
-			if got := scan(db.QueryRowContext(t.Context(), query)); got != custom && (end != "cancel" || got != standard) {
+			if got := scan(db.QueryRowContext(t.Context(), query)); got != custom &&
+				(end != "cancel" || got != standard) {
 				t.Errorf("after %s: the pooled connection has the timeouts %q, want %q", end, got, custom)
 			}
 		}

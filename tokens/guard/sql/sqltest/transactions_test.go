@@ -77,10 +77,12 @@ func TestExecIsGuarded(t *testing.T) {
 		if n, err := result.RowsAffected(); n != 1 || err != nil || b.balance(t) != 7 {
 			t.Errorf("got %d rows (%v), balance is %d", n, err, b.balance(t))
 		}
-		if _, err := b.guard(t).Exec(b.withToken(t.Context(), base+1), "UPDATE account SET n = 0"); !errors.Is(err, guard.ErrStale) || b.balance(t) != 7 {
+		if _, err := b.guard(t).Exec(b.withToken(t.Context(), base+1), "UPDATE account SET n = 0"); !errors.Is(err,
+			guard.ErrStale) || b.balance(t) != 7 {
 			t.Errorf("stale token: got %v, balance %d; want guard.ErrStale and 7", err, b.balance(t))
 		}
-		if _, err := g.Exec(b.withToken(t.Context(), base+2), "UPDATE account SET n = -1"); err == nil || b.balance(t) != 7 {
+		if _, err := g.Exec(b.withToken(t.Context(), base+2), "UPDATE account SET n = -1"); err == nil ||
+			b.balance(t) != 7 {
 			t.Errorf("a rejected statement: got %v, balance is %d", err, b.balance(t))
 		}
 	})
@@ -143,7 +145,8 @@ func TestTimedOutStatementIsRolledBack(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+1), blockedAfter)
 		defer cancel()
-		if err := g.WithinTx(ctx, nil, add); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, guard.ErrUnknown) {
+		if err := g.WithinTx(ctx, nil, add); !errors.Is(err, context.DeadlineExceeded) ||
+			errors.Is(err, guard.ErrUnknown) {
 			t.Errorf("got %v, want only the context's error", err)
 		}
 		if err := lock.Rollback(); err != nil {

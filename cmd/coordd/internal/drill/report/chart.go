@@ -167,7 +167,8 @@ func (b *builder) addHolder(h drill.Lane) {
 	for _, m := range h.Marks {
 		l.Marks = append(l.Marks, mark{
 			X: b.x(m.AtMS), Y: b.y - rowHeight/2 - float64(rowHeight-barHeight)/4,
-			Title: fmt.Sprintf("after %s: rejected a write to %s with stale token %v (fence %v)", seconds(m.AtMS), m.Name, m.Token, m.Fence),
+			Title: fmt.Sprintf("after %s: rejected a write to %s with stale token %v (fence %v)",
+				seconds(m.AtMS), m.Name, m.Token, m.Fence),
 		})
 	}
 	b.Lanes = append(b.Lanes, l)
@@ -190,8 +191,10 @@ func (b *builder) bar(s drill.Span, class, text string) bar {
 
 func label(s drill.Span) string {
 	kind := map[drill.SpanKind]string{
-		drill.SpanRaft: "raft", drill.SpanFallback: "fallback", drill.SpanGrace: "grace", drill.SpanImporting: "importing",
-		drill.SpanDown: "down", drill.SpanNoLeader: "no leader", drill.SpanFollower: "follower", drill.SpanLeader: "leader without authority", drill.SpanWindow: "leader",
+		drill.SpanRaft: "raft", drill.SpanFallback: "fallback", drill.SpanGrace: "grace",
+		drill.SpanImporting: "importing",
+		drill.SpanDown:      "down", drill.SpanNoLeader: "no leader", drill.SpanFollower: "follower",
+		drill.SpanLeader: "leader without authority", drill.SpanWindow: "leader",
 		drill.SpanRegisters: "serving in fallback",
 	}[s.Kind]
 	switch {

@@ -18,23 +18,45 @@ const evil = `<script>alert("x")</script>`
 // round returns a 10 s result that uses every feature of the report.
 func round() drill.Result {
 	return drill.Result{
-		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "timed out after 30s: " + evil, WithoutGrantsMS: 2500, StallMS: 400,
+		Scenario: "planned", Seed: 7, TookMS: 10_000, Failure: "timed out after 30s: " + evil, WithoutGrantsMS: 2500,
+		StallMS: 400,
 		Verdicts: []drill.Verdict{
 			{Invariant: drill.Authority, Name: "one authority at a time", Outcome: drill.Passed, Detail: "checked"},
-			{Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Violated, Detail: "1 violation", Evidence: []string{evil}},
+			{
+				Invariant: drill.Exclusion, Name: "one holder at a time", Outcome: drill.Violated,
+				Detail: "1 violation", Evidence: []string{evil},
+			},
 			{Invariant: drill.Tokens, Name: "tokens only increase", Outcome: drill.Inconclusive},
 			{Invariant: drill.Continuity, Name: "renewed leases are kept", Outcome: drill.NotGuaranteed, Detail: evil},
 		},
 		Phases: []drill.Phase{
-			{Name: "baseline", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40, Limit: &drill.Limit{MaxMS: 1000, Reason: evil}},
-			{Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500, Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"}},
+			{
+				Name: "baseline", FromMS: 1000, ToMS: 4000, WithoutGrantsMS: 40,
+				Limit: &drill.Limit{MaxMS: 1000, Reason: evil},
+			},
+			{
+				Name: evil, FromMS: 4000, ToMS: 10_000, WithoutGrantsMS: 2500,
+				Limit: &drill.Limit{MaxMS: 1000, Reason: "a reason"},
+			},
 		},
 		Events: []drill.Event{{AtMS: 4000, Kind: drill.FaultEvent, Text: evil}},
 		Timeline: drill.Timeline{
-			Authority: []drill.Span{{FromMS: 0, ToMS: 4500, Kind: drill.SpanRaft, Text: "epoch 1"}, {FromMS: 4500, ToMS: 10_000, Kind: drill.SpanGrace, Text: "epoch 2"}},
-			Nodes:     []drill.Lane{{Name: "n1", Site: "east", Spans: []drill.Span{{FromMS: 0, ToMS: 4000, Kind: drill.SpanWindow, Text: "term 2"}, {FromMS: 4000, ToMS: 10_000, Kind: drill.SpanDown}}}},
+			Authority: []drill.Span{
+				{FromMS: 0, ToMS: 4500, Kind: drill.SpanRaft, Text: "epoch 1"},
+				{FromMS: 4500, ToMS: 10_000, Kind: drill.SpanGrace, Text: "epoch 2"},
+			},
+			Nodes: []drill.Lane{
+				{
+					Name: "n1", Site: "east", Spans: []drill.Span{
+						{FromMS: 0, ToMS: 4000, Kind: drill.SpanWindow, Text: "term 2"},
+						{FromMS: 4000, ToMS: 10_000, Kind: drill.SpanDown},
+					},
+				},
+			},
 			Holders: []drill.Lane{{
-				Name: evil, Spans: []drill.Span{{FromMS: 1000, ToMS: 9000, Kind: drill.SpanHeld, Text: `job" onload="x, token 5`}},
+				Name: evil, Spans: []drill.Span{
+					{FromMS: 1000, ToMS: 9000, Kind: drill.SpanHeld, Text: `job" onload="x, token 5`},
+				},
 				Marks: []drill.Mark{{AtMS: 9500, Name: evil, Token: 5, Fence: 6}},
 			}},
 			Faults: []drill.Span{{FromMS: 4000, ToMS: 8000, Kind: drill.SpanFault, Text: evil}},
@@ -46,7 +68,8 @@ func round() drill.Result {
 func write(t *testing.T, drills ...drill.Summary) string {
 	t.Helper()
 	var b bytes.Buffer
-	if err := Write(&b, Header{Release: "1.2.3", Started: time.Unix(0, 0).UTC(), Target: "with an arbiter in memory"}, drills); err != nil {
+	if err := Write(&b, Header{Release: "1.2.3", Started: time.Unix(0, 0).UTC(), Target: "with an arbiter in memory"},
+		drills); err != nil {
 		t.Fatal(err)
 	}
 	return b.String()
@@ -57,8 +80,10 @@ func TestReportContainsAllSections(t *testing.T) {
 	for _, want := range []string{
 		"coordd 1.2.3", "1 January 1970", "1 of 1 drills failed",
 		`role="img"`, "Timeline of planned", ">n1 east<", ">authority<", ">new grants<", ">faults<",
-		`class="raft"`, `class="grace"`, `class="gap"`, `class="shade"`, `class="window"`, `class="down"`, `class="held c0"`, `class="cross"`,
-		"stale token 5 (fence 6)", "2.5s, exceeded", "not guaranteed", "inconclusive", "Round 2, seed 7", "prefers-color-scheme: dark",
+		`class="raft"`, `class="grace"`, `class="gap"`, `class="shade"`, `class="window"`, `class="down"`,
+		`class="held c0"`, `class="cross"`,
+		"stale token 5 (fence 6)", "2.5s, exceeded", "not guaranteed", "inconclusive", "Round 2, seed 7",
+		"prefers-color-scheme: dark",
 		"for up to 400ms",
 	} {
 		if !strings.Contains(page, want) {
@@ -76,7 +101,9 @@ func TestOverviewShowsOnePhaseWithLabels(t *testing.T) {
 	}
 	overview, _, _ := strings.Cut(write(t, drill.Summarize([]drill.Result{r})), "</table>")
 	var got []string
-	for _, m := range regexp.MustCompile(`<td data-label="([^"]*)"[^>]*>(?:<span[^>]*>)?([^<]*)`).FindAllStringSubmatch(overview, -1) {
+	for _, m := range regexp.MustCompile(`<td data-label="([^"]*)"[^>]*>(?:<span[^>]*>)?([^<]*)`).FindAllStringSubmatch(
+		overview, -1,
+	) {
 		got = append(got, m[1]+": "+m[2])
 	}
 	want := "authority: passed; exclusion: violated; tokens: inconclusive; continuity: not guaranteed; " +
@@ -98,7 +125,9 @@ func TestReportEscapesInput(t *testing.T) {
 
 func TestReportIsSelfContained(t *testing.T) {
 	page := write(t, drill.Summarize([]drill.Result{round()}))
-	if found := regexp.MustCompile(`(?i)https?:|src=|url\(|@import|<link|<script|<iframe|javascript:`).FindAllString(page, -1); len(found) > 0 {
+	if found := regexp.MustCompile(`(?i)https?:|src=|url\(|@import|<link|<script|<iframe|javascript:`).FindAllString(
+		page, -1,
+	); len(found) > 0 {
 		t.Errorf("report contains scripts or external references: %q", found)
 	}
 }
@@ -157,7 +186,10 @@ func TestFitTruncatesLabels(t *testing.T) {
 		width float64
 		want  string
 	}{
-		{"leads, term 2", 500, "leads, term 2"}, {"leads, term 2", 60, "leads, …"}, {"leads", 20, ""}, {"ρρρρρρρρρρ", 50, "ρρρρρ…"},
+		{"leads, term 2", 500, "leads, term 2"},
+		{"leads, term 2", 60, "leads, …"},
+		{"leads", 20, ""},
+		{"ρρρρρρρρρρ", 50, "ρρρρρ…"},
 	} {
 		if got := fit(tt.text, tt.width); got != tt.want {
 			t.Errorf("%q in %.0f: got %q, want %q", tt.text, tt.width, got, tt.want)

@@ -57,7 +57,8 @@ func NewService(config node.Config) (*Service, error) {
 		return nil, err
 	}
 	s := &Service{
-		links: links.NewSingleHost(), clock: config.Clock, log: config.Log.With("node", config.Name), fatal: make(chan struct{}),
+		links: links.NewSingleHost(), clock: config.Clock, log: config.Log.With("node", config.Name),
+		fatal: make(chan struct{}),
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	config.Drills = s
@@ -139,7 +140,8 @@ func (s *Service) Describe(ctx context.Context, _ *drillv1.DescribeRequest) (*dr
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return &drillv1.DescribeResponse{
-		Node: s.config.Name, InMemory: s.config.InMemory, RebootstrapAfterMs: uint32(s.config.RebootstrapAfter.Milliseconds()), Restarts: s.restarts,
+		Node: s.config.Name, InMemory: s.config.InMemory,
+		RebootstrapAfterMs: uint32(s.config.RebootstrapAfter.Milliseconds()), Restarts: s.restarts,
 	}, nil
 }
 
@@ -168,7 +170,8 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 	}
 	if !noFaults(req) {
 		generation := s.generation
-		s.expiry = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetDurationMs())), func() { s.expire(generation) })
+		s.expiry = clock.AfterFunc(s.clock, s.clock.Now().Add(millis(req.GetDurationMs())),
+			func() { s.expire(generation) })
 	}
 	return &drillv1.InjectResponse{}, nil
 }
@@ -176,10 +179,14 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 // validateInject validates req and returns its arbiter fault.
 func validateInject(req *drillv1.InjectRequest) (ArbiterFault, error) {
 	if d := millis(req.GetDurationMs()); !noFaults(req) && (d < MinFault || d > MaxFault) {
-		return 0, &leases.InvalidError{Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault)}
+		return 0, &leases.InvalidError{
+			Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault),
+		}
 	}
 	if n := len(req.GetCut()); n > maxCut {
-		return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%d addresses", n), Want: fmt.Sprintf("at most %d addresses", maxCut)}
+		return 0, &leases.InvalidError{
+			Field: "cut", Value: fmt.Sprintf("%d addresses", n), Want: fmt.Sprintf("at most %d addresses", maxCut),
+		}
 	}
 	for _, a := range req.GetCut() {
 		if _, _, err := net.SplitHostPort(a); err != nil {
@@ -188,14 +195,17 @@ func validateInject(req *drillv1.InjectRequest) (ArbiterFault, error) {
 	}
 	fault := ArbiterFault(req.GetArbiter())
 	if fault < NoFault || fault > Throttled {
-		return 0, &leases.InvalidError{Field: "arbiter", Value: req.GetArbiter().String(), Want: "an arbiter fault that this version supports"}
+		return 0, &leases.InvalidError{
+			Field: "arbiter", Value: req.GetArbiter().String(), Want: "an arbiter fault that this version supports",
+		}
 	}
 	return fault, nil
 }
 
 // noFaults reports whether req clears all faults.
 func noFaults(req *drillv1.InjectRequest) bool {
-	return !req.GetIsolate() && len(req.GetCut()) == 0 && req.GetArbiter() == drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED
+	return !req.GetIsolate() && len(req.GetCut()) == 0 &&
+		req.GetArbiter() == drillv1.ArbiterFault_ARBITER_FAULT_UNSPECIFIED
 }
 
 func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }

@@ -30,8 +30,12 @@ func startService(t *testing.T) *Service { return startServiceIn(t, "") }
 func startServiceIn(t *testing.T, data string) *Service {
 	t.Helper()
 	s, err := NewService(node.Config{
-		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()}, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: time.Second,
-		Authority: node.AuthorityConfig{Lease: time.Second, MinGracePeriod: time.Second, Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes}},
+		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()},
+		ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: time.Second,
+		Authority: node.AuthorityConfig{
+			Lease: time.Second, MinGracePeriod: time.Second,
+			Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -124,7 +128,8 @@ func TestArbiterCutShowsInStatus(t *testing.T) {
 		}
 	}
 	c.eventually("the arbiter is reachable", reaches(true))
-	if _, err := c.Inject(t.Context(), &drillv1.InjectRequest{DurationMs: 60_000, Arbiter: drillv1.ArbiterFault_ARBITER_FAULT_CUT}); err != nil {
+	if _, err := c.Inject(t.Context(),
+		&drillv1.InjectRequest{DurationMs: 60_000, Arbiter: drillv1.ArbiterFault_ARBITER_FAULT_CUT}); err != nil {
 		t.Fatal(err)
 	}
 	c.eventually("the arbiter is unreachable", reaches(false))
@@ -152,7 +157,8 @@ func TestInMemoryRestartChangesIncarnation(t *testing.T) {
 	c.eventually("the node serves with a new incarnation", func(c *coorddv1.ClusterStatus) bool {
 		return c.GetServing() && len(c.GetMembers()) == 1 && c.GetMembers()[0].GetServerId() != before[0].ServerID
 	})
-	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 || !d.GetInMemory() || d.GetNode() != "n1" {
+	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 ||
+		!d.GetInMemory() || d.GetNode() != "n1" {
 		t.Errorf("got %v (%v), want n1 after one restart", d, err)
 	}
 }
@@ -172,10 +178,12 @@ func TestRestartWithDataDirKeepsIdentity(t *testing.T) {
 		return s.restarts == 1 && c.GetServing()
 	})
 	after := s.subject.Node().Status()
-	if after.Members[0].ServerID != before.Members[0].ServerID || after.Cluster != before.Cluster || after.Term <= before.Term || after.Revision < before.Revision {
+	if after.Members[0].ServerID != before.Members[0].ServerID || after.Cluster != before.Cluster ||
+		after.Term <= before.Term || after.Revision < before.Revision {
 		t.Errorf("got %+v, want the same identity and a later term than %+v", after, before)
 	}
-	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 || d.GetInMemory() {
+	if d, err := c.Describe(t.Context(), &drillv1.DescribeRequest{}); err != nil || d.GetRestarts() != 1 ||
+		d.GetInMemory() {
 		t.Errorf("got %v (%v), want one restart of a persistent node", d, err)
 	}
 }

@@ -46,12 +46,17 @@ func New(t testing.TB, endpoint, name, sort string) *Table {
 	})}
 	in := &sdk.CreateTableInput{
 		TableName: &name, BillingMode: types.BillingModePayPerRequest,
-		KeySchema:            []types.KeySchemaElement{{AttributeName: aws.String("LockKey"), KeyType: types.KeyTypeHash}},
-		AttributeDefinitions: []types.AttributeDefinition{{AttributeName: aws.String("LockKey"), AttributeType: types.ScalarAttributeTypeS}},
+		KeySchema: []types.KeySchemaElement{
+			{AttributeName: aws.String("LockKey"), KeyType: types.KeyTypeHash},
+		},
+		AttributeDefinitions: []types.AttributeDefinition{
+			{AttributeName: aws.String("LockKey"), AttributeType: types.ScalarAttributeTypeS},
+		},
 	}
 	if sort != "" {
 		in.KeySchema = append(in.KeySchema, types.KeySchemaElement{AttributeName: &sort, KeyType: types.KeyTypeRange})
-		in.AttributeDefinitions = append(in.AttributeDefinitions, types.AttributeDefinition{AttributeName: &sort, AttributeType: types.ScalarAttributeTypeS})
+		in.AttributeDefinitions = append(in.AttributeDefinitions,
+			types.AttributeDefinition{AttributeName: &sort, AttributeType: types.ScalarAttributeTypeS})
 	}
 	if _, err := table.client.CreateTable(t.Context(), in); err != nil {
 		t.Fatal(err)
