@@ -43,6 +43,9 @@ type peerServer struct {
 // Admin handles a forwarded admin request. The caller must be a member whose address is known, so that
 // its certificate was checked.
 func (p *peerServer) Admin(ctx context.Context, req *peerv1.AdminRequest) (*peerv1.AdminResponse, error) {
+	if err := validateForwarded(req); err != nil {
+		return nil, err
+	}
 	by := req.GetForwardedBy()
 	if leases.DomainOf(req.GetBreak().GetName()) == "" { // a delegate need not lead, or be in the same Raft group
 		g := p.local.leadingGroup()
@@ -57,6 +60,24 @@ func (p *peerServer) Admin(ctx context.Context, req *peerv1.AdminRequest) (*peer
 		return nil, errNotMember(by)
 	}
 	return p.admin.serveForwarded(ctx, req)
+}
+
+// validateForwarded rejects requests that no member sends. The checks of the caller depend on the
+// operation, so a second one could avoid them.
+func validateForwarded(req *peerv1.AdminRequest) error {
+	operations := 0
+	for field := range req.ProtoReflect().Range {
+		if field.Message() != nil {
+			operations++
+		}
+	}
+	switch {
+	case operations > 1:
+		return errs.Errorf(leases.ErrInvalid, "the admin request has several operations; send one at a time")
+	case req.GetHandover().GetForce():
+		return errs.Errorf(leases.ErrInvalid, "a forced failback cannot be forwarded; send it to the member itself")
+	}
+	return nil
 }
 
 // Stream serves a member's stream of checkpoints and topic messages.

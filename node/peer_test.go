@@ -2,11 +2,15 @@ package node
 
 import (
 	"context"
+	"errors"
+	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -43,6 +47,34 @@ func TestHelloIsConsistentDuringBootstrap(t *testing.T) {
 		}
 		if has := len(resp.GetCluster()) > 0; has == resp.GetBootstrap() {
 			t.Fatalf("has cluster: %v, will bootstrap: %v; want exactly one", has, resp.GetBootstrap())
+		}
+	}
+}
+
+// A member outside the Raft group may forward a Break in a domain. Nothing else may come with it, and
+// no member may forward a forced failback.
+func TestForwardedAdminRequestIsLimited(t *testing.T) {
+	t.Parallel()
+	n := startSingle(t, filepath.Join(t.TempDir(), "data"))
+	defer shutDown(t, n)
+	const outsider = "n9.0123456789abcdef"
+	n.dir.Hint(identity.Member{ServerID: outsider, Address: "127.0.0.1:1"})
+	inDomain := &adminv1.BreakRequest{Name: "@jobs/x", Token: 1}
+	for _, c := range []struct {
+		req  *peerv1.AdminRequest
+		want string
+	}{
+		{&peerv1.AdminRequest{Break: inDomain, Remove: &adminv1.RemoveRequest{Name: "n1"}}, "several operations"},
+		{
+			&peerv1.AdminRequest{Break: inDomain, TransferLeadership: &adminv1.TransferLeadershipRequest{To: "n1"}},
+			"several operations",
+		},
+		{&peerv1.AdminRequest{Handover: &adminv1.HandoverRequest{To: "raft", Force: true}}, "forced failback"},
+	} {
+		c.req.ForwardedBy = outsider
+		_, err := n.peers.Admin(t.Context(), c.req)
+		if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%v: got %v, want an error about %s", c.req, err, c.want)
 		}
 	}
 }
