@@ -214,7 +214,7 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	case a == nil:
 		return nil, errs.Errorf(leases.ErrInvalid,
 			"running once per key needs an arbiter to store its records, and this cluster has none; "+
-				"start the members with --arbiter dynamodb")
+				"restart the members with --arbiter, then run coordd arbiter adopt")
 	case !known:
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
