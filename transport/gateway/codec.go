@@ -75,8 +75,8 @@ func (codec) Unmarshal(b []byte, v any) error {
 		return fmt.Errorf("%T is not a protobuf message", v)
 	}
 	if err := protojson.Unmarshal(b, m); err != nil {
-		return errors.New(strings.TrimLeft(strings.TrimPrefix(err.Error(), "proto:"),
-			" \u00a0")) //arch:error-text for wording only
+		text := strings.TrimPrefix(err.Error(), "proto:") //arch:error-text for wording only
+		return errors.New(strings.TrimLeft(text, " \u00a0"))
 	}
 	return nil
 }

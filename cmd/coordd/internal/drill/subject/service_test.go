@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -232,8 +233,8 @@ func TestRPCsFailUnlessDrillsAreEnabled(t *testing.T) {
 	_, restarted := c.Restart(ctx, &drillv1.RestartRequest{})
 	_, handed := c.Handover(ctx, &drillv1.HandoverRequest{To: "fallback"})
 	for _, err := range []error{described, injected, restarted, handed} {
-		if invalid, ok := errors.AsType[*leases.InvalidError](err); !ok || invalid.Value != "n1" {
-			t.Errorf("got %v, want an InvalidError for n1", err)
+		if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "n1") {
+			t.Errorf("got %v, want an invalid request that names n1", err)
 		}
 	}
 }
