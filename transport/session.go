@@ -526,6 +526,6 @@ func (s *session) end(err error) {
 	for _, c := range unsent {
 		c.complete(callResult{err: errs.Errorf(leases.ErrUnavailable, "%v", err)})
 	}
+	s.conn.sessionEnded(s, err) // first, so that the next Open knows which member to avoid
 	close(s.done)
-	s.conn.sessionEnded(s, err)
 }

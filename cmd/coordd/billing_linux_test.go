@@ -322,15 +322,15 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 		}
 	}
 
-	t.Log("the unchanged worker follows its schedule")
-	j.startNormal(east, "").succeeds("T02:00:00Z, attempt 1")
-
-	t.Log("the schedule changes, and a date gets a second time")
+	t.Log("a date gets a second key")
 	before := j.number("account:ann", "balance")
 	j.startNormal(east, "2026-12-01T03:00:00Z").succeeds("attempt 1")
 	if got := j.number("account:ann", "balance"); got != before {
 		t.Errorf("got a balance of %d, want %d: the date was charged again", got, before)
 	}
+
+	t.Log("the unchanged worker follows its schedule")
+	j.startNormal(east, "").succeeds("T02:00:00Z, attempt 1")
 	q.checkAlive()
 }
 

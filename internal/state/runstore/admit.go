@@ -97,11 +97,23 @@ func (j *job) doneBeforeSchedule(at time.Time) runs.Run {
 		r := recent.run()
 		ownKey := !j.hasTime(runs.ScheduledTime(r.Key)) && !strings.HasPrefix(r.Key, runs.ManualPrefix)
 		if ownKey && r.Outcome == runs.Completed && j.anySchedule(func(s *runs.Schedule) bool {
-			return s.Covers(due(r), at)
+			return s.Covers(workTime(r, s), at)
 		}) {
 			r.Key = runs.ScheduledKey(at)
 			return r
 		}
 	}
 	return runs.Run{}
+}
+
+// workTime returns the time whose work a run did. That is its start, unless its key is a date too old to
+// mean the current or the previous period in any zone.
+func workTime(r runs.Run, s *runs.Schedule) time.Time {
+	const day = 24 * time.Hour
+	date, err := time.Parse(time.DateOnly, r.Key)
+	previous := s.Latest(s.Latest(r.StartedAt).Add(-time.Second))
+	if end := date.Add(day - time.Second); err == nil && end.Before(previous.Add(-day)) {
+		return end
+	}
+	return due(r)
 }

@@ -474,3 +474,13 @@ func TestEditedJobRefusesTimesThatStandForOthers(t *testing.T) {
 		}
 	}
 }
+
+func TestOldDateCoversOnlyItsOwnNight(t *testing.T) {
+	f := newFixture()
+	f.now = f.now.Add(12 * time.Hour)
+	f.complete(t, "2025-12-20")
+	f.schedule(t, "0 2 * * *")
+	if f.complete(t, "2025-12-20T02:00:00Z") || !f.complete(t, "2026-01-01T02:00:00Z") {
+		t.Error("the old night ran again, or the current one did not run")
+	}
+}
