@@ -355,6 +355,7 @@ func (a *attempt) granted(g leases.Grant) error {
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
 		l.unresolved, l.acquiredAt, l.proof = a.unresolved > 0, g.AcquiredAt, g.Proof
 		v := h.Granted(g, now)
+		l.client.registerGrant(l, h.Ref())
 		switch v {
 		case holder.Extend:
 			l.client.renewer.add(l, h.SentAt().Add(renewInterval(l.req.TTL)))

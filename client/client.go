@@ -77,6 +77,8 @@ type Client struct {
 	closing bool
 	stopped bool
 	active  map[leases.ID]*Lease      // unsettled leases by attempt ID
+	granted map[leases.Ref]*Lease     // those that have a token
+	ttls    map[time.Duration]int     // number of active leases by TTL
 	domains map[string]*sessionKeeper // for delegated names
 
 	closed   chan struct{} // closed when Close finishes
@@ -111,6 +113,8 @@ func newClient(b leases.Backend, o options) *Client {
 		clock: o.clock, log: o.logger, owner: o.owner, session: leases.NewID(),
 		backend: b, flushLog: o.flushLog,
 		active:  map[leases.ID]*Lease{},
+		granted: map[leases.Ref]*Lease{},
+		ttls:    map[time.Duration]int{},
 		domains: map[string]*sessionKeeper{},
 		closed:  make(chan struct{}),
 	}
@@ -196,9 +200,19 @@ func (c *Client) register(l *Lease) error {
 		return errClosed
 	}
 	c.active[l.req.Attempt] = l
+	c.ttls[l.req.TTL]++
 	l.sessions = c.sessionsFor(leases.DomainOf(l.req.Name))
 	l.sessions.leases++
 	return nil
+}
+
+// registerGrant lets notify find l by its name and token.
+func (c *Client) registerGrant(l *Lease, ref leases.Ref) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !l.settled {
+		l.ref, c.granted[ref] = ref, l
+	}
 }
 
 // sessionsFor returns the session keeper for a domain. The caller must hold mu.
@@ -226,6 +240,12 @@ func (c *Client) settle(l *Lease, outcome error) {
 	if c.active[l.req.Attempt] == l {
 		delete(c.active, l.req.Attempt)
 	}
+	if c.granted[l.ref] == l {
+		delete(c.granted, l.ref)
+	}
+	if c.ttls[l.req.TTL]--; c.ttls[l.req.TTL] == 0 {
+		delete(c.ttls, l.req.TTL)
+	}
 	l.sessions.leases--
 	l.settled, l.outcome = true, outcome
 	if l.settledWait != nil {
@@ -247,16 +267,20 @@ func (c *Client) handleEvent(e leases.Event) {
 		if !errors.Is(e.Err, leases.ErrNotHeld) {
 			return // only a definite rejection ends a lease
 		}
-		c.broadcast(eventFor(e.Ref, e.Err, (*holder.Holder).Gone))
+		c.notify(e.Ref, e.Err, (*holder.Holder).Gone)
 	case leases.Breaking:
 		broken := &leases.NotHeldError{Name: e.Ref.Name, Token: e.Ref.Token, Reason: leases.ReasonBroken}
-		c.broadcast(eventFor(e.Ref, broken, (*holder.Holder).Rejected))
+		c.notify(e.Ref, broken, (*holder.Holder).Rejected)
 	}
 }
 
-func (c *Client) broadcast(event func(*holder.Holder, clock.Instant) holder.Action) {
-	for _, l := range c.activeLeases() {
-		l.step(event)
+// notify passes a server notification to the holder of ref, if this client has one.
+func (c *Client) notify(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) {
+	c.mu.Lock()
+	l := c.granted[ref]
+	c.mu.Unlock()
+	if l != nil {
+		l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return event(h, err, now) })
 	}
 }
 
@@ -276,8 +300,8 @@ func (c *Client) shortestTimeout() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d := maxRequestTimeout
-	for _, l := range c.active {
-		d = min(d, requestTimeout(l.req.TTL))
+	for ttl := range c.ttls {
+		d = min(d, requestTimeout(ttl))
 	}
 	return d
 }

@@ -27,6 +27,7 @@ type Lease struct {
 	releaseOnClose atomic.Bool // Acquire has returned it, without WithManualRelease
 
 	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
+	ref         leases.Ref    // key in Client.granted; zero before the grant
 	settled     bool          // no more requests need to be sent
 	settledWait chan struct{} // see whenSettled
 	outcome     error         // result of the release
@@ -246,18 +247,6 @@ func (l *Lease) renewFailed(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.holder.RenewFailed(err)
-}
-
-// eventFor wraps a server notification so that only the holder of ref acts on it.
-func eventFor(
-	ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action,
-) func(*holder.Holder, clock.Instant) holder.Action {
-	return func(h *holder.Holder, now clock.Instant) holder.Action {
-		if h.Ref() != ref {
-			return holder.Ignore
-		}
-		return event(h, err, now)
-	}
 }
 
 // stage returns the holder's stage and, if it has ended, the reason.
