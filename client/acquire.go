@@ -69,6 +69,12 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	if len(opts) > 0 {
 		o = o.with(opts)
 	}
+	interval := timing.RenewInterval(o.ttl)
+	if o.renewals >= 4 && o.renewals <= 100 {
+		interval = o.ttl / time.Duration(o.renewals)
+	} else if o.renewals != 0 {
+		return nil, &leases.InvalidError{Field: "renewals", Value: fmt.Sprint(o.renewals), Want: "4 to 100"}
+	}
 	for n := 0; ; n++ {
 		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
 		// Attempt IDs are random and never reused, so that a delayed request or response cannot
@@ -80,7 +86,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 			return nil, err
 		}
 		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
-		a.lease.forWork = o.forWork
+		a.lease.forWork, a.lease.renewInterval = o.forWork, interval
 		err := a.run()
 		switch {
 		case err == nil:
@@ -358,7 +364,7 @@ func (a *attempt) granted(g leases.Grant) error {
 		l.client.registerGrant(l, h.Ref())
 		switch v {
 		case holder.Extend:
-			l.client.renewer.add(l, h.SentAt().Add(renewInterval(l.req.TTL)))
+			l.client.renewer.add(l, h.SentAt().Add(l.renewDelay()))
 		case holder.Send:
 			l.client.renewer.add(l, now)
 		}

@@ -23,8 +23,9 @@ type Lease struct {
 	values   context.Context // supplies the values of ctx
 	wake     chan struct{}   // signaled when the inbox or stage may have changed, or the client closes
 
-	forWork        bool        // acquired by Run or Elect
-	releaseOnClose atomic.Bool // Acquire has returned it, without WithManualRelease
+	renewInterval  time.Duration // before jitter
+	forWork        bool          // acquired by Run or Elect
+	releaseOnClose atomic.Bool   // Acquire has returned it, without WithManualRelease
 
 	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
 	ref         leases.Ref    // key in Client.granted; zero before the grant

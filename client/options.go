@@ -86,6 +86,7 @@ type LeaseOption func(*leaseOptions)
 
 type leaseOptions struct {
 	ttl        time.Duration
+	renewals   int // per TTL; 0 selects the default
 	attributes []byte
 	owner      leases.Owner
 	onQueued   func(position int)
@@ -108,6 +109,10 @@ func (o leaseOptions) with(opts []LeaseOption) leaseOptions {
 // leases.MinTTL to leases.MaxTTL. A shorter TTL frees a dead holder's lease sooner, but survives
 // only shorter outages. It should span several election timeouts.
 func WithTTL(d time.Duration) LeaseOption { return func(lo *leaseOptions) { lo.ttl = d } }
+
+// WithRenewals renews the lease n times per TTL, from 4 (the default) to 100. More renewals leave
+// more of the TTL for an outage, and add load to the cluster.
+func WithRenewals(n int) LeaseOption { return func(lo *leaseOptions) { lo.renewals = n } }
 
 // WithAttributes stores a copy of b, up to leases.MaxAttributes bytes, as metadata on the lease.
 func WithAttributes(b []byte) LeaseOption {

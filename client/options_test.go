@@ -71,3 +71,19 @@ func TestDialValidatesWithoutConnecting(t *testing.T) {
 	}
 	closeClient(t, c)
 }
+
+func TestWithRenewals(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		defer closeClient(t, a)
+		for _, n := range []int{-1, 3, 101} {
+			_, err := a.TryAcquire(t.Context(), "x", WithRenewals(n))
+			mustBe(t, "TryAcquire", err, leases.ErrInvalid)
+		}
+		acquire(t, a, "x", WithRenewals(20))
+		time.Sleep(DefaultTTL)
+		if n := len(c.callsOf("renew")); n < 20 || n > 22 {
+			t.Errorf("got %d renewals in one TTL, want 20 to 22 with jitter", n)
+		}
+	})
+}

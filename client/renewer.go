@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/holder"
-	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -41,11 +40,8 @@ func newRenewer(c *Client) *renewer {
 	return r
 }
 
-// renewInterval returns the delay between sending a successful request and the next renewal.
-func renewInterval(ttl time.Duration) time.Duration {
-	d := timing.RenewInterval(ttl)
-	return d - rand.N(d/10)
-}
+// renewDelay returns the delay between sending a successful request and the next renewal.
+func (l *Lease) renewDelay() time.Duration { return l.renewInterval - rand.N(l.renewInterval/10) }
 
 // add starts renewing l at the given time. The caller must hold l.mu.
 func (r *renewer) add(l *Lease, at clock.Instant) {
@@ -85,7 +81,7 @@ func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 	cutoff, batches := now, map[*sessionKeeper][]*Lease{}
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
 		if len(batches) == 0 {
-			cutoff = now.Add(timing.RenewInterval(t.lease.req.TTL) / 4)
+			cutoff = now.Add(t.lease.renewInterval / 4)
 		}
 		batches[t.lease.sessions] = append(batches[t.lease.sessions], t.lease)
 	}
@@ -265,7 +261,7 @@ func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	l.renewal.tries = 0
-	r.schedule(l, sent.Add(renewInterval(l.req.TTL)))
+	r.schedule(l, sent.Add(l.renewDelay()))
 }
 
 // scheduleRetry backs off from the start of the failed try, so that a timeout adds no more delay.

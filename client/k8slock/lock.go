@@ -117,8 +117,7 @@ func (l *Lock) Create(ctx context.Context, r resourcelock.LeaderElectionRecord) 
 
 // Update acquires, renews or releases the lease. If this candidate is not leading, it tries to
 // acquire the lease for LeaseDurationSeconds. If it is, Update waits until the lease will outlast
-// leaderelection's next deadline, which can take a quarter of LeaseDuration. An empty HolderIdentity
-// releases the lease.
+// leaderelection's next deadline. An empty HolderIdentity releases the lease.
 //
 // If another candidate holds the lease, the error matches both leases.ErrHeld and
 // apierrors.IsConflict. If this candidate's lease has ended, it matches leases.ErrLost, ErrExpired,

@@ -11,13 +11,18 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/go-logr/logr"
 	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/client-go/tools/leaderelection"
 	"k8s.io/client-go/tools/leaderelection/resourcelock"
+	"k8s.io/klog/v2"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -255,6 +260,30 @@ func TestUpdateWaitsForSufficientLeaseTime(t *testing.T) {
 			time.Sleep(retryPeriod)
 		}
 	})
+}
+
+// The outage starts at every phase of the client's renewals and of leaderelection's updates.
+func TestLeaderSurvivesLongestTakeover(t *testing.T) {
+	outage := timing.Takeover(authority.DefaultLease)
+	for phase := time.Millisecond; phase < leaseDuration; phase += 50 * time.Millisecond {
+		inBubble(t, func(t *testing.T, c *cluster) {
+			a := c.candidate(t, "a")
+			ctx, cancel := context.WithTimeout(klog.NewContext(t.Context(), logr.Discard()), time.Minute)
+			defer cancel()
+			time.AfterFunc(phase, func() { a.site.setCut(true) })
+			time.AfterFunc(phase+outage, func() { a.site.setCut(false) })
+			leaderelection.RunOrDie(ctx, leaderelection.LeaderElectionConfig{
+				Lock: a.Lock, LeaseDuration: leaseDuration, RenewDeadline: renewDeadline, RetryPeriod: retryPeriod,
+				Callbacks: leaderelection.LeaderCallbacks{
+					OnStartedLeading: func(context.Context) {}, OnStoppedLeading: func() {},
+				},
+			})
+			if ctx.Err() == nil || a.Token() == 0 {
+				t.Errorf("an outage of %v that began after %v stopped the leader", outage, phase)
+			}
+			<-ctx.Done()
+		})
+	}
 }
 
 // leaderelection's second Update must fail too, and the lease must not be released before the

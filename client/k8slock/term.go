@@ -14,6 +14,10 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
+// renewals is the number of renewals per TTL. It keeps the 90% of the TTL that awaitRenewal requires,
+// so Update waits only during an outage, and the outage can use all of RenewDeadline.
+const renewals = 12
+
 // noWait is a canceled context. It makes Release return without waiting for the response.
 var noWait = func() context.Context {
 	ctx, cancel := context.WithCancel(context.Background())
@@ -63,7 +67,7 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 		return err
 	}
 	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity),
-		client.WithAttributes(attributesOf(r)),
+		client.WithAttributes(attributesOf(r)), client.WithRenewals(renewals),
 		client.WithManualRelease()) // the leader may still be working when the client closes
 	switch {
 	case errors.Is(err, leases.ErrHeld):

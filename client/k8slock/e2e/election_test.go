@@ -358,6 +358,46 @@ func TestLeaderSurvivesRaftLeaderChanges(t *testing.T) {
 	})
 }
 
+// Each leader has its own lease, and the fault finds them at every phase of their renewals.
+func TestLeadersSurviveSiteLoss(t *testing.T) {
+	for name, lose := range map[string]func(*nodetest.Cluster, string){
+		"killed": (*nodetest.Cluster).KillSite, "cut off": (*nodetest.Cluster).IsolateSite,
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				c := nodetest.New(t, nodetest.TwoSites())
+				lost, other := c.LeaderSite()
+				var running sync.WaitGroup
+				defer running.Wait()
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				checkers := make([]*checker, 16)
+				for i := range checkers {
+					name := fmt.Sprint("controller", i)
+					k := c.Client(name, nodetest.ClientConfig{Site: other, Nodes: c.Rand.Perm(c.Size())})
+					lock, err := k8slock.New(k.Client, name)
+					if err != nil {
+						t.Fatal(err)
+					}
+					testhook.SetClock(lock, k.Clock)
+					checkers[i] = newChecker()
+					r := &runner{lock: lock, checker: checkers[i], LeaderElectionConfig: defaultTimings()}
+					running.Go(func() { r.run(ctx) })
+					time.Sleep(2 * retryPeriod / time.Duration(len(checkers)))
+				}
+				time.Sleep(retryPeriod)
+				lose(c, lost)
+				time.Sleep(2 * leaseDuration)
+				for i, a := range checkers {
+					if a.terms() != 1 || a.leader() == nil {
+						t.Errorf("controller%d did not keep leading: %d terms", i, a.terms())
+					}
+				}
+			})
+		})
+	}
+}
+
 func TestBreakEndsTerm(t *testing.T) {
 	for _, bind := range []bool{false, true} {
 		t.Run(fmt.Sprintf("bind %v", bind), func(t *testing.T) {
