@@ -130,7 +130,7 @@ ca: /etc/coordd/ca.pem
 #max-waiters-per-name: 1000
 
 # Checkpoint limits: one value (at most 1048576), one lease, all leases, and conflicting versions
-# (at most 64).
+# (at most 64). A memory limit lowers the default sizes here and for topics.
 #checkpoint-value-bytes: 1048576
 #checkpoint-lease-bytes: 16777216
 #checkpoint-total-bytes: 1073741824

@@ -93,6 +93,7 @@ var libraries = map[patterns]patterns{
 	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/disk/boltstore",
 	"github.com/netresearch/go-cron":               "leases/runs",
 	"github.com/prometheus/...":                    "node/... cmd/... internal/state/runstore",
+	"github.com/KimMachineGun/automemlimit/...":    "cmd/coordd/internal/servecmd",
 	"github.com/spf13/...":                         "cmd/...",
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",

@@ -1,6 +1,10 @@
 package servecmd
 
 import (
+	"errors"
+	"log/slog"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/node"
@@ -16,14 +20,45 @@ func registerLimits(fs *pflag.FlagSet, c *node.Config) {
 	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", checkpointLimits.Lease,
 		"maximum size of one lease's checkpoints")
 	fs.Uint64Var(&c.Checkpoints.Total, "checkpoint-total-bytes", checkpointLimits.Total,
-		"maximum size of all checkpoints")
+		"maximum size of all checkpoints; a memory limit lowers the default")
 	fs.IntVar(&c.Checkpoints.Siblings, "checkpoint-siblings", checkpointLimits.Siblings,
 		"maximum conflicting versions of a checkpoint")
 	fs.IntVar(&c.Topics.Messages, "topic-messages", topicLimits.Messages, "messages to retain per topic")
 	fs.Uint64Var(&c.Topics.Bytes, "topic-bytes", topicLimits.Bytes, "bytes to retain per topic")
 	fs.DurationVar(&c.Topics.Age, "topic-age", topicLimits.Age, "how long to retain a message")
 	fs.IntVar(&c.MaxTopics, "max-topics", topics.DefaultTopics, "maximum number of topics")
-	fs.Uint64Var(&c.MaxTopicBytes, "topic-total-bytes", topics.DefaultTotal, "maximum size of all topics")
+	fs.Uint64Var(&c.MaxTopicBytes, "topic-total-bytes", topics.DefaultTotal,
+		"maximum size of all topics; a memory limit lowers the default")
+}
+
+// limitMemory sets the runtime's soft limit to 90% of the cgroup's limit, unless GOMEMLIMIT is set.
+// It returns the lower of the two limits in bytes, or math.MaxInt64 if there is none.
+func limitMemory(log *slog.Logger) uint64 {
+	soft, err := memlimit.Set()
+	if err != nil && !errors.Is(err, memlimit.ErrNoCgroup) && !errors.Is(err, memlimit.ErrCgroupsNotSupported) {
+		log.Warn("cannot read the memory limit; set GOMEMLIMIT if there is one", "err", err)
+	}
+	if hard, err := memlimit.FromCgroup(); err == nil {
+		return min(uint64(soft), hard)
+	}
+	return uint64(soft)
+}
+
+// fitLimits lowers the limits that no flag has set, so that the data fits into memory bytes.
+// Replicated writes are never rejected, so each side of a partition can fill the totals. Four times
+// the totals still leave a quarter of the memory.
+func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
+	lower := func(flag string, limit *uint64, to uint64) {
+		if !fs.Changed(flag) {
+			*limit = min(*limit, to)
+		}
+	}
+	checkpointBytes, topicBytes := memory/8, memory/16
+	// One lease or topic must leave room for others.
+	lower("checkpoint-lease-bytes", &c.Checkpoints.Lease, max(checkpointBytes/4, 2*checkpoints.MaxValue))
+	lower("checkpoint-total-bytes", &c.Checkpoints.Total, max(checkpointBytes, c.Checkpoints.Lease))
+	lower("topic-bytes", &c.Topics.Bytes, max(topicBytes/4, 2*topics.MaxPayload))
+	lower("topic-total-bytes", &c.MaxTopicBytes, max(topicBytes, c.Topics.Bytes))
 }
 
 // setJournalLimits applies the topic limits to the journal, but never goes below the defaults.

@@ -227,6 +227,7 @@ func (o *serveOptions) config(
 	c.HTTP = o.http.address(c.Listen, c.TLS != nil)
 	enableMetrics(&c)
 	c.Log = stderr.Logger(o.log.handler)
+	fitLimits(fs, &c, limitMemory(c.Log))
 	if err := o.openArbiter(ctx, fs, &c); err != nil {
 		return c, err
 	}
@@ -321,7 +322,8 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		return err
 	}
 	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen,
-		"http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"))
+		"http", cmp.Or(config.HTTP, httpOff), "data", cmp.Or(config.DataDir, "in memory"),
+		"checkpoint_total_bytes", config.Checkpoints.Total, "topic_total_bytes", config.MaxTopicBytes)
 	if err := n.Start(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil // interrupted by a signal
