@@ -6,6 +6,7 @@ import (
 	"context"
 	"net"
 
+	"github.com/coordd/coordd/internal/hostaddr"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -28,7 +29,7 @@ func (tcp) Listen(ctx context.Context, addr string) (net.Listener, error) {
 }
 
 func (tcp) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	return new(net.Dialer).DialContext(ctx, "tcp", addr)
+	return hostaddr.Dialer(&net.Dialer{})(ctx, "tcp", addr)
 }
 
 // FromGRPC converts an error from a generated gRPC client to the error that the node returned, for

@@ -20,6 +20,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/hostaddr"
 )
 
 // DefaultTable is the table's name unless Config.Table is set.
@@ -117,11 +118,7 @@ func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 	}
 	login = login.Copy()
 	c.Password, c.TLSConfig, c.Fallbacks = login.Password, login.TLSConfig, login.Fallbacks
-	c.LookupFunc = func(ctx context.Context, host string) ([]string, error) {
-		ctx, cancel := context.WithTimeout(ctx, remote.ConnectTimeout)
-		defer cancel()
-		return login.LookupFunc(ctx, host)
-	}
+	c.LookupFunc = hostaddr.Lookup
 	// After a timeout, pgx dials again to cancel the query. That adds load to a slow server, and can
 	// make a commit visible before a synchronous standby has it. statement_timeout ends the query.
 	var connected atomic.Bool

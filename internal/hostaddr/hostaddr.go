@@ -1,4 +1,4 @@
-// Package hostaddr classifies the host part of network addresses.
+// Package hostaddr classifies and resolves the host part of network addresses.
 package hostaddr
 
 import (

@@ -97,7 +97,7 @@ var libraries = map[patterns]patterns{
 	"github.com/spf13/...":                         "cmd/...",
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
-	"golang.org/x/...": "arbiter/replicated leases/clock internal/identity " +
+	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/state/runstore cmd/...",
 	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -25,18 +26,20 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 const (
-	refreshInterval = 5 * time.Minute // limits how long a withdrawn key is accepted
-	retryInterval   = 5 * time.Second // after a failed fetch
-	minInterval     = time.Second / 2 // limits the fetches that forged tokens can cause
-	fetchTimeout    = 5 * time.Second
-	keyWait         = 750 * time.Millisecond // less than a client waits for one member
-	maxKeySet       = 1 << 20                // bytes
-	maxToken        = 12 << 10               // bytes
+	refreshInterval = 5 * time.Minute                        // limits how long a withdrawn key is accepted
+	retryInterval   = 5 * time.Second                        // after a failed fetch
+	minInterval     = time.Second / 2                        // limits the fetches that forged tokens can cause
+	stepTimeout     = 5 * time.Second                        // for a connect, a handshake or the start of a response
+	fetchTimeout    = 2*hostaddr.LookupTimeout + stepTimeout // a fetch makes two requests
+	keyWait         = 750 * time.Millisecond                 // less than a client waits for one member
+	maxKeySet       = 1 << 20                                // bytes
+	maxToken        = 12 << 10                               // bytes
 )
 
 var algorithms = []jose.SignatureAlgorithm{
@@ -110,6 +113,8 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 	i := &issuer{issuerConfig: c, wake: make(chan struct{}, 1), client: &http.Client{
 		Transport: &http.Transport{
 			Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, DisableKeepAlives: true,
+			DialContext:         hostaddr.Dialer(&net.Dialer{Timeout: stepTimeout}),
+			TLSHandshakeTimeout: stepTimeout, ResponseHeaderTimeout: stepTimeout,
 		},
 		CheckRedirect: checkRedirect,
 	}}

@@ -8,6 +8,8 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"sync/atomic"
+
+	"github.com/coordd/coordd/internal/hostaddr"
 )
 
 // maxIdleConns exceeds a node's requests in flight, so that only its first burst needs handshakes.
@@ -26,7 +28,7 @@ func ParseEndpoint(endpoint string) (*url.URL, error) {
 // that times out then closes its connection. HTTP/2 streams would keep sharing a dead one.
 func Transport(base *http.Transport) *http.Transport {
 	t := base.Clone()
-	t.DialContext = (&net.Dialer{Timeout: ConnectTimeout}).DialContext
+	t.DialContext = hostaddr.Dialer(&net.Dialer{Timeout: ConnectTimeout})
 	t.TLSHandshakeTimeout = ConnectTimeout
 	t.MaxIdleConns, t.MaxIdleConnsPerHost = maxIdleConns, maxIdleConns
 	t.Protocols = new(http.Protocols)

@@ -123,18 +123,17 @@ func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 	if err != nil {
 		return netip.AddrPort{}, err
 	}
-	ips, n, err := lookup(ctx, host, port)
+	ips, err := hostaddr.Lookup(ctx, host)
 	if err != nil {
 		return netip.AddrPort{}, fmt.Errorf("look up the advertised gossip address %s: %w", g.cfg.Advertise, err)
 	}
-	ip, _ := netip.AddrFromSlice(ips[0])
-	if hostaddr.Wildcard(ip.String()) {
+	if hostaddr.Wildcard(ips[0]) {
 		return netip.AddrPort{}, fmt.Errorf(
 			"the advertised gossip address %s resolves to %v: use one that other members can reach",
-			g.cfg.Advertise, ip,
+			g.cfg.Advertise, ips[0],
 		)
 	}
-	return netip.AddrPortFrom(ip.Unmap(), n), nil
+	return netip.ParseAddrPort(net.JoinHostPort(ips[0], port))
 }
 
 // config builds the memberlist configuration and records the addresses in use.

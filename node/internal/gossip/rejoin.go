@@ -5,12 +5,12 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
@@ -86,22 +86,13 @@ func resolve(ctx context.Context, seeds []string) []string {
 		if err != nil {
 			continue
 		}
-		ips, n, err := lookup(ctx, host, port)
+		ips, err := hostaddr.Lookup(ctx, host)
 		if err != nil {
 			continue
 		}
 		for _, ip := range ips {
-			addresses = append(addresses, hostPort(ip, n))
+			addresses = append(addresses, net.JoinHostPort(ip, port))
 		}
 	}
 	return addresses
-}
-
-func lookup(ctx context.Context, host, port string) ([]net.IP, uint16, error) {
-	n, err := strconv.ParseUint(port, 10, 16)
-	if err != nil {
-		return nil, 0, err
-	}
-	ips, err := net.DefaultResolver.LookupIP(ctx, "ip", host)
-	return ips, uint16(n), err
 }
