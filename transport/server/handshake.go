@@ -20,7 +20,11 @@ type PeerHandshake struct {
 	To      string       // the recipient's server ID
 	Actor   vclock.Actor // identifies this run of the sender's process
 	Epoch   uint32       // the highest epoch that the sender has seen, up to tokens.MaxEpoch
+	Totals  Totals
 }
+
+// Totals are a member's limits on the bytes in all checkpoints and in all topics. Zero means unknown.
+type Totals struct{ Checkpoints, Topics uint64 }
 
 // Validate returns a *leases.InvalidError for the first invalid field.
 func (h PeerHandshake) Validate() error {
@@ -57,6 +61,7 @@ func validateEpoch(epoch uint32) error {
 func (h PeerHandshake) frame() *peerv1.StreamFrame {
 	return &peerv1.StreamFrame{Frame: &peerv1.StreamFrame_Handshake{Handshake: &peerv1.StreamHandshake{
 		Cluster: h.Cluster[:], From: h.From, To: h.To, Actor: h.Actor[:], Epoch: h.Epoch,
+		CheckpointBytes: h.Totals.Checkpoints, TopicBytes: h.Totals.Topics,
 	}}}
 }
 
@@ -66,7 +71,7 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 	if w == nil {
 		return PeerHandshake{}, &leases.InvalidError{Field: "first frame", Value: "no handshake", Want: "a handshake"}
 	}
-	o := PeerHandshake{From: w.From, To: w.To, Epoch: w.Epoch}
+	o := PeerHandshake{From: w.From, To: w.To, Epoch: w.Epoch, Totals: Totals{w.CheckpointBytes, w.TopicBytes}}
 	var err error
 	if o.Cluster, err = leases.IDFromBytes("cluster", w.Cluster); err != nil {
 		return PeerHandshake{}, err

@@ -74,6 +74,9 @@ func (s *Store) validate(p checkpoints.Put) error {
 	return nil
 }
 
+// SetTotal replaces Limits.Total for later writes.
+func (s *Store) SetTotal(bytes uint64) { s.limits.Total = bytes }
+
 // checkLimits returns an error if the change from before to after exceeds a limit.
 func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) error {
 	growth := size(p.Key, after) - size(p.Key, before) // may wrap around; the sums are still correct

@@ -209,6 +209,9 @@ func (r *Replica) discardedByAll(l *log) vclock.Context {
 	return dropped
 }
 
+// SetTotal replaces Config.Total for later publishes.
+func (r *Replica) SetTotal(bytes uint64) { r.cfg.Total = bytes }
+
 // checkLimits enforces the limits across all topics. A message can evict only from its own topic. A
 // topic with no retained messages counts only against topics.MaxTopicNames.
 func (r *Replica) checkLimits(l *log, m *topics.Message) error {

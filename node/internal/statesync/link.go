@@ -102,7 +102,7 @@ func (l *linkSet) attach(p *remote, s *server.PeerStream) (*link, error) {
 	}
 	l.drop(p, errReplaced)
 	k := &link{remote: p, stream: s, wakes: map[server.Channel]chan struct{}{}}
-	p.link = k
+	p.link, p.totals = k, s.Peer().Totals
 	l.counts.opened++
 	for _, c := range l.channels {
 		l.cfg.replicas[c].Connected(p.id, s.Peer().Actor)

@@ -1,6 +1,7 @@
 package statesync
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -38,6 +39,7 @@ type replica interface {
 // linkConfig configures a linkSet. onEpoch and stored are optional.
 type linkConfig struct {
 	actor    vclock.Actor // identifies this run of the process
+	totals   server.Totals
 	replicas map[server.Channel]replica
 	// address returns a member's address, or "" if it is unknown.
 	address func(id string) string
@@ -84,7 +86,8 @@ type remote struct {
 	id     string
 	ctx    context.Context // ends when the member is removed
 	cancel context.CancelCauseFunc
-	link   *link // the current stream, or nil; guarded by linkSet.mu
+	link   *link         // the current stream, or nil; guarded by linkSet.mu
+	totals server.Totals // from its latest stream; guarded by linkSet.mu
 }
 
 func newLinkSet(ctx context.Context, cfg linkConfig) *linkSet {
@@ -213,6 +216,17 @@ func (l *linkSet) connected() []string {
 	return ids
 }
 
+// lowestTotals returns the limits that suit every member, since each must store all accepted writes.
+// The caller must hold mu.
+func (l *linkSet) lowestTotals() server.Totals {
+	t := l.cfg.totals
+	for _, p := range l.remotes {
+		t.Checkpoints = min(t.Checkpoints, cmp.Or(p.totals.Checkpoints, t.Checkpoints))
+		t.Topics = min(t.Topics, cmp.Or(p.totals.Topics, t.Topics))
+	}
+	return t
+}
+
 func (l *linkSet) stats() linkCounts {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -222,7 +236,9 @@ func (l *linkSet) stats() linkCounts {
 func (l *linkSet) handshake(to string) server.PeerHandshake {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return server.PeerHandshake{Cluster: l.cluster, From: l.self, To: to, Actor: l.cfg.actor, Epoch: l.epoch}
+	return server.PeerHandshake{
+		Cluster: l.cluster, From: l.self, To: to, Actor: l.cfg.actor, Epoch: l.epoch, Totals: l.cfg.totals,
+	}
 }
 
 // accept serves an incoming stream until it ends.

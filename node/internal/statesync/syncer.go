@@ -81,6 +81,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 	}
 	s.links = newLinkSet(s.ctx, linkConfig{
 		actor: actor, clock: s.cfg.Clock, log: s.cfg.Log,
+		totals:   server.Totals{Checkpoints: cfg.CheckpointLimits.Total, Topics: cfg.MaxTopicBytes},
 		replicas: map[server.Channel]replica{server.Checkpoints: s.checkpoints, server.Topics: s.topics},
 		address:  cfg.Membership.AddressOf,
 		dial: func(address string) (*grpc.ClientConn, error) {
@@ -148,6 +149,9 @@ func (s *Syncer) tickLoop() {
 		s.links.sawEpoch(s.cfg.Tokens.NewestEpoch())
 		self, all := s.Refresh()
 		s.links.update(func() {
+			totals := s.links.lowestTotals()
+			s.checkpoints.Store().SetTotal(totals.Checkpoints)
+			s.topics.SetTotal(totals.Topics)
 			s.checkpoints.Tick(now)
 			s.topics.Tick(now)
 		})

@@ -603,14 +603,16 @@ func (*StreamFrame_Fragment) isStreamFrame_Frame() {}
 func (*StreamFrame_Epoch) isStreamFrame_Frame() {}
 
 type StreamHandshake struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes
-	From          string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`       // the sender's server ID
-	To            string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`           // the recipient's server ID
-	Actor         []byte                 `protobuf:"bytes,4,opt,name=actor,proto3" json:"actor,omitempty"`     // 16 random bytes, generated when the sender started
-	Epoch         uint32                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`    // the highest epoch that the sender has seen
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Cluster         []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`                                         // 16 bytes
+	From            string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`                                               // the sender's server ID
+	To              string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`                                                   // the recipient's server ID
+	Actor           []byte                 `protobuf:"bytes,4,opt,name=actor,proto3" json:"actor,omitempty"`                                             // 16 random bytes, generated when the sender started
+	Epoch           uint32                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`                                            // the highest epoch that the sender has seen
+	CheckpointBytes uint64                 `protobuf:"varint,6,opt,name=checkpoint_bytes,json=checkpointBytes,proto3" json:"checkpoint_bytes,omitempty"` // the sender's limit on all checkpoints; 0: unknown
+	TopicBytes      uint64                 `protobuf:"varint,7,opt,name=topic_bytes,json=topicBytes,proto3" json:"topic_bytes,omitempty"`                // the sender's limit on all topics; 0: unknown
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *StreamHandshake) Reset() {
@@ -674,6 +676,20 @@ func (x *StreamHandshake) GetActor() []byte {
 func (x *StreamHandshake) GetEpoch() uint32 {
 	if x != nil {
 		return x.Epoch
+	}
+	return 0
+}
+
+func (x *StreamHandshake) GetCheckpointBytes() uint64 {
+	if x != nil {
+		return x.CheckpointBytes
+	}
+	return 0
+}
+
+func (x *StreamHandshake) GetTopicBytes() uint64 {
+	if x != nil {
+		return x.TopicBytes
 	}
 	return 0
 }
@@ -1878,13 +1894,16 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\thandshake\x18\x01 \x01(\v2\x1f.coordd.peer.v1.StreamHandshakeH\x00R\thandshake\x12<\n" +
 	"\bfragment\x18\x02 \x01(\v2\x1e.coordd.peer.v1.StreamFragmentH\x00R\bfragment\x12\x16\n" +
 	"\x05epoch\x18\x03 \x01(\rH\x00R\x05epochB\a\n" +
-	"\x05frame\"{\n" +
+	"\x05frame\"\xc7\x01\n" +
 	"\x0fStreamHandshake\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\tR\x02to\x12\x14\n" +
 	"\x05actor\x18\x04 \x01(\fR\x05actor\x12\x14\n" +
-	"\x05epoch\x18\x05 \x01(\rR\x05epoch\"R\n" +
+	"\x05epoch\x18\x05 \x01(\rR\x05epoch\x12)\n" +
+	"\x10checkpoint_bytes\x18\x06 \x01(\x04R\x0fcheckpointBytes\x12\x1f\n" +
+	"\vtopic_bytes\x18\a \x01(\x04R\n" +
+	"topicBytes\"R\n" +
 	"\x0eStreamFragment\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\rR\achannel\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12\x12\n" +
