@@ -123,7 +123,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 			},
 		},
 		"certificate_expiry_timestamp_seconds": {
-			help:  "When the member's certificate expires, in Unix time. 0 without TLS.",
+			help:  "When the member's certificate or one of its CAs expires, in Unix time. 0 without TLS.",
 			value: func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) },
 		},
 		"policy_healthy": {

@@ -57,8 +57,8 @@ func (t *TLS) CheckMember(host string) error {
 
 // CertificateStatus describes the certificate from LoadTLS.
 type CertificateStatus struct {
-	NotAfter  time.Time // of the certificate in use
-	Err       error     // why that certificate is invalid, or nil
+	NotAfter  time.Time // the earliest in the chain of the certificate in use, including the trusted CA
+	Err       error     // why that chain is invalid, or nil
 	ReloadErr error     // why its files could not replace it, or nil
 }
 
@@ -68,10 +68,10 @@ func (t *TLS) Status() CertificateStatus {
 	if t == nil || t.pair == nil {
 		return CertificateStatus{}
 	}
-	cert, err := t.pair.current()
+	_, err := t.pair.current()
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
-	return CertificateStatus{cert.Leaf.NotAfter, err, t.pair.readErr}
+	return CertificateStatus{t.pair.expiring.NotAfter, err, t.pair.readErr}
 }
 
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.
@@ -110,7 +110,7 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	if err != nil {
 		return nil, err
 	}
-	pair := &keyPair{certFile: certFile, keyFile: keyFile}
+	pair := &keyPair{certFile: certFile, keyFile: keyFile, roots: pool}
 	if _, err := pair.current(); err != nil {
 		return nil, err
 	}
@@ -158,11 +158,11 @@ func readCA(file string) (*x509.CertPool, error) {
 		if err != nil {
 			return nil, fmt.Errorf("CA file %s: %w", file, err)
 		}
+		pool.AddCert(cert) // even if it has expired, so that verification names it as the cause
 		if err := checkValidity(cert); err != nil {
 			expired = err
 			continue
 		}
-		pool.AddCert(cert)
 		found = true
 	}
 	switch {
@@ -188,15 +188,17 @@ func checkValidity(cert *x509.Certificate) error {
 // keyPair is a certificate and key that are reloaded when their files change.
 type keyPair struct {
 	certFile, keyFile string
+	roots             *x509.CertPool
 
-	mu      sync.Mutex // guards the fields below
-	loaded  *tls.Certificate
-	read    [2]os.FileInfo // the files at the last load attempt; nil if missing
-	readErr error          // the result of that attempt
+	mu       sync.Mutex // guards the fields below
+	loaded   *tls.Certificate
+	expiring *x509.Certificate // the first in the chain of loaded to expire
+	read     [2]os.FileInfo    // the files at the last load attempt; nil if missing
+	readErr  error             // the result of that attempt
 }
 
-// current returns the files' certificate, or the last good one. If that has expired, it also returns
-// an error.
+// current returns the files' certificate, or the last good one. If that or one of its CAs has
+// expired, it also returns an error.
 func (k *keyPair) current() (*tls.Certificate, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -205,19 +207,50 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 		k.read = now
 		var cert *tls.Certificate
 		if cert, k.readErr = readKeyPair(k.certFile, k.keyFile); k.readErr == nil {
-			k.loaded = cert
+			k.loaded, k.expiring = cert, firstToExpire(cert, k.roots)
 		}
 	}
 	if k.loaded == nil {
 		return nil, k.readErr
 	}
-	if err := checkValidity(k.loaded.Leaf); err != nil {
+	if err := cmp.Or(checkValidity(k.loaded.Leaf), checkValidity(k.expiring)); err != nil {
 		if k.readErr != nil {
 			return k.loaded, fmt.Errorf("certificate file %s: %w, and reloading failed: %w", k.certFile, err, k.readErr)
 		}
 		return k.loaded, fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
 	return k.loaded, nil
+}
+
+// firstToExpire returns the certificate that expires first in cert's longest-lived chain to one of
+// roots. If only the other side trusts its CA, it considers the certificates that cert presents.
+func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) *x509.Certificate {
+	opts := x509.VerifyOptions{
+		Roots: roots, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	}
+	if time.Now().Before(cert.Leaf.NotBefore) { // the issuer's clock is ahead
+		opts.CurrentTime = cert.Leaf.NotBefore
+	}
+	presented := []*x509.Certificate{cert.Leaf}
+	for _, der := range cert.Certificate[1:] {
+		if ca, err := x509.ParseCertificate(der); err == nil {
+			opts.Intermediates.AddCert(ca)
+			presented = append(presented, ca)
+		}
+	}
+	chains, err := cert.Leaf.Verify(opts)
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
+		presented = append(presented, invalid.Cert)
+	}
+	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+	if err != nil {
+		return slices.MinFunc(presented, byExpiry)
+	}
+	var ends []*x509.Certificate
+	for _, chain := range chains {
+		ends = append(ends, slices.MinFunc(chain, byExpiry))
+	}
+	return slices.MaxFunc(ends, byExpiry)
 }
 
 func stat(file string) os.FileInfo {
