@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -17,6 +18,7 @@ type env struct {
 	clock   clock.Clock
 	metrics *nodeMetrics
 	fsm     *fsm.FSM
+	gate    *mux.Gate // of all TCP listeners
 	started clock.Instant
 
 	ctx    context.Context // ends when the node stops

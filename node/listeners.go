@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"runtime/debug"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -44,6 +46,17 @@ type listeners struct {
 	gateways    []*gateway.Server
 	httpAddress string
 	socket      *grpc.Server // the admin socket; nil if disabled
+}
+
+// maxUnauthenticated returns the limit on unauthenticated connections. They may use half of the open
+// files. Each can also hold buffers of up to about 128 KiB.
+func maxUnauthenticated() int {
+	limit := min(8192, debug.SetMemoryLimit(-1)/(128<<10))
+	var files syscall.Rlimit
+	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) == nil {
+		limit = min(limit, int64(files.Cur/2))
+	}
+	return int(max(limit, 64))
 }
 
 // open starts all listeners.
@@ -90,7 +103,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 		}
 	}
 	config := server.Config{
-		Listener: listener, TLS: ls.cfg.TLS, Authorizer: ls.authorizer, Log: ls.log,
+		Listener: ls.gate.Listener(listener), TLS: ls.cfg.TLS, Authorizer: ls.authorizer, Log: ls.log,
 		Sessions: ls.backend, Cluster: ls.router, Checkpoints: ls.syncer.Checkpoints(), Topics: ls.syncer.Topics(),
 		Runs:   ls.runs,
 		Status: ls.reporter.serveStatus, Health: ls.health.checks(), Reflection: ls.cfg.Reflection, Drill: ls.drills(),
@@ -183,7 +196,8 @@ func (ls *listeners) startGateway(ctx context.Context, address string, config ga
 	if err != nil {
 		return "", fmt.Errorf("listen for HTTP on %s: %w", address, err)
 	}
-	config.Listener, config.Ready, config.Health, config.Log = listener, ls.health.ready, ls.health.checks(), ls.log
+	config.Listener, config.Log = ls.gate.Listener(listener), ls.log
+	config.Ready, config.Health = ls.health.ready, ls.health.checks()
 	if g, ok := ls.cfg.Metrics.(prometheus.Gatherer); ok {
 		config.Metrics = promhttp.HandlerFor(g, promhttp.HandlerOpts{})
 	}

@@ -135,6 +135,14 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 				return float64(s.RejectedRequests)
 			}, counter: true,
 		},
+		"unauthenticated_connections": {
+			help:  "Open connections that have not authenticated.",
+			value: func(s Status) float64 { return float64(s.PendingConns) },
+		},
+		"connections_evicted_total": {
+			help:  "Unauthenticated connections that were closed to make room for new ones.",
+			value: func(s Status) float64 { return float64(s.EvictedConns) }, counter: true,
+		},
 		"term": {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
 		"epoch": {
 			help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) },

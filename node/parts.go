@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
@@ -54,6 +55,7 @@ func newParts(e *env) parts {
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
 		journal: new(journal),
 	}
+	e.gate = mux.NewGate(maxUnauthenticated(), e.log)
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)
 	}

@@ -89,6 +89,7 @@ func (rp *reporter) status() Status {
 	s.GrantErr, s.CertificateExpiry = rp.health.checkGrants(false), rp.cfg.TLS.Status().NotAfter
 	s.RenewErr = ignoreGrace(s.GrantErr)
 	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
+	s.PendingConns, s.EvictedConns = rp.gate.Stats()
 	if g == nil {
 		s.Members = rp.withExcluded(nil)
 		return s

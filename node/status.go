@@ -22,6 +22,8 @@ type Status struct {
 	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
 	PolicyHealthy     bool      // see auth.Policy.Healthy
 	RejectedRequests  uint64    // failed authentication or were denied, since the node started
+	PendingConns      int       // connections that have not authenticated
+	EvictedConns      uint64    // those that were closed to make room, since the node started
 	Leader            string    // name, if known
 	LeaderAddress     string
 	Term              uint64

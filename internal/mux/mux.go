@@ -30,10 +30,11 @@ const (
 	// raftPreface starts a plaintext Raft connection.
 	raftPreface = ProtoRaft + "\n"
 
-	// openTimeout limits the time to identify a connection and deliver it to its route.
+	// acceptTimeout limits the time to identify a connection and deliver it to its route. It is long,
+	// because handshakes are slow when all clients reconnect at once.
+	acceptTimeout = 30 * time.Second
+	// openTimeout limits DialRaft.
 	openTimeout = 5 * time.Second
-	// maxOpening limits the connections in that phase.
-	maxOpening = 1024
 	// A rejected connection is drained within these limits. Closing it with unread data would reset
 	// it before the peer could read the reason.
 	lingerTime  = 500 * time.Millisecond
@@ -55,7 +56,7 @@ var (
 
 // Config configures a Mux. Listener and AcceptRaft are required.
 type Config struct {
-	Listener net.Listener // the Mux takes ownership
+	Listener net.Listener // the Mux takes ownership; only a Gate limits its connections
 	// TLS is nil for plaintext. The Mux always enforces TLS 1.3 and verifies client certificates.
 	TLS *tls.Config
 	// OptionalCert admits gRPC connections without a client certificate.
@@ -70,8 +71,7 @@ type Config struct {
 type Mux struct {
 	cfg        Config
 	grpc, raft *route
-	opening    chan struct{} // semaphore for connections that are not yet delivered
-	log        *slog.Logger  // throttled
+	log        *slog.Logger // throttled
 	done       chan struct{}
 	running    sync.WaitGroup
 
@@ -95,13 +95,12 @@ func New(cfg Config) *Mux {
 		cfg.TLS.NextProtos = []string{ProtoGRPC, ProtoRaft}
 	}
 	return &Mux{
-		cfg:     cfg,
-		grpc:    newRoute(cfg.Listener.Addr()),
-		raft:    newRoute(cfg.Listener.Addr()),
-		opening: make(chan struct{}, maxOpening),
-		log:     logqueue.Throttle(cfg.Log, 1, time.Second, nil),
-		done:    make(chan struct{}),
-		conns:   make(map[net.Conn]struct{}),
+		cfg:   cfg,
+		grpc:  newRoute(cfg.Listener.Addr()),
+		raft:  newRoute(cfg.Listener.Addr()),
+		log:   logqueue.Throttle(cfg.Log, 1, time.Second, nil),
+		done:  make(chan struct{}),
+		conns: make(map[net.Conn]struct{}),
 	}
 }
 
@@ -170,21 +169,12 @@ func (m *Mux) accept() {
 	const shortest, longest = 5 * time.Millisecond, time.Second
 	pause := shortest
 	for {
-		select {
-		case m.opening <- struct{}{}:
-		case <-m.done:
-			return
-		}
 		conn, err := m.cfg.Listener.Accept()
 		if err == nil {
 			pause = shortest
-			m.running.Go(func() {
-				defer func() { <-m.opening }()
-				m.open(conn)
-			})
+			m.running.Go(func() { m.open(conn) })
 			continue
 		}
-		<-m.opening
 		if errors.Is(err, net.ErrClosed) {
 			m.stop()
 			return
@@ -206,9 +196,9 @@ func (m *Mux) open(conn net.Conn) {
 		conn.Close()
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), openTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), acceptTimeout)
 	defer cancel()
-	conn.SetDeadline(time.Now().Add(openTimeout))
+	conn.SetDeadline(time.Now().Add(acceptTimeout))
 	defer func() {
 		if p := recover(); p != nil {
 			m.cfg.Log.Error("opening a connection panicked", "remote", conn.RemoteAddr(), "panic", p,
@@ -232,13 +222,16 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		case errors.As(err, &notTLS) && notTLS.Conn != nil:
 			m.log.Debug("rejected plaintext connection on a TLS port", "remote", conn.RemoteAddr())
 			conn.Write(tlsAlert)
-		case errors.Is(err, io.EOF):
+		case errors.Is(err, io.EOF), errors.Is(err, net.ErrClosed):
 			m.log.Debug("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
 		default:
 			m.log.Warn("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
 		}
 		m.reject(conn)
 		return
+	}
+	if len(tc.ConnectionState().VerifiedChains) > 0 {
+		Authenticated(conn.LocalAddr())
 	}
 	switch proto := tc.ConnectionState().NegotiatedProtocol; proto {
 	case ProtoGRPC:
@@ -261,6 +254,7 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	head, err := readPreface(conn)
 	switch {
 	case string(head) == grpcPreface:
+		Authenticated(conn.LocalAddr()) // plaintext has no credentials
 		m.toGRPC(ctx, conn, &replayConn{Conn: conn, head: head})
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
@@ -325,6 +319,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		return
 	}
 	raw.SetDeadline(time.Time{})
+	Authenticated(raw.LocalAddr())
 	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m}) {
 		m.untrack(raw)
 		raw.Close()
@@ -333,8 +328,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 
 // reject closes conn after giving the peer time to read the reason.
 func (m *Mux) reject(conn net.Conn) {
-	if c, ok := conn.(interface{ CloseWrite() error }); ok {
-		c.CloseWrite()
+	if c, ok := conn.(interface{ CloseWrite() error }); ok && c.CloseWrite() == nil {
 		conn.SetReadDeadline(time.Now().Add(lingerTime))
 		io.CopyN(io.Discard, conn, lingerBytes)
 	}

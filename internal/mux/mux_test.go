@@ -313,8 +313,8 @@ func TestHandshakeTimesOut(t *testing.T) {
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
 				t.Errorf("after %q: got something", input)
 			}
-			if took := time.Since(start); took != 5*time.Second {
-				t.Errorf("after %q: cut after %v, want 5s", input, took)
+			if took := time.Since(start); took != 30*time.Second {
+				t.Errorf("after %q: cut after %v, want 30s", input, took)
 			}
 			conn.Close()
 		}
@@ -337,28 +337,6 @@ func TestAcceptRetriesWithBackoff(t *testing.T) {
 		m.Close()
 		if lines := strings.Count(log.String(), "too many open files"); lines == 0 || lines > 20 {
 			t.Errorf("got %d lines about it, want some", lines)
-		}
-	})
-}
-
-func TestPendingHandshakesAreLimited(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		l := newPipes(0)
-		m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll})
-		m.Start()
-		defer m.Close()
-		start := time.Now()
-		for range 1024 {
-			conn, _ := l.Dial(t.Context(), "")
-			defer conn.Close()
-		}
-		if took := time.Since(start); took != 0 {
-			t.Errorf("1024 connections took %v", took)
-		}
-		conn, _ := l.Dial(t.Context(), "")
-		defer conn.Close()
-		if took := time.Since(start); took != 5*time.Second {
-			t.Errorf("one more was accepted after %v, want 5s: when the first was cut", took)
 		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"mime"
+	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/transport/server"
@@ -33,7 +35,9 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer s.running.Done()
-	if route, known := s.routes[r.URL.Path]; known && !route.public && r.TLS != nil {
+	route, known := s.routes[r.URL.Path]
+	private := known && !route.public
+	if private && r.TLS != nil {
 		authenticated, stop, err := s.cfg.Authorizer.AuthenticateHTTP(ctx, r.URL.Path, r.RemoteAddr,
 			r.Header.Get("Authorization"), r.TLS.VerifiedChains)
 		if err != nil {
@@ -42,6 +46,9 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		}
 		defer stop()
 		ctx = authenticated
+	}
+	if local, ok := ctx.Value(http.LocalAddrContextKey).(net.Addr); ok && private && !s.cfg.MonitorOnly {
+		mux.Authenticated(local)
 	}
 	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"log/slog"
+	"net"
 	"path"
 	"slices"
 	"strings"
@@ -121,8 +122,9 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		return ctx, nil
 	}
 	c := call{authorizer: a, method: path.Base(method)}
+	var local net.Addr
 	if p, ok := peer.FromContext(ctx); ok {
-		c.remote = p.Addr.String()
+		c.remote, local = p.Addr.String(), p.LocalAddr
 	}
 	chains := verifiedChains(ctx)
 	if isPeerMethod(method) {
@@ -141,6 +143,9 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 	}
 	if len(onBehalf) == 2 && c.IsMember() {
 		c.Caller, c.remote = a.policy.Assume(onBehalf[0]), onBehalf[1]
+	}
+	if c.Known() {
+		mux.Authenticated(local)
 	}
 	return c.context(ctx), c.requireKnown()
 }

@@ -1,0 +1,124 @@
+package mux_test
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/bubble"
+)
+
+// stubConn always has a byte to read.
+type stubConn struct {
+	net.Conn
+	remote net.Addr
+	closed bool
+}
+
+func (c *stubConn) Read([]byte) (int, error) { return 1, nil }
+func (c *stubConn) Close() error             { c.closed = true; return nil }
+func (c *stubConn) LocalAddr() net.Addr      { return &net.TCPAddr{} }
+func (c *stubConn) RemoteAddr() net.Addr     { return c.remote }
+
+type stubListener struct {
+	net.Listener
+	next *stubConn
+}
+
+func (l *stubListener) Accept() (net.Conn, error) { return l.next, nil }
+
+func TestGateEvictsFloodsButNotSlowHandshakes(t *testing.T) {
+	const limit, clients, flood, office = 8192, 2000, 20_000, "10.0.0.1"
+	for _, c := range []struct {
+		name   string
+		source func(i int) string
+		speaks bool
+	}{
+		{"silent, from the clients' address", func(int) string { return office }, false},
+		{"silent, from many addresses", func(i int) string { return fmt.Sprintf("10.1.%d.%d", i>>8, i&255) }, false},
+		{"half-finished, from two addresses", func(i int) string { return fmt.Sprint("10.1.0.", i%2) }, true},
+		{"half-finished, from an IPv6 network", func(i int) string { return fmt.Sprintf("2001:db8::%x", i) }, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				var log bytes.Buffer
+				gate, stub := mux.NewGate(limit, slog.New(slog.NewTextHandler(&log, nil))), new(stubListener)
+				var all []*stubConn
+				connect := func(source string, speaks bool) net.Conn {
+					time.Sleep(200 * time.Microsecond)
+					remote := netip.AddrPortFrom(netip.MustParseAddr(source), uint16(len(all)))
+					stub.next = &stubConn{remote: net.TCPAddrFromAddrPort(remote)}
+					all = append(all, stub.next)
+					conn, _ := gate.Listener(stub).Accept()
+					if speaks {
+						conn.Read(nil)
+					}
+					return conn
+				}
+				mux.Authenticated(connect(c.source(0), false).LocalAddr())
+				for range clients {
+					connect(office, true)
+				}
+				for i := range flood {
+					connect(c.source(i), c.speaks)
+				}
+				connect(c.source(0), true).Close()
+
+				open := 0
+				for i, conn := range all {
+					if !conn.closed {
+						open++
+					} else if i <= clients {
+						t.Fatalf("connection %d was evicted, want only the flood", i)
+					}
+				}
+				pending, evicted := gate.Stats()
+				if pending > limit || pending != open-1 || int(evicted) != len(all)-open-1 {
+					t.Errorf("got %d pending and %d evicted, with %d of %d open", pending, evicted, open, len(all))
+				}
+				if lines := strings.Count(log.String(), "too many unauthenticated connections"); lines != 1 {
+					t.Errorf("got %d log lines, want 1", lines)
+				}
+			})
+		})
+	}
+}
+
+func TestPlaintextProtocolsPassTheGate(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		l, gate := newPipes(0), mux.NewGate(16, slog.New(slog.DiscardHandler))
+		m := mux.New(mux.Config{Listener: gate.Listener(l), AcceptRaft: acceptAll})
+		m.Start()
+		defer m.Close()
+		flood := func() {
+			for range 100 {
+				l.Dial(t.Context(), "")
+				time.Sleep(time.Millisecond)
+			}
+		}
+		flood()
+		raft, err := mux.DialRaft(t.Context(), l.Dial, "", nil, mux.Hello{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		grpc, _ := l.Dial(t.Context(), "")
+		io.WriteString(grpc, "PRI * HTTP/2.0")
+		time.Sleep(time.Second)
+		flood()
+		for route, dialed := range map[net.Listener]net.Conn{m.Raft(): raft, m.GRPC(): grpc} {
+			conn, _ := route.Accept()
+			go dialed.Read(make([]byte, 1))
+			if _, err := conn.Write([]byte{0}); err != nil {
+				t.Errorf("after the flood: %v", err)
+			}
+			conn.Close()
+		}
+	})
+}
