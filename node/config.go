@@ -253,6 +253,9 @@ func (c *Config) Validate() error {
 	if c.Policy != nil && c.TLS == nil {
 		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
 	}
+	if c.Policy.CheckRevoked(c.TLS.Status().Leaf) != nil {
+		reject("--cert", "revoked", "a certificate that the policy does not revoke")
+	}
 	return errors.Join(problems...)
 }
 

@@ -18,7 +18,7 @@ type env struct {
 	clock   clock.Clock
 	metrics *nodeMetrics
 	fsm     *fsm.FSM
-	gate    *mux.Gate // of all TCP listeners
+	gate    *mux.Gate // for the connections of clients and members
 	started clock.Instant
 
 	ctx    context.Context // ends when the node stops

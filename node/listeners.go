@@ -18,9 +18,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/statesync"
+	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	"github.com/coordd/coordd/transport/gateway"
@@ -61,6 +63,9 @@ func maxUnauthenticated() int {
 
 // open starts all listeners.
 func (ls *listeners) open(ctx context.Context) error {
+	if ls.cfg.Policy != nil {
+		ls.loops.Go(ls.enforceRevocations)
+	}
 	if err := ls.listen(ctx); err != nil {
 		return err
 	}
@@ -68,6 +73,35 @@ func (ls *listeners) open(ctx context.Context) error {
 		return err
 	}
 	return ls.listenHTTP(ctx)
+}
+
+// enforceRevocations closes the connections that each reload of the policy revokes.
+func (ls *listeners) enforceRevocations() {
+	for {
+		reloaded := ls.cfg.Policy.Reloaded()
+		if closed := ls.gate.CloseRevoked(); closed > 0 {
+			ls.log.Warn("closed the connections of revoked certificates", "connections", closed)
+		}
+		select {
+		case <-reloaded:
+		case <-ls.ctx.Done():
+			return
+		}
+	}
+}
+
+// gatedNetwork applies revocations to the connections that the node opens.
+type gatedNetwork struct {
+	transport.Network
+	gate *mux.Gate
+}
+
+func (n gatedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := n.Network.Dial(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	return n.gate.Dialed(conn), nil
 }
 
 // closeService must run first, because it needs a running node to withdraw abandoned acquires.

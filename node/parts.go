@@ -55,7 +55,10 @@ func newParts(e *env) parts {
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
 		journal: new(journal),
 	}
-	e.gate = mux.NewGate(maxUnauthenticated(), e.log)
+	e.gate = mux.NewGate(maxUnauthenticated(), e.cfg.Policy.CheckRevoked, e.log)
+	if e.cfg.Policy != nil {
+		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
+	}
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)
 	}

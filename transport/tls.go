@@ -57,9 +57,10 @@ func (t *TLS) CheckMember(host string) error {
 
 // CertificateStatus describes the certificate from LoadTLS.
 type CertificateStatus struct {
-	NotAfter  time.Time // the earliest in the chain of the certificate in use, including the trusted CA
-	Err       error     // why that chain is invalid, or nil
-	ReloadErr error     // why its files could not replace it, or nil
+	Leaf      *x509.Certificate // the certificate in use
+	NotAfter  time.Time         // the earliest in the chain of the certificate in use, including the trusted CA
+	Err       error             // why that chain is invalid, or nil
+	ReloadErr error             // why its files could not replace it, or nil
 }
 
 // Status checks the files for a new certificate, and describes the one in use. It returns the zero
@@ -71,7 +72,7 @@ func (t *TLS) Status() CertificateStatus {
 	_, err := t.pair.current()
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
-	return CertificateStatus{t.pair.expiring.NotAfter, err, t.pair.readErr}
+	return CertificateStatus{t.pair.loaded.Leaf, t.pair.expiring.NotAfter, err, t.pair.readErr}
 }
 
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.

@@ -69,6 +69,9 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		want) {
 		t.Errorf("got %q, want %q", got.stdout, want)
 	}
+	if want := `revoked: ["member:` + s.name(removed) + `"]`; !strings.Contains(got.stdout, want) {
+		t.Errorf("got %q, want the advice %s", got.stdout, want)
+	}
 	if view, ok := clusterStatus(t, s.all()); !ok || len(view.Members) != 2 || voters(view) != 2 {
 		t.Errorf("got %+v, want a cluster of two", view)
 	}

@@ -53,6 +53,7 @@ rules:
 	}
 	wantFailure(t, run("reports/daily"), cli.ExitDenied, `k8s:job lacks acquire on "reports/daily"`)
 	reload("rules: [", "the previous one stays in effect")
+	reload(policy("reports/")+"\nrevoked: [member:n1]", "revokes this member's own certificate")
 	if got := run("billing/nightly"); got.code != 0 {
 		t.Errorf("after an invalid policy: got %+v, want success", got)
 	}

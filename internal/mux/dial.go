@@ -60,6 +60,9 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 		raw.Close()
 		return nil, errs.Errorf(errors.Join(ErrTLS, err), "the server's certificate is %v", err)
 	}
+	if err := Verified(raw.LocalAddr(), tc.ConnectionState().VerifiedChains); err != nil {
+		return nil, errs.Errorf(ErrTLS, "%v", err)
+	}
 	if got := tc.ConnectionState().NegotiatedProtocol; got != proto {
 		raw.Close()
 		return nil, fmt.Errorf("the server does not support protocol %q", proto)
@@ -173,7 +176,7 @@ func explain(err error) error {
 const noApplicationProtocol = 120
 
 var certificateAlerts = map[uint64]string{
-	42:  "rejected the client certificate",
+	42:  "rejected the client certificate, which may be revoked",
 	45:  "rejected the client certificate because it has expired",
 	48:  "rejected the client certificate because another CA issued it",
 	116: "requires a client certificate issued by its CA, because it has no policy for tokens",

@@ -2,6 +2,7 @@ package mux
 
 import (
 	"cmp"
+	"crypto/x509"
 	"errors"
 	"log/slog"
 	"maps"
@@ -20,23 +21,45 @@ const silentAfter = 250 * time.Millisecond
 
 // Gate limits the unauthenticated connections of a process's listeners. It always accepts, because a
 // member waits in the kernel's queue like anyone else, and makes room by closing earlier connections.
-// It is safe for concurrent use.
+// It also closes the connections of revoked certificates. It is safe for concurrent use.
 type Gate struct {
-	limit int
-	log   *slog.Logger // throttled
+	limit        int
+	checkRevoked func(*x509.Certificate) error
+	log          *slog.Logger // throttled
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
+	certs   map[*gatedConn]*x509.Certificate // of the other side
 	evicted uint64
 }
 
-// NewGate returns a Gate that keeps at most limit unauthenticated connections.
-func NewGate(limit int, log *slog.Logger) *Gate {
-	return &Gate{limit: limit, log: logqueue.Throttle(log, 1, 10*time.Second, nil), pending: map[*gatedConn]struct{}{}}
+// NewGate returns a Gate that keeps at most limit unauthenticated connections. checkRevoked must not block.
+func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Logger) *Gate {
+	return &Gate{
+		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
+		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
+	}
 }
 
 // Listener returns a listener whose connections count towards the limit until Authenticated is called.
 func (g *Gate) Listener(l net.Listener) net.Listener { return gatedListener{l, g} }
+
+// Dialed makes an outgoing connection subject to revocation, for use in a DialFunc.
+func (g *Gate) Dialed(conn net.Conn) net.Conn { return &gatedConn{Conn: conn, gate: g} }
+
+// CloseRevoked closes the connections whose certificates are now revoked, and returns their number.
+func (g *Gate) CloseRevoked() (closed int) {
+	g.mu.Lock()
+	certs := maps.Clone(g.certs)
+	g.mu.Unlock()
+	for c, cert := range certs {
+		if g.checkRevoked(cert) != nil {
+			c.Close()
+			closed++
+		}
+	}
+	return closed
+}
 
 // Stats returns the number of unauthenticated connections, and how many were closed to make room.
 func (g *Gate) Stats() (pending int, evicted uint64) {
@@ -53,10 +76,33 @@ func Authenticated(local net.Addr) {
 	}
 }
 
+// Verified records the verified chains, if any, of the connection with the given LocalAddr, which makes
+// it authenticated. If the certificate is revoked, it closes the connection and returns the reason.
+func Verified(local net.Addr, chains [][]*x509.Certificate) error {
+	a, ok := local.(gatedAddr)
+	if !ok || len(chains) == 0 {
+		return nil
+	}
+	Authenticated(local)
+	c, g := a.conn, a.conn.gate
+	g.mu.Lock()
+	if !c.closed.Load() {
+		g.certs[c] = chains[0][0] // before the check, or a concurrent CloseRevoked could miss it
+	}
+	g.mu.Unlock()
+	err := g.checkRevoked(chains[0][0])
+	if err != nil {
+		c.Close()
+	}
+	return err
+}
+
 func (g *Gate) remove(c *gatedConn) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	delete(g.pending, c)
+	if delete(g.pending, c); c.closed.Load() {
+		delete(g.certs, c)
+	}
 }
 
 // add returns the connections to close to make room for c. They come in batches, to amortize sorting.
@@ -121,10 +167,10 @@ func sourceOf(addr net.Addr) string {
 
 type gatedConn struct {
 	net.Conn
-	gate                 *Gate
-	source               string
-	opened               time.Time
-	heard, authenticated atomic.Bool
+	gate                         *Gate
+	source                       string
+	opened                       time.Time
+	heard, authenticated, closed atomic.Bool
 }
 
 type gatedAddr struct {
@@ -149,6 +195,7 @@ func (c *gatedConn) CloseWrite() error {
 }
 
 func (c *gatedConn) Close() error {
+	c.closed.Store(true)
 	c.gate.remove(c)
 	return c.Conn.Close()
 }

@@ -49,7 +49,7 @@ func TestGateEvictsFloodsButNotSlowHandshakes(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				var log bytes.Buffer
-				gate, stub := mux.NewGate(limit, slog.New(slog.NewTextHandler(&log, nil))), new(stubListener)
+				gate, stub := mux.NewGate(limit, nil, slog.New(slog.NewTextHandler(&log, nil))), new(stubListener)
 				var all []*stubConn
 				connect := func(source string, speaks bool) net.Conn {
 					time.Sleep(200 * time.Microsecond)
@@ -93,7 +93,7 @@ func TestGateEvictsFloodsButNotSlowHandshakes(t *testing.T) {
 
 func TestPlaintextProtocolsPassTheGate(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		l, gate := newPipes(0), mux.NewGate(16, slog.New(slog.DiscardHandler))
+		l, gate := newPipes(0), mux.NewGate(16, nil, slog.New(slog.DiscardHandler))
 		m := mux.New(mux.Config{Listener: gate.Listener(l), AcceptRaft: acceptAll})
 		m.Start()
 		defer m.Close()

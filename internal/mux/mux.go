@@ -230,8 +230,9 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.reject(conn)
 		return
 	}
-	if len(tc.ConnectionState().VerifiedChains) > 0 {
-		Authenticated(conn.LocalAddr())
+	if Verified(conn.LocalAddr(), tc.ConnectionState().VerifiedChains) != nil {
+		m.reject(conn)
+		return
 	}
 	switch proto := tc.ConnectionState().NegotiatedProtocol; proto {
 	case ProtoGRPC:

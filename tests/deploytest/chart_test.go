@@ -160,6 +160,9 @@ func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	if pod("jobs.example.lease=b") == before {
 		t.Error("a new rule does not restart the members")
 	}
+	if pod("jobs.example.lease=a,policy.revoked={cert:old}") == before {
+		t.Error("a revocation does not restart the members")
+	}
 	if pod("jobs.example.lease=a,jobs.example.noRetry=true") != before {
 		t.Error("an unrelated change restarts the members")
 	}

@@ -68,7 +68,8 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                            "no rules",
 		"rules: [":                    "line 1",
-		"rule: []":                    "field rule is unknown: want issuers or rules",
+		"rule: []":                    "field rule is unknown: want issuers, rules or revoked",
+		"revoked: [n1]" + anyRule:     `invalid revoked entry "n1"`,
 		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, prefixes or verbs",
 		"rules: [{subjects: cert:a}]": "into a list",
 		anyRule + "\n---" + anyRule:   "more than one YAML document",

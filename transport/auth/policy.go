@@ -5,6 +5,7 @@ package auth
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -50,11 +51,13 @@ type version struct {
 	issuers  map[string]*issuer    // by URL
 	replaced chan struct{}         // closed when a later version takes effect
 	merged   cache[string, grants] // by subject
+	revoked  revocations
 }
 
 type policyFile struct {
 	Issuers []issuerConfig `yaml:"issuers"`
 	Rules   []rule         `yaml:"rules"`
+	Revoked []string       `yaml:"revoked"`
 }
 
 type rule struct {
@@ -82,12 +85,16 @@ func LoadPolicy(file string) (*Policy, error) {
 	return p, nil
 }
 
-// Reload reads the file again. If it is invalid, the previous policy stays in effect.
-func (p *Policy) Reload() error {
+// Reload reads the file again. If it is invalid, the previous policy stays in effect. So it does
+// if the file revokes one of own, the member's certificates, which all members may share.
+func (p *Policy) Reload(own ...*x509.Certificate) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	old := p.current.Load()
 	next, err := readVersion(p.file, old)
+	if err == nil && slices.ContainsFunc(own, func(c *x509.Certificate) bool { return next.revoked.check(c) != nil }) {
+		err = errors.New("it revokes this member's own certificate: replace the certificate first")
+	}
 	if p.reloadErr = err; err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
@@ -150,6 +157,9 @@ func readVersion(file string, old *version) (*version, error) {
 		return nil, errors.New("more than one YAML document: remove the --- separator")
 	}
 	v := &version{rules: f.Rules, issuers: map[string]*issuer{}, replaced: make(chan struct{})}
+	if v.revoked, err = newRevocations(f.Revoked); err != nil {
+		return nil, err
+	}
 	kinds := []string{certKind}
 	for n, c := range f.Issuers {
 		i, err := newIssuer(c, filepath.Dir(file))
@@ -176,7 +186,7 @@ func readVersion(file string, old *version) (*version, error) {
 
 // yamlTypes replaces the Go types in the decoder's errors.
 var yamlTypes = strings.NewReplacer(
-	"not found in type auth.policyFile", "is unknown: want issuers or rules",
+	"not found in type auth.policyFile", "is unknown: want issuers, rules or revoked",
 	"not found in type auth.issuerConfig", "is unknown: want name, url, audience or ca",
 	"not found in type auth.rule", "is unknown: want subjects, prefixes or verbs",
 	"into []string", "into a list", "into []auth.Verb", "into a list", "auth.", "",

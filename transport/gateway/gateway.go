@@ -142,7 +142,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	if cfg.TLS != nil {
 		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
-		t := cfg.TLS.Clone()
+		t := cfg.Authorizer.ServerTLS(cfg.TLS)
 		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
 		s.cfg.Listener = tls.NewListener(cfg.Listener, t)
 	}

@@ -35,6 +35,10 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer s.running.Done()
+	local, _ := ctx.Value(http.LocalAddrContextKey).(net.Addr)
+	if r.TLS != nil && mux.Verified(local, r.TLS.VerifiedChains) != nil {
+		return // revoked since the handshake, so the connection is closed
+	}
 	route, known := s.routes[r.URL.Path]
 	private := known && !route.public
 	if private && r.TLS != nil {
@@ -47,7 +51,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		defer stop()
 		ctx = authenticated
 	}
-	if local, ok := ctx.Value(http.LocalAddrContextKey).(net.Addr); ok && private && !s.cfg.MonitorOnly {
+	if private && !s.cfg.MonitorOnly {
 		mux.Authenticated(local)
 	}
 	route, body, status, err := s.checkRequest(w, r)

@@ -3,6 +3,7 @@ package server
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"fmt"
 	"log/slog"
@@ -52,6 +53,24 @@ func (a *Authorizer) Rejected() uint64 {
 		return 0
 	}
 	return a.rejected.Load()
+}
+
+// ServerTLS returns a copy of config whose handshakes, including resumed ones, reject revoked
+// certificates.
+func (a *Authorizer) ServerTLS(config *tls.Config) *tls.Config {
+	checked := config.Clone()
+	checked.VerifyConnection = func(state tls.ConnectionState) (err error) {
+		if len(state.PeerCertificates) > 0 {
+			err = a.policy.CheckRevoked(state.PeerCertificates[0])
+		}
+		if err != nil {
+			a.rejected.Add(1)
+		} else if config.VerifyConnection != nil {
+			return config.VerifyConnection(state)
+		}
+		return err
+	}
+	return checked
 }
 
 // call is an authenticated call.

@@ -94,8 +94,8 @@ func New(cfg Config) *Server {
 	var tlsConfig *tls.Config
 	var authorizer *Authorizer
 	if cfg.TLS != nil {
-		creds, tlsConfig = muxCredentials{}, cmp.Or(cfg.TLS.Server, new(tls.Config)) // never plaintext
-		authorizer = cmp.Or(cfg.Authorizer, NewAuthorizer(nil, cfg.Log))
+		creds, authorizer = muxCredentials{}, cmp.Or(cfg.Authorizer, NewAuthorizer(nil, cfg.Log))
+		tlsConfig = authorizer.ServerTLS(cmp.Or(cfg.TLS.Server, new(tls.Config))) // never plaintext
 	}
 	peers := peerAuthenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{

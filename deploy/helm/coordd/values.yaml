@@ -61,6 +61,8 @@ policy:
   issuers: {}
   # More rules, each with subjects, prefixes and verbs.
   rules: []
+  # Revoked certificates, as cert:NAME or key:SHA256. The members of a release share one certificate.
+  revoked: []
 
 # The NetworkPolicy limits only incoming connections, so members can reach every store.
 networkPolicy:

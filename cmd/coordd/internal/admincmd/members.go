@@ -28,7 +28,7 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Remove(ctx, &adminv1.RemoveRequest{Name: args[0], Force: force})
-				return removedView{Removed: args[0], ServerID: resp.GetServerId()}, err
+				return removedView{args[0], resp.GetServerId(), fmt.Sprintf(stillTrusted, args[0])}, err
 			})
 		},
 	}
@@ -36,13 +36,20 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
 	return op.register(cmd, cli.AdminTimeout)
 }
 
+const stillTrusted = `Its credentials remain trusted. Unless other members share them:
+  - With TLS, add its certificate's common name to every member's policy, as in
+    revoked: ["member:%s"], and send SIGHUP.
+  - Withdraw its access to the arbiter's stores, and replace the gossip key.
+  - Erase its data directory, which holds the key that signs proofs.`
+
 type removedView struct {
 	Removed  string `json:"removed"`
 	ServerID string `json:"server_id"`
+	Warning  string `json:"warning"`
 }
 
 func (v removedView) WriteText(w io.Writer) {
-	fmt.Fprintf(w, "removed %s (server ID %s)\n", v.Removed, v.ServerID)
+	fmt.Fprintf(w, "removed %s (server ID %s)\n%s\n", v.Removed, v.ServerID, v.Warning)
 }
 
 // NewTransferLeadership returns the transfer-leadership command.

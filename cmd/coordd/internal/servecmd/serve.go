@@ -99,7 +99,7 @@ func reloadPolicy(ctx context.Context, signals <-chan os.Signal, config node.Con
 			return
 		case <-signals:
 		}
-		if err := config.Policy.Reload(); err != nil {
+		if err := config.Policy.Reload(config.TLS.Status().Leaf); err != nil {
 			config.Log.Error("cannot reload the policy; the previous one stays in effect",
 				"node", config.Name, "err", err)
 		} else {

@@ -49,7 +49,9 @@ so this template and the schema reject the mistakes that coordd would. */}}
   {{- end }}
   {{- $rules = append $rules . }}
 {{- end }}
-{{- set $files "policy.yaml" (toYaml (dict "issuers" $issuers "rules" $rules)) | toYaml }}
+{{- $content := dict "issuers" $issuers "rules" $rules }}
+{{- with $policy.revoked }}{{ $_ := set $content "revoked" . }}{{ end }}
+{{- set $files "policy.yaml" (toYaml $content) | toYaml }}
 {{- end }}
 
 {{/* Takes a value's path and its PEM text, and returns the text if it is safe to put in a ConfigMap. */}}

@@ -1,0 +1,142 @@
+package node_test
+
+import (
+	"crypto/sha256"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+const allowCerts = "\n  - {subjects: [\"cert:*\"], prefixes: [\"\"], verbs: [acquire]}"
+
+func TestRevocationEndsStreamsAndResumedSessions(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, allowCerts)
+	n, ctx := s.nodes[0], timeout(t)
+	stolen, kept := s.cert("stolen"), s.cert("kept")
+	watch := func(creds *transport.TLS) coorddv1.Coordd_WatchClient {
+		stream := must(coorddv1.NewCoorddClient(s.grpc(creds, n)).Watch(ctx, &coorddv1.WatchRequest{}))
+		must(stream.Recv())
+		return stream
+	}
+	// connect returns after the server's first byte, which follows its session ticket.
+	connect := func(config *tls.Config, addr string) (*tls.Conn, error) {
+		conn, err := tls.Dial("tcp", addr, config)
+		if err != nil {
+			return nil, err
+		}
+		t.Cleanup(func() { conn.Close() })
+		if addr == n.HTTPAddress() {
+			io.WriteString(conn, "GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n")
+		}
+		_, err = conn.Read(make([]byte, 1))
+		return conn, err
+	}
+	var afterwards []func()
+	for name, creds := range map[string]*transport.TLS{"name": s.cert("job"), "key": stolen, "member": s.member("n9")} {
+		stream, body := watch(creds), s.http(creds, n, "GET", "/v1/watch", "").Body
+		unused := must(tls.Dial("tcp", n.HTTPAddress(), creds.Client))
+		defer unused.Close()
+		afterwards = append(afterwards, func() {
+			var err error
+			for err == nil {
+				_, err = stream.Recv()
+			}
+			if io.Copy(io.Discard, body); ctx.Err() != nil {
+				t.Fatalf("revoked by %s: a watch stayed open", name)
+			}
+			io.WriteString(unused, "GET /v1/status HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+			if got, _ := io.ReadAll(unused); len(got) > 0 {
+				t.Errorf("revoked by %s: got %q on an earlier connection", name, got)
+			}
+		})
+		for _, addr := range []string{n.Address(), n.HTTPAddress()} {
+			config := creds.Client.Clone()
+			config.NextProtos, config.ClientSessionCache = []string{"h2", "http/1.1"}, tls.NewLRUClientSessionCache(1)
+			must(connect(config, addr))
+			if !must(connect(config, addr)).ConnectionState().DidResume {
+				t.Fatal("the session was not resumed")
+			}
+			afterwards = append(afterwards, func() {
+				for _, kind := range []string{"resumed", "new"} {
+					_, err := connect(config, addr)
+					if alert, ok := errors.AsType[*net.OpError](err); !ok || alert.Op != "remote error" {
+						t.Errorf("revoked by %s: got %v for a %s session at %s, want an alert", name, err, kind, addr)
+					}
+					config.ClientSessionCache = nil
+				}
+			})
+		}
+	}
+	open := watch(kept)
+
+	key := sha256.Sum256(stolen.Status().Leaf.RawSubjectPublicKeyInfo)
+	s.reload(n, "", fmt.Sprintf("%s\nrevoked: [cert:job, member:n9, key:%x]", allowCerts, key))
+	for _, check := range afterwards {
+		check()
+	}
+	for _, file := range []string{"/stolen.pem", "/stolen.key"} {
+		os.Remove(s.dir + file)
+	}
+	if _, err := s.dial(s.cert("stolen"), n).Acquire(ctx, "a"); err != nil {
+		t.Errorf("the same name with a new key: %v", err)
+	}
+	if _, err := open.Recv(); err != nil {
+		t.Errorf("the watch of another certificate: %v", err)
+	}
+	_, err := node.New(node.Config{
+		Name: "n9", InMemory: true, Listen: "127.0.0.1:0", TLS: s.member("n9"), Policy: s.policies[n],
+	})
+	if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), "revoke") {
+		t.Errorf("a member with a revoked certificate: got %v, want it rejected", err)
+	}
+}
+
+// The others dial a follower for Raft, and a leader dials them.
+func TestRevokedMemberIsCutOff(t *testing.T) {
+	t.Parallel()
+	for _, role := range []string{"leader", "follower"} {
+		t.Run(role, func(t *testing.T) {
+			t.Parallel()
+			s := startSecured(t, 3, allowCerts)
+			revoked := s.follower()
+			if role == "leader" {
+				revoked = serving(t, s.nodes)
+			}
+			var others []*node.Node
+			for _, n := range s.nodes {
+				eventually(t, "all members vote", func() bool {
+					voters := 0
+					for _, m := range n.Status().Members {
+						if m.Voter {
+							voters++
+						}
+					}
+					return voters == 3
+				})
+			}
+			for _, n := range s.nodes {
+				if n != revoked {
+					others = append(others, n)
+					s.reload(n, "", allowCerts+"\nrevoked: [member:"+revoked.Status().Node+"]")
+					s.awaitLog(n, "closed the connections of revoked certificates")
+				}
+			}
+			eventually(t, "the revoked member has no leader", func() bool { return revoked.Status().Leader == "" })
+			must(s.dial(s.cert("job"), serving(t, others)).Acquire(timeout(t), "a"))
+			if got := revoked.Status(); got.Leases != 0 || got.Leader != "" {
+				t.Errorf("the revoked member has %d leases and the leader %q, want neither", got.Leases, got.Leader)
+			}
+		})
+	}
+}

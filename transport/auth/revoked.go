@@ -1,0 +1,51 @@
+package auth
+
+import (
+	"crypto/sha256"
+	"crypto/x509"
+	"fmt"
+	"regexp"
+
+	"github.com/coordd/coordd/leases"
+)
+
+var validRevoked = regexp.MustCompile(`^((cert|member):[^*]+|key:[0-9a-f]{64})$`)
+
+// revocations holds the entries of a policy's revoked list.
+type revocations map[string]bool
+
+func newRevocations(entries []string) (revocations, error) {
+	r := revocations{}
+	for _, e := range entries {
+		if r[e] = true; !validRevoked.MatchString(e) {
+			return nil, &leases.InvalidError{
+				Field: "revoked entry", Value: e,
+				Want: "member:NAME, cert:NAME, or key: and 64 lowercase hexadecimal digits",
+			}
+		}
+	}
+	return r, nil
+}
+
+// check matches a name with either kind, so that a mistake in the kind leaves nothing trusted.
+func (r revocations) check(cert *x509.Certificate) error {
+	if len(r) == 0 || cert == nil {
+		return nil
+	}
+	name, key := cert.Subject.CommonName, fmt.Sprintf("key:%x", sha256.Sum256(cert.RawSubjectPublicKeyInfo))
+	if r[certKind+":"+name] || r[memberKind+":"+name] || r[key] {
+		return fmt.Errorf("the certificate of %q is revoked", cert.Subject)
+	}
+	return nil
+}
+
+// CheckRevoked returns an error if the policy revokes cert. It accepts a nil cert.
+func (p *Policy) CheckRevoked(cert *x509.Certificate) error {
+	if p == nil {
+		return nil
+	}
+	return p.current.Load().revoked.check(cert)
+}
+
+// Reloaded returns a channel that the next successful Reload closes. p must not be nil.
+func (p *Policy) Reloaded() <-chan struct{} { return p.current.Load().replaced }
