@@ -35,8 +35,8 @@
 //
 // # Failover time
 //
-// The leader survives an outage of coordd that is shorter than RenewDeadline. At the timings above,
-// that includes the takeover after the loss of a site. The lock renews 12 times per LeaseDuration.
+// The leader survives an outage of coordd of almost RenewDeadline: 9s at the timings above, which
+// covers the takeover after the loss of a site. The lock renews 12 times per LeaseDuration.
 //
 // Candidates do not queue. They poll every 1 to 2.2 times RetryPeriod. A released lease is free
 // immediately. If the holder dies, the lease expires 1.01 times LeaseDuration after its last

@@ -264,7 +264,7 @@ func TestUpdateWaitsForSufficientLeaseTime(t *testing.T) {
 
 // The outage starts at every phase of the client's renewals and of leaderelection's updates.
 func TestLeaderSurvivesLongestTakeover(t *testing.T) {
-	outage := timing.Takeover(authority.DefaultLease)
+	outage := max(timing.Takeover(authority.DefaultLease), renewDeadline-time.Second)
 	for phase := time.Millisecond; phase < leaseDuration; phase += 50 * time.Millisecond {
 		inBubble(t, func(t *testing.T, c *cluster) {
 			a := c.candidate(t, "a")
