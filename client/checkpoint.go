@@ -33,6 +33,7 @@ type Checkpoint struct {
 	view      checkpoints.View
 	complete  bool   // whether the last read was complete
 	oneSite   bool   // whether the last write was confirmed by only one site
+	noArbiter bool   // whether the last read or write needed the arbiter and went without it
 	data      []byte // from the winning version
 	positions map[string]Position
 }
@@ -141,6 +142,7 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 	}
 	c.view, c.complete = found.View, found.Complete
 	c.view.N = n
+	c.noteArbiter(found.Missing)
 	return c.decodeWinner()
 }
 
@@ -158,6 +160,24 @@ func (c *Checkpoint) OneSite() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.oneSite
+}
+
+// WithoutArbiter reports whether the last read or write went ahead although the arbiter did not
+// respond. If the members that confirmed a write lose their disks, an older value may then be read
+// without checkpoints.ErrStateLost.
+func (c *Checkpoint) WithoutArbiter() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.noArbiter
+}
+
+// noteArbiter updates noArbiter from a response. The caller must hold mu.
+func (c *Checkpoint) noteArbiter(missing []string) {
+	before := c.noArbiter
+	if c.noArbiter = slices.Contains(missing, peers.Arbiter); c.noArbiter && !before {
+		c.client.log.Warn("the arbiter does not respond, so a loss of saved state would go undetected",
+			"lease", c.key.Lease, "key", c.key.Name)
+	}
 }
 
 // decodeWinner updates data and positions from the winning version. The caller must hold mu.
@@ -252,6 +272,7 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 			"missing", receipt.Missing)
 	}
 	c.view.Context, c.oneSite = receipt.Context, oneSite
+	c.noteArbiter(receipt.Missing)
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
 	return true, cmp.Or(err, c.decodeWinner())
 }

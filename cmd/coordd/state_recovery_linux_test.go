@@ -403,7 +403,7 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	q.ready(0, 1, 2, 3)
 	q.countRun(0, 0, "5\n", "", "--confirm", "all")
 	q.network.partition(q.nodes, theArbiter)
-	q.countRun(0, 0, "6\n", "")
+	q.countRun(0, 0, "6\n", "would go undetected")
 }
 
 // A job keeps saving while one site is down. Once the other site has lost its memory too, the job

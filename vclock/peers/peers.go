@@ -70,8 +70,12 @@ type Receipt struct {
 	Dot       vclock.Dot
 	Context   vclock.Context // context for the writer's next write
 	Confirmed Confirmation   // the level that was reached
-	Missing   []string       // names of members not known to have stored the write
+	Missing   []string       // names of members not known to have stored the write; see also Arbiter
 }
+
+// Arbiter stands for the arbiter in lists of missing members. It is not a valid member name. If a
+// checkpoint write or a complete read succeeds and lists it, a loss of the members' data can go undetected.
+const Arbiter = "the arbiter"
 
 var (
 	// ErrUnconfirmed means that a write was stored but did not reach the requested confirmation. It

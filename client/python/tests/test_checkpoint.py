@@ -57,6 +57,23 @@ def test_incomplete_read_is_not_empty(proxy: Proxy, name: str) -> None:
             lease.checkpoint()
 
 
+def test_missing_arbiter_is_logged(proxy: Proxy, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    def read(body: Json, forward: Callable[[], Reply]) -> Reply:
+        return 200, forward()[1] | {"missing": ["the arbiter"]}
+
+    def put(body: Json, forward: Callable[[], Reply]) -> Reply:
+        return 200, {"receipt": forward()[1]["receipt"] | {"missing": ["the arbiter"]}}
+
+    with coordd.Client(proxy.url).lease(name) as lease:
+        proxy.once("checkpoint", read)
+        checkpoint = lease.checkpoint()
+        checkpoint.put(b"recorded")
+        proxy.rules["checkpoint/put"] = put
+        checkpoint.put(b"1")
+        checkpoint.put(b"2")
+    assert caplog.text.count("would go undetected") == 2
+
+
 def test_lost_state_is_not_empty(proxy: Proxy, name: str) -> None:
     def lost(body: Json, forward: Callable[[], Reply]) -> Reply:
         found = forward()[1]

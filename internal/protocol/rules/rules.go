@@ -282,6 +282,7 @@ const (
 	PutIncreasingN        // N must exceed that of replaced versions with the same token
 	PutDuplicates         // replacing a version also replaces its duplicates
 	PutKnownDots          // a put replaces only locally known versions
+	PutWatermark          // a put that some member lacks raises the watermark, even if all have disks
 	ReadExcludesConflicts // a reader's context excludes conflicting versions
 	ReadSynced            // only synced members count toward a complete read
 	ReadWatermark         // a complete read must reach the watermark

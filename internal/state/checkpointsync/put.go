@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -21,7 +22,7 @@ const (
 	TryStoreAll                // call Replica.Put with peers.All, and wait only briefly
 	StoreWanted                // call Replica.Put with the confirmation that the client wants
 	RaiseWatermark             // write the watermark to the arbiter, if MustRaise
-	TryRaise                   // like RaiseWatermark, but wait only briefly
+	TryRaise                   // like RaiseWatermark, but wait only briefly, and retry in the background
 )
 
 // PutSequence decides the steps of a put in a cluster with an arbiter. The caller performs each step
@@ -53,7 +54,7 @@ func (r *Replica) StartPut(p checkpoints.Put, want peers.Confirmation) *PutSeque
 		// check keeps a former holder from blocking its successor's reads.
 		s.steps = append(s.steps, VerifyToken, StoreLocal, RaiseWatermark)
 	}
-	if w.Exact && want != peers.Local && r.lastPuts.follows(p.Key, w) && r.allConnected() {
+	if want != peers.Local && r.lastPuts.follows(p.Key, w) && r.allConnected() {
 		s.steps = append(s.steps, TryStoreAll) // if that succeeds, it saves an arbiter write
 	} else {
 		s.steps = append(s.steps, StoreWanted)
@@ -90,6 +91,9 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 	case RaiseWatermark:
 		s.raised = err == nil
 	case TryRaise:
+		if err != nil {
+			s.receipt.Missing = append(s.receipt.Missing, peers.Arbiter)
+		}
 		s.raised, err = err == nil, nil
 	}
 	if err != nil {
@@ -102,6 +106,8 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.
 func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
 	w, puts := s.mark, s.replica.lastPuts
+	// Without a watermark, a member that lacks this put could outlive those that have it.
+	needed := s.want != peers.Local && (confirmed != peers.All || !puts.follows(s.key, w))
 	switch last := puts[s.key]; {
 	case confirmed == peers.OneSite:
 		// The other site may have granted the lease again. The first token check keeps a former holder
@@ -109,9 +115,10 @@ func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
 		return []Step{VerifyToken, RaiseWatermark, VerifyToken}
 	case w.Deleted:
 		return nil // already raised
-	case w.Exact && s.want != peers.Local && (confirmed != peers.All || !puts.follows(s.key, w)):
+	case needed && w.Exact:
 		return []Step{RaiseWatermark}
-	case last.Token != w.Token || last.Deleted || last.Exact != w.Exact:
+	case needed && s.replica.cfg.rules.On(rules.PutWatermark),
+		last.Token != w.Token || last.Deleted || last.Exact != w.Exact:
 		return []Step{TryRaise} // it only detects losses that the confirmation does not cover
 	}
 	return nil
@@ -127,7 +134,7 @@ func (s *PutSequence) failure(err error) error {
 	if errors.Is(err, leases.ErrUnavailable) { // the token check failed, so the other site is needed
 		return &peers.UnconfirmedError{Receipt: r}
 	}
-	r.Missing = append(r.Missing, ArbiterName)
+	r.Missing = append(r.Missing, peers.Arbiter)
 	return fmt.Errorf("%w (%v)", &peers.UnconfirmedError{Receipt: r}, err)
 }
 
@@ -165,7 +172,7 @@ const maxLastPuts = 1 << 14
 // members store w, it needs no watermark: any copy that survives includes it.
 func (l lastPuts) follows(k checkpoints.Key, w Watermark) bool {
 	next := l[k]
-	next.N++
+	next.N, next.Writer = next.N+1, w.Writer // each coordd checkpoint put is a new writer
 	return next.covered && !w.Deleted && next.Watermark == w
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // pendingRead is a read awaiting responses from peers.
@@ -157,8 +158,8 @@ func (r *Replica) finishRead(d *pendingRead) {
 		}
 	}
 	if d.watermark != nil {
-		if d.watermark.Unavailable && !f.Complete {
-			f.Missing = append(f.Missing, ArbiterName)
+		if d.watermark.Unavailable {
+			f.Missing = append(f.Missing, peers.Arbiter)
 		}
 		if f.View.Winner == nil || !f.Complete { // the next write must pass the watermark
 			f.View.N = max(f.View.N, d.watermark.N)

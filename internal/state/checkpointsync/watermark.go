@@ -43,9 +43,6 @@ type LoadedWatermark struct {
 	Unavailable bool // the arbiter did not respond
 }
 
-// ArbiterName stands for the arbiter in lists of missing members. It is not a valid member name.
-const ArbiterName = "the arbiter"
-
 // readOutcome is the state of a complete read.
 type readOutcome int
 

@@ -14,14 +14,18 @@ import (
 )
 
 // watermarkJob is a job that saves one key in a simulated cluster with an arbiter. Members fail in
-// any combination. A complete read must return the last acknowledged write or a later one.
+// any combination. A complete read must return the last acknowledged write or a later one. Once disks
+// are lost, that holds only for reads and writes that do not list the arbiter as missing.
 type watermarkJob struct {
 	*workload
 	register    Watermark
 	arbiterDown bool
 	sent, acked Watermark
+	recorded    Watermark // the last acknowledged write that did not miss the arbiter
 	counts      map[string]int
 
+	losesDisks   bool // members may restart with empty disks
+	diskLost     bool
 	oncePerToken bool // fault: only the first write of a token raises the watermark
 }
 
@@ -78,6 +82,9 @@ func (j *watermarkJob) save(p *proc) {
 	if j.acked = s.Watermark(); j.register != j.acked {
 		j.counts["puts without the arbiter"]++
 	}
+	if !slices.Contains(r.Missing, peers.Arbiter) {
+		j.recorded = j.acked
+	}
 	j.counts[r.Confirmed.String()]++
 }
 
@@ -101,9 +108,16 @@ func (j *watermarkJob) restore(p *proc) {
 		mark = LoadedWatermark{Unavailable: true}
 	}
 	j.await(15, &done, p.ReadWithWatermark(keyOf(0), vclock.Context{}, mark, func(f checkpoints.ReadResult) {
+		want := j.acked
+		if j.diskLost {
+			want = j.recorded
+		}
 		switch done = true; {
-		case f.Complete && !j.acked.reachedBy(f.View):
-			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, j.acked)
+		case j.diskLost && slices.Contains(f.Missing, peers.Arbiter):
+		case f.Complete && !want.reachedBy(f.View):
+			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, want)
+		case f.Lost && j.diskLost:
+			j.counts["lost disks"]++
 		case f.Lost && j.disks != nil:
 			j.fail("%s: reported a loss although all disks are intact", p.ID)
 		case f.Lost:
@@ -124,6 +138,10 @@ func (j *watermarkJob) runRandom() error {
 			for _, q := range slices.Clone(j.procs) {
 				if j.rand.IntN(3) > 0 {
 					j.stop(q)
+					if j.losesDisks && j.rand.IntN(4) > 0 {
+						delete(j.disks, q.ID)
+						j.diskLost = true
+					}
 					j.start(q.Member, q.applied)
 				}
 			}
@@ -146,8 +164,9 @@ func (j *watermarkJob) runRandom() error {
 func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 	skipUnderRace(t)
 	total := map[string]int{}
-	for seed := range tier.Seeds(t, 200, 2000) {
-		j := newWatermarkJob(t, seed, seed/4%2 == 0, rules.Set{})
+	for seed := range tier.Seeds(t, 300, 3000) {
+		j := newWatermarkJob(t, seed, seed/4%3 > 0, rules.Set{})
+		j.losesDisks = seed/4%3 == 2
 		if err := j.runRandom(); err != nil {
 			t.Fatal(err)
 		}
@@ -156,7 +175,7 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 		}
 	}
 	for _, what := range []string{
-		"one-site", "two-sites", "all", "losses", "puts without the arbiter", "reads without the arbiter",
+		"one-site", "two-sites", "all", "losses", "lost disks", "puts without the arbiter", "reads without the arbiter",
 	} {
 		if total[what] < 10 {
 			t.Errorf("too few of %q: %v", what, total)
@@ -167,19 +186,22 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 func TestWatermarksFailWithoutEachRule(t *testing.T) {
 	skipUnderRace(t)
 	for name, tt := range map[string]struct {
-		disks, oncePerToken bool
-		without             rules.Set
+		disks, losesDisks, oncePerToken bool
+		without                         rules.Set
 	}{
-		"watermarks in memory":               {without: rules.Without(rules.ReadWatermark)},
-		"watermarks with disks":              {disks: true, without: rules.Without(rules.ReadWatermark)},
-		"each site without the arbiter":      {disks: true, without: rules.Without(rules.ReadEachSite)},
+		"watermarks in memory":          {without: rules.Without(rules.ReadWatermark)},
+		"watermarks with disks":         {disks: true, without: rules.Without(rules.ReadWatermark)},
+		"each site without the arbiter": {disks: true, without: rules.Without(rules.ReadEachSite)},
+		"raise although all have disks": {
+			disks: true, losesDisks: true, without: rules.Without(rules.PutWatermark),
+		},
 		"raise for puts that a member lacks": {oncePerToken: true},
 		"raise for each put at one site":     {disks: true, oncePerToken: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(400) {
 				j := newWatermarkJob(t, seed, tt.disks, tt.without)
-				j.oncePerToken = tt.oncePerToken
+				j.oncePerToken, j.losesDisks = tt.oncePerToken, tt.losesDisks
 				if err := j.runRandom(); err != nil {
 					t.Log(err)
 					return

@@ -52,8 +52,10 @@ func (*fakeNode) ObserveEpoch(uint32)                                           
 func (*fakeNode) RecordRejected(checkpoints.Put, error)                            {}
 func (*fakeNode) Flush()                                                           {}
 
-func newSyncer(t *testing.T, n *fakeNode) *Syncer {
-	return New(t.Context(), Config{
+func newSyncer(t *testing.T, n *fakeNode) *Syncer { return New(t.Context(), testConfig(t, n)) }
+
+func testConfig(t *testing.T, n *fakeNode) Config {
+	return Config{
 		Name: n.name, ElectionTimeout: time.Second, Network: transport.TCP(),
 		CheckpointLimits: checkpoints.DefaultLimits(), TopicLimits: topics.DefaultLimits(),
 		JournalLimits: topics.DefaultLimits(),
@@ -62,7 +64,7 @@ func newSyncer(t *testing.T, n *fakeNode) *Syncer {
 		Gossip: func(cluster leases.ID) gossip.Config {
 			return gossip.Config{Cluster: cluster, Name: n.name, Address: n.addresses[n.name+".1"], Bind: "127.0.0.1:0"}
 		},
-	})
+	}
 }
 
 func must(t *testing.T, err error) {

@@ -30,6 +30,7 @@ class Checkpoint:
         self._lease, self._key = lease, key
         self._confirm = "CONFIRMATION_" + (confirm or "unspecified").upper().replace("-", "_")
         self._writer = secrets.token_hex(16)
+        self._no_arbiter = False  # guarded by _lock
         found = self._read(accept_loss)
         winner = found["winner"]
         self._lock = threading.Lock()  # guards the fields below; held during a write
@@ -75,6 +76,7 @@ class Checkpoint:
                     raise StateLost(f"{message}: pass accept_loss=True to use what is left")
                 log.warning("%s", message)
             if found["complete"] or found.get("lost"):
+                self._note_arbiter(found)
                 return dict(found["checkpoint"])
             missing = found["missing"]
             time.sleep(TICK)
@@ -94,6 +96,12 @@ class Checkpoint:
             if one_site and not self._one_site:
                 log.warning("checkpoint %r is saved at one site only", self._key)
             self._data, self._one_site = data, one_site
+            self._note_arbiter(receipt)
+
+    def _note_arbiter(self, response: Json) -> None:
+        before, self._no_arbiter = self._no_arbiter, "the arbiter" in response.get("missing", [])
+        if self._no_arbiter and not before:
+            log.warning("the arbiter does not respond, so a loss of %r would go undetected", self._key)
 
 
 def decode(text: str) -> bytes:

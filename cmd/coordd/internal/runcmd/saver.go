@@ -37,6 +37,7 @@ type saver struct {
 	checkpoint interface {
 		Put(ctx context.Context, data []byte) error
 		OneSite() bool
+		WithoutArbiter() bool
 	}
 
 	saved  []byte          // the last confirmed value, or nil if unknown
@@ -46,6 +47,7 @@ type saver struct {
 
 	reported      saveProblem   // the ongoing problem that was last reported
 	oneSite       bool          // the last save was confirmed by only one site
+	noArbiter     bool          // the last restore or save went without the arbiter
 	changingSince clock.Instant // start of the continuous changes, or 0
 
 	cancel context.CancelFunc
@@ -89,6 +91,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	}
 	view, files := saved.View(), savedir.Files{}
 	s.checkpoint = saved
+	s.reportArbiter()
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.
@@ -103,7 +106,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key,
 		)
 	}
-	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
+	if view.Winner == nil || !saved.Complete() || saved.WithoutArbiter() { // the local files may be the last copy
 		if err := s.dir.RecordSaved(nil); err != nil {
 			return err
 		}
@@ -223,6 +226,7 @@ func (s *saver) save(ctx context.Context) error {
 		}
 		_ = s.dir.RecordSaved(files) // on failure, the next restore just keeps extra backups
 		s.reportSites()
+		s.reportArbiter()
 	}
 	s.saved, s.read = data, read
 	return nil
@@ -237,6 +241,14 @@ func (s *saver) reportSites() {
 			s.job.name, s.job.dir.path)
 	case before && !s.oneSite:
 		s.job.infof("run %s: %s is saved at two sites again", s.job.name, s.job.dir.path)
+	}
+}
+
+// reportArbiter warns when restores or saves start to go without the arbiter.
+func (s *saver) reportArbiter() {
+	before := s.noArbiter
+	if s.noArbiter = s.checkpoint.WithoutArbiter(); s.noArbiter && !before {
+		s.job.warnf("run %s: the arbiter does not respond, so a loss of saved state would go undetected", s.job.name)
 	}
 }
 

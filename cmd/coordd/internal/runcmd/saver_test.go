@@ -258,6 +258,8 @@ func (k *putRecorder) Put(_ context.Context, data []byte) error {
 
 func (*putRecorder) OneSite() bool { return false }
 
+func (*putRecorder) WithoutArbiter() bool { return false }
+
 type fakeClock struct{ now clock.Instant }
 
 func (a *fakeClock) Now() clock.Instant { return a.now }

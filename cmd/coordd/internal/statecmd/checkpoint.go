@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -81,7 +82,7 @@ func putCheckpoint(
 			return err
 		}
 		view = viewCheckpoint(k.View(), k.Complete())
-		view.OneSite = k.OneSite()
+		view.OneSite, view.WithoutArbiter = k.OneSite(), k.WithoutArbiter()
 		return nil
 	})
 	return view, err
@@ -150,6 +151,9 @@ fencing token and proof, which coordd run provides in the environment.`,
 				fmt.Fprintln(cmd.ErrOrStderr(),
 					"coordd: saved at one site only, because the other site does not respond")
 			}
+			if v.WithoutArbiter {
+				fmt.Fprintln(cmd.ErrOrStderr(), arbiterWarning)
+			}
 			if !v.Complete {
 				fmt.Fprintln(cmd.ErrOrStderr(),
 					"coordd: saved after an incomplete read, so an earlier write with the same token may win; "+
@@ -213,6 +217,9 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 				return err
 			}
 			v := viewCheckpoint(f.View, f.Complete)
+			if v.WithoutArbiter = slices.Contains(f.Missing, peers.Arbiter); v.WithoutArbiter {
+				fmt.Fprintln(cmd.ErrOrStderr(), arbiterWarning)
+			}
 			if out.JSON() {
 				return out.Print(cmd.OutOrStdout(), v)
 			}

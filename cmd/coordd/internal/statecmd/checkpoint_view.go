@@ -20,7 +20,11 @@ type CheckpointView struct {
 	Complete bool          `json:"complete"`
 	OneSite  bool          `json:"one_site,omitempty"` // a put was confirmed by only one site
 	Context  string        `json:"context,omitempty"`
+
+	WithoutArbiter bool `json:"without_arbiter,omitempty"` // see client.Checkpoint.WithoutArbiter
 }
+
+const arbiterWarning = "coordd: the arbiter does not respond, so a loss of saved state would go undetected"
 
 type siblingView struct {
 	Version string       `json:"version"`

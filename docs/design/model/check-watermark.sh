@@ -1,0 +1,13 @@
+#!/bin/bash
+# Checks watermark.pml. See README.md for the usage.
+. "$(dirname "$0")/runner.sh"
+
+rows='
+-  | any disks are lost                                    |
+W  | three saves need one arbiter write                    |
+I1 | only the first save is recorded                       | -DM_ONCE
+I1 | a save at all members is never recorded               | -DM_UNRECORDED
+I1 | no warning without the arbiter                        | -DM_SILENT
+I1 | a read ignores the watermark                          | -DM_NOCHECK
+'
+check watermark.pml "$rows"

@@ -1,0 +1,87 @@
+/* Watermarks (state-replication.md): one writer saves 1 to SAVES on members that can lose their disks.
+   A member's copy is the number of its latest save, or 0.
+   I1: a complete read that loads the watermark finds every save that was acknowledged without a warning. */
+#ifndef ONLY
+#define ONLY 0
+#endif
+#define N 3
+#define SAVES 3
+#define ALL 7
+#define BIT(m) (1 << (m))
+#define PICK(m) if :: m = 0 :: m = 1 :: m = 2 fi
+
+byte copy[N];
+byte mark;     /* the arbiter's register */
+byte late;     /* a watermark that is retried in the background */
+byte promised; /* the last save that was acknowledged without a warning */
+byte stored;   /* the members that have confirmed the current save */
+byte wiped;    /* those of them that have lost their disks since; they rejoin after the save */
+bool skipped;  /* a save was promised without an arbiter write */
+
+active proctype writer() {
+  byte n, m;
+  bool covered; /* the save directly follows a recorded one */
+  do
+  :: n == SAVES -> break
+  :: n < SAVES ->
+     n++;
+     do
+     :: atomic { PICK(m); if :: !(stored & BIT(m)) -> copy[m] = n; stored = stored | BIT(m) :: else fi; m = 0 }
+     :: stored & (stored - 1) -> break /* two members or more */
+     od;
+     atomic {
+       if
+#if defined(M_ONCE)
+       :: covered -> promised = n; skipped = true
+#elif defined(M_UNRECORDED)
+       :: stored == ALL -> promised = n; skipped = true
+#else
+       :: covered && stored == ALL -> promised = n; skipped = true
+#endif
+       :: else ->
+          if
+          :: mark = n; covered = true; promised = n
+          :: late = n; /* the arbiter does not respond */
+#ifdef M_SILENT
+             promised = n
+#endif
+          fi
+       fi;
+       stored = 0; wiped = 0
+     }
+  od
+}
+
+active proctype environment() {
+  byte a, b;
+end:
+  do
+  :: atomic { PICK(a); copy[a] = 0; wiped = wiped | (stored & BIT(a)); a = 0 }
+  :: atomic { /* anti-entropy */
+       PICK(a); PICK(b);
+       if :: copy[a] < copy[b] && !(wiped & BIT(a)) -> copy[a] = copy[b] :: else fi;
+       a = 0; b = 0
+     }
+  :: atomic { late > mark -> mark = late }
+  od
+}
+
+/* Any two members respond, each at its own time. They may be empty and synced. */
+active proctype reader() {
+  byte want, w, m, found;
+  want = promised;
+  w = mark;
+  atomic { PICK(m); found = copy[m] };
+  atomic {
+    if :: m = (m + 1) % N :: m = (m + 2) % N fi;
+    if :: copy[m] > found -> found = copy[m] :: else fi;
+#ifdef M_NOCHECK
+    w = 0;
+#endif
+#if ONLY == 9
+    assert(!(skipped && want == SAVES && found == SAVES && w == 1)) /* witness: one arbiter write */
+#else
+    assert(found < w || found >= want)
+#endif
+  }
+}
