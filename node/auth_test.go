@@ -205,12 +205,12 @@ func requirementOf(t *testing.T, service, method string) string {
 func TestEveryRouteChecksEveryCaller(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, `
-  - {subjects: ["k8s:reader"], prefixes: [billing/], verbs: [read]}
-  - {subjects: ["k8s:job", "cert:job"], prefixes: [billing/], verbs: [acquire]}
-  - {subjects: ["k8s:publisher"], prefixes: [billing/], verbs: [publish]}
-  - {subjects: ["k8s:owner"], prefixes: [billing/], verbs: [admin]}
-  - {subjects: ["k8s:neighbor"], prefixes: [reports/], verbs: [read, acquire, publish, admin]}
-  - {subjects: ["k8s:ops", "cert:ops"], prefixes: [""], verbs: [admin]}`)
+  - {subjects: ["k8s:reader"], names: [billing/*], verbs: [read]}
+  - {subjects: ["k8s:job", "cert:job"], names: [billing/*], verbs: [acquire]}
+  - {subjects: ["k8s:publisher"], names: [billing/*], verbs: [publish]}
+  - {subjects: ["k8s:owner"], names: [billing/*], verbs: [admin]}
+  - {subjects: ["k8s:neighbor"], names: [reports/*], verbs: [read, acquire, publish, admin]}
+  - {subjects: ["k8s:ops", "cert:ops"], names: ["*"], verbs: [admin]}`)
 	n, anonymous := s.nodes[0], &transport.TLS{Client: s.token("x", 0).Client}
 	mixed := s.member("n8")
 	mixed.Token = s.token("y", -time.Minute).Token
@@ -343,8 +343,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 func TestSessionChecksEachCall(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, `
-  - {subjects: ["k8s:job"], prefixes: [billing/, "@billing/a"], verbs: [acquire]}
-  - {subjects: ["k8s:job"], prefixes: [""], verbs: [read]}`)
+  - {subjects: ["k8s:job"], names: [billing/*, "@billing/a"], verbs: [acquire]}
+  - {subjects: ["k8s:job"], names: ["*"], verbs: [read]}`)
 	ctx, conn := timeout(t),
 		must(transport.Dial(transport.DialConfig{Addrs: addressesOf(s.nodes), TLS: s.token("job", time.Hour)}))
 	defer conn.Close()
@@ -353,7 +353,7 @@ func TestSessionChecksEachCall(t *testing.T) {
 		t.Errorf("opening another domain: got %v, want a denial that takes no domain", err)
 	}
 	for domain, names := range map[string][2]string{
-		"": {"billing/a", "reports/a"}, "@billing": {"@billing/a", "@billing/b"},
+		"": {"billing/a", "reports/a"}, "@billing": {"@billing/a", "@billing/a2"},
 	} {
 		session := must(conn.Open(ctx, leases.NewID(), domain, nil))
 		request := leases.AcquireRequest{Name: names[0], Attempt: leases.NewID(), TTL: leases.DefaultTTL}
@@ -383,12 +383,14 @@ func TestSessionChecksEachCall(t *testing.T) {
 func TestListsAndWatchesOmitOtherNames(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, `
-  - {subjects: ["k8s:reader"], prefixes: [b/, d/, "@b/1"], verbs: [read]}`)
+  - {subjects: ["k8s:reader"], names: [b/*, c, d/1, d/2, e/0, "@b/1"], verbs: [read]}`)
 	n, ctx := s.nodes[0], timeout(t)
 	conn := must(transport.Dial(transport.DialConfig{Addrs: addressesOf(s.nodes), TLS: s.token("reader", time.Hour)}))
 	defer conn.Close()
 	from, writer := must(conn.List(ctx, "", "", 1)).At, s.dial(s.member("n9"), n)
-	for _, name := range []string{"@b/1", "@b/2", "@c/1", "a/1", "b/1", "b/2", "c/1", "c/2", "d/1", "e/1", "d/2"} {
+	for _, name := range []string{
+		"@b/1", "@b/10", "@b/2", "@c/1", "a/1", "b/1", "b/2", "c/1", "c/2", "d/1", "d/10", "d/20", "e/01", "e/1", "d/2",
+	} {
 		if l := must(writer.Acquire(ctx, name)); name[0] != '@' {
 			must(0, must(writer.Checkpoint(ctx, l, client.WithConfirmation(peers.Local))).Put(ctx, []byte("x")))
 			must(writer.Publish(ctx, name, []byte("x"), client.ConfirmedBy(peers.Local)))
@@ -411,6 +413,9 @@ func TestListsAndWatchesOmitOtherNames(t *testing.T) {
 			page = must(conn.Checkpoints().List(ctx, checkpoints.ListRequest{After: page.Next, Limit: limit}))
 			for _, e := range page.Entries {
 				got["checkpoints"+what] = append(got["checkpoints"+what], e.Key.Lease)
+			}
+			if page.Next.Lease != "" && !slices.Contains(want, page.Next.Lease) {
+				t.Errorf("the cursor reveals %q", page.Next.Lease)
 			}
 		}
 	}
@@ -471,11 +476,11 @@ func (o onlyAddress) Dial(ctx context.Context, addr string) (net.Conn, error) {
 func TestIdentitySurvivesForwarding(t *testing.T) {
 	t.Parallel()
 	const rules = `
-  - {subjects: ["k8s:job"], prefixes: [%s], verbs: [acquire]}
-  - {subjects: ["cert:ops"], prefixes: [""], verbs: [admin]}`
-	s := startSecured(t, 3, fmt.Sprintf(rules, "both/, follower/"))
+  - {subjects: ["k8s:job"], names: [%s], verbs: [acquire]}
+  - {subjects: ["cert:ops"], names: ["*"], verbs: [admin]}`
+	s := startSecured(t, 3, fmt.Sprintf(rules, "both/*, follower/*"))
 	leader, follower, ctx, job := serving(t, s.nodes), s.follower(), timeout(t), s.token("job", time.Hour)
-	s.reload(leader, s.issuer.Config("k8s"), fmt.Sprintf(rules, "both/, leader/"))
+	s.reload(leader, s.issuer.Config("k8s"), fmt.Sprintf(rules, "both/*, leader/*"))
 	c := s.dial(job, follower, client.WithNetwork(onlyAddress{transport.TCP(), follower.Address()}))
 	for name, want := range map[string]error{"both/": nil, "leader/": leases.ErrDenied, "follower/": leases.ErrDenied} {
 		_, acquire := c.Acquire(ctx, name+"grpc")
@@ -506,7 +511,7 @@ func TestIdentitySurvivesForwarding(t *testing.T) {
 
 func TestLeaderWithoutKeysIsReachedThroughAnotherMember(t *testing.T) {
 	t.Parallel()
-	const rules = "\n  - {subjects: [\"k8s:job\"], prefixes: [\"\"], verbs: [acquire]}"
+	const rules = "\n  - {subjects: [\"k8s:job\"], names: [\"*\"], verbs: [acquire]}"
 	s := startSecured(t, 3, rules)
 	leader := serving(t, s.nodes)
 	s.issuer.Down.Store(true)
@@ -519,8 +524,8 @@ func TestLeaderWithoutKeysIsReachedThroughAnotherMember(t *testing.T) {
 
 func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	t.Parallel()
-	const rules = "\n  - {subjects: [\"k8s:*\"], prefixes: [%s], verbs: [acquire]}"
-	s := startSecured(t, 1, fmt.Sprintf(rules, "a, b"))
+	const rules = "\n  - {subjects: [\"k8s:*\"], names: [%s], verbs: [acquire]}"
+	s := startSecured(t, 1, fmt.Sprintf(rules, "a*, b"))
 	n, ctx, ttl := s.nodes[0], timeout(t), client.WithTTL(3*time.Second)
 	rotating := s.dial(s.token("rotating", 5*time.Second), n)
 	kept, revoked := must(rotating.Acquire(ctx, "a", ttl)), must(rotating.Acquire(ctx, "b", ttl))
@@ -576,7 +581,7 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 		t.Errorf("watch after the rotation: %v", err)
 	}
 
-	s.reload(n, s.issuer.Config("k8s"), fmt.Sprintf(rules, "a"))
+	s.reload(n, s.issuer.Config("k8s"), fmt.Sprintf(rules, "a*"))
 	<-revoked.Done()
 	<-kept.Renewed()
 	if kept.Err() != nil || !strings.Contains(revoked.Err().Error(), "permission denied") {
@@ -592,7 +597,7 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 // Otherwise anonymous callers could fill a member's memory with unfinished requests.
 func TestCallersAreRejectedBeforeTheirRequestIsRead(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], prefixes: [a], verbs: [read]}")
+	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], names: [a], verbs: [read]}")
 	conn := s.grpc(&transport.TLS{Client: s.token("x", 0).Client}, s.nodes[0])
 	for _, method := range []string{
 		"/coordd.v1.Checkpoints/PutCheckpoint", "/coordd.peer.v1.Peer/Hello", "/grpc.health.v1.Health/Check",

@@ -13,7 +13,7 @@ import (
 
 func TestOnlyKnownCallersAreExemptFromEviction(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], prefixes: [a], verbs: [read]}")
+	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], names: [a], verbs: [read]}")
 	n, ctx, want := s.nodes[0], timeout(t), 0
 	check := func(what string, added int) {
 		t.Helper()

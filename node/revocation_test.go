@@ -17,7 +17,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-const allowCerts = "\n  - {subjects: [\"cert:*\"], prefixes: [\"\"], verbs: [acquire]}"
+const allowCerts = "\n  - {subjects: [\"cert:*\"], names: [\"*\"], verbs: [acquire]}"
 
 func TestRevocationEndsStreamsAndResumedSessions(t *testing.T) {
 	t.Parallel()

@@ -181,7 +181,7 @@ func TestCheckMemberNamesWhatIsMissing(t *testing.T) {
 func TestClientReturnsToItsMemberAfterPolicyChange(t *testing.T) {
 	ca, file := newTestCA(t), filepath.Join(t.TempDir(), "policy.yaml")
 	write := func(verbs string) {
-		if err := os.WriteFile(file, []byte(`rules: [{subjects: ["cert:c"], prefixes: [""], verbs: [`+verbs+`]}]`),
+		if err := os.WriteFile(file, []byte(`rules: [{subjects: ["cert:c"], names: ["*"], verbs: [`+verbs+`]}]`),
 			0o600); err != nil {
 			t.Fatal(err)
 		}

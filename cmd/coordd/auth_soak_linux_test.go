@@ -59,7 +59,7 @@ func (s *policyCluster) writePolicy(verbs string) (file string) {
 	text := fmt.Sprintf("issuers: [%s]\nrules:\n", s.issuer.Config("k8s"))
 	for team := range policyTeams {
 		text += fmt.Sprintf(`- {subjects: ["k8s:system:serviceaccount:team%d:*"], verbs: [%s], `+
-			`prefixes: ["team%[1]d/", "@team%[1]d/", "shared/", "reports/"]}`+"\n", team, verbs)
+			`names: ["team%[1]d/*", "@team%[1]d/*", "shared/*", "reports/*"]}`+"\n", team, verbs)
 	}
 	return s.writeFile("policy.yaml", text)
 }

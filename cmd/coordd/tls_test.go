@@ -31,8 +31,8 @@ func TestPolicyAppliesToCommandsAndReloads(t *testing.T) {
 	policy := func(prefix string) string {
 		return "issuers: [" + issuer.Config("k8s") + `]
 rules:
-  - {subjects: ["k8s:job"], prefixes: [` + prefix + `], verbs: [acquire]}
-  - {subjects: ["cert:ops"], prefixes: [""], verbs: [admin]}`
+  - {subjects: ["k8s:job"], names: [` + prefix + `*], verbs: [acquire]}
+  - {subjects: ["cert:ops"], names: ["*"], verbs: [admin]}`
 	}
 	file, own := tempFile(t, policy("billing/")), ca.issue("n1")
 	member, addr := serveTLS(t, own, "--policy", file)

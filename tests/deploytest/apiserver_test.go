@@ -99,7 +99,7 @@ func testTokens(t *testing.T, api *apiServer) {
 	run(t, nil, coordd, "cert", "member", "n1", "--host", "127.0.0.1", "--dir", dir)
 	policy := fmt.Sprintf(`
 issuers: [{name: k8s, url: %q, ca: %q}]
-rules: [{subjects: ["k8s:system:serviceaccount:coordd:coordd-job"], prefixes: [""], verbs: [acquire]}]`, api.url, api.ca)
+rules: [{subjects: ["k8s:system:serviceaccount:coordd:coordd-job"], names: ["*"], verbs: [acquire]}]`, api.url, api.ca)
 	start(t, nil, coordd, "serve", "--name", "n1", "--bootstrap", "--listen", ports.Loopback(port),
 		"--data-dir", dir+"/n1",
 		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", writeReadable(t, dir,

@@ -92,7 +92,7 @@ func writeReadable(t *testing.T, dir, name string, data []byte) string {
 func TestChartRejectsBadValues(t *testing.T) {
 	t.Parallel()
 	require(t, "helm")
-	const rule = "policy.rules[0].subjects={cert:a},policy.rules[0].prefixes={a/},policy.rules[0].verbs={read},policy.rules[0]."
+	const rule = "policy.rules[0].subjects={cert:a},policy.rules[0].names={a/*},policy.rules[0].verbs={read},policy.rules[0]."
 	const second = "jobs.b.schedule=@daily,jobs.b.command={b},jobs.b."
 	const store = "arbiter.table=,arbiter.region=,arbiter.stores[0]="
 	for set, want := range map[string]string{
@@ -138,7 +138,9 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"policy.clusters.aws.ca=ca.pem":                  "policy.clusters.aws.ca must contain PEM certificates",
 		"policy.issuers.aws.url=https://a.test":          "reserved or in use",
 		rule + "subjects={eks:a}":                        "unknown issuer",
-		rule + "prefixes={a/*}":                          "/policy/rules/0/prefixes/0",
+		rule + "names={a/}":                              "/policy/rules/0/names/0",
+		rule + "prefixes={a/}":                           "prefixes",
+		"jobs.example.lease=a*":                          "/jobs/example/lease",
 		rule + "verbs={write}":                           "/policy/rules/0/verbs/0",
 		"tls.ca=":                                        "--set-file tls.ca=ca.pem",
 		"tls.ca=-----BEGIN CERTIFICATE----- PRIVATE KEY": "and no key",
@@ -456,7 +458,7 @@ func testChartPolicy(t *testing.T, api *apiServer) {
 		"--set-file",
 		"policy.clusters.aws.ca="+api.ca,
 		"--set-json",
-		`policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "prefixes": ["extra/", "@extra/"], "verbs": ["read"]}]`,
+		`policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "names": ["extra/*", "@extra/*"], "verbs": ["read"]}]`,
 	)
 	chartRelease{objects: all}.writeConfigMap(t, "coordd-policy", dir)
 	run(t, nil, coordd, "cert", "ca", "--dir", dir)
@@ -469,7 +471,7 @@ func testChartPolicy(t *testing.T, api *apiServer) {
 		want          int
 	}{
 		{"coordd-job", "run example --wait 1m -- true", 0},
-		{"coordd-job", "run other -- true", 77},
+		{"coordd-job", "run example-2 -- true", 77},
 		{"coordd-job", "lease list extra/", 0},
 		{"coordd-viewer", "lease list", 0},
 		{"coordd-viewer", "transfer-leadership n1", 77},

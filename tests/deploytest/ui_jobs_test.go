@@ -190,8 +190,8 @@ func (p *pageTest) jobsUnderPolicy() {
 	run(p.t, nil, coordd, "cert", "member", "n1", "--host", "127.0.0.1", "--dir", dir)
 	policy := writeTemp(p.t, "policy.yaml", "issuers: ["+issuer.Config("k8s")+`]
 rules:
-  - {subjects: ["k8s:billing"], prefixes: [billing/], verbs: [read]}
-  - {subjects: ["k8s:ops"], prefixes: [""], verbs: [read]}`)
+  - {subjects: ["k8s:billing"], names: [billing/*], verbs: [read]}
+  - {subjects: ["k8s:ops"], names: ["*"], verbs: [read]}`)
 	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--listen", ports.Loopback(port),
 		"--data-dir", filepath.Join(dir, "data"),
 		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", policy,

@@ -58,33 +58,37 @@ func await(t *testing.T, p *Policy, token string, want error) *Caller {
 	}
 }
 
-const anyRule = "\nrules: [{subjects: ['cert:a'], prefixes: [a], verbs: [read]}]"
+const anyRule = "\nrules: [{subjects: ['cert:a'], names: [a], verbs: [read]}]"
 
 func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 	p := run(t, anyRule)
 	rule := func(subject, prefix, verb string) string {
-		return fmt.Sprintf("rules: [{subjects: [%q], prefixes: [%q], verbs: [%s]}]", subject, prefix, verb)
+		return fmt.Sprintf("rules: [{subjects: [%q], names: [%q], verbs: [%s]}]", subject, prefix, verb)
 	}
 	for text, want := range map[string]string{
 		"":                            "no rules",
 		"rules: [":                    "line 1",
 		"rule: []":                    "field rule is unknown: want issuers, rules or revoked",
 		"revoked: [n1]" + anyRule:     `invalid revoked entry "n1"`,
-		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, prefixes or verbs",
+		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, names or verbs",
 		"rules: [{subjects: cert:a}]": "into a list",
 		anyRule + "\n---" + anyRule:   "more than one YAML document",
-		"rules: [{subjects: ['cert:a'], verbs: [read]}]":                `use prefixes: [""]`,
-		"rules: [{subjects: ['cert:a'], prefixes: [~], verbs: [read]}]": `use prefixes: [""]`,
+		"rules: [{subjects: ['cert:a'], verbs: [read]}]":             `use names: ["*"]`,
+		"rules: [{subjects: ['cert:a'], names: [~], verbs: [read]}]": `use names: ["*"]`,
 		rule(
 			"a", "a", "read",
 		): `rule 1: invalid subject "a": want cert:NAME`,
-		rule("*", "a", "read"):           "invalid subject",
-		rule("eks:a", "a", "read"):       "invalid subject",
-		rule("member:n1", "a", "read"):   "invalid subject",
-		rule("cert:*:a", "a", "read"):    "invalid subject",
-		rule("cert:a", "jobs/*", "read"): `want "jobs/"`,
-		rule("cert:a", "@ /", "read"):    "invalid prefix",
-		rule("cert:a", "a", "write"):     `invalid verb "write"`,
+		rule("*", "a", "read"):          "invalid subject",
+		rule("eks:a", "a", "read"):      "invalid subject",
+		rule("member:n1", "a", "read"):  "invalid subject",
+		rule("cert:*:a", "a", "read"):   "invalid subject",
+		rule("cert:a", "jobs/", "read"): `want "jobs/*"`,
+		rule("cert:a", "", "read"):      `want "*"`,
+		rule("cert:a", "@jobs", "read"): `want "@jobs/*"`,
+		rule("cert:a", "a/*/b", "read"): "at most one *",
+		rule("cert:a", "@ /*", "read"):  "invalid name",
+		"rules: [{prefixes: [a]}]":      "use names, and end each prefix with *",
+		rule("cert:a", "a", "write"):    `invalid verb "write"`,
 		"issuers: [{name: member, url: 'https://a'}]" +
 			anyRule: `issuer 1: invalid name "member"`,
 		"issuers: [{name: 'a:b', url: 'https://a'}]" + anyRule:              "invalid name",
@@ -112,28 +116,36 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 
 func TestRules(t *testing.T) {
 	p := run(t, `rules:
-  - {subjects: ["cert:job", "cert:team-*"], prefixes: [b/, a/x/], verbs: [acquire]}
-  - {subjects: ["cert:job"], prefixes: [a/], verbs: [read]}
-  - {subjects: ["cert:job"], prefixes: [t/], verbs: [publish]}`)
+  - {subjects: ["cert:job", "cert:team-*"], names: [b/*, a/x/*], verbs: [acquire]}
+  - {subjects: ["cert:job"], names: [a/*], verbs: [read]}
+  - {subjects: ["cert:job"], names: [t/*], verbs: [publish]}
+  - {subjects: ["cert:exact"], names: [n, n-2, n!, m, m*, m!, "@d/1"], verbs: [acquire]}`)
 	for _, c := range []struct {
 		subject string
 		verb    Verb
 		prefix  string
-		want    []string
+		want    []leases.Pattern
 	}{
-		{"cert:job", Read, "", []string{"a/", "b/"}},
-		{"cert:job", Acquire, "a", []string{"a/x/"}},
-		{"cert:job", Acquire, "b/1", []string{"b/1"}},
-		{"cert:job", Publish, "", []string{"t/"}},
+		{"cert:job", Read, "", []leases.Pattern{"a/*", "b/*"}},
+		{"cert:job", Acquire, "a", []leases.Pattern{"a/x/*"}},
+		{"cert:job", Acquire, "b/1", []leases.Pattern{"b/1*"}},
+		{"cert:job", Publish, "", []leases.Pattern{"t/*"}},
 		{"cert:job", Admin, "", nil},
-		{"cert:team-1", Read, "", []string{"a/x/", "b/"}},
+		{"cert:team-1", Read, "", []leases.Pattern{"a/x/*", "b/*"}},
+		{"cert:exact", Read, "", []leases.Pattern{"@d/1", "m*", "n", "n!", "n-2"}},
+		{"cert:exact", Read, "n-2", []leases.Pattern{"n-2"}},
+		{"cert:exact", Read, "n-20", nil},
+		{"cert:exact", Acquire, "@d/", []leases.Pattern{"@d/1"}},
 		{"cert:job2", Read, "", nil},
 		{"other:job", Read, "", nil},
-		{"member:n1", Admin, "", []string{""}},
+		{"member:n1", Admin, "", []leases.Pattern{"*"}},
 	} {
 		if got := p.Assume(c.subject).Within(c.verb, c.prefix); !slices.Equal(got, c.want) {
 			t.Errorf("%s, %s, %q: got %q, want %q", c.subject, c.verb, c.prefix, got, c.want)
 		}
+	}
+	if c := p.Assume("cert:exact"); !c.May(Acquire, "n") || c.May(Acquire, "n-3") || c.May(Acquire, "n*") {
+		t.Error("want a name without a * to match only itself")
 	}
 	if c := (*Policy)(nil).Assume("cert:any"); !c.May(Acquire, "") || c.May(Admin, "a") {
 		t.Error("without a policy, want every verb except admin")
@@ -232,8 +244,8 @@ func TestKeysSurviveAnOutageAndFollowRotation(t *testing.T) {
 func TestCallsEndWithTheirCredentials(t *testing.T) {
 	t.Parallel()
 	issuer := oidctest.Start(t)
-	const rules = "\nrules: [{subjects: ['k:a', 'cert:a'], prefixes: [a], verbs: [read]}, {subjects: " +
-		"['cert:b'], prefixes: [%s], verbs: [read]}]"
+	const rules = "\nrules: [{subjects: ['k:a', 'cert:a'], names: [a], verbs: [read]}, {subjects: " +
+		"['cert:b'], names: [%s], verbs: [read]}]"
 	p := run(t, "issuers: ["+issuer.Config("k")+"]"+fmt.Sprintf(rules, "b"))
 	limit := func(c *Caller) context.Context {
 		ctx, stop := c.Limit(t.Context())

@@ -90,16 +90,20 @@ func (c *Caller) Known() bool { return c == nil || len(c.grants) > 0 }
 
 // May reports whether c may use verb on a name. The empty name stands for all names.
 func (c *Caller) May(verb Verb, name string) bool {
-	return c == nil || slices.ContainsFunc(c.grants[verb], func(p string) bool { return strings.HasPrefix(name, p) })
+	return c == nil || slices.ContainsFunc(c.grants[verb], func(p leases.Pattern) bool { return p.Match(name) })
 }
 
-// Within returns the parts of prefix on which c may use verb, as sorted and disjoint prefixes.
-func (c *Caller) Within(verb Verb, prefix string) (parts []string) {
-	if c.May(verb, prefix) {
-		return []string{prefix}
+// Within returns the parts of prefix on which c may use verb, as sorted and disjoint patterns.
+func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
+	whole := leases.Pattern(prefix + "*")
+	if c == nil {
+		return []leases.Pattern{whole}
 	}
 	for _, p := range c.grants[verb] {
-		if strings.HasPrefix(p, prefix) {
+		if p.Covers(whole) {
+			return []leases.Pattern{whole}
+		}
+		if whole.Covers(p) {
 			parts = append(parts, p)
 		}
 	}

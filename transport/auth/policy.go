@@ -4,6 +4,7 @@ package auth
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/x509"
 	"errors"
@@ -32,7 +33,7 @@ const (
 	Read    Verb = "read"    // read, list and watch leases, checkpoints and topics
 	Acquire Verb = "acquire" // hold leases and write their checkpoints
 	Publish Verb = "publish" // publish to topics
-	Admin   Verb = "admin"   // break leases; on the empty prefix, run all admin commands
+	Admin   Verb = "admin"   // break leases; on all names, run all admin commands
 )
 
 // Policy is a policy file in use. It is safe for concurrent use. A nil *Policy accepts no tokens,
@@ -61,17 +62,17 @@ type policyFile struct {
 }
 
 type rule struct {
-	Subjects []string `yaml:"subjects"`
-	Prefixes []string `yaml:"prefixes"`
-	Verbs    []Verb   `yaml:"verbs"`
+	Subjects []string         `yaml:"subjects"`
+	Names    []leases.Pattern `yaml:"names"`
+	Verbs    []Verb           `yaml:"verbs"`
 }
 
-// grants lists the prefixes of each verb. They are sorted, and none starts with another.
-type grants map[Verb][]string
+// grants lists the patterns of each verb, as returned by disjoint.
+type grants map[Verb][]leases.Pattern
 
 var (
-	defaultGrants = grants{Read: {""}, Acquire: {""}, Publish: {""}}
-	memberGrants  = grants{Read: {""}, Acquire: {""}, Publish: {""}, Admin: {""}}
+	defaultGrants = grants{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}
+	memberGrants  = grants{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}, Admin: {"*"}}
 )
 
 func (g grants) equal(o grants) bool { return maps.EqualFunc(g, o, slices.Equal) }
@@ -188,15 +189,17 @@ func readVersion(file string, old *version) (*version, error) {
 var yamlTypes = strings.NewReplacer(
 	"not found in type auth.policyFile", "is unknown: want issuers, rules or revoked",
 	"not found in type auth.issuerConfig", "is unknown: want name, url, audience or ca",
-	"not found in type auth.rule", "is unknown: want subjects, prefixes or verbs",
-	"into []string", "into a list", "into []auth.Verb", "into a list", "auth.", "",
+	"prefixes not found in type auth.rule", `prefixes is not supported: use names, and end each prefix with *`,
+	"not found in type auth.rule", "is unknown: want subjects, names or verbs",
+	"into []string", "into a list", "into []auth.Verb", "into a list", "into []leases.Pattern", "into a list",
+	"auth.", "",
 )
 
 var validSubject = regexp.MustCompile(`^([^:]+):([^*]+\*?|\*)$`)
 
 func (r rule) validate(kinds []string) error {
-	if len(r.Subjects) == 0 || len(r.Prefixes) == 0 || len(r.Verbs) == 0 {
-		return errors.New(`subjects, prefixes and verbs are required; use prefixes: [""] for all names`)
+	if len(r.Subjects) == 0 || len(r.Names) == 0 || len(r.Verbs) == 0 {
+		return errors.New(`subjects, names and verbs are required; use names: ["*"] for all names`)
 	}
 	for _, s := range r.Subjects {
 		if m := validSubject.FindStringSubmatch(s); m == nil || !slices.Contains(kinds, m[1]) {
@@ -206,14 +209,8 @@ func (r rule) validate(kinds []string) error {
 			}
 		}
 	}
-	for _, p := range r.Prefixes {
-		if strings.HasSuffix(p, "*") {
-			return &leases.InvalidError{
-				Field: "prefix", Value: p, Want: fmt.Sprintf("%q, because a prefix has no wildcards",
-					strings.TrimRight(p, "*")),
-			}
-		}
-		if err := leases.ValidatePart("prefix", p); err != nil {
+	for _, p := range r.Names {
+		if err := validatePattern(p); err != nil {
 			return err
 		}
 	}
@@ -225,11 +222,35 @@ func (r rule) validate(kinds []string) error {
 	return nil
 }
 
+func validatePattern(p leases.Pattern) error {
+	invalid := func(want string) error { return &leases.InvalidError{Field: "name", Value: string(p), Want: want} }
+	switch name := p.Prefix(); {
+	case strings.Contains(name, "*"):
+		return invalid("at most one *, at the end")
+	case !p.Exact():
+		return leases.ValidatePart("name", name)
+	case name == "" || strings.HasSuffix(name, "/"):
+		return invalid(fmt.Sprintf("%q, because a name without a * matches only itself", name+"*"))
+	case leases.IsDomain(name):
+		return invalid(fmt.Sprintf("%q for the names in the domain", name+"/*"))
+	default:
+		return leases.ValidateName(name)
+	}
+}
+
+// disjoint returns the patterns that no other one covers, in the order of the names that they match.
+func disjoint(patterns []leases.Pattern) (kept []leases.Pattern) {
+	order := func(a, b leases.Pattern) int { return cmp.Or(cmp.Compare(a.Prefix(), b.Prefix()), len(b)-len(a)) }
+	for _, p := range slices.SortedFunc(slices.Values(patterns), order) {
+		if len(kept) == 0 || !kept[len(kept)-1].Covers(p) {
+			kept = append(kept, p)
+		}
+	}
+	return kept
+}
+
 func (r rule) matches(subject string) bool {
-	return slices.ContainsFunc(r.Subjects, func(pattern string) bool {
-		prefix, wildcard := strings.CutSuffix(pattern, "*")
-		return subject == pattern || wildcard && strings.HasPrefix(subject, prefix)
-	})
+	return slices.ContainsFunc(r.Subjects, func(s string) bool { return leases.Pattern(s).Match(subject) })
 }
 
 // grants merges the rules for a subject. The caller must not modify the result.
@@ -243,21 +264,14 @@ func (v *version) grants(subject string) grants {
 			continue
 		}
 		for _, verb := range r.Verbs {
-			g[verb] = append(g[verb], r.Prefixes...)
+			g[verb] = append(g[verb], r.Names...)
 			if verb == Acquire || verb == Admin {
-				g[Read] = append(g[Read], r.Prefixes...)
+				g[Read] = append(g[Read], r.Names...)
 			}
 		}
 	}
-	for verb, prefixes := range g {
-		slices.Sort(prefixes)
-		kept := prefixes[:1]
-		for _, p := range prefixes[1:] {
-			if !strings.HasPrefix(p, kept[len(kept)-1]) {
-				kept = append(kept, p)
-			}
-		}
-		g[verb] = kept
+	for verb, patterns := range g {
+		g[verb] = disjoint(patterns)
 	}
 	v.merged.put(subject, g)
 	return g

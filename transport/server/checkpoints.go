@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -126,9 +127,14 @@ func (s *checkpointService) ListCheckpoints(
 	err := l.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			return callOf(ctx).readablePages(r.Prefix, r.AfterLease, func(part string, last bool) (bool, error) {
-				l.Prefix = part
+			return callOf(ctx).readablePages(r.Prefix, r.AfterLease, func(p leases.Pattern, last bool) (bool, error) {
+				l.Prefix = p.Prefix()
 				page, err := s.backend.List(ctx, l)
+				page.Entries = slices.DeleteFunc(page.Entries,
+					func(e checkpoints.ListEntry) bool { return !p.Match(e.Key.Lease) })
+				if !p.Match(page.Next.Lease) {
+					page.Next = checkpoints.Key{}
+				}
 				for _, l := range page.Entries {
 					resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
 				}

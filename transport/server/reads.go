@@ -3,6 +3,7 @@ package server
 import (
 	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -57,11 +58,14 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 // so a watch from there misses nothing.
 func (s *Service) listReadable(ctx context.Context, prefix, after string, limit int) (page leases.Page, err error) {
 	listed := false
-	err = callOf(ctx).readablePages(prefix, after, func(part string, last bool) (bool, error) {
-		if leases.DomainOf(part) != leases.DomainOf(prefix) { // a list covers one domain, or none
+	err = callOf(ctx).readablePages(prefix, after, func(part leases.Pattern, last bool) (bool, error) {
+		if leases.DomainOf(part.Prefix()) != leases.DomainOf(prefix) { // a list covers one domain, or none
 			return false, nil
 		}
-		p, err := s.backendFor(ctx).List(ctx, part, after, limit-len(page.Leases))
+		p, err := s.backendFor(ctx).List(ctx, part.Prefix(), after, limit-len(page.Leases))
+		if part.Exact() { // that name comes first, so no later page has it
+			p.Leases, p.Next = slices.DeleteFunc(p.Leases, func(l leases.State) bool { return !part.Match(l.Name) }), ""
+		}
 		page.At, page.Leases, page.Next, listed = cmp.Or(page.At, p.At), append(page.Leases, p.Leases...), p.Next, true
 		if len(page.Leases) == limit && !last {
 			page.Next = page.Leases[limit-1].Name

@@ -99,7 +99,7 @@ func (c call) require(verb auth.Verb, name string) error {
 	case c.May(verb, name):
 		return nil
 	case name == "":
-		return c.deny(`lacks %s on all names; add a rule with prefixes: [""] to the policy`, verb)
+		return c.deny(`lacks %s on all names; add a rule with names: ["*"] to the policy`, verb)
 	}
 	return c.deny("lacks %s on %.*q; add a rule to the policy", verb, leases.MaxName, name)
 }
@@ -155,12 +155,15 @@ func (c call) filter(resp any) (send bool) {
 }
 
 // readablePages builds one page of a list from the parts of prefix that c may read. It calls list for
-// each in order, skipping those before the name after, until list reports that the page is full.
-func (c call) readablePages(prefix, after string, list func(part string, last bool) (full bool, err error)) error {
+// each in order, skipping those before the name after, until list reports that the page is full. list must
+// drop the longer names that start with an exact part.
+func (c call) readablePages(
+	prefix, after string, list func(part leases.Pattern, last bool) (full bool, err error),
+) error {
 	parts := c.Within(auth.Read, prefix)
 	for i, part := range parts {
 		last := i == len(parts)-1
-		if !last && part < after && !strings.HasPrefix(after, part) {
+		if !last && part.Prefix() < after && !part.Match(after) {
 			continue
 		}
 		if full, err := list(part, last); full || err != nil {

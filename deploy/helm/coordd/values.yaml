@@ -52,14 +52,14 @@ tls:
 
 # The access policy; see docs/guides/security.md. It must be the same in all releases, and a change
 # restarts the members. In every cluster, the chart allows these service accounts of its namespace:
-# RELEASE-admin (admin), RELEASE-viewer (read) and each job's (acquire, with its lease as the prefix).
+# RELEASE-admin (admin), RELEASE-viewer (read) and each job's (acquire on exactly its lease).
 policy:
   # Required: each Kubernetes cluster's OIDC issuer, by site, as in aws: {url: "https://..."}. For an
   # issuer with a private CA, add the PEM text as ca.
   clusters: {}
   # Other OIDC issuers, by name, with url and optionally audience and ca. They get no default rules.
   issuers: {}
-  # More rules, each with subjects, prefixes and verbs.
+  # More rules, each with subjects, names and verbs.
   rules: []
   # Revoked certificates, as cert:NAME or key:SHA256. The members of a release share one certificate.
   revoked: []

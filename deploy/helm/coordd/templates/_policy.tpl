@@ -29,7 +29,7 @@ so this template and the schema reject the mistakes that coordd would. */}}
   {{- end }}
 {{- end }}
 
-{{- $accounts := list (list (printf "%s-admin" .Release.Name) "" "admin") (list (printf "%s-viewer" .Release.Name) "" "read") }}
+{{- $accounts := list (list (printf "%s-admin" .Release.Name) "*" "admin") (list (printf "%s-viewer" .Release.Name) "*" "read") }}
 {{- range include "coordd.jobs" . | fromJson }}
   {{- $accounts = append $accounts (list .serviceAccount .lease "acquire") }}
 {{- end }}
@@ -39,7 +39,7 @@ so this template and the schema reject the mistakes that coordd would. */}}
   {{- range keys $clusters | sortAlpha }}
     {{- $subjects = append $subjects (printf "%s:system:serviceaccount:%s:%s" . $.Release.Namespace (first $account)) }}
   {{- end }}
-  {{- $rules = append $rules (dict "subjects" $subjects "prefixes" (list (index $account 1)) "verbs" (list (last $account))) }}
+  {{- $rules = append $rules (dict "subjects" $subjects "names" (list (index $account 1)) "verbs" (list (last $account))) }}
 {{- end }}
 {{- range $policy.rules }}
   {{- range .subjects }}
