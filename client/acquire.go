@@ -41,8 +41,8 @@ var (
 //
 // If ctx ends, the error wraps its cause and the last failure. That is a *leases.HeldError if the
 // lease is held, or else one of leases.ErrUnavailable, ErrUnknownOutcome, ErrNotLeader,
-// ErrNoQuorum, ErrWrongCluster and ErrGrace. Acquire fails immediately with leases.ErrInvalid,
-// ErrExhausted or ErrClosed.
+// ErrNoQuorum, ErrWrongCluster, ErrGrace and ErrExhausted. Acquire fails immediately with
+// leases.ErrInvalid or ErrClosed.
 //
 // After a failure, the client withdraws the attempt in the background in case it was granted.
 func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
@@ -52,7 +52,7 @@ func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) 
 // TryAcquire is like Acquire, but returns a *leases.HeldError instead of queuing. It still retries
 // until ctx ends if no node is available or the cluster is in a grace period. In the latter case
 // the error wraps a *leases.GraceError with the time remaining. It does not wait for a higher TTL
-// ceiling, but returns a *leases.CeilingError.
+// ceiling or for capacity, but returns a *leases.CeilingError or leases.ErrExhausted.
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, false, opts)
 }
@@ -85,7 +85,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
-		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onCeiling: o.onCeiling}
+		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onLimit: o.onLimit}
 		a.lease.forWork, a.lease.renewInterval = o.forWork, interval
 		err := a.run()
 		switch {
@@ -123,10 +123,10 @@ func (c *Client) pause(ctx context.Context, d time.Duration) {
 // attempt sends one acquire request, and resends it under the same attempt ID until it gets a
 // definite response. It is not safe for concurrent use.
 type attempt struct {
-	lease     *Lease
-	queue     bool
-	onQueued  func(position int)
-	onCeiling func(error)
+	lease    *Lease
+	queue    bool
+	onQueued func(position int)
+	onLimit  func(error)
 
 	ctx     context.Context // the caller's; see blockingContext
 	release func()          // releases ctx; nil unless blockingContext has replaced it
@@ -175,7 +175,7 @@ func (a *attempt) run() error {
 			c.warnShortTTL(a.lease.req, s.Info().AuthorityLease)
 			a.send(s)
 			err = a.await(s)
-		} else if !a.stopped() { // the backend is closed
+		} else if !a.stopped() && !(a.queue && atLimit(err)) { // the backend is closed
 			return a.quit(err)
 		}
 		switch {
@@ -188,8 +188,8 @@ func (a *attempt) run() error {
 			maxDelay = a.noteGrace(err)
 		case errors.Is(err, leases.ErrHeld) && a.queue: // the server's wait timed out
 			tries = 0
-		case aboveCeiling(err) && a.queue:
-			a.noteCeiling(err)
+		case atLimit(err) && a.queue:
+			a.noteLimit(err)
 		case errors.Is(err, errAttemptFailed), isDefinite(err):
 			return a.quit(err)
 		}
@@ -328,14 +328,14 @@ func (a *attempt) noteGrace(err error) time.Duration {
 	return min(max(remaining, backoffBase), maxFailoverBackoff)
 }
 
-// noteCeiling reports the start of a wait for a higher TTL ceiling.
-func (a *attempt) noteCeiling(err error) {
-	if aboveCeiling(a.lastErr) {
+// noteLimit reports the start of a wait for capacity or a higher TTL ceiling.
+func (a *attempt) noteLimit(err error) {
+	if atLimit(a.lastErr) {
 		return
 	}
-	a.lease.client.log.Warn("waiting for a higher TTL ceiling", "lease", a.lease.Name(), "err", err)
-	if a.onCeiling != nil {
-		a.onCeiling(err)
+	a.lease.client.log.Warn("waiting at a limit", "lease", a.lease.Name(), "err", err)
+	if a.onLimit != nil {
+		a.onLimit(err)
 	}
 }
 

@@ -266,16 +266,39 @@ func TestAcquireTimeoutReportsHolder(t *testing.T) {
 	})
 }
 
-func TestAcquireDoesNotRetryExhausted(t *testing.T) {
+func TestTryAcquireDoesNotRetryExhausted(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()
 		defer closeClient(t, a)
 		c.setFault(on("acquire", fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}))
-		_, err := a.Acquire(t.Context(), "x")
-		mustBe(t, "Acquire", err, leases.ErrExhausted)
+		_, err := a.TryAcquire(t.Context(), "x")
+		mustBe(t, "TryAcquire", err, leases.ErrExhausted)
 		if n := len(c.callsOf("withdraw")); n != 0 {
 			t.Errorf("%d withdrawals, want none", n)
 		}
+	})
+}
+
+func TestAcquireWaitsForCapacity(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		a := c.client()
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault {
+			if k.op == "acquire" && time.Since(bubbleStart) < time.Minute {
+				return fault{err: &leases.ExhaustedError{Resource: "waiters", Limit: 1}}
+			}
+			return fault{}
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		_, err := a.Acquire(ctx, "x")
+		mustBe(t, "Acquire with a deadline", err, leases.ErrExhausted, context.DeadlineExceeded)
+		explained := 0
+		l, err := a.Acquire(t.Context(), "x", OnLimit(func(error) { explained++ }))
+		if err != nil || explained != 1 {
+			t.Fatalf("got %v after %d explanations, want the lease after one", err, explained)
+		}
+		release(t, l)
 	})
 }
 

@@ -2,11 +2,9 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"iter"
 
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -38,7 +36,6 @@ func (c *Client) Elect(ctx context.Context, name string, opts ...LeaseOption) *E
 // terms. A break or panic also releases the lease. Each release waits up to 10s for a response.
 //
 // The iteration ends when the election's context ends or Acquire fails; see Err.
-// leases.ErrExhausted is retried.
 func (e *Election) Terms() iter.Seq[*Term] {
 	return func(yield func(*Term) bool) {
 		c := e.client
@@ -46,20 +43,16 @@ func (e *Election) Terms() iter.Seq[*Term] {
 		for shortTerms := 0; e.ctx.Err() == nil; shortTerms++ {
 			sleep(e.ctx, c.clock, backoff(shortTerms, backoffCap))
 			l, err := c.acquireForWork(e.ctx, e.name, e.opts)
-			switch {
-			case err == nil:
-				start := c.clock.Now()
-				if !e.lead(l, yield) {
-					return
-				}
-				if c.clock.Now().Sub(start) > backoffCap {
-					shortTerms = 0
-				}
-			case errors.Is(err, leases.ErrExhausted) && e.ctx.Err() == nil:
-				c.log.Warn("failed to campaign, will retry", "lease", e.name, "err", err)
-			default:
+			if err != nil {
 				e.err = err
 				return
+			}
+			start := c.clock.Now()
+			if !e.lead(l, yield) {
+				return
+			}
+			if c.clock.Now().Sub(start) > backoffCap {
+				shortTerms = 0
 			}
 		}
 		e.err = fmt.Errorf("election %q: %w", e.name, context.Cause(e.ctx))

@@ -90,7 +90,7 @@ type leaseOptions struct {
 	attributes []byte
 	owner      leases.Owner
 	onQueued   func(position int)
-	onCeiling  func(error)
+	onLimit    func(error)
 	noRetry    bool
 
 	manualRelease bool
@@ -134,6 +134,6 @@ func WithManualRelease() LeaseOption { return func(lo *leaseOptions) { lo.manual
 // goroutine that called Acquire.
 func OnQueued(f func(position int)) LeaseOption { return func(lo *leaseOptions) { lo.onQueued = f } }
 
-// OnCeiling calls f with a *leases.CeilingError when Acquire starts to wait for a higher TTL
-// ceiling. f runs on the goroutine that called Acquire.
-func OnCeiling(f func(error)) LeaseOption { return func(lo *leaseOptions) { lo.onCeiling = f } }
+// OnLimit calls f when Acquire starts to wait for capacity or a higher TTL ceiling. The error is
+// leases.ErrExhausted or a *leases.CeilingError. f runs on the goroutine that called Acquire.
+func OnLimit(f func(error)) LeaseOption { return func(lo *leaseOptions) { lo.onLimit = f } }

@@ -56,6 +56,9 @@ func aboveCeiling(err error) bool {
 	return ok
 }
 
+// atLimit reports whether err is a limit that may later allow the request.
+func atLimit(err error) bool { return aboveCeiling(err) || errors.Is(err, leases.ErrExhausted) }
+
 // isFinal reports whether a retry would get the same response.
 func isFinal(err error) bool {
 	return err == nil || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrNotHeld, leases.ErrInvalid)

@@ -237,7 +237,7 @@ func (e *InvalidError) Is(target error) bool { return target == ErrInvalid }
 type ExhaustedError struct {
 	Resource string
 	Limit    uint64
-	Flag     string // the server flag that sets the limit; empty if it is fixed
+	Flag     string // the server flag or policy key that sets the limit; empty if it is fixed
 }
 
 func (e *ExhaustedError) Error() string {

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/oidctest"
@@ -56,7 +57,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-func startSecured(t *testing.T, size int, rules string) *secured {
+func startSecured(t *testing.T, size int, rules string, changes ...func(*node.Config)) *secured {
 	s := &secured{
 		t: t, dir: t.TempDir(), issuer: oidctest.Start(t), policies: map[*node.Node]*auth.Policy{},
 		logs: map[*node.Node]*testWriter{},
@@ -69,12 +70,16 @@ func startSecured(t *testing.T, size int, rules string) *secured {
 	for i, a := range addresses {
 		name, log := fmt.Sprintf("n%d", i+1), &testWriter{out: new(strings.Builder)}
 		policy := must(auth.LoadPolicy(s.write(name+".yaml", "issuers: ["+s.issuer.Config("k8s")+"]\nrules:"+rules)))
-		n := start(t, node.Config{
+		cfg := node.Config{
 			Name: name, InMemory: true, Listen: a, HTTP: "127.0.0.1:0", Join: addresses, Bootstrap: true,
 			Reflection: true,
 			TLS:        s.member(name), Policy: policy, Metrics: prometheus.NewRegistry(),
 			Log: slog.New(slog.NewTextHandler(log, nil)),
-		})
+		}
+		for _, change := range changes {
+			change(&cfg)
+		}
+		n := start(t, cfg)
 		s.nodes, s.policies[n], s.logs[n] = append(s.nodes, n), policy, log
 	}
 	leader := serving(t, s.nodes)
@@ -458,6 +463,63 @@ func TestListsAndWatchesOmitOtherNames(t *testing.T) {
 		"GET", "/v1/subscribe?topic=coordd/journal", ""); resp.StatusCode != http.StatusForbidden {
 		t.Errorf("journal: got %s, want a denial", resp.Status)
 	}
+}
+
+func TestQuotasLeaveRoomForOtherRules(t *testing.T) {
+	t.Parallel()
+	store := arbiter.NewMemory()
+	s := startSecured(t, 1, `
+  - {subjects: ["k8s:tenant"], names: [tenant/*, "@team*"], verbs: [acquire]}
+  - {subjects: ["k8s:other"], names: [billing, "@jobs/*"], verbs: [acquire]}
+  - {subjects: ["k8s:ops"], names: ["*"], verbs: [acquire]}`, func(c *node.Config) {
+		c.Arbiter, c.Authority.Shards, c.MaxDomains = store, leases.Shards{Count: 1, Bytes: 16 << 10}, 8
+		c.Bootstrap, c.Join = false, nil // the arbiter bootstraps it
+	})
+	n, ctx := s.nodes[0], timeout(t)
+	creds := s.token("tenant", time.Hour)
+	tenant, other := s.dial(creds, n), s.dial(s.token("other", time.Hour), n)
+	verdict := func(creds *transport.TLS) string {
+		api := coorddv1.NewCoorddClient(s.grpc(creds, n))
+		return must(api.Status(ctx, &coorddv1.StatusRequest{Verdict: true})).Verdict.String()
+	}
+	for _, c := range []struct{ format, resource, otherName string }{
+		{"tenant/%d", leases.QuotaShardBytes, "billing"},
+		{"@team%d/x", leases.QuotaDomains, "@jobs/1"},
+	} {
+		var held []*client.Lease
+		var err error
+		for err == nil && len(held) < 100 {
+			var l *client.Lease
+			if l, err = tenant.TryAcquire(ctx, fmt.Sprintf(c.format, len(held))); err == nil {
+				held = append(held, l)
+			}
+		}
+		if !errors.Is(err, leases.ErrExhausted) || !strings.Contains(err.Error(), c.resource) ||
+			!strings.HasSuffix(err.Error(), "raise the rule's max-percent") {
+			t.Fatalf("after %d leases: got %v, want the quota of %s", len(held), err, c.resource)
+		}
+		body := `{"name": "` + fmt.Sprintf(c.format, 100) + `", "owner": {"label": "` + strings.Repeat("x", 128) + `"}}`
+		if resp := s.http(creds, n, "POST", "/v1/acquire", body); resp.StatusCode != http.StatusTooManyRequests {
+			t.Errorf("%s over HTTP: got %s, want the quota", c.resource, resp.Status)
+		}
+		must(other.TryAcquire(ctx, c.otherName))
+		if got := verdict(s.token("ops", time.Hour)); !strings.Contains(got, "tenant/*") ||
+			!strings.Contains(got, c.resource) {
+			t.Errorf("got the verdict %s, want the rule and %s", got, c.resource)
+		}
+		if got := verdict(s.token("other", time.Hour)); strings.Contains(got, "tenant/") {
+			t.Errorf("the verdict reveals another client's names: %s", got)
+		}
+		for _, l := range held {
+			must(0, l.Release(ctx))
+		}
+	}
+	long := client.WithTTL(time.Minute)
+	if _, err := tenant.Acquire(ctx, "tenant/long", long); !errors.Is(err, leases.ErrInvalid) ||
+		!strings.Contains(err.Error(), "at most 30s (the max-ttl") {
+		t.Errorf("a long TTL: got %v, want the rule's limit", err)
+	}
+	must(s.dial(s.token("ops", time.Hour), n).Acquire(ctx, "tenant/long", long))
 }
 
 // onlyAddress is a network in which a client reaches one member.

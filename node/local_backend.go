@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // localBackend serves requests from this node's lessors. It never forwards them.
@@ -27,23 +28,24 @@ func (b *localBackend) Open(
 	if session.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "none", Want: "16 random bytes"}
 	}
+	quota := server.CallerOf(ctx).Quota
 	if domain == "" {
 		le, err := b.lessors.require()
 		if err != nil {
 			return nil, err
 		}
-		return le.Open(session, b.info(), on)
+		return le.Open(session, b.info(), on, quota)
 	}
 	if err := leases.ValidateDomain(domain); err != nil {
 		return nil, err
 	}
-	d, err := b.domains.Take(ctx, domain)
+	d, err := b.domains.Take(ctx, domain, quota(domain))
 	if err != nil {
 		return nil, err
 	}
 	info := b.info()
 	info.MaxTTL, info.AuthorityLease = b.cfg.MaxDelegatedTTL, 0 // takeovers do not affect its leases
-	return d.Lessor.Open(session, info, on)
+	return d.Lessor.Open(session, info, on, quota)
 }
 
 func (b *localBackend) info() leases.Info {

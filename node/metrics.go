@@ -181,6 +181,10 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 				return boolValue(s.Authority != nil && s.Authority.RunsBlocked)
 			},
 		},
+		"fullest_quota_ratio": {
+			help:  "Highest utilization of any policy rule's quota. At 1, that rule's acquires are rejected.",
+			value: func(s Status) float64 { return s.FullestQuota.Ratio() },
+		},
 		"fullest_shard_ratio": {
 			help:  "Utilization of the fullest shard. At 1, new leases in that shard are rejected.",
 			value: func(s Status) float64 { return s.Authority.fullest() },

@@ -77,6 +77,7 @@ func (rp *reporter) status() Status {
 		stats = le.Stats()
 	}
 	s.JobState, s.Waiters, s.Domains = rp.syncer.Status(), stats.Waiters, rp.domainStatus()
+	s.FullestQuota = rp.fullestQuota(le, s.Domains)
 	if g != nil {
 		s.Term = g.Raft.CurrentTerm()
 	}
@@ -109,6 +110,30 @@ func (rp *reporter) status() Status {
 	s.Members = rp.withExcluded(s.Members)
 	rp.markDuplicates(s.Members)
 	return s
+}
+
+// fullestQuota returns the use that is closest to a rule's limit. le may be nil.
+func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leases.QuotaUse) {
+	var all []leases.QuotaUse
+	quotas := rp.cfg.Policy.Quotas()
+	if le != nil {
+		all = le.QuotaUse(quotas)
+	}
+	for _, q := range quotas {
+		byMember := map[string]int{}
+		for _, d := range held {
+			if q.Match(d.Name) {
+				byMember[d.Delegate]++
+				all = append(all, q.Use(leases.QuotaDomains, byMember[d.Delegate], rp.cfg.MaxDomains))
+			}
+		}
+	}
+	for _, u := range all {
+		if u.Ratio() > fullest.Ratio() {
+			fullest = u
+		}
+	}
+	return fullest
 }
 
 // withExcluded appends the members that only the root register lists. It keeps those of earlier

@@ -34,6 +34,7 @@ type Status struct {
 	ElectionTimeout   time.Duration
 	Members           []Member
 	Domains           []Domain         // sorted by name
+	FullestQuota      leases.QuotaUse  // the one closest to its limit; zero if none is in use
 	Authority         *AuthorityStatus // nil without an arbiter
 	Drills            bool             // Config.Drills is set
 	JobState          JobStateStatus
@@ -87,6 +88,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	}
 	if s.RenewErr != nil {
 		p.RenewError, _ = errs.Split(s.RenewErr)
+	}
+	if u := s.FullestQuota; u.Used > 0 {
+		p.FullestQuota = &coorddv1.QuotaUse{
+			Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit),
+		}
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()

@@ -164,6 +164,14 @@ groups:
           summary: A shard is over 80% full.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddshardalmostfull
 
+      - alert: CoorddQuotaAlmostFull
+        expr: max by (coordd_cluster) (coordd_fullest_quota_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A policy rule uses over 80% of its quota.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddquotaalmostfull
+
       - alert: CoorddLimitReached
         expr: sum by (coordd_cluster) (increase(coordd_acquire_failures_total{reason="exhausted"}[5m])) > 0
         labels: {severity: warning}

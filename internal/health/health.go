@@ -114,6 +114,15 @@ func (v view) verdict() *coorddv1.Verdict {
 		add("no delegate serves "+strings.Join(blocked, ", "),
 			"wait for the delegation to expire; coordd lease get "+blocked[0]+" shows when")
 	}
+	if s := a.GetShards(); almostFull(uint64(s.GetFullestBytes()), uint64(s.GetBytes())) {
+		add(fmt.Sprintf("shard %d uses %d of %d bytes", s.Fullest, s.FullestBytes, s.Bytes),
+			"release leases or shorten their attributes")
+	}
+	if q := v.FullestQuota; almostFull(q.GetUsed(), q.GetLimit()) {
+		add(fmt.Sprintf("the policy rule for %s uses %d of its %d %s",
+			cmp.Or(q.Rule, "some names"), q.Used, q.Limit, q.Resource),
+			"stop the client that causes the load, or raise the rule's max-percent")
+	}
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {
 			add(fmt.Sprintf(p.cause, names), p.next)
@@ -134,6 +143,9 @@ func (v view) verdict() *coorddv1.Verdict {
 	}
 	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
 }
+
+// almostFull has the threshold of the alerts in deploy/prometheus, 80%.
+func almostFull(used, limit uint64) bool { return limit > 0 && 5*used > 4*limit }
 
 // blockedDomains omits those beyond a partition, where their delegates may still be serving.
 func (v view) blockedDomains() (names []string) {

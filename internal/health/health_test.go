@@ -229,3 +229,14 @@ func TestStoreProblems(t *testing.T) {
 		}
 	}
 }
+
+func TestLimitsDegradeHealthBeforeTheyAreReached(t *testing.T) {
+	for used, want := range map[uint32]int{80: 0, 81: 2} {
+		c := cluster(twoClouds, threeStores)
+		c.Authority.Shards = &coorddv1.Shards{Bytes: 100, FullestBytes: used}
+		c.FullestQuota = &coorddv1.QuotaUse{Used: uint64(used), Limit: 100}
+		if v := Assess(c); len(v.Problems) != want || (v.Health == Degraded) != (want > 0) {
+			t.Errorf("at %d%%: got %v, want %d problems", used, v, want)
+		}
+	}
+}

@@ -101,6 +101,8 @@ type Op struct {
 	Attributes []byte
 	AcquiredAt time.Time
 
+	Quota *leases.Quota // Acquire, Transfer: for the proposer's CheckQuota; neither encoded nor applied
+
 	Cluster       leases.ID // Bootstrap
 	InitialVoters uint32    // Bootstrap: number of initial members
 

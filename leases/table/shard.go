@@ -2,6 +2,7 @@ package table
 
 import (
 	"fmt"
+	"iter"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -107,4 +108,36 @@ func (t *Table) stamp(before *leases.Lease) uint64 {
 		return 1
 	}
 	return before.Stamp + 1 // rule disabled: stamps can repeat
+}
+
+// Cost returns the bytes that a lease reserves in its shard.
+func Cost(name string, o leases.Owner, attributes []byte) int { return int(cost(name, o, attributes)) }
+
+// Costs iterates over the name and Cost of each held lease.
+func (t *Table) Costs() iter.Seq2[string, int] {
+	return func(yield func(string, int) bool) {
+		for l := range t.All() {
+			if !yield(l.Name, Cost(l.Name, l.Owner, l.Attributes)) {
+				return
+			}
+		}
+	}
+}
+
+// CheckQuota returns a *leases.QuotaError unless the lease that op requests fits in op.Quota. costs
+// has the leases of its shard. A rule's first lease in a shard always fits, however small the shard.
+func (op Op) CheckQuota(shards leases.Shards, costs iter.Seq2[string, int]) error {
+	if !op.Quota.Partial() {
+		return nil
+	}
+	used := 0
+	for name, n := range costs {
+		if name != op.Name && op.Quota.Match(name) {
+			used += n
+		}
+	}
+	if used == 0 {
+		return nil
+	}
+	return op.Quota.Check(leases.QuotaShardBytes, used+Cost(op.Name, op.Owner, op.Attributes), int(shards.Bytes))
 }

@@ -139,6 +139,8 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"policy.issuers.aws.url=https://a.test":          "reserved or in use",
 		rule + "subjects={eks:a}":                        "unknown issuer",
 		rule + "names={a/}":                              "/policy/rules/0/names/0",
+		rule + "max-ttl=6m":                              "/policy/rules/0/max-ttl",
+		rule + "max-ttl=1m":                              "limit only acquires",
 		rule + "prefixes={a/}":                           "prefixes",
 		"jobs.example.lease=a*":                          "/jobs/example/lease",
 		rule + "verbs={write}":                           "/policy/rules/0/verbs/0",
@@ -458,7 +460,7 @@ func testChartPolicy(t *testing.T, api *apiServer) {
 		"--set-file",
 		"policy.clusters.aws.ca="+api.ca,
 		"--set-json",
-		`policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "names": ["extra/*", "@extra/*"], "verbs": ["read"]}]`,
+		`policy.rules=[{"subjects": ["aws:system:serviceaccount:coordd:coordd-job"], "names": ["extra/*", "@extra/*"], "verbs": ["acquire"], "max-percent": 50, "max-ttl": "1m"}]`,
 	)
 	chartRelease{objects: all}.writeConfigMap(t, "coordd-policy", dir)
 	run(t, nil, coordd, "cert", "ca", "--dir", dir)
@@ -473,6 +475,7 @@ func testChartPolicy(t *testing.T, api *apiServer) {
 		{"coordd-job", "run example --wait 1m -- true", 0},
 		{"coordd-job", "run example-2 -- true", 77},
 		{"coordd-job", "lease list extra/", 0},
+		{"coordd-job", "run extra/1 --ttl 1m -- true", 0},
 		{"coordd-viewer", "lease list", 0},
 		{"coordd-viewer", "transfer-leadership n1", 77},
 		{"coordd-admin", "run example -- true", 77},

@@ -349,17 +349,22 @@ func TestDomainsAreLimitedAndReleasedWhenIdle(t *testing.T) {
 			c.hold(k, fmt.Sprintf("@more%d/1", i))
 			time.Sleep(time.Second) // until the delegate has reported it
 		}
-		_, err := k.Acquire(ctx, "@seventh/1")
+		_, err := k.TryAcquire(ctx, "@seventh/1")
 		c.expect("a seventh domain", err, leases.ErrExhausted)
 		if _, err := k.Acquire(ctx, "@busy/2", client.WithTTL(time.Minute)); !errors.Is(err, leases.ErrInvalid) ||
 			!strings.Contains(err.Error(), "at most 20s") {
 			c.t.Errorf("a long TTL: got %v, want the limit", err)
 		}
-		time.Sleep(time.Minute + 3*time.Second)
+		waited, err := k.Acquire(ctx, "@seventh/1")
+		if err != nil {
+			c.t.Fatalf("waiting for room: %v", err)
+		}
 		if s, err := k.Get(ctx, "@idle"); err != nil || s.Held || s.Last.Reason != leases.ReasonReleased {
 			c.t.Errorf("got %+v, %v, want the idle domain released", s, err)
 		}
 		c.expect("the busy domain's lease", busy.Err(), nil)
+		waited.Release(ctx)
+		time.Sleep(time.Minute + 3*time.Second)
 		c.hold(k, "@idle/1")
 	})
 }

@@ -312,7 +312,7 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		standby.Go(func() {
 			explained := 0
 			_, err := k.Acquire(t.Context(), "free", client.WithTTL(time.Minute),
-				client.OnCeiling(func(error) { explained++ }))
+				client.OnLimit(func(error) { explained++ }))
 			if err != nil || explained != 1 {
 				t.Errorf("standby: got %v and %d explanations, want the lease and one", err, explained)
 			}

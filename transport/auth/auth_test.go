@@ -70,7 +70,7 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 		"rules: [":                    "line 1",
 		"rule: []":                    "field rule is unknown: want issuers, rules or revoked",
 		"revoked: [n1]" + anyRule:     `invalid revoked entry "n1"`,
-		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, names or verbs",
+		"rules: [{prefix: a}]":        "field prefix is unknown: want subjects, names, verbs,",
 		"rules: [{subjects: cert:a}]": "into a list",
 		anyRule + "\n---" + anyRule:   "more than one YAML document",
 		"rules: [{subjects: ['cert:a'], verbs: [read]}]":             `use names: ["*"]`,
@@ -87,8 +87,11 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 		rule("cert:a", "@jobs", "read"): `want "@jobs/*"`,
 		rule("cert:a", "a/*/b", "read"): "at most one *",
 		rule("cert:a", "@ /*", "read"):  "invalid name",
-		"rules: [{prefixes: [a]}]":      "use names, and end each prefix with *",
-		rule("cert:a", "a", "write"):    `invalid verb "write"`,
+		"rules: [{subjects: ['cert:a'], names: [a], verbs: [acquire], max-percent: 0}]": "want 1 to 100",
+		"rules: [{subjects: ['cert:a'], names: [a], verbs: [acquire], max-ttl: 1h}]":    "want 1s to 5m",
+		"rules: [{subjects: ['cert:a'], names: [a], verbs: [read], max-ttl: 1m}]":       "limit only acquires",
+		"rules: [{prefixes: [a]}]":   "use names, and end each prefix with *",
+		rule("cert:a", "a", "write"): `invalid verb "write"`,
 		"issuers: [{name: member, url: 'https://a'}]" +
 			anyRule: `issuer 1: invalid name "member"`,
 		"issuers: [{name: 'a:b', url: 'https://a'}]" + anyRule:              "invalid name",
@@ -149,6 +152,27 @@ func TestRules(t *testing.T) {
 	}
 	if c := (*Policy)(nil).Assume("cert:any"); !c.May(Acquire, "") || c.May(Admin, "a") {
 		t.Error("without a policy, want every verb except admin")
+	}
+}
+
+func TestLastMatchingRuleSetsTheQuota(t *testing.T) {
+	p := run(t, `rules:
+  - {subjects: ["cert:all"], names: ["*"], verbs: [acquire]}
+  - {subjects: ["cert:job"], names: [a/*, "@d/1", "@e*"], verbs: [acquire]}
+  - {subjects: ["cert:job"], names: [a/long], verbs: [acquire], max-percent: 50, max-ttl: 2m}
+  - {subjects: ["cert:job"], names: ["*"], verbs: [read]}`)
+	for request, want := range map[string]string{
+		"cert:all a/1": "100 5m0s", "cert:job a/1": "25 30s", "cert:job a/long": "50 2m0s", "cert:job a/*": "25 30s",
+		"cert:job @d": "25 30s", "cert:job @e1": "25 30s", "cert:job @d1": "", "member:n1 a/1": "",
+	} {
+		subject, name, _ := strings.Cut(request, " ")
+		got := ""
+		if q := p.Assume(subject).Quota(name); q != nil {
+			got = fmt.Sprint(q.Percent, q.MaxTTL)
+		}
+		if got != want {
+			t.Errorf("%s: got %q, want %q", request, got, want)
+		}
 	}
 }
 

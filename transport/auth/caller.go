@@ -86,11 +86,11 @@ func unauthenticated(format string, args ...any) error {
 func (c *Caller) IsMember() bool { return c == nil || strings.HasPrefix(c.Subject, memberKind+":") }
 
 // Known reports whether any rule applies to c.
-func (c *Caller) Known() bool { return c == nil || len(c.grants) > 0 }
+func (c *Caller) Known() bool { return c == nil || len(c.grants.names) > 0 }
 
 // May reports whether c may use verb on a name. The empty name stands for all names.
 func (c *Caller) May(verb Verb, name string) bool {
-	return c == nil || slices.ContainsFunc(c.grants[verb], func(p leases.Pattern) bool { return p.Match(name) })
+	return c == nil || slices.ContainsFunc(c.grants.names[verb], func(p leases.Pattern) bool { return p.Match(name) })
 }
 
 // Within returns the parts of prefix on which c may use verb, as sorted and disjoint patterns.
@@ -99,7 +99,7 @@ func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
 	if c == nil {
 		return []leases.Pattern{whole}
 	}
-	for _, p := range c.grants[verb] {
+	for _, p := range c.grants.names[verb] {
 		if p.Covers(whole) {
 			return []leases.Pattern{whole}
 		}
@@ -108,6 +108,20 @@ func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
 		}
 	}
 	return parts
+}
+
+// Quota returns the limits of the last rule that lets c acquire a name, or a name in a domain. It is
+// nil if the policy does not apply to c.
+func (c *Caller) Quota(name string) *leases.Quota {
+	if c == nil {
+		return nil
+	}
+	for _, q := range slices.Backward(c.grants.quotas) {
+		if q.Match(name) {
+			return q
+		}
+	}
+	return nil
 }
 
 // Refresh replaces c's token with a later one for the same subject, which extends its open calls.

@@ -11,14 +11,15 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"go.yaml.in/yaml/v3"
 
@@ -62,20 +63,37 @@ type policyFile struct {
 }
 
 type rule struct {
-	Subjects []string         `yaml:"subjects"`
-	Names    []leases.Pattern `yaml:"names"`
-	Verbs    []Verb           `yaml:"verbs"`
+	Subjects   []string         `yaml:"subjects"`
+	Names      []leases.Pattern `yaml:"names"`
+	Verbs      []Verb           `yaml:"verbs"`
+	MaxPercent *int             `yaml:"max-percent"`
+	MaxTTL     *time.Duration   `yaml:"max-ttl"`
+
+	quota *leases.Quota // nil without Acquire
 }
 
-// grants lists the patterns of each verb, as returned by disjoint.
-type grants map[Verb][]leases.Pattern
-
-var (
-	defaultGrants = grants{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}
-	memberGrants  = grants{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}, Admin: {"*"}}
+// The limits of a rule that does not cover all names. The TTL is the default TTL ceiling, so it
+// does not lengthen the grace period.
+const (
+	defaultMaxPercent = 25
+	defaultMaxTTL     = 30 * time.Second
 )
 
-func (g grants) equal(o grants) bool { return maps.EqualFunc(g, o, slices.Equal) }
+// grants is what the rules allow one subject.
+type grants struct {
+	names  verbNames
+	quotas []*leases.Quota // of its rules with Acquire, in the file's order
+}
+
+// verbNames lists the patterns of each verb, as returned by disjoint.
+type verbNames map[Verb][]leases.Pattern
+
+var (
+	defaultGrants = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}}
+	memberGrants  = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}, Admin: {"*"}}}
+)
+
+func (g grants) equal(o grants) bool { return reflect.DeepEqual(g, o) }
 
 // LoadPolicy reads a policy file. It does not contact the issuers; see Run.
 func LoadPolicy(file string) (*Policy, error) {
@@ -178,7 +196,7 @@ func readVersion(file string, old *version) (*version, error) {
 		return nil, errors.New("no rules, so every client would be denied: add a rule")
 	}
 	for n, r := range f.Rules {
-		if err := r.validate(kinds); err != nil {
+		if err := cmp.Or(r.validate(kinds), f.Rules[n].setQuota()); err != nil {
 			return nil, fmt.Errorf("rule %d: %w", n+1, err)
 		}
 	}
@@ -190,7 +208,7 @@ var yamlTypes = strings.NewReplacer(
 	"not found in type auth.policyFile", "is unknown: want issuers, rules or revoked",
 	"not found in type auth.issuerConfig", "is unknown: want name, url, audience or ca",
 	"prefixes not found in type auth.rule", `prefixes is not supported: use names, and end each prefix with *`,
-	"not found in type auth.rule", "is unknown: want subjects, names or verbs",
+	"not found in type auth.rule", "is unknown: want subjects, names, verbs, max-percent or max-ttl",
 	"into []string", "into a list", "into []auth.Verb", "into a list", "into []leases.Pattern", "into a list",
 	"auth.", "",
 )
@@ -215,11 +233,46 @@ func (r rule) validate(kinds []string) error {
 		}
 	}
 	for _, verb := range r.Verbs {
-		if memberGrants[verb] == nil {
+		if memberGrants.names[verb] == nil {
 			return &leases.InvalidError{Field: "verb", Value: string(verb), Want: "read, acquire, publish or admin"}
 		}
 	}
 	return nil
+}
+
+// setQuota validates the rule's limits and applies the defaults.
+func (r *rule) setQuota() error {
+	percent, ttl, names := defaultMaxPercent, defaultMaxTTL, disjoint(r.Names)
+	if slices.Contains(names, "*") {
+		percent, ttl = 100, leases.MaxTTL
+	}
+	percent, ttl = *cmp.Or(r.MaxPercent, &percent), *cmp.Or(r.MaxTTL, &ttl)
+	switch acquires := slices.Contains(r.Verbs, Acquire); {
+	case !acquires && (r.MaxPercent != nil || r.MaxTTL != nil):
+		return errors.New("max-percent and max-ttl limit only acquires: add that verb, or remove them")
+	case percent < 1 || percent > 100:
+		return &leases.InvalidError{Field: "max-percent", Value: fmt.Sprint(percent), Want: "1 to 100"}
+	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
+		return &leases.InvalidError{
+			Field: "max-ttl", Value: ttl.String(), Want: fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL),
+		}
+	case acquires:
+		r.quota = &leases.Quota{Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl}
+	}
+	return nil
+}
+
+// Quotas returns the quotas of all rules that may use less than the whole of a resource.
+func (p *Policy) Quotas() (all []*leases.Quota) {
+	if p == nil {
+		return nil
+	}
+	for _, r := range p.current.Load().rules {
+		if r.quota.Partial() {
+			all = append(all, r.quota)
+		}
+	}
+	return all
 }
 
 func validatePattern(p leases.Pattern) error {
@@ -258,20 +311,23 @@ func (v *version) grants(subject string) grants {
 	if g, ok := v.merged.get(subject); ok {
 		return g
 	}
-	g := grants{}
+	g := grants{names: verbNames{}}
 	for _, r := range v.rules {
 		if !r.matches(subject) {
 			continue
 		}
+		if r.quota != nil {
+			g.quotas = append(g.quotas, r.quota)
+		}
 		for _, verb := range r.Verbs {
-			g[verb] = append(g[verb], r.Names...)
+			g.names[verb] = append(g.names[verb], r.Names...)
 			if verb == Acquire || verb == Admin {
-				g[Read] = append(g[Read], r.Names...)
+				g.names[Read] = append(g.names[Read], r.Names...)
 			}
 		}
 	}
-	for verb, patterns := range g {
-		g[verb] = disjoint(patterns)
+	for verb, patterns := range g.names {
+		g.names[verb] = disjoint(patterns)
 	}
 	v.merged.put(subject, g)
 	return g

@@ -89,6 +89,10 @@ func callOf(ctx context.Context) call {
 	return c
 }
 
+// CallerOf returns the caller whose request ctx belongs to. It is nil without TLS, and for a client in
+// this process.
+func CallerOf(ctx context.Context) *auth.Caller { return callOf(ctx).Caller }
+
 // deny logs and returns a denial.
 func (c call) deny(format string, args ...any) error {
 	reason := fmt.Sprintf(format, args...)

@@ -146,7 +146,10 @@ func (c call) filter(resp any) (send bool) {
 			cluster.Domains = slices.DeleteFunc(cluster.Domains, func(d *coorddv1.Domain) bool {
 				return !c.seesDomain(d.Name)
 			})
-			if r.Verdict != nil && hidden("") { // its text names blocked domains
+			if cluster.FullestQuota != nil && hidden("") {
+				cluster.FullestQuota.Rule = ""
+			}
+			if r.Verdict != nil && hidden("") { // its text names blocked domains and rules
 				r.Verdict = verdict.Assess(cluster)
 			}
 		}

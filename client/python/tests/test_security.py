@@ -89,7 +89,9 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
         issuer = stack.enter_context(Issuer(certs))
         threading.Thread(target=issuer.serve_forever, args=(0.02,)).start()
         stack.callback(issuer.shutdown)
+        rule: dict[str, object]
         rule = {"subjects": ["cert:job", "idp:job"], "names": ["jobs/*"], "verbs": ["acquire"]}
+        rule |= {"max-ttl": "2m"}
         policy = {"issuers": [{"name": "idp", "url": issuer.url, "ca": "ca.pem"}], "rules": [rule]}
         (certs / "policy.yaml").write_text(json.dumps(policy))
         args = f"serve --bootstrap --name n1 --listen 127.0.0.1:{port} --data-dir {certs}/data"

@@ -59,7 +59,7 @@ policy:
   clusters: {}
   # Other OIDC issuers, by name, with url and optionally audience and ca. They get no default rules.
   issuers: {}
-  # More rules, each with subjects, names and verbs.
+  # More rules, each with subjects, names and verbs, and optionally max-percent and max-ttl.
   rules: []
   # Revoked certificates, as cert:NAME or key:SHA256. The members of a release share one certificate.
   revoked: []

@@ -81,7 +81,7 @@ func (s *Shard) apply(requests []*request, now clock.Instant) (t *table.Table, c
 	return t, t.Revision() != 0
 }
 
-// applyOp applies one op and enforces the grace period and TTL ceiling, which the table does not.
+// applyOp applies one op and enforces the grace period, TTL ceiling and quota, which the table does not.
 func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	l, held := t.Get(op.Name)
 	inGrace := s.rules.On(rules.Grace) && !s.cfg.GraceDone
@@ -96,6 +96,10 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 			return table.Result{}, s.graceError(now)
 		case aboveCeiling:
 			return table.Result{}, s.cfg.CeilingError(op.TTL)
+		default:
+			if err := op.CheckQuota(s.shards, t.Costs()); err != nil {
+				return table.Result{}, err
+			}
 		}
 	case table.KindDelegate:
 		switch {
@@ -110,7 +114,7 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
 		blocked := s.rules.On(rules.TransferInGrace) && inGrace
-		if blocked || aboveCeiling {
+		if blocked || aboveCeiling || op.CheckQuota(s.shards, t.Costs()) != nil {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}

@@ -112,8 +112,8 @@ func (m *Manager) Find(ctx context.Context, name string) (*Domain, error) {
 
 // Take is like Find, but takes a free domain. It redirects to the site that the domain is pinned
 // to, or to another member if this one has too many domains. If all have, the error is
-// leases.ErrExhausted.
-func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
+// leases.ErrExhausted. So it is if this member has all the domains that quota allows.
+func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*Domain, error) {
 	for {
 		if d, err := m.Find(ctx, name); d != nil || err != nil {
 			return d, err
@@ -121,7 +121,10 @@ func (m *Manager) Take(ctx context.Context, name string) (*Domain, error) {
 		if pinned := m.pinnedElsewhere(name); len(pinned) > 0 && m.awaitsPinnedSite(name) {
 			return nil, m.redirect(name, pinned[0].Address)
 		}
-		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains)
+		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains, quota)
+		if _, overQuota := errors.AsType[*leases.QuotaError](err); overQuota {
+			return nil, err
+		}
 		if err == nil {
 			err = d.await(ctx)
 		} else if other, ok := m.withRoom(name); ok && errors.Is(err, leases.ErrExhausted) {
@@ -205,7 +208,7 @@ func (m *Manager) withRoom(domain string) (Member, bool) {
 }
 
 // start begins a delegation. If the node already has one for the domain, it returns that and false.
-func (m *Manager) start(from Handover, limit int) (d *Domain, started bool, err error) {
+func (m *Manager) start(from Handover, limit int, quota *leases.Quota) (d *Domain, started bool, err error) {
 	self, _ := m.cfg.Cluster.Members()
 	ttl := max(m.cfg.Cluster.DomainTTL(), from.TTL)
 	m.mu.Lock()
@@ -219,6 +222,15 @@ func (m *Manager) start(from Handover, limit int) (d *Domain, started bool, err 
 		return nil, false, &leases.ExhaustedError{
 			Resource: "domains on member " + self.Name, Limit: uint64(m.cfg.MaxDomains), Flag: "--max-domains",
 		}
+	}
+	need := 1
+	for name := range m.domains {
+		if quota != nil && quota.Match(name) {
+			need++
+		}
+	}
+	if err := quota.Check(leases.QuotaDomains, need, m.cfg.MaxDomains); err != nil {
+		return nil, false, err
 	}
 	d = newDomain(m, self, from, ttl)
 	m.domains[from.Name] = d

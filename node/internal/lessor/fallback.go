@@ -245,6 +245,8 @@ func (r *fallbackReplicator) maxRemaining(l *leases.Lease) time.Duration {
 // LongestTTL returns 0, because fallback mode never lowers the TTL ceiling (W5).
 func (r *fallbackReplicator) longestTTL() time.Duration { return 0 }
 
+func (r *fallbackReplicator) all() []*leases.Lease { return r.replicator.FindPrefix("") }
+
 func (r *fallbackReplicator) count() int { return r.replicator.Len() }
 
 func (r *fallbackReplicator) shards() (leases.Shards, []uint32) {

@@ -178,7 +178,7 @@ func openSession(t *testing.T, le *Lessor) *session {
 
 // open is Open with the concrete session type.
 func (le *Lessor) open(id leases.ID, info leases.Info, events func(leases.Event)) (*session, error) {
-	opened, err := le.Open(id, info, events)
+	opened, err := le.Open(id, info, events, func(string) *leases.Quota { return nil })
 	s, _ := opened.(*session)
 	return s, err
 }

@@ -54,7 +54,7 @@ type acquireResult struct {
 
 // acquire blocks until the request is granted or rejected, its wait times out, or ctx ends.
 func (le *Lessor) acquire(ctx context.Context, s *session, c leases.AcquireRequest) (leases.Grant, error) {
-	if err := le.validate(c); err != nil {
+	if err := s.validate(c); err != nil {
 		return leases.Grant{}, err
 	}
 	callback := make(chan acquireResult, 1)
@@ -419,7 +419,7 @@ func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 func (p *pendingAcquire) op(kind table.Kind) table.Op {
 	return table.Op{
 		Kind: kind, Name: p.Name, Session: p.session.id, Attempt: p.Attempt, TTL: p.TTL,
-		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(),
+		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(), Quota: p.session.quota(p.Name),
 	}
 }
 
@@ -472,8 +472,8 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 // isTransient reports whether err is temporary, such as a busy Raft leader or shard. Such errors
 // must not empty the queue. The caller must hold mu.
 func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
-	switch {
-	case le.ctx.Err() != nil:
+	switch _, overQuota := errors.AsType[*leases.QuotaError](err); {
+	case le.ctx.Err() != nil, overQuota: // the latter must not hold up the waiters of other rules
 		return false
 	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
 		return true

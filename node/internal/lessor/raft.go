@@ -3,6 +3,7 @@ package lessor
 import (
 	"context"
 	"fmt"
+	"maps"
 	"sync"
 	"time"
 
@@ -47,6 +48,9 @@ type raftReplicator struct {
 	proposer *fsm.Proposer
 	quorum   *quorumChecker
 	bumped   uint32 // the last epoch for which a bump was proposed, or 0; guarded by Lessor.mu
+
+	layout leases.Shards    // zero without an arbiter; guarded by Lessor.mu
+	costs  []map[string]int // by shard and name; nil until checkQuota needs it; guarded by Lessor.mu
 }
 
 var _ replicator = (*raftReplicator)(nil)
@@ -88,12 +92,19 @@ func (r *raftReplicator) stoppedError() error {
 }
 
 func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
-	r.fsm.View(func(table *table.Table) { op.Epoch = table.Epoch() })
-	kind := op.Kind // avoids capturing all of op
-	return r.proposer.Propose(op, func(result table.Result, err error) {
+	r.fsm.View(func(table *table.Table) { op.Epoch, r.layout = table.Epoch(), table.Shards() })
+	if err := r.checkQuota(op); err != nil {
+		if op.Kind != table.KindTransfer {
+			return err
+		}
+		op.Kind = table.KindRelease // as when the shard is full (W8)
+	}
+	kind, name := op.Kind, op.Name // avoids capturing all of op
+	err := r.proposer.Propose(op, func(result table.Result, err error) {
 		le := r.lessor
 		le.mu.Lock()
 		defer le.mu.Unlock()
+		defer r.recount(name)
 		if err == nil {
 			r.applied(kind, &result)
 		}
@@ -102,6 +113,45 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		}
 		callback(result, err)
 	})
+	if err == nil {
+		r.recount(name)
+	}
+	return err
+}
+
+// checkQuota applies op's quota to the held and the proposed leases. It indexes them on first use, so
+// that a cluster without quotas pays nothing. The caller must hold mu.
+func (r *raftReplicator) checkQuota(op table.Op) error {
+	if !op.Quota.Partial() || r.layout.Count == 0 {
+		return nil
+	}
+	if r.costs == nil {
+		for range r.layout.Count {
+			r.costs = append(r.costs, map[string]int{})
+		}
+		for _, l := range r.all() {
+			r.recount(l.Name)
+		}
+		for name := range r.lessor.queues { //arch:any-order each name has its own entry
+			r.recount(name)
+		}
+	}
+	return op.CheckQuota(r.layout, maps.All(r.costs[r.layout.Of(op.Name)])) //arch:any-order it sums them
+}
+
+// recount updates the index after an op on name was proposed or completed. The caller must hold mu.
+func (r *raftReplicator) recount(name string) {
+	if r.costs == nil {
+		return
+	}
+	costs := r.costs[r.layout.Of(name)]
+	delete(costs, name)
+	if l := r.find(name); l != nil {
+		costs[name] = table.Cost(name, l.Owner, l.Attributes)
+	}
+	if q := r.lessor.queues[name]; q != nil && q.proposed != nil {
+		costs[name] = max(costs[name], table.Cost(name, q.proposed.Owner, q.proposed.Attributes))
+	}
 }
 
 func (r *raftReplicator) granted(l *leases.Lease, waited bool) {

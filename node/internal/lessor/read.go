@@ -2,8 +2,10 @@ package lessor
 
 import (
 	"context"
+	"slices"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 )
 
 // Get returns the confirmed state of a name (N5). It reports a name as free only if the grace
@@ -125,4 +127,23 @@ func (le *Lessor) Stats() Stats {
 	le.mu.Unlock()
 	_, usage := le.replicator.shards()
 	return Stats{Leases: le.replicator.count(), Waiters: waiters, ShardUsage: usage}
+}
+
+// QuotaUse returns the use of each quota in its fullest shard, from local state that may be stale.
+func (le *Lessor) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+	shards, _ := le.replicator.shards()
+	if shards.Count == 0 || len(quotas) == 0 {
+		return nil
+	}
+	held := le.replicator.all()
+	for _, q := range quotas {
+		used := make([]int, shards.Count)
+		for _, l := range held {
+			if q.Match(l.Name) {
+				used[shards.Of(l.Name)] += table.Cost(l.Name, l.Owner, l.Attributes)
+			}
+		}
+		all = append(all, q.Use(leases.QuotaShardBytes, slices.Max(used), int(shards.Bytes)))
+	}
+	return all
 }

@@ -60,6 +60,8 @@ type replicator interface {
 	// shards returns the shard layout and the bytes used per shard. Both are zero without an
 	// arbiter.
 	shards() (leases.Shards, []uint32)
+	// all returns the locally known leases.
+	all() []*leases.Lease
 	// count returns the number of locally known leases.
 	count() int
 }

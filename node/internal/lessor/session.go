@@ -16,6 +16,7 @@ type session struct {
 	id     leases.ID
 	info   leases.Info
 	events func(leases.Event)
+	quota  func(name string) *leases.Quota
 
 	ctx    context.Context // ends when the session closes or the lessor stops
 	cancel context.CancelCauseFunc
@@ -32,9 +33,12 @@ var _ leases.Session = (*session)(nil)
 // maxQueuedEvents limits the buffer for a slow client. Events are hints, so dropping them is safe.
 const maxQueuedEvents = 4096
 
-// Open starts a session. events is called for one event at a time.
-func (le *Lessor) Open(id leases.ID, info leases.Info, events func(leases.Event)) (leases.Session, error) {
-	s := &session{lessor: le, id: id, info: info, events: events, pending: map[*request]*pendingAcquire{}}
+// Open starts a session. events is called for one event at a time. quota returns the client's
+// quota for a name, or nil.
+func (le *Lessor) Open(
+	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *leases.Quota,
+) (leases.Session, error) {
+	s := &session{lessor: le, id: id, info: info, events: events, quota: quota, pending: map[*request]*pendingAcquire{}}
 	s.ctx, s.cancel = context.WithCancelCause(le.ctx)
 	le.mu.Lock()
 	defer le.mu.Unlock()
@@ -73,7 +77,7 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 // returns false, nothing was started. The caller should then use Acquire, which returns the error
 // or waits for a quorum check or a higher TTL ceiling.
 func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) bool {
-	if s.lessor.validate(c) != nil {
+	if s.validate(c) != nil {
 		return false
 	}
 	le := s.lessor
@@ -247,8 +251,9 @@ func (s *session) deliver() {
 	}
 }
 
-// validate rejects an acquire that this lessor can never grant, before it queues.
-func (le *Lessor) validate(c leases.AcquireRequest) error {
+// validate rejects an acquire that this session can never be granted, before it queues.
+func (s *session) validate(c leases.AcquireRequest) error {
+	le := s.lessor
 	if err := c.Validate(); err != nil {
 		return err
 	}
@@ -265,6 +270,12 @@ func (le *Lessor) validate(c leases.AcquireRequest) error {
 	default:
 		return &leases.InvalidError{
 			Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)",
+		}
+	}
+	if q := s.quota(c.Name); q != nil && c.TTL > q.MaxTTL {
+		return &leases.InvalidError{
+			Field: "ttl", Value: c.TTL.String(),
+			Want: fmt.Sprintf("at most %v (the max-ttl of the policy rule for %s)", q.MaxTTL, q.Rule),
 		}
 	}
 	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {

@@ -172,11 +172,12 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		_, err := a.connect(ctx)
 		return err
 	})
-	if err != nil {
+	if err == nil {
+		if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
+			a.infof("%s", warning)
+		}
+	} else if !a.waitsForCapacity(err) {
 		return grant, err
-	}
-	if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
-		a.infof("%s", warning)
 	}
 	if a.wait == 0 {
 		ctx = search
@@ -191,7 +192,9 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		if err == nil {
 			grant, err = a.send(ctx, s, end)
 		}
-		if cli.Retryable(err) {
+		if a.waitsForCapacity(err) {
+			err = errs.Recast(err, leases.ErrExhausted, leases.ErrUnavailable)
+		} else if cli.Retryable(err) {
 			a.disconnect() // the next try may pick another node
 		}
 		if a.outage.ShouldWarn(err) {
@@ -200,6 +203,10 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		return err
 	})
 	return grant, err
+}
+
+func (a *acquirer) waitsForCapacity(err error) bool {
+	return a.wait > 0 && errors.Is(err, leases.ErrExhausted)
 }
 
 // connect returns the open stream, or opens one.

@@ -201,6 +201,15 @@ func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 			}, code: cli.ExitUnavailable, wantText: "waiters",
 		},
 		{
+			name: "--wait waits for capacity", calls: "acquire acquire", cluster: &scripted{
+				acquires: results{returning(granted, &leases.ExhaustedError{Resource: "waiters"})},
+			}, change: func(c *acquirer) { c.wait = time.Minute },
+		},
+		{
+			name: "--wait waits for a domain", change: func(c *acquirer) { c.wait = time.Minute },
+			cluster: &scripted{opens: []error{&leases.ExhaustedError{Resource: "domains"}}},
+		},
+		{
 			name: "grace period ends", calls: "acquire acquire",
 			cluster: &scripted{
 				acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})},

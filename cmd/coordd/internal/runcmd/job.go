@@ -259,7 +259,7 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 	ctx, cancel := cli.WithFlagDeadline(ctx, j.waitEnd, time.Duration(j.wait), "--wait")
 	defer cancel()
 	queued := false
-	explain := client.OnCeiling(func(err error) { j.infof("%v; retrying", err) })
+	explain := client.OnLimit(func(err error) { j.infof("%v; retrying", err) })
 	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), explain, client.OnQueued(func(position int) {
 		if !queued {
 			j.infof("waiting for lease %q at position %d in the queue", j.name, position)

@@ -4529,11 +4529,12 @@ type ClusterStatus struct {
 	Waiters           uint64                 `protobuf:"varint,12,opt,name=waiters,proto3" json:"waiters,omitempty"`   // known only to the leader
 	ElectionTimeoutMs uint32                 `protobuf:"varint,13,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	Members           []*Member              `protobuf:"bytes,14,rep,name=members,proto3" json:"members,omitempty"`
-	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`                     // absent if the cluster has no arbiter
-	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                          // drills are enabled: coordd drill may restart or isolate this node
-	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`       // absent until this node is a member
-	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"` // why leases cannot be renewed through this node; empty if they can
-	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                         // sorted by name
+	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`                                 // absent if the cluster has no arbiter
+	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                                      // drills are enabled: coordd drill may restart or isolate this node
+	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`                   // absent until this node is a member
+	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"`             // why leases cannot be renewed through this node; empty if they can
+	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                     // sorted by name
+	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"` // absent while no rule with a quota uses anything
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4701,6 +4702,82 @@ func (x *ClusterStatus) GetDomains() []*Domain {
 	return nil
 }
 
+func (x *ClusterStatus) GetFullestQuota() *QuotaUse {
+	if x != nil {
+		return x.FullestQuota
+	}
+	return nil
+}
+
+// QuotaUse is how much of a shared resource the names of one policy rule use.
+type QuotaUse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Rule          string                 `protobuf:"bytes,1,opt,name=rule,proto3" json:"rule,omitempty"` // the rule's names; empty unless the caller may read all names
+	Resource      string                 `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
+	Used          uint64                 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
+	Limit         uint64                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuotaUse) Reset() {
+	*x = QuotaUse{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuotaUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuotaUse) ProtoMessage() {}
+
+func (x *QuotaUse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
+func (*QuotaUse) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *QuotaUse) GetRule() string {
+	if x != nil {
+		return x.Rule
+	}
+	return ""
+}
+
+func (x *QuotaUse) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
+func (x *QuotaUse) GetUsed() uint64 {
+	if x != nil {
+		return x.Used
+	}
+	return 0
+}
+
+func (x *QuotaUse) GetLimit() uint64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
 // Domain is a group of names that one member grants from its own memory.
 type Domain struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4716,7 +4793,7 @@ type Domain struct {
 
 func (x *Domain) Reset() {
 	*x = Domain{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4728,7 +4805,7 @@ func (x *Domain) String() string {
 func (*Domain) ProtoMessage() {}
 
 func (x *Domain) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4741,7 +4818,7 @@ func (x *Domain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Domain.ProtoReflect.Descriptor instead.
 func (*Domain) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Domain) GetName() string {
@@ -4806,7 +4883,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4818,7 +4895,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4831,7 +4908,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -4944,7 +5021,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4956,7 +5033,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4969,7 +5046,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Authority) GetMode() string {
@@ -5159,7 +5236,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5171,7 +5248,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5184,7 +5261,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -5269,7 +5346,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5281,7 +5358,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5294,7 +5371,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -5339,7 +5416,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5351,7 +5428,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5364,7 +5441,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -5426,7 +5503,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5438,7 +5515,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5451,7 +5528,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Member) GetName() string {
@@ -5585,7 +5662,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5597,7 +5674,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5610,7 +5687,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -5997,7 +6074,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xe7\x04\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xb8\x05\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6019,7 +6096,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\tjob_state\x18\x11 \x01(\v2\x13.coordd.v1.JobStateR\bjobState\x12\x1f\n" +
 	"\vrenew_error\x18\x12 \x01(\tR\n" +
 	"renewError\x12+\n" +
-	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\"\xa0\x01\n" +
+	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\x12=\n" +
+	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01B\x10\n" +
+	"\x0e_fullest_quota\"d\n" +
+	"\bQuotaUse\x12\x12\n" +
+	"\x04rule\x18\x01 \x01(\tR\x04rule\x12\x1a\n" +
+	"\bresource\x18\x02 \x01(\tR\bresource\x12\x12\n" +
+	"\x04used\x18\x03 \x01(\x04R\x04used\x12\x14\n" +
+	"\x05limit\x18\x04 \x01(\x04R\x05limit\"\xa0\x01\n" +
 	"\x06Domain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bdelegate\x18\x02 \x01(\tR\bdelegate\x12\x1a\n" +
@@ -6211,7 +6295,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_coordd_v1_coordd_proto_goTypes = []any{
 	(TokenState)(0),          // 0: coordd.v1.TokenState
 	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
@@ -6281,20 +6365,21 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*Survival)(nil),         // 65: coordd.v1.Survival
 	(*Problem)(nil),          // 66: coordd.v1.Problem
 	(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
-	(*Domain)(nil),           // 68: coordd.v1.Domain
-	(*JobState)(nil),         // 69: coordd.v1.JobState
-	(*Authority)(nil),        // 70: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 71: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 72: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 73: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 74: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 75: coordd.v1.LeaseStatus
+	(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
+	(*Domain)(nil),           // 69: coordd.v1.Domain
+	(*JobState)(nil),         // 70: coordd.v1.JobState
+	(*Authority)(nil),        // 71: coordd.v1.Authority
+	(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
+	(*Shards)(nil),           // 73: coordd.v1.Shards
+	(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
+	(*Member)(nil),           // 75: coordd.v1.Member
+	(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	75, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	75, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	76, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	76, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -6349,51 +6434,52 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	61, // 55: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	61, // 56: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
 	67, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	75, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	76, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
 	64, // 59: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
 	66, // 60: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
 	65, // 61: coordd.v1.Verdict.survival:type_name -> coordd.v1.Survival
-	74, // 62: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	70, // 63: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	69, // 64: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	68, // 65: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
-	71, // 66: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	72, // 67: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	73, // 68: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	71, // 69: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	34, // 70: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 71: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 72: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 73: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 74: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 75: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 76: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 77: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 78: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 79: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 80: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 81: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 82: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 83: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 84: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 85: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 86: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 87: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 88: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 89: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 90: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 91: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 92: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 93: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 94: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 95: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 96: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 97: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	85, // [85:98] is the sub-list for method output_type
-	72, // [72:85] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	75, // 62: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	71, // 63: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	70, // 64: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	69, // 65: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	68, // 66: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
+	72, // 67: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	73, // 68: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	74, // 69: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	72, // 70: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	34, // 71: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 72: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 73: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 74: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 75: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 76: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 77: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 78: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 79: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 80: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 81: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 82: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 83: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 84: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 85: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 86: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 87: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 88: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 89: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 90: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 91: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 92: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 93: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 94: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 95: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 96: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 97: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 98: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	86, // [86:99] is the sub-list for method output_type
+	73, // [73:86] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -6429,14 +6515,15 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Behind)(nil),
 		(*Status_Ceiling)(nil),
 	}
-	file_coordd_v1_coordd_proto_msgTypes[65].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[63].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[66].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   72,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,67 @@
+package leases
+
+import (
+	"fmt"
+	"slices"
+	"time"
+)
+
+// Quota is the part of the shared resources that the names of one policy rule may use. It is
+// immutable. A nil *Quota has no limits.
+type Quota struct {
+	Rule    string    // the rule's names as text, which identifies it
+	Names   []Pattern // disjoint
+	Percent int       // of each resource, from 1 to 100
+	MaxTTL  time.Duration
+}
+
+// The resources that a Quota limits.
+const (
+	QuotaShardBytes = "bytes of leases in one shard"
+	QuotaDomains    = "domains on one member"
+)
+
+// Partial reports whether q allows less than the whole of each resource.
+func (q *Quota) Partial() bool { return q != nil && q.Percent < 100 }
+
+// Match reports whether name counts against q. A domain does if any name in it would.
+func (q *Quota) Match(name string) bool {
+	if IsDomain(name) {
+		all := Pattern(name + "/*")
+		return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(all) || all.Covers(p) })
+	}
+	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Match(name) })
+}
+
+// Use relates an amount to q's part of total, the limit for all clients. q must not be nil.
+func (q *Quota) Use(resource string, used, total int) QuotaUse {
+	return QuotaUse{Rule: q.Rule, Resource: resource, Used: used, Limit: max(1, total*q.Percent/100)}
+}
+
+// Check returns a *QuotaError if need exceeds q's part of total. It leaves total itself to the caller.
+func (q *Quota) Check(resource string, need, total int) error {
+	if !q.Partial() {
+		return nil
+	}
+	if u := q.Use(resource, need, total); need > u.Limit {
+		return &QuotaError{&ExhaustedError{
+			Resource: fmt.Sprintf("%s, under the policy rule for %s", resource, q.Rule), Limit: uint64(u.Limit),
+			Flag: "the rule's max-percent",
+		}}
+	}
+	return nil
+}
+
+// QuotaUse is how much of one resource a rule's names use.
+type QuotaUse struct {
+	Rule, Resource string
+	Used, Limit    int
+}
+
+// Ratio returns the used part of the limit, or 0 for the zero value.
+func (u QuotaUse) Ratio() float64 { return float64(u.Used) / float64(max(u.Limit, 1)) }
+
+// QuotaError marks an ExhaustedError that concerns only one rule. Remote clients get the latter.
+type QuotaError struct{ *ExhaustedError }
+
+func (e *QuotaError) Unwrap() error { return e.ExhaustedError }

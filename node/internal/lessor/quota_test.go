@@ -1,0 +1,102 @@
+package lessor
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// tenantQuota has room for two small leases in a shard of leases.MinShardBytes, which holds three.
+var tenantQuota = &leases.Quota{Rule: "tenant", Names: []leases.Pattern{"t/*"}, Percent: 70, MaxTTL: time.Minute}
+
+func openTenant(t *testing.T, le *Lessor) *session {
+	s := openSession(t, le)
+	s.quota = func(string) *leases.Quota { return tenantQuota }
+	return s
+}
+
+// inFirstShard returns n requests for names that share a shard.
+func inFirstShard(shards leases.Shards, prefix string, n int) (all []leases.AcquireRequest) {
+	for i := 0; len(all) < n; i++ {
+		c := newRequest(0)
+		if c.Name = fmt.Sprint(prefix, i); shards.Of(c.Name) == 0 {
+			all = append(all, c)
+		}
+	}
+	return all
+}
+
+func wantOverQuota(t *testing.T, what string, err error) {
+	t.Helper()
+	if _, ok := errors.AsType[*leases.QuotaError](err); !ok || !errors.Is(err, leases.ErrExhausted) {
+		t.Errorf("%s: got %v, want the quota", what, err)
+	}
+}
+
+// testQuota checks a lessor. settle lets the proposed ops complete.
+func testQuota(t *testing.T, shards leases.Shards, first, second *Lessor, settle func()) {
+	ctx, requests := t.Context(), inFirstShard(shards, "t/", 4)
+	a, b := openTenant(t, first), openTenant(t, second)
+	acquire := func(s *session, c leases.AcquireRequest) acquireResult {
+		got := goAcquire(ctx, s, c)
+		settle()
+		return received(t, got)
+	}
+	held := acquire(openSession(t, first), requests[0]) // it counts, although its holder has no quota
+	one, two := goAcquire(ctx, a, requests[1]), goAcquire(ctx, b, requests[2])
+	settle()
+	won, lost := received(t, one), received(t, two)
+	if won.err != nil {
+		won, lost, a, b, requests[1] = lost, won, b, a, requests[2]
+	}
+	if held.err != nil || won.err != nil {
+		t.Fatal("a lease within the quota was refused")
+	}
+	wantOverQuota(t, "a concurrent acquire", lost.err)
+	if got := acquire(openSession(t, second), inFirstShard(shards, "other/", 1)[0]); got.err != nil {
+		t.Errorf("another client: %v", got.err)
+	}
+	if u := second.QuotaUse([]*leases.Quota{tenantQuota})[0]; u.Ratio() < 0.8 || u.Ratio() > 1 {
+		t.Errorf("got the use %+v, want it almost full", u)
+	}
+
+	// A transfer to a larger lease only releases, which makes room for a small one.
+	larger := requests[1]
+	larger.Attempt, larger.Wait, larger.Attributes = leases.NewID(), leases.Forever, make([]byte, 90)
+	waits := goAcquire(ctx, a, larger)
+	ref := leases.Ref{Name: larger.Name, Token: won.grant.Token}
+	go a.Transfer(ctx, ref, leases.WaiterID(a.id, larger.Attempt))
+	settle()
+	wantOverQuota(t, "the successor", received(t, waits).err)
+	if got := acquire(b, requests[3]); got.err != nil {
+		t.Errorf("after a release: %v", got.err)
+	}
+	checkIdle(t, a.lessor)
+}
+
+func TestQuotaInRaftMode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		shards := leases.Shards{Count: 4, Bytes: leases.MinShardBytes}
+		le, log, _ := startLessorWith(t, func(_ *Config, r *RaftConfig) {
+			adopt := fsm.Entry{Term: 1, Ops: []table.Op{{Kind: table.KindAdopt, Epoch: 1, Shards: shards}}}
+			r.FSM.Apply(&raft.Log{Term: 1, Data: adopt.Encode()})
+		})
+		testQuota(t, shards, le, le, log.commitAll)
+	})
+}
+
+// Each member has a stale copy of the shard when it gets its request.
+func TestQuotaInFallbackMode(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 2, true)
+		testQuota(t, f.config.Shards, f.nodes[0], f.nodes[1], func() { time.Sleep(pollDelay) })
+	})
+}
