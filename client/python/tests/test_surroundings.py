@@ -1,5 +1,7 @@
 """Renewal while the process, its network or its first member is in trouble."""
 
+import json
+import math
 import socket
 import sys
 import threading
@@ -11,7 +13,7 @@ import pytest
 from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, eventually, free_ports, python
 
 import coordd
-from coordd import _transport
+from coordd import _request, _transport
 
 Advance = Callable[[float], None]
 
@@ -101,6 +103,31 @@ def test_discovers_members(proxy: Proxy, name: str, advance: Advance) -> None:
         eventually(lambda: len(client._transport._discovered) == 3)
         proxy.rules["renew"] = lambda *_: None
         renews(lease, advance)
+
+
+def test_retries_reuse_connections_to_members(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    transport = coordd.Client(cluster.addr)._transport
+    transport._discover_at = math.inf
+    transport._discover()
+    opened: list[str] = []
+    connect, statuses = _request.Member.connect, [503] * 9
+
+    def counted(member: _request.Member, timeout: float) -> socket.socket:
+        opened.append(str(member))
+        return connect(member, timeout)
+
+    def round_trip(_: object, conn: object, path: str, body: object) -> tuple[int, bytes]:
+        if path == "/v1/status":
+            return 200, json.dumps(cluster.get(path)).encode()
+        return statuses.pop() if statuses else 200, b"{}"
+
+    monkeypatch.setattr(_request.Member, "connect", counted)
+    monkeypatch.setattr(_request.Request, "_round_trip", round_trip)
+    idle: list[_request.Connection] = []
+    transport.call("/v1/renew", {}, resend_after=PATIENCE, idle=idle)
+    kept = len(idle)
+    _request.close_all(idle)
+    assert (len(opened), kept) == (3, 1)
 
 
 def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:

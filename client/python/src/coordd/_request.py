@@ -44,6 +44,7 @@ class Member:
         self.host, self.port = url.hostname, port if url.scheme else port + 1
         self._listen_address = "" if url.scheme else address
         self.cluster = cluster  # set if it was discovered; every connection must then verify it
+        self.listed = bool(cluster)  # the cluster lists this address, so it is not a load balancer
         self._ips: list[str] = []  # from the last lookup, in the order in which to try them
         self._resolving = 0  # the ID of the process during a lookup
 
@@ -96,7 +97,8 @@ class Connection(http.client.HTTPConnection):
 class Request:
     """One HTTP request on its own connection, so that nothing else can delay it.
 
-    If idle is a list, the request may take its connection from there, and leaves it there.
+    If idle is a list, the request may take its connection from there, and leaves it there. While
+    requests fail, the list keeps a connection to each member, so that retries need no handshakes.
     """
 
     def __init__(
@@ -150,15 +152,21 @@ class Request:
         if self._idle is None or not conn.sock:
             conn.close()
         else:
-            close_all(self._idle)
+            for other in list(self._idle):
+                if response[0] == 200 or not other.member.listed or other.member is self.member:
+                    with contextlib.suppress(ValueError):  # another request has taken it
+                        self._idle.remove(other)
+                        other.close()
             self._idle.append(conn)
         return response
 
     def _take_idle(self, context: ssl.SSLContext | None) -> Connection | None:
-        with contextlib.suppress(IndexError, ValueError):  # another request has taken it
-            if self._idle and (conn := self._idle[0]).member is self.member and conn.context is context:
-                self._idle.remove(conn)
-                return conn
+        idle = self._idle or []
+        for conn in list(idle):
+            if conn.member is self.member and conn.context is context:
+                with contextlib.suppress(ValueError):  # another request has taken it
+                    idle.remove(conn)
+                    return conn
         return None
 
     def _open(self, conn: Connection, timeout: float) -> None:

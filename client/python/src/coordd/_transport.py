@@ -209,7 +209,7 @@ class Transport:
             raise Unavailable("the node has no cluster yet")
         self._discovered = [m for m in self._discovered if m.cluster == cluster and str(m) in listed]
         for member in self._configured + self._discovered:
-            listed.pop(str(member), None)
+            member.listed = listed.pop(str(member), None) is not None
         for member in listed.values():
             gevent_threads.check()
             if not isinstance(Request(member, self._credentials).send("/healthz", None, SLOW_RESPONSE), Error):
