@@ -255,7 +255,14 @@ func policyChanged(err error) bool { return errors.Is(err, leases.CausePolicyCha
 
 // sessionEnded releases the session's link and steers the next search away from its node.
 func (c *Conn) sessionEnded(s *session, err error) {
+	// A client closes its session after a timeout. If the node is only busy, a new connection would
+	// queue behind all other handshakes. So the link stays until it times out again without any data.
+	closed := errors.Is(err, leases.ErrClosed)
+	if closed {
+		s.link.lastRead.Store(int64(-redialAfter))
+	}
 	c.mu.Lock()
+	redial := closed && c.mayBalance(s.link.addr)
 	switch {
 	case policyChanged(err):
 		if s.domain == "" {
@@ -271,5 +278,5 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Unlock()
 	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
-	c.releaseLink(s.link, s.link.needsRedial(errors.Is(err, leases.ErrClosed)))
+	c.releaseLink(s.link, s.link.needsRedial(redial))
 }

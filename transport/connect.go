@@ -25,8 +25,12 @@ const (
 	// rebalanceAfter limits how often a client dials a load balancer again while calls fail. Half of
 	// the dials may reach a site that cannot serve, so a holder needs many before its lease runs out.
 	rebalanceAfter = 250 * time.Millisecond
-	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly.
+	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly. It is
+	// also how long a connection must have been quiet to be replaced after a timeout.
 	redialAfter = 2 * time.Second
+	// handshakeTimeout applies instead once the address has accepted the connection. When all clients
+	// reconnect at once, starting again would only add to the member's queue.
+	handshakeTimeout = 15 * time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
@@ -74,7 +78,11 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 				return o.addr, 0
 			}
 		}
-		poll, cancel := context.WithTimeout(ctx, connectPoll)
+		interval := connectPoll
+		if silent && l.accepted.Load() && polls > len(rest) {
+			interval *= 4 // every address has been dialed, and the handshakes need the CPU
+		}
+		poll, cancel := context.WithTimeout(ctx, interval)
 		l.cc.WaitForStateChange(poll, state)
 		cancel()
 	}
@@ -127,5 +135,5 @@ func (l *link) silence() time.Duration {
 func (l *link) stale() bool {
 	state := l.cc.GetState()
 	return state == connectivity.TransientFailure || state == connectivity.Connecting &&
-		time.Since(l.created) > redialAfter
+		time.Since(l.created) > redialAfter && !l.accepted.Load()
 }

@@ -57,6 +57,8 @@ type link struct {
 	dials        atomic.Uint64
 	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
 	created      time.Time
+	accepted     atomic.Bool  // the latest dial has reached its handshake
+	lastRead     atomic.Int64 // the link's age when the node last sent data
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
 	unansweredSince atomic.Pointer[time.Time]
 	replacement     atomic.Pointer[link] // see Conn.rebalance
@@ -67,16 +69,24 @@ type link struct {
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
 func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) {
 	l := &link{addr: addr, created: time.Now()}
+	connect := func(ctx context.Context, addr string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
+		defer cancel()
+		conn, err := n.Dial(ctx, addr)
+		l.accepted.Store(err == nil)
+		return conn, err
+	}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		l.dials.Add(1)
+		l.accepted.Store(false)
 		l.unansweredSince.CompareAndSwap(nil, new(time.Now()))
-		conn, err := mux.Dial(ctx, n.Dial, addr, t.client(), mux.ProtoGRPC)
+		conn, err := mux.Dial(ctx, connect, addr, t.client(), mux.ProtoGRPC)
 		if err != nil {
 			l.lastErr.Store(&err)
 			return nil, err
 		}
 		l.conn.Store(&conn)
-		return &firstReadConn{Conn: conn, link: l}, nil
+		return &linkConn{Conn: conn, link: l}, nil
 	}
 	var opts []grpc.DialOption
 	if t != nil && t.Token != nil {
@@ -90,7 +100,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 			Backoff: backoff.Config{
 				BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit,
 			},
-			MinConnectTimeout: wire.ConnectTimeout,
+			MinConnectTimeout: handshakeTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true,
@@ -186,16 +196,19 @@ func withoutAddresses(err error) error {
 	return err
 }
 
-// firstReadConn records the result of its first read in the link. A server rejects a client
-// certificate, or plaintext, only after the client has finished its handshake.
-type firstReadConn struct {
+// linkConn records in the link the time of its latest read and the result of its first. A server
+// rejects a client certificate, or plaintext, only after the client has finished its handshake.
+type linkConn struct {
 	net.Conn
 	link *link
 	read atomic.Bool
 }
 
-func (c *firstReadConn) Read(p []byte) (int, error) {
+func (c *linkConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
+	if n > 0 {
+		c.link.lastRead.Store(int64(time.Since(c.link.created)))
+	}
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
 		const settings = 4 // the type of an HTTP/2 server's first frame
@@ -289,9 +302,17 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	}
 }
 
+// suspect reports whether a timeout may be the fault of l, because it has been quiet or may lead
+// through a load balancer. Otherwise the node is just busy, and a new handshake would add to that.
+func (c *Conn) suspect(l *link) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.mayBalance(l.addr) || time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
+}
+
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and
 // skips gRPC's backoff. A dial in progress continues, in case the network is just slow.
-func (l *link) needsRedial(timedOut bool) bool {
+func (l *link) needsRedial(suspect bool) bool {
 	state := l.cc.GetState()
-	return state != connectivity.Connecting && (timedOut || state != connectivity.Ready && state != connectivity.Idle)
+	return state != connectivity.Connecting && (suspect || state != connectivity.Ready && state != connectivity.Idle)
 }

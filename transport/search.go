@@ -316,7 +316,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		if err != nil && connected && !contextDone(try) && time.Since(l.created) > rebalanceAfter {
 			c.rebalance(l) // this member may be cut off from the others
 		}
-		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try)))
+		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try) && c.suspect(l)))
 		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()

@@ -93,6 +93,7 @@ func New(cfg Config) *Mux {
 			cfg.TLS.ClientAuth = tls.VerifyClientCertIfGiven
 		}
 		cfg.TLS.NextProtos = []string{ProtoGRPC, ProtoRaft}
+		throttleHandshakes(cfg.TLS)
 	}
 	return &Mux{
 		cfg:   cfg,
@@ -215,7 +216,9 @@ func (m *Mux) open(conn net.Conn) {
 }
 
 func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
-	tc := tls.Server(conn, m.cfg.TLS)
+	throttled := &throttledConn{Conn: conn}
+	defer throttled.release() // if the handshake ends without a write
+	tc := tls.Server(throttled, m.cfg.TLS)
 	if err := tc.HandshakeContext(ctx); err != nil {
 		var notTLS tls.RecordHeaderError
 		switch {

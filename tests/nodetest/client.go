@@ -20,6 +20,8 @@ type ClientConfig struct {
 	Site  string   // empty means outside every site
 	Owner string   // owner label; defaults to the client's name
 	Rate  float64  // clock rate; 0 means 1
+	// Network, if not nil, wraps the client's host.
+	Network func(transport.Network) transport.Network
 	// Backend, if not nil, wraps the connection to the cluster.
 	Backend func(leases.Backend) leases.Backend
 	// Tamper, if not nil, changes the client's calls before they are recorded.
@@ -50,7 +52,11 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Addrs != nil {
 		addrs = cfg.Addrs
 	}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host(name)})
+	var network transport.Network = c.Net.Host(name)
+	if cfg.Network != nil {
+		network = cfg.Network(network)
+	}
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: network})
 	if err != nil {
 		c.t.Fatal(err)
 	}

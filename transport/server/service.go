@@ -54,6 +54,7 @@ type Service struct {
 	maxAcquires int           // per session stream
 	acquires    chan struct{} // semaphore for unary acquires, including their withdrawal
 	watches     chan struct{} // semaphore for watches
+	opens       pacer
 
 	closing    context.Context // canceled when shutdown begins
 	beginClose context.CancelFunc

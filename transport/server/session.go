@@ -123,7 +123,18 @@ func (ss *serverStream) open() error {
 			return err
 		}
 	}
+	if ss.opens.full() {
+		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
+		select {
+		case <-time.After(openDelay):
+		case <-ss.ctx.Done():
+			return context.Cause(ss.ctx)
+		}
+	}
 	session, err := ss.beginSession(ctx, id, msg.Open.Domain)
+	if msg.Open.Domain == "" {
+		ss.opens.record(err)
+	}
 	if err != nil {
 		return err
 	}

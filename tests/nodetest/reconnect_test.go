@@ -1,0 +1,125 @@
+package nodetest
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+)
+
+// handshakeQueue models the CPU that all handshakes share. A handshake uses its share even if the
+// client has given up.
+type handshakeQueue struct {
+	cost time.Duration
+
+	mu     sync.Mutex // guards the fields below
+	idleAt time.Time
+	count  int
+}
+
+// add queues a handshake and returns when it will be done.
+func (q *handshakeQueue) add() time.Time {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.count++
+	q.idleAt = time.Now().Add(max(time.Until(q.idleAt), 0) + q.cost)
+	return q.idleAt
+}
+
+func (q *handshakeQueue) total() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.count
+}
+
+type queuedNetwork struct {
+	transport.Network
+	queue *handshakeQueue
+}
+
+func (n queuedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := n.Network.Dial(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	ready, cancel := context.WithDeadline(context.Background(), n.queue.add())
+	return &queuedConn{conn, ready.Done(), cancel}, nil
+}
+
+// queuedConn receives nothing until its handshake is done.
+type queuedConn struct {
+	net.Conn
+	ready  <-chan struct{}
+	cancel func()
+}
+
+func (c *queuedConn) Read(p []byte) (int, error) {
+	<-c.ready
+	return c.Conn.Read(p)
+}
+
+func (c *queuedConn) Close() error {
+	defer c.cancel()
+	return c.Conn.Close()
+}
+
+// restartAll restarts every node in turn, beginning at the given offset from the leader.
+func restartAll(offset int) func(*Cluster, string) {
+	return func(c *Cluster, _ string) {
+		first := c.Leader() + offset
+		for i := range c.Size() {
+			c.Stop((first + i) % c.Size())
+			c.Restart((first + i) % c.Size())
+			c.WaitVoters()
+			time.Sleep(2 * timing.RenewInterval(leases.DefaultTTL))
+		}
+	}
+}
+
+// One handshake for each client takes 3 s in all, as with 2,000 clients at 1.5 ms each.
+func TestJobsSurviveReconnectStorm(t *testing.T) {
+	skipUnderRace(t)
+	const clients, cost = 24, 125 * time.Millisecond
+	for name, tc := range map[string]struct {
+		fault func(c *Cluster, leaderSite string)
+		limit int // new connections per client
+	}{
+		"leader crashes": {func(c *Cluster, _ string) { c.Crash(c.Leader()) }, 3},
+		"site crashes":   {(*Cluster).KillSite, 3},
+		"site is silent": {(*Cluster).IsolateSite, 3},
+		// A client connects at most once to each process, and the former leader is back at once.
+		"rolling restart":                 {restartAll(1), 4},
+		"rolling restart from the leader": {restartAll(0), 7},
+	} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+				lost, other := c.LeaderSite()
+				queue, addrs := &handshakeQueue{cost: cost}, c.Addrs()
+				var jobs []*Job
+				for i := range clients {
+					first := i % len(addrs)
+					jobs = append(jobs, c.StartJob(fmt.Sprint("job", i), ClientConfig{
+						Addrs: slices.Concat(addrs[first:], addrs[:first]), Site: other,
+						Network: func(n transport.Network) transport.Network { return queuedNetwork{n, queue} },
+					}))
+				}
+				time.Sleep(70 * time.Second) // the unused connections close
+				before := queue.total()
+				tc.fault(c, lost)
+				time.Sleep(leases.DefaultTTL)
+				opened := queue.total() - before
+				if opened > tc.limit*clients {
+					c.Violationf("%d clients opened %d connections, want at most %d each", clients, opened, tc.limit)
+				}
+				c.t.Logf("%d new connections, least headroom %v", opened, c.CheckJobs(jobs...))
+			}})
+		})
+	}
+}
