@@ -58,7 +58,8 @@ func TestManyClientsKeepLeases(t *testing.T) {
 
 func testManyClients(t *testing.T, clients int, fault func(d *deployment, leader int)) {
 	d := newDeployment(t, arbiterTable(t))
-	d.addrs = d.listen // a proxy would accept connections for a dead member, and use CPU
+	// The proxies run in this process, where the clients would delay them.
+	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
 	d.startAll()
 	tls, network := d.client.load(t), &countingNetwork{Network: transport.TCP()}
 	var held []*client.Lease
