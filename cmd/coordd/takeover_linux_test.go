@@ -213,6 +213,7 @@ func testLeaderLossNeedsNoTakeover(t *testing.T) {
 	q.waitLeader("after the leader was killed", killed)
 	b.waitGrants("the next leader grants leases")
 	q.start(killed)
+	b.runFor(testAuthorityLease) // a new leader's first windows may be shorter than an election (W10)
 	stopped, before := q.waitHealthy("the killed one is back")
 
 	q.members[stopped].signal(syscall.SIGSTOP)
