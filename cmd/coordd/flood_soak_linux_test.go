@@ -13,14 +13,16 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )
 
 func TestUnauthenticatedConnectionsDoNotEndLeases(t *testing.T) {
+	tier.Require(t, tier.Soak)
 	const perMember = 5000
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil || files.Cur < 3*perMember+1000 {
-		t.Skipf("the limit of %d open files is too low (%v)", files.Cur, err)
+		t.Fatalf("the limit of %d open files is too low (%v); raise it with ulimit -n", files.Cur, err)
 	}
 	t.Setenv("GOMEMLIMIT", "512MiB") // members then keep 4,096 such connections
 	s := startPolicyCluster(t)

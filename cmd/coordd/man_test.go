@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"flag"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -39,6 +40,9 @@ func TestManPages(t *testing.T) {
 		return // building a package does not need groff
 	}
 	if _, err := exec.LookPath("groff"); err != nil {
+		if os.Getenv("CI") != "" {
+			t.Fatal("groff is not installed; make deps installs it")
+		}
 		t.Skip("groff is not installed; make deps installs it")
 	}
 	for _, cmd := range commands {
