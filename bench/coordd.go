@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
@@ -29,11 +30,17 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	if err != nil {
 		return err
 	}
-	arbiter := httptest.NewServer(fakedynamo.New("coordd"))
-	b.onClose(arbiter.Close)
+	table := httptest.NewServer(fakedynamo.New("coordd"))
+	b.onClose(table.Close)
+	store, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: table.URL})
+	if err != nil {
+		return err
+	} else if _, err := arbiter.Initialize(ctx, store); err != nil {
+		return err
+	}
 	common := []string{
 		"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint",
-		arbiter.URL,
+		table.URL,
 	}
 	var tls *transport.TLS
 	if s.tls {
@@ -65,7 +72,7 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 			args = append(args, "--site", fmt.Sprint("site", i/2+1), "--advertise", advertised[i])
 		}
 		if s.embedded && i == len(names)-1 {
-			embedded, err = b.embed(ctx, name, listen[i], arbiter.URL)
+			embedded, err = b.embed(ctx, name, listen[i], store)
 		} else {
 			err = b.launch(name, b.coordd, args...)
 		}
@@ -109,11 +116,7 @@ func closeWithin(f func(context.Context) error) error {
 }
 
 // embed starts a member in this process.
-func (b *testbed) embed(ctx context.Context, name, listen, arbiter string) (*node.Node, error) {
-	store, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: arbiter})
-	if err != nil {
-		return nil, err
-	}
+func (b *testbed) embed(ctx context.Context, name, listen string, store arbiter.Store) (*node.Node, error) {
 	n, err := node.New(node.Config{Name: name, Listen: listen, InMemory: true, Arbiter: store})
 	if err != nil {
 		return nil, err

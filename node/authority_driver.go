@@ -49,7 +49,7 @@ type authorityDriver struct {
 	mu        sync.Mutex
 	machine   *authority.Machine
 	changed   chan struct{} // closed and replaced when the authority state machine may have changed
-	formatErr error         // set if the last read found something other than a register
+	formatErr error         // set if the last read found something other than a register, or an uninitialized store
 
 	changingVoters bool // see membership.changeVoters; guarded by mu
 
@@ -312,6 +312,9 @@ func (a *authorityDriver) load() (fresh bool) {
 	defer cancel()
 	sent := a.clock.Now()
 	reg, err := a.store.Load(ctx, a.key)
+	if err == nil && a.wouldBootstrapPlain(reg.Version) {
+		err = arbiter.CheckInitialized(ctx, a.cfg.Arbiter)
+	}
 	a.metrics.observeArbiterCall("load", sent, err)
 	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if failed {
@@ -322,7 +325,7 @@ func (a *authorityDriver) load() (fresh bool) {
 	}
 	a.update(func(m *authority.Machine, now clock.Instant) {
 		a.formatErr = nil
-		if errors.Is(err, arbiter.ErrNotRegister) {
+		if errors.Is(err, arbiter.ErrNotRegister) || errors.Is(err, arbiter.ErrNotInitialized) {
 			a.formatErr = err
 		}
 		m.Loaded(sent, now, reg, err)
@@ -336,10 +339,15 @@ func (a *authorityDriver) unreachableError() error {
 		"%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
 }
 
+// wouldBootstrapPlain reports whether a root register with this version makes the node create a cluster in a
+// store that may have been wiped.
+func (a *authorityDriver) wouldBootstrapPlain(root arbiter.Version) bool {
+	return root == 0 && a.local.identity().Cluster.IsZero() && arbiter.IsPlain(a.cfg.Arbiter)
+}
+
 func (a *authorityDriver) swap(s *authority.Swap) {
-	// An empty plain table may have been wiped. Its cluster's members need up to two polls to leave evidence there.
-	r, ok := a.cfg.Arbiter.(interface{ Replicated() bool })
-	if ok && !r.Replicated() && s.From == 0 && a.local.identity().Cluster.IsZero() {
+	// An operator may have initialized a wiped table. Its cluster's members need two polls to leave evidence there.
+	if a.wouldBootstrapPlain(s.From) {
 		a.pause(2 * a.lease() / 5)
 	}
 	ctx, cancel := a.callContext()

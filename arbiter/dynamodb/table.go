@@ -12,6 +12,7 @@ import (
 	sdk "github.com/aws/aws-sdk-go-v2/service/dynamodb"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/arbiter/internal/remote"
 	"github.com/coordd/coordd/internal/errs"
@@ -32,6 +33,9 @@ const (
 	findingRecovery   = "point-in-time recovery"
 )
 
+// detailCreated is the detail of findingTable if this call created the table.
+const detailCreated = "created"
+
 // withRetries enables the SDK's retries. Use it only for idempotent calls.
 func withRetries(o *sdk.Options) { o.Retryer = retry.NewStandard() }
 
@@ -46,15 +50,27 @@ func admin[In, Out any](
 }
 
 // CreateTable creates the table with on-demand billing, point-in-time recovery and deletion
-// protection, and waits until it is ready. If the table exists, CreateTable verifies its key and
-// enables recovery and protection. It returns the completed steps even on error. If emulator is
-// true, it skips unsupported operations, such as point-in-time recovery on DynamoDB Local.
-func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []check.Finding, err error) {
+// protection, waits until it is ready, and calls arbiter.Initialize. If the table exists, CreateTable
+// only verifies its key and enables recovery and protection. It returns the completed steps even on
+// error. If emulator is true, it skips unsupported operations, such as point-in-time recovery on
+// DynamoDB Local.
+func (s *Store) CreateTable(ctx context.Context, emulator bool) ([]check.Finding, error) {
+	return s.setUp(ctx, emulator, func(ctx context.Context) (check.Finding, error) {
+		f, err := s.create(ctx)
+		if err == nil && f.Detail == detailCreated {
+			_, err = arbiter.Initialize(ctx, s)
+		}
+		return f, err
+	})
+}
+
+// tableStep is one step in setting up the table.
+type tableStep func(context.Context) (check.Finding, error)
+
+func (s *Store) setUp(ctx context.Context, emulator bool, create tableStep) (done []check.Finding, _ error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))
 	defer cancel()
-	for _, step := range []func(context.Context) (check.Finding, error){
-		s.create, s.checkKey, s.enableProtection, s.enableRecovery,
-	} {
+	for _, step := range []tableStep{create, s.checkKey, s.enableProtection, s.enableRecovery} {
 		f, err := step(ctx)
 		switch {
 		case emulator && hasCode(err, codeUnknownOperation):
@@ -72,12 +88,14 @@ func (s *Store) CreateTable(ctx context.Context, emulator bool) (done []check.Fi
 	return done, nil
 }
 
-// Create is CreateTable for a table that is missing. It leaves an existing table as it is, and needs
-// only GetItem then.
+// Create is CreateTable for a table that is missing, without arbiter.Initialize. It leaves an existing
+// table as it is, and needs only GetItem then.
 func (s *Store) Create(ctx context.Context) error {
-	_, err := admin(ctx, s.client.GetItem, &sdk.GetItemInput{TableName: &s.table, Key: keyOf(check.ScratchKey)})
+	_, err := admin(ctx, s.client.GetItem, &sdk.GetItemInput{
+		TableName: &s.table, Key: keyOf(check.ScratchKey), ConsistentRead: aws.Bool(true),
+	})
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
-		_, err = s.CreateTable(ctx, true)
+		_, err = s.setUp(ctx, true, s.create)
 	}
 	return err
 }
@@ -87,7 +105,7 @@ func (s *Store) create(ctx context.Context) (check.Finding, error) {
 	f := check.Pass(findingTable, "already exists")
 	_, err := s.describe(ctx)
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
-		f = check.Pass(findingTable, "created")
+		f = check.Pass(findingTable, detailCreated)
 		_, err = admin(ctx, s.client.CreateTable, &sdk.CreateTableInput{
 			TableName:                 &s.table,
 			BillingMode:               types.BillingModePayPerRequest,

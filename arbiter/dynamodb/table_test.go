@@ -60,6 +60,24 @@ func TestCreateTableIsIdempotent(t *testing.T) {
 	}
 }
 
+// An existing table may be a wiped one, and so may the table that a recovery creates.
+func TestOnlyCreateTableInitializesAndOnlyANewTable(t *testing.T) {
+	for _, exists := range []bool{false, true} {
+		s := openLocal(t, nil, "registers-"+rand.Text())
+		if exists {
+			if err := s.Create(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if _, err := s.CreateTable(t.Context(), true); err != nil {
+			t.Fatal(err)
+		}
+		if err := arbiter.CheckInitialized(t.Context(), s); errors.Is(err, arbiter.ErrNotInitialized) != exists {
+			t.Errorf("the table existed: %v; got %v", exists, err)
+		}
+	}
+}
+
 func TestCreateTableFailsOnUnsupportedOperation(t *testing.T) {
 	s := openLocal(t, nil, "registers-"+rand.Text())
 	done, err := s.CreateTable(t.Context(), false)

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
@@ -97,6 +98,10 @@ func TestSlowTableOnlyDelaysTakeover(t *testing.T) {
 
 func testTakeover(t *testing.T, slow speed, fault func(c *nodetest.Cluster, site string)) {
 	table := &slowTable{table: fakedynamo.New("registers"), speed: normal}
+	operator := openFake(t, &network{do: table.serve}, Config{Clock: clock.NewRuntime()})
+	if _, err := arbiter.Initialize(t.Context(), operator); err != nil {
+		t.Fatal(err)
+	}
 	cfg := nodetest.TwoSites()
 	cfg.Configure = func(c *node.Config) {
 		c.Arbiter = openFake(t, &network{do: table.serve}, Config{Clock: clock.NewRuntime()})

@@ -30,7 +30,9 @@ func (s *store) keys(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot list the keys of %s: %w", s.Name, err)
 	}
-	return slices.DeleteFunc(keys, func(key string) bool { return key == markerKey || key == check.ScratchKey }), nil
+	return slices.DeleteFunc(keys, func(key string) bool {
+		return key == markerKey || key == check.ScratchKey || key == arbiter.InitKey
+	}), nil
 }
 
 // forEach calls f for every key concurrently, with retries. progress may be nil.

@@ -26,8 +26,7 @@ type Replica struct {
 	Store arbiter.Lister
 	Name  string // identifies the store to operators, such as "DynamoDB table coordd"; must hold no secret
 	Site  string // where the store runs; optional
-	// Plain lets an only store without a marker be the arbiter: calls pass through to it unchanged. Do not set it
-	// for a store that may be one of several, because after a wipe only running nodes prevent a second cluster.
+	// Plain lets an only store without a marker be the arbiter: calls pass through to it unchanged.
 	Plain bool
 }
 

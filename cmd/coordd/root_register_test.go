@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
@@ -69,8 +70,8 @@ func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 			m, addr := startWithArbiter(t, at)
 			m.waitOutput("cannot use the arbiter", 20*time.Second)
 			wantNotServing(t, addr, append(c.wantText, "use a different"))
-			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(table.Keys()) != 1 {
-				t.Errorf("got %v and keys %q, want only the unchanged %v", got, table.Keys(), c.item)
+			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(clusterKeys(table)) != 1 {
+				t.Errorf("got %v and keys %q, want only the unchanged %v", got, clusterKeys(table), c.item)
 			}
 			m.signal(syscall.SIGTERM)
 			if got := m.wait(10 * time.Second); got != 0 {
@@ -130,7 +131,7 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
 		t.Errorf("got %v, want the unchanged %v", got, foreign)
 	}
-	if keys := table.Keys(); slices.ContainsFunc(keys, func(k string) bool {
+	if keys := clusterKeys(table); slices.ContainsFunc(keys, func(k string) bool {
 		return strings.Contains(k, root.Cluster.String())
 	}) {
 		t.Errorf("got the keys %q, want none of the other cluster's", keys)
@@ -155,7 +156,7 @@ func TestArbiterRecover(t *testing.T) {
 	run(cli.ExitUsage, "canceled", known...)
 	run(cli.ExitUsage, "shards", append(known, "--shards", "0", "--yes")...)
 	run(0, "1031", append(known, "--check")...)
-	if keys := table.Keys(); len(keys) > 0 {
+	if keys := clusterKeys(table); len(keys) > 0 {
 		t.Fatalf("got items %q, want none yet", keys)
 	}
 	run(0, "1031", append(known, "--yes")...)
@@ -193,4 +194,8 @@ func TestArbiterRecover(t *testing.T) {
 		view, ok := clusterStatus(t, addr)
 		return ok && view.Authority.Epoch > 2055
 	})
+}
+
+func clusterKeys(table *fake.Table) []string {
+	return slices.DeleteFunc(table.Keys(), func(key string) bool { return key == arbiter.InitKey })
 }

@@ -37,6 +37,9 @@ func emptyTable(t *testing.T) (table, *fake.Table) {
 	empty := fake.New(name)
 	server := httptest.NewServer(empty)
 	t.Cleanup(server.Close)
+	if got := command(t, "arbiter", "init", "--endpoint", server.URL); got.code != 0 {
+		t.Fatalf("got %+v, want an initialized table", got)
+	}
 	return table{server.URL}, empty
 }
 

@@ -16,7 +16,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -345,7 +344,7 @@ type twoClouds struct {
 
 func testTwoClouds(t *testing.T) {
 	c := &twoClouds{ca: t.TempDir(), work: &workLog{t: t, holds: map[string]chan *attempt{}}}
-	serveAt(t, tableAddress, fakedynamo.New("coordd"))
+	serveAt(t, tableAddress, newTable(t))
 	serveAt(t, stsAddress, fakeSTS(t))
 	serveAt(t, workAddress, c.work)
 	run(t, nil, coordd, "cert", "ca", "--dir", c.ca)

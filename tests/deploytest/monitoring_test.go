@@ -266,7 +266,7 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 
 	// The member is idle, so this also shows that the counters exist before their first event.
 	web := ports.Address(t)
-	table := httptest.NewServer(fakedynamo.New("coordd"))
+	table := httptest.NewServer(newTable(t))
 	t.Cleanup(table.Close)
 	start(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "serve", "--name", "n1",
 		"--listen", ports.Address(t), "--http", web, "--data-dir", t.TempDir(),
@@ -309,4 +309,14 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// newTable returns the initialized table "coordd".
+func newTable(t *testing.T) *fakedynamo.Table {
+	table := fakedynamo.New("coordd")
+	server := httptest.NewServer(table)
+	defer server.Close()
+	run(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "arbiter", "init",
+		"--table", "coordd", "--endpoint", server.URL, "--region", "local")
+	return table
 }

@@ -19,7 +19,6 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/internal/state/runstore"
-	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
@@ -176,7 +175,7 @@ func (p *pageTest) jobDetails() {
 // jobsUnderPolicy uses a member with a real policy and 1,000 jobs, behind a proxy that trusts its CA.
 func (p *pageTest) jobsUnderPolicy() {
 	var down atomic.Bool
-	table := fakedynamo.New("coordd")
+	table := newTable(p.t)
 	store := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if down.Load() {
 			http.Error(w, "down", http.StatusServiceUnavailable)

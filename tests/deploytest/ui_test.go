@@ -20,7 +20,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/health"
-	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -68,7 +67,7 @@ func TestStatusPage(t *testing.T) {
 }
 
 func startPageTest(t *testing.T) *pageTest {
-	arbiter := httptest.NewServer(fakedynamo.New("coordd"))
+	arbiter := httptest.NewServer(newTable(t))
 	t.Cleanup(arbiter.Close)
 	p, dir := &pageTest{arbiter: arbiter.URL}, t.TempDir()
 	var addrs []string

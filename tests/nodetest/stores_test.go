@@ -2,6 +2,7 @@ package nodetest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -245,12 +246,16 @@ func TestTakeoverThroughADistantStore(t *testing.T) {
 // A member without data has only the first store, as a plain arbiter, and starts just as that store is wiped.
 func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 	for name, tt := range map[string]struct {
-		oneTable, cutOff bool
-		want             string
+		oneTable, cutOff, initialized bool
+		want                          string
 	}{
 		"one of three stores":     {want: "pass the URLs of all its stores"},
 		"the members are cut off": {cutOff: true, want: "pass the URLs of all its stores"},
 		"the only table":          {oneTable: true, want: "run coordd arbiter recover"},
+
+		"an operator initializes the store":                    {initialized: true, want: "pass the URLs of all"},
+		"an operator initializes the table":                    {initialized: true, oneTable: true, want: "recover"},
+		"an operator initializes it while members are cut off": {initialized: true, cutOff: true, want: "pass the"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := ThreeClouds()
@@ -272,18 +277,30 @@ func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 					})
 					c.Store(0).Wipe()
 				}
-				table.Plain = true
+				if table.Plain = true; tt.initialized {
+					if _, err := arbiter.Initialize(c.t.Context(), table.Store); err != nil {
+						c.t.Fatal(err)
+					}
+				}
 				plain := replicated.New([]replicated.Replica{table}, nil)
 				c.members[stray].replicated.all = append(c.members[stray].replicated.all, plain)
 				c.cfg.Configure = func(cfg *node.Config) { cfg.Arbiter = plain }
 				c.Start(stray)
-				if tt.cutOff {
+				unsafe := tt.cutOff && tt.initialized
+				if unsafe {
 					c.eventually("the second cluster serves", func() bool { return c.Node(stray).Status().Serving })
+				} else if tt.cutOff {
+					time.Sleep(4 * authority.DefaultLease)
+					if s := c.Node(stray).Status(); !errors.Is(s.Authority.Err, arbiter.ErrNotInitialized) {
+						c.Violationf("the stray member is %q, with error %v", s.State, s.Authority.Err)
+					}
+				}
+				if tt.cutOff {
 					c.Store(0).SetFault(nil)
 				}
 				time.Sleep(2 * authority.DefaultLease)
 				s := c.Node(stray).Status()
-				if s.Serving || !tt.cutOff && !s.Cluster.IsZero() ||
+				if s.Serving || !unsafe && !s.Cluster.IsZero() ||
 					!strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
 					c.Violationf("the stray member has cluster %v and state %q, and serves: %v",
 						s.Cluster, s.State, s.Serving)

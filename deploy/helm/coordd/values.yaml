@@ -13,11 +13,11 @@ domain: ""
 
 # The stores and the name must be the same in all releases.
 arbiter:
-  # Required: either one DynamoDB table and its region, or stores.
+  # Required: either one DynamoDB table and its region, or stores. The members of a new cluster
+  # wait until you run `/coordd arbiter init` in one of their pods.
   table: ""
   region: ""
-  # The URLs of the stores, each with a site label; see docs/guides/arbiter.md. Even with one,
-  # members wait until you run `/coordd arbiter init` in one of their pods.
+  # The URLs of the stores, each with a site label; see docs/guides/arbiter.md.
   #   - dynamodb://coordd?region=eu-central-1&site=aws
   #   - azblob://ACCOUNT/coordd?site=azure
   #   - postgres://coordd@HOST/coordd?sslmode=verify-full&password_file=/etc/coordd/postgres/password&site=third

@@ -6,7 +6,7 @@ locals {
     var.postgres.private_ca ? "&sslrootcert=/etc/coordd/postgres/ca.crt" : "",
     "&site=${var.postgres.site}",
   ])
-  # One table is passed by its name, so that it needs no coordd arbiter init.
+  # One table is passed by its name, which needs fewer round trips than a URL.
   others = compact([one(module.azure_blob[*].url), local.postgres_url])
   stores = length(local.others) > 0 ? concat([module.aws.url], local.others) : []
 
