@@ -10,7 +10,8 @@ import (
 // RunScheduled calls RunOnce with the key of the scheduled time that is due now (see
 // runs.Job.Due), which runs.ScheduledTime(run.Key) returns. Call it at every site, at each
 // scheduled time or more often. It also records the schedule, so that missed times are reported, and
-// logs a warning if that is refused or another scheduler has a different one.
+// logs a warning if another scheduler has a different one. It returns leases.ErrExhausted if the list of
+// jobs is full.
 func (c *Client) RunScheduled(
 	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {

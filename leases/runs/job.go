@@ -26,8 +26,6 @@ type Job struct {
 	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt has
 	// a label and host in its owner.
 	Recent []Run `json:"recent"`
-	// Unlisted says why the list of jobs cannot take the job, which still runs. Only SetSchedule sets it.
-	Unlisted string `json:"unlisted,omitempty"`
 }
 
 // Due returns the scheduled time that a start at now counts for, where s is the job's schedule. Until
@@ -52,10 +50,7 @@ func (j Job) Failing() bool {
 
 // Warning returns what a scheduler should tell its operator, or "".
 func (j Job) Warning() string {
-	switch {
-	case j.Unlisted != "":
-		return fmt.Sprintf("the missed times of job %q are not reported: %s", j.Lease, j.Unlisted)
-	case j.OtherSchedule == "":
+	if j.OtherSchedule == "" {
 		return ""
 	}
 	return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; "+

@@ -2,7 +2,6 @@ package runstore
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -18,10 +17,8 @@ const maxSkew = time.Minute
 // admit compares a key that is about to start with its job's summary (O7). It returns the run that
 // prevents the start, as a record would, and otherwise the zero Run.
 func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, error) {
-	limited, cancel := context.WithTimeout(ctx, callTimeout/2)
-	defer cancel()
-	shard, err := s.loadShard(limited, shardOf(h.Name))
-	if err != nil && !errors.Is(err, leases.ErrUnreadable) && !s.onlyListFails(ctx, h.Name) {
+	shard, err := s.loadShard(ctx, shardOf(h.Name))
+	if err != nil {
 		return runs.Run{}, err
 	}
 	j, now := shard.Jobs[h.Name], s.now()
@@ -53,7 +50,7 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Ru
 				"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule,
 			runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)
 	}
-	return j.doneBeforeSchedule(at), nil
+	return s.doneBeforeSchedule(ctx, h.Name, j, at)
 }
 
 // isOwed reports whether at was a time of the schedule that was then in effect. A time of any other
@@ -92,18 +89,26 @@ func (j *job) doneBeforeRemoval(now time.Time) bool {
 
 // doneBeforeSchedule returns the run that did the work of a scheduled time under a key of its own, such as
 // a date, before the job had a schedule. The result has the scheduled key, or is zero.
-func (j *job) doneBeforeSchedule(at time.Time) runs.Run {
+func (s *Store) doneBeforeSchedule(ctx context.Context, lease string, j *job, at time.Time) (runs.Run, error) {
 	for _, recent := range j.Recent {
 		r := recent.run()
-		ownKey := !j.hasTime(runs.ScheduledTime(r.Key)) && !strings.HasPrefix(r.Key, runs.ManualPrefix)
-		if ownKey && r.Outcome == runs.Completed && j.anySchedule(func(s *runs.Schedule) bool {
-			return s.Covers(workTime(r, s), at)
-		}) {
+		if j.hasTime(runs.ScheduledTime(r.Key)) || strings.HasPrefix(r.Key, runs.ManualPrefix) ||
+			!j.anySchedule(func(s *runs.Schedule) bool { return s.Covers(workTime(r, s), at) }) {
+			continue
+		}
+		if r.Outcome != runs.Completed { // its result may have reached only the record
+			b, err := s.load(ctx, lease, bucketOf(r.Key))
+			if err != nil {
+				return runs.Run{}, err
+			}
+			r = b.get(r.Key)
+		}
+		if r.Outcome == runs.Completed {
 			r.Key = runs.ScheduledKey(at)
-			return r
+			return r, nil
 		}
 	}
-	return runs.Run{}
+	return runs.Run{}, nil
 }
 
 // workTime returns the time whose work a run did. That is its start, unless its key is a date too old to

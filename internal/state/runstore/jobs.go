@@ -27,7 +27,7 @@ const (
 	jobShards = 32
 	// maxShardJobs lets a shard hold scheduled jobs with typical names.
 	maxShardJobs = 128
-	// listPatience is how long a job waits for the list, if the rest of the arbiter works.
+	// listPatience is how long a recorded result waits for the list, if the rest of the arbiter works.
 	listPatience = 15 * time.Second
 )
 
@@ -59,7 +59,8 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 		shard.Jobs = map[string]*job{}
 	}
 	if shard.Format > format {
-		return shard, &leases.UnreadableError{Format: "list of jobs", Version: uint32(shard.Format), MaxVersion: format}
+		return shard, errs.Errorf(leases.ErrUnavailable,
+			"the list of jobs in register %s is from a later release; upgrade coordd", shard.key)
 	}
 	shard.Format = format
 	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j == nil })
@@ -67,13 +68,15 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 }
 
 // encode returns the shard's data. To make it fit, it drops the unscheduled jobs that ran longest ago,
-// and then the oldest runs.
+// then the removed ones, and then the oldest runs.
 func (shard *jobShard) encode() []byte {
 	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool {
 		return j.Schedule+j.Removed+j.Cleared == "" && len(j.Recent) == 0
 	})
 	byAge := slices.SortedFunc(maps.Keys(shard.Jobs), func(a, b string) int {
-		return cmp.Compare(shard.Jobs[a].latestToken(), shard.Jobs[b].latestToken())
+		x, y := shard.Jobs[a], shard.Jobs[b]
+		return cmp.Or(cmp.Compare(min(len(x.Removed), 1), min(len(y.Removed), 1)),
+			cmp.Compare(x.latestToken(), y.latestToken()))
 	})
 	for _, name := range byAge {
 		if len(shard.Jobs) > maxShardJobs && shard.Jobs[name].Schedule == "" {
@@ -104,9 +107,6 @@ type shardWriter struct {
 	mu      sync.Mutex // guards the fields below
 	pending []*jobChange
 	written chan struct{} // closed when the write in progress ends; nil if there is none
-
-	failingSince time.Time // see onlyListFails; zero after a successful write
-	lastFailure  time.Time
 }
 
 // jobChange is one caller's change. The writer sets its results before it closes done.
@@ -164,9 +164,6 @@ func (w *shardWriter) finish(batch []*jobChange, err error) {
 	for _, c := range batch {
 		c.err = cmp.Or(err, c.err)
 		close(c.done)
-	}
-	if err == nil {
-		w.failingSince = time.Time{}
 	}
 	close(w.written)
 	w.written = nil
@@ -228,29 +225,8 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	now := s.now()
-	limited, cancel := context.WithTimeout(ctx, callTimeout*3/4)
-	defer cancel()
-	j, err := s.changeJob(limited, lease, func(j *job) { j.setSchedule(schedule, now) })
-	// A late call must wait for the list, which may show that an earlier schedule has done its work.
-	skipList := err != nil && s.onlyListFails(ctx, lease) && schedule.LatestLate(now).Before(schedule.Due(now))
-	if skipList || errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrExhausted) {
-		return runs.Job{Lease: lease, Unlisted: err.Error()}, nil
-	}
+	j, err := s.changeJob(ctx, lease, func(j *job) { j.setSchedule(schedule, now) })
 	return j.view(lease, now), err
-}
-
-// onlyListFails reports whether a lease's records can be read although its shard of the list has failed
-// for a while, as when the store throttles that register.
-func (s *Store) onlyListFails(ctx context.Context, lease string) bool {
-	_, err := s.load(ctx, lease, 0)
-	w := &s.shards[shardOf(lease)]
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if err != nil || w.failingSince.IsZero() || time.Since(w.lastFailure) > time.Minute {
-		w.failingSince = time.Now() // an old failure may have ended with a retry at another member
-	}
-	w.lastFailure = time.Now()
-	return time.Since(w.failingSince) > listPatience
 }
 
 // RemoveJob implements runs.Backend.

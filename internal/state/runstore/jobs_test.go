@@ -233,51 +233,59 @@ func TestManualRunsDoNotCountForTheSchedule(t *testing.T) {
 	}
 }
 
-func TestFailingListOnlyDelaysAJob(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		f, ctx := newFixture(), t.Context()
-		daily, _ := runs.ParseSchedule("@daily")
-		h := f.grant("k")
-		f.Start(ctx, h, false)
-		for _, failing := range []string{"c/", "c/jobs/"} {
-			f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-				return faulty.Fault{
-					Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.HasPrefix(c.Key, failing)],
-				}
-			})
-			var j runs.Job
-			var finishErr error
-			for range 20 {
+// failList makes the calls to the list of jobs fail: all of them, or only the writes.
+func (f *fixture) failList(reads bool) {
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		fails := strings.Contains(c.Key, "/jobs/") && (reads || c.Swap)
+		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[fails]}
+	})
+}
+
+func TestNothingStartsWhileTheListFails(t *testing.T) {
+	for _, reads := range []bool{false, true} {
+		bubble.Test(t, func(t *testing.T) {
+			f, ctx := newFixture(), t.Context()
+			daily, _ := runs.ParseSchedule("@daily")
+			h := f.grant("manual-1")
+			f.failList(reads)
+			for range 60 {
 				time.Sleep(time.Second)
 				f.now = f.now.Add(time.Second)
-				j, _ = f.SetSchedule(ctx, "job", daily)
-				_, finishErr = f.Finish(ctx, h, 1, runs.Result{})
+				_, scheduleErr := f.SetSchedule(ctx, "job", daily)
+				if _, started, err := f.Start(ctx, h, true); started || err == nil || scheduleErr == nil {
+					t.Fatalf("got %v, %v and %v, want two errors", started, err, scheduleErr)
+				}
 			}
-			if onlyList := failing != "c/"; (j.Unlisted != "") != onlyList || (finishErr == nil) != onlyList {
-				t.Errorf("%s fails: got %q and %v", failing, j.Unlisted, finishErr)
+			f.arbiter.SetPlan(nil)
+			if r, started, err := f.Start(ctx, h, true); !started || r.Attempt != 1 {
+				t.Errorf("got %+v and %v, want the first attempt", r, err)
 			}
-		}
-		if _, started, err := f.Start(ctx, f.grant("next"), false); !started {
-			t.Errorf("a start still waits for the list: %v", err)
-		}
-		f.now = f.now.Add(time.Hour)
-		if _, err := f.SetSchedule(ctx, "job", daily); err == nil {
-			t.Error("a late call did not wait for the list")
-		}
-		f.arbiter.SetPlan(nil)
-		if f.state.Held = false; f.summary(t) != "last, 0 completed" {
-			t.Errorf("got %q, want the result from the record", f.summary(t))
-		}
-	})
+		})
+	}
+}
+
+func TestUnlistedResultOfADateKeyCountsForTheSchedule(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.now = f.now.Add(2 * time.Hour)
+	h := f.grant("2026-01-01")
+	f.Start(ctx, h, false)
+	f.failList(true)
+	f.Finish(ctx, h, 1, runs.Result{})
+	f.now = f.now.Add(listPatience)
+	if _, err := f.Finish(ctx, h, 1, runs.Result{}); err != nil {
+		t.Errorf("a recorded result still waits for the list: %v", err)
+	}
+	f.arbiter.SetPlan(nil)
+	if f.schedule(t, "0 2 * * *"); f.complete(t, "2026-01-01T02:00:00Z") {
+		t.Error("the night ran again")
+	}
 }
 
 func TestResultIsRetriedUntilItIsListed(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	h := f.grant("k")
 	f.Start(ctx, h, false)
-	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[strings.Contains(c.Key, "/jobs/")]}
-	})
+	f.failList(true)
 	if _, err := f.Finish(ctx, h, 1, runs.Result{}); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("got %v, want an unknown outcome", err)
 	}
@@ -344,7 +352,7 @@ func TestFullShardKeepsScheduledJobs(t *testing.T) {
 	if err := f.writeShard(ctx, 0, changes); err != nil {
 		t.Fatal(err)
 	}
-	if j, err := f.SetSchedule(ctx, names[maxShardJobs+1], daily); !strings.Contains(j.Warning(), "runs remove") {
+	if _, err := f.SetSchedule(ctx, names[maxShardJobs+1], daily); !errors.Is(err, leases.ErrExhausted) {
 		t.Errorf("got %v, want a full list", err)
 	}
 	jobs, _ := f.Jobs(ctx, "")
@@ -364,15 +372,16 @@ func TestDamagedListIsRebuilt(t *testing.T) {
 	}
 }
 
-func TestListOfALaterReleaseStopsNoJob(t *testing.T) {
+func TestListOfALaterReleaseNeedsAnotherMember(t *testing.T) {
 	f := newFixture()
 	shard, _ := f.loadShard(t.Context(), shardOf("job"))
 	f.memory.CompareAndSwap(t.Context(), shard.key, 0, arbiter.Write{Data: []byte(`{"format":999}`)})
 	s, _ := runs.ParseSchedule("@daily")
-	if j, err := f.SetSchedule(t.Context(), "job", s); err != nil || j.Unlisted == "" {
-		t.Errorf("got %+v and %v, want only a warning", j, err)
+	_, scheduleErr := f.SetSchedule(t.Context(), "job", s)
+	_, _, startErr := f.Start(t.Context(), f.grant("k"), false)
+	if !errors.Is(scheduleErr, leases.ErrUnavailable) || !errors.Is(startErr, leases.ErrUnavailable) {
+		t.Errorf("got %v and %v, want transient errors", scheduleErr, startErr)
 	}
-	f.complete(t, "k")
 }
 
 func TestSummaryRestoresALostRecord(t *testing.T) {

@@ -40,7 +40,7 @@ func FromRun(r *coorddv1.Run) runs.Run {
 func ToJob(j runs.Job) *coorddv1.Job {
 	job := &coorddv1.Job{
 		Lease: j.Lease, Schedule: j.Schedule, OtherSchedule: j.OtherSchedule, Overdue: j.Overdue,
-		Failing: j.Failing(), Warning: j.Warning(), Unlisted: j.Unlisted,
+		Failing: j.Failing(), Warning: j.Warning(),
 		SinceUnixMs: ToUnixMillis(j.Since), NextDueUnixMs: ToUnixMillis(j.NextDue),
 		LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
 		DueAtChangeUnixMs: ToUnixMillis(j.DueAtChange),
@@ -55,7 +55,7 @@ func FromJob(j *coorddv1.Job) runs.Job {
 	job := runs.Job{
 		Lease: j.GetLease(), Schedule: j.GetSchedule(), OtherSchedule: j.GetOtherSchedule(), Overdue: j.GetOverdue(),
 		Since: fromUnixMillis(j.GetSinceUnixMs()).UTC(), NextDue: fromUnixMillis(j.GetNextDueUnixMs()).UTC(),
-		LastSuccess: fromUnixMillis(j.GetLastSuccessUnixMs()).UTC(), Recent: []runs.Run{}, Unlisted: j.GetUnlisted(),
+		LastSuccess: fromUnixMillis(j.GetLastSuccessUnixMs()).UTC(), Recent: []runs.Run{},
 		DueAtChange: fromUnixMillis(j.GetDueAtChangeUnixMs()).UTC(),
 	}
 	for _, r := range j.GetRecent() {

@@ -45,13 +45,13 @@ func (p *plan) validate() error {
 	return nil
 }
 
-// observe takes in the job as it is listed at now, or the zero Job if it cannot be listed.
+// observe takes in the job as it is listed at now.
 func (p *plan) observe(job runs.Job, now time.Time, uptime time.Duration) {
 	// The job exists from when its first scheduler started, even if an outage delayed job.Since. Later
 	// values are ignored, because a scheduler with another schedule keeps moving them.
 	if p.after.IsZero() {
 		p.after = now.Round(0).Add(-uptime)
-		if !job.Since.IsZero() && job.Since.Before(p.after) {
+		if job.Since.Before(p.after) {
 			p.after = job.Since
 		}
 		p.after = latest(p.after, job.Since.Add(-uptime)) // this host's clock may be far behind
@@ -93,7 +93,7 @@ func (p *plan) next(now time.Time) (due, at time.Time) {
 	return due, at
 }
 
-func (p *plan) isEarly(t time.Time) bool { return !p.notYet.IsZero() && !t.Before(p.notYet) }
+func (p *plan) isEarly(t time.Time) bool { return !t.Before(p.notYet) }
 
 // finish moves on from due and all earlier times.
 func (p *plan) finish(due time.Time) { p.after = latest(p.after, due) }

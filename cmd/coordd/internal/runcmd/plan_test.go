@@ -38,7 +38,6 @@ type world struct {
 	attempts   map[string]uint32
 	failures   map[string]uint32 // how many attempts of a day fail
 	tick       func()            // called before each decision
-	unlisted   bool
 }
 
 // run returns the attempts until end, each as the scheduled day and the true time.
@@ -49,9 +48,6 @@ func (w *world) run(end time.Time) string {
 		job := runs.Job{Since: w.since, NextDue: w.schedule.Next(w.now)}
 		for _, key := range w.completed {
 			job.Recent = append(job.Recent, runs.Run{Key: key, Outcome: runs.Completed})
-		}
-		if w.unlisted {
-			job = runs.Job{}
 		}
 		local := w.now.Add(w.skew)
 		w.observe(job, local, w.uptime)
@@ -106,7 +102,6 @@ func TestPlan(t *testing.T) {
 				w.since, w.uptime = w.now, 2*time.Hour
 			}, "02@02 03:00",
 		},
-		{"not listed", "09 12:00", "10 12:00", func(w *world) { w.unlisted = true }, "10@10 02:00"},
 		{
 			"another schedule moves Since", "01 12:00", "02 12:00", func(w *world) {
 				w.tick = func() { w.since = w.now }

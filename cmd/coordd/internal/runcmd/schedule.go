@@ -66,7 +66,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	return j.term(ctx, c).err
 }
 
-// setSchedule records the schedule. A job that the list of jobs cannot take still runs, with a warning.
+// setSchedule records the schedule, and returns the job as it is then listed.
 func (j *job) setSchedule(ctx context.Context, c *client.Client) (listed runs.Job, err error) {
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
 		return reportIfSlow(ctx, func(ctx context.Context) (err error) {

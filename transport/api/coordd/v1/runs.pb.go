@@ -201,9 +201,8 @@ type Job struct {
 	LastSuccessUnixMs int64                  `protobuf:"varint,6,opt,name=last_success_unix_ms,json=lastSuccessUnixMs,proto3" json:"last_success_unix_ms,omitempty"`    // 0: never
 	Overdue           bool                   `protobuf:"varint,7,opt,name=overdue,proto3" json:"overdue,omitempty"`                                                     // the latest time that should have started is neither completed nor running
 	Recent            []*Run                 `protobuf:"bytes,8,rep,name=recent,proto3" json:"recent,omitempty"`                                                        // up to 14, with the latest first
-	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule or unlisted is set
+	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule is set
 	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed or was interrupted
-	Unlisted          string                 `protobuf:"bytes,11,opt,name=unlisted,proto3" json:"unlisted,omitempty"`                                                   // why the list of jobs cannot take the job, which still runs
 	DueAtChangeUnixMs int64                  `protobuf:"varint,12,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -307,13 +306,6 @@ func (x *Job) GetFailing() bool {
 		return x.Failing
 	}
 	return false
-}
-
-func (x *Job) GetUnlisted() string {
-	if x != nil {
-		return x.Unlisted
-	}
-	return ""
 }
 
 func (x *Job) GetDueAtChangeUnixMs() int64 {
@@ -1105,7 +1097,7 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bprevious\x18\x06 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\bprevious\x12+\n" +
 	"\x12started_at_unix_ms\x18\a \x01(\x03R\x0fstartedAtUnixMs\x12-\n" +
 	"\x13finished_at_unix_ms\x18\b \x01(\x03R\x10finishedAtUnixMs\x12\x1b\n" +
-	"\texit_code\x18\t \x01(\rR\bexitCode\"\xa0\x03\n" +
+	"\texit_code\x18\t \x01(\rR\bexitCode\"\x8a\x03\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\"\n" +
@@ -1117,9 +1109,8 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x06recent\x18\b \x03(\v2\x0e.coordd.v1.RunR\x06recent\x12\x18\n" +
 	"\awarning\x18\t \x01(\tR\awarning\x12\x18\n" +
 	"\afailing\x18\n" +
-	" \x01(\bR\afailing\x12\x1a\n" +
-	"\bunlisted\x18\v \x01(\tR\bunlisted\x120\n" +
-	"\x15due_at_change_unix_ms\x18\f \x01(\x03R\x11dueAtChangeUnixMs\"\x80\x01\n" +
+	" \x01(\bR\afailing\x120\n" +
+	"\x15due_at_change_unix_ms\x18\f \x01(\x03R\x11dueAtChangeUnixMsJ\x04\b\v\x10\f\"\x80\x01\n" +
 	"\x0fStartRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
