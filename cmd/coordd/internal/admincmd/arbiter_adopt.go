@@ -16,7 +16,7 @@ import (
 
 func newArbiterAdopt() *cobra.Command {
 	var (
-		op     adminCall
+		op     cli.AdminCall
 		shards leases.Shards
 		lease  time.Duration
 	)
@@ -33,7 +33,7 @@ with --arbiter and without --bootstrap. Then run this once, on any member.`,
 			if err := validateAdoption(shards, lease); err != nil {
 				return err
 			}
-			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Adopt(ctx, &adminv1.AdoptRequest{
 					Shards: shards.Count, ShardBytes: shards.Bytes, LeaseMs: uint32(lease.Milliseconds()),
 				})
@@ -45,7 +45,7 @@ with --arbiter and without --bootstrap. Then run this once, on any member.`,
 	fs.Uint32Var(&shards.Count, "shards", 0, "number of shards (default: the member's setting)")
 	fs.Uint32Var(&shards.Bytes, "shard-bytes", 0, "maximum size of a shard (default: the member's setting)")
 	fs.DurationVar(&lease, "authority-lease", 0, "fail unless the members use this authority lease")
-	return op.register(cmd, cli.AdminTimeout)
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 func validateAdoption(shards leases.Shards, lease time.Duration) error {

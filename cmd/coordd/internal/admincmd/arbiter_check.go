@@ -66,8 +66,7 @@ has a vote. Run it on every member's machine.`,
 	store.RegisterBare(cmd.Flags())
 	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease,
 		"the cluster's authority lease, which sets the request timeout")
-	out.Register(cmd)
-	return cmd
+	return out.Register(cmd)
 }
 
 // checkStores checks all stores at once, and then their votes. Each must be a check.Store.

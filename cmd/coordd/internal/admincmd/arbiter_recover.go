@@ -66,8 +66,7 @@ run coordd arbiter accept-lost-runs.`,
 	fs.BoolVar(&o.create, "create-table", false, "create the DynamoDB table again if it was deleted")
 	fs.BoolVar(&o.check, "check", false, "show the plan without changing anything")
 	fs.BoolVarP(&o.yes, "yes", "y", false, "skip the confirmation")
-	o.out.Register(cmd)
-	return cmd
+	return o.out.Register(cmd)
 }
 
 // validate checks the flags and completes o.known.
@@ -237,11 +236,8 @@ that may retry one.`,
 			}
 			root, err := authority.DecodeRoot(reg.Data)
 			if err != nil {
-				return cli.Exit(cli.ExitBadData,
-					fmt.Errorf(
-						"cluster %q has no valid root register: check --name, or run coordd arbiter recover first",
-						flags.Name,
-					))
+				return cli.Exit(cli.ExitBadData, fmt.Errorf("cluster %q has no valid root register: "+
+					"check --name, or run coordd arbiter recover first", flags.Name))
 			}
 			var accepted bool
 			if len(args) == 0 {
@@ -257,8 +253,7 @@ that may retry one.`,
 	}
 	flags.RegisterBare(cmd.Flags())
 	flags.RegisterBareName(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return out.Register(cmd)
 }
 
 type acceptedView struct {

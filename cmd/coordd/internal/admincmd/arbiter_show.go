@@ -53,8 +53,7 @@ arbiter. It changes nothing, and works while all members are down.`,
 	store.RegisterBare(cmd.Flags())
 	store.RegisterBareName(cmd.Flags())
 	cmd.Flags().BoolVar(&all, "leases", false, "show each lease in the shards")
-	out.Register(cmd)
-	return cmd
+	return out.Register(cmd)
 }
 
 // RegistersView is the output of arbiter show.
@@ -93,11 +92,8 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 		return view, err
 	}
 	if reg.Version == 0 {
-		return view, cli.Exit(cli.ExitMissed,
-			fmt.Errorf(
-				"register %s does not exist; "+
-					"check the arbiter and --name, or run coordd arbiter recover if the cluster has used it", view.Key,
-			))
+		return view, cli.Exit(cli.ExitMissed, fmt.Errorf("register %s does not exist; "+
+			"check the arbiter and --name, or run coordd arbiter recover if the cluster has used it", view.Key))
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
@@ -212,12 +208,11 @@ func (v RegistersView) writeShards(w io.Writer) {
 		fmt.Fprintln(w, "no shard holds a lease")
 		return
 	}
-	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tVERSION", len(v.Shards), func(i int) []string {
-		s := v.Shards[i]
+	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tVERSION", v.Shards, func(s shardView) []string {
+		usage := formatUsage(s.Bytes, v.Root.Params.Shards.Bytes)
 		return []string{
-			strconv.FormatUint(uint64(s.Shard), 10), strconv.FormatUint(uint64(s.Epoch), 10), s.State,
-			strconv.Itoa(s.Leases),
-			formatUsage(s.Bytes, v.Root.Params.Shards.Bytes), strconv.FormatUint(uint64(s.Version), 10),
+			fmt.Sprint(s.Shard), fmt.Sprint(s.Epoch), s.State, fmt.Sprint(s.Leases), usage,
+			fmt.Sprint(uint64(s.Version)),
 		}
 	})
 	var held []heldView

@@ -3,7 +3,6 @@ package admincmd
 import (
 	"fmt"
 	"io"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -28,11 +27,8 @@ arbiter has it in fallback mode. Each move starts a new epoch with higher tokens
 }
 
 func newAuthorityHistory() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "history",
 		Short: "Show recent authority changes",
 		Long: `Shows the last 32 authority changes, oldest first. Only a cluster with an arbiter
@@ -41,16 +37,13 @@ records them.`,
   coordd authority history -o json | jq -r '.history[-1].reason'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := conn.Status(cmd.Context(), knowsRoot)
+			resp, err := op.Status(cmd.Context(), knowsRoot)
 			if err != nil {
 				return err
 			}
-			return printHistory(cmd.OutOrStdout(), out, resp)
+			return printHistory(cmd.OutOrStdout(), op.Output, resp)
 		},
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 // knowsRoot reports whether the node has read the root register, or has no arbiter.
@@ -101,12 +94,8 @@ func (v HistoryView) WriteText(w io.Writer) {
 }
 
 func writeChanges(w io.Writer, changes []authority.Transition) {
-	cli.WriteTable(w, "EPOCH\tMODE\tREASON\tBY\tAT", len(changes), func(i int) []string {
-		c := changes[i]
-		return []string{
-			strconv.FormatUint(uint64(c.Epoch), 10), string(c.Mode), string(c.Reason), c.Node,
-			c.At.Format(time.RFC3339),
-		}
+	cli.WriteTable(w, "EPOCH\tMODE\tREASON\tBY\tAT", changes, func(c authority.Transition) []string {
+		return []string{fmt.Sprint(c.Epoch), string(c.Mode), string(c.Reason), c.Node, c.At.Format(time.RFC3339)}
 	})
 }
 

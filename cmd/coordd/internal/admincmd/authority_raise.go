@@ -15,9 +15,8 @@ import (
 
 func newAuthorityRaiseEpoch() *cobra.Command {
 	var (
-		op  cli.AdminFlags
-		out cli.Output
-		to  uint32
+		op cli.AdminCall
+		to uint32
 	)
 	cmd := &cobra.Command{
 		Use:   "raise-epoch --to EPOCH",
@@ -30,22 +29,19 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch {
 			case !cmd.Flags().Changed("to"):
-				return cli.Usagef("--to (or %s) is required: pass the new epoch, from 1 to %d",
-					cli.EnvName("to"), node.MaxRequestedEpoch)
+				return cli.Required("to", fmt.Sprintf("pass the new epoch, from 1 to %d", node.MaxRequestedEpoch))
 			case to < 1 || to > node.MaxRequestedEpoch:
 				return cli.Usagef("invalid --to %d: want 1 to %d", to, node.MaxRequestedEpoch)
 			}
-			view, err := raiseEpoch(cmd.Context(), &op, to)
+			view, err := raiseEpoch(cmd.Context(), &op.AdminFlags, to)
 			if err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return op.Print(cmd.OutOrStdout(), view)
 		},
 	}
 	cmd.Flags().Uint32Var(&to, "to", 0, "the new `epoch` (required)")
-	op.Register(cmd.Flags(), cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 // raiseEpoch raises the cluster's epoch. If to is 0, it only reads the epoch.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,7 +25,7 @@ const (
 // NewFailover returns the failover command.
 func NewFailover() *cobra.Command {
 	var (
-		op    adminCall
+		op    cli.AdminCall
 		force bool
 		to    = cli.Choice{Options: []string{ToFallback, ToRaft}}
 	)
@@ -60,7 +59,7 @@ leases may expire.`,
 				what = "switching to Raft"
 			}
 			defer showProgress(cmd.ErrOrStderr(), what, op.Timeout)()
-			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Handover(ctx, &adminv1.HandoverRequest{To: to.Value, Force: force})
 				return FailoverView{To: to.Value, Epoch: resp.GetEpoch(), TookMS: resp.GetPauseMs()}, err
 			})
@@ -68,7 +67,7 @@ leases may expire.`,
 	}
 	cmd.Flags().Var(&to, "to", "target mode (required)")
 	cmd.Flags().BoolVar(&force, "force", false, "with --to raft, do not wait for unreachable members")
-	return op.register(cmd, failoverTimeout)
+	return op.Register(cmd, failoverTimeout)
 }
 
 // failoverTimeout allows for an authority lease to expire and for several writes to each shard.
@@ -91,7 +90,7 @@ func (v FailoverView) WriteText(w io.Writer) {
 // NewTakeover returns the takeover command.
 func NewTakeover() *cobra.Command {
 	var (
-		op    adminCall
+		op    cli.AdminCall
 		force bool
 	)
 	cmd := &cobra.Command{
@@ -105,14 +104,12 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if !force {
-				return cli.Usagef(
-					"--force is required to confirm that all takeover candidates are permanently lost; " +
-						"coordd arbiter show lists them",
-				)
+				return cli.Usagef("--force is required to confirm that all takeover candidates are permanently lost; " +
+					"coordd arbiter show lists them")
 			}
 			op.OneMember = true
 			defer showProgress(cmd.ErrOrStderr(), "waiting for the authority lease to expire", op.Timeout)()
-			err := op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			err := op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Takeover(ctx, &adminv1.TakeoverRequest{})
 				return takeoverView{Epoch: resp.GetEpoch()}, err
 			})
@@ -123,7 +120,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 		},
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "confirm that all takeover candidates are permanently lost")
-	return op.register(cmd, failoverTimeout)
+	return op.Register(cmd, failoverTimeout)
 }
 
 type takeoverView struct {
@@ -136,8 +133,7 @@ func (v takeoverView) WriteText(w io.Writer) {
 
 // showProgress shows the elapsed time if w is a terminal. The returned function erases it.
 func showProgress(w io.Writer, what string, timeout time.Duration) (end func()) {
-	file, ok := w.(*os.File)
-	if !ok || !cli.IsTerminal(file) {
+	if !cli.IsTerminal(w) {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(context.Background())

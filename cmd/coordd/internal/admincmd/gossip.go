@@ -40,72 +40,57 @@ finish each step on all members before you start the next:
   coordd gossip key add new.key --data-dir /var/lib/coordd`,
 	}
 	return cli.Group(cmd,
-		newKeyChange(keyChange{
-			use: "add FILE", short: "Add a key",
-			long: `Adds a base64 key of 16, 24 or 32 bytes from FILE (- for standard input).`,
-			example: `  head -c 32 /dev/urandom | base64 > new.key
+		keyCommand(&cobra.Command{
+			Use: "add FILE", Short: "Add a key", Args: cobra.ExactArgs(1),
+			Long: `Adds a base64 key of 16, 24 or 32 bytes from FILE (- for standard input).`,
+			Example: `  head -c 32 /dev/urandom | base64 > new.key
   coordd gossip key add new.key --data-dir /var/lib/coordd`,
-			request: func(in io.Reader, file string) (*adminv1.GossipKeysRequest, error) {
-				key, err := readKey(in, file)
-				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Add{Add: key}}, err
-			},
+		}, func(in io.Reader, file string) (*adminv1.GossipKeysRequest, error) {
+			key, err := readKey(in, file)
+			return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Add{Add: key}}, err
 		}),
-		newKeyChange(keyChange{
-			use: "use FINGERPRINT", short: "Make a key the primary key",
-			long:    `Encrypts with this key from now on. Add it to every member first.`,
-			example: `  coordd gossip key use 0123456789abcdef --data-dir /var/lib/coordd`,
-			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
-				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Use{Use: name}}, nil
-			},
+		keyCommand(&cobra.Command{
+			Use: "use FINGERPRINT", Short: "Make a key the primary key", Args: cobra.ExactArgs(1),
+			Long:    `Encrypts with this key from now on. Add it to every member first.`,
+			Example: `  coordd gossip key use 0123456789abcdef --data-dir /var/lib/coordd`,
+		}, func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
+			return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Use{Use: name}}, nil
 		}),
-		newKeyChange(keyChange{
-			use: "remove FINGERPRINT", short: "Remove a key",
-			long:    `Removes a key. No member may still use it as its primary key.`,
-			example: `  coordd gossip key remove 0123456789abcdef --data-dir /var/lib/coordd`,
-			request: func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
-				return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Remove{Remove: name}}, nil
-			},
+		keyCommand(&cobra.Command{
+			Use: "remove FINGERPRINT", Short: "Remove a key", Args: cobra.ExactArgs(1),
+			Long:    `Removes a key. No member may still use it as its primary key.`,
+			Example: `  coordd gossip key remove 0123456789abcdef --data-dir /var/lib/coordd`,
+		}, func(_ io.Reader, name string) (*adminv1.GossipKeysRequest, error) {
+			return &adminv1.GossipKeysRequest{Change: &adminv1.GossipKeysRequest_Remove{Remove: name}}, nil
 		}),
-		newKeyChange(keyChange{
-			use: "list", short: "List the key fingerprints",
-			long:    `Lists the fingerprints of the member's keys, primary key first.`,
-			example: `  coordd gossip key list --data-dir /var/lib/coordd`,
-			request: func(io.Reader, string) (*adminv1.GossipKeysRequest, error) {
-				return &adminv1.GossipKeysRequest{}, nil
-			},
+		keyCommand(&cobra.Command{
+			Use: "list", Short: "List the key fingerprints", Args: cobra.NoArgs,
+			Long:    `Lists the fingerprints of the member's keys, primary key first.`,
+			Example: `  coordd gossip key list --data-dir /var/lib/coordd`,
+		}, func(io.Reader, string) (*adminv1.GossipKeysRequest, error) {
+			return &adminv1.GossipKeysRequest{}, nil
 		}),
 	)
 }
 
-// keyChange describes one subcommand of gossip key.
-type keyChange struct {
-	use, short, long, example string
-	// request builds the request. arg is empty if the command takes no argument.
-	request func(in io.Reader, arg string) (*adminv1.GossipKeysRequest, error)
-}
+// keyRequest builds the request of a gossip key command. arg is empty if the command takes no argument.
+type keyRequest func(in io.Reader, arg string) (*adminv1.GossipKeysRequest, error)
 
-func newKeyChange(k keyChange) *cobra.Command {
-	var op adminCall
-	args := cobra.NoArgs
-	if strings.Contains(k.use, " ") {
-		args = cobra.ExactArgs(1)
+// keyCommand adds the admin flags to cmd, and makes it send the request to one member.
+func keyCommand(cmd *cobra.Command, request keyRequest) *cobra.Command {
+	var op cli.AdminCall
+	op.OneMember = true
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		req, err := request(cmd.InOrStdin(), cli.OptionalArg(args))
+		if err != nil {
+			return err
+		}
+		return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			resp, err := c.GossipKeys(ctx, req)
+			return KeysView{Keys: resp.GetKeys()}, err
+		})
 	}
-	cmd := &cobra.Command{
-		Use: k.use, Short: k.short, Example: k.example, Args: args,
-		Long: k.long,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			req, err := k.request(cmd.InOrStdin(), strings.Join(args, ""))
-			if err != nil {
-				return err
-			}
-			op.OneMember = true
-			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
-				resp, err := c.GossipKeys(ctx, req)
-				return KeysView{Keys: resp.GetKeys()}, err
-			})
-		},
-	}
-	return op.register(cmd, cli.AdminTimeout)
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 type KeysView struct {

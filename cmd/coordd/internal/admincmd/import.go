@@ -48,8 +48,7 @@ are still held, the command lists up to %d of them and does nothing.`, locktable
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if i.table.Table == "" {
-				return cli.Usagef("--table (or %s) is required: pass the name of the DynamoDB lock table",
-					cli.EnvName("table"))
+				return cli.Required("table", "pass the name of the DynamoDB lock table")
 			}
 			view, failed := i.run(cmd.Context())
 			if view.Table != "" {
@@ -61,8 +60,7 @@ are still held, the command lists up to %d of them and does nothing.`, locktable
 		},
 	}
 	i.register(cmd.Flags())
-	i.out.Register(cmd)
-	return cmd
+	return i.out.Register(cmd)
 }
 
 func (i *lockImport) register(fs *pflag.FlagSet) {
@@ -100,11 +98,8 @@ func (i *lockImport) run(ctx context.Context) (ImportedView, error) {
 	view.fill(i, found)
 	switch {
 	case found.Live > 0:
-		return view, cli.Exit(cli.ExitHeld,
-			fmt.Errorf(
-				"table %s: %d of %d locks are held; stop the old workers first and wait for their locks to expire",
-				i.table.Table, found.Live, found.Locks,
-			))
+		return view, cli.Exit(cli.ExitHeld, fmt.Errorf("table %s: %d of %d locks are held; "+
+			"stop the old workers first and wait for their locks to expire", i.table.Table, found.Live, found.Locks))
 	case i.dryRun || view.alreadyAbove():
 		return view, nil
 	}

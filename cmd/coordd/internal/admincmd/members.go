@@ -14,7 +14,7 @@ import (
 // NewRemove returns the remove command.
 func NewRemove() *cobra.Command {
 	var (
-		op    adminCall
+		op    cli.AdminCall
 		force bool
 	)
 	cmd := &cobra.Command{
@@ -26,14 +26,14 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
   sudo -u coordd coordd remove n3 --data-dir /var/lib/coordd --force`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.Remove(ctx, &adminv1.RemoveRequest{Name: args[0], Force: force})
 				return removedView{args[0], resp.GetServerId(), fmt.Sprintf(stillTrusted, args[0])}, err
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "remove the member even if it is running")
-	return op.register(cmd, cli.AdminTimeout)
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 const stillTrusted = `Its credentials remain trusted. Unless other members share them:
@@ -54,7 +54,7 @@ func (v removedView) WriteText(w io.Writer) {
 
 // NewTransferLeadership returns the transfer-leadership command.
 func NewTransferLeadership() *cobra.Command {
-	var op adminCall
+	var op cli.AdminCall
 	cmd := &cobra.Command{
 		Use:   "transfer-leadership [NAME]",
 		Short: "Make another member the leader",
@@ -64,17 +64,14 @@ Holders keep their leases. Grants pause, usually for less than a second.`,
   coordd transfer-leadership n2 --data-dir /var/lib/coordd`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := &adminv1.TransferLeadershipRequest{}
-			if len(args) == 1 {
-				req.To = args[0]
-			}
-			return op.print(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
+			req := &adminv1.TransferLeadershipRequest{To: cli.OptionalArg(args)}
+			return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
 				resp, err := c.TransferLeadership(ctx, req)
 				return LeaderView{Leader: resp.GetLeader()}, err
 			})
 		},
 	}
-	return op.register(cmd, cli.AdminTimeout)
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 type LeaderView struct {

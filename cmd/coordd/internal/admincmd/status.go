@@ -24,8 +24,7 @@ import (
 // NewStatus returns the status command.
 func NewStatus() *cobra.Command {
 	var (
-		conn cli.ClientFlags
-		out  cli.Output
+		op   cli.ClientCall
 		view statusView
 	)
 	cmd := &cobra.Command{
@@ -42,36 +41,34 @@ NAME, it acts as coordd lease get.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 {
-				return leasecmd.PrintLease(cmd, &conn, out, args[0])
+				return leasecmd.PrintLease(cmd, &op, args[0])
 			}
-			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
+			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
 				resp, err := c.Status(ctx, "")
 				if err != nil {
 					return err
 				}
 				view.cluster, view.verdict = resp.GetCluster(), health.Assess(resp.GetCluster())
-				if view.granting() && view.cluster.Authority != nil && !out.JSON() {
+				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
 				}
 				return nil
 			})
 			if cli.ExitCode(err) == cli.ExitUnavailable {
 				view.verdict = &coorddv1.Verdict{Health: health.Unavailable, Problems: []*coorddv1.Problem{{
-					Cause:    "no member responded at " + conn.Addrs.String(),
+					Cause:    "no member responded at " + op.Addrs.String(),
 					NextStep: "check the members, --addr, the network and the certificates",
 				}}}
 			} else if err != nil {
 				return err
 			}
-			return cmp.Or(out.Print(cmd.OutOrStdout(), view), err, view.err())
+			return cmp.Or(op.Print(cmd.OutOrStdout(), view), err, view.err())
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false,
 		"also show the state of the protocol, checkpoints and topics")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // describeJobs summarizes the jobs that the caller may read. It returns "" if there are none or they
@@ -171,7 +168,7 @@ func writeVerdict(w io.Writer, v *coorddv1.Verdict) {
 func writeSection[T any](w io.Writer, head string, items []T, row func(T) []string) {
 	if len(items) > 0 {
 		fmt.Fprintln(w)
-		cli.WriteTable(w, head, len(items), func(i int) []string { return row(items[i]) })
+		cli.WriteTable(w, head, items, row)
 	}
 }
 

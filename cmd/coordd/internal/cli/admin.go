@@ -59,10 +59,8 @@ func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
 	} else if tls, err = f.tls.Load(); err != nil {
 		return nil, err
 	} else if tls == nil || len(addrs) == 0 {
-		return nil, Usagef(
-			"--data-dir (or %s) is required: for a local member, pass it or --admin-socket; "+
-				"for a remote one, pass --addr and an admin's TLS credentials", EnvName("data-dir"),
-		)
+		return nil, Required("data-dir", "for a local member, pass it or --admin-socket; "+
+			"for a remote one, pass --addr and an admin's TLS credentials")
 	}
 	if f.OneMember && len(addrs) > 1 {
 		return nil, Usagef("this command acts on one member: pass only its address as --addr")

@@ -106,31 +106,6 @@ func (c *ClientFlags) Call(ctx context.Context, call func(context.Context, *tran
 	return Retry(ctx, c.Timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
 }
 
-// CallInSession connects to the cluster and retries call in the given session until --timeout.
-// The call must concern only the named lease.
-func (c *ClientFlags) CallInSession(
-	ctx context.Context, session leases.ID, name string, call func(context.Context, leases.Session) error,
-) error {
-	return c.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
-		return inSession(ctx, conn, session, name, call)
-	})
-}
-
-// inSession makes one call on a new stream to the node that serves name. Leases outlive the stream.
-func inSession(
-	ctx context.Context, b leases.Backend, session leases.ID, name string,
-	call func(context.Context, leases.Session) error,
-) error {
-	s, err := b.Open(ctx, session, leases.DomainOf(name), func(leases.Event) {})
-	if err != nil {
-		return err
-	}
-	defer s.Close()
-	ctx, cancel := WithRequestTimeout(ctx)
-	defer cancel()
-	return call(ctx, s)
-}
-
 // TLSFlags holds the flags for mutual TLS.
 type TLSFlags struct{ cert, key, ca string }
 

@@ -99,6 +99,11 @@ func Usagef(format string, args ...any) error {
 	return Exit(ExitUsage, fmt.Errorf(format, args...))
 }
 
+// Required returns the error for a missing flag. hint says what to pass.
+func Required(flag, hint string) error {
+	return Usagef("--%s (or %s) is required: %s", flag, EnvName(flag), hint)
+}
+
 // ExitCode returns the exit code for a command's error.
 func ExitCode(err error) int {
 	if err == nil {

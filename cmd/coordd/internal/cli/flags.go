@@ -280,8 +280,8 @@ func (c *ConfirmFlag) Confirmation() peers.Confirmation {
 	return confirmation
 }
 
-// PrefixArg returns the optional PREFIX argument.
-func PrefixArg(args []string) string {
+// OptionalArg returns the first argument, or "" if there is none.
+func OptionalArg(args []string) string {
 	if len(args) == 0 {
 		return ""
 	}

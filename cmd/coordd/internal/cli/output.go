@@ -30,8 +30,11 @@ type shellDocument interface {
 // Output holds the --output flag.
 type Output struct{ Format Choice }
 
-// Register adds --output with the formats text and json.
-func (o *Output) Register(cmd *cobra.Command) { o.RegisterFormats(cmd, "text", "json") }
+// Register adds --output with the formats text and json, and returns cmd.
+func (o *Output) Register(cmd *cobra.Command) *cobra.Command {
+	o.RegisterFormats(cmd, "text", "json")
+	return cmd
+}
 
 // RegisterFormats adds --output with the given formats. The first is the default.
 func (o *Output) RegisterFormats(cmd *cobra.Command, formats ...string) {
@@ -87,18 +90,23 @@ func Printable(s string) string {
 // ShellQuote quotes s as one POSIX shell word.
 func ShellQuote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 
-func IsTerminal(f *os.File) bool {
+// IsTerminal reports whether a reader or writer is a terminal.
+func IsTerminal(stream any) bool {
+	f, ok := stream.(*os.File)
+	if !ok {
+		return false
+	}
 	_, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ)
 	return err == nil
 }
 
-// WriteTable writes a tab-separated header and n rows. It quotes unprintable cells.
-func WriteTable(w io.Writer, head string, n int, row func(i int) []string) {
+// WriteTable writes a tab-separated header and a row for each item. It quotes unprintable cells.
+func WriteTable[T any](w io.Writer, head string, items []T, row func(T) []string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	defer t.Flush()
 	fmt.Fprintln(t, head)
-	for i := range n {
-		cells := row(i)
+	for _, item := range items {
+		cells := row(item)
 		for j := range cells {
 			cells[j] = Printable(cells[j])
 		}

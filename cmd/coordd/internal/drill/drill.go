@@ -8,6 +8,7 @@
 package drill
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -49,16 +50,11 @@ func (c *Config) setDefaults() {
 	if c.Store == nil {
 		c.Store = arbiter.NewMemory()
 	}
-	if c.Cluster == "" {
-		c.Cluster = "drill"
-	}
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
-	c.Cluster += "-" + strings.ToLower(crand.Text()[:8])
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.Cluster = cmp.Or(c.Cluster, "drill") + "-" + strings.ToLower(crand.Text()[:8])
 }
 
 // Run runs the named drill. If progress is not nil, Run calls it for each event, in order. It must

@@ -51,7 +51,7 @@ coordd's guarantees hold. It runs on a temporary local cluster by default.`,
 
 func newDrillList() *cobra.Command {
 	var out cli.Output
-	cmd := &cobra.Command{
+	return out.Register(&cobra.Command{
 		Use:   "list",
 		Short: "List the drills",
 		Long:  `Lists each drill with its failure, its purpose and the expected pause in grants.`,
@@ -61,9 +61,7 @@ func newDrillList() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return out.Print(cmd.OutOrStdout(), DrillsView{drill.Scenarios()})
 		},
-	}
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 func newDrillRun() *cobra.Command {
@@ -80,10 +78,8 @@ members must run with coordd serve --enable-drills.`,
   coordd drill run quorum-lost --default-timings
   coordd drill run all --report drills.html
   coordd drill run arbiter-out --cluster 10.0.0.1:7420,10.0.0.2:7420`,
-		Args: cobra.MinimumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return o.run(cmd, args)
-		},
+		Args:              cobra.MinimumNArgs(1),
+		RunE:              o.run,
 		ValidArgsFunction: cobra.FixedCompletions(append(drillNames(), allDrills), cobra.ShellCompDirectiveNoFileComp),
 	}
 	o.register(cmd)
@@ -177,7 +173,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 		failed = cli.Interrupted(cli.Exit(exitInterrupted,
 			errors.New("interrupted; the remaining drills were skipped")))
 	}
-	view := DrillView{Drills: done, Skipped: skipped, eventsPrinted: o.showsProgress(cmd.ErrOrStderr())}
+	view := DrillView{Drills: done, Skipped: skipped, eventsPrinted: cli.IsTerminal(cmd.ErrOrStderr())}
 	view.OK = failed == nil && !view.failed()
 	return o.finish(cmd.OutOrStdout(), page, head, view, failed)
 }
@@ -231,7 +227,7 @@ func filterDrills(
 func (o *drillOptions) runRounds(
 	ctx context.Context, config drill.Config, names []string, stderr io.Writer,
 ) (done []drill.Summary, err error) {
-	progress := o.showsProgress(stderr)
+	progress := cli.IsTerminal(stderr)
 	for i, name := range names {
 		var rounds []drill.Result
 		for round := range o.rounds {
@@ -255,11 +251,6 @@ func (o *drillOptions) runRounds(
 		}
 	}
 	return done, nil
-}
-
-func (o *drillOptions) showsProgress(stderr io.Writer) bool {
-	file, ok := stderr.(*os.File)
-	return ok && cli.IsTerminal(file)
 }
 
 // environment describes the cluster or arbiter for the report's header.

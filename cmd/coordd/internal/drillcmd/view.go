@@ -5,8 +5,8 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"text/tabwriter"
 
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 )
 
@@ -110,21 +110,18 @@ func worst(rounds []drill.Result) drill.Result {
 func inSeconds(ms int64) string { return fmt.Sprintf("%.2fs", float64(ms)/1000) }
 
 func writePhases(w io.Writer, s drill.Summary) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	defer t.Flush()
 	many := len(s.Rounds) > 1
 	head := "PHASE\tGRANT PAUSE\t"
 	if many {
 		head = "PHASE\tMAX GRANT PAUSE\tMEDIAN\t"
 	}
-	fmt.Fprintln(t, head+"LIMIT\tREASON")
-	for _, p := range s.Phases {
+	cli.WriteTable(w, head+"LIMIT\tREASON", s.Phases, func(p drill.PhaseSummary) []string {
 		cells := []string{p.Name, inSeconds(p.WithoutGrants.MaxMS)}
 		if many {
 			cells = append(cells, inSeconds(p.WithoutGrants.MedianMS))
 		}
-		fmt.Fprintln(t, strings.Join(append(cells, limitCells(p)...), "\t"))
-	}
+		return append(cells, limitCells(p)...)
+	})
 }
 
 // limitCells returns a phase's limit and the reason for it.
@@ -153,10 +150,8 @@ func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 
 // writeOverview writes one line for each drill.
 func (v DrillView) writeOverview(w io.Writer) {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	defer t.Flush()
-	fmt.Fprintln(t, "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tWORST PHASE\tGRANT PAUSE\tLIMIT")
-	for _, s := range v.Drills {
+	const head = "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tWORST PHASE\tGRANT PAUSE\tLIMIT"
+	cli.WriteTable(w, head, v.Drills, func(s drill.Summary) []string {
 		cells := []string{s.Name}
 		for _, verdict := range s.Verdicts {
 			cells = append(cells, string(verdict.Outcome))
@@ -166,6 +161,6 @@ func (v DrillView) writeOverview(w io.Writer) {
 		if !p.WithinLimit {
 			limit += " (exceeded)"
 		}
-		fmt.Fprintln(t, strings.Join(append(cells, p.Name, inSeconds(p.WithoutGrants.MaxMS), limit), "\t"))
-	}
+		return append(cells, p.Name, inSeconds(p.WithoutGrants.MaxMS), limit)
+	})
 }

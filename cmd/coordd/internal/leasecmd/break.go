@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
 
 	"github.com/spf13/cobra"
 
@@ -16,8 +15,7 @@ import (
 
 func newLeaseBreak() *cobra.Command {
 	var (
-		op    cli.AdminFlags
-		out   cli.Output
+		op    cli.AdminCall
 		token cli.TokenFlag
 		now   bool
 		yes   bool
@@ -41,8 +39,7 @@ to the TTL, and only fencing protects your data.`,
 				return err
 			}
 			if token == 0 {
-				return cli.Usagef("--token (or %s) is required: coordd lease get %s shows it",
-					cli.EnvName("token"), held.Name)
+				return cli.Required("token", "coordd lease get "+held.Name+" shows it")
 			}
 			if now && !yes {
 				if err := confirmNow(cmd.InOrStdin(), cmd.ErrOrStderr(), held); err != nil {
@@ -63,21 +60,19 @@ to the TTL, and only fencing protects your data.`,
 			if err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return op.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().Var(&token, "token", "the lease's fencing token (required)")
 	cmd.Flags().BoolVar(&now, "now", false, "free the name immediately, even if the holder is still working")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation for --now")
-	op.Register(cmd.Flags(), cli.AdminTimeout)
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd, cli.AdminTimeout)
 }
 
 // confirmNow asks the user to retype the lease name. It fails without a terminal.
 func confirmNow(in io.Reader, out io.Writer, held leases.Ref) error {
-	if file, ok := in.(*os.File); !ok || !cli.IsTerminal(file) {
+	if !cli.IsTerminal(in) {
 		return cli.Usagef("--now lets two holders of lease %q overlap, protected only by fencing; "+
 			"pass --yes to confirm", held.Name)
 	}

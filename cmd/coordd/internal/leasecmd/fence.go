@@ -27,11 +27,8 @@ token to reject late writes from a former holder.`,
 }
 
 func newFenceCheck() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "check NAME TOKEN",
 		Short: "Show whether a token is current",
 		Long: `Exits with 0 if lease NAME is held with TOKEN, 76 if the token is stale and 65 if
@@ -48,25 +45,19 @@ protect a write. The data store must check the token as part of the write.`,
 			if err != nil {
 				return cli.Exit(cli.ExitUsage, err)
 			}
-			return checkToken(cmd, &conn, out, args[0], token)
+			return checkToken(cmd, &op, args[0], token)
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 // checkToken prints a token's state and returns the matching exit error.
-func checkToken(cmd *cobra.Command, conn *cli.ClientFlags, out cli.Output, name string, token tokens.Token) error {
+func checkToken(cmd *cobra.Command, op *cli.ClientCall, name string, token tokens.Token) error {
 	var check leases.CheckResult
-	err := conn.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
+	err := op.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (_ cli.Document, err error) {
 		check, err = c.Check(ctx, name, token)
-		return err
+		return viewCheck(check), err
 	})
-	if err == nil {
-		err = out.Print(cmd.OutOrStdout(), viewCheck(check))
-	}
 	if err != nil {
 		return err
 	}

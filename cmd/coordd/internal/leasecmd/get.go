@@ -17,11 +17,8 @@ import (
 )
 
 func newLeaseGet() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "get NAME",
 		Short: "Show a lease",
 		Long: `Shows the holder, token, remaining time and number of waiters of lease NAME, and
@@ -30,32 +27,23 @@ how the previous lease ended. The exit code is 0 whether or not it is held.`,
   coordd lease get nightly -o json | jq -r .token`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return PrintLease(cmd, &conn, out, args[0])
+			return PrintLease(cmd, &op, args[0])
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 // PrintLease fetches and prints the state of the named lease.
-func PrintLease(cmd *cobra.Command, conn *cli.ClientFlags, out cli.Output, name string) error {
-	var state leases.State
-	err := conn.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
-		state, err = c.Get(ctx, name)
-		return err
+func PrintLease(cmd *cobra.Command, op *cli.ClientCall, name string) error {
+	return op.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (cli.Document, error) {
+		state, err := c.Get(ctx, name)
+		return viewState(state), err
 	})
-	if err != nil {
-		return err
-	}
-	return out.Print(cmd.OutOrStdout(), viewState(state))
 }
 
 func newLeaseList() *cobra.Command {
 	var (
-		conn  cli.ClientFlags
-		out   cli.Output
+		op    cli.ClientCall
 		limit int
 		after string
 	)
@@ -77,7 +65,7 @@ unavailable, they are skipped with a warning. A domain as PREFIX lists only its 
 			if err := leases.ValidatePart("after", after); err != nil {
 				return err
 			}
-			backend, err := conn.Dial()
+			backend, err := op.Dial()
 			if err != nil {
 				return err
 			}
@@ -90,25 +78,23 @@ unavailable, they are skipped with a warning. A domain as PREFIX lists only its 
 				unavailable = append(unavailable, domain)
 				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: skipping the names in %s: %v\n", domain, err)
 			}
-			if err := l.list(cmd.Context(), leasePrefix(args), conn.Timeout); err != nil {
+			if err := l.list(cmd.Context(), leasePrefix(args), op.Timeout); err != nil {
 				return err
 			}
 			view := viewPage(l.page)
 			view.Unavailable, view.prefix = unavailable, leasePrefix(args)
-			return out.Print(cmd.OutOrStdout(), view)
+			return op.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of leases (default: all)")
 	cmd.Flags().StringVar(&after, "after", "", "start after this `name`")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // leasePrefix returns the optional PREFIX argument. A domain stands for the names in it.
 func leasePrefix(args []string) string {
-	prefix := cli.PrefixArg(args)
+	prefix := cli.OptionalArg(args)
 	if leases.IsDomain(prefix) {
 		return prefix + "/"
 	}
@@ -212,8 +198,7 @@ func (v PageView) WriteText(w io.Writer) {
 	if len(v.Leases) == 0 {
 		fmt.Fprintln(w, "no leases found")
 	} else {
-		cli.WriteTable(w, "LEASE\tTOKEN\tHELD BY\tEXPIRES WITHIN", len(v.Leases), func(i int) []string {
-			l := v.Leases[i]
+		cli.WriteTable(w, "LEASE\tTOKEN\tHELD BY\tEXPIRES WITHIN", v.Leases, func(l listedView) []string {
 			return []string{l.Name, l.Token.String(), l.Owner.String(), l.expiry()}
 		})
 	}
@@ -238,11 +223,8 @@ func watchCommand(prefix string) string {
 }
 
 func newLeaseQueue() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "queue NAME",
 		Short: "List the waiters for a lease",
 		Long: `Lists the waiters for lease NAME in queue order. Waiting times restart when the
@@ -251,21 +233,13 @@ leader changes.`,
   coordd lease queue nightly -o json | jq -r '.waiters[0].id'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var waiters []leases.Waiter
-			err := conn.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
-				waiters, err = c.Queue(ctx, args[0])
-				return err
+			return op.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (cli.Document, error) {
+				waiters, err := c.Queue(ctx, args[0])
+				return viewQueue(args[0], waiters), err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), viewQueue(args[0], waiters))
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 // QueueView is the output of lease queue.
@@ -294,11 +268,8 @@ func (v QueueView) WriteText(w io.Writer) {
 		fmt.Fprintf(w, "no waiters for lease %q\n", v.Name)
 		return
 	}
-	cli.WriteTable(w, "POSITION\tWAITER\tWAITING\tID", len(v.Waiters), func(i int) []string {
-		x := v.Waiters[i]
-		return []string{
-			strconv.Itoa(x.Position), x.Owner.String(), (time.Duration(x.WaitingMS) * time.Millisecond).String(),
-			x.ID.String(),
-		}
+	cli.WriteTable(w, "POSITION\tWAITER\tWAITING\tID", v.Waiters, func(x waiterView) []string {
+		waiting := time.Duration(x.WaitingMS) * time.Millisecond
+		return []string{strconv.Itoa(x.Position), x.Owner.String(), waiting.String(), x.ID.String()}
 	})
 }

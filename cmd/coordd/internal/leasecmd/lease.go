@@ -9,12 +9,12 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
 )
 
 // NewLease returns the lease command.
@@ -35,15 +35,16 @@ its session and token. To run one command under a lease, use coordd run instead.
 
 // holderFlags holds the flags that identify a lease holder.
 type holderFlags struct {
-	conn    cli.ClientFlags
+	cli.ClientCall
 	session cli.IDFlag
 	token   cli.TokenFlag
 }
 
-func (h *holderFlags) register(fs *pflag.FlagSet) {
-	fs.Var(&h.session, "session", "session from lease acquire (required)")
-	fs.Var(&h.token, "token", "fencing token from lease acquire (required)")
-	h.conn.Register(fs)
+// register adds the flags to cmd, and returns cmd.
+func (h *holderFlags) register(cmd *cobra.Command) *cobra.Command {
+	cmd.Flags().Var(&h.session, "session", "session from lease acquire (required)")
+	cmd.Flags().Var(&h.token, "token", "fencing token from lease acquire (required)")
+	return h.Register(cmd)
 }
 
 // ref validates the flags and returns a reference to the named lease.
@@ -51,23 +52,36 @@ func (h *holderFlags) ref(name string) (leases.Ref, error) {
 	if err := leases.ValidateAcquirable(name); err != nil {
 		return leases.Ref{}, err
 	}
+	const hint = "pass the value that coordd lease acquire printed"
 	if h.session.String() == "" {
-		return leases.Ref{}, cli.Usagef(
-			"--session (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("session"),
-		)
+		return leases.Ref{}, cli.Required("session", hint)
 	}
 	if h.token == 0 {
-		return leases.Ref{}, cli.Usagef(
-			"--token (or %s) is required: pass the value that coordd lease acquire printed", cli.EnvName("token"),
-		)
+		return leases.Ref{}, cli.Required("token", hint)
 	}
 	return leases.Ref{Name: name, Token: tokens.Token(h.token)}, nil
+}
+
+// inSession retries call until --timeout, each time on a new stream to the node that serves name.
+// Leases outlive the stream.
+func (h *holderFlags) inSession(
+	ctx context.Context, name string, call func(context.Context, leases.Session) error,
+) error {
+	return h.Call(ctx, func(ctx context.Context, conn *transport.Conn) error {
+		s, err := conn.Open(ctx, leases.ID(h.session), leases.DomainOf(name), func(leases.Event) {})
+		if err != nil {
+			return err
+		}
+		defer s.Close()
+		ctx, cancel := cli.WithRequestTimeout(ctx)
+		defer cancel()
+		return call(ctx, s)
+	})
 }
 
 func newLeaseRenew() *cobra.Command {
 	var (
 		h          holderFlags
-		out        cli.Output
 		reclaim    time.Duration
 		proof      cli.IDFlag
 		label      string
@@ -105,8 +119,8 @@ elapsed since your last successful renewal began.`,
 					)
 				}
 			}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name, r.call)
-			if notHeld, ok := errors.AsType[*leases.NotHeldError](err); ok && notHeld.Reason == leases.ReasonBroken {
+			err = h.inSession(cmd.Context(), held.Name, r.call)
+			if endReason(err) == leases.ReasonBroken {
 				err = errs.Advise(err, "stop working, then release the lease")
 			}
 			if err != nil {
@@ -115,7 +129,7 @@ elapsed since your last successful renewal began.`,
 			if r.grace != nil {
 				return fmt.Errorf("cannot renew lease %q: %w; pass its original TTL as --reclaim", held.Name, r.grace)
 			}
-			return out.Print(cmd.OutOrStdout(), renewedView{held, r.reclaimed})
+			return h.Print(cmd.OutOrStdout(), renewedView{held, r.reclaimed})
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
@@ -123,9 +137,7 @@ elapsed since your last successful renewal began.`,
 	cmd.Flags().Var(&proof, "proof", "`proof` from lease acquire, for --reclaim")
 	cmd.Flags().StringVar(&label, "label", defaultLabel, "original label `text`, for --reclaim")
 	cmd.Flags().StringVar(&attributes, "attributes", "", "original attributes `text`, for --reclaim")
-	h.register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return h.register(cmd)
 }
 
 func renew(ctx context.Context, s leases.Session, held leases.Ref) error {
@@ -177,11 +189,8 @@ func (v renewedView) WriteText(w io.Writer) {
 }
 
 func newLeaseRelease() *cobra.Command {
-	var (
-		h   holderFlags
-		out cli.Output
-	)
-	cmd := &cobra.Command{
+	var h holderFlags
+	return h.register(&cobra.Command{
 		Use:   "release NAME",
 		Short: "Release a lease",
 		Long: `Releases lease NAME to the next waiter. It is safe to repeat. Whatever the exit
@@ -193,20 +202,16 @@ code, you no longer hold the lease.`,
 			if err != nil {
 				return err
 			}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name,
-				func(ctx context.Context, s leases.Session) error {
-					return s.Release(ctx, held)
-				})
+			err = h.inSession(cmd.Context(), held.Name, func(ctx context.Context, s leases.Session) error {
+				return s.Release(ctx, held)
+			})
 			if err != nil && endReason(err) != leases.ReasonReleased {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), releasedView{held})
+			return h.Print(cmd.OutOrStdout(), releasedView{held})
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	h.register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 type releasedView struct{ leases.Ref }
@@ -226,9 +231,8 @@ func endReason(err error) leases.EndReason {
 
 func newLeaseTransfer() *cobra.Command {
 	var (
-		h   holderFlags
-		to  cli.IDFlag
-		out cli.Output
+		h  holderFlags
+		to cli.IDFlag
 	)
 	cmd := &cobra.Command{
 		Use:   "transfer NAME --to ID",
@@ -245,30 +249,25 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return err
 			}
 			if to.String() == "" {
-				return cli.Usagef("--to (or %s) is required: pass an ID from coordd lease queue %s",
-					cli.EnvName("to"), args[0])
+				return cli.Required("to", "pass an ID from coordd lease queue "+args[0])
 			}
 			view := TransferredView{Ref: held}
-			err = h.conn.CallInSession(cmd.Context(), leases.ID(h.session), held.Name,
-				func(ctx context.Context, s leases.Session) error {
-					var err error
-					view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
-					return err
-				})
+			err = h.inSession(cmd.Context(), held.Name, func(ctx context.Context, s leases.Session) (err error) {
+				view.Transferred, err = s.Transfer(ctx, held, leases.ID(to))
+				return err
+			})
 			if reason := endReason(err); reason == leases.ReasonTransferred || reason == leases.ReasonReleased {
 				view.Transferred, err = reason == leases.ReasonTransferred, nil
 			}
 			if err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return h.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().Var(&to, "to", "the successor's ID, from lease queue (required)")
-	h.register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return h.register(cmd)
 }
 
 type TransferredView struct {

@@ -18,8 +18,7 @@ import (
 
 func newLeaseWatch() *cobra.Command {
 	var (
-		conn   cli.ClientFlags
-		out    cli.Output
+		op     cli.ClientCall
 		from   cli.PositionFlag
 		listed bool
 	)
@@ -39,7 +38,7 @@ Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`
 			if listed && from != (cli.PositionFlag{}) {
 				return cli.Usagef("--list and --from are mutually exclusive")
 			}
-			backend, err := conn.Dial()
+			backend, err := op.Dial()
 			if err != nil {
 				return err
 			}
@@ -47,8 +46,8 @@ Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`
 			c := client.New(&warningBackend{Backend: backend, stderr: cmd.ErrOrStderr()})
 			defer c.Close(cmd.Context())
 			f := &watcher{
-				timeout: conn.Timeout, prefix: leasePrefix(args), at: leases.Position(from),
-				print: cli.PrintLines[ChangeView](cmd.OutOrStdout(), out.JSON()),
+				timeout: op.Timeout, prefix: leasePrefix(args), at: leases.Position(from),
+				print: cli.PrintLines[ChangeView](cmd.OutOrStdout(), op.JSON()),
 			}
 			return f.run(cmd.Context(), c, listed)
 		},
@@ -56,9 +55,7 @@ Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`
 	}
 	cmd.Flags().BoolVar(&listed, "list", false, "first print the held leases")
 	cmd.Flags().Var(&from, "from", "position to start from (default: now)")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // watcher prints lease changes. It is not safe for concurrent use.

@@ -77,12 +77,8 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 	an := newAnalyzer(names, now)
 	var after map[string]types.AttributeValue
 	for first := true; first || after != nil; first = false {
-		var page *sdk.ScanOutput
-		err := t.do(ctx, func(ctx context.Context) (err error) {
-			page, err = t.client.Scan(ctx,
-				&sdk.ScanInput{TableName: &t.name, ConsistentRead: aws.Bool(true), ExclusiveStartKey: after})
-			return err
-		})
+		in := &sdk.ScanInput{TableName: &t.name, ConsistentRead: aws.Bool(true), ExclusiveStartKey: after}
+		page, err := call(ctx, t, t.client.Scan, in)
 		if err != nil {
 			return Findings{}, err
 		}
@@ -92,13 +88,9 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 		after = page.LastEvaluatedKey
 	}
 	if names.Generator != "" {
-		var got *sdk.GetItemOutput
-		err := t.do(ctx, func(ctx context.Context) (err error) {
-			key := map[string]types.AttributeValue{names.Key: &types.AttributeValueMemberS{Value: names.Generator}}
-			got, err = t.client.GetItem(ctx,
-				&sdk.GetItemInput{TableName: &t.name, ConsistentRead: aws.Bool(true), Key: key})
-			return err
-		})
+		key := map[string]types.AttributeValue{names.Key: &types.AttributeValueMemberS{Value: names.Generator}}
+		in := &sdk.GetItemInput{TableName: &t.name, ConsistentRead: aws.Bool(true), Key: key}
+		got, err := call(ctx, t, t.client.GetItem, in)
 		if err != nil {
 			return Findings{}, err
 		}
@@ -109,11 +101,7 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 
 // checkKey verifies that the table's only key is the string attribute names.Key.
 func (t *Table) checkKey(ctx context.Context, names Names) error {
-	var d *sdk.DescribeTableOutput
-	err := t.do(ctx, func(ctx context.Context) (err error) {
-		d, err = t.client.DescribeTable(ctx, &sdk.DescribeTableInput{TableName: &t.name})
-		return err
-	})
+	d, err := call(ctx, t, t.client.DescribeTable, &sdk.DescribeTableInput{TableName: &t.name})
 	if err != nil {
 		return err
 	}
@@ -136,20 +124,22 @@ func (t *Table) checkKey(ctx context.Context, names Names) error {
 	return nil
 }
 
-// do runs call with a timeout and shortens the SDK's error message.
-func (t *Table) do(ctx context.Context, call func(context.Context) error) error {
+// call runs an SDK operation with a timeout, and shortens the SDK's error message.
+func call[In, Out any](
+	ctx context.Context, t *Table, operation func(context.Context, In, ...func(*sdk.Options)) (Out, error), in In,
+) (Out, error) {
 	limited, cancel := context.WithTimeoutCause(ctx, callTimeout, fmt.Errorf("timed out after %v", callTimeout))
 	defer cancel()
-	err := call(limited)
+	out, err := operation(limited, in)
 	if err == nil {
-		return nil
+		return out, nil
 	}
 	if apiErr, ok := errors.AsType[smithy.APIError](err); ok {
 		err = fmt.Errorf("%s: %s", apiErr.ErrorCode(), apiErr.ErrorMessage())
 	} else if limited.Err() != nil {
 		err = context.Cause(limited)
 	}
-	return fmt.Errorf("cannot read table %s: %w", t.name, err)
+	return out, fmt.Errorf("cannot read table %s: %w", t.name, err)
 }
 
 // itemOf converts an SDK item. It returns nil for a missing item.

@@ -17,7 +17,7 @@ import (
 // NewCopyTo returns the copy-to command.
 func NewCopyTo() *cobra.Command {
 	var out cli.Output
-	cmd := &cobra.Command{
+	return out.Register(&cobra.Command{
 		Use:   "copy-to DIR",
 		Short: "Copy this binary into a directory",
 		Long: `Atomically copies this binary to DIR/coordd. Run it in an init container, so that
@@ -33,9 +33,7 @@ a job can use coordd run without having coordd in its image.`,
 			return out.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs),
-	}
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 type CopiedView struct {

@@ -15,17 +15,9 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-func listJobs(cmd *cobra.Command, conn *cli.ClientFlags, out cli.Output) error {
-	view := jobsView{Jobs: []runs.Job{}}
-	err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
-		jobs, err := c.Runs().Jobs(ctx, "")
-		view.Jobs = append(view.Jobs[:0], jobs...)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	return out.Print(cmd.OutOrStdout(), view)
+func listJobs(ctx context.Context, c *transport.Conn) (cli.Document, error) {
+	jobs, err := c.Runs().Jobs(ctx, "")
+	return jobsView{Jobs: append([]runs.Job{}, jobs...)}, err
 }
 
 type jobsView struct {
@@ -37,29 +29,28 @@ func (v jobsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no jobs are recorded; start one with coordd cron, or coordd run with --schedule or --once")
 		return
 	}
-	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", len(v.Jobs),
-		func(i int) []string {
-			j, last := v.Jobs[i], runs.Run{Key: "-", Outcome: "-"}
-			if len(j.Recent) > 0 { // a run in progress explains why later times are missed
-				last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool {
-					return r.Outcome == runs.Started
-				}), 0)]
-			}
-			state := "ok"
-			if j.Overdue {
-				state = "OVERDUE"
-			} else if j.Failing() {
-				state = "FAILING"
-			}
-			return []string{
-				j.Lease, state, cmp.Or(j.Schedule, "-"), last.Key, describeOutcome(last), cmp.Or(last.Owner.Site, "-"),
-				formatTime(j.LastSuccess, "never"), formatTime(j.NextDue, "-"),
-			}
-		})
+	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", v.Jobs, jobRow)
 	for _, j := range v.Jobs {
 		if warning := j.Warning(); warning != "" {
 			fmt.Fprintln(w, "warning:", warning)
 		}
+	}
+}
+
+func jobRow(j runs.Job) []string {
+	last := runs.Run{Key: "-", Outcome: "-"}
+	if len(j.Recent) > 0 { // a run in progress explains why later times are missed
+		last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == runs.Started }), 0)]
+	}
+	state := "ok"
+	if j.Overdue {
+		state = "OVERDUE"
+	} else if j.Failing() {
+		state = "FAILING"
+	}
+	return []string{
+		j.Lease, state, cmp.Or(j.Schedule, "-"), last.Key, describeOutcome(last), cmp.Or(last.Owner.Site, "-"),
+		formatTime(j.LastSuccess, "never"), formatTime(j.NextDue, "-"),
 	}
 }
 
@@ -78,11 +69,8 @@ func describeOutcome(r runs.Run) string {
 }
 
 func newRunsRemove() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "remove NAME",
 		Short: "Remove a job from the list",
 		Long: `Removes job NAME from the list, the metrics and the status page. Stop its schedulers
@@ -90,21 +78,13 @@ first, or its next run adds it again. Its completed keys stay completed.`,
 		Example: "  coordd runs remove billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			view := removedView{Job: args[0]}
-			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
-				view.Removed, err = c.Runs().RemoveJob(ctx, view.Job)
-				return err
+			return op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (cli.Document, error) {
+				removed, err := c.Runs().RemoveJob(ctx, args[0])
+				return removedView{Job: args[0], Removed: removed}, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 type removedView struct {

@@ -35,8 +35,7 @@ func NewRuns() *cobra.Command {
 
 func newRunsList() *cobra.Command {
 	var (
-		conn  cli.ClientFlags
-		out   cli.Output
+		op    cli.ClientCall
 		limit int
 	)
 	cmd := &cobra.Command{
@@ -51,15 +50,15 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 		Args: cobra.MaximumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return listJobs(cmd, &conn, out)
+				return op.PrintCall(cmd, listJobs)
 			}
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: want 1 or more, or 0 for all", limit)
 			}
-			key := cli.PrefixArg(args[1:])
-			view, err := listRuns(cmd.Context(), &conn, runs.ListRequest{Lease: args[0], Key: key}, limit)
+			key := cli.OptionalArg(args[1:])
+			view, err := listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0], Key: key}, limit)
 			if _, notDate := time.Parse(time.DateOnly, key); err == nil && notDate == nil && len(view.Runs) == 0 {
-				view, err = listRuns(cmd.Context(), &conn, runs.ListRequest{Lease: args[0]}, 0)
+				view, err = listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0]}, 0)
 				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
 					return !strings.HasPrefix(r.Key, key)
 				})
@@ -67,14 +66,12 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 			if err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return op.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of runs, or 0 for all")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // listRuns reads pages until it has limit runs, or all if limit is 0.
@@ -120,8 +117,8 @@ func (v runsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no runs are recorded; coordd runs list shows the jobs")
 		return
 	}
-	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", len(v.Runs), func(i int) []string {
-		r, took := v.Runs[i], "-"
+	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {
+		took := "-"
 		if r.Outcome == runs.Missed {
 			return []string{r.Key, string(r.Outcome), "-", "-", "-", "-", "-"}
 		}
@@ -141,11 +138,8 @@ func (v runsView) WriteText(w io.Writer) {
 }
 
 func newRunsClear() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "clear NAME KEY",
 		Short: "Let a key run again",
 		Long: `Deletes the record of KEY, so that the next coordd run NAME --once KEY runs its
@@ -156,7 +150,7 @@ is running.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var view clearedView
 			var unknown error
-			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
+			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
 					// a retry could clear a later run
 					unknown, err = errs.Advise(err, "check with coordd runs list"), nil
@@ -166,13 +160,10 @@ is running.`,
 			if err := cmp.Or(err, unknown); err != nil {
 				return err
 			}
-			return out.Print(cmd.OutOrStdout(), view)
+			return op.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 type clearedView struct {

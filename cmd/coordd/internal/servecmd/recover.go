@@ -36,8 +36,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if data == "" {
-				return cli.Usagef("--data-dir (or %s) is required: pass the data directory of the member to recover",
-					cli.EnvName("data-dir"))
+				return cli.Required("data-dir", "pass the data directory of the member to recover")
 			}
 			if out.JSON() && !yes && !check {
 				return cli.Usagef("-o json requires --check or --yes")
@@ -56,7 +55,10 @@ have missed an earlier recovery, import or raise-epoch.`,
 				fmt.Fprintln(cmd.ErrOrStderr(),
 					"Warning: checkpoints.db is missing. Put it back, or the member starts without checkpoints.")
 			}
-			view := newRecoveryView(r, stopped)
+			view := recoveryView{
+				Cluster: r.Cluster, Member: r.Name, LastTerm: r.LastTerm, LastIndex: r.LastIndex, Leases: r.Leases,
+				Members: r.Members, Epoch: r.Epoch, NewEpoch: r.NewEpoch, HoldersStopped: stopped,
+			}
 			if err := out.Print(cmd.OutOrStdout(), view); err != nil || check {
 				return err
 			}
@@ -77,8 +79,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 	cmd.Flags().BoolVar(&check, "check", false, "show the plan without changing anything")
 	cmd.Flags().BoolVar(&stopped, "holders-stopped", false, "confirm that all holders have stopped, and skip the wait")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
-	out.Register(cmd)
-	return cmd
+	return out.Register(cmd)
 }
 
 type recoveryView struct {
@@ -91,13 +92,6 @@ type recoveryView struct {
 	Epoch          uint32    `json:"epoch"`
 	NewEpoch       uint32    `json:"new_epoch"`
 	HoldersStopped bool      `json:"holders_stopped"`
-}
-
-func newRecoveryView(r *node.Recovery, stopped bool) recoveryView {
-	return recoveryView{
-		Cluster: r.Cluster, Member: r.Name, LastTerm: r.LastTerm, LastIndex: r.LastIndex, Leases: r.Leases,
-		Members: r.Members, Epoch: r.Epoch, NewEpoch: r.NewEpoch, HoldersStopped: stopped,
-	}
 }
 
 func (v recoveryView) WriteText(w io.Writer) {

@@ -52,12 +52,10 @@ func (g *grantFlags) register(fs *pflag.FlagSet, when string) {
 func (g *grantFlags) require() error {
 	switch {
 	case g.token == 0:
-		return cli.Usagef("--token (or %s) is required: pass the holder's fencing token", cli.EnvName("token"))
+		return cli.Required("token", "pass the holder's fencing token")
 	case g.proof.String() == "":
-		return cli.Usagef(
-			"--proof (or %s) is required: run this command under coordd run, "+
-				"or pass the value that coordd lease acquire printed", cli.EnvName("proof"),
-		)
+		return cli.Required("proof",
+			"run this command under coordd run, or pass the value that coordd lease acquire printed")
 	}
 	return nil
 }
@@ -117,8 +115,7 @@ func readFirst(
 
 func newCheckpointPut() *cobra.Command {
 	var (
-		conn    cli.ClientFlags
-		out     cli.Output
+		op      cli.ClientCall
 		key     cli.KeyFlag
 		grant   grantFlags
 		confirm cli.ConfirmFlag
@@ -143,7 +140,7 @@ fencing token and proof, which coordd run provides in the environment.`,
 			if err != nil {
 				return err
 			}
-			v, err := putCheckpoint(cmd.Context(), &conn, k, grant, confirm.Confirmation(), data)
+			v, err := putCheckpoint(cmd.Context(), &op.ClientFlags, k, grant, confirm.Confirmation(), data)
 			if err != nil {
 				return err
 			}
@@ -159,16 +156,14 @@ fencing token and proof, which coordd run provides in the environment.`,
 					"coordd: saved after an incomplete read, so an earlier write with the same token may win; "+
 						"verify with coordd checkpoint get --complete")
 			}
-			return out.Print(cmd.OutOrStdout(), v)
+			return op.Print(cmd.OutOrStdout(), v)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	key.Register(cmd.Flags())
 	grant.register(cmd.Flags(), "(required)")
 	confirm.Register(cmd.Flags())
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // readInput reads the optional file argument or standard input, up to limit bytes.
@@ -194,8 +189,7 @@ func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
 
 func newCheckpointGet() *cobra.Command {
 	var (
-		conn     cli.ClientFlags
-		out      cli.Output
+		op       cli.ClientCall
 		key      cli.KeyFlag
 		complete bool
 	)
@@ -212,7 +206,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 			if err != nil {
 				return err
 			}
-			f, err := readCheckpoint(cmd.Context(), &conn, k, complete)
+			f, err := readCheckpoint(cmd.Context(), &op.ClientFlags, k, complete)
 			if err != nil {
 				return err
 			}
@@ -220,8 +214,8 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 			if v.WithoutArbiter = slices.Contains(f.Missing, peers.Arbiter); v.WithoutArbiter {
 				fmt.Fprintln(cmd.ErrOrStderr(), arbiterWarning)
 			}
-			if out.JSON() {
-				return out.Print(cmd.OutOrStdout(), v)
+			if op.JSON() {
+				return op.Print(cmd.OutOrStdout(), v)
 			}
 			for _, o := range v.Others {
 				fmt.Fprintf(cmd.ErrOrStderr(), "coordd: in conflict with another version: %s\n", o.text())
@@ -236,9 +230,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 	}
 	key.Register(cmd.Flags())
 	cmd.Flags().BoolVar(&complete, "complete", false, "fail unless the read sees every confirmed write")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 func readCheckpoint(
@@ -265,13 +257,8 @@ func readCheckpoint(
 }
 
 func newCheckpointDelete() *cobra.Command {
-	var (
-		h       checkpointEditor
-		out     cli.Output
-		key     cli.KeyFlag
-		confirm cli.ConfirmFlag
-	)
-	cmd := &cobra.Command{
+	var e checkpointEditor
+	return e.register(&cobra.Command{
 		Use:   "delete LEASE",
 		Short: "Delete a checkpoint",
 		Long: `Acquires LEASE, deletes its checkpoint and releases the lease. Conflicting
@@ -280,62 +267,53 @@ versions remain until you resolve them.`,
   coordd checkpoint delete nightly --name progress --wait 1m`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.Key(args[0])
+			k, err := e.key.Key(args[0])
 			if err != nil {
 				return err
 			}
-			v, err := h.write(cmd.Context(), k, confirm.Confirmation(), (*client.Checkpoint).Delete)
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), viewCheckpoint(v, true))
+			return e.write(cmd, k, true, (*client.Checkpoint).Delete)
 		},
 		ValidArgsFunction: cli.CompleteLease,
-	}
-	key.Register(cmd.Flags())
-	confirm.Register(cmd.Flags())
-	h.register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }
 
 // checkpointEditor holds the flags of commands that acquire a lease to change its checkpoint.
 type checkpointEditor struct {
-	conn cli.ClientFlags
-	wait cli.WaitFlag
+	cli.ClientCall
+	key     cli.KeyFlag
+	confirm cli.ConfirmFlag
+	wait    cli.WaitFlag
 }
 
-func (e *checkpointEditor) register(fs *pflag.FlagSet) {
-	fs.Var(&e.wait, "wait", "how long to wait if the lease is held")
-	e.conn.Register(fs)
+// register adds the flags to cmd, and returns cmd.
+func (e *checkpointEditor) register(cmd *cobra.Command) *cobra.Command {
+	e.key.Register(cmd.Flags())
+	e.confirm.Register(cmd.Flags())
+	cmd.Flags().Var(&e.wait, "wait", "how long to wait if the lease is held")
+	return e.Register(cmd)
 }
 
-// write calls the given function while it holds the lease.
+// write calls the given function while it holds the lease, and prints the resulting checkpoint.
 func (e *checkpointEditor) write(
-	ctx context.Context, key checkpoints.Key, confirm peers.Confirmation,
-	write func(*client.Checkpoint, context.Context) error,
-) (v checkpoints.View, err error) {
-	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+	cmd *cobra.Command, key checkpoints.Key, complete bool, write func(*client.Checkpoint, context.Context) error,
+) error {
+	return e.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (cli.Document, error) {
 		lease, err := e.acquire(ctx, c, key.Lease)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		defer release(ctx, lease)
-		k, err := c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm))
+		opts := []client.CheckpointOption{client.WithKey(key.Name), client.WithConfirmation(e.confirm.Confirmation())}
+		k, err := c.Checkpoint(ctx, lease, opts...)
 		if errors.Is(err, checkpoints.ErrStateLost) { // the operator is replacing it
-			k, err = c.Checkpoint(ctx, lease, client.WithKey(key.Name), client.WithConfirmation(confirm),
-				client.WithAnyRead())
+			k, err = c.Checkpoint(ctx, lease, append(opts, client.WithAnyRead())...)
 		}
 		if err != nil {
-			return err
+			return nil, err
 		}
-		if err := write(k, ctx); err != nil {
-			return err
-		}
-		v = k.View()
-		return nil
+		err = write(k, ctx)
+		return viewCheckpoint(k.View(), complete), err
 	})
-	return v, err
 }
 
 func release(ctx context.Context, lease *client.Lease) {
@@ -358,13 +336,10 @@ func (e *checkpointEditor) acquire(ctx context.Context, c *client.Client, name s
 
 func newCheckpointResolve() *cobra.Command {
 	var (
-		h       checkpointEditor
-		out     cli.Output
-		key     cli.KeyFlag
-		confirm cli.ConfirmFlag
-		grant   grantFlags
-		drop    []string
-		take    string
+		e     checkpointEditor
+		grant grantFlags
+		drop  []string
+		take  string
 	)
 	cmd := &cobra.Command{
 		Use:   "resolve LEASE (--drop VERSION... | --take VERSION)",
@@ -376,7 +351,7 @@ them, as under coordd run. To list the versions, run coordd checkpoint get -o js
   coordd checkpoint resolve nightly --take 5f0c6a3e9d1b4c7a8e2f90b1c3d4e5f6:12`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			k, err := key.Key(args[0])
+			k, err := e.key.Key(args[0])
 			if err != nil {
 				return err
 			}
@@ -387,31 +362,23 @@ them, as under coordd run. To list the versions, run coordd checkpoint get -o js
 			if err != nil {
 				return err
 			}
-			var v checkpoints.View
 			if take != "" {
-				v, err = h.take(cmd.Context(), k, dots[0], confirm.Confirmation())
-			} else {
-				d := checkpoints.Drop{Key: k, Dots: dots}
-				if !inheritedFromOtherLease(cmd.Flags(), k.Lease) {
-					d.Token, d.Proof = tokens.Token(grant.token), leases.Proof(grant.proof)
-				}
-				v, err = h.drop(cmd.Context(), d, confirm.Confirmation())
+				return e.write(cmd, k, false, func(c *client.Checkpoint, ctx context.Context) error {
+					return c.Take(ctx, dots[0])
+				})
 			}
-			if err != nil {
-				return err
+			d := checkpoints.Drop{Key: k, Dots: dots}
+			if !inheritedFromOtherLease(cmd.Flags(), k.Lease) {
+				d.Token, d.Proof = tokens.Token(grant.token), leases.Proof(grant.proof)
 			}
-			return out.Print(cmd.OutOrStdout(), viewCheckpoint(v, false))
+			return e.drop(cmd, d)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().StringArrayVar(&drop, "drop", nil, "discard this `version` (repeatable)")
 	cmd.Flags().StringVar(&take, "take", "", "make this `version` the current value")
 	grant.register(cmd.Flags(), "(for --drop)")
-	key.Register(cmd.Flags())
-	confirm.Register(cmd.Flags())
-	h.register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return e.register(cmd)
 }
 
 func parseDots(texts []string) (dots []vclock.Dot, err error) {
@@ -428,41 +395,30 @@ func parseDots(texts []string) (dots []vclock.Dot, err error) {
 	return dots, nil
 }
 
-// drop discards versions. It acquires the lease unless d has a proof.
-func (e *checkpointEditor) drop(
-	ctx context.Context, d checkpoints.Drop, confirm peers.Confirmation,
-) (v checkpoints.View, err error) {
-	err = e.conn.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+// drop discards versions and prints the resulting checkpoint. It acquires the lease unless d has a proof.
+func (e *checkpointEditor) drop(cmd *cobra.Command, d checkpoints.Drop) error {
+	return e.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (cli.Document, error) {
 		b, err := c.Checkpoints()
 		if err != nil {
-			return err
+			return nil, err
 		}
 		if d.Proof.IsZero() {
 			lease, err := e.acquire(ctx, c, d.Key.Lease)
 			if err != nil {
-				return err
+				return nil, err
 			}
 			defer release(ctx, lease)
 			d.Token, d.Proof = lease.Token(), lease.Proof()
 		}
-		return cli.Retry(ctx, e.conn.Timeout, "--timeout", func(ctx context.Context) error {
-			r, err := b.Drop(ctx, d, confirm)
+		var f checkpoints.ReadResult
+		err = cli.Retry(ctx, e.Timeout, "--timeout", func(ctx context.Context) error {
+			r, err := b.Drop(ctx, d, e.confirm.Confirmation())
 			if err != nil {
 				return err
 			}
-			f, err := b.Get(ctx, d.Key, checkpoints.ReadRequest{Seen: r.Context})
-			v = f.View
+			f, err = b.Get(ctx, d.Key, checkpoints.ReadRequest{Seen: r.Context})
 			return err
 		})
-	})
-	return v, err
-}
-
-// take replaces both the winner and version d with the value of d.
-func (e *checkpointEditor) take(
-	ctx context.Context, k checkpoints.Key, d vclock.Dot, confirm peers.Confirmation,
-) (checkpoints.View, error) {
-	return e.write(ctx, k, confirm, func(c *client.Checkpoint, ctx context.Context) error {
-		return c.Take(ctx, d)
+		return viewCheckpoint(f.View, false), err
 	})
 }

@@ -7,13 +7,13 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 func newCheckpointList() *cobra.Command {
 	var (
-		conn    cli.ClientFlags
-		out     cli.Output
+		op      cli.ClientCall
 		deleted bool
 	)
 	cmd := &cobra.Command{
@@ -24,48 +24,36 @@ func newCheckpointList() *cobra.Command {
   coordd checkpoint list billing/ -o json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			view := checkpointsView{Checkpoints: []CheckpointView{}}
-			err := conn.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			req := checkpoints.ListRequest{Prefix: cli.OptionalArg(args), Limit: checkpoints.MaxPage, Deleted: deleted}
+			return op.PrintWithClient(cmd, func(ctx context.Context, c *client.Client) (cli.Document, error) {
 				b, err := c.Checkpoints()
 				if err != nil {
-					return err
+					return nil, err
 				}
-				for l := (checkpoints.ListRequest{
-					Prefix: cli.PrefixArg(args), Limit: checkpoints.MaxPage, Deleted: deleted,
-				}); ; {
-					page, err := b.List(ctx, l)
+				view := checkpointsView{Checkpoints: []CheckpointView{}}
+				for {
+					page, err := b.List(ctx, req)
 					if err != nil {
-						return err
+						return nil, err
 					}
 					for _, found := range page.Entries {
-						v := viewCheckpoint(found.View, false)
-						v.omitData(found.Bytes)
-						view.Checkpoints = append(view.Checkpoints, v)
+						view.Checkpoints = append(view.Checkpoints, viewWithoutData(found.View, found.Bytes))
 					}
-					if l.After = page.Next; l.After == (checkpoints.Key{}) {
-						return nil
+					if req.After = page.Next; req.After == (checkpoints.Key{}) {
+						return view, nil
 					}
 				}
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "include deleted checkpoints that are not compacted yet")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 func newCheckpointWatch() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "watch [PREFIX]",
 		Short: "Stream checkpoint changes",
 		Long: `Prints the checkpoints of the leases whose names start with PREFIX, then one line
@@ -74,29 +62,32 @@ per change. Rapid changes are coalesced. After a reconnect it prints all again.`
   coordd checkpoint watch billing/ -o json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			conn, err := conn.Dial()
+			c, err := op.Dial()
 			if err != nil {
 				return err
 			}
-			defer conn.Close()
-			print := cli.PrintLines[CheckpointView](cmd.OutOrStdout(), out.JSON())
-			for pause := cli.MinRetryDelay; ; pause = min(2*pause, cli.MaxRetryDelay) {
-				err := conn.Checkpoints().Watch(cmd.Context(), cli.PrefixArg(args), func(v *checkpoints.View) error {
-					if pause = cli.MinRetryDelay; v == nil {
-						return nil
-					}
-					line := viewCheckpoint(*v, false)
-					line.omitData(-1)
-					return print(line)
-				})
-				if !cli.Retryable(err) || !cli.Sleep(cmd.Context(), pause) {
-					return err
+			defer c.Close()
+			print := cli.PrintLines[CheckpointView](cmd.OutOrStdout(), op.JSON())
+			return watchCheckpoints(cmd.Context(), c, cli.OptionalArg(args), func(v *checkpoints.View) error {
+				if v == nil {
+					return nil
 				}
-			}
+				return print(viewWithoutData(*v, -1))
+			})
 		},
 		ValidArgsFunction: cli.CompleteLease,
+	})
+}
+
+// watchCheckpoints watches the checkpoints under prefix, and starts again after transient errors.
+func watchCheckpoints(ctx context.Context, c *transport.Conn, prefix string, on func(*checkpoints.View) error) error {
+	for pause := cli.MinRetryDelay; ; pause = min(2*pause, cli.MaxRetryDelay) {
+		err := c.Checkpoints().Watch(ctx, prefix, func(v *checkpoints.View) error {
+			pause = cli.MinRetryDelay
+			return on(v)
+		})
+		if !cli.Retryable(err) || !cli.Sleep(ctx, pause) {
+			return err
+		}
 	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
 }

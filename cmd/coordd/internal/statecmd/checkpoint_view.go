@@ -44,8 +44,7 @@ func viewCheckpoint(v checkpoints.View, complete bool) CheckpointView {
 		view.Context = v.Context.String()
 	}
 	if v.Winner != nil {
-		w := viewSibling(*v.Winner)
-		view.Winner = &w
+		view.Winner = new(viewSibling(*v.Winner))
 	}
 	for _, o := range v.Others {
 		view.Others = append(view.Others, viewSibling(o))
@@ -65,8 +64,9 @@ func viewSibling(v checkpoints.Version) siblingView {
 	return view
 }
 
-// omitData removes the values from v. If bytes is not negative, it is the size of the winner.
-func (v *CheckpointView) omitData(bytes int) {
+// viewWithoutData returns a view that omits the values. If bytes is not negative, it is the size of the winner.
+func viewWithoutData(c checkpoints.View, bytes int) CheckpointView {
+	v := viewCheckpoint(c, false)
 	v.Context = ""
 	if v.Winner != nil {
 		v.Winner.Data = nil
@@ -77,6 +77,7 @@ func (v *CheckpointView) omitData(bytes int) {
 	for i := range v.Others {
 		v.Others[i].Data = nil
 	}
+	return v
 }
 
 func (v siblingView) text() string {
@@ -119,9 +120,8 @@ func (v checkpointsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no checkpoints")
 		return
 	}
-	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", len(v.Checkpoints),
-		func(i int) []string {
-			c := v.Checkpoints[i]
+	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", v.Checkpoints,
+		func(c CheckpointView) []string {
 			row := []string{c.Lease, c.Key, "", "", "", "", strconv.Itoa(len(c.Others))}
 			if c.Winner != nil {
 				row[2], row[3], row[5] = c.Winner.Token.String(), strconv.Itoa(c.Winner.Bytes), c.Winner.Node

@@ -21,8 +21,7 @@ import (
 // NewEvents returns the events command.
 func NewEvents() *cobra.Command {
 	var (
-		conn       cli.ClientFlags
-		out        cli.Output
+		op         cli.ClientCall
 		follow     bool
 		concurrent bool
 	)
@@ -36,14 +35,14 @@ conflicts. Events are in causal order where it is known, and otherwise by time.`
   coordd events --follow -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, err := conn.Dial()
+			c, err := op.Dial()
 			if err != nil {
 				return err
 			}
 			defer c.Close()
 			e := &eventPrinter{
-				conn: c, timeout: conn.Timeout, stderr: cmd.ErrOrStderr(),
-				print: cli.PrintLines[EventView](cmd.OutOrStdout(), out.JSON()),
+				conn: c, timeout: op.Timeout, stderr: cmd.ErrOrStderr(),
+				print: cli.PrintLines[EventView](cmd.OutOrStdout(), op.JSON()),
 			}
 			if concurrent {
 				e.seen = printedSpans{}
@@ -56,9 +55,7 @@ conflicts. Events are in causal order where it is known, and otherwise by time.`
 	}
 	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "stream new events")
 	cmd.Flags().BoolVar(&concurrent, "concurrent", false, "mark events that were concurrent at different sites")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // eventPrinter prints past or live events.
@@ -234,25 +231,18 @@ func (e *eventPrinter) followChanges(ctx context.Context) error {
 func (e *eventPrinter) followConflicts(ctx context.Context) error {
 	known := map[checkpoints.Key]string{} // conflicting versions by key
 	started := false                      // the initial state has arrived
-	for pause := cli.MinRetryDelay; ; pause = min(2*pause, cli.MaxRetryDelay) {
-		err := e.conn.Checkpoints().Watch(ctx, "", func(v *checkpoints.View) error {
-			pause = cli.MinRetryDelay
-			if v == nil {
-				started = true
-				return nil
-			}
-			current := versionsOf(v.Others)
-			if previous := known[v.Key]; !started || current == previous || current == "" {
-				known[v.Key] = current
-				return nil
-			}
-			known[v.Key] = current
-			return e.emit(viewConflict(*v, -1))
-		})
-		if !cli.Retryable(err) || !cli.Sleep(ctx, pause) {
-			return err
+	return watchCheckpoints(ctx, e.conn, "", func(v *checkpoints.View) error {
+		if v == nil {
+			started = true
+			return nil
 		}
-	}
+		previous, current := known[v.Key], versionsOf(v.Others)
+		known[v.Key] = current
+		if !started || current == previous || current == "" {
+			return nil
+		}
+		return e.emit(viewConflict(*v, -1))
+	})
 }
 
 func versionsOf(all []checkpoints.Version) (s string) {

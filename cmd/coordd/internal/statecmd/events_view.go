@@ -83,8 +83,7 @@ func viewLease(c leases.Change, epoch uint32) EventView {
 // viewConflict returns a conflict event, dated by its newest version. If bytes is not negative, it
 // is the size of the winner.
 func viewConflict(c checkpoints.View, bytes int) EventView {
-	shown := viewCheckpoint(c, false)
-	shown.omitData(bytes)
+	shown := viewWithoutData(c, bytes)
 	v := EventView{Source: fromCheckpoints, Kind: "conflict", Conflict: &shown}
 	all := shown.Others
 	if w := shown.Winner; w != nil {

@@ -48,8 +48,7 @@ func (p *topicPositionFlag) Set(s string) error {
 
 func newTopicPublish() *cobra.Command {
 	var (
-		conn    cli.ClientFlags
-		out     cli.Output
+		op      cli.ClientCall
 		after   topicPositionFlag
 		confirm cli.ConfirmFlag
 	)
@@ -73,7 +72,7 @@ To keep two messages in order, pass the first one's position as --after.`,
 			p := topics.Publish{Topic: args[0], Payload: payload, After: vclock.Context(after)}
 			rand.Read(p.ID.Publisher[:])
 			p.ID.Count = 1 // the ID makes retries idempotent
-			r, err := publish(cmd.Context(), &conn, p, confirm.Confirmation())
+			r, err := publish(cmd.Context(), &op.ClientFlags, p, confirm.Confirmation())
 			if r.Dot.IsZero() {
 				return err
 			}
@@ -81,15 +80,13 @@ To keep two messages in order, pass the first one's position as --after.`,
 				Topic: p.Topic, ID: r.Dot.String(), Position: r.Context.String(), Confirmed: r.Confirmed.String(),
 				Missing: append([]string{}, r.Missing...),
 			}
-			return errors.Join(out.Print(cmd.OutOrStdout(), view), err)
+			return errors.Join(op.Print(cmd.OutOrStdout(), view), err)
 		},
 		ValidArgsFunction: cli.CompletePublish,
 	}
 	cmd.Flags().Var(&after, "after", "deliver the message only after this position")
 	confirm.Register(cmd.Flags())
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	return op.Register(cmd)
 }
 
 // publish retries until the message is confirmed or --timeout elapses. If it returns both a receipt
@@ -122,8 +119,7 @@ func (v PublishedView) WriteText(w io.Writer) { cli.WriteFields(w, "id", v.ID, "
 
 func newTopicTail() *cobra.Command {
 	var (
-		conn   cli.ClientFlags
-		out    cli.Output
+		op     cli.ClientCall
 		from   topicPositionFlag
 		follow bool
 	)
@@ -137,27 +133,27 @@ payload. JSON output includes the position to resume from.`,
   coordd topic tail stock --from "$(cat position)" --follow -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := validateReadable(args[0]); err != nil {
+			if err := topics.ValidateTopic(args[0]); err != nil && args[0] != topics.Journal {
 				return err
 			}
-			c, err := conn.Dial()
+			c, err := op.Dial()
 			if err != nil {
 				return err
 			}
 			defer c.Close()
 			s := subscriber{
-				topic: args[0], at: vclock.Context(from), follow: follow, timeout: conn.Timeout,
+				topic: args[0], at: vclock.Context(from), follow: follow, timeout: op.Timeout,
 				stderr: cmd.ErrOrStderr(),
 			}
-			print := cli.PrintLines[MessageView](cmd.OutOrStdout(), out.JSON())
+			print := cli.PrintLines[MessageView](cmd.OutOrStdout(), op.JSON())
 			return s.run(cmd.Context(), c, func(e topics.Event) error {
-				if e.Lost() && !out.JSON() {
+				if e.Lost() && !op.JSON() {
 					fmt.Fprintf(cmd.ErrOrStderr(),
 						"coordd: the cluster lost %d messages that were already read, and possibly later ones\n",
 						e.Missed.Count())
 					return nil
 				}
-				if e.Message == nil && !out.JSON() {
+				if e.Message == nil && !op.JSON() {
 					fmt.Fprintf(cmd.ErrOrStderr(),
 						"coordd: %d messages were missed because no reachable member retains them\n", e.Missed.Count())
 					return nil
@@ -169,25 +165,12 @@ payload. JSON output includes the position to resume from.`,
 	}
 	cmd.Flags().Var(&from, "from", "resume after this position (default: the beginning)")
 	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "keep streaming new messages")
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
-}
-
-// validateReadable accepts valid topic names and the journal.
-func validateReadable(topic string) error {
-	if topic == topics.Journal {
-		return nil
-	}
-	return topics.ValidateTopic(topic)
+	return op.Register(cmd)
 }
 
 func newTopicList() *cobra.Command {
-	var (
-		conn cli.ClientFlags
-		out  cli.Output
-	)
-	cmd := &cobra.Command{
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List topics",
 		Long:  `Lists one member's topics whose names start with PREFIX, including empty ones.`,
@@ -195,23 +178,15 @@ func newTopicList() *cobra.Command {
   coordd topic list stock/ -o json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			view := TopicsView{Topics: []topicView{}}
-			err := conn.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
-				all, err := c.Topics().Topics(ctx, cli.PrefixArg(args))
+			return op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (cli.Document, error) {
+				all, err := c.Topics().Topics(ctx, cli.OptionalArg(args))
+				view := TopicsView{Topics: []topicView{}}
 				for _, t := range all {
-					view.Topics = append(view.Topics,
-						topicView{Topic: t.Name, Messages: t.Messages, Bytes: t.Bytes, Position: t.Has.String()})
+					view.Topics = append(view.Topics, topicView{t.Name, t.Messages, t.Bytes, t.Has.String()})
 				}
-				return err
+				return view, err
 			})
-			if err != nil {
-				return err
-			}
-			return out.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteTopic,
-	}
-	conn.Register(cmd.Flags())
-	out.Register(cmd)
-	return cmd
+	})
 }

@@ -69,8 +69,7 @@ func (v TopicsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no topics")
 		return
 	}
-	cli.WriteTable(w, "TOPIC\tMESSAGES\tBYTES", len(v.Topics), func(i int) []string {
-		t := v.Topics[i]
+	cli.WriteTable(w, "TOPIC\tMESSAGES\tBYTES", v.Topics, func(t topicView) []string {
 		return []string{t.Topic, strconv.Itoa(t.Messages), strconv.FormatUint(t.Bytes, 10)}
 	})
 }

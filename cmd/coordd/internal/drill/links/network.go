@@ -4,6 +4,8 @@ package links
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 )
@@ -149,10 +151,7 @@ func (n *Network) Kill(name string) {
 // Close kills all hosts and waits for pending flushes.
 func (n *Network) Close() {
 	n.mu.Lock()
-	names := make([]string, 0, len(n.hosts))
-	for name := range n.hosts {
-		names = append(names, name)
-	}
+	names := slices.Collect(maps.Keys(n.hosts))
 	n.mu.Unlock()
 	n.Heal()
 	for _, name := range names {
