@@ -11,8 +11,8 @@ import (
 const InitKey = "arbiter/initialized"
 
 // ErrNotInitialized means that a plain store has no record of a cluster and Initialize has not run.
-var ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; run coordd arbiter init for a new cluster, "+
-	"or coordd arbiter recover for an existing one")
+var ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; for a new cluster run coordd arbiter init "+
+	"--table NAME, and for an existing one coordd arbiter recover")
 
 // IsPlain reports whether s is a single external store. A wiped store looks like a new one, so a node
 // bootstraps a cluster in it only after Initialize.

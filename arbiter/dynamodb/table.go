@@ -59,6 +59,8 @@ func (s *Store) CreateTable(ctx context.Context, emulator bool) ([]check.Finding
 		f, err := s.create(ctx)
 		if err == nil && f.Detail == detailCreated {
 			_, err = arbiter.Initialize(ctx, s)
+		} else if err == nil && errors.Is(arbiter.CheckInitialized(ctx, s), arbiter.ErrNotInitialized) {
+			f = check.Warn(findingTable, "%s; a new cluster needs coordd arbiter init --table %s", f.Detail, s.table)
 		}
 		return f, err
 	})

@@ -119,6 +119,7 @@ func TestUsageErrors(t *testing.T) {
 			name: "unexpected argument", args: "version now",
 			want: []string{`unexpected arguments ["now"]; usage: coordd version`},
 		},
+		{name: "init of the default table", args: "arbiter init --arbiter dynamodb", want: []string{"or --table"}},
 		{
 			name: "argument with a secret", args: "arbiter init password=x",
 			want: []string{"unexpected arguments; usage: coordd arbiter init"},
