@@ -39,7 +39,7 @@ type Proposer struct {
 	log            Log
 	term           uint64
 	enqueueTimeout time.Duration
-	maxOpVersion   func() (version uint32, node string)
+	level          func() uint32
 	precheck       func() error                // may be nil
 	postcheck      func(context.Context) error // may be nil
 	roundTrip      func() time.Duration        // may be nil
@@ -68,11 +68,10 @@ type proposal struct {
 }
 
 // NewProposer returns a proposer for term. The caller must call Run. enqueueTimeout limits how long
-// Raft may take to accept an entry. maxOpVersion returns the highest op version that all voters
-// support, and the name of a voter that supports no higher one.
-func NewProposer(log Log, term uint64, enqueueTimeout time.Duration, maxOpVersion func() (uint32, string)) *Proposer {
+// Raft may take to accept an entry. level returns the feature level that the cluster uses.
+func NewProposer(log Log, term uint64, enqueueTimeout time.Duration, level func() uint32) *Proposer {
 	return &Proposer{
-		log: log, term: term, enqueueTimeout: enqueueTimeout, maxOpVersion: maxOpVersion, wake: make(chan struct{}, 1),
+		log: log, term: term, enqueueTimeout: enqueueTimeout, level: level, wake: make(chan struct{}, 1),
 	}
 }
 
@@ -206,9 +205,9 @@ func (p *Proposer) submit(ctx context.Context, batch []proposal, data []byte) pe
 
 // check returns an error if batch must not be submitted now.
 func (p *Proposer) check(ctx context.Context, batch []proposal) error {
-	if version, node := p.maxOpVersion(); !supported(batch, version) {
-		return errs.Errorf(leases.ErrUnavailable, "node %s supports ops only up to version %d; upgrade it first",
-			node, version)
+	if level := p.level(); !supported(batch, level) {
+		return errs.Errorf(leases.ErrUnavailable,
+			"the request needs a feature level above %d; upgrade all members first", level)
 	}
 	if ctx.Err() != nil {
 		return p.termEnded()
@@ -247,9 +246,9 @@ func (p *Proposer) termEnded() error {
 	return &leases.UnavailableError{Reason: fmt.Sprintf("leader term %d has ended", p.term)}
 }
 
-func supported(batch []proposal, version uint32) bool {
+func supported(batch []proposal, level uint32) bool {
 	for i := range batch {
-		if batch[i].op.Kind.Version() > version {
+		if batch[i].op.Kind.Level() > level {
 			return false
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -70,7 +71,7 @@ func (l *blockingLog) sizes() (sizes []int) {
 	return sizes
 }
 
-func supportsAllOps() (uint32, string) { return table.OpVersion, "" }
+func supportsAllOps() uint32 { return math.MaxUint32 }
 
 // startProposer runs a proposer on a blockingLog and a bootstrapped table.
 func startProposer(t *testing.T, proposed, logged uint64, set rules.Set) (*Proposer, *blockingLog) {
@@ -316,10 +317,10 @@ func TestEntryOfAnotherTermIsNotApplied(t *testing.T) {
 	}
 }
 
-func TestOpUnsupportedByVoterIsNotProposed(t *testing.T) {
+func TestOpAboveFeatureLevelIsNotProposed(t *testing.T) {
 	f := New(rules.Set{}, nil)
 	log := &blockingLog{fsm: f, term: 1, gate: make(chan error)}
-	p := NewProposer(log, 1, time.Second, func() (uint32, string) { return 0, "n2" })
+	p := NewProposer(log, 1, time.Second, func() uint32 { return 0 })
 	responses := make(chan response, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})

@@ -8,7 +8,7 @@ import (
 )
 
 // FirstRelease is the oldest release that can read what this one writes. Update it together with
-// table.OpVersion and table.SnapshotVersion.
+// table.SnapshotVersion and the version of log entries.
 const FirstRelease = "0.1.0"
 
 var (

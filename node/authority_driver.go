@@ -29,6 +29,7 @@ type authorityDriver struct {
 	removed *removedSet
 	joiner  *joiner
 	lessors *lessorManager
+	levels  *levelNegotiator
 
 	store  *registers.Store
 	writes *registers.WriteMonitor // underlies store
@@ -103,14 +104,15 @@ func (a *authorityDriver) init() {
 	a.writes = &registers.WriteMonitor{Store: a.cfg.Arbiter, Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2}
 	a.store = registers.NewStore(a.ctx, registers.Config{
 		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,
-		Cluster: func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
+		Cluster:  func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
+		MaxLevel: a.build.MaxLevel,
 	})
 }
 
 func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
 		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
-		Rules: a.cfg.hooks.Rules,
+		Rules: a.cfg.hooks.Rules, Build: a.build,
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: a.cfg.Authority.params(a.cfg.Authority.Shards),
 		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
@@ -235,6 +237,9 @@ func (a *authorityDriver) report() {
 	err := a.err()
 	root, known := a.root()
 	switch {
+	case errors.Is(err, ErrFeatureLevel):
+		a.local.fail(err)
+		return
 	case err != nil:
 		line = "cannot use the arbiter: " + err.Error()
 	case known:

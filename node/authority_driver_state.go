@@ -82,7 +82,7 @@ func (a *authorityDriver) epochConfig(epoch uint32) (r fallback.EpochConfig, ok 
 func (a *authorityDriver) nodeState() authority.NodeState {
 	self, g := a.local.identityAndGroup()
 	root, known := a.root()
-	f := authority.NodeState{Self: a.local.asMember(), Now: time.Now()}
+	f := authority.NodeState{Self: a.local.asMember(), Level: a.levels.proposed(), Now: time.Now()}
 	var counter uint32
 	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)

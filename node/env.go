@@ -8,12 +8,14 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"
 )
 
 // env holds what all parts of a node share.
 type env struct {
 	cfg     Config
+	build   version.Build
 	log     *slog.Logger // never blocks
 	clock   clock.Clock
 	metrics *nodeMetrics

@@ -9,7 +9,6 @@ import (
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/transport"
@@ -101,6 +100,7 @@ func (j *joiner) bootstrap(members int) error {
 	err := j.local.updateIdentity(func(self *identity.Identity) {
 		self.Cluster, self.Group, self.ProofKey = cluster, cluster, proof.NewKey()
 		self.Bootstrapping, self.InitialVoters, self.FirstEpoch = true, uint32(members), j.cfg.FirstEpoch
+		self.RaiseLevels(0, j.build.MinLevel)
 	})
 	if err != nil {
 		return err
@@ -121,6 +121,7 @@ func (j *joiner) enterCluster(cluster leases.ID, by *peerv1.HelloResponse) error
 	}
 	err = j.local.updateIdentity(func(self *identity.Identity) {
 		self.Cluster, self.Group, self.ProofKey = cluster, group, key
+		self.RaiseLevels(0, by.GetSelf().GetLevel())
 	})
 	if err != nil {
 		return err
@@ -154,7 +155,7 @@ func (j *joiner) join() error {
 	defer cancel()
 	self := j.local.identity()
 	_, err = client.Join(ctx, &peerv1.JoinRequest{
-		Self: j.prober.nodeInfo(), Cluster: self.Cluster[:], MaxOpVersion: table.OpVersion, Group: self.Group[:],
+		Self: j.prober.nodeInfo(), Cluster: self.Cluster[:], Group: self.Group[:],
 	})
 	return transport.FromGRPC(err)
 }
@@ -195,6 +196,7 @@ func (j *joiner) rebootstrap(cluster, group leases.ID, form bool) error {
 		next.Cluster, next.Group, next.StartCount, next.Members = cluster, group, 1, self.Members
 		next.HasArbiter, next.Discard, next.ProofKey = true, true, key
 		next.Checkpoints = self.Checkpoints
+		next.RaiseLevels(self.AcceptedLevel, max(self.Level, root.Level))
 		if form {
 			next.Bootstrapping, next.InitialVoters, next.FirstEpoch = true, 1, max(root.Epoch, 1)
 		}

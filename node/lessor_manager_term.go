@@ -123,7 +123,7 @@ func (mgr *lessorManager) newRaftLessor(g *group, term uint64, window lessor.Aut
 
 func (mgr *lessorManager) proposer(g *group, term uint64) *fsm.Proposer {
 	p := fsm.NewProposer(measuredLog{mgr.cfg.hooks.WrapLog(g.Group), mgr.metrics}, term, mgr.cfg.ElectionTimeout,
-		func() (uint32, string) { return mgr.minOpVersion(g) })
+		mgr.local.level)
 	p.SetRoundTrip(g.QuorumRoundTrip)
 	return p
 }
@@ -162,23 +162,6 @@ func (mgr *lessorManager) completeBootstrap(ctx context.Context, g *group, propo
 		}
 	}
 	return nil
-}
-
-// minOpVersion returns the highest op version that all voters support, and the voter that limits
-// it. Every release supports version 1.
-func (mgr *lessorManager) minOpVersion(g *group) (version uint32, node string) {
-	version = table.OpVersion
-	self := mgr.local.identity().ServerID()
-	for _, s := range g.Configuration().Servers {
-		if s.Suffrage != raft.Voter || string(s.ID) == self {
-			continue
-		}
-		e, _ := mgr.dir.Get(string(s.ID))
-		if supported := max(e.MaxOpVersion, 1); supported < version {
-			version, node = supported, identity.NameOf(string(s.ID))
-		}
-	}
-	return version, node
 }
 
 // completeRecovery starts the recovery epoch before the node serves.

@@ -54,6 +54,9 @@ func (lm *localMember) loadIdentity() error {
 	if err := self.CheckName(lm.cfg.Name); err != nil {
 		return err
 	}
+	if err := self.CheckLevels(lm.build); err != nil {
+		return err
+	}
 	if !self.Cluster.IsZero() && self.ProofKey.IsZero() {
 		return &identity.UnusableError{Dir: lm.cfg.DataDir, Cause: errors.New("its identity has no proof key")}
 	}
@@ -125,6 +128,10 @@ func (lm *localMember) identity() identity.Identity {
 	defer lm.mu.Unlock()
 	return lm.self
 }
+
+// level returns the feature level that decides which protocols and formats this node may use. It is on
+// disk, and every member can read what it allows. Other members may be ahead by a few seconds.
+func (lm *localMember) level() uint32 { return max(lm.identity().Level, lm.build.MinLevel) }
 
 // identityAndGroup returns a consistent pair of identity and Raft group.
 func (lm *localMember) identityAndGroup() (identity.Identity, *group) {

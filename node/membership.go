@@ -15,7 +15,6 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
@@ -31,6 +30,7 @@ type membership struct {
 	removed  *removedSet
 	prober   *prober
 	reporter *reporter
+	levels   *levelNegotiator
 
 	changing chan struct{} // semaphore that serializes membership changes
 }
@@ -217,6 +217,7 @@ func (ms *membership) run() {
 			commit := g.Raft.CommitIndex()
 			ms.prober.probeMembers(g)
 			ms.prober.persistMembers(g)
+			ms.negotiateLevel(g)
 			ms.promote(g, caughtUp, commit)
 			if len(caughtUp) > 0 {
 				pause /= 4 // a member is waiting for promotion
@@ -224,6 +225,16 @@ func (ms *membership) run() {
 		}
 		// Measure from the start, because an unresponsive member uses up the whole interval.
 		_ = clock.Wait(ms.ctx, ms.clock, began.Add(pause))
+	}
+}
+
+// negotiateLevel skips its turn during a membership change, which must not delay the probes.
+func (ms *membership) negotiateLevel(g *group) {
+	select {
+	case ms.changing <- struct{}{}:
+		ms.levels.step(g)
+		<-ms.changing
+	default:
 	}
 }
 
@@ -271,14 +282,14 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinRequest) (voter bool, err error) {
 	joiner := req.GetSelf()
 	id := raft.ServerID(joiner.GetServerId())
-	if req.GetMaxOpVersion() < table.OpVersion {
+	if level := ms.local.identity().AcceptedLevel; joiner.GetMaxLevel() < level {
 		return false, errs.Errorf(leases.ErrInvalid,
-			"%s supports op version %d, but this cluster writes %d; upgrade it first",
-			joiner.GetName(), req.GetMaxOpVersion(), table.OpVersion)
+			"%s supports feature levels up to %d, but this cluster needs %d; upgrade it first",
+			joiner.GetName(), joiner.GetMaxLevel(), level)
 	}
 	for _, s := range g.Servers() {
 		if s.ID == id {
-			ms.dir.RecordContact(joiner, func(e *directory.Peer) { e.MaxOpVersion = req.GetMaxOpVersion() })
+			ms.dir.RecordContact(joiner, nil)
 			return s.Suffrage == raft.Voter, nil
 		}
 		if identity.NameOf(string(s.ID)) != joiner.GetName() {
@@ -301,7 +312,7 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 		return false, errs.Advise(&leases.ExhaustedError{Resource: "cluster members", Limit: MaxMembers},
 			"remove dead members first")
 	}
-	ms.dir.RecordContact(joiner, func(e *directory.Peer) { e.MaxOpVersion = req.GetMaxOpVersion() })
+	ms.dir.RecordContact(joiner, nil)
 	ms.log.Info("adding member", "member", id, "at", joiner.GetAddress())
 	return false, ms.awaitConfigChange(ctx, g.Raft.AddNonvoter(id, raft.ServerAddress(id), 0, ms.cfg.ElectionTimeout))
 }

@@ -12,8 +12,8 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
@@ -44,9 +44,9 @@ func TestHelloDoesNotRecordNonMembers(t *testing.T) {
 		resp, err := nonMember.Hello(ctx, &peerv1.HelloRequest{
 			Self: &peerv1.Node{
 				Name: name, ServerId: name + ".0123456789abcdef", Address: strings.Repeat("a", 290) + ":7420",
-				StartCount: 1,
+				StartCount: 1, MaxLevel: version.MaxLevel,
 			},
-			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
+			Cluster: cluster[:],
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -82,7 +82,7 @@ func TestClientCannotImpersonateMember(t *testing.T) {
 		Self: &peerv1.Node{
 			Name: before.Name, ServerId: before.ServerID, Address: "127.0.0.2:1", StartCount: math.MaxUint64,
 		},
-		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
+		Cluster: cluster[:],
 	})
 	checkInvalid(t, "hello as a client", err, "not a member certificate")
 	if got := member(nodes[leader], before.Name).Address; got != before.Address {
@@ -90,7 +90,7 @@ func TestClientCannotImpersonateMember(t *testing.T) {
 	}
 	_, err = client.Join(ctx, &peerv1.JoinRequest{
 		Self:    &peerv1.Node{Name: "n9", ServerId: "n9.0123456789abcdef", Address: "127.0.0.2:1", StartCount: 1},
-		Cluster: cluster[:], MaxOpVersion: table.OpVersion,
+		Cluster: cluster[:],
 	})
 	checkInvalid(t, "join as a client", err, "invalid certificate", "not a member certificate")
 	if got := names(nodes[leader].Status().Members); len(got) != 3 {
@@ -110,8 +110,9 @@ func TestJoinEnforcesMaxMembers(t *testing.T) {
 		_, err = nonMember.Join(ctx, &peerv1.JoinRequest{
 			Self: &peerv1.Node{
 				Name: name, ServerId: name + ".0123456789abcdef", Address: "127.0.0.1:1", StartCount: 1,
+				MaxLevel: version.MaxLevel,
 			},
-			Cluster: cluster[:], MaxOpVersion: table.OpVersion,
+			Cluster: cluster[:],
 		})
 	}
 	if err := transport.FromGRPC(err); !errors.Is(err, leases.ErrExhausted) {

@@ -112,6 +112,11 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 				return boolValue(s.Serving)
 			},
 		},
+		"feature_level": {
+			help:  "The feature level that this member uses.",
+			value: func(s Status) float64 { return float64(s.FeatureLevel) },
+		},
+		"releases": {help: "Different releases among the members. Above 1 during an upgrade.", value: Status.releases},
 		"can_grant": {
 			help: "1 if new leases can be acquired through this member.", value: func(s Status) float64 {
 				return boolValue(s.GrantErr == nil)
@@ -320,6 +325,15 @@ func (s Status) sumOwnDomains(value func(Domain) int) (sum float64) {
 		}
 	}
 	return sum
+}
+
+func (s Status) releases() float64 {
+	releases := map[string]bool{}
+	for _, m := range s.Members {
+		releases[m.Release] = true
+	}
+	delete(releases, "")
+	return float64(len(releases))
 }
 
 func (s Status) voters() (n int) {

@@ -8,6 +8,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -31,6 +33,9 @@ var (
 	ErrDiskFailed = stall.ErrFailed
 	// ErrUnreadableOp means that the log contains an op from a newer release.
 	ErrUnreadableOp = leases.ErrUnreadable
+	// ErrFeatureLevel means that this release does not support the feature level of its cluster.
+	// Start returns it too.
+	ErrFeatureLevel = version.ErrLevel
 	// ErrRemoved means that this member was permanently removed from the cluster.
 	ErrRemoved = errors.New("removed from the cluster")
 )
@@ -53,6 +58,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	log, flushLog := logqueue.Wrap(cfg.Log)
 	e := &env{cfg: cfg, log: log.With("node", cfg.Name), clock: cfg.Clock, fatal: make(chan struct{}), state: stateNew}
+	e.build = cmp.Or(cfg.hooks.Build, version.Current())
 	e.ctx, e.cancel = context.WithCancelCause(context.Background())
 	n := &Node{env: e, parts: newParts(e), flushLog: flushLog}
 	if cfg.Metrics != nil {

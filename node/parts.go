@@ -33,6 +33,7 @@ type parts struct {
 	prober      *prober
 	joiner      *joiner
 	members     *membership
+	levels      *levelNegotiator
 	reporter    *reporter
 	health      *healthChecker
 	listeners   *listeners
@@ -53,7 +54,7 @@ func newParts(e *env) parts {
 		joiner: new(joiner), members: new(membership), reporter: new(reporter), health: new(healthChecker),
 		listeners: new(listeners), authority: new(authorityAdmin), admin: new(adminServer), peers: new(peerServer),
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
-		journal: new(journal),
+		journal: new(journal), levels: new(levelNegotiator),
 	}
 	e.gate = mux.NewGate(maxUnauthenticated(), e.cfg.Policy.CheckRevoked, e.log)
 	if e.cfg.Policy != nil {
@@ -97,9 +98,10 @@ func (p *parts) connect(e *env) {
 	*p.joiner = joiner{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
+	*p.levels = levelNegotiator{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.members = membership{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
-		reporter: p.reporter,
+		reporter: p.reporter, levels: p.levels,
 		changing: make(chan struct{}, 1),
 	}
 	*p.reporter = reporter{
@@ -140,7 +142,7 @@ func (p *parts) connect(e *env) {
 	if p.driver != nil {
 		*p.driver = authorityDriver{
 			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, lessors: p.lessors,
-			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
+			levels: p.levels, otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
 		}
 		p.driver.init()
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
@@ -97,12 +96,12 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	}
 	if g != nil && cluster == self.Cluster {
 		if _, in := g.Server(req.GetSelf().GetServerId()); in {
-			p.dir.RecordContact(req.GetSelf(), func(e *directory.Peer) { e.MaxOpVersion = req.GetMaxOpVersion() })
+			p.dir.RecordContact(req.GetSelf(), nil)
 		}
 	}
 	resp := &peerv1.HelloResponse{
 		Self: p.prober.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: p.local.mayBootstrap(self),
-		MaxOpVersion: table.OpVersion, Version: version.Release, Unsynced: !p.syncer.Synced(),
+		Unsynced: !p.syncer.Synced(),
 	}
 	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
 		resp.ProofKey = self.ProofKey[:]
@@ -215,6 +214,8 @@ func validateNode(p *peerv1.Node) error {
 		}
 	case len(p.GetSite()) > 63:
 		return &leases.InvalidError{Field: "site", Value: truncate(p.GetSite()), Want: "at most 63 bytes"}
+	case len(p.GetRelease()) > 128:
+		return &leases.InvalidError{Field: "release", Value: truncate(p.GetRelease()), Want: "at most 128 bytes"}
 	}
 	return nil
 }

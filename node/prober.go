@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -85,7 +84,6 @@ func (pr *prober) hello(address string) (*peerv1.HelloResponse, error) {
 	sent := pr.clock.Now()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
 		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self),
-		MaxOpVersion: table.OpVersion,
 	})
 	if err != nil {
 		return nil, transport.FromGRPC(err)
@@ -93,11 +91,25 @@ func (pr *prober) hello(address string) (*peerv1.HelloResponse, error) {
 	if err := validateNode(resp.GetSelf()); err != nil {
 		return nil, err
 	}
+	if err := pr.checkLevel(resp); err != nil {
+		pr.local.fail(err)
+		return nil, err
+	}
 	pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
 	if joined && self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
 		pr.failIfRemoved(resp)
 	}
 	return resp, nil
+}
+
+// checkLevel returns an error if this release lacks the feature level of its cluster, or of the one
+// that it is about to join.
+func (pr *prober) checkLevel(resp *peerv1.HelloResponse) error {
+	self, peer := pr.local.identity(), resp.GetSelf()
+	if cluster, _ := parseID(resp.GetCluster()); !self.Cluster.IsZero() && cluster != self.Cluster {
+		return nil
+	}
+	return pr.build.Check("member "+peer.GetName(), max(peer.GetLevel(), self.Level))
 }
 
 // failIfRemoved stops the node if a leader of its current or a later term reports it as removed.
@@ -128,8 +140,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 	pr.dir.ObserveProcesses(pr.nodeInfo(), resp.GetSelf())
 	slow := 0
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
-		e.RoundTrip, e.MaxOpVersion, e.Applied, e.Unsynced = roundTrip, resp.GetMaxOpVersion(), resp.GetApplied(),
-			resp.GetUnsynced()
+		e.RoundTrip, e.Applied, e.Unsynced = roundTrip, resp.GetApplied(), resp.GetUnsynced()
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
@@ -156,7 +167,7 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	}
 	group, err := parseID(resp.GetGroup())
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
-		e.MaxOpVersion, e.Applied = resp.GetMaxOpVersion(), resp.GetApplied()
+		e.Applied = resp.GetApplied()
 		e.Group, e.HasLeader = group, err == nil && resp.GetLeaderId() != ""
 	})
 	for _, p := range resp.GetPeers() {
@@ -239,5 +250,6 @@ func (pr *prober) nodeInfo() *peerv1.Node {
 		Name: self.Name, ServerId: self.ServerID(), Address: pr.cfg.Advertise, Site: pr.cfg.Site,
 		StartCount: self.StartCount,
 		Gossip:     pr.syncer.GossipAddress(), ProcessId: pr.processID,
+		Release: pr.build.Release, MaxLevel: pr.build.MaxLevel, AcceptedLevel: self.AcceptedLevel, Level: self.Level,
 	}
 }

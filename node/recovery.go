@@ -172,6 +172,7 @@ func (r *Recovery) Apply(holdersStopped bool) error {
 	next.Cluster, next.Group, next.ProofKey = r.Cluster, r.self.Group, r.self.ProofKey
 	next.Log, next.Checkpoints = r.self.Log, r.self.Checkpoints
 	next.HasArbiter = r.self.HasArbiter // the log may end before the op that records the arbiter
+	next.RaiseLevels(r.self.AcceptedLevel, r.self.Level)
 	next.Recovered = &identity.Recovered{Epoch: r.NewEpoch, HoldersStopped: holdersStopped}
 	if err := r.dir.Save(next); err != nil {
 		return err

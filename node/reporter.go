@@ -67,7 +67,7 @@ func (rp *reporter) status() Status {
 	g, le := rp.local.raftGroup(), rp.lessors.active()
 	s := Status{
 		Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil,
-		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil,
+		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil, FeatureLevel: rp.local.level(),
 	}
 	rp.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
@@ -145,9 +145,11 @@ func (rp *reporter) withExcluded(members []Member) []Member {
 			continue
 		}
 		live, _ := rp.dir.LiveNames(rp.cfg.Name, root.Group)
+		e, _ := rp.dir.Get(m.ServerID)
 		members = append(members, Member{
 			Name: m.Name, ServerID: m.ServerID, Address: m.Address, Site: m.Site,
 			Reachable: slices.Contains(live, m.Name), Excluded: true, Note: "not in the Raft group",
+			Release: e.Release, MaxFeatureLevel: e.MaxLevel,
 		})
 	}
 	return members
@@ -179,11 +181,13 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	if m.ServerID == rp.local.identity().ServerID() {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
+		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
 		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
+		m.Release, m.MaxFeatureLevel = e.Release, e.MaxLevel
 	}
 	switch {
 	case m.Voter:

@@ -28,6 +28,7 @@ type Status struct {
 	LeaderAddress     string
 	Term              uint64
 	Epoch             uint32
+	FeatureLevel      uint32 // selects the protocols and formats that this node uses
 	Revision          uint64 // ops applied since bootstrap
 	Leases            int
 	Waiters           int // queued on this node
@@ -54,6 +55,8 @@ type Member struct {
 	FailedStores                  []string      // the stores of the arbiter that the member reports it cannot use
 	StoreErrors                   []string      // the error of each of FailedStores
 	Duplicates                    []string      // the addresses of its processes, if more than one is running
+	Release                       string        // as last reported; empty if it has not been in contact
+	MaxFeatureLevel               uint32        // the highest that Release supports
 }
 
 // JobStateStatus describes the replication of checkpoints and topics on one node.
@@ -85,6 +88,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 		State: s.State, Term: s.Term, Epoch: s.Epoch, Revision: s.Revision, Leases: uint64(s.Leases),
 		Waiters: uint64(s.Waiters), ElectionTimeoutMs: uint32(s.ElectionTimeout.Milliseconds()),
 		Authority: s.Authority.proto(), Drills: s.Drills, JobState: jobStateProto(s.JobState),
+		FeatureLevel: s.FeatureLevel,
 	}
 	if s.RenewErr != nil {
 		p.RenewError, _ = errs.Split(s.RenewErr)
@@ -103,6 +107,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Reachable: m.Reachable, RoundTripUs: uint32(m.RoundTrip.Microseconds()), Note: m.Note, Unsynced: m.Unsynced,
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors,
+			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel,
 		})
 	}
 	for _, d := range s.Domains {

@@ -192,7 +192,7 @@ func waiting(ctx context.Context, _ leases.AcquireRequest) (leases.Grant, error)
 type peers struct{ peerv1.UnimplementedPeerServer }
 
 func (peers) Hello(context.Context, *peerv1.HelloRequest) (*peerv1.HelloResponse, error) {
-	return &peerv1.HelloResponse{Version: "test"}, nil
+	return &peerv1.HelloResponse{LeaderId: "test"}, nil
 }
 
 // node is a server on a loopback port.

@@ -458,7 +458,6 @@ func TestPeerStreamEndsOnInvalidFrame(t *testing.T) {
 		wantText string
 	}{
 		{"a second handshake", handshakeFrame(func(*peerv1.StreamHandshake) {}), "handshake"},
-		{"nothing", &peerv1.StreamFrame{}, "frame"},
 		{"no channel", fragment(0, 1), "channel"},
 		{"an unknown channel", fragment(3, 1), "channel"},
 		{"an enormous channel", fragment(1<<32-1, 1), "channel"},
@@ -492,6 +491,26 @@ func TestPeerStreamEndsOnInvalidFrame(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestPeerStreamIgnoresAdditionsOfALaterRelease(t *testing.T) {
+	a := newAcceptor()
+	withPeerConn(t, a, func(t *testing.T, _ *memnet.Fabric, conn *grpc.ClientConn) {
+		stream, err := peerv1.NewPeerClient(conn).Stream(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		field100 := []byte{0xa0, 0x06, 1}
+		stream.Send(handshakeFrame(func(h *peerv1.StreamHandshake) { h.ProtoReflect().SetUnknown(field100) }))
+		accepting := <-a.accepted
+		unknown := new(peerv1.StreamFrame)
+		unknown.ProtoReflect().SetUnknown(field100)
+		stream.Send(unknown)
+		stream.Send(fragment(1, 1))
+		if _, m, err := accepting.Receive(func(uint32) {}); err != nil || len(m) != 1 {
+			t.Errorf("got %q, %v, want the message after the unknown frame", m, err)
+		}
+	})
 }
 
 func TestPeerStreamDetectsNetworkFailure(t *testing.T) {

@@ -372,7 +372,7 @@ func TestUnaryCallsHaveTypedErrors(t *testing.T) {
 		t.Errorf("a panic: got %v, want an internal error containing ouch", err)
 	}
 	if r, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Hello(ctx, &peerv1.HelloRequest{}); err != nil ||
-		r.Version != "test" {
+		r.LeaderId != "test" {
 		t.Errorf("the peer service: got %v, %v", r, err)
 	}
 	if _, err := peerv1.NewPeerClient(clientConn(t, n.addr, nil)).Join(ctx, &peerv1.JoinRequest{}); !errors.Is(err,

@@ -372,7 +372,7 @@ func TestHelpShowsTopicsAndFlags(t *testing.T) {
 
 func TestVersion(t *testing.T) {
 	if got := inProcess(t, "version"); got.code != 0 || !strings.HasPrefix(got.stdout, "coordd    0.1.0\n") ||
-		!strings.Contains(got.stdout, "ops up to version") {
+		!strings.Contains(got.stdout, "feature levels 1 to") {
 		t.Errorf("got %d and %q, want 0 and the release", got.code, got.stdout)
 	}
 	if got := inProcess(t, "--version"); got.code != 0 || !strings.HasPrefix(got.stdout, "coordd 0.1.0") {
@@ -381,7 +381,7 @@ func TestVersion(t *testing.T) {
 	var view versionView
 	got := inProcess(t, "version", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil || view.Release != "0.1.0" ||
-		view.MaxVersions.Op == 0 || view.MaxVersions.Snapshot == 0 {
+		view.MinLevel == 0 || view.MaxLevel < view.MinLevel {
 		t.Errorf("got %d, %q (%v), want 0 and the release as JSON", got.code, got.stdout, err)
 	}
 }

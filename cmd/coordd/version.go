@@ -9,7 +9,6 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/version"
-	leasetable "github.com/coordd/coordd/leases/table"
 )
 
 func newVersion() *cobra.Command {
@@ -17,7 +16,7 @@ func newVersion() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "version",
 		Short: "Show the version",
-		Long:  `Shows the release, its commit and the newest log and snapshot formats it supports.`,
+		Long:  `Shows the release, its commit and the feature levels that it supports.`,
 		Example: `  coordd version
   coordd version -o json`,
 		Args: cobra.NoArgs,
@@ -30,25 +29,22 @@ func newVersion() *cobra.Command {
 }
 
 type versionView struct {
-	Release     string      `json:"release"`
-	Commit      string      `json:"commit,omitempty"`
-	Go          string      `json:"go"`
-	Platform    string      `json:"platform"`
-	MaxVersions formatsView `json:"max_versions"`
-}
-
-type formatsView struct {
-	Op       uint32 `json:"op"`
-	Snapshot uint32 `json:"snapshot"`
+	Release  string `json:"release"`
+	Commit   string `json:"commit,omitempty"`
+	Go       string `json:"go"`
+	Platform string `json:"platform"`
+	MinLevel uint32 `json:"min_feature_level"`
+	MaxLevel uint32 `json:"max_feature_level"`
 }
 
 func newVersionView() versionView {
 	return versionView{
-		Release:     version.Release,
-		Commit:      version.Commit(),
-		Go:          runtime.Version(),
-		Platform:    runtime.GOOS + "/" + runtime.GOARCH,
-		MaxVersions: formatsView{Op: leasetable.OpVersion, Snapshot: leasetable.SnapshotVersion},
+		Release:  version.Release,
+		Commit:   version.Commit(),
+		Go:       runtime.Version(),
+		Platform: runtime.GOOS + "/" + runtime.GOARCH,
+		MinLevel: version.MinLevel,
+		MaxLevel: version.MaxLevel,
 	}
 }
 
@@ -57,6 +53,5 @@ func (v versionView) WriteText(w io.Writer) {
 		"coordd", v.Release,
 		"commit", v.Commit,
 		"built by", v.Go+" for "+v.Platform,
-		"reads", fmt.Sprintf("ops up to version %d, snapshots up to version %d",
-			v.MaxVersions.Op, v.MaxVersions.Snapshot))
+		"supports", fmt.Sprintf("feature levels %d to %d", v.MinLevel, v.MaxLevel))
 }

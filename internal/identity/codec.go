@@ -9,10 +9,12 @@ import (
 	"hash/crc32"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/coordd/coordd/internal/version"
 )
 
-// version is the file format version. Adding a field requires a new version.
-const version = 2
+// fileVersion is the file format version. A new field must stay empty until a new feature level is in use.
+const fileVersion = 2
 
 // MaxName is the maximum length of a node name in bytes.
 const MaxName = 128
@@ -31,19 +33,26 @@ func encode(id Identity) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	b, err = json.MarshalIndent(file{version, id, crc32.ChecksumIEEE(b)}, "", "  ")
+	b, err = json.MarshalIndent(file{fileVersion, id, crc32.ChecksumIEEE(b)}, "", "  ")
 	return append(b, '\n'), err
 }
 
 func decode(b []byte) (Identity, error) {
 	var head struct {
-		Version int `json:"version"`
+		Version       int    `json:"version"`
+		Level         uint32 `json:"level"`
+		AcceptedLevel uint32 `json:"accepted_level"`
 	}
 	if err := json.Unmarshal(b, &head); err != nil {
 		return Identity{}, err
 	}
-	if head.Version != version {
-		return Identity{}, fmt.Errorf("%w %d: this release reads version %d", ErrVersion, head.Version, version)
+	// The levels come first, because the rest may look damaged to a release that lacks them.
+	levels := Identity{Level: head.Level, AcceptedLevel: head.AcceptedLevel}
+	if err := levels.CheckLevels(version.Current()); err != nil {
+		return Identity{}, err
+	}
+	if head.Version != fileVersion {
+		return Identity{}, fmt.Errorf("%w %d: this release reads version %d", ErrVersion, head.Version, fileVersion)
 	}
 	var f file
 	d := json.NewDecoder(bytes.NewReader(b))

@@ -11,6 +11,8 @@ import (
 	"sync"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/version"
 )
 
 // File names in a data directory.
@@ -94,8 +96,8 @@ type Dir struct {
 
 // Open locks the named node's data directory, creating it with mode 0700 if needed.
 //
-// Open returns ErrLocked, ErrName, a file system error, or ErrUnusable if the identity is
-// unreadable or a log exists without one.
+// Open returns ErrLocked, ErrName, version.ErrLevel, a file system error, or ErrUnusable if the
+// identity is unreadable or a log exists without one.
 func Open(dir, name string) (*Dir, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
@@ -189,8 +191,8 @@ func (d *Dir) check(name string) error {
 // Path returns the directory's absolute path.
 func (d *Dir) Path() string { return d.dir }
 
-// Load returns the saved identity, or false if there is none. Errors match ErrUnusable, and also
-// ErrVersion if another release wrote the file.
+// Load returns the saved identity, or false if there is none. Errors match version.ErrLevel or
+// ErrUnusable, and the latter also ErrVersion if the file has an unknown format.
 func (d *Dir) Load() (Identity, bool, error) {
 	path := filepath.Join(d.dir, identityFile)
 	b, err := readLimited(path, maxFile)
@@ -201,7 +203,9 @@ func (d *Dir) Load() (Identity, bool, error) {
 	if err == nil {
 		id, err = decode(b)
 	}
-	if err != nil {
+	if errors.Is(err, version.ErrLevel) { // the directory is intact, so Remedy does not apply
+		return Identity{}, false, fmt.Errorf("%s: %w", d.dir, err)
+	} else if err != nil {
 		return Identity{}, false, &UnusableError{
 			Dir: d.dir, Cause: fmt.Errorf("%s cannot be read: %w", identityFile, err),
 		}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -210,6 +211,12 @@ func TestOpenRejectsUnusableDirectory(t *testing.T) {
 			map[string]string{identityFile: `{"version": 3, "soul": "x"}`},
 			ErrVersion,
 			[]string{"unknown version 3", "reads version 2"},
+		},
+		{
+			"higher feature level",
+			map[string]string{identityFile: `{"version": 3, "soul": "x", "level": 1, "accepted_level": 1000}`},
+			version.ErrLevel,
+			[]string{"feature level 1000", "run the release of the other members"},
 		},
 		{
 			"unknown field",

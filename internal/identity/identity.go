@@ -2,12 +2,14 @@
 package identity
 
 import (
+	"cmp"
 	"crypto/rand"
 	"encoding/hex"
 	"slices"
 	"strings"
 
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -27,6 +29,9 @@ type Identity struct {
 	Recovered     *Recovered `json:"recovered,omitempty"`   // set while a recovery is in progress
 	StartCount    uint64     `json:"starts"`                // number of starts of this incarnation
 	Members       []Member   `json:"members,omitempty"`     // last known peers
+
+	Level         uint32 `json:"level,omitempty"`          // the feature level in use; set with Cluster
+	AcceptedLevel uint32 `json:"accepted_level,omitempty"` // at least Level; others may already use it
 
 	Log         FileVersion `json:"log,omitzero"`
 	Checkpoints FileVersion `json:"checkpoints,omitzero"`
@@ -63,6 +68,16 @@ func New(name string) Identity {
 
 // ServerID returns the node's Raft server ID, name.incarnation.
 func (id Identity) ServerID() string { return id.Name + "." + id.Incarnation }
+
+// RaiseLevels raises AcceptedLevel and Level. It never lowers them.
+func (id *Identity) RaiseLevels(accepted, level uint32) {
+	id.AcceptedLevel, id.Level = max(id.AcceptedLevel, accepted, level), max(id.Level, level)
+}
+
+// CheckLevels returns an error that matches version.ErrLevel if b must not run with this identity.
+func (id Identity) CheckLevels(b version.Build) error {
+	return cmp.Or(b.Check("the data directory", id.AcceptedLevel), b.Check("the data directory", id.Level))
+}
 
 // NameOf returns the name part of a server ID.
 func NameOf(serverID string) string {

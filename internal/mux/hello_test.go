@@ -3,7 +3,17 @@ package mux
 import (
 	"bytes"
 	"testing"
+
+	"github.com/coordd/coordd/internal/testing/golden"
 )
+
+func TestHelloEncodingIsFixed(t *testing.T) {
+	b, err := Hello{Cluster: [16]byte{1}, Group: [16]byte{2}, To: "n1.1", From: "n2.2"}.encode()
+	if err != nil {
+		t.Fatal(err)
+	}
+	golden.Encodings(t, "hello-level1", appendFrame(nil, b))
+}
 
 func FuzzHello(f *testing.F) {
 	for _, h := range []Hello{{}, {To: "n1.1", From: "n2.2"}} {

@@ -7,11 +7,14 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version"
 )
 
 // Hooks holds the replacements. The zero value changes nothing.
 type Hooks struct {
 	Rules rules.Set
+	// Build, if set, makes the node act as another release.
+	Build version.Build
 	// Storage, if set, replaces the data directory. Reuse it to simulate a restart.
 	Storage *Storage
 	// Log, if set, wraps the log that a leader proposes to.

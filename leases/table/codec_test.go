@@ -405,7 +405,7 @@ func TestAppendHeaderPanics(t *testing.T) {
 	}
 }
 
-// These bytes are stored in Raft logs. Changing them requires a new op version.
+// These bytes are stored in Raft logs. Changing them requires a new feature level.
 func TestOpEncodingIsFixed(t *testing.T) {
 	id := strings.Repeat("00", 15)
 	for _, c := range []struct {

@@ -31,9 +31,6 @@ const (
 	KindReserve                    // reserves a block of tokens for a domain
 )
 
-// OpVersion is the highest op version that this release supports.
-const OpVersion = 1
-
 // String returns the kind's lowercase name.
 func (k Kind) String() string {
 	switch k {
@@ -74,9 +71,9 @@ func (k Kind) String() string {
 
 func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReserve }
 
-// Version returns the op version needed to apply kind k. A leader proposes an op only if all voters
-// support its version.
-func (k Kind) Version() uint32 { return 1 }
+// Level returns the feature level that introduced kind k. A leader proposes an op only if the cluster
+// has reached its level.
+func (k Kind) Level() uint32 { return 1 }
 
 // Op is a command to a Table. The comments list the kinds that use each field. Other kinds ignore
 // the field and do not encode it.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	levels "github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -1008,8 +1009,8 @@ func TestKindAndOutcomeStrings(t *testing.T) {
 		if got := k.String(); got != want {
 			t.Errorf("kind %d: got %q, want %q", uint8(k), got, want)
 		}
-		if got := k.Version(); got == 0 || k.known() && got > OpVersion {
-			t.Errorf("%v: got version %d, want 1 to %d", k, got, OpVersion)
+		if got := k.Level(); got == 0 || k.known() && got > levels.MaxLevel {
+			t.Errorf("%v: got level %d, want 1 to %d", k, got, levels.MaxLevel)
 		}
 	}
 	seen := map[string]Outcome{}

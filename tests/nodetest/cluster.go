@@ -25,6 +25,7 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -87,6 +88,7 @@ type member struct {
 	replicated  processArbiter // behind arbiterLink, with Config.Stores
 
 	electionTimeout time.Duration // used at the next start
+	build           version.Build // likewise; zero means this release
 
 	// State of the current process.
 	node      atomic.Pointer[node.Node] // nil while down
@@ -194,6 +196,13 @@ func (c *Cluster) Node(i int) *node.Node { return c.members[i].node.Load() }
 
 // Start starts node i.
 func (c *Cluster) Start(i int) {
+	if err := c.TryStart(i); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// TryStart is like Start, but returns the error of a node that refuses to start.
+func (c *Cluster) TryStart(i int) error {
 	m := c.members[i]
 	m.writes, m.proposals = newGate(), newGate()
 	proposed := m.proposals
@@ -202,7 +211,7 @@ func (c *Cluster) Start(i int) {
 		ElectionTimeout: m.electionTimeout, Network: c.Net.Host(m.host), Clock: m.clock, Log: c.cfg.Log,
 	}
 	hooks := nodehook.Hooks{
-		Rules: c.cfg.Rules, Storage: m.disk.mount(m.writes),
+		Rules: c.cfg.Rules, Build: m.build, Storage: m.disk.mount(m.writes),
 		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
 		Raft: c.configureRaft,
 	}
@@ -231,9 +240,10 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatal(err)
 	}
 	if err := n.Start(c.t.Context()); err != nil {
-		c.t.Fatal(err)
+		return err
 	}
 	m.node.Store(n)
+	return nil
 }
 
 // configureRaft applies Config.SnapshotEvery.

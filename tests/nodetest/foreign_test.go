@@ -20,7 +20,7 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 		kind error
 	}{
 		"garbage":    {"hello", `cannot parse "hello"`, authority.ErrForeign},
-		"other JSON": {`{"lock":"nightly","owner":"cron"}`, `unknown field "lock"`, authority.ErrForeign},
+		"other JSON": {`{"lock":"nightly","owner":"cron"}`, `cannot parse "{\"lock\"`, authority.ErrForeign},
 		"later release": {
 			`{"format":7,"cluster":"?"}`, "root register of version 7: this release reads up to 1",
 			leases.ErrUnreadable,

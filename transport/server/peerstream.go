@@ -214,7 +214,8 @@ func (s *PeerStream) send(f *peerv1.StreamFrame) error {
 }
 
 // Receive returns the next message, which the caller may keep. It calls onEpoch synchronously for
-// each epoch that arrives first. Any error, including a protocol violation, ends the stream.
+// each epoch that arrives first. It skips unknown kinds of frames, which a later release may send as
+// hints. Any error, including a protocol violation, ends the stream.
 func (s *PeerStream) Receive(onEpoch func(epoch uint32)) (Channel, []byte, error) {
 	for {
 		f, err := s.frames.Recv()
@@ -241,10 +242,6 @@ func (s *PeerStream) Receive(onEpoch func(epoch uint32)) (Channel, []byte, error
 		case *peerv1.StreamFrame_Handshake:
 			return 0, nil, s.fail(&leases.InvalidError{
 				Field: "frame", Value: "handshake", Want: "a handshake only in the first frame",
-			})
-		default:
-			return 0, nil, s.fail(&leases.InvalidError{
-				Field: "frame", Value: "unknown", Want: "a fragment or an epoch",
 			})
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/vclock"
 )
 
@@ -39,6 +40,7 @@ func appendFrame(f frame) []byte {
 }
 
 func TestFrameRoundTrip(t *testing.T) {
+	golden.Encodings(t, "frames-level1", samples()...)
 	for _, b := range samples() {
 		f, err := readFrame(b)
 		if err != nil || !bytes.Equal(appendFrame(f), b) {

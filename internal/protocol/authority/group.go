@@ -21,7 +21,7 @@ func (m *Machine) bootstrap(now clock.Instant) Action {
 	root := Root{
 		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
 		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.MinGraceMs,
-		ProofKey: m.cfg.ProofKey,
+		ProofKey: m.cfg.ProofKey, Level: m.node.Level,
 	}
 	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
 	return m.writeAction(now, forBootstrap, root)
@@ -33,7 +33,7 @@ func (m *Machine) adopt(now clock.Instant) Action {
 		Cluster: m.cfg.Cluster, Params: *m.node.Adoption, Epoch: m.node.Epoch + 1, RaftEpoch: m.node.Epoch + 1,
 		Mode: Raft, GraceDone: true,
 		Group: m.leader.group, Owner: Owner{Node: m.cfg.Name, Term: m.leader.term}, Candidates: m.node.Candidates,
-		Members:   m.node.Members,
+		Members: m.node.Members, Level: m.node.Level,
 		CeilingMs: max(m.node.Adoption.MinGraceMs, m.node.Ceiling.Milliseconds()), ProofKey: m.cfg.ProofKey,
 	}
 	root.recordTransition(m.cfg.Name, Adopted, m.node.Now)

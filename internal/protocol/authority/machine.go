@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -23,6 +24,7 @@ type Config struct {
 	Params           Params          // used if this node bootstraps the cluster
 	ProofKey         proof.Key       // stored if this node creates the root register
 	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
+	Build            version.Build   // the node uses only a root register whose level this supports
 	Rules            rules.Set       // enabled protocol rules
 	Nonce            func() [16]byte // returns a random ID for a write, group or cluster
 }
@@ -82,6 +84,7 @@ type NodeState struct {
 	Term       uint64    // current Raft term
 	Ready      bool      // leader only: the table has applied an entry of Term
 	Epoch      uint32    // epoch of the node's lease table
+	Level      uint32    // a feature level that all members have accepted
 	HasLeader  bool      // this node or a live peer sees a leader of the root register's group
 	Alive      []string  // names of the connected nodes, including this one
 	VoterNames []string  // leader only: voters of the latest configuration, committed or not
@@ -309,7 +312,7 @@ func (m *Machine) checkCluster(root Root) error {
 				"check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
-	return nil
+	return m.cfg.Build.Check("the cluster in the arbiter", root.Level)
 }
 
 // setRegister records r as the latest known state of the root register.
@@ -492,8 +495,8 @@ func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
 // Version returns the root register's latest known version, or 0 if it is absent or unread.
 func (m *Machine) Version() arbiter.Version { return m.r.version }
 
-// Err returns an error matching ErrForeign, arbiter.ErrDamaged or leases.ErrUnreadable while this
-// node cannot use the root register. In that state the machine only reads.
+// Err returns an error matching ErrForeign, arbiter.ErrDamaged, leases.ErrUnreadable or
+// version.ErrLevel while this node cannot use the root register. It then only reads.
 func (m *Machine) Err() error { return m.rootErr }
 
 // ArbiterReachable reports whether the arbiter responded within half an authority lease.

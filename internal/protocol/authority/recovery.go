@@ -14,7 +14,7 @@ const RecoveryEpochs = 1 << 10
 // the epoch need none, which keeps the backup off the path of a takeover.
 func (r *Root) needsBackup(old *Root) bool {
 	const step = RecoveryEpochs / 2
-	return r.Epoch/step != old.Epoch/step || !slices.Equal(r.Candidates, old.Candidates) ||
+	return r.Epoch/step != old.Epoch/step || r.Level != old.Level || !slices.Equal(r.Candidates, old.Candidates) ||
 		!slices.EqualFunc(r.Members, old.Members, func(a, b Member) bool { return a.Name == b.Name })
 }
 
@@ -25,7 +25,7 @@ func (r *Root) Recovered(group leases.ID, now time.Time) Root {
 		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group,
 		Owner: Owner{Node: "operator"},
 		Epoch: r.Epoch + RecoveryEpochs, RaftEpoch: r.Epoch + RecoveryEpochs,
-		Candidates: r.Candidates, Members: r.Members, CeilingMs: r.CeilingMs,
+		Candidates: r.Candidates, Members: r.Members, CeilingMs: r.CeilingMs, Level: r.Level,
 	}
 	next.recordTransition(next.Owner.Node, Recovery, now)
 	return next

@@ -4,7 +4,6 @@
 package authority
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -49,6 +48,9 @@ type Root struct {
 	History    []Transition `json:"history"`          // recent transitions, oldest first
 
 	Failback FailbackState `json:"failback,omitzero"`
+
+	// Level is the feature level of the cluster. It never falls.
+	Level uint32 `json:"level,omitempty"`
 
 	// ShortWrites is how many of the latest writes opened only a short window (W10). It is
 	// meaningless outside Raft mode.
@@ -204,11 +206,12 @@ func (r Root) Encode() []byte {
 
 // DecodeRoot parses and validates the output of Encode. Its error matches leases.ErrUnreadable if a
 // later release wrote the data, and ErrForeign otherwise.
+//
+// It ignores unknown fields, so a later release may add advice that this one drops when it writes.
+// Any other field needs a new feature level.
 func DecodeRoot(b []byte) (Root, error) {
 	var r Root
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	err := d.Decode(&storedRoot{&r, &r.ProofKey})
+	err := json.Unmarshal(b, &storedRoot{&r, &r.ProofKey})
 	if err == nil {
 		err = r.validate()
 	}

@@ -17,7 +17,7 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 	for data, wants := range map[string][]string{
 		"hello":              {`cannot parse "hello"`, hint},
 		"{}":                 {`cannot parse "{}"`, "invalid format", hint},
-		`{"lock":"nightly"}`: {`unknown field`, hint},
+		`{"lock":"nightly"}`: {"invalid format", hint},
 		`{"format":2,"new":{}}`: {
 			"root register of version 2: this release reads up to 1", "upgrade coordd, or " + hint,
 		},
@@ -81,5 +81,33 @@ func TestProofKeyAppearsOnlyInTheRegister(t *testing.T) {
 	root.ProofKey = proof.Key{}
 	if _, err := DecodeRoot(root.Encode()); err == nil {
 		t.Error("a root without a key was accepted")
+	}
+}
+
+// storedRootV1 has every field of feature level 1. Do not change it.
+const storedRootV1 = `{"format":1,"cluster":"01000000000000000000000000000000",` +
+	`"params":{"lease_ms":5000,"max_clock_drift":0.01,"hash":"fnv-1a-64",` +
+	`"shards":{"count":8,"bytes":4096},"min_grace_period_ms":30000},` +
+	`"epoch":3,"raft_epoch":2,"mode":"fallback","group":"02000000000000000000000000000000",` +
+	`"owner":{"node":"a","term":4},"takeover_candidates":["a"],"voters":["a.1"],"ttl_ceiling_ms":30000,` +
+	`"grace_done":true,"pinned":true,"members":[{"name":"a","server_id":"a.1","address":"a:1","site":"s"}],` +
+	`"history":[{"epoch":3,"mode":"fallback","node":"a","reason":"takeover","at":"2026-01-02T03:04:05Z"}],` +
+	`"failback":{"started":true,"forced":true,"failures":1,"cause":"c","next_step":"n"},` +
+	`"level":1,"short_writes":5,"runs_lost":1,"revision":6,` +
+	`"proof_key":"0300000000000000000000000000000000000000000000000000000000000000"}`
+
+func TestRootEncodingIsFixedAndIgnoresUnknownFields(t *testing.T) {
+	for _, data := range []string{storedRootV1, strings.ReplaceAll(storedRootV1, "{", `{"later":[1],`)} {
+		root, err := DecodeRoot([]byte(data))
+		if got := string(root.Encode()); err != nil || got != storedRootV1 {
+			t.Errorf("%s\nbecame\n%s, %v", data, got, err)
+		}
+	}
+}
+
+func TestRecoveryKeepsFeatureLevel(t *testing.T) {
+	old := Root{Level: 2}
+	if !old.needsBackup(&Root{Level: 1}) || old.Recovered(someGroup, time.Time{}).Level != 2 {
+		t.Error("a recovery from the backup would lower the level")
 	}
 }

@@ -117,6 +117,7 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	}
 	next := root.clone()
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
+	next.Level = max(root.Level, m.node.Level)
 	urgent := l.lastWrite == 0
 	if names := m.nextCandidates(); m.on(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
 		next.Candidates, urgent = names, true

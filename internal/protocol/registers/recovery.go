@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
@@ -58,6 +59,9 @@ func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, e
 		last.ProofKey = proof.NewKey()
 	case !r.Known.Cluster.IsZero() && r.Known.Cluster != last.Cluster:
 		return r.next, r.foreignError(last.Cluster)
+	}
+	if err := version.Current().Check("the cluster in the arbiter", last.Level); err != nil {
+		return r.next, err
 	}
 	last.Epoch, last.CeilingMs = max(last.Epoch, r.Known.Epoch), max(last.CeilingMs, r.Known.CeilingMs)
 	if last.Epoch > tokens.MaxEpoch-2*authority.RecoveryEpochs {

@@ -31,6 +31,8 @@ type Config struct {
 	// Timeout returns the time limit for each additional request that a call needs.
 	Timeout func() time.Duration
 	Rules   rules.Set
+	// MaxLevel is the highest feature level that the node supports.
+	MaxLevel uint32
 }
 
 // Store is one node's view of the arbiter. Calls for a root or shard register that was lost fail with
@@ -215,6 +217,9 @@ func (s *Store) verifyRoot(reg arbiter.Register) (own bool, _ error) {
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if id, _ := s.cfg.Cluster(); err != nil || !id.IsZero() && id != root.Cluster {
+		return false, nil
+	}
+	if root.Level > s.cfg.MaxLevel { // a backup would lose the fields that this release does not know
 		return false, nil
 	}
 	if root.Cluster != last.Cluster || root.Revision > last.Revision {

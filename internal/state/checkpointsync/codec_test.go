@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -59,6 +60,20 @@ func drawState(t *rapid.T) checkpoints.State {
 		s = s.Write(seen, d, drawValue(t))
 	}
 	return s
+}
+
+func TestMessageEncodingIsFixed(t *testing.T) {
+	key := checkpoints.Key{Lease: "job", Name: "state"}
+	members := []memberInfo{{ID: "a.1", New: true}, {ID: "b.2", Durable: true}}
+	state := keyState{Key: key, Extent: whole, Stable: true, State: twoVersions()}
+	golden.Encodings(t, "messages-level1",
+		[]byte{byte(kindPush), byte(kindAck), byte(kindGive), byte(kindReturn), byte(kindEnd), byte(kindDone)},
+		begin{Gen: hash{1}, Members: members, Sums: [numBuckets]hash{{2}}}.encode(),
+		reply{Gen: hash{1}, Members: members, Differ: 300}.encode(),
+		keyPage{Keys: []keySummary{{key, true, hash{3}}}, Last: true}.encode(),
+		encodeWant([]bool{true, false, true}),
+		query{ID: 4, Key: key}.encode(),
+		response{ID: 4, Synced: true, Members: members, Result: state}.encode())
 }
 
 func TestStateRoundTrip(t *testing.T) {

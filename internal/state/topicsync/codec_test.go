@@ -12,6 +12,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -50,6 +51,7 @@ func TestFramesRoundTrip(t *testing.T) {
 		initDone{},
 	}
 	b := encode(all...)
+	golden.Encodings(t, "frames-level1", b)
 	got, err := decode(b)
 	if err != nil || len(got) != len(all) || !bytes.Equal(encode(got...), b) {
 		t.Fatalf("got %d frames, %v, want those that were encoded", len(got), err)

@@ -4,6 +4,7 @@ package golden
 import (
 	"bytes"
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -29,4 +30,18 @@ func Check(t *testing.T, file string, got []byte) {
 	if !bytes.Equal(got, want) {
 		t.Errorf("%s: got\n%s\nwant\n%s", file, got, want)
 	}
+}
+
+// Encodings fails the test unless testdata/name.hex has the given encodings, one per line. Other
+// releases depend on them, so -update only creates a missing file.
+func Encodings(t *testing.T, name string, encodings ...[]byte) {
+	t.Helper()
+	file, got := filepath.Join("testdata", name+".hex"), []byte{}
+	for _, b := range encodings {
+		got = fmt.Appendf(got, "%x\n", b)
+	}
+	if want, err := os.ReadFile(file); err == nil && !bytes.Equal(got, want) {
+		t.Fatalf("%s: got\n%s\nwant\n%s\nSee \"Change a format\" in CONTRIBUTING.md.", file, got, want)
+	}
+	Check(t, file, got)
 }

@@ -44,24 +44,25 @@ type Directory struct {
 
 // Peer is what this node knows about another member.
 type Peer struct {
-	Name, ID, Address, Site string
-	SiteKnown               bool
-	Gossip                  string // IP:port, if known
-	StartCount              uint64
-	LastContact             clock.Instant    // last direct contact, or 0
-	RoundTrip               time.Duration    // 0 until measured
-	SlowProbes              int              // consecutive slow round trips
-	MaxOpVersion            uint32           // 0 if unknown
-	Applied                 uint64           // Raft index
-	Group                   leases.ID        // its Raft group
-	HasLeader               bool             // it knows a leader of that group
-	Unsynced                bool             // as reported by the peer
-	NoArbiter               bool             // as reported by the peer
-	Duplicates              []*peerv1.Node   // as reported by the peer; read-only
-	FailedStores            []string         // likewise
-	StoreErrors             []string         // likewise
-	Domains                 []*peerv1.Domain // likewise
-	GrantingAt              clock.Instant    // time of its last response if it was a serving leader, or 0
+	Name, ID, Address, Site        string
+	SiteKnown                      bool
+	Gossip                         string // IP:port, if known
+	StartCount                     uint64
+	LastContact                    clock.Instant    // last direct contact, or 0
+	RoundTrip                      time.Duration    // 0 until measured
+	SlowProbes                     int              // consecutive slow round trips
+	Release                        string           // empty until the first contact
+	MaxLevel, AcceptedLevel, Level uint32           // see peerv1.Node
+	Applied                        uint64           // Raft index
+	Group                          leases.ID        // its Raft group
+	HasLeader                      bool             // it knows a leader of that group
+	Unsynced                       bool             // as reported by the peer
+	NoArbiter                      bool             // as reported by the peer
+	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only
+	FailedStores                   []string         // likewise
+	StoreErrors                    []string         // likewise
+	Domains                        []*peerv1.Domain // likewise
+	GrantingAt                     clock.Instant    // time of its last response if it was a serving leader, or 0
 }
 
 // New returns an empty Directory.
@@ -94,7 +95,7 @@ func (d *Directory) Hint(m identity.Member) {
 	d.closeUnused(before)
 }
 
-// RecordContact records what a server reported about itself, and applies change to its entry.
+// RecordContact records what a server reported about itself, and applies change, if any, to its entry.
 func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -106,10 +107,13 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	if n.GetStartCount() >= e.StartCount {
 		e.ID, e.Name, e.Address, e.Site, e.SiteKnown, e.StartCount = n.GetServerId(), n.GetName(), n.GetAddress(),
 			n.GetSite(), true, n.GetStartCount()
-		e.Gossip = n.GetGossip()
+		e.Gossip, e.Release = n.GetGossip(), n.GetRelease()
+		e.MaxLevel, e.AcceptedLevel, e.Level = n.GetMaxLevel(), n.GetAcceptedLevel(), n.GetLevel()
 	}
 	e.LastContact = d.cfg.Clock.Now()
-	change(&e)
+	if change != nil {
+		change(&e)
+	}
 	d.entries[e.ID] = e
 	d.closeUnused(before)
 }

@@ -147,7 +147,7 @@ func startLessorWith(t *testing.T, change func(*Config, *RaftConfig)) (*Lessor, 
 	c.Term = 1
 	r := RaftConfig{
 		FSM:           f,
-		Proposer:      fsm.NewProposer(log, 1, time.Second, func() (uint32, string) { return table.OpVersion, "" }),
+		Proposer:      fsm.NewProposer(log, 1, time.Second, func() uint32 { return 1 }),
 		QuorumTimeout: time.Second, CheckQuorum: func(context.Context) error { return nil },
 	}
 	change(&c, &r)

@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 )
 
@@ -66,6 +67,14 @@ func TestAppendEntriesRoundTrip(t *testing.T) {
 		!strings.Contains(err.Error(), "disk full") {
 		t.Errorf("got %v, want the peer's error", err)
 	}
+}
+
+func TestAppendEncodingIsFixed(t *testing.T) {
+	c, sent := loopback()
+	must(t, c.writeRequest(sampleRequest()))
+	response := &raft.AppendEntriesResponse{Term: 1, LastLog: 2, Success: true}
+	must(t, c.writeResponse(raft.RPCResponse{Response: response}))
+	golden.Encodings(t, "append-level1", sent.Bytes())
 }
 
 func TestMalformedRequestIsRejected(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strings"
 
@@ -142,12 +143,31 @@ func (v statusView) WriteText(w io.Writer) {
 		drills = "enabled on " + c.Node + " (--enable-drills): coordd drill can partition or restart it"
 	}
 	fmt.Fprintln(w)
-	cli.WriteFields(w, "jobs", v.jobs, "leases", held, "DRILLS", drills)
+	cli.WriteFields(w, "jobs", v.jobs, "leases", held, "releases", mixedReleases(c), "DRILLS", drills)
 	writeDomains(w, c)
 	if v.verbose {
 		fmt.Fprintln(w)
 		cli.WriteFields(w, slices.Concat(clusterFields(c), authorityFields(c), jobStateFields(c.JobState))...)
 	}
+}
+
+// mixedReleases lists the members by release, or returns "" unless they differ.
+func mixedReleases(c *coorddv1.ClusterStatus) string {
+	names := map[string][]string{}
+	for _, m := range c.Members {
+		if m.Release != "" {
+			names[m.Release] = append(names[m.Release], m.Name)
+		}
+	}
+	if len(names) < 2 {
+		return ""
+	}
+	text := "MIXED: "
+	for _, release := range slices.Sorted(maps.Keys(names)) {
+		slices.Sort(names[release])
+		text += fmt.Sprintf("%s on %s; ", release, strings.Join(names[release], ", "))
+	}
+	return fmt.Sprintf("%susing feature level %d", text, c.FeatureLevel)
 }
 
 func writeVerdict(w io.Writer, v *coorddv1.Verdict) {

@@ -81,6 +81,10 @@ func TestStatusOutput(t *testing.T) {
 				},
 			}
 		})},
+		{name: "mixed-releases", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
+			c.Members[0].Release, c.Members[1].Release = "0.2.0", "0.1.0 (1f0c2a9b7d3e)"
+			c.FeatureLevel = 1
+		})},
 		{name: "drills", resp: arbiterStatus(func(c *coorddv1.ClusterStatus) { c.Drills = true })},
 		{name: "job-state", code: cli.ExitDegraded, resp: arbiterStatus(func(c *coorddv1.ClusterStatus) {
 			c.JobState = &coorddv1.JobState{

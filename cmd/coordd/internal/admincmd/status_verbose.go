@@ -18,10 +18,15 @@ func clusterFields(c *coorddv1.ClusterStatus) []string {
 	if c.Leader != "" {
 		leader = fmt.Sprintf("%s at %s, term %d, epoch %d", c.Leader, c.LeaderAddress, c.Term, c.Epoch)
 	}
+	level := ""
+	if c.FeatureLevel > 0 {
+		level = fmt.Sprint(c.FeatureLevel)
+	}
 	return []string{
 		"reported by", strings.TrimSuffix(c.Node+", release "+c.Version+", "+c.State, ", "),
 		"cluster", orNone(c.Cluster),
 		"leader", leader,
+		"feature level", level,
 		"election timeout", cli.Milliseconds(c.ElectionTimeoutMs).String(),
 	}
 }

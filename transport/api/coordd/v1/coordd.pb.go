@@ -4535,6 +4535,7 @@ type ClusterStatus struct {
 	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"`             // why leases cannot be renewed through this node; empty if they can
 	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                     // sorted by name
 	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"` // absent while no rule with a quota uses anything
+	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`      // selects the protocols and formats that this node uses
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4707,6 +4708,13 @@ func (x *ClusterStatus) GetFullestQuota() *QuotaUse {
 		return x.FullestQuota
 	}
 	return nil
+}
+
+func (x *ClusterStatus) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
 }
 
 // QuotaUse is how much of a shared resource the names of one policy rule use.
@@ -5480,25 +5488,27 @@ func (x *AuthorityChange) GetAtUnixMs() int64 {
 }
 
 type Member struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	ServerId      string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	Site          string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
-	Voter         bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
-	Leader        bool                   `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Reachable     bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                           // this node had contact within two election timeouts
-	RoundTripUs   uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`  // last measured by this node; 0: never
-	Note          string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                      // human-readable reason why it is not a voter
-	Unsynced      bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                            // the member reports that it has not caught up on job state
-	Excluded      bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                            // listed in the root register, but not in the Raft group
-	CatchingUp    bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`      // it will become a voter
-	NoArbiter     bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`         // the member reports that it cannot reach the arbiter
-	Duplicates    []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                         // the addresses of its processes, if more than one is running
-	FailedStores  []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that it reports it cannot use
-	StoreErrors   []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	ServerId        string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	Address         string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	Site            string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
+	Voter           bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
+	Leader          bool                   `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	Reachable       bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                                       // this node had contact within two election timeouts
+	RoundTripUs     uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`              // last measured by this node; 0: never
+	Note            string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                                  // human-readable reason why it is not a voter
+	Unsynced        bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                        // the member reports that it has not caught up on job state
+	Excluded        bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                                        // listed in the root register, but not in the Raft group
+	CatchingUp      bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`                  // it will become a voter
+	NoArbiter       bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`                     // the member reports that it cannot reach the arbiter
+	Duplicates      []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                     // the addresses of its processes, if more than one is running
+	FailedStores    []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"`             // the stores of the arbiter that it reports it cannot use
+	StoreErrors     []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                // the error of each of failed_stores
+	Release         string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                           // as last reported, with the commit if known; empty if it has not been in contact
+	MaxFeatureLevel uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"` // the highest that its release supports; 0 if unknown
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
@@ -5641,6 +5651,20 @@ func (x *Member) GetStoreErrors() []string {
 		return x.StoreErrors
 	}
 	return nil
+}
+
+func (x *Member) GetRelease() string {
+	if x != nil {
+		return x.Release
+	}
+	return ""
+}
+
+func (x *Member) GetMaxFeatureLevel() uint32 {
+	if x != nil {
+		return x.MaxFeatureLevel
+	}
+	return 0
 }
 
 type LeaseStatus struct {
@@ -6074,7 +6098,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xb8\x05\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xdd\x05\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6097,7 +6121,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\vrenew_error\x18\x12 \x01(\tR\n" +
 	"renewError\x12+\n" +
 	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\x12=\n" +
-	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01B\x10\n" +
+	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12#\n" +
+	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevelB\x10\n" +
 	"\x0e_fullest_quota\"d\n" +
 	"\bQuotaUse\x12\x12\n" +
 	"\x04rule\x18\x01 \x01(\tR\x04rule\x12\x1a\n" +
@@ -6178,7 +6203,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xcb\x03\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x91\x04\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6200,7 +6225,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"duplicates\x18\x0e \x03(\tR\n" +
 	"duplicates\x12#\n" +
 	"\rfailed_stores\x18\x0f \x03(\tR\ffailedStores\x12!\n" +
-	"\fstore_errors\x18\x10 \x03(\tR\vstoreErrors\"\xdd\x02\n" +
+	"\fstore_errors\x18\x10 \x03(\tR\vstoreErrors\x12\x18\n" +
+	"\arelease\x18\x11 \x01(\tR\arelease\x12*\n" +
+	"\x11max_feature_level\x18\x12 \x01(\rR\x0fmaxFeatureLevel\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +

@@ -1002,7 +1002,6 @@ func (x *ForwardRenewalsResponse) GetRenewed() []bool {
 	return nil
 }
 
-// Node describes the sender or a member that it knows.
 // AdminRequest has exactly one request.
 type AdminRequest struct {
 	state              protoimpl.MessageState        `protogen:"open.v1"`
@@ -1181,16 +1180,21 @@ func (x *AdminResponse) GetRaiseEpoch() *v1.RaiseEpochResponse {
 	return nil
 }
 
+// Node describes the sender or a member that it knows.
 type Node struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	ServerId      string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name.incarnation; empty until generated
 	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
 	Site          string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
-	StartCount    uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"` // starts of this incarnation; a higher count has the newer address
-	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                            // the sender's own gossip IP:port; empty without gossip
-	SiteKnown     bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`    // in a description of another member: whether site is valid
-	ProcessId     uint64                 `protobuf:"varint,8,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`    // the sender's own; random at each start
+	StartCount    uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"`           // starts of this incarnation; a higher count has the newer address
+	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                                      // the sender's own gossip IP:port; empty without gossip
+	SiteKnown     bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`              // in a description of another member: whether site is valid
+	ProcessId     uint64                 `protobuf:"varint,8,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`              // the sender's own; random at each start
+	Release       string                 `protobuf:"bytes,9,opt,name=release,proto3" json:"release,omitempty"`                                    // this and the next fields are the sender's own
+	MaxLevel      uint32                 `protobuf:"varint,10,opt,name=max_level,json=maxLevel,proto3" json:"max_level,omitempty"`                // the highest feature level that its release supports
+	AcceptedLevel uint32                 `protobuf:"varint,11,opt,name=accepted_level,json=acceptedLevel,proto3" json:"accepted_level,omitempty"` // it refuses to start with a release that lacks this level
+	Level         uint32                 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`                                      // the level that it uses; 0 without a cluster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1281,12 +1285,39 @@ func (x *Node) GetProcessId() uint64 {
 	return 0
 }
 
+func (x *Node) GetRelease() string {
+	if x != nil {
+		return x.Release
+	}
+	return ""
+}
+
+func (x *Node) GetMaxLevel() uint32 {
+	if x != nil {
+		return x.MaxLevel
+	}
+	return 0
+}
+
+func (x *Node) GetAcceptedLevel() uint32 {
+	if x != nil {
+		return x.AcceptedLevel
+	}
+	return 0
+}
+
+func (x *Node) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
 type HelloRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
-	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`                                  // 16 bytes; empty: none
-	Bootstrap     bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`                             // the sender is configured to bootstrap a cluster
-	MaxOpVersion  uint32                 `protobuf:"varint,4,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"` // the highest op version that the sender can decode
+	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`      // 16 bytes; empty: none
+	Bootstrap     bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"` // the sender is configured to bootstrap a cluster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1342,20 +1373,11 @@ func (x *HelloRequest) GetBootstrap() bool {
 	return false
 }
 
-func (x *HelloRequest) GetMaxOpVersion() uint32 {
-	if x != nil {
-		return x.MaxOpVersion
-	}
-	return 0
-}
-
 type HelloResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Self           *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Cluster        []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; empty if the node has no cluster yet
 	Bootstrap      bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`
-	MaxOpVersion   uint32                 `protobuf:"varint,4,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"`
-	Version        string                 `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`                   // release
 	LeaderId       string                 `protobuf:"bytes,6,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"` // server ID; empty if unknown
 	LeaderAddress  string                 `protobuf:"bytes,7,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	Applied        uint64                 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`                                      // the last Raft index applied to the lease table
@@ -1424,20 +1446,6 @@ func (x *HelloResponse) GetBootstrap() bool {
 		return x.Bootstrap
 	}
 	return false
-}
-
-func (x *HelloResponse) GetMaxOpVersion() uint32 {
-	if x != nil {
-		return x.MaxOpVersion
-	}
-	return 0
-}
-
-func (x *HelloResponse) GetVersion() string {
-	if x != nil {
-		return x.Version
-	}
-	return ""
 }
 
 func (x *HelloResponse) GetLeaderId() string {
@@ -1549,7 +1557,6 @@ type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	Cluster       []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	MaxOpVersion  uint32                 `protobuf:"varint,3,opt,name=max_op_version,json=maxOpVersion,proto3" json:"max_op_version,omitempty"`
 	Group         []byte                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"` // empty if the cluster has no arbiter
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1597,13 +1604,6 @@ func (x *JoinRequest) GetCluster() []byte {
 		return x.Cluster
 	}
 	return nil
-}
-
-func (x *JoinRequest) GetMaxOpVersion() uint32 {
-	if x != nil {
-		return x.MaxOpVersion
-	}
-	return 0
 }
 
 func (x *JoinRequest) GetGroup() []byte {
@@ -1944,7 +1944,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\bhandover\x18\x04 \x01(\v2!.coordd.admin.v1.HandoverResponseR\bhandover\x124\n" +
 	"\x05adopt\x18\x05 \x01(\v2\x1e.coordd.admin.v1.AdoptResponseR\x05adopt\x12D\n" +
 	"\vraise_epoch\x18\x06 \x01(\v2#.coordd.admin.v1.RaiseEpochResponseR\n" +
-	"raiseEpoch\"\xdc\x01\n" +
+	"raiseEpoch\"\xd0\x02\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -1956,18 +1956,20 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"site_known\x18\a \x01(\bR\tsiteKnown\x12\x1d\n" +
 	"\n" +
-	"process_id\x18\b \x01(\x04R\tprocessId\"\x96\x01\n" +
+	"process_id\x18\b \x01(\x04R\tprocessId\x12\x18\n" +
+	"\arelease\x18\t \x01(\tR\arelease\x12\x1b\n" +
+	"\tmax_level\x18\n" +
+	" \x01(\rR\bmaxLevel\x12%\n" +
+	"\x0eaccepted_level\x18\v \x01(\rR\racceptedLevel\x12\x14\n" +
+	"\x05level\x18\f \x01(\rR\x05level\"v\n" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
-	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\"\xbf\x05\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\x8b\x05\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12$\n" +
-	"\x0emax_op_version\x18\x04 \x01(\rR\fmaxOpVersion\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\tR\aversion\x12\x1b\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrap\x12\x1b\n" +
 	"\tleader_id\x18\x06 \x01(\tR\bleaderId\x12%\n" +
 	"\x0eleader_address\x18\a \x01(\tR\rleaderAddress\x12\x18\n" +
 	"\aapplied\x18\b \x01(\x04R\aapplied\x12*\n" +
@@ -1986,12 +1988,11 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"duplicates\x120\n" +
 	"\adomains\x18\x12 \x03(\v2\x16.coordd.peer.v1.DomainR\adomains\x12#\n" +
 	"\rfailed_stores\x18\x13 \x03(\tR\ffailedStores\x12!\n" +
-	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrors\"\x8d\x01\n" +
+	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrorsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"m\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\fR\acluster\x12$\n" +
-	"\x0emax_op_version\x18\x03 \x01(\rR\fmaxOpVersion\x12\x14\n" +
-	"\x05group\x18\x04 \x01(\fR\x05group\">\n" +
+	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +
+	"\x05group\x18\x04 \x01(\fR\x05groupJ\x04\b\x03\x10\x04\">\n" +
 	"\fJoinResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x14\n" +
 	"\x05voter\x18\x02 \x01(\bR\x05voter\"q\n" +

@@ -232,10 +232,11 @@ function renderStatus({ cluster: c, verdict }) {
     a ? tile("Arbiter", arbiterOK ? "Reachable" : "Failing", used.length === 1 ? "1 store" : `${storesUp} stores`,
       !arbiterOK ? "bad" : used.every(s => s.reachable) ? "" : "warn") : tile("Arbiter", "None", "Raft only"));
 
+  const mixed = new Set(c.members.map(m => m.release).filter(Boolean)).size > 1;
   const sites = Map.groupBy(c.members.toSorted((x, y) => x.site.localeCompare(y.site) || x.name.localeCompare(y.name)), m => m.site);
   patch($("sites"), ...[...sites].flatMap(([site, members]) => [
     el("h3.bar", el("span", site || "No site"), el("span", `${members.filter(m => m.reachable).length} of ${members.length} reachable`)),
-    ...members.map(member),
+    ...members.map(m => member(m, mixed)),
   ]), stores.length > 0 && el("h3.bar", el("span", "Arbiter stores"), el("span", `${storesUp} reachable`)), ...stores.map(store));
 
   const changes = (a?.history ?? []).toReversed().map(h => el(`li.dot.${BACKENDS[h.mode]?.[1]}`, REASONS[h.reason] ?? h.reason,
@@ -260,13 +261,13 @@ function store(s) {
     el("small", join(s.site || s.provider || "no site", s.reachable ? s.round_trip_us > 0 && millis(s.round_trip_us) : s.error)));
 }
 
-function member(m) {
+function member(m, showRelease) {
   const notes = join(m.note, m.unsynced && "not synced", m.duplicates.length > 0 && "runs twice",
     m.no_arbiter ? "no arbiter" : m.failed_stores.length > 0 && "cannot use a store");
   const role = m.leader ? el("span.badge.accent", "leader") : el("span.badge", m.voter ? "voter" : "non-voter");
   return el("p.bar", el(`b.dot.${!m.reachable ? "bad" : notes ? "warn" : "good"}`, m.name),
     m.reachable ? role : el("span.badge.bad", "unreachable"),
-    el("small", join(m.address, m.reachable && join(m.round_trip_us > 0 && millis(m.round_trip_us), notes))));
+    el("small", join(m.address, showRelease && m.release && `release ${m.release}`, m.reachable && join(m.round_trip_us > 0 && millis(m.round_trip_us), notes))));
 }
 
 const ownerName = o => o?.label || o?.host || "unnamed";
