@@ -123,8 +123,16 @@ test-kubernetes: build deps ## test the chart under real kubelets (Linux, as roo
 	go test -c -o bin/deploytest ./tests/deploytest
 	$(STEP) 'Kubernetes' bash -ec 'tools=$$(scripts/deploy-tools kubelet); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 scripts/kube-clusters env -C tests/deploytest $(CURDIR)/bin/deploytest -test.v -test.timeout 1h -test.run "^TestKubelet" $(ARGS)'
 
+# test-full runs the same Go test, so soak needs only the comparison.
+.PHONY: test-upgrade proto-compatibility
+test-upgrade: deps proto-compatibility ## upgrade a loaded cluster from the commit in tests/baseline, and back
+	$(STEP) 'rolling upgrade' env COORDD_TIER=soak $(GOTEST) -count=1 -run '^TestRollingUpgrade$$' ./cmd/coordd
+
+proto-compatibility:
+	$(STEP) 'protos against the baseline' bash -o pipefail -c 'scripts/baseline transport/api | $(TOOL) buf breaking transport/api --against "-#format=tar,subdir=transport/api"'
+
 .PHONY: soak
-soak: deps cross generate-check test-full test-kubernetes bench-smoke fuzz ## run full seed counts, long drills and fuzzing (hours)
+soak: deps cross generate-check proto-compatibility test-full test-kubernetes bench-smoke fuzz ## run full seed counts, long drills and fuzzing (hours)
 
 .PHONY: test-full
 test-full: export COORDD_TIER := soak

@@ -75,6 +75,7 @@ type twoSites struct {
 	arbiter          []string // each node's arbiter endpoint
 	stores           []string // if set, the flags that select a replicated arbiter
 	members          []*process
+	binaries         map[int]string // replaces the binary of some nodes
 	http             http.Client
 }
 
@@ -114,6 +115,8 @@ func (q *twoSites) start(nodes ...int) {
 	for _, i := range nodes {
 		if q.raceDetector {
 			q.members[i] = startProcess(q.t, soakRaceCommand(q.t, q.args(i)...))
+		} else if path, ok := q.binaries[i]; ok {
+			q.members[i] = startProcess(q.t, commandOf(q.t, path, q.args(i)...))
 		} else {
 			q.members[i] = launch(q.t, q.args(i)...)
 		}
