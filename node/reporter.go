@@ -40,22 +40,31 @@ type reporter struct {
 	authorizer *server.Authorizer
 }
 
-// memberAddresses returns the addresses of this node and the other members, for clients.
-func (rp *reporter) memberAddresses() []string {
+// memberAddresses returns the addresses of this node and the other members, for clients. standbys
+// are the reachable members at other sites or, if there are none, at this site.
+func (rp *reporter) memberAddresses() (all, standbys []string) {
 	addrs := []string{rp.cfg.Advertise}
 	if g := rp.local.raftGroup(); g != nil {
 		for _, s := range g.Servers() {
 			addrs = append(addrs, rp.local.addressOf(string(s.ID)))
 		}
 	}
+	var sameSite []string
 	for _, e := range rp.dir.Reachable() { // some may be outside the group
-		addrs = append(addrs, e.Address)
+		if addrs = append(addrs, e.Address); e.Site == rp.cfg.Site {
+			sameSite = append(sameSite, e.Address)
+		} else {
+			standbys = append(standbys, e.Address)
+		}
+	}
+	if standbys == nil {
+		standbys = sameSite
 	}
 	for _, m := range rp.withExcluded(nil) { // a lost site may return while the session lasts
 		addrs = append(addrs, m.Address)
 	}
 	slices.Sort(addrs)
-	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" })
+	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" }), standbys
 }
 
 // leaderStatusTimeout limits how long a verdict waits for the leader's status.

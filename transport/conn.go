@@ -55,6 +55,7 @@ type Conn struct {
 	anyNodeFirst string                 // like first, for those calls
 	delegates    map[string]string      // by domain, the address that served it last
 	unreachable  map[string]unreachable // by address
+	reconnect    reconnectState
 }
 
 var _ leases.Backend = (*Conn)(nil)
@@ -119,7 +120,8 @@ func (c *Conn) enter() bool {
 
 // Open opens a session at the serving node, or at the delegate of a domain. It tries each address
 // for about a second and follows redirects. An address that is slow to connect loses its turn. If
-// the serving node or delegate is unreachable, another member forwards the session.
+// the serving node or delegate is unreachable, another member forwards the session. So does a member
+// to which many clients reconnect at once.
 //
 // The first configured address that responds takes a free domain.
 func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
@@ -128,6 +130,13 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(le
 	}
 	if err := leases.ValidateDomain(domain); domain != "" && err != nil {
 		return nil, err
+	}
+	if domain == "" {
+		if s, err := c.reopen(ctx, id, on); err != nil {
+			return nil, err
+		} else if s != nil {
+			return s, nil
+		}
 	}
 	var opened *session
 	err := c.searchFor(ctx, domain, func(ctx context.Context, l *link, _ *search) (err error) {
@@ -230,14 +239,19 @@ func (c *Conn) pinnedCluster() []byte {
 }
 
 // startSession starts the session's goroutines. It returns false if c is closed.
-func (c *Conn) startSession(s *session, token string) bool {
+func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ctx.Err() != nil {
 		return false
 	}
 	if s.domain == "" {
-		c.avoid = ""
+		c.avoid, c.reconnect.abandoned = "", ""
+	}
+	if s.domain == "" && !c.cfg.Direct && len(standbys) > 0 {
+		first := c.reconnect.standbys == nil
+		c.chooseStandby(standbys)
+		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
 	c.running.Go(s.send)
@@ -272,6 +286,9 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		delete(c.delegates, s.domain)
 	default:
 		c.avoid, c.first = s.link.addr, ""
+		if closed {
+			c.reconnect.abandoned = s.link.addr
+		}
 		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {
 			c.first = other.Leader
 		}

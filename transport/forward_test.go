@@ -100,7 +100,7 @@ func TestOtherClusterAtAdvertisedAddress(t *testing.T) {
 			}
 		})()
 		defer serveOn(t, f.Host("lb"), follower("n1:7420"), func(cfg *server.Config) {
-			cfg.Cluster, cfg.Members = leader, func() []string { return []string{"n1:7420"} }
+			cfg.Cluster, cfg.Members = leader, func() (all, standbys []string) { return []string{"n1:7420"}, nil }
 		})()
 		c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: f.Host("client")})
 		defer c.Close()

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
 )
 
 func TestOnlyAQuietConnectionIsReplaced(t *testing.T) {
@@ -54,29 +55,91 @@ func TestOnlyAQuietConnectionIsReplaced(t *testing.T) {
 	})
 }
 
-func TestMemberSlowsDownManyRetries(t *testing.T) {
-	for leader, want := range map[string]bool{"": true, "n2:7420": false} {
-		bubble.Test(t, func(t *testing.T) {
-			f := memnet.New(1)
-			defer serveOn(t, f.Host("n1"), follower(leader))()
-			c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client"), Direct: true})
-			defer c.Close()
-			delayed := func(tries int) bool {
-				start := time.Now()
-				for range tries {
-					c.Open(t.Context(), leases.NewID(), "", nil)
+// testStandby calls test with a client whose session at n1 has just ended. Its standby n2 redirects to
+// n3, and can forward a session while forwards is set.
+func testStandby(t *testing.T, test func(f *memnet.Fabric, reopen func() (dialed string), forwards *atomic.Bool)) {
+	bubble.Test(t, func(t *testing.T) {
+		f, addrs := memnet.New(1), []string{"n1:7420", "n2:7420", "n3:7420"}
+		var forwards atomic.Bool
+		members := func(cfg *server.Config) {
+			cfg.Members = func() (all, standbys []string) { return addrs, addrs[1:2] }
+			cfg.Cluster = &backend{open: func(context.Context) error {
+				if !forwards.Load() {
+					return leases.ErrNoQuorum
 				}
-				return time.Since(start) > 0
+				return nil
+			}}
+		}
+		stop := serveOn(t, f.Host("n1"), &backend{}, members)
+		defer serveOn(t, f.Host("n2"), follower("n3:7420"), members)()
+		defer serveOn(t, f.Host("n3"), &backend{}, members)()
+		n := &network{Network: f.Host("client")}
+		var conns []*transport.Conn
+		for range 150 {
+			c := dial(t, transport.DialConfig{Addrs: addrs, Network: n})
+			defer c.Close()
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+				t.Fatal(err)
 			}
-			if delayed(100) || delayed(10) != want {
-				t.Errorf("leader %q: want no delay for 100 tries, and then a delay: %v", leader, want)
+			conns = append(conns, c)
+		}
+		time.Sleep(90 * time.Second) // longer than an idle connection lasts
+		if got := strings.Count(n.dialed(), "n2"); got != len(conns) {
+			t.Errorf("got %d dials of the standby, want %d", got, len(conns))
+		}
+		stop()
+		synctest.Wait()
+		test(f, func() string {
+			var clients sync.WaitGroup
+			for _, c := range conns {
+				clients.Go(func() {
+					for range 10 {
+						if _, err := c.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil); err == nil {
+							return
+						}
+					}
+					t.Error("no session after 10 tries")
+				})
 			}
-			time.Sleep(time.Second)
-			if delayed(1) {
-				t.Errorf("leader %q: the delay did not end", leader)
-			}
-		})
-	}
+			clients.Wait()
+			return n.dialed()
+		}, &forwards)
+	})
+}
+
+func TestStandbyForwardsWhenManyReconnect(t *testing.T) {
+	testStandby(t, func(_ *memnet.Fabric, reopen func() string, forwards *atomic.Bool) {
+		const outage = 5 * time.Second
+		time.AfterFunc(outage, func() { forwards.Store(true) })
+		start := time.Now()
+		// The standby redirects a burst of 40, and 10 for each second of the outage at most.
+		if got := strings.Count(reopen(), "n3"); got < 40 || got > 90 {
+			t.Errorf("got %d dials of the leader, want 40 to 90", got)
+		}
+		if took := time.Since(start); took < outage || took > outage+100*time.Millisecond {
+			t.Errorf("the last session opened after %v, want just after %v", took, outage)
+		}
+	})
+}
+
+func TestClientsLeaveASilentStandby(t *testing.T) {
+	testStandby(t, func(f *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
+		f.Partition([]string{"client"}, []string{"n2"})
+		start := time.Now()
+		if reopen(); time.Since(start) > 3*time.Second {
+			t.Errorf("the last session opened after %v, want at most 3s", time.Since(start))
+		}
+		f.HealAll()
+	})
+}
+
+func TestClientsLeaveTheQueueOfACutOffStandby(t *testing.T) {
+	testStandby(t, func(_ *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
+		start := time.Now()
+		if reopen(); time.Since(start) > 9*time.Second {
+			t.Errorf("the last session opened after %v, want at most 9s", time.Since(start))
+		}
+	})
 }
 
 func TestRaftSkipsQueuedHandshakes(t *testing.T) {

@@ -104,7 +104,7 @@ func (c *Conn) open(
 		return nil, err
 	}
 	c.learnMembers(opened.Members)
-	if !c.startSession(s, token) {
+	if !c.startSession(s, token, opened.Standbys) {
 		cancel(nil)
 		return nil, errConnClosed
 	}

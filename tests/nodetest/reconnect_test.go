@@ -83,10 +83,10 @@ func restartAll(offset int) func(*Cluster, string) {
 	}
 }
 
-// One handshake for each client takes 3 s in all, as with 2,000 clients at 1.5 ms each.
+// One handshake for each client takes 6 s in all, as with 2,000 clients on two cores.
 func TestJobsSurviveReconnectStorm(t *testing.T) {
 	skipUnderRace(t)
-	const clients, cost = 24, 125 * time.Millisecond
+	const clients, cost = 200, 30 * time.Millisecond
 	for name, tc := range map[string]struct {
 		fault func(c *Cluster, leaderSite string)
 		limit int // new connections per client
@@ -94,9 +94,10 @@ func TestJobsSurviveReconnectStorm(t *testing.T) {
 		"leader crashes": {func(c *Cluster, _ string) { c.Crash(c.Leader()) }, 3},
 		"site crashes":   {(*Cluster).KillSite, 3},
 		"site is silent": {(*Cluster).IsolateSite, 3},
-		// A client connects at most once to each process, and the former leader is back at once.
+		// These include the standbys that are replaced between restarts. The clients that a member may
+		// redirect are also a larger share of 200 than of 2,000.
 		"rolling restart":                 {restartAll(1), 4},
-		"rolling restart from the leader": {restartAll(0), 7},
+		"rolling restart from the leader": {restartAll(0), 6},
 	} {
 		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {

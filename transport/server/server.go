@@ -54,7 +54,7 @@ type Config struct {
 	Sessions leases.Backend
 	// Cluster and Members are described in ServiceConfig.
 	Cluster leases.Backend
-	Members func() []string
+	Members func() (all, standbys []string)
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer

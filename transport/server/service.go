@@ -35,8 +35,9 @@ type ServiceConfig struct {
 	Cluster leases.Backend
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
-	// Members returns the members' addresses, which sessions report to clients. It may be nil.
-	Members func() []string
+	// Members returns the members' addresses, and those that suit a standby connection. Sessions report
+	// them to clients. It may be nil.
+	Members func() (all, standbys []string)
 	Limits  Limits
 	Log     *slog.Logger // nil: silent
 }
@@ -48,13 +49,13 @@ type Service struct {
 	backend leases.Backend
 	cluster leases.Backend
 	status  func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
-	members func() []string
+	members func() (all, standbys []string)
 	log     *slog.Logger
 
 	maxAcquires int           // per session stream
 	acquires    chan struct{} // semaphore for unary acquires, including their withdrawal
 	watches     chan struct{} // semaphore for watches
-	opens       pacer
+	opens       openQueue
 
 	closing    context.Context // canceled when shutdown begins
 	beginClose context.CancelFunc
@@ -78,6 +79,7 @@ func NewService(cfg ServiceConfig) *Service {
 		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
 		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
+		opens:       openQueue{turn: make(chan struct{}, 1)},
 	}
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -123,18 +125,7 @@ func (ss *serverStream) open() error {
 			return err
 		}
 	}
-	if ss.opens.full() {
-		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
-		select {
-		case <-time.After(openDelay):
-		case <-ss.ctx.Done():
-			return context.Cause(ss.ctx)
-		}
-	}
 	session, err := ss.beginSession(ctx, id, msg.Open.Domain)
-	if msg.Open.Domain == "" {
-		ss.opens.record(err)
-	}
 	if err != nil {
 		return err
 	}
@@ -154,6 +145,16 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 		}
 	}()
 	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
+	mayQueue := slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), wire.ForwardIfBusy)
+	if mayQueue && notServed(err) && !ss.opens.mayReject() {
+		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
+		waiting, stop := ss.untilClosed(ctx, 0)
+		defer stop()
+		err = ss.opens.wait(waiting, func(ctx context.Context) (err error) {
+			s, err = ss.cluster.Open(ctx, id, domain, ss.out.event)
+			return err
+		})
+	}
 	switch {
 	case errors.Is(err, leases.ErrClosed):
 		return nil, ErrClosing
@@ -168,7 +169,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 func (ss *serverStream) run() error {
 	opened := wire.ToOpened(ss.session.Info())
 	if ss.members != nil {
-		opened.Members = ss.members()
+		opened.Members, opened.Standbys = ss.members()
 	}
 	written := make(chan struct{})
 	ss.sendMu.Lock() // for write, whose first message must precede all replies

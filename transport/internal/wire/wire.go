@@ -26,6 +26,10 @@ const (
 // ForwardHeader is the gRPC header that asks a node to forward a call instead of redirecting it.
 const ForwardHeader = "coordd-forward"
 
+// ForwardIfBusy is the value of ForwardHeader that lets a node queue and forward a new session if many
+// clients are reconnecting. The value "true" always forwards.
+const ForwardIfBusy = "if-busy"
+
 // CallerHeader is the gRPC header in which a member names the client that it calls for. Its two values
 // are the client's subject and address.
 const CallerHeader = "coordd-caller-bin"

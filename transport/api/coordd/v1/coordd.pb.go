@@ -1971,6 +1971,7 @@ type Opened struct {
 	ElectionTimeoutMs uint32                 `protobuf:"varint,5,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	AuthorityLeaseMs  uint32                 `protobuf:"varint,6,opt,name=authority_lease_ms,json=authorityLeaseMs,proto3" json:"authority_lease_ms,omitempty"` // 0 without an arbiter
 	Members           []string               `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`                                              // advertised addresses, which the client may be unable to reach
+	Standbys          []string               `protobuf:"bytes,8,rep,name=standbys,proto3" json:"standbys,omitempty"`                                            // those best suited for a standby connection: at other sites, if there are any
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2050,6 +2051,13 @@ func (x *Opened) GetAuthorityLeaseMs() uint32 {
 func (x *Opened) GetMembers() []string {
 	if x != nil {
 		return x.Members
+	}
+	return nil
+}
+
+func (x *Opened) GetStandbys() []string {
+	if x != nil {
+		return x.Standbys
 	}
 	return nil
 }
@@ -5919,7 +5927,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xf4\x01\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\x90\x02\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -5928,7 +5936,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"max_ttl_ms\x18\x04 \x01(\rR\bmaxTtlMs\x12.\n" +
 	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\x12,\n" +
 	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\x12\x18\n" +
-	"\amembers\x18\a \x03(\tR\amembers\"\xbe\x02\n" +
+	"\amembers\x18\a \x03(\tR\amembers\x12\x1a\n" +
+	"\bstandbys\x18\b \x03(\tR\bstandbys\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +

@@ -1,0 +1,89 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+)
+
+const (
+	// A member turns away one reconnecting client per rejectionCost, after a burst of 40.
+	rejectionCost  = 100 * time.Millisecond
+	rejectionBurst = 40 * rejectionCost
+
+	openRetryDelay = 50 * time.Millisecond
+	openTryTimeout = time.Second
+)
+
+// openQueue holds the sessions of clients that reconnect at once, until a node serves. A client that
+// is rejected or redirected dials other members, and thousands of handshakes would outlast the leases.
+// Only a member can tell how many clients there are. Each entry is a stream, so the limits on streams
+// and openTimeout apply. It is safe for concurrent use.
+type openQueue struct {
+	turn      chan struct{} // held by the one session that retries; guards succeeded
+	succeeded time.Time     // when a retry last opened a session
+
+	mu      sync.Mutex // guards emptyAt
+	emptyAt time.Time  // of the leaky bucket of rejections
+}
+
+// mayReject reports whether another client may be turned away, and counts it if so.
+func (q *openQueue) mayReject() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	level := max(time.Until(q.emptyAt), 0) + rejectionCost
+	if level <= rejectionBurst {
+		q.emptyAt = time.Now().Add(level)
+	}
+	return level <= rejectionBurst
+}
+
+// wait calls open until it no longer fails for want of a serving node, or ctx ends. One caller retries,
+// and its success releases all the others.
+func (q *openQueue) wait(ctx context.Context, open func(context.Context) error) error {
+	for {
+		arrived := time.Now()
+		select {
+		case q.turn <- struct{}{}:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		if !q.succeeded.After(arrived) {
+			defer func() { <-q.turn }()
+			return q.retry(ctx, open)
+		}
+		<-q.turn
+		if err := open(ctx); !notServed(err) {
+			return err
+		}
+	}
+}
+
+// retry requires the turn.
+func (q *openQueue) retry(ctx context.Context, open func(context.Context) error) error {
+	for {
+		try, cancel := context.WithTimeout(ctx, openTryTimeout) // the leader may be frozen
+		err := open(try)
+		cancel()
+		if err == nil {
+			q.succeeded = time.Now()
+		}
+		if !notServed(err) {
+			return err
+		}
+		select {
+		case <-time.After(openRetryDelay):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+// notServed reports whether err means that the session did not reach a serving node.
+func notServed(err error) bool {
+	return errors.Is(err, leases.ErrNotLeader) || errors.Is(err, leases.ErrNoQuorum) ||
+		errors.Is(err, leases.ErrUnavailable)
+}

@@ -1,0 +1,166 @@
+package transport
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/connectivity"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// When a leader or site fails, all clients need a new session at once. To need no handshake then, each
+// keeps a standby connection to a member at another site.
+const (
+	// standbyDelay spares short commands the second connection.
+	standbyDelay = time.Second
+	// The standby is checked, and replaced if necessary, at random intervals between these limits. That
+	// spreads the handshakes after a failure, and keeps the link from reaching idleTimeout.
+	minStandbyCheck = 5 * time.Second
+	maxStandbyCheck = 25 * time.Second
+	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
+	// members are cut off. With the last wait, it covers a takeover at the defaults.
+	maxQueueTime = 8 * time.Second
+	// maxHandshakeWait is the same for a member that has only accepted the connection, and may be frozen.
+	maxHandshakeWait = 5 * time.Second
+)
+
+// reconnectState is what a Conn needs to replace its session. Conn.mu guards it.
+type reconnectState struct {
+	standbys    []string  // the members that may be the standby, which is the first; nil before any session
+	abandoned   string    // where the client itself closed its last session
+	waits       int       // tries that ended in a member's queue, since the last session
+	queuedSince time.Time // the start of the first such try since the last search, or zero
+}
+
+// chooseStandby starts a new reconnectState for a session. The caller must hold mu.
+func (c *Conn) chooseStandby(offered []string) {
+	addrs := slices.Clone(offered[:min(len(offered), maxMembers)])
+	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+	if i := slices.IndexFunc(addrs, c.connected); i > 0 {
+		addrs[0], addrs[i] = addrs[i], addrs[0]
+	}
+	c.reconnect = reconnectState{standbys: addrs}
+}
+
+// connected reports whether a call to addr needs no handshake. The caller must hold mu.
+func (c *Conn) connected(addr string) bool {
+	l := c.links[addr]
+	return l != nil && l.cc.GetState() == connectivity.Ready
+}
+
+// keepStandby keeps the standby connected until the session ends.
+func (s *session) keepStandby(first bool) {
+	for ; ; first = false {
+		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
+		if first {
+			delay = standbyDelay
+		}
+		select {
+		case <-time.After(delay):
+			s.conn.checkStandby(s.stream.Context())
+		case <-s.done:
+			return
+		}
+	}
+}
+
+// checkStandby calls the standby, which connects if necessary. After a failure, the next member takes
+// its place.
+func (c *Conn) checkStandby(session context.Context) {
+	c.mu.Lock()
+	addrs := c.reconnect.standbys
+	c.mu.Unlock()
+	if len(addrs) == 0 {
+		return
+	}
+	l, err := c.acquireLink(addrs[0])
+	if err != nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(session, handshakeTimeout)
+	defer cancel()
+	if err = c.verifyAdvertised(ctx, l); err == nil {
+		_, err = healthv1.NewHealthClient(l.cc).Check(ctx, &healthv1.HealthCheckRequest{})
+	}
+	c.mu.Lock()
+	failed := err != nil && session.Err() == nil
+	if failed {
+		c.reconnect.standbys = slices.Concat(addrs[1:], addrs[:1])
+	}
+	c.mu.Unlock()
+	c.releaseLink(l, failed)
+}
+
+// reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
+// is a connected member, in turn, or else the standby.
+func (c *Conn) reopenAddr() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r := &c.reconnect
+	if len(r.standbys) == 0 || !r.queuedSince.IsZero() && time.Since(r.queuedSince) >= maxQueueTime {
+		r.queuedSince = time.Time{}
+		return ""
+	}
+	var ready []string
+	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
+		if addr != r.abandoned && c.connected(addr) && c.unreachableError(addr) == nil && !slices.Contains(ready, addr) {
+			ready = append(ready, addr)
+		}
+	}
+	if len(ready) > 0 {
+		return ready[r.waits%len(ready)]
+	}
+	for _, addr := range r.standbys {
+		if !c.isAdvertised(addr) && c.unreachableError(addr) == nil {
+			return addr
+		}
+	}
+	return ""
+}
+
+// reopen asks one member for a session. If many clients do so, the member holds the request until a node
+// serves, and forwards the session. reopen returns nil and no error if the caller should search instead.
+func (c *Conn) reopen(ctx context.Context, id leases.ID, on func(leases.Event)) (*session, error) {
+	addr := c.reopenAddr()
+	if addr == "" || !c.enter() {
+		return nil, nil
+	}
+	defer c.running.Done()
+	l, err := c.acquireLink(addr)
+	if err != nil {
+		return nil, nil
+	}
+	start, lastRead := time.Now(), l.lastRead.Load()
+	s, err := c.open(metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy), l, id, "", on)
+	timedOut := err != nil && contextDone(ctx)
+	// A member that queues the request says so at once. A handshake may wait behind many others.
+	alive := l.lastRead.Load() != lastRead || l.accepted.Load() && l.silence() > 0 && l.silence() < maxHandshakeWait
+	silent := timedOut && !alive && ctx.Err() != context.Canceled
+	c.releaseLink(l, err != nil && l.needsRedial(silent))
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch r := &c.reconnect; {
+	case err == nil:
+		c.first = addr
+	case silent:
+		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterTimeout)}
+	case timedOut:
+		if r.waits++; r.queuedSince.IsZero() {
+			r.queuedSince = start
+		}
+	case !alive: // the connection failed, and the next try uses another standby
+		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
+	}
+	if timedOut {
+		return nil, errs.Errorf(leases.ErrUnavailable, "no serving node at %s (timed out); "+seeStatus, addr)
+	}
+	return s, nil
+}
