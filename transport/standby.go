@@ -110,7 +110,8 @@ func (c *Conn) reopenAddr() string {
 	}
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
-		if addr != r.abandoned && c.connected(addr) && c.unreachableError(addr) == nil && !slices.Contains(ready, addr) {
+		usable := addr != r.abandoned && c.connected(addr) && c.unreachableError(addr) == nil
+		if usable && !slices.Contains(ready, addr) {
 			ready = append(ready, addr)
 		}
 	}
