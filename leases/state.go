@@ -1,6 +1,7 @@
 package leases
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -31,10 +32,7 @@ const MaxPage = 1000
 
 // ValidateList returns an *InvalidError if the arguments to Reader.List are invalid.
 func ValidateList(prefix, after string, limit int) error {
-	if err := ValidatePart("prefix", prefix); err != nil {
-		return err
-	}
-	if err := ValidatePart("after", after); err != nil {
+	if err := cmp.Or(ValidatePart("prefix", prefix), ValidatePart("after", after)); err != nil {
 		return err
 	}
 	if limit < 1 || limit > MaxPage {

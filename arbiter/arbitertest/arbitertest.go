@@ -18,7 +18,14 @@ const checkTimeout = 2 * time.Minute
 // check tests one requirement. Checks use unique keys, so they can share a store concurrently.
 type check struct {
 	name string
-	run  func(context.Context, arbiter.Store) error
+	run  func(*fixture)
+}
+
+// execute runs the check and returns its first failure.
+func (c check) execute(ctx context.Context, s arbiter.Store) error {
+	f := &fixture{ctx: ctx, store: s, key: uniqueKey()}
+	c.run(f)
+	return f.err
 }
 
 var checks = []check{
@@ -46,7 +53,7 @@ func Run(t *testing.T, open func(*testing.T) arbiter.Store) {
 			ctx, cancel := context.WithTimeoutCause(t.Context(), checkTimeout,
 				fmt.Errorf("the check took longer than %v", checkTimeout))
 			defer cancel()
-			if err := c.run(ctx, open(t)); err != nil {
+			if err := c.execute(ctx, open(t)); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -59,37 +66,64 @@ func newWrite(data string) arbiter.Write {
 	return arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(data), By: "arbitertest"}
 }
 
-// expectStored loads a register and compares it with the given version and write.
-func expectStored(ctx context.Context, s arbiter.Store, key string, version arbiter.Version, w arbiter.Write) error {
-	r, err := s.Load(ctx, key)
-	if err != nil {
-		return fmt.Errorf("load: %w", err)
-	}
-	return expectRegister("load", r, version, w)
+// fixture is one run of a check. Its methods act on the register key. It keeps the first failure, so
+// a check need not stop after one.
+type fixture struct {
+	ctx   context.Context
+	store arbiter.Store
+	key   string
+	err   error
 }
 
-func expectRegister(name string, r arbiter.Register, version arbiter.Version, w arbiter.Write) error {
+func (f *fixture) failf(format string, args ...any) {
+	if f.err == nil {
+		f.err = fmt.Errorf("register %.80q: %w", f.key, fmt.Errorf(format, args...))
+	}
+}
+
+func (f *fixture) swap(from arbiter.Version, w arbiter.Write) error {
+	return f.store.CompareAndSwap(f.ctx, f.key, from, w)
+}
+
+// wantStored loads the register and compares it with the given version and write.
+func (f *fixture) wantStored(version arbiter.Version, w arbiter.Write) {
+	r, err := f.store.Load(f.ctx, f.key)
+	if err != nil {
+		f.failf("load: %w", err)
+	}
+	f.wantRegister("load", r, version, w)
+}
+
+func (f *fixture) wantRegister(name string, r arbiter.Register, version arbiter.Version, w arbiter.Write) {
 	switch {
 	case r.Version != version:
-		return fmt.Errorf("%s: got version %d, want %d", name, r.Version, version)
+		f.failf("%s: got version %d, want %d", name, r.Version, version)
 	case r.Nonce != w.Nonce:
-		return fmt.Errorf("%s: version %d: got nonce %v, want %v", name, version, r.Nonce, w.Nonce)
+		f.failf("%s: version %d: got nonce %v, want %v", name, version, r.Nonce, w.Nonce)
 	case string(r.Data) != string(w.Data):
-		return fmt.Errorf("%s: version %d: got %d bytes of data %.40q, want %d bytes %.40q",
+		f.failf("%s: version %d: got %d bytes of data %.40q, want %d bytes %.40q",
 			name, version, len(r.Data), r.Data, len(w.Data), w.Data)
 	}
-	return nil
 }
 
 // write applies the writes in order, starting at version from.
-func write(ctx context.Context, s arbiter.Store, key string, from arbiter.Version, writes ...arbiter.Write) error {
-	for i, w := range writes {
-		from := from + arbiter.Version(i)
-		if err := s.CompareAndSwap(ctx, key, from, w); err != nil {
-			return fmt.Errorf("compare and swap from version %d: %w", from, err)
+func (f *fixture) write(from arbiter.Version, writes ...arbiter.Write) {
+	for _, w := range writes {
+		if err := f.swap(from, w); err != nil {
+			f.failf("compare and swap of %d bytes from version %d: %w", len(w.Data), from, err)
 		}
+		from++
 	}
-	return nil
+}
+
+// wantConflict returns err as a *ConflictError, which is empty after a failure.
+func (f *fixture) wantConflict(name string, err error) *arbiter.ConflictError {
+	c, err := asConflict(err)
+	if err != nil {
+		f.failf("%s: %w", name, err)
+		return &arbiter.ConflictError{}
+	}
+	return c
 }
 
 // asConflict returns err as a *ConflictError. It fails if err is anything else, or is ambiguous.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -28,58 +29,41 @@ func concurrently(n int, f func(i int) error) error {
 }
 
 // In each round, all writers race from the same version.
-func checkRace(ctx context.Context, s arbiter.Store) error {
-	key := uniqueKey()
+func checkRace(f *fixture) {
 	for from := range arbiter.Version(rounds) {
 		writes, results := make([]arbiter.Write, writers), make([]error, writers)
 		for i := range writes {
 			writes[i] = newWrite(fmt.Sprintf("writer %d", i))
 		}
-		_ = concurrently(writers, func(i int) error {
-			results[i] = s.CompareAndSwap(ctx, key, from, writes[i])
-			return nil
+		err := concurrently(writers, func(i int) error {
+			results[i] = f.swap(from, writes[i])
+			return results[i]
 		})
-		winner := -1
-		for i, err := range results {
-			switch {
-			case err == nil && winner >= 0:
-				return fmt.Errorf("round %d: writers %d and %d both won", from, winner, i)
-			case err == nil:
-				winner = i
-			}
-		}
+		winner := slices.Index(results, nil)
 		if winner < 0 {
-			return fmt.Errorf("round %d: no writer won: %w", from, errors.Join(results...))
+			f.failf("round %d: no writer won: %w", from, err)
+			return
 		}
 		for i, err := range results {
-			if err == nil {
-				continue
-			}
-			c, err := asConflict(err)
-			if err != nil {
-				return fmt.Errorf("round %d, writer %d: %w", from, i, err)
-			}
-			if err := expectRegister("conflict", c.Found, from+1, writes[winner]); err != nil {
-				return fmt.Errorf("round %d, writer %d: %w", from, i, err)
+			if i != winner {
+				name := fmt.Sprintf("round %d: writer %d, after writer %d won", from, i, winner)
+				f.wantRegister(name, f.wantConflict(name, err).Found, from+1, writes[winner])
 			}
 		}
-		if err := expectStored(ctx, s, key, from+1, writes[winner]); err != nil {
-			return err
-		}
+		f.wantStored(from+1, writes[winner])
 	}
-	return nil
 }
 
 // Once any goroutine has seen a version, no call that starts later may return a lower one.
-func checkLinearizable(ctx context.Context, s arbiter.Store) error {
-	o := &observer{store: s, key: uniqueKey()}
+func checkLinearizable(f *fixture) {
+	o := &observer{store: f.store, key: f.key}
 	var remaining atomic.Int32
 	remaining.Store(writers * rounds)
-	return concurrently(writers+readers, func(i int) error {
+	f.err = concurrently(writers+readers, func(i int) error {
 		for remaining.Load() > 0 {
-			r, err := o.load(ctx)
+			r, err := o.load(f.ctx)
 			if err == nil && i < writers && remaining.Add(-1) >= 0 {
-				err = o.write(ctx, r.Version)
+				err = o.write(f.ctx, r.Version)
 			}
 			if err != nil {
 				remaining.Store(0)

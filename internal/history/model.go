@@ -184,8 +184,7 @@ func (h History) epoch() uint32 {
 	last := h.Epoch
 	for _, e := range h.Events {
 		last = max(last, e.Epoch, e.Token.Epoch())
-		var grace *leases.GraceError
-		if errors.As(e.Err, &grace) {
+		if grace, ok := errors.AsType[*leases.GraceError](e.Err); ok {
 			last = max(last, grace.Epoch)
 		}
 	}

@@ -223,27 +223,19 @@ func (s *session) Transfer(ctx context.Context, h leases.Ref, to leases.ID) (boo
 
 // OutcomeOf maps an error from a leases.Session to an outcome.
 func OutcomeOf(err error) Outcome {
-	if err == nil {
+	is := func(target error) bool { return errors.Is(err, target) }
+	switch {
+	case err == nil:
 		return Done
-	}
-	for _, row := range []struct {
-		sentinel error
-		outcome  Outcome
-	}{
-		{leases.ErrUnknownOutcome, Unknown},
-		{leases.ErrHeld, Held},
-		{leases.ErrNotHeld, NotHeld},
-		{leases.ErrUnavailable, NoEffect},
-		{leases.ErrNotLeader, NoEffect},
-		{leases.ErrNoQuorum, NoEffect},
-		{leases.ErrExhausted, NoEffect},
-		{leases.ErrGrace, NoEffect},
-		{leases.ErrInvalid, NoEffect},
-		{leases.ErrWrongCluster, NoEffect},
-	} {
-		if errors.Is(err, row.sentinel) {
-			return row.outcome
-		}
+	case is(leases.ErrUnknownOutcome):
+		return Unknown
+	case is(leases.ErrHeld):
+		return Held
+	case is(leases.ErrNotHeld):
+		return NotHeld
+	case is(leases.ErrUnavailable), is(leases.ErrNotLeader), is(leases.ErrNoQuorum), is(leases.ErrExhausted),
+		is(leases.ErrGrace), is(leases.ErrInvalid), is(leases.ErrWrongCluster):
+		return NoEffect
 	}
 	return Unknown
 }

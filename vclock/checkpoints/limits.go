@@ -1,6 +1,7 @@
 package checkpoints
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/coordd/coordd/leases"
@@ -36,17 +37,12 @@ func (l Limits) Validate() error {
 		}
 		return nil
 	}
-	for _, err := range []error{
+	return cmp.Or(
 		check("--checkpoint-value-bytes", uint64(max(l.Value, 0)), 1, MaxValue),
 		check("--checkpoint-lease-bytes", l.Lease, uint64(max(l.Value, 0)), 1<<50),
 		check("--checkpoint-total-bytes", l.Total, l.Lease, 1<<50),
 		check("--checkpoint-siblings", uint64(max(l.Siblings, 0)), 1, MaxSiblings),
-	} {
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	)
 }
 
 // ValidateKey returns a *leases.InvalidError if either part of k is invalid.

@@ -1,6 +1,7 @@
 package checkpoints
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/coordd/coordd/vclock"
@@ -67,10 +68,6 @@ func latestPerWriter(p Policy) Policy {
 				last[v.Value.Writer] = v
 			}
 		}
-		all := make([]Version, 0, len(last))
-		for _, v := range last {
-			all = append(all, v)
-		}
-		return p(all)
+		return p(slices.Collect(maps.Values(last)))
 	}
 }

@@ -49,7 +49,6 @@ func (f *Fabric) pair(from, to *Host, fromAddr, toAddr addr) (*conn, *conn) {
 	b := &conn{f: f, host: to, local: toAddr, remote: fromAddr, link: f.link(direction{to.name, from.name}), peer: a}
 	a.peer = b
 	f.conns[a], f.conns[b] = struct{}{}, struct{}{}
-	f.stats.Conns++
 	return a, b
 }
 
@@ -193,7 +192,6 @@ func (c *conn) Close() error {
 func (c *conn) reset() {
 	if c.dead == nil {
 		c.wasReset = true
-		c.f.stats.Resets++
 		c.end(syscall.ECONNRESET)
 	}
 }

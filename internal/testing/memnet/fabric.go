@@ -26,15 +26,8 @@ type Fabric struct {
 
 // Stats holds totals since New.
 type Stats struct {
-	Dials   int // including failed ones
-	Refused int // dials that failed because of Refuse or a missing listener
-	Conns   int // connections made
-	Bytes   int // bytes read by their receivers
-	Cuts    int // links cut, by Cut and Partition
-	Heals   int // links healed, by Heal and HealAll
-	Resets  int // connection ends reset by Break, Crash or closing a listener
-	Crashes int
-	Pauses  int
+	Dials int // including failed ones
+	Bytes int // bytes read by their receivers
 }
 
 type direction struct{ from, to string }
@@ -141,7 +134,6 @@ func (f *Fabric) Crash(name string) {
 	if h == nil {
 		return
 	}
-	f.stats.Crashes++
 	f.hosts[name] = f.newHost(name)
 	h.crash()
 	f.wakeAll()
@@ -153,11 +145,8 @@ func (f *Fabric) Pause(name string) {
 	h := f.Host(name)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !h.paused {
-		h.paused = true
-		f.stats.Pauses++
-		f.wakeAll()
-	}
+	h.paused = true
+	f.wakeAll()
 }
 
 // Resume undoes Pause.
@@ -181,18 +170,11 @@ func (f *Fabric) each(change func(direction), directions ...direction) {
 
 // The methods below are called with mu held.
 
-func (f *Fabric) cut(w direction) {
-	if l := f.link(w); !l.cut {
-		l.cut = true
-		f.stats.Cuts++
-	}
-}
+func (f *Fabric) cut(w direction) { f.link(w).cut = true }
 
 func (f *Fabric) heal(w direction) {
-	if l := f.link(w); l.cut || l.refuse {
-		l.cut, l.refuse = false, false
-		f.stats.Heals++
-	}
+	l := f.link(w)
+	l.cut, l.refuse = false, false
 }
 
 func (f *Fabric) link(w direction) *link {

@@ -102,7 +102,6 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 		case target == nil:
 			return nil, &net.DNSError{Err: "no such host in this fabric", Name: name, IsNotFound: true}
 		case out.refuse:
-			f.stats.Refused++
 			return nil, syscall.ECONNREFUSED
 		case out.cut || back.cut:
 			f.wait(ctx.Done(), time.Time{}, &f.changed)
@@ -113,7 +112,6 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 		}
 		l := target.listeners[port]
 		if l == nil {
-			f.stats.Refused++
 			return nil, syscall.ECONNREFUSED
 		}
 		if len(l.waiting) < backlog {

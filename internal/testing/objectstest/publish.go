@@ -71,6 +71,13 @@ func (c *fixture) publish(g Guard, token tokens.Token, n int) {
 	}
 }
 
+func (c *fixture) must(err error) {
+	c.Helper()
+	if err != nil {
+		c.Fatal(err)
+	}
+}
+
 // report returns two files that readers must always see together.
 func report(n int) map[string]io.ReadSeeker {
 	return map[string]io.ReadSeeker{
@@ -110,9 +117,7 @@ func publish(c *fixture) {
 		c.wantPublished("published", n)
 	}
 	newer := c.open(nil, true)
-	if err := newer.Claim(c.withToken(8), c.key); err != nil {
-		c.Fatal(err)
-	}
+	c.must(newer.Claim(c.withToken(8), c.key))
 	if p, err := newer.Published(c.Context(), c.key); p.Token != 8 || p.Scope != c.scope || err != nil {
 		c.Errorf("got %+v, %v, want the token of the claim", p, err)
 	}
@@ -123,15 +128,11 @@ func publish(c *fixture) {
 		}
 	}
 	c.wantPublished("after stale writes", 2)
-	if err := newer.Publish(c.withToken(8), c.key, nil); err != nil {
-		c.Fatal(err)
-	}
+	c.must(newer.Publish(c.withToken(8), c.key, nil))
 	if p, err := g.Published(c.Context(), c.key); len(p.Files) != 0 || err != nil {
 		c.Errorf("got %+v, %v, want no files", p, err)
 	}
-	if err := newer.Delete(c.withToken(8), c.key); err != nil {
-		c.Fatal(err)
-	}
+	c.must(newer.Delete(c.withToken(8), c.key))
 	c.wantPublished("deleted", 0)
 }
 
@@ -155,9 +156,7 @@ func pausedPublisher(c *fixture) {
 			return
 		}
 		newer, desc := c.open(nil, true), fmt.Sprintf("request %d held", at)
-		if err := newer.Claim(c.withToken(9), c.key); err != nil {
-			c.Fatal(err)
-		}
+		c.must(newer.Claim(c.withToken(9), c.key))
 		c.wantPublished(desc, 1)
 		inj.Release()
 		if err := <-result; !errors.Is(err, guard.ErrStale) {
@@ -186,14 +185,10 @@ func (c *fixture) arrived(inj *guardtest.Injector, n int, result chan error) boo
 	go func() { awaited <- inj.Await(c.Context(), n) }()
 	select {
 	case err := <-awaited:
-		if err != nil {
-			c.Fatal(err)
-		}
+		c.must(err)
 		return true
 	case err := <-result:
-		if err != nil {
-			c.Fatal(err)
-		}
+		c.must(err)
 		return false
 	}
 }
@@ -234,9 +229,7 @@ func lostResponses(c *fixture) {
 // mixedWithDocuments checks that documents and publications can replace each other at a key.
 func mixedWithDocuments(c *fixture) {
 	g, ctx := c.open(nil, true), c.withToken(7)
-	if err := g.Put(ctx, c.key, []byte("document")); err != nil {
-		c.Fatal(err)
-	}
+	c.must(g.Put(ctx, c.key, []byte("document")))
 	if _, err := g.Published(ctx, c.key); !errors.Is(err, guard.ErrInvalid) {
 		c.Errorf("got %v, want ErrInvalid", err)
 	}
@@ -245,9 +238,7 @@ func mixedWithDocuments(c *fixture) {
 	if list, err := g.Get(ctx, c.key); err != nil || !bytes.Contains(list, []byte("invoices.csv")) {
 		c.Errorf("got %q, %v, want the list", list, err)
 	}
-	if err := g.Put(ctx, c.key, []byte("again")); err != nil {
-		c.Fatal(err)
-	}
+	c.must(g.Put(ctx, c.key, []byte("again")))
 	if got, err := g.Get(ctx, c.key); string(got) != "again" || err != nil {
 		c.Errorf("got %q, %v", got, err)
 	}

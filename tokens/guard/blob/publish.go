@@ -17,19 +17,7 @@ import (
 // meanwhile, and are not closed. It returns a read error or the errors of Put. After an error other
 // than guard.ErrUnknown, none of the files is visible.
 func (g *Guard) Publish(ctx context.Context, key string, files map[string]io.ReadSeeker) error {
-	list, err := objects.List(key, files)
-	if err != nil {
-		return err
-	}
-	if err := g.Claim(ctx, key); err != nil {
-		return err
-	}
-	for _, f := range list {
-		if err := g.store.upload(ctx, f.Object, files[f.Name]); err != nil {
-			return fmt.Errorf("publish %q: upload file %q: %w", key, f.Name, err)
-		}
-	}
-	return g.Put(ctx, key, objects.Encode(list))
+	return objects.Publish(ctx, g, key, files, g.store.upload)
 }
 
 // upload creates an object with a unique name.

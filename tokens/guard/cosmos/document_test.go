@@ -190,8 +190,8 @@ func TestFenceDocumentIsValidated(t *testing.T) {
 		`{"last_fencing_token":5,"last_fencing_scope":"nightly"}`:     nil,
 		`{"last_fencing_token":5,"last_fencing_write":"claim-ABC-1"}`: nil,
 	} {
-		if current, err := newFence(testStore(false), false).decode([]byte(text)); !errors.Is(err, want) ||
-			err == nil && current.token != 5 {
+		current, err := newFence(testStore(false), false).decodeAndRemember([]byte(text))
+		if !errors.Is(err, want) || err == nil && current.token != 5 {
 			t.Errorf("%s: got %v %v, want %v", text, current, err, want)
 		}
 	}

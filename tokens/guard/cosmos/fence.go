@@ -187,11 +187,7 @@ func (f *fence) change(ctx context.Context, op string, p azcosmos.PatchOperation
 	if err != nil {
 		return state{}, err
 	}
-	current, err := f.decode(r.Value)
-	if err == nil {
-		f.remember(current)
-	}
-	return current, err
+	return f.decodeAndRemember(r.Value)
 }
 
 func (f *fence) fetch(ctx context.Context) (state, error) {
@@ -199,17 +195,14 @@ func (f *fence) fetch(ctx context.Context) (state, error) {
 	if err != nil || text == nil {
 		return state{}, err
 	}
-	current, err := f.decode(text)
-	if err == nil {
-		f.remember(current)
-	}
-	return current, err
+	return f.decodeAndRemember(text)
 }
 
 // validWriteID prevents injection, because the SDK does not escape conditions.
 var validWriteID = regexp.MustCompile(`^[A-Za-z0-9-]{0,64}$`)
 
-func (f *fence) decode(text []byte) (state, error) {
+// decodeAndRemember decodes the fence document and caches its state.
+func (f *fence) decodeAndRemember(text []byte) (state, error) {
 	s := f.store
 	var doc document
 	if err := json.Unmarshal(text, &doc); err != nil {
@@ -226,7 +219,9 @@ func (f *fence) decode(text []byte) (state, error) {
 	case !validWriteID.MatchString(meta.WriteID):
 		return state{}, corruptField(f.id, s.fields.write, doc[s.fields.write])
 	}
-	return state{token: meta.Token, write: meta.WriteID}, nil
+	current := state{token: meta.Token, write: meta.WriteID}
+	f.remember(current)
+	return current, nil
 }
 
 // remember caches the fence's state. An outdated write ID only costs the next batch a retry.

@@ -24,14 +24,12 @@ var _ guard.Documents = (*Guard)(nil)
 type Option func(*config)
 
 type config struct {
-	partition      string
-	partitioned    bool
-	perDocument    bool
-	parallel       bool
-	field          string
-	writeOnce      bool
-	rejectUnfenced bool
-	charge         func(op string, ru float32)
+	items.Config
+	partition   string
+	partitioned bool
+	perDocument bool
+	parallel    bool
+	charge      func(op string, ru float32)
 }
 
 // Partition selects the partition to guard with a shared fence. key is 1 to 2048 bytes. The
@@ -53,14 +51,14 @@ func Parallel() Option { return func(c *config) { c.parallel = true } }
 // Field sets the token field (default "last_fencing_token"), an ASCII identifier of at most 64
 // bytes that starts with a letter and is not a query keyword. Field("x") also uses x_scope,
 // x_write, x_deleted and x_data.
-func Field(name string) Option { return func(c *config) { c.field = name } }
+func Field(name string) Option { return func(c *config) { c.Field = name } }
 
 // WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten. It
 // does not apply to Batch.
-func WriteOnce() Option { return func(c *config) { c.writeOnce = true } }
+func WriteOnce() Option { return func(c *config) { c.WriteOnce = true } }
 
 // RejectUnfenced rejects documents without a token. By default the first write adds the token.
-func RejectUnfenced() Option { return func(c *config) { c.rejectUnfenced = true } }
+func RejectUnfenced() Option { return func(c *config) { c.RejectUnfenced = true } }
 
 // OnCharge calls report with the request units of every request, including failed ones. op is
 // "container", "claim", "read", "write" or "batch". report runs on the goroutines that call the
@@ -72,23 +70,20 @@ func OnCharge(report func(op string, ru float32)) Option {
 // New returns a guard for the lease named scope. It requires either Partition or PerDocument. It
 // sends no requests. If an argument is invalid, every call on the guard returns that error.
 func New(container *azcosmos.ContainerClient, scope string, options ...Option) *Guard {
-	c := config{field: items.DefaultField}
+	c := config{Config: items.Config{Scope: scope, Field: items.DefaultField}}
 	for _, o := range options {
 		o(&c)
 	}
 	s := &store{
-		container: container, scope: scope, fields: newFields(c.field),
+		container: container, scope: scope, fields: newFields(c.Field),
 		partition: c.partition, perDocument: c.perDocument, charge: c.charge,
 	}
-	config := items.Config{
-		Scope: scope, Store: s, Field: c.field,
-		WriteOnce: c.writeOnce, RejectUnfenced: c.rejectUnfenced, Err: c.validate(container),
-	}
+	c.Store, c.Err = s, c.validate(container)
 	if !c.perDocument {
 		s.fence = newFence(s, c.parallel)
-		config.Fence = s.fence
+		c.Fence = s.fence
 	}
-	return &Guard{Documents: items.New(config), store: s}
+	return &Guard{Documents: items.New(c.Config), store: s}
 }
 
 // maxPartition is the size limit of a partition key in bytes.
@@ -111,14 +106,14 @@ func (c *config) validate(container *azcosmos.ContainerClient) error {
 			Field: "option", Value: "Parallel",
 			Want: "either this option or PerDocument, which always writes in parallel",
 		}
-	case c.field == idField || c.field == ttlField:
+	case c.Field == idField || c.Field == ttlField:
 		return &guard.InvalidError{
-			Field: "field", Value: c.field, Want: "a name other than " + idField + " and " + ttlField,
+			Field: "field", Value: c.Field, Want: "a name other than " + idField + " and " + ttlField,
 		}
-	case strings.HasPrefix(c.field, "_"):
-		return &guard.InvalidError{Field: "field", Value: c.field, Want: "a name without the reserved prefix _"}
+	case strings.HasPrefix(c.Field, "_"):
+		return &guard.InvalidError{Field: "field", Value: c.Field, Want: "a name without the reserved prefix _"}
 	}
-	return items.ValidateField(c.field)
+	return items.ValidateField(c.Field)
 }
 
 // validPartition rejects keys for which the SDK's Go-style quoting is not valid JSON.

@@ -26,12 +26,11 @@ var _ guard.Documents = (*Guard)(nil)
 type Option func(*config)
 
 type config struct {
-	names          names
-	writeOnce      bool
-	rejectUnfenced bool
-	perItem        bool
-	expiring       bool
-	keep           time.Duration
+	items.Config
+	names    names
+	perItem  bool
+	expiring bool
+	keep     time.Duration
 }
 
 // Field sets the token attribute (default "last_fencing_token"), an ASCII identifier of at most 64
@@ -51,10 +50,10 @@ func Data(name string) Option { return func(c *config) { c.names.data = name } }
 func PerItem() Option { return func(c *config) { c.perItem = true } }
 
 // WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
-func WriteOnce() Option { return func(c *config) { c.writeOnce = true } }
+func WriteOnce() Option { return func(c *config) { c.WriteOnce = true } }
 
 // RejectUnfenced rejects items without a token. By default the first write adds the token.
-func RejectUnfenced() Option { return func(c *config) { c.rejectUnfenced = true } }
+func RejectUnfenced() Option { return func(c *config) { c.RejectUnfenced = true } }
 
 // minKeep exceeds the lifetime of a request signature, so tombstones outlive delayed writes.
 const minKeep = time.Hour
@@ -72,21 +71,18 @@ func ExpireTombstones(attribute string, keep time.Duration) Option {
 // New returns a guard for the lease named scope. It sends no requests. If an argument is invalid,
 // every call on the guard returns that error.
 func New(client *sdk.Client, table, scope string, options ...Option) *Guard {
-	c := config{names: names{key: "id", data: "data"}}
+	c := config{Config: items.Config{Scope: scope, Optimistic: true, MaxData: maxData}}
+	c.names = names{key: "id", data: "data"}
 	c.names.setToken(items.DefaultField)
 	for _, o := range options {
 		o(&c)
 	}
 	s := &store{client: client, table: table, names: c.names, scope: scope, fenced: !c.perItem, keep: c.keep}
-	config := items.Config{
-		Scope: scope, Store: s, Optimistic: true,
-		WriteOnce: c.writeOnce, RejectUnfenced: c.rejectUnfenced, Field: c.names.token,
-		MaxData: maxData, Err: c.validate(table),
-	}
+	c.Store, c.Field, c.Err = s, c.names.token, c.validate(table)
 	if s.fenced {
-		config.Fence = (*fence)(s)
+		c.Fence = (*fence)(s)
 	}
-	return &Guard{Documents: items.New(config), store: s}
+	return &Guard{Documents: items.New(c.Config), store: s}
 }
 
 var tableName = regexp.MustCompile(`^[A-Za-z0-9_.:/-]{3,1000}$`) // a name or an ARN

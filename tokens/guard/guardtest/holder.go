@@ -138,7 +138,7 @@ func writeOnce(c *fixture) {
 	g, other := c.open(Options{WriteOnce: true, Injector: inj}), c.open(Options{WriteOnce: true})
 	// a claim is not a write
 	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound)
-	inj.Plan(func(n int) Fault { return []Fault{DropResponse, Pass}[min(n, 1)] })
+	inj.Plan(sequence(DropResponse, Pass))
 	c.put(g, base+1, "once") // a retry is not a second write
 	inj.Plan(nil)
 	for _, op := range writes {

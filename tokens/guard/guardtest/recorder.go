@@ -12,7 +12,6 @@ import (
 type recorder struct {
 	testing.TB
 	mu       sync.Mutex // guards the fields below
-	failed   bool
 	skipped  bool
 	failures []string
 	cleanups []func()
@@ -31,12 +30,9 @@ func (r *recorder) run(f func()) {
 
 // inGoroutine isolates the caller from the runtime.Goexit in FailNow and SkipNow.
 func (r *recorder) inGoroutine(f func()) {
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		f()
-	}()
-	<-done
+	var wg sync.WaitGroup
+	wg.Go(f)
+	wg.Wait()
 }
 
 // first returns the first failure message.
@@ -52,7 +48,6 @@ func (r *recorder) first() string {
 func (r *recorder) record(message string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.failed = true
 	r.failures = append(r.failures, message)
 }
 
@@ -78,7 +73,7 @@ func (r *recorder) FailNow() {
 func (r *recorder) Failed() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.failed
+	return len(r.failures) > 0
 }
 
 func (r *recorder) Skip(...any)          { r.SkipNow() }

@@ -64,10 +64,8 @@ func lost(c *fixture, retries bool, fault Fault) {
 	c.wantStored(base+2, "")
 }
 
-// wantUnknown injects fault into the call's first request, drops the retry and cancels the call.
-// The call must return ErrUnknown.
-func (c *fixture) wantUnknown(inj *Injector, fault Fault, ctx context.Context, call func(context.Context) error) {
-	c.Helper()
+// unanswered injects fault into the call's first request, drops the retry and cancels the call.
+func (c *fixture) unanswered(ctx context.Context, inj *Injector, fault Fault, call func(context.Context) error) error {
 	inj.Plan(sequence(fault, DropRequest))
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -76,7 +74,15 @@ func (c *fixture) wantUnknown(inj *Injector, fault Fault, ctx context.Context, c
 			cancel()
 		}
 	})
-	err := call(ctx)
+	return call(ctx)
+}
+
+// wantUnknown checks that an unanswered operation on the fixture's key, with token base+1, returns ErrUnknown.
+func (c *fixture) wantUnknown(inj *Injector, fault Fault, g guard.Documents, op operation) {
+	c.Helper()
+	err := c.unanswered(c.withToken(base+1), inj, fault, func(ctx context.Context) error {
+		return op.do(ctx, g, c.key)
+	})
 	c.wantErr(err, "call without a response", guard.ErrUnknown)
 	c.wantNotErr(err, "call without a response", guard.ErrStale)
 	inj.Plan(nil)
@@ -93,9 +99,7 @@ func delayedThenSame(c *fixture, retries bool) {
 				}
 				g, inj := c.newFaultyGuard(retries)
 				c.claim(g, base+1)
-				c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error {
-					return op.do(ctx, g, c.key)
-				})
+				c.wantUnknown(inj, Delay, g, op)
 				later := g
 				if !sameGuard {
 					later = c.newGuard()
@@ -125,9 +129,7 @@ func delayedThenNewer(c *fixture, retries bool) {
 			}
 			g, inj := c.newFaultyGuard(retries)
 			c.claim(g, base+1)
-			c.wantUnknown(inj, Delay, c.withToken(base+1), func(ctx context.Context) error {
-				return op.do(ctx, g, c.key)
-			})
+			c.wantUnknown(inj, Delay, g, op)
 			newer := c.newGuard()
 			got, err := newer.Get(c.withToken(base+2), c.key)
 			if existing {
@@ -151,15 +153,8 @@ func delayedThenNewer(c *fixture, retries bool) {
 func delayedClaim(c *fixture, retries bool) {
 	c.put(c.newGuard(), base+1, "a")
 	g, inj := c.newFaultyGuard(retries)
-	inj.Plan(sequence(Delay, DropRequest))
-	ctx, cancel := context.WithCancel(c.withToken(base + 2))
-	defer cancel()
-	c.group.Go(func() {
-		if inj.Await(ctx, 2) == nil {
-			cancel()
-		}
-	})
-	if err := g.Claim(ctx, c.key); err == nil {
+	claimKey := func(ctx context.Context) error { return g.Claim(ctx, c.key) }
+	if err := c.unanswered(c.withToken(base+2), inj, Delay, claimKey); err == nil {
 		c.Error("Claim without a response: got no error")
 	}
 	newer := c.newGuard()
@@ -180,9 +175,7 @@ func unknownUpdate(c *fixture, retries bool) {
 		c.must(increment(c.withToken(base+1), c.newGuard(), c.key), "Update")
 		g, inj := c.newFaultyGuard(retries)
 		c.claim(g, base+1)
-		c.wantUnknown(inj, fault, c.withToken(base+1), func(ctx context.Context) error {
-			return increment(ctx, g, c.key)
-		})
+		c.wantUnknown(inj, fault, g, operation{"Update", increment})
 		c.must(increment(c.withToken(base+1), g, c.key), "Update after an unknown outcome")
 		before := number([]byte(c.data()))
 		inj.Release()

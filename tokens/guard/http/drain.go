@@ -86,11 +86,8 @@ func (d *drain) older(f guard.Fence) (found []*entry) {
 
 // superseded returns the cause if a newer request canceled ctx, and nil otherwise.
 func superseded(ctx context.Context) *guard.StaleError {
-	var stale *guard.StaleError
-	if errors.As(context.Cause(ctx), &stale) {
-		return stale
-	}
-	return nil
+	stale, _ := errors.AsType[*guard.StaleError](context.Cause(ctx))
+	return stale
 }
 
 // body interrupts Read and Close when the request's context ends. Both would otherwise block on a

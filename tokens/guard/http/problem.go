@@ -79,8 +79,7 @@ func problemOf(f guard.Fence, err error) *Problem {
 	var stale *guard.StaleError
 	switch {
 	case errors.As(err, &p):
-		clone := *p
-		p = &clone
+		p = new(*p)
 	case errors.As(err, &stale):
 		p = newProblem(TypeStale,
 			(&guard.StaleError{Scope: stale.Scope, Offered: stale.Offered, Seen: stale.Seen}).Error())

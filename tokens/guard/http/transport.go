@@ -96,8 +96,7 @@ func (t *Transport) crossedScopes(r *http.Request) bool {
 // fenceOf returns the fence for scope, or the zero Fence if ctx has none.
 func fenceOf(ctx context.Context, scope string) (guard.Fence, error) {
 	f, err := guard.From(ctx, scope)
-	var noToken *guard.NoTokenError
-	if errors.As(err, &noToken) && noToken.Invalid == 0 {
+	if noToken, ok := errors.AsType[*guard.NoTokenError](err); ok && noToken.Invalid == 0 {
 		return guard.Fence{}, nil
 	}
 	return f, err

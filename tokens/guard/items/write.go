@@ -167,8 +167,7 @@ func (d *Documents) resolveRejection(
 	ctx context.Context, s Swap, rejection error, seen tokens.Token, uncertain bool,
 ) outcome {
 	f := guard.Fence{Scope: s.Next.Scope, Token: s.Next.Token}
-	var conflict *ConflictError
-	isConflict := errors.As(rejection, &conflict)
+	conflict, isConflict := errors.AsType[*ConflictError](rejection)
 	switch {
 	case errors.Is(rejection, ErrFenceMismatch) && !uncertain:
 		return outcome{err: d.fenceMoved(ctx, f)}
@@ -209,8 +208,7 @@ func isDefinite(err error) bool {
 	var conflict *ConflictError
 	for _, e := range []error{
 		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken,
-		guard.ErrScope,
-		guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
+		guard.ErrScope, guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
 	} {
 		if errors.Is(err, e) {
 			return true
@@ -224,8 +222,7 @@ func isUncertain(err error) bool { return !isDefinite(err) || errors.Is(err, Err
 
 // finalError makes err match ErrUnknown if an attempt may have been applied.
 func (d *Documents) finalError(uncertain bool, err error) error {
-	var stale *guard.StaleError
-	if uncertain && errors.As(err, &stale) {
+	if stale, ok := errors.AsType[*guard.StaleError](err); ok && uncertain {
 		marked := *stale
 		marked.Unknown = true
 		return &marked

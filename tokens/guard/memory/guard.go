@@ -16,9 +16,8 @@ var _ guard.Documents = (*Guard)(nil)
 type Option func(*options)
 
 type options struct {
-	field                                  string
-	writeOnce, rejectUnfenced, perDocument bool
-	err                                    error
+	items.Config
+	perDocument bool
 }
 
 // PerDocument gives each document its own token, as the object store guards do. By default one
@@ -26,33 +25,30 @@ type options struct {
 func PerDocument() Option { return func(o *options) { o.perDocument = true } }
 
 // WriteOnce rejects a second write of a key with the same token with guard.ErrAlreadyWritten.
-func WriteOnce() Option { return func(o *options) { o.writeOnce = true } }
+func WriteOnce() Option { return func(o *options) { o.WriteOnce = true } }
 
 // RejectUnfenced rejects documents without a token with guard.ErrCorruptToken. By default the first
 // write adds the token.
-func RejectUnfenced() Option { return func(o *options) { o.rejectUnfenced = true } }
+func RejectUnfenced() Option { return func(o *options) { o.RejectUnfenced = true } }
 
 // Field sets the name of the token field in errors (default last_fencing_token).
 func Field(name string) Option {
 	return func(o *options) {
-		o.field = name
-		o.err = cmp.Or(o.err, items.ValidateField(name))
+		o.Field = name
+		o.Err = cmp.Or(o.Err, items.ValidateField(name))
 	}
 }
 
 // New returns a guard on s for the lease named scope.
 func New(s *Store, scope string, opts ...Option) *Guard {
-	o := options{field: items.DefaultField}
+	o := options{Config: items.Config{Scope: scope, Field: items.DefaultField}}
 	for _, option := range opts {
 		option(&o)
 	}
-	v := &view{store: s, scope: scope, field: o.field, fenced: !o.perDocument}
-	c := items.Config{
-		Scope: scope, Store: v, Field: o.field, Err: o.err,
-		WriteOnce: o.writeOnce, RejectUnfenced: o.rejectUnfenced,
-	}
+	v := &view{store: s, scope: scope, field: o.Field, fenced: !o.perDocument}
+	o.Store = v
 	if v.fenced {
-		c.Fence = v
+		o.Fence = v
 	}
-	return &Guard{items.New(c)}
+	return &Guard{items.New(o.Config)}
 }

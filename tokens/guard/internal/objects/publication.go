@@ -2,6 +2,7 @@ package objects
 
 import (
 	"bytes"
+	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
@@ -20,6 +21,26 @@ const (
 	maxFileSize = 5000e6  // the single-request upload limit that all stores allow
 	maxFiles    = 100_000 // the list is read into memory
 )
+
+// Publish claims key, uploads each file as a new object, and then writes their list to key.
+func Publish(
+	ctx context.Context, d guard.Documents, key string, files map[string]io.ReadSeeker,
+	upload func(ctx context.Context, object string, file io.ReadSeeker) error,
+) error {
+	list, err := List(key, files)
+	if err != nil {
+		return err
+	}
+	if err := d.Claim(ctx, key); err != nil {
+		return err
+	}
+	for _, f := range list {
+		if err := upload(ctx, f.Object, files[f.Name]); err != nil {
+			return fmt.Errorf("publish %q: upload file %q: %w", key, f.Name, err)
+		}
+	}
+	return d.Put(ctx, key, Encode(list))
+}
 
 // List rewinds and hashes files, and assigns them unique object names under DataPrefix(key). It
 // returns a *guard.InvalidError if a limit is exceeded.
