@@ -226,6 +226,11 @@ func (e *WrongClusterError) Is(target error) bool { return target == ErrWrongClu
 // InvalidError describes an invalid argument. It matches ErrInvalid.
 type InvalidError struct{ Field, Value, Want string }
 
+// Invalidf returns an *InvalidError. It formats value as fmt.Sprint does, and want as fmt.Sprintf does.
+func Invalidf(field string, value any, want string, args ...any) *InvalidError {
+	return &InvalidError{Field: field, Value: fmt.Sprint(value), Want: fmt.Sprintf(want, args...)}
+}
+
 func (e *InvalidError) Error() string {
 	return fmt.Sprintf("invalid %s %q: want %s", e.Field, e.Value, e.Want)
 }
@@ -268,10 +273,8 @@ func (e *MissedError) Error() string {
 	if e.From.Revision >= e.Oldest.Revision {
 		reason = "that position is not in this node's history"
 	}
-	return fmt.Sprintf(
-		"changes since %v are not available: %s (now at %v); list the leases again and watch from there",
-		e.From, reason, e.Newest,
-	)
+	return fmt.Sprintf("changes since %v are not available: %s (now at %v); list the leases again and watch from there",
+		e.From, reason, e.Newest)
 }
 
 // Is matches ErrMissed.

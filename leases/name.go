@@ -1,7 +1,6 @@
 package leases
 
 import (
-	"fmt"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -40,7 +39,7 @@ const wantDomain = `a domain of 1 to 63 letters, digits, "-", "_" and "." after 
 // ValidateDomain returns an *InvalidError unless IsDomain(s).
 func ValidateDomain(s string) error {
 	if !IsDomain(s) {
-		return &InvalidError{Field: "domain", Value: truncate(s, 40), Want: wantDomain + ", as in @jobs"}
+		return Invalidf("domain", truncate(s, 40), "%s, as in @jobs", wantDomain)
 	}
 	return nil
 }
@@ -49,14 +48,10 @@ func ValidateDomain(s string) error {
 // name that starts with "@" must be a domain ("@jobs") or a name in one ("@jobs/42").
 func ValidateName(name string) error {
 	if name == "" || len(name) > MaxName || !printable(name) {
-		return &InvalidError{
-			Field: "name", Value: truncate(name, 40), Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", MaxName),
-		}
+		return Invalidf("name", truncate(name, 40), "1 to %d bytes of printable UTF-8", MaxName)
 	}
 	if domain, rest, slash := strings.Cut(name, "/"); name[0] == '@' && (!IsDomain(domain) || slash && rest == "") {
-		return &InvalidError{
-			Field: "name", Value: truncate(name, 40), Want: wantDomain + " and a name after the /, as in @jobs/42",
-		}
+		return Invalidf("name", truncate(name, 40), "%s and a name after the /, as in @jobs/42", wantDomain)
 	}
 	return nil
 }
@@ -64,7 +59,7 @@ func ValidateName(name string) error {
 // ValidateAcquirable is like ValidateName, but rejects a domain, which only members can hold.
 func ValidateAcquirable(name string) error {
 	if IsDomain(name) {
-		return &InvalidError{Field: "name", Value: name, Want: fmt.Sprintf("a name in the domain, such as %s/42", name)}
+		return Invalidf("name", name, "a name in the domain, such as %s/42", name)
 	}
 	return ValidateName(name)
 }
@@ -72,12 +67,10 @@ func ValidateAcquirable(name string) error {
 // ValidatePart is like ValidateName for a prefix or page cursor, which may be empty or incomplete.
 func ValidatePart(field, s string) error {
 	if len(s) > MaxName || !printable(s) {
-		return &InvalidError{
-			Field: field, Value: truncate(s, 40), Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxName),
-		}
+		return Invalidf(field, truncate(s, 40), "at most %d bytes of printable UTF-8", MaxName)
 	}
 	if domain, _, _ := strings.Cut(s, "/"); len(s) > 1 && s[0] == '@' && !IsDomain(domain) {
-		return &InvalidError{Field: field, Value: truncate(s, 40), Want: wantDomain + ", as in @jobs/"}
+		return Invalidf(field, truncate(s, 40), "%s, as in @jobs/", wantDomain)
 	}
 	return nil
 }

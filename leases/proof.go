@@ -11,10 +11,8 @@ type Proof [16]byte
 func ParseProof(s string) (Proof, error) {
 	id, err := ParseID(s)
 	if err != nil {
-		return Proof{}, &InvalidError{
-			Field: "proof", Value: fmt.Sprintf("%d bytes", len(s)),
-			Want: "32 hexadecimal digits, as returned by the acquire",
-		}
+		return Proof{}, Invalidf("proof", fmt.Sprintf("%d bytes", len(s)),
+			"32 hexadecimal digits, as returned by the acquire")
 	}
 	return Proof(id), nil
 }

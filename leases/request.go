@@ -94,28 +94,19 @@ func (r AcquireRequest) Validate() error {
 func (r *AcquireRequest) validateFields() error {
 	switch {
 	case r.Attempt.IsZero():
-		return &InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
+		return Invalidf("attempt", "none", "16 random bytes")
 	case r.TTL < MinTTL || r.TTL > MaxTTL || r.TTL%time.Millisecond != 0:
-		return &InvalidError{
-			Field: "ttl", Value: r.TTL.String(), Want: fmt.Sprintf("from %v to %v, in whole milliseconds",
-				MinTTL, MaxTTL),
-		}
+		return Invalidf("ttl", r.TTL.String(), "from %v to %v, in whole milliseconds", MinTTL, MaxTTL)
 	case r.Wait < 0:
-		return &InvalidError{Field: "wait", Value: r.Wait.String(), Want: "0 or more"}
+		return Invalidf("wait", r.Wait.String(), "0 or more")
 	case len(r.Attributes) > MaxAttributes:
-		return &InvalidError{
-			Field: "attributes", Value: fmt.Sprintf("%d bytes", len(r.Attributes)),
-			Want: fmt.Sprintf("at most %d bytes", MaxAttributes),
-		}
+		return Invalidf("attributes", fmt.Sprintf("%d bytes", len(r.Attributes)), "at most %d bytes", MaxAttributes)
 	}
 	for _, f := range []struct{ field, value string }{
 		{"owner label", r.Owner.Label}, {"owner site", r.Owner.Site}, {"owner host", r.Owner.Host},
 	} {
 		if len(f.value) > MaxLabel || !printable(f.value) {
-			return &InvalidError{
-				Field: f.field, Value: truncate(f.value, 40),
-				Want: fmt.Sprintf("at most %d bytes of printable UTF-8", MaxLabel),
-			}
+			return Invalidf(f.field, truncate(f.value, 40), "at most %d bytes of printable UTF-8", MaxLabel)
 		}
 	}
 	return nil
@@ -144,9 +135,7 @@ func (r Ref) Validate() error {
 		return err
 	}
 	if r.Token == 0 || r.Token > tokens.Max {
-		return &InvalidError{
-			Field: "token", Value: fmt.Sprint(uint64(r.Token)), Want: fmt.Sprintf("1 to %d", uint64(tokens.Max)),
-		}
+		return Invalidf("token", uint64(r.Token), "1 to %d", uint64(tokens.Max))
 	}
 	return nil
 }

@@ -145,7 +145,7 @@ func TestEachCheckDetectsABug(t *testing.T) {
 				if c.name != tt.check {
 					continue
 				}
-				err := c.run(t.Context(), tt.store(arbiter.NewMemory()))
+				err := c.execute(t.Context(), tt.store(arbiter.NewMemory()))
 				if err == nil {
 					t.Fatalf("check %q missed the bug", tt.check)
 				}

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -101,10 +100,8 @@ func (h Holder) Validate() error {
 func ValidateKey(key string) error {
 	if key == "" || len(key) > MaxKey || key != strings.TrimSpace(key) ||
 		strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return &leases.InvalidError{
-			Field: "key", Value: fmt.Sprintf("%.40s", key),
-			Want: fmt.Sprintf("1 to %d printable ASCII characters without outer spaces, such as 2026-12-25", MaxKey),
-		}
+		return leases.Invalidf("key", fmt.Sprintf("%.40s", key),
+			"1 to %d printable ASCII characters without outer spaces, such as 2026-12-25", MaxKey)
 	}
 	return nil
 }
@@ -120,9 +117,7 @@ type ListRequest struct {
 // Validate returns a *leases.InvalidError for the first invalid field.
 func (r ListRequest) Validate() error {
 	if r.Limit < 1 || r.Limit > MaxPage {
-		return &leases.InvalidError{
-			Field: "limit", Value: strconv.Itoa(r.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage),
-		}
+		return leases.Invalidf("limit", r.Limit, "from 1 to %d", MaxPage)
 	}
 	if err := ValidateKey(r.Key); r.Key != "" && err != nil {
 		return err

@@ -164,6 +164,11 @@ func (e *NoTokenError) Is(target error) bool { return target == ErrNoToken }
 // InvalidError reports an unacceptable key, name, value or option. Want describes the valid ones.
 type InvalidError struct{ Field, Value, Want string }
 
+// Invalidf returns an *InvalidError. It formats value as fmt.Sprint does, and want as fmt.Sprintf does.
+func Invalidf(field string, value any, want string, args ...any) *InvalidError {
+	return &InvalidError{Field: field, Value: fmt.Sprint(value), Want: fmt.Sprintf(want, args...)}
+}
+
 func (e *InvalidError) Error() string {
 	return fmt.Sprintf("%v %s %q: want %s", ErrInvalid, e.Field, e.Value, e.Want)
 }

@@ -2,7 +2,6 @@ package checkpoints
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
@@ -59,9 +58,7 @@ func (l ListRequest) Validate() error {
 	}
 	switch {
 	case l.Limit > MaxPage:
-		return &leases.InvalidError{
-			Field: "limit", Value: fmt.Sprint(l.Limit), Want: fmt.Sprintf("from 1 to %d", MaxPage),
-		}
+		return leases.Invalidf("limit", l.Limit, "from 1 to %d", MaxPage)
 	case l.After.Name != "":
 		return validateName(l.After.Name)
 	}

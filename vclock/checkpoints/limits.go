@@ -2,7 +2,6 @@ package checkpoints
 
 import (
 	"cmp"
-	"fmt"
 
 	"github.com/coordd/coordd/leases"
 )
@@ -33,7 +32,7 @@ func DefaultLimits() Limits {
 func (l Limits) Validate() error {
 	check := func(flag string, value, lo, hi uint64) error {
 		if value < lo || value > hi {
-			return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", lo, hi)}
+			return leases.Invalidf(flag, value, "%d to %d", lo, hi)
 		}
 		return nil
 	}
@@ -59,10 +58,8 @@ func validateName(name string) error {
 		printable = printable && ' ' < c && c <= '~'
 	}
 	if name == "" || len(name) > MaxName || !printable {
-		return &leases.InvalidError{
-			Field: "key", Value: name[:min(len(name), 40)],
-			Want: fmt.Sprintf("1 to %d bytes of printable ASCII without spaces", MaxName),
-		}
+		return leases.Invalidf("key", name[:min(len(name), 40)],
+			"1 to %d bytes of printable ASCII without spaces", MaxName)
 	}
 	return nil
 }

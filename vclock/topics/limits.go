@@ -2,7 +2,6 @@ package topics
 
 import (
 	"cmp"
-	"fmt"
 	"time"
 
 	"github.com/coordd/coordd/leases"
@@ -50,9 +49,7 @@ const (
 // message of MaxPayload bytes.
 func (l Limits) Validate() error {
 	if l.Age < MinAge || l.Age > maxAge {
-		return &leases.InvalidError{
-			Field: flagAge, Value: l.Age.String(), Want: fmt.Sprintf("%v to %v", MinAge, maxAge),
-		}
+		return leases.Invalidf(flagAge, l.Age.String(), "%v to %v", MinAge, maxAge)
 	}
 	return cmp.Or(
 		checkRange(flagMessages, uint64(max(l.Messages, 0)), 1, maxMessages),
@@ -70,7 +67,7 @@ func (l Limits) ValidateTotals(topics int, bytes uint64) error {
 
 func checkRange(flag string, value, lo, hi uint64) error {
 	if value < lo || value > hi {
-		return &leases.InvalidError{Field: flag, Value: fmt.Sprint(value), Want: fmt.Sprintf("%d to %d", lo, hi)}
+		return leases.Invalidf(flag, value, "%d to %d", lo, hi)
 	}
 	return nil
 }

@@ -76,10 +76,8 @@ func (m *Message) Concurrent(with *Message) bool { return m.Order(with) == vcloc
 // ValidateTopic returns a *leases.InvalidError if clients cannot publish to name.
 func ValidateTopic(name string) error {
 	if strings.HasPrefix(name, ReservedPrefix) {
-		return &leases.InvalidError{
-			Field: "topic", Value: fmt.Sprintf("%.40s", name),
-			Want: fmt.Sprintf("a name without the reserved prefix %q", ReservedPrefix),
-		}
+		return leases.Invalidf("topic", fmt.Sprintf("%.40s", name),
+			"a name without the reserved prefix %q", ReservedPrefix)
 	}
 	return ValidateName(name)
 }
@@ -87,15 +85,11 @@ func ValidateTopic(name string) error {
 // ValidateName is like ValidateTopic, but allows reserved names.
 func ValidateName(name string) error {
 	if len(name) < 1 || len(name) > MaxTopic {
-		return &leases.InvalidError{
-			Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("1 to %d bytes", MaxTopic),
-		}
+		return leases.Invalidf("topic", fmt.Sprintf("%.40s", name), "1 to %d bytes", MaxTopic)
 	}
 	for _, c := range []byte(name) {
 		if c <= ' ' || c > '~' {
-			return &leases.InvalidError{
-				Field: "topic", Value: fmt.Sprintf("%.40s", name), Want: "printable ASCII without spaces",
-			}
+			return leases.Invalidf("topic", fmt.Sprintf("%.40s", name), "printable ASCII without spaces")
 		}
 	}
 	return nil

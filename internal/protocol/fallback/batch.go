@@ -161,8 +161,6 @@ func (s *Shard) graceError(now clock.Instant) error {
 
 // CeilingError returns the error for a TTL above the ceiling.
 func (c EpochConfig) CeilingError(ttl time.Duration) error {
-	return &leases.InvalidError{
-		Field: "ttl", Value: ttl.String(),
-		Want: fmt.Sprintf("at most %v (the TTL ceiling cannot be raised in fallback mode)", c.Ceiling),
-	}
+	return leases.Invalidf("ttl", ttl.String(),
+		"at most %v (the TTL ceiling cannot be raised in fallback mode)", c.Ceiling)
 }

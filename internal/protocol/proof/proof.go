@@ -65,10 +65,8 @@ func (k Key) Verify(ref leases.Ref, p leases.Proof) error {
 	if p.IsZero() {
 		value = "none"
 	}
-	return &leases.InvalidError{
-		Field: "proof", Value: value,
-		Want: fmt.Sprintf("the one that was returned when this lease was acquired with token %v", ref.Token),
-	}
+	return leases.Invalidf("proof", value,
+		"the one that was returned when this lease was acquired with token %v", ref.Token)
 }
 
 // Signer issues proofs without allocating or repeating the key setup. It is not safe for concurrent

@@ -240,10 +240,7 @@ func (g *Gossip) Members() []Hint { return g.view.hints() }
 // SetServerID announces a new server ID of at most 127 bytes.
 func (g *Gossip) SetServerID(id string) error {
 	if !printable(id, maxServerID) {
-		return &leases.InvalidError{
-			Field: "server ID", Value: truncate(id), Want: fmt.Sprintf("at most %d bytes of printable UTF-8",
-				maxServerID),
-		}
+		return leases.Invalidf("server ID", truncate(id), "at most %d bytes of printable UTF-8", maxServerID)
 	}
 	g.view.setServerID(id)
 	select {

@@ -34,16 +34,14 @@ type Keyring struct {
 // NewKeyring returns a keyring of 1 to 16 distinct keys of 16, 24 or 32 bytes, primary key first.
 func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	if len(keys) == 0 || len(keys) > maxKeys {
-		return nil, &leases.InvalidError{
-			Field: "keyring", Value: fmt.Sprintf("%d keys", len(keys)), Want: fmt.Sprintf("1 to %d keys", maxKeys),
-		}
+		return nil, leases.Invalidf("keyring", fmt.Sprintf("%d keys", len(keys)), "1 to %d keys", maxKeys)
 	}
 	for i, key := range keys {
 		if err := validateKey(key); err != nil {
 			return nil, err
 		}
 		if containsKey(keys[:i], key) {
-			return nil, &leases.InvalidError{Field: "keyring", Value: Fingerprint(key), Want: "each key once"}
+			return nil, leases.Invalidf("keyring", Fingerprint(key), "each key once")
 		}
 	}
 	ring, err := memberlist.NewKeyring(keys, keys[0])
@@ -85,9 +83,7 @@ func (k *Keyring) Use(key []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if !containsKey(k.ring.GetKeys(), key) {
-		return &leases.InvalidError{
-			Field: "key", Value: Fingerprint(key), Want: "an installed key; add it first, on every member",
-		}
+		return leases.Invalidf("key", Fingerprint(key), "an installed key; add it first, on every member")
 	}
 	return k.ring.UseKey(key)
 }
@@ -98,10 +94,8 @@ func (k *Keyring) Remove(key []byte) error {
 	defer k.mu.Unlock()
 	keys := k.ring.GetKeys()
 	if bytes.Equal(keys[0], key) {
-		return &leases.InvalidError{
-			Field: "key", Value: Fingerprint(key),
-			Want: "a key that is not in use; use another one first, on every member",
-		}
+		return leases.Invalidf("key", Fingerprint(key),
+			"a key that is not in use; use another one first, on every member")
 	}
 	return k.remove(key)
 }
@@ -150,7 +144,7 @@ func containsKey(keys [][]byte, key []byte) bool {
 
 func validateKey(key []byte) error {
 	if err := memberlist.ValidateKey(key); err != nil {
-		return &leases.InvalidError{Field: "key", Value: fmt.Sprintf("%d bytes", len(key)), Want: keySizes}
+		return leases.Invalidf("key", fmt.Sprintf("%d bytes", len(key)), keySizes)
 	}
 	return nil
 }
@@ -162,10 +156,8 @@ func readKeys(path string) ([][]byte, error) {
 	}
 	if first, rest, _ := strings.Cut(string(content), "\n"); strings.HasPrefix(first, checksumPrefix) &&
 		first+"\n" != checksumLine(rest) {
-		return nil, &leases.InvalidError{
-			Field: "keyring file", Value: path,
-			Want: "a matching checksum; copy the file from another member, or delete its first line if you edited it",
-		}
+		return nil, leases.Invalidf("keyring file", path,
+			"a matching checksum; copy the file from another member, or delete its first line if you edited it")
 	}
 	var keys [][]byte
 	n := 0
@@ -177,10 +169,8 @@ func readKeys(path string) ([][]byte, error) {
 		}
 		key, err := base64.StdEncoding.Strict().DecodeString(line)
 		if err != nil || validateKey(key) != nil {
-			return nil, &leases.InvalidError{
-				Field: "keyring file", Value: fmt.Sprintf("%s, line %d", path, n),
-				Want: "a key of " + keySizes + " in base64",
-			}
+			return nil, leases.Invalidf("keyring file", fmt.Sprintf("%s, line %d", path, n),
+				"a key of %s in base64", keySizes)
 		}
 		keys = append(keys, key)
 	}
@@ -199,19 +189,15 @@ func readSecret(path string) ([]byte, error) {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if mode := info.Mode(); !mode.IsRegular() || mode.Perm()&0o077 != 0 {
-		return nil, &leases.InvalidError{
-			Field: "keyring file", Value: fmt.Sprintf("%s, mode %v", path, mode),
-			Want: "a regular file of mode 0600, because its keys allow impersonating a member",
-		}
+		return nil, leases.Invalidf("keyring file", fmt.Sprintf("%s, mode %v", path, mode),
+			"a regular file of mode 0600, because its keys allow impersonating a member")
 	}
 	content, err := io.ReadAll(io.LimitReader(f, maxKeyFile+1))
 	if err != nil {
 		return nil, fmt.Errorf("keyring file: %w", err)
 	}
 	if len(content) > maxKeyFile {
-		return nil, &leases.InvalidError{
-			Field: "keyring file", Value: path, Want: fmt.Sprintf("at most %d bytes", maxKeyFile),
-		}
+		return nil, leases.Invalidf("keyring file", path, "at most %d bytes", maxKeyFile)
 	}
 	return content, nil
 }

@@ -19,9 +19,7 @@ func (k *Keyring) Lookup(fingerprint string) ([]byte, error) {
 			return append([]byte(nil), key...), nil
 		}
 	}
-	return nil, &leases.InvalidError{
-		Field: "key", Value: truncate(fingerprint), Want: "one of " + strings.Join(k.Fingerprints(), ", "),
-	}
+	return nil, leases.Invalidf("key", truncate(fingerprint), "one of %s", strings.Join(k.Fingerprints(), ", "))
 }
 
 // Save atomically replaces the file at path with the keys, in LoadKeyring's format.

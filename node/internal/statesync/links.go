@@ -275,10 +275,8 @@ func (l *linkSet) admit(theirs server.PeerHandshake) (*remote, error) {
 	case p == nil:
 		return nil, notMember(theirs.From)
 	case theirs.From > self:
-		return nil, &leases.InvalidError{
-			Field: "caller", Value: fmt.Sprintf("%.40s", theirs.From),
-			Want: "the member with the smaller server ID: " + self + " dials",
-		}
+		return nil, leases.Invalidf("caller", fmt.Sprintf("%.40s", theirs.From),
+			"the member with the smaller server ID: %s dials", self)
 	}
 	if l.cfg.address(p.id) == "" { // the server could not match the certificate against it
 		return nil, unknownAddress(p.id)

@@ -55,10 +55,8 @@ func (s *store) encode(key string, path []string, it items.Item) ([]byte, error)
 	}
 	if s.perDocument {
 		if ttl, ok := doc[ttlField]; ok && string(ttl) != strconv.Itoa(forever) {
-			return nil, &guard.InvalidError{
-				Field: "data", Value: "ttl " + string(ttl),
-				Want: "no ttl, because the token would expire with the document",
-			}
+			return nil, guard.Invalidf("data", "ttl "+string(ttl),
+				"no ttl, because the token would expire with the document")
 		}
 		doc.set(ttlField, forever)
 	}
@@ -118,9 +116,7 @@ func (d document) setPath(path []string, text string) error {
 }
 
 func partitionMismatch(field string, existing json.RawMessage, want string) error {
-	return &guard.InvalidError{
-		Field: "data", Value: fmt.Sprintf("%s: %.40s", field, existing), Want: field + " to be " + want,
-	}
+	return guard.Invalidf("data", fmt.Sprintf("%s: %.40s", field, existing), "%s to be %s", field, want)
 }
 
 // decode is the inverse of encode.

@@ -92,26 +92,19 @@ const maxPartition = 2048
 func (c *config) validate(container *azcosmos.ContainerClient) error {
 	switch {
 	case container == nil:
-		return &guard.InvalidError{Field: "container", Value: "nil", Want: "a container client"}
+		return guard.Invalidf("container", "nil", "a container client")
 	case c.partitioned == c.perDocument:
-		return &guard.InvalidError{Field: "options", Want: "either Partition or PerDocument"}
+		return guard.Invalidf("options", "", "either Partition or PerDocument")
 	case c.partitioned && !validPartition(c.partition):
-		return &guard.InvalidError{
-			Field: "partition", Value: fmt.Sprintf("%.40s", c.partition),
-			Want: fmt.Sprintf("1 to %d bytes of UTF-8 without control characters or characters above U+FFFF",
-				maxPartition),
-		}
+		return guard.Invalidf("partition", fmt.Sprintf("%.40s", c.partition),
+			"1 to %d bytes of UTF-8 without control characters or characters above U+FFFF", maxPartition)
 	case c.perDocument && c.parallel:
-		return &guard.InvalidError{
-			Field: "option", Value: "Parallel",
-			Want: "either this option or PerDocument, which always writes in parallel",
-		}
+		return guard.Invalidf("option", "Parallel",
+			"either this option or PerDocument, which always writes in parallel")
 	case c.Field == idField || c.Field == ttlField:
-		return &guard.InvalidError{
-			Field: "field", Value: c.Field, Want: "a name other than " + idField + " and " + ttlField,
-		}
+		return guard.Invalidf("field", c.Field, "a name other than %s and %s", idField, ttlField)
 	case strings.HasPrefix(c.Field, "_"):
-		return &guard.InvalidError{Field: "field", Value: c.Field, Want: "a name without the reserved prefix _"}
+		return guard.Invalidf("field", c.Field, "a name without the reserved prefix _")
 	}
 	return items.ValidateField(c.Field)
 }

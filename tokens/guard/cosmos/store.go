@@ -45,10 +45,8 @@ func (s *store) ensureChecked(ctx context.Context) ([]string, error) {
 		return nil, fmt.Errorf("read container %q: %w", s.container.ID(), err)
 	}
 	if q := r.RawResponse.Request; q != nil && q.Header.Get(headerTentative) != "" {
-		return nil, &guard.InvalidError{
-			Field: "account of container", Value: s.container.ID(),
-			Want: "a single write region, because conditions are checked in one region only",
-		}
+		return nil, guard.Invalidf("account of container", s.container.ID(),
+			"a single write region, because conditions are checked in one region only")
 	}
 	var properties azcosmos.ContainerProperties
 	if r.ContainerProperties != nil {
@@ -73,9 +71,7 @@ func (s *store) checkContainer(p azcosmos.ContainerProperties) ([]string, error)
 	default:
 		return strings.Split(strings.TrimPrefix(paths[0], "/"), "/"), s.checkUniqueKeys(p.UniqueKeyPolicy)
 	}
-	return nil, &guard.InvalidError{
-		Field: "partition key of container " + s.container.ID(), Value: strings.Join(paths, " "), Want: want,
-	}
+	return nil, guard.Invalidf("partition key of container "+s.container.ID(), strings.Join(paths, " "), "%s", want)
 }
 
 // checkUniqueKeys rejects a unique key policy with a shared fence. A partition accepts only one
@@ -88,10 +84,8 @@ func (s *store) checkUniqueKeys(p *azcosmos.UniqueKeyPolicy) error {
 	for _, k := range p.UniqueKeys {
 		keys = append(keys, strings.Join(k.Paths, ","))
 	}
-	return &guard.InvalidError{
-		Field: "unique keys of container " + s.container.ID(), Value: strings.Join(keys, " "),
-		Want: "no unique keys, because fences and tombstones would violate them",
-	}
+	return guard.Invalidf("unique keys of container "+s.container.ID(), strings.Join(keys, " "),
+		"no unique keys, because fences and tombstones would violate them")
 }
 
 func (s *store) partitionOf(id string) azcosmos.PartitionKey {

@@ -89,10 +89,8 @@ func (s *store) checkTable(t *types.TableDescription) error {
 	}
 	if got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", s.names.key); got != want {
 		return s.invalidTable(
-			fmt.Sprintf(
-				"key schema %s, got %s; "+
-					"set the Key option, or give the guard its own table and write this one with Transact", want, got,
-			),
+			fmt.Sprintf("key schema %s, got %s; "+
+				"set the Key option, or give the guard its own table and write this one with Transact", want, got),
 		)
 	}
 	global := len(t.Replicas) > 0 || t.GlobalTableVersion != nil

@@ -1,7 +1,6 @@
 package dynamodb
 
 import (
-	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -89,7 +88,7 @@ var tableName = regexp.MustCompile(`^[A-Za-z0-9_.:/-]{3,1000}$`) // a name or an
 
 func (c *config) validate(table string) error {
 	if !tableName.MatchString(table) {
-		return &guard.InvalidError{Field: "table", Value: table, Want: "the name or the ARN of a table"}
+		return guard.Invalidf("table", table, "the name or the ARN of a table")
 	}
 	if err := items.ValidateField(c.names.token); err != nil {
 		return err
@@ -100,25 +99,21 @@ func (c *config) validate(table string) error {
 	}
 	for _, n := range given {
 		if n == "" || len(n) > 255 || !utf8.ValidString(n) {
-			return &guard.InvalidError{Field: "attribute", Value: n, Want: "1 to 255 bytes of UTF-8"}
+			return guard.Invalidf("attribute", n, "1 to 255 bytes of UTF-8")
 		}
 	}
 	all := c.names.all()
 	slices.Sort(all)
 	if unique := slices.Compact(slices.Clone(all)); len(unique) < len(all) {
-		return &guard.InvalidError{
-			Field: "attributes", Value: strings.Join(all, " "),
-			Want: "distinct names for key, data, token, scope, write ID, tombstone and expiry",
-		}
+		return guard.Invalidf("attributes", strings.Join(all, " "),
+			"distinct names for key, data, token, scope, write ID, tombstone and expiry")
 	}
 	switch {
 	case c.expiring && c.perItem:
-		return &guard.InvalidError{
-			Field: "option", Value: "ExpireTombstones",
-			Want: "either this option or PerItem, whose tombstones must never expire",
-		}
+		return guard.Invalidf("option", "ExpireTombstones",
+			"either this option or PerItem, whose tombstones must never expire")
 	case c.expiring && c.keep < minKeep:
-		return &guard.InvalidError{Field: "keep", Value: c.keep.String(), Want: fmt.Sprintf("at least %v", minKeep)}
+		return guard.Invalidf("keep", c.keep.String(), "at least %v", minKeep)
 	}
 	return nil
 }

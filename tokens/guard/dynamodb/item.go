@@ -74,9 +74,8 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	case *types.AttributeValueMemberS:
 		i.Data = []byte(v.Value)
 	default:
-		return items.Item{}, &guard.InvalidError{
-			Field: "attribute " + n.data + " of item", Value: key, Want: "a binary or string value, got " + describe(v),
-		}
+		return items.Item{}, guard.Invalidf("attribute "+n.data+" of item", key,
+			"a binary or string value, got %s", describe(v))
 	}
 	return i, nil
 }

@@ -220,9 +220,7 @@ func anyBusy(reasons []types.CancellationReason) bool {
 // checkKey rejects the keys that are reserved for fences.
 func checkKey(key string) error {
 	if strings.HasPrefix(key, fencePrefix) {
-		return &guard.InvalidError{
-			Field: "key", Value: key, Want: "a key without the prefix " + fencePrefix + " (reserved for fences)",
-		}
+		return guard.Invalidf("key", key, "a key without the prefix %s (reserved for fences)", fencePrefix)
 	}
 	return nil
 }

@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"strconv"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -81,13 +80,9 @@ func (g *Guard) checkTransact(n int) error {
 	case g.Err != nil:
 		return g.Err
 	case !g.store.fenced:
-		return &guard.InvalidError{
-			Field: "option", Value: "PerItem", Want: "a guard with a shared fence, which Transact requires",
-		}
+		return guard.Invalidf("option", "PerItem", "a guard with a shared fence, which Transact requires")
 	case n == 0 || n > maxItems:
-		return &guard.InvalidError{
-			Field: "number of operations", Value: strconv.Itoa(n), Want: fmt.Sprintf("1 to %d", maxItems),
-		}
+		return guard.Invalidf("number of operations", n, "1 to %d", maxItems)
 	}
 	return nil
 }

@@ -39,13 +39,11 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 		u, err := url.Parse(o)
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
 			*u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
-			t.err = &guard.InvalidError{
-				Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "http://host[:port] or https://host[:port]",
-			}
+			t.err = guard.Invalidf("origin", fmt.Sprintf("%.40s", o), "http://host[:port] or https://host[:port]")
 			continue
 		}
 		if before, ok := t.scopes[originOf(u)]; ok && before != scope {
-			t.err = &guard.InvalidError{Field: "origin", Value: fmt.Sprintf("%.40s", o), Want: "one scope per origin"}
+			t.err = guard.Invalidf("origin", fmt.Sprintf("%.40s", o), "one scope per origin")
 		}
 		t.scopes[originOf(u)] = scope
 	}

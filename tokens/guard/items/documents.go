@@ -75,10 +75,7 @@ const (
 
 func validateScope(s string) error {
 	if s == "" || len(s) > maxScope || !utf8.ValidString(s) {
-		return &guard.InvalidError{
-			Field: "scope", Value: fmt.Sprintf("%.40s", s),
-			Want: fmt.Sprintf("a lease name of 1 to %d bytes of UTF-8", maxScope),
-		}
+		return guard.Invalidf("scope", fmt.Sprintf("%.40s", s), "a lease name of 1 to %d bytes of UTF-8", maxScope)
 	}
 	return nil
 }
@@ -107,9 +104,7 @@ func (d *Documents) validate(keys []string) error {
 	}
 	for _, k := range keys {
 		if k == "" || len(k) > d.MaxKey || !utf8.ValidString(k) {
-			return &guard.InvalidError{
-				Field: "key", Value: fmt.Sprintf("%.40s", k), Want: fmt.Sprintf("1 to %d bytes of UTF-8", d.MaxKey),
-			}
+			return guard.Invalidf("key", fmt.Sprintf("%.40s", k), "1 to %d bytes of UTF-8", d.MaxKey)
 		}
 	}
 	return nil

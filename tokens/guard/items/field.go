@@ -18,10 +18,8 @@ var fieldName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
 // it into requests without escaping.
 func ValidateField(name string) error {
 	if len(name) > maxField || !fieldName.MatchString(name) {
-		return &guard.InvalidError{
-			Field: "field", Value: fmt.Sprintf("%.40s", name),
-			Want: fmt.Sprintf("a letter or _, then letters, digits and _, at most %d bytes", maxField),
-		}
+		return guard.Invalidf("field", fmt.Sprintf("%.40s", name),
+			"a letter or _, then letters, digits and _, at most %d bytes", maxField)
 	}
 	return nil
 }

@@ -106,9 +106,7 @@ func (d *Documents) prepare(c change, prev Item) (Swap, error) {
 	case err != nil:
 		return Swap{}, err
 	case d.MaxData > 0 && len(data) > d.MaxData:
-		return Swap{}, &guard.InvalidError{
-			Field: "data", Value: fmt.Sprintf("%d bytes", len(data)), Want: fmt.Sprintf("at most %d", d.MaxData),
-		}
+		return Swap{}, guard.Invalidf("data", fmt.Sprintf("%d bytes", len(data)), "at most %d", d.MaxData)
 	}
 	return Swap{
 		Key: c.key, Prev: prev,

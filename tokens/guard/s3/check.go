@@ -35,9 +35,7 @@ func (g *Guard) Check(ctx context.Context) error {
 		in.Bucket, in.Key, in.Body = &s.bucket, &object, strings.NewReader("check again")
 		switch _, err := s.client.PutObject(ctx, &in); {
 		case err == nil:
-			return &guard.InvalidError{
-				Field: "bucket", Value: s.bucket, Want: "a store that enforces " + condition + " on PutObject",
-			}
+			return guard.Invalidf("bucket", s.bucket, "a store that enforces %s on PutObject", condition)
 		case !isPreconditionFailed(err):
 			return fmt.Errorf("check bucket %q for the condition %s: %w", s.bucket, condition, classify(err))
 		}

@@ -46,10 +46,8 @@ func (f fence) checkAutocommit(ctx context.Context, conn *sql.Conn) error {
 		return f.dialect.wrap(err)
 	}
 	if !enabled {
-		return &guard.InvalidError{
-			Field: "autocommit", Value: "0",
-			Want: "1 on every connection, so that claims are committed; check the DSN and init_connect",
-		}
+		return guard.Invalidf("autocommit", "0",
+			"1 on every connection, so that claims are committed; check the DSN and init_connect")
 	}
 	return nil
 }

@@ -37,9 +37,7 @@ import (
 // with f's context, and may deadlock with any other.
 func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(context.Context, *sql.Tx) error) error {
 	if opts != nil && opts.ReadOnly {
-		return &guard.InvalidError{
-			Field: "opts.ReadOnly", Value: "true", Want: "false, because a guarded transaction locks the fence",
-		}
+		return guard.Invalidf("opts.ReadOnly", "true", "false, because a guarded transaction locks the fence")
 	}
 	if err := g.checkNotNested(ctx); err != nil {
 		return err
@@ -90,9 +88,7 @@ func (g *Guard) checkNotNested(ctx context.Context) error {
 	if ctx.Value(txKey{g.db, g.Scope()}) == nil {
 		return nil
 	}
-	return &guard.InvalidError{
-		Field: "context", Value: "inside WithinTx", Want: "no nested guard calls; use tx instead",
-	}
+	return guard.Invalidf("context", "inside WithinTx", "no nested guard calls; use tx instead")
 }
 
 // movedError reports that the fence does not equal a transaction's token.

@@ -37,7 +37,7 @@ func FromConfirmation(c coorddv1.Confirmation) (peers.Confirmation, error) {
 			return level, nil
 		}
 	}
-	return 0, &leases.InvalidError{Field: "confirm", Value: c.String(), Want: "local, two-sites or all"}
+	return 0, leases.Invalidf("confirm", c.String(), "local, two-sites or all")
 }
 
 // ToContext encodes the empty context as the empty string.
@@ -57,10 +57,8 @@ func FromContext(field, s string) (vclock.Context, error) {
 		err = fmt.Errorf("got %d", c.Len())
 	}
 	if err != nil {
-		return vclock.Context{}, &leases.InvalidError{
-			Field: field, Value: s[:min(len(s), 40)],
-			Want: fmt.Sprintf("a value from an earlier response, with at most %d intervals (%v)", MaxPosition, err),
-		}
+		return vclock.Context{}, leases.Invalidf(field, s[:min(len(s), 40)],
+			"a value from an earlier response, with at most %d intervals (%v)", MaxPosition, err)
 	}
 	return c, nil
 }
@@ -68,9 +66,7 @@ func FromContext(field, s string) (vclock.Context, error) {
 func FromDot(field, s string) (vclock.Dot, error) {
 	d, err := vclock.ParseDot(s)
 	if err != nil {
-		return vclock.Dot{}, &leases.InvalidError{
-			Field: field, Value: s[:min(len(s), 60)], Want: "actor:counter, from an earlier response",
-		}
+		return vclock.Dot{}, leases.Invalidf(field, s[:min(len(s), 60)], "actor:counter, from an earlier response")
 	}
 	return d, nil
 }
@@ -224,7 +220,7 @@ func FromResolveRequest(r *coorddv1.ResolveCheckpointRequest) (d checkpoints.Dro
 		return d, want, err
 	}
 	if len(r.Drop) == 0 {
-		return d, want, &leases.InvalidError{Field: "drop", Value: "none", Want: "the dots of the winner's siblings"}
+		return d, want, leases.Invalidf("drop", "none", "the dots of the winner's siblings")
 	}
 	for _, text := range r.Drop {
 		dot, err := FromDot("drop", text)

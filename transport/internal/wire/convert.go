@@ -57,10 +57,7 @@ func (m *AcquireCall) Set(c leases.AcquireRequest) error {
 	}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
-			return &leases.InvalidError{
-				Field: "wait", Value: c.Wait.String(), Want: fmt.Sprintf("0 to %v, or forever",
-					fromMillis(waitForever-1)),
-			}
+			return leases.Invalidf("wait", c.Wait.String(), "0 to %v, or forever", fromMillis(waitForever-1))
 		}
 	}
 	return nil
@@ -125,7 +122,7 @@ func ValidateAttempt(name string, id leases.ID) error {
 		return err
 	}
 	if id.IsZero() {
-		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
+		return leases.Invalidf("attempt", "none", "16 random bytes")
 	}
 	return nil
 }
@@ -149,10 +146,7 @@ func FromRef(h *coorddv1.LeaseRef) (leases.Ref, error) {
 
 func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
 	if len(r.Leases) == 0 || len(r.Leases) > MaxRenewLeases {
-		return nil, &leases.InvalidError{
-			Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases",
-				MaxRenewLeases),
-		}
+		return nil, leases.Invalidf("leases", fmt.Sprintf("%d leases", len(r.Leases)), "1 to %d leases", MaxRenewLeases)
 	}
 	held := make([]leases.Ref, len(r.Leases))
 	for i, h := range r.Leases {
@@ -183,7 +177,7 @@ func FromTransfer(t *coorddv1.Transfer) (leases.Ref, leases.ID, error) {
 // ValidateSuccessor checks the target of a Transfer.
 func ValidateSuccessor(to leases.ID) error {
 	if to.IsZero() {
-		return &leases.InvalidError{Field: "to", Value: "none", Want: "the waiter's attempt"}
+		return leases.Invalidf("to", "none", "the waiter's attempt")
 	}
 	return nil
 }
@@ -239,9 +233,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 		return leases.Info{}, err
 	}
 	if !(o.MaxClockDrift >= 0 && o.MaxClockDrift <= 0.5) {
-		return leases.Info{}, &leases.InvalidError{
-			Field: "max_clock_drift", Value: fmt.Sprint(o.MaxClockDrift), Want: "from 0 to 0.5",
-		}
+		return leases.Info{}, leases.Invalidf("max_clock_drift", o.MaxClockDrift, "from 0 to 0.5")
 	}
 	return leases.Info{
 		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
@@ -341,9 +333,7 @@ func ParseID(field, s string) (leases.ID, error) {
 		return leases.ID{}, invalid
 	}
 	if id.IsZero() {
-		return leases.ID{}, &leases.InvalidError{
-			Field: field, Value: "zeros", Want: "32 hexadecimal digits, chosen at random",
-		}
+		return leases.ID{}, leases.Invalidf(field, "zeros", "32 hexadecimal digits, chosen at random")
 	}
 	return id, nil
 }

@@ -207,10 +207,7 @@ func ValidateWatch(prefix string, from leases.Position) error {
 		return err
 	}
 	if from.Epoch > tokens.MaxEpoch || from.Epoch == 0 && from.Revision != 0 {
-		return &leases.InvalidError{
-			Field: "epoch", Value: fmt.Sprint(from.Epoch),
-			Want: fmt.Sprintf("from 1 to %d with a revision, or 0 for both", tokens.MaxEpoch),
-		}
+		return leases.Invalidf("epoch", from.Epoch, "from 1 to %d with a revision, or 0 for both", tokens.MaxEpoch)
 	}
 	return nil
 }

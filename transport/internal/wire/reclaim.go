@@ -20,10 +20,7 @@ func ValidateReclaim(c leases.ReclaimRequest) error {
 		return err
 	}
 	if ms := ToUnixMillis(c.AcquiredAt); ms < 0 || ms > maxMillis {
-		return &leases.InvalidError{
-			Field: "acquired at", Value: fmt.Sprint(ms), Want: fmt.Sprintf("milliseconds since 1970, at most %d",
-				int64(maxMillis)),
-		}
+		return leases.Invalidf("acquired at", ms, "milliseconds since 1970, at most %d", int64(maxMillis))
 	}
 	return nil
 }
@@ -31,10 +28,7 @@ func ValidateReclaim(c leases.ReclaimRequest) error {
 // ValidateReclaimEpoch checks the epoch of a reclaim request.
 func ValidateReclaimEpoch(epoch uint32) error {
 	if epoch == 0 || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{
-			Field: "epoch", Value: fmt.Sprint(epoch),
-			Want: fmt.Sprintf("from 1 to %d, as returned by the failed renewal", tokens.MaxEpoch),
-		}
+		return leases.Invalidf("epoch", epoch, "from 1 to %d, as returned by the failed renewal", tokens.MaxEpoch)
 	}
 	return nil
 }
@@ -62,10 +56,8 @@ func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 		return nil, err
 	}
 	if len(r.Leases) == 0 || len(r.Leases) > MaxReclaimLeases {
-		return nil, &leases.InvalidError{
-			Field: "leases", Value: fmt.Sprintf("%d leases", len(r.Leases)), Want: fmt.Sprintf("1 to %d leases",
-				MaxReclaimLeases),
-		}
+		return nil, leases.Invalidf("leases", fmt.Sprintf("%d leases", len(r.Leases)),
+			"1 to %d leases", MaxReclaimLeases)
 	}
 	all := make([]leases.ReclaimRequest, len(r.Leases))
 	for i, c := range r.Leases {

@@ -91,9 +91,7 @@ func (n *remoteNode) describe(ctx context.Context) (*drillv1.DescribeResponse, e
 	defer cancel()
 	d, err := n.drills.Describe(ctx, &drillv1.DescribeRequest{})
 	if err == nil && d.GetNode() != n.name {
-		err = &leases.InvalidError{
-			Field: "node", Value: d.GetNode(), Want: n.name + ", the member registered at this address",
-		}
+		err = leases.Invalidf("node", d.GetNode(), "%s, the member registered at this address", n.name)
 	}
 	return d, n.wrapErr(err)
 }

@@ -67,10 +67,8 @@ func token(v Value) (uint64, error) {
 	case !n.IsInt():
 		return 0, fmt.Errorf("must be a whole number; stop the workers, round it up and import again")
 	case n.Cmp(new(big.Rat).SetInt(new(big.Int).SetUint64(MaxToken))) > 0:
-		return 0, fmt.Errorf(
-			"must be at most %d for coordd's tokens to exceed it; instead of importing, "+
-				"reset the tokens in your data stores or store coordd's tokens in a new field", MaxToken,
-		)
+		return 0, fmt.Errorf("must be at most %d for coordd's tokens to exceed it; instead of importing, "+
+			"reset the tokens in your data stores or store coordd's tokens in a new field", MaxToken)
 	}
 	return n.Num().Uint64(), nil
 }

@@ -37,10 +37,8 @@ SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 		ValidArgsFunction:     completeRun,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.ArgsLenAtDash() != 2 || len(args) == 2 {
-				return cli.Usagef(
-					"cron needs a NAME, a quoted SCHEDULE, -- and a COMMAND, " +
-						"as in coordd cron billing '0 2 * * *' -- ./bill",
-				)
+				return cli.Usagef("cron needs a NAME, a quoted SCHEDULE, -- and a COMMAND, " +
+					"as in coordd cron billing '0 2 * * *' -- ./bill")
 			}
 			name, argv := args[0], args[2:]
 			o.schedule.expr = args[1]

@@ -163,10 +163,8 @@ func (d *Dir) check(files Files) error {
 	if !slices.EqualFunc(current.entries, files, func(e entry, f File) bool {
 		return e.name == f.Name && e.size == int64(len(f.Data))
 	}) {
-		return fmt.Errorf(
-			"restored files in %s do not match the checkpoint; check for another writer, "+
-				"or for names that the file system treats as equal among %s", d.path, strings.Join(files.names(), ", "),
-		)
+		return fmt.Errorf("restored files in %s do not match the checkpoint; check for another writer, "+
+			"or for names that the file system treats as equal among %s", d.path, strings.Join(files.names(), ", "))
 	}
 	return nil
 }

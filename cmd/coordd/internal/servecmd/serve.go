@@ -235,10 +235,8 @@ func (o *serveOptions) config(
 		return c, err
 	}
 	if host, _, _ := cli.SplitAddress(c.Listen); o.drills && c.TLS == nil && !isLoopback(host) {
-		return c, cli.Usagef(
-			"--enable-drills requires TLS on non-loopback address %s, even with --insecure; "+
-				"set --cert, --key and --ca", c.Listen,
-		)
+		return c, cli.Usagef("--enable-drills requires TLS on non-loopback address %s, even with --insecure; "+
+			"set --cert, --key and --ca", c.Listen)
 	}
 	return c, nil
 }
@@ -256,15 +254,11 @@ func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *no
 	case c.InMemory && c.DataDir != "":
 		return cli.Usagef("--memory and --data-dir are mutually exclusive")
 	case arbiter && c.Bootstrap:
-		return cli.Usagef(
-			"--bootstrap and --arbiter are mutually exclusive; " +
-				"remove --bootstrap, since the members bootstrap through the arbiter",
-		)
+		return cli.Usagef("--bootstrap and --arbiter are mutually exclusive; " +
+			"remove --bootstrap, since the members bootstrap through the arbiter")
 	case arbiter && c.FirstEpoch != 1:
-		return cli.Usagef(
-			"--first-epoch and --arbiter are mutually exclusive; " +
-				"bootstrap without an arbiter, then run coordd arbiter adopt",
-		)
+		return cli.Usagef("--first-epoch and --arbiter are mutually exclusive; " +
+			"bootstrap without an arbiter, then run coordd arbiter adopt")
 	case !arbiter:
 		return nil
 	}
@@ -305,10 +299,8 @@ func warnInsecure(config node.Config) {
 		)
 	}
 	if host, _, err := cli.SplitAddress(config.Gossip); err == nil && !isLoopback(host) && config.GossipKeyring == "" {
-		config.Log.Warn(
-			"INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; "+
-				"set --gossip-keyring", "gossip", config.Gossip,
-		)
+		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; "+
+			"set --gossip-keyring", "gossip", config.Gossip)
 	}
 }
 

@@ -21,10 +21,8 @@ func (g *Watchdog) Run(f func() error) error {
 			if fatal := g.Err(); fatal != nil {
 				err = fatal
 			} else if p != nil {
-				err = fmt.Errorf(
-					"%w: %v; if files were moved, put them back (never restore an older copy); "+
-						"otherwise move the data directory away and restart to join as a new member", ErrUnreadable, p,
-				)
+				err = fmt.Errorf("%w: %v; if files were moved, put them back (never restore an older copy); "+
+					"otherwise move the data directory away and restart to join as a new member", ErrUnreadable, p)
 			}
 		}()
 		err = f()

@@ -46,31 +46,25 @@ func Publish(
 // returns a *guard.InvalidError if a limit is exceeded.
 func List(key string, files map[string]io.ReadSeeker) ([]guard.File, error) {
 	if len(files) > maxFiles {
-		return nil, &guard.InvalidError{
-			Field: "number of files", Value: fmt.Sprint(len(files)), Want: fmt.Sprintf("at most %d", maxFiles),
-		}
+		return nil, guard.Invalidf("number of files", len(files), "at most %d", maxFiles)
 	}
 	prefix := DataPrefix(key) + rand.Text() + "/"
 	list := make([]guard.File, 0, len(files))
 	for _, name := range slices.Sorted(maps.Keys(files)) {
 		if name == "" || len(name) > maxNameLen || !utf8.ValidString(name) {
-			return nil, &guard.InvalidError{
-				Field: "file", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("a name of 1 to %d bytes of UTF-8",
-					maxNameLen),
-			}
+			return nil, guard.Invalidf("file", fmt.Sprintf("%.40s", name),
+				"a name of 1 to %d bytes of UTF-8", maxNameLen)
 		}
 		if files[name] == nil {
-			return nil, &guard.InvalidError{Field: "file", Value: name, Want: "a non-nil reader"}
+			return nil, guard.Invalidf("file", name, "a non-nil reader")
 		}
 		size, sum, err := measure(files[name])
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("read file %q: %w", name, err)
 		case size > maxFileSize:
-			return nil, &guard.InvalidError{
-				Field: "file", Value: fmt.Sprintf("%s of %d bytes", name, size), Want: fmt.Sprintf("at most %d bytes",
-					int64(maxFileSize)),
-			}
+			return nil, guard.Invalidf("file", fmt.Sprintf("%s of %d bytes", name, size),
+				"at most %d bytes", int64(maxFileSize))
 		}
 		list = append(list, guard.File{Name: name, Object: prefix + Name(name), Size: size, SHA256: sum})
 	}
@@ -104,7 +98,7 @@ func Decode(key string, text []byte) ([]guard.File, error) {
 	d.DisallowUnknownFields()
 	if err := d.Decode(&list); err != nil || list == nil ||
 		slices.ContainsFunc(list, func(f guard.File) bool { return f.Object == "" }) {
-		return nil, &guard.InvalidError{Field: "key", Value: key, Want: "a key written by Publish, not a document"}
+		return nil, guard.Invalidf("key", key, "a key written by Publish, not a document")
 	}
 	return list, nil
 }

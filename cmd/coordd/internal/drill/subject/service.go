@@ -179,25 +179,19 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 // validateInject validates req and returns its arbiter fault.
 func validateInject(req *drillv1.InjectRequest) (ArbiterFault, error) {
 	if d := millis(req.GetDurationMs()); !noFaults(req) && (d < MinFault || d > MaxFault) {
-		return 0, &leases.InvalidError{
-			Field: "for", Value: d.String(), Want: fmt.Sprintf("%v to %v", MinFault, MaxFault),
-		}
+		return 0, leases.Invalidf("for", d.String(), "%v to %v", MinFault, MaxFault)
 	}
 	if n := len(req.GetCut()); n > maxCut {
-		return 0, &leases.InvalidError{
-			Field: "cut", Value: fmt.Sprintf("%d addresses", n), Want: fmt.Sprintf("at most %d addresses", maxCut),
-		}
+		return 0, leases.Invalidf("cut", fmt.Sprintf("%d addresses", n), "at most %d addresses", maxCut)
 	}
 	for _, a := range req.GetCut() {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			return 0, &leases.InvalidError{Field: "cut", Value: fmt.Sprintf("%.80s", a), Want: "host:port"}
+			return 0, leases.Invalidf("cut", fmt.Sprintf("%.80s", a), "host:port")
 		}
 	}
 	fault := ArbiterFault(req.GetArbiter())
 	if fault < NoFault || fault > Throttled {
-		return 0, &leases.InvalidError{
-			Field: "arbiter", Value: req.GetArbiter().String(), Want: "an arbiter fault that this version supports",
-		}
+		return 0, leases.Invalidf("arbiter", req.GetArbiter().String(), "an arbiter fault that this version supports")
 	}
 	return fault, nil
 }
@@ -248,7 +242,7 @@ func (s *Service) clearFaults() {
 func (s *Service) Restart(ctx context.Context, req *drillv1.RestartRequest) (*drillv1.RestartResponse, error) {
 	down := millis(req.GetDownMs())
 	if down > MaxFault {
-		return nil, &leases.InvalidError{Field: "down", Value: down.String(), Want: fmt.Sprintf("at most %v", MaxFault)}
+		return nil, leases.Invalidf("down", down.String(), "at most %v", MaxFault)
 	}
 	s.exemptCaller(ctx)
 	s.mu.Lock()
