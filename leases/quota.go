@@ -3,22 +3,47 @@ package leases
 import (
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
-// Quota is the part of the shared resources that the names of one policy rule may use. It is
-// immutable. A nil *Quota has no limits.
+// Quota is the part of the shared resources that one policy rule may use. It is safe for concurrent
+// use, and its fields must not change. A nil *Quota has no limits.
 type Quota struct {
 	Rule    string    // the rule's names as text, which identifies it
 	Names   []Pattern // disjoint
 	Percent int       // of each resource, from 1 to 100
 	MaxTTL  time.Duration
+
+	// Semaphores for the rule's calls in progress on this member. Further calls wait. The
+	// releases in sessions have their own, so that slow unary requests cannot hold up a session.
+	Requests, Releases chan struct{}
+
+	counts [len(counterNames)]struct{ used, total atomic.Int64 }
+}
+
+// Counter is a resource of one member whose use a Quota counts itself.
+type Counter int
+
+// The counters.
+const (
+	CountWaiters Counter = iota
+	CountInflight
+	CountUnaryAcquires
+	CountWatches
+	CountSessions
+	CountConnections
+)
+
+var counterNames = [...]string{
+	"waiters", "in-flight acquires", "pending unary acquires", "watches and subscriptions", "sessions", "connections",
 }
 
 // The resources that a Quota limits.
 const (
 	QuotaShardBytes = "bytes of leases in one shard"
 	QuotaDomains    = "domains on one member"
+	QuotaJobs       = "scheduled jobs in one shard of the list"
 )
 
 // Partial reports whether q allows less than the whole of each resource.
@@ -52,7 +77,33 @@ func (q *Quota) Check(resource string, need, total int) error {
 	return nil
 }
 
-// QuotaUse is how much of one resource a rule's names use.
+// CheckRoom is Check for one more use of c. Concurrent callers may each get the last one.
+func (q *Quota) CheckRoom(c Counter, total int) error {
+	if !q.Partial() {
+		return nil
+	}
+	q.counts[c].total.Store(int64(total))
+	return q.Check(counterNames[c], int(q.counts[c].used.Load())+1, total)
+}
+
+// Add changes the use of c by n, regardless of the limit.
+func (q *Quota) Add(c Counter, n int64) {
+	if q.Partial() {
+		q.counts[c].used.Add(n)
+	}
+}
+
+// Counts returns the use of each counter. q must not be nil.
+func (q *Quota) Counts() (all []QuotaUse) {
+	for c, name := range counterNames {
+		if total := q.counts[c].total.Load(); total > 0 { // a requeued waiter counts without a check
+			all = append(all, q.Use(name, int(q.counts[c].used.Load()), int(total)))
+		}
+	}
+	return all
+}
+
+// QuotaUse is how much of one resource a rule uses.
 type QuotaUse struct {
 	Rule, Resource string
 	Used, Limit    int

@@ -50,10 +50,10 @@ type listeners struct {
 	socket      *grpc.Server // the admin socket; nil if disabled
 }
 
-// maxUnauthenticated returns the limit on unauthenticated connections. They may use half of the open
-// files. Each can also hold buffers of up to about 128 KiB.
-func maxUnauthenticated() int {
-	limit := min(8192, debug.SetMemoryLimit(-1)/(128<<10))
+// maxConnections returns the number of connections that fit in half of the open files, and in memory
+// with buffers of about 128 KiB each. Unauthenticated ones may use the other half.
+func maxConnections() int {
+	limit := min(65536, debug.SetMemoryLimit(-1)/(128<<10))
 	var files syscall.Rlimit
 	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) == nil {
 		limit = min(limit, int64(files.Cur/2))
@@ -142,7 +142,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 		Runs:   ls.runs,
 		Status: ls.reporter.serveStatus, Health: ls.health.checks(), Reflection: ls.cfg.Reflection, Drill: ls.drills(),
 		Peer: ls.peers, AcceptRaft: ls.local.acceptRaft, AddressOf: ls.local.addressOf,
-		Members: ls.reporter.memberAddresses,
+		Members: ls.reporter.memberAddresses, Limits: server.Limits{Sessions: ls.gate.Total},
 	}
 	if ls.cfg.TLS != nil {
 		config.Admin = ls.admin

@@ -187,7 +187,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 			},
 		},
 		"fullest_quota_ratio": {
-			help:  "Highest utilization of any policy rule's quota. At 1, that rule's acquires are rejected.",
+			help:  "Highest utilization of any policy rule's quota. At 1, that rule's new work is rejected.",
 			value: func(s Status) float64 { return s.FullestQuota.Ratio() },
 		},
 		"fullest_shard_ratio": {

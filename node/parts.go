@@ -1,11 +1,14 @@
 package node
 
 import (
+	"context"
+	"crypto/x509"
 	"time"
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/runstore"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
@@ -56,7 +59,9 @@ func newParts(e *env) parts {
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
 		journal: new(journal), levels: new(levelNegotiator),
 	}
-	e.gate = mux.NewGate(maxUnauthenticated(), e.cfg.Policy.CheckRevoked, e.log)
+	e.gate = mux.NewGate(min(8192, maxConnections()), e.cfg.Policy.CheckRevoked, e.log)
+	e.gate.Total = maxConnections()
+	e.gate.QuotaOf = func(c [][]*x509.Certificate) *leases.Quota { return e.cfg.Policy.Certified(c).OwnQuota() }
 	if e.cfg.Policy != nil {
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
 	}
@@ -160,6 +165,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
 		Retention: e.cfg.RunRetention, Now: time.Now,
 		LostIn: p.driver.runsLostIn,
+		Quota:  func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }
 

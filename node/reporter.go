@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/node/internal/statesync"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -124,9 +125,12 @@ func (rp *reporter) status() Status {
 // fullestQuota returns the use that is closest to a rule's limit. le may be nil.
 func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leases.QuotaUse) {
 	var all []leases.QuotaUse
-	quotas := rp.cfg.Policy.Quotas()
+	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
 	if le != nil {
 		all = le.QuotaUse(quotas)
+	}
+	for _, q := range rp.cfg.Policy.Quotas(auth.Read) {
+		all = append(all, q.Counts()...)
 	}
 	for _, q := range quotas {
 		byMember := map[string]int{}

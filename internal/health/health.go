@@ -72,6 +72,13 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
 		(*coorddv1.ArbiterHealth).GetUnused)
 	verdict := v.verdict()
+	if q := v.FullestQuota; almostFull(q.GetUsed(), q.GetLimit()) { // only a warning: other rules are unaffected
+		verdict.Problems = append(verdict.Problems, &coorddv1.Problem{
+			Cause: fmt.Sprintf("the policy rule for %s uses %d of its %d %s",
+				cmp.Or(q.Rule, "some names"), q.Used, q.Limit, q.Resource),
+			NextStep: "stop the client that causes the load, or raise the rule's max-percent",
+		})
+	}
 	if v.granting {
 		verdict.Survival = v.survival()
 	}
@@ -117,11 +124,6 @@ func (v view) verdict() *coorddv1.Verdict {
 	if s := a.GetShards(); almostFull(uint64(s.GetFullestBytes()), uint64(s.GetBytes())) {
 		add(fmt.Sprintf("shard %d uses %d of %d bytes", s.Fullest, s.FullestBytes, s.Bytes),
 			"release leases or shorten their attributes")
-	}
-	if q := v.FullestQuota; almostFull(q.GetUsed(), q.GetLimit()) {
-		add(fmt.Sprintf("the policy rule for %s uses %d of its %d %s",
-			cmp.Or(q.Rule, "some names"), q.Used, q.Limit, q.Resource),
-			"stop the client that causes the load, or raise the rule's max-percent")
 	}
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {

@@ -234,9 +234,13 @@ func TestLimitsDegradeHealthBeforeTheyAreReached(t *testing.T) {
 	for used, want := range map[uint32]int{80: 0, 81: 2} {
 		c := cluster(twoClouds, threeStores)
 		c.Authority.Shards = &coorddv1.Shards{Bytes: 100, FullestBytes: used}
-		c.FullestQuota = &coorddv1.QuotaUse{Used: uint64(used), Limit: 100}
+		c.FullestQuota = &coorddv1.QuotaUse{Rule: "[a/*]", Used: uint64(used), Limit: 100}
 		if v := Assess(c); len(v.Problems) != want || (v.Health == Degraded) != (want > 0) {
 			t.Errorf("at %d%%: got %v, want %d problems", used, v, want)
+		}
+		c.Authority.Shards = nil
+		if v := Assess(c); v.Health != Healthy || strings.Contains(v.String(), "[a/*]") != (want > 0) {
+			t.Errorf("only a quota at %d%%: got %v, want at most a warning", used, v)
 		}
 	}
 }

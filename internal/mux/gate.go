@@ -14,15 +14,21 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/leases"
 )
 
-// silentAfter is how soon a client is expected to send its first byte.
+// silentAfter is how soon a client is expected to send its first message.
 const silentAfter = 250 * time.Millisecond
 
 // Gate limits the unauthenticated connections of a process's listeners. It always accepts, because a
 // member waits in the kernel's queue like anyone else, and makes room by closing earlier connections.
 // It also closes the connections of revoked certificates. It is safe for concurrent use.
 type Gate struct {
+	// Total is the number of connections that the rules' quotas divide. QuotaOf returns the quota of a
+	// certificate. They must not change after the first connection.
+	Total   int
+	QuotaOf func([][]*x509.Certificate) *leases.Quota
+
 	limit        int
 	checkRevoked func(*x509.Certificate) error
 	log          *slog.Logger // throttled
@@ -37,6 +43,7 @@ type Gate struct {
 func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Logger) *Gate {
 	return &Gate{
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
+		QuotaOf: func([][]*x509.Certificate) *leases.Quota { return nil },
 		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
 	}
 }
@@ -68,11 +75,21 @@ func (g *Gate) Stats() (pending int, evicted uint64) {
 	return len(g.pending), g.evicted
 }
 
-// Authenticated exempts a connection from the limit of its Gate, if it has one. It takes the
-// connection's LocalAddr, because TLS, gRPC and net/http all pass that on.
-func Authenticated(local net.Addr) {
-	if a, ok := local.(gatedAddr); ok && !a.conn.authenticated.Swap(true) {
-		a.conn.gate.remove(a.conn)
+// Authenticated exempts a connection from the limit of its Gate, if it has one and quota has room. It
+// takes the connection's LocalAddr, because TLS, gRPC and net/http all pass that on.
+func Authenticated(local net.Addr, quota *leases.Quota) {
+	a, ok := local.(gatedAddr)
+	if !ok || a.conn.authenticated.Load() {
+		return
+	}
+	c, g := a.conn, a.conn.gate
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if _, pending := g.pending[c]; pending && quota.CheckRoom(leases.CountConnections, g.Total) == nil {
+		c.quota = quota
+		quota.Add(leases.CountConnections, 1)
+		c.authenticated.Store(true)
+		delete(g.pending, c)
 	}
 }
 
@@ -83,8 +100,8 @@ func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 	if !ok || len(chains) == 0 {
 		return nil
 	}
-	Authenticated(local)
 	c, g := a.conn, a.conn.gate
+	Authenticated(local, g.QuotaOf(chains))
 	g.mu.Lock()
 	if !c.closed.Load() {
 		g.certs[c] = chains[0][0] // before the check, or a concurrent CloseRevoked could miss it
@@ -100,9 +117,10 @@ func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 func (g *Gate) remove(c *gatedConn) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if delete(g.pending, c); c.closed.Load() {
-		delete(g.certs, c)
-	}
+	delete(g.pending, c)
+	delete(g.certs, c)
+	c.quota.Add(leases.CountConnections, -1)
+	c.quota = nil
 }
 
 // add returns the connections to close to make room for c. They come in batches, to amortize sorting.
@@ -127,7 +145,7 @@ func (g *Gate) evictionOrder() []*gatedConn {
 	count, rank := map[string]int{}, make(map[*gatedConn]int, len(conns))
 	for _, c := range conns {
 		count[c.source]++
-		if rank[c] = count[c.source]; !c.heard.Load() && time.Since(c.opened) > silentAfter {
+		if rank[c] = count[c.source]; c.silent() && time.Since(c.opened) > silentAfter {
 			rank[c] += g.limit
 		}
 	}
@@ -167,11 +185,16 @@ func sourceOf(addr net.Addr) string {
 
 type gatedConn struct {
 	net.Conn
-	gate                         *Gate
-	source                       string
-	opened                       time.Time
-	heard, authenticated, closed atomic.Bool
+	gate   *Gate
+	source string
+	opened time.Time
+	quota  *leases.Quota // that counts it; guarded by Gate.mu
+
+	heard, reading, answered, authenticated, closed atomic.Bool
 }
+
+// silent reports whether c has yet to send a whole first message, such as a ClientHello.
+func (c *gatedConn) silent() bool { return !c.heard.Load() || c.reading.Load() && !c.answered.Load() }
 
 type gatedAddr struct {
 	net.Addr
@@ -181,9 +204,16 @@ type gatedAddr struct {
 func (c *gatedConn) LocalAddr() net.Addr { return gatedAddr{c.Conn.LocalAddr(), c} }
 
 func (c *gatedConn) Read(p []byte) (int, error) {
+	c.reading.Store(true)
+	defer c.reading.Store(false)
 	n, err := c.Conn.Read(p)
 	c.heard.CompareAndSwap(false, n > 0)
 	return n, err
+}
+
+func (c *gatedConn) Write(p []byte) (int, error) {
+	c.answered.Store(true)
+	return c.Conn.Write(p)
 }
 
 // CloseWrite lets the Mux and net/http deliver a rejection before they close.

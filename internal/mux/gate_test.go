@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
 )
 
 // stubConn always has a byte to read.
@@ -62,7 +63,7 @@ func TestGateEvictsFloodsButNotSlowHandshakes(t *testing.T) {
 					}
 					return conn
 				}
-				mux.Authenticated(connect(c.source(0), false).LocalAddr())
+				mux.Authenticated(connect(c.source(0), false).LocalAddr(), nil)
 				for range clients {
 					connect(office, true)
 				}
@@ -89,6 +90,59 @@ func TestGateEvictsFloodsButNotSlowHandshakes(t *testing.T) {
 			})
 		})
 	}
+}
+
+// pipeGate connects pipes, which all have one address, to a Gate.
+func pipeGate(t *testing.T, limit int) (_ *mux.Gate, connect func() (client, server net.Conn)) {
+	gate, l := mux.NewGate(limit, nil, slog.New(slog.DiscardHandler)), newPipes(0)
+	return gate, func() (client, server net.Conn) {
+		accepted := make(chan net.Conn)
+		go func() { conn, _ := gate.Listener(l).Accept(); accepted <- conn }()
+		client, _ = l.Dial(t.Context(), "")
+		t.Cleanup(func() { client.Close() })
+		return client, <-accepted
+	}
+}
+
+func TestGateEvictsPartialHellosBeforeHandshakesFromTheSameAddress(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		_, connect := pipeGate(t, 64)
+		client, server := connect()
+		go io.Copy(server, server) // it answers, and then waits for the client
+		client.Write([]byte{1})
+		client.Read(make([]byte, 1))
+		for range 200 {
+			attacker, server := connect()
+			go io.Copy(io.Discard, server)
+			attacker.Write([]byte{1})
+			time.Sleep(10 * time.Millisecond)
+		}
+		if _, err := client.Write([]byte{1}); err != nil {
+			t.Errorf("the slow handshake was evicted: %v", err)
+		}
+	})
+}
+
+func TestConnectionsBeyondAQuotaStayEvictable(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		gate, connect := pipeGate(t, 16)
+		gate.Total = 8
+		quota := &leases.Quota{Percent: 25}
+		var conns []net.Conn
+		for range 5 {
+			_, conn := connect()
+			mux.Authenticated(conn.LocalAddr(), quota)
+			conns = append(conns, conn)
+		}
+		conns[0].Close()
+		conns[0].Close()
+		for _, conn := range conns {
+			mux.Authenticated(conn.LocalAddr(), quota) // the next request takes the free place
+		}
+		if pending, _ := gate.Stats(); pending != 2 {
+			t.Errorf("got %d pending connections of 4, want the 2 beyond the quota", pending)
+		}
+	})
 }
 
 func TestPlaintextProtocolsPassTheGate(t *testing.T) {

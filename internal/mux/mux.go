@@ -258,7 +258,7 @@ func (m *Mux) openPlain(ctx context.Context, conn net.Conn) {
 	head, err := readPreface(conn)
 	switch {
 	case string(head) == grpcPreface:
-		Authenticated(conn.LocalAddr()) // plaintext has no credentials
+		Authenticated(conn.LocalAddr(), nil) // plaintext has no credentials
 		m.toGRPC(ctx, conn, &replayConn{Conn: conn, head: head})
 	case string(head) == raftPreface:
 		m.toRaft(ctx, conn, conn)
@@ -323,7 +323,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		return
 	}
 	raw.SetDeadline(time.Time{})
-	Authenticated(raw.LocalAddr())
+	Authenticated(raw.LocalAddr(), nil)
 	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m}) {
 		m.untrack(raw)
 		raw.Close()

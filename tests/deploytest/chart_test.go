@@ -140,7 +140,7 @@ func TestChartRejectsBadValues(t *testing.T) {
 		rule + "subjects={eks:a}":                        "unknown issuer",
 		rule + "names={a/}":                              "/policy/rules/0/names/0",
 		rule + "max-ttl=6m":                              "/policy/rules/0/max-ttl",
-		rule + "max-ttl=1m":                              "limit only acquires",
+		rule + "max-ttl=1m":                              "limits only acquires",
 		rule + "prefixes={a/}":                           "prefixes",
 		"jobs.example.lease=a*":                          "/jobs/example/lease",
 		rule + "verbs={write}":                           "/policy/rules/0/verbs/0",

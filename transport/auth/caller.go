@@ -43,11 +43,7 @@ func (p *Policy) Authenticate(
 	case authorization == "" && len(chains) == 0:
 		return nil, unauthenticated("no credentials; send a client certificate or a token")
 	case authorization == "":
-		kind := certKind
-		if mux.VerifyMember(chains) == nil {
-			kind = memberKind
-		}
-		return p.Assume(kind + ":" + chains[0][0].Subject.CommonName), nil
+		return p.Certified(chains), nil
 	case !strings.EqualFold(scheme, "Bearer"):
 		return nil, unauthenticated("unsupported Authorization header: want Bearer and a token")
 	case p == nil:
@@ -61,6 +57,15 @@ func (p *Policy) Authenticate(
 	c := &Caller{Subject: claims.subject, grants: v.grants(claims.subject), policy: p, version: v, issuer: issuer}
 	c.token.Store(&claims)
 	return c, nil
+}
+
+// Certified returns the caller for the verified chains of a certificate, which must not be empty.
+func (p *Policy) Certified(chains [][]*x509.Certificate) *Caller {
+	kind := certKind
+	if mux.VerifyMember(chains) == nil {
+		kind = memberKind
+	}
+	return p.Assume(kind + ":" + chains[0][0].Subject.CommonName)
 }
 
 // Assume returns the caller for a subject that a member has authenticated.
@@ -116,12 +121,21 @@ func (c *Caller) Quota(name string) *leases.Quota {
 	if c == nil {
 		return nil
 	}
-	for _, q := range slices.Backward(c.grants.quotas) {
+	for _, q := range slices.Backward(c.grants.quotas[Acquire]) {
 		if q.Match(name) {
 			return q
 		}
 	}
 	return nil
+}
+
+// OwnQuota returns the quota for what has no name, such as a connection. It is that of c's first rule
+// with less than 100%, or nil.
+func (c *Caller) OwnQuota() *leases.Quota {
+	if c == nil {
+		return nil
+	}
+	return c.grants.own
 }
 
 // Refresh replaces c's token with a later one for the same subject, which extends its open calls.

@@ -69,7 +69,7 @@ type rule struct {
 	MaxPercent *int             `yaml:"max-percent"`
 	MaxTTL     *time.Duration   `yaml:"max-ttl"`
 
-	quota *leases.Quota // nil without Acquire
+	quota *leases.Quota
 }
 
 // The limits of a rule that does not cover all names. The TTL is the default TTL ceiling, so it
@@ -79,10 +79,14 @@ const (
 	defaultMaxTTL     = 30 * time.Second
 )
 
+// The calls in progress on a member, of which a rule gets its max-percent.
+const maxRequests, maxReleases = 1024, 4096
+
 // grants is what the rules allow one subject.
 type grants struct {
 	names  verbNames
-	quotas []*leases.Quota // of its rules with Acquire, in the file's order
+	quotas map[Verb][]*leases.Quota // of its rules, in the file's order
+	own    *leases.Quota            // see Caller.OwnQuota
 }
 
 // verbNames lists the patterns of each verb, as returned by disjoint.
@@ -90,10 +94,18 @@ type verbNames map[Verb][]leases.Pattern
 
 var (
 	defaultGrants = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}}
+	unknownQuota  = &leases.Quota{Percent: 1} // for the connections of certificates without a rule
 	memberGrants  = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}, Admin: {"*"}}}
 )
 
-func (g grants) equal(o grants) bool { return reflect.DeepEqual(g, o) }
+func (g grants) equal(o grants) bool {
+	return reflect.DeepEqual(g.names, o.names) && sameLimits(g.own, o.own) &&
+		slices.EqualFunc(g.quotas[Acquire], o.quotas[Acquire], sameLimits)
+}
+
+func sameLimits(a, b *leases.Quota) bool {
+	return a == b || a != nil && b != nil && a.Rule == b.Rule && a.Percent == b.Percent && a.MaxTTL == b.MaxTTL
+}
 
 // LoadPolicy reads a policy file. It does not contact the issuers; see Run.
 func LoadPolicy(file string) (*Policy, error) {
@@ -199,6 +211,11 @@ func readVersion(file string, old *version) (*version, error) {
 		if err := cmp.Or(r.validate(kinds), f.Rules[n].setQuota()); err != nil {
 			return nil, fmt.Errorf("rule %d: %w", n+1, err)
 		}
+		for _, o := range cmp.Or(old, &version{}).rules {
+			if slices.Equal(o.Subjects, r.Subjects) && sameLimits(o.quota, f.Rules[n].quota) {
+				f.Rules[n].quota = o.quota // with its counts
+			}
+		}
 	}
 	return v, nil
 }
@@ -247,28 +264,30 @@ func (r *rule) setQuota() error {
 		percent, ttl = 100, leases.MaxTTL
 	}
 	percent, ttl = *cmp.Or(r.MaxPercent, &percent), *cmp.Or(r.MaxTTL, &ttl)
-	switch acquires := slices.Contains(r.Verbs, Acquire); {
-	case !acquires && (r.MaxPercent != nil || r.MaxTTL != nil):
-		return errors.New("max-percent and max-ttl limit only acquires: add that verb, or remove them")
+	switch {
+	case r.MaxTTL != nil && !slices.Contains(r.Verbs, Acquire):
+		return errors.New("max-ttl limits only acquires: add that verb, or remove it")
 	case percent < 1 || percent > 100:
 		return &leases.InvalidError{Field: "max-percent", Value: fmt.Sprint(percent), Want: "1 to 100"}
 	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
 		return &leases.InvalidError{
 			Field: "max-ttl", Value: ttl.String(), Want: fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL),
 		}
-	case acquires:
-		r.quota = &leases.Quota{Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl}
+	}
+	r.quota = &leases.Quota{
+		Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl,
+		Requests: make(chan struct{}, maxRequests*percent/100), Releases: make(chan struct{}, maxReleases*percent/100),
 	}
 	return nil
 }
 
-// Quotas returns the quotas of all rules that may use less than the whole of a resource.
-func (p *Policy) Quotas() (all []*leases.Quota) {
+// Quotas returns the quotas below 100% of the rules that list verb. Read selects all rules.
+func (p *Policy) Quotas(verb Verb) (all []*leases.Quota) {
 	if p == nil {
 		return nil
 	}
 	for _, r := range p.current.Load().rules {
-		if r.quota.Partial() {
+		if r.quota.Partial() && (verb == Read || slices.Contains(r.Verbs, verb)) {
 			all = append(all, r.quota)
 		}
 	}
@@ -311,20 +330,24 @@ func (v *version) grants(subject string) grants {
 	if g, ok := v.merged.get(subject); ok {
 		return g
 	}
-	g := grants{names: verbNames{}}
+	g := grants{names: verbNames{}, quotas: map[Verb][]*leases.Quota{}}
 	for _, r := range v.rules {
 		if !r.matches(subject) {
 			continue
 		}
-		if r.quota != nil {
-			g.quotas = append(g.quotas, r.quota)
+		if g.own == nil && r.quota.Partial() {
+			g.own = r.quota
 		}
 		for _, verb := range r.Verbs {
+			g.quotas[verb] = append(g.quotas[verb], r.quota)
 			g.names[verb] = append(g.names[verb], r.Names...)
 			if verb == Acquire || verb == Admin {
 				g.names[Read] = append(g.names[Read], r.Names...)
 			}
 		}
+	}
+	if len(g.names) == 0 {
+		g.own = unknownQuota
 	}
 	for verb, patterns := range g.names {
 		g.names[verb] = disjoint(patterns)

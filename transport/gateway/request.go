@@ -52,7 +52,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		ctx = authenticated
 	}
 	if private && !s.cfg.MonitorOnly {
-		mux.Authenticated(local)
+		mux.Authenticated(local, server.CallerOf(ctx).OwnQuota())
 	}
 	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {

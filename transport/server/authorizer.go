@@ -79,6 +79,7 @@ type call struct {
 	authorizer *Authorizer
 	method     string
 	remote     string // the client's address
+	forwarded  bool   // by another member
 }
 
 type callKey struct{}
@@ -116,7 +117,7 @@ func (a *Authorizer) authenticate(
 	if err != nil {
 		a.logFailure(method, remote, err)
 	}
-	return call{caller, a, method, remote}, err
+	return call{Caller: caller, authorizer: a, method: method, remote: remote}, err
 }
 
 func (a *Authorizer) logFailure(method, remote string, err error) {
@@ -165,10 +166,10 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		}
 	}
 	if len(onBehalf) == 2 && c.IsMember() {
-		c.Caller, c.remote = a.policy.Assume(onBehalf[0]), onBehalf[1]
+		c.Caller, c.remote, c.forwarded = a.policy.Assume(onBehalf[0]), onBehalf[1], !trusted
 	}
 	if c.Known() {
-		mux.Authenticated(local)
+		mux.Authenticated(local, c.OwnQuota())
 	}
 	return c.context(ctx), c.requireKnown()
 }
@@ -282,6 +283,15 @@ func (c call) serveUnary(ctx context.Context, method string, req any, handle grp
 		var stop func()
 		ctx, stop = c.Limit(ctx)
 		defer stop()
+	}
+	// A forwarded request has a slot at the other member, and two members could wait for each other.
+	if q := c.OwnQuota(); q != nil && takesSlot(req) && !c.forwarded {
+		select {
+		case q.Requests <- struct{}{}:
+			defer func() { <-q.Requests }()
+		case <-ctx.Done():
+			return nil, &leases.UnavailableError{Reason: "too many requests under the policy rule for " + q.Rule}
+		}
 	}
 	resp, err := handle(ctx, req)
 	if isAdminMethod(method) {

@@ -48,7 +48,9 @@ func (ss *serverStream) authorize(call *coorddv1.Call) error {
 	case *coorddv1.Call_Renew, *coorddv1.Call_Reclaim, nil:
 		return nil
 	case *coorddv1.Call_Acquire:
-		name = x.Acquire.GetName()
+		if name = x.Acquire.GetName(); ss.overQuota != nil {
+			return ss.overQuota
+		}
 	case *coorddv1.Call_Withdraw:
 		name = x.Withdraw.GetName()
 	case *coorddv1.Call_Release:
@@ -152,11 +154,11 @@ func (ss *serverStream) reject(id uint64, err error) {
 
 // serve runs f in a new goroutine and sends the reply that f fills in.
 func (ss *serverStream) serve(method string, id uint64, slot chan struct{}, f func(*coorddv1.Reply)) {
-	if !ss.beginCall() {
+	if !ss.beginCall(slot) {
 		return
 	}
 	ss.running.Go(func() {
-		defer ss.endCall()
+		defer ss.endCall(slot)
 		r := &coorddv1.Reply{Id: id}
 		defer func() {
 			if p := recover(); p != nil {
@@ -224,7 +226,7 @@ type asyncCall struct {
 func (ss *serverStream) startAsync(
 	method string, id uint64, slot chan struct{}, start func(*asyncCall) bool,
 ) (started bool) {
-	if !ss.beginCall() {
+	if !ss.beginCall(slot) {
 		return false
 	}
 	s := &asyncCall{serverStream: ss, slot: slot}
@@ -236,7 +238,7 @@ func (ss *serverStream) startAsync(
 		}
 	}()
 	if started = start(s); !started {
-		ss.endCall()
+		ss.endCall(slot)
 	}
 	return started
 }
@@ -245,7 +247,7 @@ func (c *asyncCall) reply(granted *coorddv1.Granted, err error) {
 	if !c.replied.Swap(true) {
 		c.msg.Granted, c.msg.Status = granted, callStatus(err)
 		c.out.reply(&c.msg, c.slot)
-		c.endCall()
+		c.endCall(c.slot)
 	}
 }
 

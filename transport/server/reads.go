@@ -113,16 +113,15 @@ func (s *Service) stream(ctx context.Context, method string, send func(context.C
 		return wire.ToGRPC(err)
 	}
 	defer s.running.Done()
-	select {
-	case s.watches <- struct{}{}:
-	default:
-		return wire.ToGRPC(limitError("watches", s.watches))
+	release, err := reserve(ctx, leases.CountWatches, "watches", s.watches)
+	if err != nil {
+		return wire.ToGRPC(err)
 	}
 	ctx, done := s.untilClosed(ctx, 0)
 	defer done()
 	ended := make(chan error, 1)
 	s.running.Go(func() {
-		defer func() { <-s.watches }()
+		defer release()
 		ended <- s.runStream(ctx, method, send)
 	})
 	return wire.ToGRPC(s.awaitWatch(ctx, ended))

@@ -33,6 +33,16 @@ func mayWait(req any) bool {
 	return ok && r.WaitMs > 0
 }
 
+// takesSlot reports whether a unary request waits for its rule's semaphore. Acquires have their own
+// limits, and a holder needs the others to keep its lease.
+func takesSlot(req any) bool {
+	switch req.(type) {
+	case *coorddv1.AcquireRequest, *coorddv1.RenewRequest, *coorddv1.ReclaimRequest, *coorddv1.StatusRequest:
+		return false
+	}
+	return true
+}
+
 // authorize holds the rule for each type of request. A type without a rule is denied, even to members.
 func (c call) authorize(req any) error {
 	if c.Caller == nil {

@@ -23,6 +23,7 @@ type Limits struct {
 	SessionAcquires int // pending acquires per session stream; default 131072
 	UnaryAcquires   int // pending unary acquires; default 16384
 	Watches         int // watches and subscriptions; default 1024
+	Sessions        int // the total for the rules' quotas, but not itself enforced; default 65536
 }
 
 // ServiceConfig configures a Service. Backend and Status are required.
@@ -52,7 +53,8 @@ type Service struct {
 	members func() (all, standbys []string)
 	log     *slog.Logger
 
-	maxAcquires int           // per session stream
+	maxAcquires int // per session stream
+	maxSessions int
 	acquires    chan struct{} // semaphore for unary acquires, including their withdrawal
 	watches     chan struct{} // semaphore for watches
 	opens       openQueue
@@ -77,6 +79,7 @@ func NewService(cfg ServiceConfig) *Service {
 	s := &Service{
 		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
 		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
+		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
 		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
 		opens:       openQueue{turn: make(chan struct{}, 1)},
@@ -149,8 +152,20 @@ func (s *Service) backendFor(ctx context.Context) leases.Backend {
 	return s.backend
 }
 
-func limitError(resource string, slots chan struct{}) error {
-	return &leases.ExhaustedError{Resource: resource, Limit: uint64(cap(slots))}
+// reserve takes a slot within the caller's quota, without waiting. After success, the caller must call
+// release.
+func reserve(ctx context.Context, c leases.Counter, resource string, slots chan struct{}) (release func(), _ error) {
+	quota := CallerOf(ctx).OwnQuota()
+	if err := quota.CheckRoom(c, cap(slots)); err != nil {
+		return nil, err
+	}
+	select {
+	case slots <- struct{}{}:
+		quota.Add(c, 1)
+		return func() { <-slots; quota.Add(c, -1) }, nil
+	default:
+		return nil, &leases.ExhaustedError{Resource: resource, Limit: uint64(cap(slots))}
+	}
 }
 
 // ErrClosing is returned during shutdown. It matches leases.ErrUnavailable rather than

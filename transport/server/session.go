@@ -21,10 +21,11 @@ import (
 // An acquire can wait for hours, so excess acquires are rejected. Other calls finish quickly, so at
 // their limits the server stops reading the stream instead.
 const (
-	maxOtherCalls   = 16384           // releases, transfers, withdrawals and rejections
-	openTimeout     = 5 * time.Second // for the first message of a stream
-	drainTimeout    = 200 * time.Millisecond
-	shutdownTimeout = time.Second // for final calls and messages
+	maxOtherCalls     = 16384           // releases, transfers, withdrawals and rejections
+	openTimeout       = 5 * time.Second // for the first message of a stream
+	drainTimeout      = 200 * time.Millisecond
+	shutdownTimeout   = time.Second // for final calls and messages
+	overQuotaLifetime = time.Second // of a session beyond its rule's quota
 )
 
 var errClientClosed = errors.New("client closed the session")
@@ -42,6 +43,14 @@ func (s *Service) serveSession(
 		idle:   make(chan struct{}),
 	}
 	defer end(nil)
+	c.quota = c.caller.OwnQuota()
+	if c.overQuota = c.quota.CheckRoom(leases.CountSessions, s.maxSessions); c.overQuota == nil {
+		c.quota.Add(leases.CountSessions, 1)
+		defer c.quota.Add(leases.CountSessions, -1)
+	} else { // it may be a holder that must renew
+		reason := &leases.UnavailableError{Reason: c.overQuota.Error()}
+		defer time.AfterFunc(overQuotaLifetime, func() { end(reason) }).Stop()
+	}
 	s.running.Go(c.read)
 	err := c.open()
 	if err == nil {
@@ -60,10 +69,12 @@ func (s *Service) serveSession(
 // that happens at once, as at a delegate, the reader also sends the reply.
 type serverStream struct {
 	*Service
-	stream grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
-	caller call
-	ctx    context.Context // canceled when the stream ends
-	end    context.CancelCauseFunc
+	stream    grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
+	caller    call
+	quota     *leases.Quota   // the caller's own
+	overQuota error           // if set, the session rejects acquires and ends soon
+	ctx       context.Context // canceled when the stream ends
+	end       context.CancelCauseFunc
 
 	first   chan *coorddv1.SessionRequest // passes the first message from read to open
 	opened  chan struct{}                 // closed when session is set
@@ -211,17 +222,26 @@ func (ss *serverStream) run() error {
 	return err
 }
 
-// beginCall reports whether a call may start. If so, the caller must call endCall.
-func (ss *serverStream) beginCall() bool {
+// beginCall reports whether a call that holds slot may start. If so, the caller must call endCall.
+func (ss *serverStream) beginCall(slot chan struct{}) bool {
+	shared := slot == ss.others && ss.quota != nil
+	if shared && !ss.acquireSlot(ss.quota.Releases) {
+		return false
+	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	if !ss.draining {
 		ss.calls++
+	} else if shared {
+		<-ss.quota.Releases
 	}
 	return !ss.draining
 }
 
-func (ss *serverStream) endCall() {
+func (ss *serverStream) endCall(slot chan struct{}) {
+	if slot == ss.others && ss.quota != nil {
+		<-ss.quota.Releases
+	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	if ss.calls--; ss.draining && ss.calls == 0 {

@@ -42,21 +42,20 @@ func (s *Service) acquireOrUndo(ctx context.Context, a unaryAcquire) (leases.Gra
 		return leases.Grant{}, err
 	}
 	defer s.running.Done()
-	select {
-	case s.acquires <- struct{}{}:
-	default:
-		return leases.Grant{}, limitError("pending unary acquires", s.acquires)
+	release, err := reserve(ctx, leases.CountUnaryAcquires, "pending unary acquires", s.acquires)
+	if err != nil {
+		return leases.Grant{}, err
 	}
 	g, err := s.acquire(ctx, a)
 	if err == nil && ctx.Err() != nil {
 		err = fmt.Errorf("%w: client disconnected before the response", leases.ErrUnknownOutcome)
 	}
 	if !a.generated || err == nil || definitelyNotGranted(err) {
-		<-s.acquires
+		release()
 		return g, err
 	}
 	s.running.Go(func() {
-		defer func() { <-s.acquires }()
+		defer release()
 		s.undo(a)
 	})
 	return leases.Grant{}, err

@@ -67,22 +67,12 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 	return shard, nil
 }
 
-// encode returns the shard's data. To make it fit, it drops the unscheduled jobs that ran longest ago,
-// then the removed ones, and then the oldest runs.
+// encode returns the shard's data. To make it fit, it drops jobs, and then the oldest runs.
 func (shard *jobShard) encode() []byte {
 	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool {
 		return j.Schedule+j.Removed+j.Cleared == "" && len(j.Recent) == 0
 	})
-	byAge := slices.SortedFunc(maps.Keys(shard.Jobs), func(a, b string) int {
-		x, y := shard.Jobs[a], shard.Jobs[b]
-		return cmp.Or(cmp.Compare(min(len(x.Removed), 1), min(len(y.Removed), 1)),
-			cmp.Compare(x.latestToken(), y.latestToken()))
-	})
-	for _, name := range byAge {
-		if len(shard.Jobs) > maxShardJobs && shard.Jobs[name].Schedule == "" {
-			delete(shard.Jobs, name)
-		}
-	}
+	shard.evict(slices.Collect(maps.Keys(shard.Jobs)), maxShardJobs)
 	for keep := runs.MaxRecent; ; keep /= 2 {
 		for _, j := range shard.Jobs {
 			j.Recent = j.Recent[:min(len(j.Recent), keep)]
@@ -93,13 +83,55 @@ func (shard *jobShard) encode() []byte {
 	}
 }
 
-func (shard *jobShard) scheduled() (n int) {
-	for _, j := range shard.Jobs {
-		if j.Schedule != "" {
-			n++
+// evict reduces the named jobs to keep. It drops the unscheduled ones that ran longest ago, and then the
+// removed ones.
+func (shard *jobShard) evict(names []string, keep int) {
+	slices.SortFunc(names, func(a, b string) int {
+		x, y := shard.Jobs[a], shard.Jobs[b]
+		return cmp.Or(cmp.Compare(min(len(x.Removed), 1), min(len(y.Removed), 1)),
+			cmp.Compare(x.latestToken(), y.latestToken()))
+	})
+	excess := len(names) - keep
+	for _, name := range names {
+		if excess > 0 && shard.Jobs[name].Schedule == "" {
+			delete(shard.Jobs, name)
+			excess--
 		}
 	}
-	return n
+}
+
+func (shard *jobShard) scheduled() []string {
+	return slices.DeleteFunc(slices.Collect(maps.Keys(shard.Jobs)),
+		func(name string) bool { return shard.Jobs[name].Schedule == "" })
+}
+
+// matching returns the names that count against q.
+func matching(q *leases.Quota, names []string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !q.Match(name) })
+}
+
+// apply makes a change, unless that adds a schedule without room. A rule at its quota makes room for a
+// new job among its own.
+func (shard *jobShard) apply(c *jobChange) {
+	old, scheduled := shard.Jobs[c.lease], shard.scheduled()
+	j := *cmp.Or(old, &job{})
+	c.apply(&j)
+	if c.err = nil; j.Schedule != "" && !slices.Contains(scheduled, c.lease) {
+		if len(scheduled) >= maxShardJobs {
+			full := &leases.ExhaustedError{Resource: "scheduled jobs", Limit: jobShards * maxShardJobs}
+			c.err = errs.Advise(full, "remove old ones with coordd runs remove")
+		} else if c.quota.Partial() {
+			c.err = c.quota.Check(leases.QuotaJobs, len(matching(c.quota, scheduled))+1, maxShardJobs)
+		}
+	}
+	if c.err != nil {
+		return
+	}
+	if old == nil && j.listed() && c.quota.Partial() {
+		limit := c.quota.Use(leases.QuotaJobs, 0, maxShardJobs).Limit
+		shard.evict(matching(c.quota, slices.Collect(maps.Keys(shard.Jobs))), limit-1)
+	}
+	shard.Jobs[c.lease], c.job = &j, j
 }
 
 // shardWriter lets concurrent changes of a shard share a write, because many jobs are due at once.
@@ -112,6 +144,7 @@ type shardWriter struct {
 // jobChange is one caller's change. The writer sets its results before it closes done.
 type jobChange struct {
 	lease string
+	quota *leases.Quota
 	apply func(*job) // idempotent
 	done  chan struct{}
 
@@ -122,6 +155,9 @@ type jobChange struct {
 // changeJob applies a change to a job's summary, and returns the new summary.
 func (s *Store) changeJob(ctx context.Context, lease string, apply func(*job)) (job, error) {
 	w, change := &s.shards[shardOf(lease)], &jobChange{lease: lease, apply: apply, done: make(chan struct{})}
+	if s.cfg.Quota != nil {
+		change.quota = s.cfg.Quota(ctx, lease)
+	}
 	w.mu.Lock()
 	w.pending = append(w.pending, change)
 	w.mu.Unlock()
@@ -184,13 +220,7 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 			break
 		}
 		for _, c := range changes {
-			j := cmp.Or(shard.Jobs[c.lease], &job{})
-			full := j.Schedule == "" && shard.scheduled() >= maxShardJobs
-			if c.apply(j); full && j.Schedule != "" {
-				full := &leases.ExhaustedError{Resource: "scheduled jobs", Limit: jobShards * maxShardJobs}
-				j.Schedule, c.err = "", errs.Advise(full, "remove old ones with coordd runs remove")
-			}
-			shard.Jobs[c.lease], c.job = j, *j
+			shard.apply(c)
 		}
 		data := shard.encode()
 		if bytes.Equal(data, shard.register.Data) {

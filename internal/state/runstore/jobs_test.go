@@ -363,6 +363,37 @@ func TestFullShardKeepsScheduledJobs(t *testing.T) {
 	}
 }
 
+func TestRuleCannotFillTheListOrEvictOthers(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	quota := &leases.Quota{Names: []leases.Pattern{"tenant/*"}, Percent: 25}
+	f.cfg.Quota = func(_ context.Context, lease string) *leases.Quota {
+		return map[bool]*leases.Quota{true: quota}[quota.Match(lease)]
+	}
+	n := 0
+	next := func(prefix string) string {
+		for n++; shardOf(fmt.Sprint(prefix, n)) != 0; {
+			n++
+		}
+		return fmt.Sprint(prefix, n)
+	}
+	daily, _ := runs.ParseSchedule("@daily")
+	f.summarize(ctx, next("other/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 1})
+	refused := 0
+	for range maxShardJobs {
+		f.summarize(ctx, next("tenant/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 2})
+		if _, err := f.SetSchedule(ctx, next("tenant/"), daily); errors.Is(err, leases.ErrExhausted) {
+			refused++
+		}
+	}
+	if refused != maxShardJobs*3/4 {
+		t.Errorf("got %d refusals, want all but a quarter of the shard", refused)
+	}
+	_, err := f.SetSchedule(ctx, next("other/"), daily)
+	if jobs, _ := f.Jobs(ctx, "other/"); err != nil || len(jobs) != 2 {
+		t.Errorf("another rule: got %v and %d jobs, want its old and its new one", err, len(jobs))
+	}
+}
+
 func TestDamagedListIsRebuilt(t *testing.T) {
 	f := newFixture()
 	shard, _ := f.loadShard(t.Context(), shardOf("job"))

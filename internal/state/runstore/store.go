@@ -33,7 +33,7 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. All fields are required.
+// Config configures a Store. All fields but Quota are required.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
@@ -44,6 +44,8 @@ type Config struct {
 	// arbiter, and fail if that is lost and not yet recovered.
 	LostIn func(context.Context) (uint32, error)
 	Now    func() time.Time // for display and retention only
+	// Quota returns the quota of a request's caller for a lease, or nil.
+	Quota func(ctx context.Context, lease string) *leases.Quota
 }
 
 // Store implements runs.Backend.

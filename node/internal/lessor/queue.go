@@ -29,6 +29,7 @@ type waitQueue struct {
 type pendingAcquire struct {
 	leases.AcquireRequest
 	request
+	quota    *leases.Quota
 	seq      uint64        // arrival order within this lessor
 	id       leases.ID     // the waiter ID; set when it is first queued
 	waited   bool          // it has been queued
@@ -40,7 +41,7 @@ type pendingAcquire struct {
 
 // newAcquire creates a pending acquire. done must not block.
 func (s *session) newAcquire(c leases.AcquireRequest, done func(leases.Grant, error)) *pendingAcquire {
-	pending := &pendingAcquire{AcquireRequest: c, request: request{session: s, done: done}}
+	pending := &pendingAcquire{AcquireRequest: c, request: request{session: s, done: done}, quota: s.quota(c.Name)}
 	if c.Wait != leases.Forever {
 		pending.until = time.Now().Add(c.Wait)
 	}
@@ -221,6 +222,9 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 			Resource: "in-flight acquires", Limit: uint64(le.cfg.Limits.Inflight), Flag: "--max-inflight-acquires",
 		}
 	case first:
+		if err := c.quota.CheckRoom(leases.CountInflight, le.cfg.Limits.Inflight); err != nil {
+			return err
+		}
 		le.submit(q, c)
 		return nil
 	case len(q.waiting) >= le.cfg.Limits.WaitersPerName:
@@ -232,6 +236,9 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 		return &leases.ExhaustedError{
 			Resource: "total waiters", Limit: uint64(le.cfg.Limits.Waiters), Flag: "--max-waiters",
 		}
+	}
+	if err := c.quota.CheckRoom(leases.CountWaiters, le.cfg.Limits.Waiters); err != nil {
+		return err
 	}
 	le.insert(q, c)
 	return nil
@@ -248,6 +255,7 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 	}
 	q.waiting = slices.Insert(q.waiting, i, c)
 	le.waiters++
+	c.quota.Add(leases.CountWaiters, 1)
 	le.ttls.add(c.TTL)
 	if len(q.waiting) == 1 {
 		le.replicator.setHasWaiters(c.Name, true)
@@ -267,6 +275,7 @@ func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 	c := q.waiting[i]
 	q.waiting = slices.Delete(q.waiting, i, i+1)
 	le.waiters--
+	c.quota.Add(leases.CountWaiters, -1)
 	le.ttls.remove(c.TTL)
 	if len(q.waiting) == 0 {
 		le.replicator.setHasWaiters(c.Name, false)
@@ -292,7 +301,7 @@ func (q *waitQueue) find(session, attempt leases.ID) *pendingAcquire {
 // replace fails old and gives its position to c. The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
 	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
-	c.since, c.seq, c.waited, c.id = old.since, old.seq, old.waited, old.id
+	c.since, c.seq, c.waited, c.id, c.quota = old.since, old.seq, old.waited, old.id, old.quota
 	if q.proposed == old {
 		q.proposed = c // the result goes to the latest retry
 		return
@@ -407,9 +416,11 @@ func (le *Lessor) submit(q *waitQueue, c *pendingAcquire) {
 func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 	le.inflight++
 	le.ttls.add(op.TTL)
-	ttl := op.TTL // avoids capturing all of op
+	op.Quota.Add(leases.CountInflight, 1)
+	ttl, quota := op.TTL, op.Quota // avoids capturing all of op
 	le.propose(op, func(r table.Result, err error) {
 		le.inflight--
+		quota.Add(leases.CountInflight, -1)
 		le.ttls.remove(ttl)
 		callback(r, err)
 	})
@@ -419,7 +430,7 @@ func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 func (p *pendingAcquire) op(kind table.Kind) table.Op {
 	return table.Op{
 		Kind: kind, Name: p.Name, Session: p.session.id, Attempt: p.Attempt, TTL: p.TTL,
-		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(), Quota: p.session.quota(p.Name),
+		Owner: p.Owner, Attributes: p.Attributes, AcquiredAt: time.Now(), Quota: p.quota,
 	}
 }
 

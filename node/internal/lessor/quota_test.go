@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -80,6 +81,39 @@ func testQuota(t *testing.T, shards leases.Shards, first, second *Lessor, settle
 		t.Errorf("after a release: %v", got.err)
 	}
 	checkIdle(t, a.lessor)
+}
+
+func TestQuotaOfWaitersAndAcquiresInFlight(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		le, log, _ := startLessorWith(t, func(c *Config, _ *RaftConfig) { c.Limits.Inflight, c.Limits.Waiters = 4, 4 })
+		quota := &leases.Quota{Rule: "tenant", Percent: 50, MaxTTL: time.Minute}
+		tenant, other := openSession(t, le), openSession(t, le)
+		tenant.quota = func(string) *leases.Quota { return quota }
+		acquire := func(s *session, name string) <-chan acquireResult {
+			c := newRequest(leases.Forever)
+			c.Name = name
+			defer synctest.Wait()
+			return goAcquire(t.Context(), s, c)
+		}
+		for _, name := range []string{"a", "b", "a", "b"} {
+			acquire(tenant, name)
+		}
+		wantOverQuota(t, "a third acquire in flight", received(t, acquire(tenant, "c")).err)
+		wantOverQuota(t, "a third waiter", received(t, acquire(tenant, "a")).err)
+		granted := acquire(other, "d")
+		acquire(other, "d")
+		log.commitAll()
+		if got := received(t, granted); got.err != nil || le.Stats().Waiters != 3 {
+			t.Errorf("another client: got %v, and %d waiters in all", got.err, le.Stats().Waiters)
+		}
+		tenant.Close()
+		synctest.Wait()
+		for _, u := range quota.Counts() {
+			if u.Used != 0 {
+				t.Errorf("after the session: got %+v", u)
+			}
+		}
+	})
 }
 
 func TestQuotaInRaftMode(t *testing.T) {

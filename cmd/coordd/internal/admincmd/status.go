@@ -171,10 +171,11 @@ func mixedReleases(c *coorddv1.ClusterStatus) string {
 }
 
 func writeVerdict(w io.Writer, v *coorddv1.Verdict) {
-	if len(v.Problems) == 0 {
-		fmt.Fprintf(w, "%s: leases are granted and all members are reachable\n", v.Health)
-	}
 	label := v.Health
+	if v.Health == health.Healthy {
+		fmt.Fprintf(w, "%s: leases are granted and all members are reachable\n", v.Health)
+		label = "warning"
+	}
 	for _, p := range v.Problems {
 		fmt.Fprintf(w, "%s: %s\n  next step: %s\n", label, p.Cause, p.NextStep)
 		label = "also"

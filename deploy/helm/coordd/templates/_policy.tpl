@@ -47,8 +47,8 @@ so this template and the schema reject the mistakes that coordd would. */}}
       {{- fail (printf "policy.rules: subject %q has an unknown issuer: start it with one of %s" . (join ", " $names)) }}
     {{- end }}
   {{- end }}
-  {{- if and (or (hasKey . "max-percent") (hasKey . "max-ttl")) (not (has "acquire" .verbs)) }}
-    {{- fail "policy.rules: max-percent and max-ttl limit only acquires: add that verb, or remove them" }}
+  {{- if and (hasKey . "max-ttl") (not (has "acquire" .verbs)) }}
+    {{- fail "policy.rules: max-ttl limits only acquires: add that verb, or remove it" }}
   {{- end }}
   {{- $rules = append $rules . }}
 {{- end }}

@@ -4333,7 +4333,7 @@ func (x *StatusResponse) GetVerdict() *Verdict {
 type Verdict struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Health        string                 `protobuf:"bytes,1,opt,name=health,proto3" json:"health,omitempty"`     // HEALTHY, DEGRADED or UNAVAILABLE
-	Problems      []*Problem             `protobuf:"bytes,2,rep,name=problems,proto3" json:"problems,omitempty"` // most urgent first; empty if healthy
+	Problems      []*Problem             `protobuf:"bytes,2,rep,name=problems,proto3" json:"problems,omitempty"` // most urgent first; only warnings if healthy
 	Survival      *Survival              `protobuf:"bytes,3,opt,name=survival,proto3" json:"survival,omitempty"` // absent if the cluster is unavailable
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -216,7 +216,7 @@ function renderStatus({ cluster: c, verdict }) {
   const a = c.authority;
   $("health").className = `card ${{ HEALTHY: "good", DEGRADED: "warn" }[verdict.health] ?? "bad"}`;
   patch($("health"), el("h2.dot", capitalize(verdict.health.toLowerCase())),
-    !verdict.problems.length && el("p", "Leases are granted and all members are reachable."),
+    verdict.health === "HEALTHY" && el("p", "Leases are granted and all members are reachable."),
     ...verdict.problems.map(p => el("p", p.cause, el("small", `Next step: ${p.next_step}`))),
     verdict.survival && survival(verdict.survival));
 
