@@ -41,9 +41,13 @@ var counterNames = [...]string{
 
 // The resources that a Quota limits.
 const (
-	QuotaShardBytes = "bytes of leases in one shard"
-	QuotaDomains    = "domains on one member"
-	QuotaJobs       = "scheduled jobs in one shard of the list"
+	QuotaShardBytes      = "bytes of leases in one shard"
+	QuotaDomains         = "domains on one member"
+	QuotaJobs            = "scheduled jobs in one shard of the list"
+	QuotaCheckpointBytes = "bytes of checkpoints"
+	QuotaTopics          = "topics"
+	QuotaTopicNames      = "topic names, including expired topics"
+	QuotaTopicBytes      = "bytes of topics"
 )
 
 // Partial reports whether q allows less than the whole of each resource.

@@ -111,8 +111,8 @@ func (p *parts) connect(e *env) {
 	}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
-		backend: p.backend,
-		router:  p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
+		backend: p.backend, runs: p.runs,
+		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,

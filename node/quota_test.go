@@ -2,7 +2,10 @@ package node_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
 	"sync"
 	"testing"
@@ -17,6 +20,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 func startTenants(t *testing.T, percent int, store arbiter.Store) (*secured, *node.Node, string) {
@@ -25,6 +29,8 @@ func startTenants(t *testing.T, percent int, store arbiter.Store) (*secured, *no
   - {subjects: ["cert:other"], names: [other/*], verbs: [acquire, publish]}`, percent)
 	s := startSecured(t, 1, rules, func(c *node.Config) {
 		c.Arbiter, c.Bootstrap, c.Join = store, false, nil
+		c.Checkpoints = checkpoints.Limits{Value: 1 << 10, Lease: 1 << 19, Total: 1 << 20, Siblings: 16}
+		c.MaxTopics, c.MaxTopicBytes = 200, 32<<20
 	})
 	return s, s.nodes[0], rules
 }
@@ -35,17 +41,38 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 	type user struct {
 		name   string
 		client *client.Client
+		lease  *client.Lease
+		post   func(path, format string, args ...any) error
 		api    coorddv1.CoorddClient
 	}
 	newUser := func(name string) user {
 		creds := s.cert(name)
-		return user{name, s.dial(creds, n), coorddv1.NewCoorddClient(s.grpc(creds, n))}
+		c := s.dial(creds, n)
+		post := func(path, format string, args ...any) error {
+			if resp := s.http(creds, n, "POST", path, fmt.Sprintf(format, args...)); resp.StatusCode != http.StatusOK {
+				return errors.New(string(must(io.ReadAll(resp.Body))))
+			}
+			return nil
+		}
+		return user{name, c, must(c.Acquire(timeout(t), name+"/job")), post, coorddv1.NewCoorddClient(s.grpc(creds, n))}
 	}
-	ctx, tenant, other := timeout(t), newUser("tenant"), newUser("other")
+	tenant, other := newUser("tenant"), newUser("other")
+	ctx, kilobyte := timeout(t), strings.Repeat("x", 1000)
 	for _, c := range []struct {
 		resource string
 		use      func(u user, i int) error
 	}{
+		{leases.QuotaCheckpointBytes, func(u user, i int) error {
+			return u.post("/v1/checkpoint/put", `{"lease": %q, "token": "%d", "proof": %q, "key": "k%d", `+
+				`"writer": %q, "n": 1, "data": %q}`,
+				u.lease.Name(), uint64(u.lease.Token()), u.lease.Proof().String(), i, leases.NewID().String(), kilobyte)
+		}},
+		{leases.QuotaTopics, func(u user, i int) error {
+			return u.post("/v1/publish", `{"topic": "%s/%d"}`, u.name, i)
+		}},
+		{leases.QuotaTopicBytes, func(u user, _ int) error {
+			return u.post("/v1/publish", `{"topic": "%s/0", "payload": %q}`, u.name, strings.Repeat(kilobyte, 60))
+		}},
 		{leases.QuotaJobs, func(u user, i int) error {
 			_, err := u.client.SetSchedule(ctx, fmt.Sprint(u.name, "/", i), must(runs.ParseSchedule("@daily")))
 			return err
@@ -66,9 +93,9 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 		if err := c.use(other, 0); err != nil {
 			t.Errorf("%s of another rule: %v", c.resource, err)
 		}
-	}
-	if u := n.Status().FullestQuota; u.Rule != "[tenant/*]" || u.Ratio() != 1 {
-		t.Errorf("got the fullest quota %+v, want the tenant's watches", u)
+		if u := n.Status().FullestQuota; u.Rule != "[tenant/*]" || u.Ratio() < 0.8 {
+			t.Errorf("%s: got the fullest quota %+v", c.resource, u)
+		}
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
@@ -36,6 +37,7 @@ type reporter struct {
 	backend    *localBackend
 	router     *router
 	syncer     *statesync.Syncer
+	runs       *runstore.Store
 	domains    *domains.Manager
 	health     *healthChecker
 	authorizer *server.Authorizer
@@ -124,15 +126,16 @@ func (rp *reporter) status() Status {
 
 // fullestQuota returns the use that is closest to a rule's limit. le may be nil.
 func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leases.QuotaUse) {
-	var all []leases.QuotaUse
 	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
+	all := rp.syncer.QuotaUse(quotas, rp.cfg.Policy.Quotas(auth.Publish))
 	if le != nil {
-		all = le.QuotaUse(quotas)
+		all = append(all, le.QuotaUse(quotas)...)
 	}
 	for _, q := range rp.cfg.Policy.Quotas(auth.Read) {
 		all = append(all, q.Counts()...)
 	}
 	for _, q := range quotas {
+		all = append(all, rp.runs.QuotaUse(q)...)
 		byMember := map[string]int{}
 		for _, d := range held {
 			if q.Match(d.Name) {

@@ -117,11 +117,14 @@ func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
 
 // Quota returns the limits of the last rule that lets c acquire a name, or a name in a domain. It is
 // nil if the policy does not apply to c.
-func (c *Caller) Quota(name string) *leases.Quota {
+func (c *Caller) Quota(name string) *leases.Quota { return c.QuotaFor(Acquire, name) }
+
+// QuotaFor is like Quota for any verb.
+func (c *Caller) QuotaFor(verb Verb, name string) *leases.Quota {
 	if c == nil {
 		return nil
 	}
-	for _, q := range slices.Backward(c.grants.quotas[Acquire]) {
+	for _, q := range slices.Backward(c.grants.quotas[verb]) {
 		if q.Match(name) {
 			return q
 		}

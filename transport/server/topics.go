@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc"
 
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/topics"
@@ -25,6 +26,7 @@ func (s *Service) Topics(b topics.Backend) coorddv1.TopicsServer {
 func (s *topicService) Publish(ctx context.Context, r *coorddv1.PublishRequest) (*coorddv1.PublishResponse, error) {
 	resp := &coorddv1.PublishResponse{}
 	p, want, err := wire.FromPublishRequest(r)
+	p.Quota = CallerOf(ctx).QuotaFor(auth.Publish, r.Topic)
 	if err == nil {
 		err = s.write(ctx, func(ctx context.Context) error {
 			receipt, err := s.backend.Publish(ctx, p, want)

@@ -3,6 +3,7 @@ package topics
 import (
 	"context"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -53,6 +54,8 @@ type Publish struct {
 	ID ID
 
 	At int64 // Unix milliseconds, for display only
+
+	Quota *leases.Quota // set by the member that receives it; never sent or stored
 }
 
 // Topic describes one member's copy of a topic.

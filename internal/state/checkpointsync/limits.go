@@ -2,6 +2,7 @@ package checkpointsync
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -100,8 +101,30 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease, flagLease)
 	case s.bytes+growth > s.limits.Total:
 		return exhausted("bytes in all checkpoints", s.limits.Total, flagTotal)
+	case p.Quota.Partial():
+		return p.Quota.Check(leases.QuotaCheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
 	}
 	return nil
+}
+
+// ruleUsage is the size of the checkpoints that count against a quota.
+type ruleUsage struct {
+	quota *leases.Quota
+	bytes uint64
+}
+
+// QuotaUse returns the bytes under q's names. Only the first call for those names visits every lease.
+func (s *Store) QuotaUse(q *leases.Quota) leases.QuotaUse {
+	i := slices.IndexFunc(s.byRule, func(r ruleUsage) bool { return r.quota.Rule == q.Rule })
+	if i < 0 {
+		i, s.byRule = len(s.byRule), append(s.byRule, ruleUsage{quota: q})
+		for lease, u := range s.leases { //arch:any-order it sums them
+			if q.Match(lease) {
+				s.byRule[i].bytes += u.bytes
+			}
+		}
+	}
+	return q.Use(leases.QuotaCheckpointBytes, int(s.byRule[i].bytes), int(s.limits.Total))
 }
 
 // maxStoredContext limits the intervals that clients can add to a stored context. It leaves room

@@ -25,6 +25,7 @@ type Store struct {
 	keys    map[checkpoints.Key]checkpoints.State
 	index   keyIndex
 	leases  map[string]*usage // only leases that have keys
+	byRule  []ruleUsage
 	bytes   uint64
 	changed func(checkpoints.Key)
 	rules   rules.Set
@@ -242,6 +243,11 @@ func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 	delta := size(k, after) - size(k, before) // may wrap around; the sums are still correct
 	u.bytes += delta
 	s.bytes += delta
+	for i, r := range s.byRule {
+		if r.quota.Match(k.Lease) {
+			s.byRule[i].bytes += delta
+		}
+	}
 	for _, v := range after.Versions {
 		u.newest = max(u.newest, v.Value.Token)
 	}

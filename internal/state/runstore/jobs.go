@@ -64,6 +64,7 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 	}
 	shard.Format = format
 	maps.DeleteFunc(shard.Jobs, func(_ string, j *job) bool { return j == nil })
+	s.seen[index].Store(new(shard.scheduled()))
 	return shard, nil
 }
 
@@ -132,6 +133,16 @@ func (shard *jobShard) apply(c *jobChange) {
 		shard.evict(matching(c.quota, slices.Collect(maps.Keys(shard.Jobs))), limit-1)
 	}
 	shard.Jobs[c.lease], c.job = &j, j
+}
+
+// QuotaUse returns q's scheduled jobs in each shard, as this member last saw them.
+func (s *Store) QuotaUse(q *leases.Quota) (all []leases.QuotaUse) {
+	for i := range s.seen {
+		if names := s.seen[i].Load(); names != nil {
+			all = append(all, q.Use(leases.QuotaJobs, len(matching(q, *names)), maxShardJobs))
+		}
+	}
+	return all
 }
 
 // shardWriter lets concurrent changes of a shard share a write, because many jobs are due at once.
@@ -229,6 +240,7 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: shard.register.Nonce, Data: data}
 		switch err := store.CompareAndSwap(ctx, shard.key, shard.register.Version, w); {
 		case err == nil:
+			s.seen[index].Store(new(shard.scheduled()))
 			return nil
 		case !errors.Is(err, arbiter.ErrConflict):
 			return unreachable(err)

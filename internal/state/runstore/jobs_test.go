@@ -385,8 +385,8 @@ func TestRuleCannotFillTheListOrEvictOthers(t *testing.T) {
 			refused++
 		}
 	}
-	if refused != maxShardJobs*3/4 {
-		t.Errorf("got %d refusals, want all but a quarter of the shard", refused)
+	if u := f.QuotaUse(quota)[0]; refused != maxShardJobs*3/4 || u.Ratio() != 1 {
+		t.Errorf("got %d refusals and the use %+v, want a quarter of the shard", refused, u)
 	}
 	_, err := f.SetSchedule(ctx, next("other/"), daily)
 	if jobs, _ := f.Jobs(ctx, "other/"); err != nil || len(jobs) != 2 {

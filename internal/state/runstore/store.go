@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -53,6 +54,7 @@ type Store struct {
 	cfg     Config
 	listing chan struct{} // semaphore, because a list holds all of a job's records in memory
 	shards  [jobShards]shardWriter
+	seen    [jobShards]atomic.Pointer[[]string] // the scheduled jobs as of the last read or write
 	rules   rules.Set
 }
 

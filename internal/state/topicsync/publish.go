@@ -146,7 +146,7 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 		After: r.dependencies(l, p.After), ID: p.ID,
 		Payload: bytes.Clone(p.Payload), Node: r.cfg.Self.Name, Site: r.cfg.Self.Site, At: p.At,
 	}
-	if err := r.checkLimits(l, m); err != nil {
+	if err := r.checkLimits(l, m, p.Quota); err != nil {
 		return vclock.Dot{}, err
 	}
 	l.counter++
@@ -214,39 +214,59 @@ func (r *Replica) SetTotal(bytes uint64) { r.cfg.Total = bytes }
 
 // checkLimits enforces the limits across all topics. A message can evict only from its own topic. A
 // topic with no retained messages counts only against topics.MaxTopicNames.
-func (r *Replica) checkLimits(l *log, m *topics.Message) error {
+func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error {
 	if isReserved(l.topic) {
 		return nil
 	}
 	if len(l.records) == 0 {
-		known, kept := r.countTopics()
+		known, kept, _ := r.countTopics(nil)
 		if kept >= r.cfg.Topics {
 			return &leases.ExhaustedError{Resource: "topics", Limit: uint64(r.cfg.Topics), Flag: "--max-topics"}
 		}
 		if l.has.IsEmpty() && known >= topics.MaxTopicNames {
-			return &leases.ExhaustedError{
-				Resource: "topic names, including expired topics", Limit: topics.MaxTopicNames,
-			}
+			return &leases.ExhaustedError{Resource: leases.QuotaTopicNames, Limit: topics.MaxTopicNames}
 		}
 	}
-	if total := r.bytes + size(m) - l.evictedBy(m); total > r.cfg.Total && total > r.bytes {
+	total := r.bytes + size(m) - l.evictedBy(m)
+	if total > r.cfg.Total && total > r.bytes {
 		return &leases.ExhaustedError{Resource: "bytes in all topics", Limit: r.cfg.Total, Flag: "--topic-total-bytes"}
 	}
-	return nil
+	if !q.Partial() || total <= r.bytes {
+		return nil
+	}
+	known, kept, used := r.countTopics(q)
+	err := q.Check(leases.QuotaTopicBytes, used+int(total-r.bytes), int(r.cfg.Total))
+	if len(l.records) == 0 {
+		err = cmp.Or(err, q.Check(leases.QuotaTopics, kept+1, r.cfg.Topics))
+	}
+	if l.has.IsEmpty() {
+		err = cmp.Or(err, q.Check(leases.QuotaTopicNames, known+1, topics.MaxTopicNames))
+	}
+	return err
 }
 
-// countTopics counts the unreserved topics that ever had a message, and those that retain one.
-func (r *Replica) countTopics() (known, kept int) {
+// QuotaUse returns the use of topics under q's names.
+func (r *Replica) QuotaUse(q *leases.Quota) []leases.QuotaUse {
+	known, kept, used := r.countTopics(q)
+	return []leases.QuotaUse{
+		q.Use(leases.QuotaTopicNames, known, topics.MaxTopicNames), q.Use(leases.QuotaTopics, kept, r.cfg.Topics),
+		q.Use(leases.QuotaTopicBytes, used, int(r.cfg.Total)),
+	}
+}
+
+// countTopics counts the unreserved topics that ever had a message, those that retain one, and their
+// bytes. It counts only q's names unless q is nil.
+func (r *Replica) countTopics(q *leases.Quota) (known, kept, used int) {
 	for name, l := range r.logs {
-		if isReserved(name) || l.has.IsEmpty() {
+		if isReserved(name) || l.has.IsEmpty() || q != nil && !q.Match(name) {
 			continue
 		}
-		known++
+		known, used = known+1, used+int(l.bytes)
 		if len(l.records) > 0 {
 			kept++
 		}
 	}
-	return known, kept
+	return known, kept, used
 }
 
 func isReserved(topic string) bool { return strings.HasPrefix(topic, topics.ReservedPrefix) }

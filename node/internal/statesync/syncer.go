@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/internal/state/topicsync"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/tokens"
@@ -306,6 +307,19 @@ func (s *Syncer) Status() Status {
 	all.Connected, all.Opened, all.Rejected, all.Failed = len(s.links.connected()), counts.opened, counts.rejected,
 		counts.failed
 	all.Gossip = s.gossip.status()
+	return all
+}
+
+// QuotaUse returns the use of checkpoints by the rules in acquire, and of topics by those in publish.
+func (s *Syncer) QuotaUse(acquire, publish []*leases.Quota) (all []leases.QuotaUse) {
+	s.links.locked(func() {
+		for _, q := range acquire {
+			all = append(all, s.checkpoints.Store().QuotaUse(q))
+		}
+		for _, q := range publish {
+			all = append(all, s.topics.QuotaUse(q)...)
+		}
+	})
 	return all
 }
 
