@@ -163,8 +163,8 @@ func (c *Checkpoint) OneSite() bool {
 }
 
 // WithoutArbiter reports whether the last read or write went ahead although the arbiter did not
-// respond. If the members that confirmed a write lose their disks, an older value may then be read
-// without checkpoints.ErrStateLost.
+// respond. That needs WithAnyRead or peers.Local. If members lose their disks, an older value may then
+// be read without checkpoints.ErrStateLost.
 func (c *Checkpoint) WithoutArbiter() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -205,7 +205,8 @@ func (c *Checkpoint) Data() []byte {
 }
 
 // Put replaces the value last read or written with data, which can be up to 1 MiB. It retries
-// across nodes until it gets a response or ctx ends. Retries are idempotent.
+// across nodes until it gets a response or ctx ends, and also while the arbiter is needed but does not
+// respond. Retries are idempotent.
 //
 // Put returns checkpoints.ErrStale if the lease has a newer holder, peers.ErrUnconfirmed if the
 // value was stored but not confirmed, leases.ErrInvalid or leases.ErrExhausted. If ctx ends, the
@@ -272,7 +273,9 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 			"missing", receipt.Missing)
 	}
 	c.view.Context, c.oneSite = receipt.Context, oneSite
-	c.noteArbiter(receipt.Missing)
+	if err == nil {
+		c.noteArbiter(receipt.Missing)
+	}
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
 	return true, cmp.Or(err, c.decodeWinner())
 }

@@ -59,7 +59,7 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 			if other := c.verifyCluster(ctx, l); other != nil { // the link may have reconnected meanwhile
 				return other
 			}
-			c.recordAnyNodeResult(l.addr, true)
+			c.recordAnyNodeResult(l.addr, !peers.NeedsArbiter(err)) // the next node may reach it
 			final = err
 			return nil
 		}

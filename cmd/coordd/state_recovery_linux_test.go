@@ -398,12 +398,13 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	q.start(2, 3)
 	q.countRun(0, 0, "4\n", "")
 
-	// With disks at both sites, checkpoints do not need the arbiter.
+	// Without the arbiter, a restore cannot rule out a loss. Only explicit flags accept that.
 	q.waitHealthy("both sites are back")
 	q.ready(0, 1, 2, 3)
 	q.countRun(0, 0, "5\n", "", "--confirm", "all")
 	q.network.partition(q.nodes, theArbiter)
-	q.countRun(0, 0, "6\n", "would go undetected")
+	q.countRun(0, cli.ExitUnavailable, "", "the arbiter", "--restore-wait", "3s", "--quiet")
+	q.countRun(0, 0, "6\n", "would go undetected", "--restore-wait", "1s", "--restore", "any", "--confirm", "local")
 }
 
 // A job keeps saving while one site is down. Once the other site has lost its memory too, the job

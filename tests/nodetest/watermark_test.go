@@ -277,3 +277,27 @@ func TestPutBelowACompactedDeleteIsRejected(t *testing.T) {
 		}
 	}})
 }
+
+// n4 lacks the put, so only the arbiter could reveal that its copy is old.
+func TestPutThatAMemberLacksWaitsForTheArbiter(t *testing.T) {
+	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h, ctx := c.acquireJob("first", 20*time.Second), c.within(5*time.Minute)
+		direct := client.New(c.Client("w", ClientConfig{}).conn.(*transport.Conn))
+		defer direct.Close(ctx)
+		k, _ := direct.CheckpointOf(ctx, job.Lease, h.Token(), h.Proof())
+		c.expect("old", k.Put(ctx, []byte("old")), nil)
+		c.Partition([]string{"n4"}, []string{"n1", "n2", "n3", "w"})
+		c.CutArbiter(0, 1, 2)
+		began := time.Now()
+		if err := k.Put(c.within(20*time.Second), []byte("new")); err == nil || time.Since(began) < 19*time.Second {
+			c.Violationf("got %v after %v, want retries until the timeout", err, time.Since(began))
+		}
+		c.HealArbiter()
+		for _, cut := range [][]int{{0, 1}, {1, 2}} { // the client finds the member that reaches the arbiter
+			c.CutArbiter(cut...)
+			c.expect("new", k.Put(c.within(time.Minute), []byte("new")), nil)
+			c.HealArbiter()
+		}
+	}})
+}

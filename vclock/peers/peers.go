@@ -4,6 +4,7 @@ package peers
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/coordd/coordd/leases"
@@ -74,7 +75,7 @@ type Receipt struct {
 }
 
 // Arbiter stands for the arbiter in lists of missing members. It is not a valid member name. If a
-// checkpoint write or a complete read succeeds and lists it, a loss of the members' data can go undetected.
+// Local checkpoint write succeeds and lists it, a loss of the members' data can go undetected.
 const Arbiter = "the arbiter"
 
 var (
@@ -98,6 +99,13 @@ func (e *UnconfirmedError) Error() string {
 
 // Is matches ErrUnconfirmed.
 func (e *UnconfirmedError) Is(target error) bool { return target == ErrUnconfirmed }
+
+// NeedsArbiter reports whether err is an UnconfirmedError that lists Arbiter. A retry can succeed at
+// another member, or once the arbiter returns.
+func NeedsArbiter(err error) bool {
+	e, ok := errors.AsType[*UnconfirmedError](err)
+	return ok && slices.Contains(e.Receipt.Missing, Arbiter)
+}
 
 // BehindError names the members that might have the missing data.
 type BehindError struct{ Missing []string }

@@ -58,20 +58,16 @@ def test_incomplete_read_is_not_empty(proxy: Proxy, name: str) -> None:
 
 
 def test_missing_arbiter_is_logged(proxy: Proxy, name: str, caplog: pytest.LogCaptureFixture) -> None:
-    def read(body: Json, forward: Callable[[], Reply]) -> Reply:
-        return 200, forward()[1] | {"missing": ["the arbiter"]}
-
     def put(body: Json, forward: Callable[[], Reply]) -> Reply:
         return 200, {"receipt": forward()[1]["receipt"] | {"missing": ["the arbiter"]}}
 
     with coordd.Client(proxy.url).lease(name) as lease:
-        proxy.once("checkpoint", read)
-        checkpoint = lease.checkpoint()
+        checkpoint = lease.checkpoint(confirm="local")
         checkpoint.put(b"recorded")
         proxy.rules["checkpoint/put"] = put
         checkpoint.put(b"1")
         checkpoint.put(b"2")
-    assert caplog.text.count("would go undetected") == 2
+    assert caplog.text.count("would go undetected") == 1
 
 
 def test_lost_state_is_not_empty(proxy: Proxy, name: str) -> None:
@@ -109,3 +105,11 @@ def test_put_in_a_grace_period_reclaims_at_once(proxy: Proxy, name: str) -> None
         for path in "renew", "checkpoint/put":
             proxy.rules[path] = lambda _, forward: forward() if proxy.sent("reclaim") else grace
         lease.checkpoint().put(b"x")
+
+
+def test_put_is_retried_until_the_arbiter_records_it(proxy: Proxy, name: str) -> None:
+    with coordd.Client(proxy.url).lease(name) as lease:
+        checkpoint = lease.checkpoint()
+        proxy.once("checkpoint/put", lambda *_: error(504, "UNCONFIRMED", missing=["the arbiter"]))
+        checkpoint.put(b"1")
+        assert lease.checkpoint().data == b"1"

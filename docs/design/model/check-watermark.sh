@@ -7,7 +7,8 @@ rows='
 W  | three saves need one arbiter write                    |
 I1 | only the first save is recorded                       | -DM_ONCE
 I1 | a save at all members is never recorded               | -DM_UNRECORDED
-I1 | no warning without the arbiter                        | -DM_SILENT
-I1 | a read ignores the watermark                          | -DM_NOCHECK
+I1 | a member rejoins empty during a save, unnoticed       | -DM_NORECHECK
+I1 | a save is acknowledged without the arbiter            | -DM_SILENT
+I1 | a read goes without the watermark                     | -DM_NOCHECK
 '
 check watermark.pml "$rows"

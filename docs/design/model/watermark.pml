@@ -1,6 +1,6 @@
 /* Watermarks (state-replication.md): one writer saves 1 to SAVES on members that can lose their disks.
    A member's copy is the number of its latest save, or 0.
-   I1: a complete read that loads the watermark finds every save that was acknowledged without a warning. */
+   I1: a complete read finds every save that was acknowledged. */
 #ifndef ONLY
 #define ONLY 0
 #endif
@@ -12,15 +12,16 @@
 
 byte copy[N];
 byte mark;     /* the arbiter's register */
-byte late;     /* a watermark that is retried in the background */
-byte promised; /* the last save that was acknowledged without a warning */
+byte late;     /* a watermark whose write timed out, and may still land */
+byte promised; /* the last save that was acknowledged */
 byte stored;   /* the members that have confirmed the current save */
-byte wiped;    /* those of them that have lost their disks since; they rejoin after the save */
+byte wiped;    /* those of them that have lost their disks since; they rejoin at once */
 bool skipped;  /* a save was promised without an arbiter write */
 
 active proctype writer() {
   byte n, m;
   bool covered; /* the save directly follows a recorded one */
+  bool exempt;
   do
   :: n == SAVES -> break
   :: n < SAVES ->
@@ -29,25 +30,32 @@ active proctype writer() {
      :: atomic { PICK(m); if :: !(stored & BIT(m)) -> copy[m] = n; stored = stored | BIT(m) :: else fi; m = 0 }
      :: stored & (stored - 1) -> break /* two members or more */
      od;
+#if defined(M_ONCE)
+     exempt = covered;
+#elif defined(M_UNRECORDED)
+     exempt = (stored == ALL);
+#else
+     exempt = (covered && stored == ALL);
+#endif
+#ifndef M_NORECHECK
+     do /* each process that confirmed must respond again */
+     :: atomic { exempt && m < N -> exempt = !(wiped & BIT(m)); m++ }
+     :: else -> m = 0; break
+     od;
+#endif
      atomic {
        if
-#if defined(M_ONCE)
-       :: covered -> promised = n; skipped = true
-#elif defined(M_UNRECORDED)
-       :: stored == ALL -> promised = n; skipped = true
-#else
-       :: covered && stored == ALL -> promised = n; skipped = true
-#endif
+       :: exempt -> promised = n; skipped = true
        :: else ->
           if
           :: mark = n; covered = true; promised = n
-          :: late = n; /* the arbiter does not respond */
+          :: late = n; covered = false; /* the arbiter does not respond */
 #ifdef M_SILENT
              promised = n
 #endif
           fi
        fi;
-       stored = 0; wiped = 0
+       stored = 0; wiped = 0; exempt = false
      }
   od
 }
@@ -59,7 +67,7 @@ end:
   :: atomic { PICK(a); copy[a] = 0; wiped = wiped | (stored & BIT(a)); a = 0 }
   :: atomic { /* anti-entropy */
        PICK(a); PICK(b);
-       if :: copy[a] < copy[b] && !(wiped & BIT(a)) -> copy[a] = copy[b] :: else fi;
+       if :: copy[a] < copy[b] -> copy[a] = copy[b] :: else fi;
        a = 0; b = 0
      }
   :: atomic { late > mark -> mark = late }

@@ -282,11 +282,12 @@ const (
 	PutIncreasingN        // N must exceed that of replaced versions with the same token
 	PutDuplicates         // replacing a version also replaces its duplicates
 	PutKnownDots          // a put replaces only locally known versions
-	PutWatermark          // a put that some member lacks raises the watermark, even if all have disks
+	PutWatermark          // a put that some member lacks must raise the watermark, even if all have disks
+	PutRecheck            // a put skips the watermark only if the processes that stored it respond again
 	ReadExcludesConflicts // a reader's context excludes conflicting versions
 	ReadSynced            // only synced members count toward a complete read
 	ReadWatermark         // a complete read must reach the watermark
-	ReadEachSite          // without the arbiter, a complete read must cover single-site confirmations
+	ReadArbiter           // a read is incomplete if it cannot load the watermark
 	ReadCompacted         // compacted dots in a reader's context do not make a member behind
 	MembersResync         // members must sync again after a removal
 	MembersNew            // new members do not count toward a confirmation

@@ -3,6 +3,7 @@ package checkpointsync
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -21,8 +22,9 @@ const (
 	StoreLocal                 // call Replica.Put with peers.Local
 	TryStoreAll                // call Replica.Put with peers.All, and wait only briefly
 	StoreWanted                // call Replica.Put with the confirmation that the client wants
+	Recheck                    // call PutSequence.Recheck, and wait only briefly
 	RaiseWatermark             // write the watermark to the arbiter, if MustRaise
-	TryRaise                   // like RaiseWatermark, but wait only briefly, and retry in the background
+	TryRaise                   // like RaiseWatermark, but wait only briefly, and accept a failure
 )
 
 // PutSequence decides the steps of a put in a cluster with an arbiter. The caller performs each step
@@ -30,6 +32,7 @@ const (
 type PutSequence struct {
 	replica  *Replica
 	lastPuts lastPuts // as of the start, so that a put that spans a membership change is forgotten
+	gen      hash     // the members and their processes, as of the start
 	key      checkpoints.Key
 	want     peers.Confirmation
 	mark     Watermark
@@ -44,7 +47,7 @@ type PutSequence struct {
 // StartPut plans the first steps of p.
 func (r *Replica) StartPut(p checkpoints.Put, want peers.Confirmation) *PutSequence {
 	w := Watermark{Token: p.Token, N: p.N, Writer: p.Writer, Deleted: p.Delete, Exact: !r.Durable()}
-	s := &PutSequence{replica: r, lastPuts: r.lastPuts, key: p.Key, want: want, mark: w}
+	s := &PutSequence{replica: r, lastPuts: r.lastPuts, gen: r.gen.id, key: p.Key, want: want, mark: w}
 	if checkpoints.NewView(p.Key, r.store.State(p.Key)).Winner == nil {
 		delete(r.lastPuts, p.Key)
 		s.steps = append(s.steps, CheckWatermark)
@@ -88,6 +91,10 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 		} else if step != StoreLocal {
 			s.steps = s.watermarkSteps(r.Confirmed)
 		}
+	case Recheck:
+		if err != nil {
+			s.steps, err = []Step{RaiseWatermark}, nil
+		}
 	case RaiseWatermark:
 		s.raised = err == nil
 	case TryRaise:
@@ -105,9 +112,7 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.
 func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
-	w, puts := s.mark, s.replica.lastPuts
-	// Without a watermark, a member that lacks this put could outlive those that have it.
-	needed := s.want != peers.Local && (confirmed != peers.All || !puts.follows(s.key, w))
+	w, puts, set := s.mark, s.replica.lastPuts, s.replica.cfg.rules
 	switch last := puts[s.key]; {
 	case confirmed == peers.OneSite:
 		// The other site may have granted the lease again. The first token check keeps a former holder
@@ -115,13 +120,40 @@ func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
 		return []Step{VerifyToken, RaiseWatermark, VerifyToken}
 	case w.Deleted:
 		return nil // already raised
-	case needed && w.Exact:
-		return []Step{RaiseWatermark}
-	case needed && s.replica.cfg.rules.On(rules.PutWatermark),
-		last.Token != w.Token || last.Deleted || last.Exact != w.Exact:
-		return []Step{TryRaise} // it only detects losses that the confirmation does not cover
+	case s.want != peers.Local && confirmed == peers.All && puts.follows(s.key, w):
+		if set.On(rules.PutRecheck) {
+			return []Step{Recheck}
+		}
+	case s.want != peers.Local && (w.Exact || set.On(rules.PutWatermark)):
+		return []Step{RaiseWatermark} // a member that lacks this put could outlive those that have it
+	case last.Token != w.Token || last.Deleted || last.Exact != w.Exact:
+		return []Step{TryRaise} // a local put promises no more than one copy
 	}
 	return nil
+}
+
+// recheckKey is the key that Recheck queries. Only the sender of a response matters, so it names no
+// checkpoint that would have to be sent.
+var recheckKey = checkpoints.Key{Lease: "coordd/recheck", Name: "none"}
+
+var errRecheck = errors.New("a member may have lost the put")
+
+// Recheck verifies that all members had the put at the same time. A member could otherwise confirm it,
+// lose its disk, and receive an older value from one that confirms later. So each process that confirmed
+// must respond again, and list no member that this one does not know.
+//
+// done may run before Recheck returns. cancel stops the wait, and done then receives an error.
+func (s *PutSequence) Recheck(done func(error)) (cancel func()) {
+	r, d := s.replica, &pendingRead{key: recheckKey, recheck: true}
+	d.done = func(checkpoints.ReadResult) {
+		unverified := func(p *peer) bool { return !d.queryFor(p).responded || !r.knows(d.queryFor(p).members) }
+		if !r.gen.known() || r.gen.id != s.gen || slices.ContainsFunc(r.sortedPeers, unverified) {
+			done(errRecheck)
+			return
+		}
+		done(nil)
+	}
+	return r.read(d)
 }
 
 // failure converts the error of a step. A put that is stored without its watermark is unconfirmed.

@@ -17,6 +17,7 @@ type pendingRead struct {
 	key       checkpoints.Key
 	seen      vclock.Context
 	complete  bool
+	recheck   bool             // it waits for every connected peer; see PutSequence.Recheck
 	watermark *LoadedWatermark // nil without an arbiter
 	done      func(checkpoints.ReadResult)
 
@@ -89,7 +90,7 @@ func (r *Replica) tryFinishRead(d *pendingRead) {
 	if d.complete && r.outcome(d) == readWaiting {
 		return
 	}
-	if r.state(d).Context.Covers(d.seen) || r.connectedResponded(d) {
+	if !d.recheck && r.state(d).Context.Covers(d.seen) || r.connectedResponded(d) {
 		r.finishRead(d)
 	}
 }

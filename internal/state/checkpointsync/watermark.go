@@ -64,14 +64,11 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 			return readComplete
 		}
 	case mark.Unavailable:
-		if !r.Durable() && r.connectedResponded(d) {
-			return readNeedsArbiter
-		}
-		if r.cfg.rules.On(rules.ReadEachSite) && !r.meetsEachSite(d) {
-			return readWaiting // one site may have confirmed a write alone
-		}
-		if r.Durable() && quorum {
+		if quorum && !r.cfg.rules.On(rules.ReadArbiter) {
 			return readComplete
+		}
+		if r.connectedResponded(d) { // members that have lost their disks cannot tell what they had
+			return readNeedsArbiter
 		}
 	case mark.Damaged || !mark.reachedBy(view):
 		if r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
@@ -88,43 +85,14 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 	return readWaiting
 }
 
-// siteQuorum returns how many members of a site must store a write that is confirmed only there.
-func siteQuorum(members int) int { return min(members, 2) }
-
-// countSite returns the number of members at a site, and how many of them match. The argument is
-// nil for this member.
-func (r *Replica) countSite(site string, match func(*peer) bool) (members, matching int) {
-	for _, p := range append([]*peer{nil}, r.sortedPeers...) {
-		if p == nil && site == r.cfg.Self.Site || p != nil && p.Site == site {
-			if members++; match(p) {
-				matching++
-			}
-		}
-	}
-	return members, matching
-}
-
-// meetsEachSite reports whether the responses include every write that one site confirmed alone.
-func (r *Replica) meetsEachSite(d *pendingRead) bool {
-	sites := r.sites()
-	for site := range sites {
-		members, responded := r.countSite(site, func(p *peer) bool {
-			return p == nil && r.countsSelf() || p != nil && r.counts(d.queryFor(p))
-		})
-		if len(sites) == 2 && members-responded >= siteQuorum(members) {
-			return false
-		}
-	}
-	return true
-}
-
 // atOneSite reports whether c may be confirmed by this site alone. That needs a cluster of exactly
-// two sites, because with more the loss of one does not prevent TwoSites.
+// two sites, because with more the loss of one does not prevent TwoSites. Two members of the site must
+// have c, or its only member.
 func (r *Replica) atOneSite(c *pendingWrite) bool {
 	connected := slices.ContainsFunc(r.remotePeers(), func(p *peer) bool { return p.connected })
 	if c.want != peers.Auto || len(r.sites()) != 2 || connected && r.now.Before(c.oneSiteAt) {
 		return false
 	}
-	members, acked := r.countSite(r.cfg.Self.Site, func(p *peer) bool { return p == nil || c.acked[p.ID] })
-	return acked >= siteQuorum(members)
+	local := r.sites()[r.cfg.Self.Site]
+	return len(local) == 0 || slices.ContainsFunc(local, func(p *peer) bool { return c.acked[p.ID] })
 }

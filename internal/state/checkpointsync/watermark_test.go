@@ -14,15 +14,16 @@ import (
 )
 
 // watermarkJob is a job that saves one key in a simulated cluster with an arbiter. Members fail in
-// any combination. A complete read must return the last acknowledged write or a later one. Once disks
-// are lost, that holds only for reads and writes that do not list the arbiter as missing.
+// any combination. A complete read must return the last acknowledged write or a later one.
 type watermarkJob struct {
 	*workload
 	register    Watermark
 	arbiterDown bool
 	sent, acked Watermark
-	recorded    Watermark // the last acknowledged write that did not miss the arbiter
 	counts      map[string]int
+
+	want         peers.Confirmation
+	whileStoring func() // if not nil, runs while a put waits for the wanted confirmation
 
 	losesDisks   bool // members may restart with empty disks
 	diskLost     bool
@@ -38,6 +39,7 @@ func newWatermarkJob(t testing.TB, seed uint64, disks bool, without rules.Set) *
 	s.run(DefaultInterval * 2)
 	return &watermarkJob{
 		workload: s, sent: Watermark{Token: 1, Writer: checkpoints.Writer{1}}, counts: map[string]int{},
+		want: peers.Auto,
 	}
 }
 
@@ -58,17 +60,25 @@ func (j *watermarkJob) save(p *proc) {
 	}
 	try := func(want peers.Confirmation, steps int) (peers.Receipt, error) {
 		var o outcome
-		j.await(steps, &o.done, p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} }))
+		cancel := p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} })
+		if j.whileStoring != nil && !o.done {
+			j.whileStoring()
+		}
+		j.await(steps, &o.done, cancel)
 		j.flush(p)
 		return o.Receipt, o.err
 	}
-	s := p.StartPut(put, peers.Auto)
+	s := p.StartPut(put, j.want)
 	for s.Step() != Finished {
 		switch s.Step() {
 		case TryStoreAll:
 			s.Advance(try(peers.All, 3))
 		case StoreWanted:
-			s.Advance(try(peers.Auto, 15))
+			s.Advance(try(j.want, 15))
+		case Recheck:
+			var o outcome
+			j.await(3, &o.done, s.Recheck(func(err error) { o = outcome{err: err, done: true} }))
+			s.Advance(peers.Receipt{}, o.err)
 		case RaiseWatermark, TryRaise:
 			s.Advance(peers.Receipt{}, j.raise(s))
 		default: // the job's token is always current, and it deletes nothing
@@ -81,9 +91,6 @@ func (j *watermarkJob) save(p *proc) {
 	}
 	if j.acked = s.Watermark(); j.register != j.acked {
 		j.counts["puts without the arbiter"]++
-	}
-	if !slices.Contains(r.Missing, peers.Arbiter) {
-		j.recorded = j.acked
 	}
 	j.counts[r.Confirmed.String()]++
 }
@@ -108,24 +115,26 @@ func (j *watermarkJob) restore(p *proc) {
 		mark = LoadedWatermark{Unavailable: true}
 	}
 	j.await(15, &done, p.ReadWithWatermark(keyOf(0), vclock.Context{}, mark, func(f checkpoints.ReadResult) {
-		want := j.acked
-		if j.diskLost {
-			want = j.recorded
-		}
 		switch done = true; {
-		case j.diskLost && slices.Contains(f.Missing, peers.Arbiter):
-		case f.Complete && !want.reachedBy(f.View):
-			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, want)
+		case f.Complete && !j.acked.reachedBy(f.View):
+			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, j.acked)
 		case f.Lost && j.diskLost:
 			j.counts["lost disks"]++
 		case f.Lost && j.disks != nil:
 			j.fail("%s: reported a loss although all disks are intact", p.ID)
 		case f.Lost:
 			j.counts["losses"]++
-		case f.Complete && j.arbiterDown:
-			j.counts["reads without the arbiter"]++
 		}
 	}))
+}
+
+func (j *watermarkJob) restartProc(p *proc, loseDisk bool) *proc {
+	j.stop(p)
+	if loseDisk {
+		delete(j.disks, p.ID)
+		j.diskLost = true
+	}
+	return j.start(p.Member, p.applied)
 }
 
 func (j *watermarkJob) runRandom() error {
@@ -137,12 +146,7 @@ func (j *watermarkJob) runRandom() error {
 		case 1: // some members restart together
 			for _, q := range slices.Clone(j.procs) {
 				if j.rand.IntN(3) > 0 {
-					j.stop(q)
-					if j.losesDisks && j.rand.IntN(4) > 0 {
-						delete(j.disks, q.ID)
-						j.diskLost = true
-					}
-					j.start(q.Member, q.applied)
+					j.restartProc(q, j.losesDisks && j.rand.IntN(4) > 0)
 				}
 			}
 			p = j.randomProc()
@@ -175,10 +179,51 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 		}
 	}
 	for _, what := range []string{
-		"one-site", "two-sites", "all", "losses", "lost disks", "puts without the arbiter", "reads without the arbiter",
+		"one-site", "two-sites", "all", "losses", "lost disks", "puts without the arbiter",
 	} {
 		if total[what] < 10 {
 			t.Errorf("too few of %q: %v", what, total)
+		}
+	}
+}
+
+// rejoinDuringPut lets a confirm a put, lose its disk, and get the previous value from b, all before b
+// confirms. The writer does not notice. Then only a keeps its disk.
+func rejoinDuringPut(t *testing.T, seed uint64, without rules.Set) *watermarkJob {
+	j := newWatermarkJob(t, seed*4+3, true, without)
+	w, a, b := j.procs[0], j.procs[1], j.procs[2]
+	has := func(p *proc) bool { return !p.Store().State(keyOf(0)).IsZero() }
+	j.want = peers.All
+	j.save(w)
+	j.cut[pair(w.ID, b.ID)], j.cut[pair(a.ID, b.ID)] = true, true
+	j.whileStoring = func() {
+		j.until("a confirms", func() bool { return w.writes[0].acked[a.ID] })
+		j.whileStoring, j.cut[pair(w.ID, a.ID)] = nil, true
+		a = j.restartProc(a, true)
+		delete(j.cut, pair(a.ID, b.ID))
+		j.until("a has the previous value", func() bool { return has(a) })
+		j.cut[pair(a.ID, b.ID)] = true
+		delete(j.cut, pair(w.ID, b.ID))
+		j.until("b confirms", func() bool { return len(w.writes) == 0 })
+	}
+	if j.save(w); j.acked.N != 2 {
+		t.Fatalf("seed %d: the second put was not acknowledged: %v", seed, j.failed)
+	}
+	j.restartProc(w, true)
+	j.restartProc(b, true)
+	j.split(true)
+	j.run(4 * DefaultInterval)
+	j.restore(a)
+	return j
+}
+
+func TestMemberThatRejoinsDuringPutIsNoCopy(t *testing.T) {
+	for seed := range uint64(10) {
+		if j := rejoinDuringPut(t, seed, rules.Set{}); j.failed != nil || j.counts["lost disks"] != 1 {
+			t.Errorf("seed %d: got %v and %v, want a reported loss", seed, j.failed, j.counts)
+		}
+		if j := rejoinDuringPut(t, seed, rules.Without(rules.PutRecheck)); j.failed == nil {
+			t.Errorf("seed %d: the restore was right without the recheck", seed)
 		}
 	}
 }
@@ -189,9 +234,9 @@ func TestWatermarksFailWithoutEachRule(t *testing.T) {
 		disks, losesDisks, oncePerToken bool
 		without                         rules.Set
 	}{
-		"watermarks in memory":          {without: rules.Without(rules.ReadWatermark)},
-		"watermarks with disks":         {disks: true, without: rules.Without(rules.ReadWatermark)},
-		"each site without the arbiter": {disks: true, without: rules.Without(rules.ReadEachSite)},
+		"watermarks in memory":        {without: rules.Without(rules.ReadWatermark)},
+		"watermarks with disks":       {disks: true, without: rules.Without(rules.ReadWatermark)},
+		"no read without the arbiter": {disks: true, losesDisks: true, without: rules.Without(rules.ReadArbiter)},
 		"raise although all have disks": {
 			disks: true, losesDisks: true, without: rules.Without(rules.PutWatermark),
 		},

@@ -31,10 +31,9 @@ type Syncer struct {
 	ctx   context.Context
 	cfg   Config
 	actor vclock.Actor
-	links *linkSet // its mutex guards checkpoints, unrecorded, flusher, topics, members, self and syncState
+	links *linkSet // its mutex guards checkpoints, flusher, topics, members, self and syncState
 
 	checkpoints  *checkpointsync.Replica
-	unrecorded   map[checkpoints.Key]*checkpointsync.PutSequence // see tryRaise
 	flusher      *flusher
 	topics       *topicsync.Replica
 	members      []peers.Member           // as last given to the replicas
@@ -61,7 +60,7 @@ const (
 func New(ctx context.Context, cfg Config) *Syncer {
 	s := &Syncer{
 		ctx: ctx, cfg: cfg, keyChanges: newNotifier[checkpoints.Key](), topicChanges: newNotifier[string](),
-		flusher: newFlusher(cfg.Fail), unrecorded: map[checkpoints.Key]*checkpointsync.PutSequence{},
+		flusher: newFlusher(cfg.Fail),
 	}
 	self := peers.Member{ID: cfg.Membership.Identity().ServerID(), Name: cfg.Name, Site: cfg.Site}
 	actor := vclock.NewActor()
@@ -127,7 +126,6 @@ func (s *Syncer) RestoredMembers() []peers.Member { return s.restored.Members }
 // Run starts the background goroutines in running.
 func (s *Syncer) Run(running *sync.WaitGroup) {
 	running.Go(s.tickLoop)
-	running.Go(s.raiseLoop)
 	running.Go(func() { s.flusher.run(s.ctx) })
 	if s.gossip != nil {
 		running.Go(s.gossip.run)

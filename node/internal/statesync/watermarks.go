@@ -6,13 +6,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
-	"math/rand/v2"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
-	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -21,12 +18,8 @@ import (
 const (
 	// optionalTimeout limits arbiter calls that a request may be able to do without.
 	optionalTimeout = 2 * time.Second
-	// allTimeout is how long a put waits for all members in order to avoid an arbiter write.
+	// allTimeout is how long each round of a put waits for all members in order to avoid an arbiter write.
 	allTimeout = 250 * time.Millisecond
-	// raiseInterval is the average time between retries of watermarks that could not be written.
-	raiseInterval = time.Second
-	// maxUnrecorded limits the keys that await such a retry.
-	maxUnrecorded = 1 << 14
 )
 
 // watermarks stores one watermark per checkpoint in the arbiter. A watermark only increases, and it
@@ -143,60 +136,30 @@ func (s *Syncer) putWithWatermark(
 			cancel()
 		case checkpointsync.StoreWanted:
 			r, err = s.put(ctx, p, want)
+		case checkpointsync.Recheck:
+			err = s.recheck(ctx, put)
 		case checkpointsync.RaiseWatermark:
 			err = m.raise(ctx, p.Key, put)
 		case checkpointsync.TryRaise:
-			err = s.tryRaise(ctx, m, p.Key, put)
+			err = m.raiseBriefly(ctx, p.Key, put)
 		}
 		s.links.locked(func() { put.Advance(r, err) })
 	}
 	return put.Result()
 }
 
-// tryRaise raises a watermark that the put can do without. If that fails, raiseLoop takes over, and
-// until it succeeds further puts to the key do not wait for the arbiter.
-func (s *Syncer) tryRaise(
-	ctx context.Context, m *watermarks, k checkpoints.Key, put *checkpointsync.PutSequence,
-) error {
-	if s.postpone(k, put, false) {
-		return arbiter.ErrUnreachable
-	}
-	err := m.raiseBriefly(ctx, k, put)
-	if err != nil {
-		s.postpone(k, put, true)
-	}
-	return err
-}
-
-// postpone leaves the put to raiseLoop if it has failed or if its key already awaits a retry. It
-// reports whether the key did.
-func (s *Syncer) postpone(k checkpoints.Key, put *checkpointsync.PutSequence, failed bool) (awaited bool) {
-	s.links.locked(func() {
-		old := s.unrecorded[k]
-		awaited = old != nil
-		if awaited && old.Watermark().Compare(put.Watermark()) < 0 ||
-			!awaited && failed && len(s.unrecorded) < maxUnrecorded {
-			s.unrecorded[k] = put
-		}
-	})
-	return awaited
-}
-
-// raiseLoop retries the postponed watermarks until the node stops.
-func (s *Syncer) raiseLoop() {
-	for clock.Wait(s.ctx, s.cfg.Clock, s.cfg.Clock.Now().Add(raiseInterval/2+rand.N(raiseInterval))) == nil {
-		var puts map[checkpoints.Key]*checkpointsync.PutSequence
-		s.links.locked(func() { puts = maps.Clone(s.unrecorded) })
-		for k, put := range puts {
-			m := s.watermarks()
-			if m == nil || m.raiseBriefly(s.ctx, k, put) != nil {
-				break
-			}
-			latest := put
-			s.links.locked(func() { latest = s.unrecorded[k]; delete(s.unrecorded, k) })
-			if latest != put {
-				_ = s.tryRaise(s.ctx, m, k, latest) // a failure postpones it again
-			}
-		}
+// recheck performs the step checkpointsync.Recheck.
+func (s *Syncer) recheck(ctx context.Context, put *checkpointsync.PutSequence) error {
+	ctx, stop := context.WithTimeout(ctx, allTimeout)
+	defer stop()
+	result := make(chan error, 1)
+	var cancel func()
+	s.links.update(func() { cancel = put.Recheck(func(err error) { result <- err }) })
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		s.links.update(cancel)
+		return <-result
 	}
 }

@@ -24,7 +24,7 @@ type soleMember struct {
 func (n soleMember) Members() []peers.Member          { return n.fakeNode.Members()[:1] }
 func (n soleMember) Arbiter() (arbiter.Store, string) { return n.store, "checkpoints/" }
 
-func TestPutsDuringArbiterOutageAreRecordedLater(t *testing.T) {
+func TestOnlyLocalPutsGoWithoutTheArbiter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		n, store, k := &fakeNode{name: "n1"}, faulty.New(arbiter.NewMemory()), jobKey("progress")
 		cfg := testConfig(t, n)
@@ -37,12 +37,12 @@ func TestPutsDuringArbiterOutageAreRecordedLater(t *testing.T) {
 		t.Cleanup(running.Wait)
 
 		p := checkpoints.Put{Key: k, Token: 1, Data: []byte("x")}
-		save := func(times int, wantMissing ...string) {
+		save := func(times int, want peers.Confirmation, wantMissing ...string) {
 			t.Helper()
 			for range times {
 				p.N++
 				p.Writer[0]++ // as with coordd checkpoint put
-				r, err := s.Checkpoints().Put(t.Context(), p, peers.Auto)
+				r, err := s.Checkpoints().Put(t.Context(), p, want)
 				if p.Context = r.Context; err != nil || !slices.Equal(r.Missing, wantMissing) {
 					t.Fatalf("put %d: got %v and missing %q, want missing %q", p.N, err, r.Missing, wantMissing)
 				}
@@ -55,23 +55,30 @@ func TestPutsDuringArbiterOutageAreRecordedLater(t *testing.T) {
 			}
 		}
 
-		store.SetPlan(func(faulty.Call) faulty.Fault {
-			return faulty.Fault{Before: faulty.Delay(cfg.Clock, time.Hour)}
-		})
+		silent := func(faulty.Call) faulty.Fault { return faulty.Fault{Before: faulty.Delay(cfg.Clock, time.Hour)} }
+		store.SetPlan(silent)
 		began := time.Now()
-		save(10, peers.Arbiter)
+		save(1, peers.Local, peers.Arbiter)
+		save(9, peers.Local)
 		if took := time.Since(began); took >= 2*optionalTimeout {
 			t.Errorf("the puts took %v, but only the first one should wait for the arbiter", took)
 		}
 		f, err := s.Checkpoints().Get(t.Context(), k, checkpoints.ReadRequest{Complete: true})
-		if err != nil || !f.Complete || !slices.Equal(f.Missing, []string{peers.Arbiter}) {
-			t.Errorf("got %+v, %v; want a complete read that misses the arbiter", f, err)
+		if err != nil || f.Complete || !slices.Equal(f.Missing, []string{peers.Arbiter}) {
+			t.Errorf("got %+v, %v; want an incomplete read that misses the arbiter", f, err)
+		}
+		for _, want := range []peers.Confirmation{peers.Auto, peers.TwoSites, peers.All} {
+			p.N++
+			if _, err := s.Checkpoints().Put(t.Context(), p, want); !peers.NeedsArbiter(err) {
+				t.Errorf("%v: got %v, want a put that the arbiter has not confirmed", want, err)
+			}
 		}
 
 		store.SetPlan(nil)
-		time.Sleep(optionalTimeout + 2*raiseInterval)
-		wantWatermark(10, 1)
-		save(10)
-		wantWatermark(11, 2)
+		save(10, peers.Auto)
+		wantWatermark(14, 1)
+
+		store.SetPlan(silent)
+		save(10, peers.Auto) // all members have these, and they follow a recorded put
 	})
 }

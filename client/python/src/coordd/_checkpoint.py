@@ -76,7 +76,6 @@ class Checkpoint:
                     raise StateLost(f"{message}: pass accept_loss=True to use what is left")
                 log.warning("%s", message)
             if found["complete"] or found.get("lost"):
-                self._note_arbiter(found)
                 return dict(found["checkpoint"])
             missing = found["missing"]
             time.sleep(TICK)

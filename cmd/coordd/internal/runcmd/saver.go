@@ -47,7 +47,7 @@ type saver struct {
 
 	reported      saveProblem   // the ongoing problem that was last reported
 	oneSite       bool          // the last save was confirmed by only one site
-	noArbiter     bool          // the last restore or save went without the arbiter
+	noArbiter     bool          // the last save went without the arbiter
 	changingSince clock.Instant // start of the continuous changes, or 0
 
 	cancel context.CancelFunc
@@ -91,7 +91,6 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	}
 	view, files := saved.View(), savedir.Files{}
 	s.checkpoint = saved
-	s.reportArbiter()
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.
@@ -106,7 +105,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key,
 		)
 	}
-	if view.Winner == nil || !saved.Complete() || saved.WithoutArbiter() { // the local files may be the last copy
+	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
 		if err := s.dir.RecordSaved(nil); err != nil {
 			return err
 		}
@@ -134,7 +133,7 @@ func (s *saver) open(
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
 	case f.restore.Value != restoreAny && cli.Retryable(err):
-		return nil, errs.Advise(err, "start those members, or use --restore any to accept possibly older state")
+		return nil, errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
 	case f.restore.Value != restoreAny:
 		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
 	}
@@ -244,7 +243,7 @@ func (s *saver) reportSites() {
 	}
 }
 
-// reportArbiter warns when restores or saves start to go without the arbiter.
+// reportArbiter warns when local saves start to go without the arbiter.
 func (s *saver) reportArbiter() {
 	before := s.noArbiter
 	if s.noArbiter = s.checkpoint.WithoutArbiter(); s.noArbiter && !before {

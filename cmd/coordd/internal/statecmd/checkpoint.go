@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -211,9 +210,6 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 				return err
 			}
 			v := viewCheckpoint(f.View, f.Complete)
-			if v.WithoutArbiter = slices.Contains(f.Missing, peers.Arbiter); v.WithoutArbiter {
-				fmt.Fprintln(cmd.ErrOrStderr(), arbiterWarning)
-			}
 			if op.JSON() {
 				return op.Print(cmd.OutOrStdout(), v)
 			}
