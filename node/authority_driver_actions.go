@@ -190,8 +190,9 @@ func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
 		Rules: a.cfg.hooks.Rules, Log: a.log,
-		Peers: fallbackPeers{a},
-		Key:   func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
+		Peers:    fallbackPeers{a},
+		Key:      func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
+		TurnsKey: func(shard uint32) string { return authority.TurnsKey(a.cfg.ArbiterName, root.Cluster, shard) },
 	}
 }
 

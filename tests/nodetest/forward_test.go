@@ -1,7 +1,10 @@
 package nodetest
 
 import (
+	"context"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -43,6 +46,42 @@ func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
 					}
 				}
 				c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+			}})
+		})
+	}
+}
+
+func TestWaiterAtAnotherMemberIsNotStarved(t *testing.T) {
+	t.Parallel()
+	for _, partitioned := range []bool{false, true} {
+		t.Run(fmt.Sprint("partitioned ", partitioned), func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 40, run: func(c *Cluster) {
+				c.handOver("fallback")
+				time.Sleep(time.Second) // until every node serves
+				if partitioned {
+					c.PartitionSite("a")
+				}
+				ctx, stop := context.WithCancel(c.within(time.Minute))
+				var grants atomic.Int64
+				var workers sync.WaitGroup
+				for i := range 2 {
+					k := c.Client(fmt.Sprint("worker", i), ClientConfig{Nodes: []int{0}, Site: "a"})
+					workers.Go(func() {
+						for h, err := k.Acquire(ctx, "x"); err == nil; h, err = k.Acquire(ctx, "x") {
+							grants.Add(1)
+							time.Sleep(500 * time.Millisecond)
+							h.Release(c.t.Context())
+						}
+					})
+				}
+				c.eventually("the workers compete", func() bool { return grants.Load() > 4 })
+				before := grants.Load()
+				_, err := c.Client("waiter", ClientConfig{Nodes: []int{2}, Site: "b"}).Acquire(ctx, "x")
+				if n := grants.Load() - before; err != nil || n > 10 {
+					c.Violationf("got %v after %d other grants", err, n)
+				}
+				stop()
+				workers.Wait()
 			}})
 		})
 	}

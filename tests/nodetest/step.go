@@ -24,6 +24,8 @@ func Step(ctx context.Context, store arbiter.Store, call faulty.Call) string {
 		return "unknown"
 	case strings.Contains(call.Key, "/heartbeat/"):
 		return "heartbeat"
+	case strings.Contains(call.Key, "/turns/"):
+		return "turns"
 	case shard && !call.Swap:
 		return "read shard"
 	case !call.Swap:

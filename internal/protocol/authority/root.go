@@ -285,6 +285,11 @@ func ShardKey(name string, cluster leases.ID, shard uint32) string {
 	return fmt.Sprintf("%s/%v/shard/%04d", name, cluster, shard)
 }
 
+// TurnsKey returns the key of the register that orders the waiters for a shard's names in fallback mode.
+func TurnsKey(name string, cluster leases.ID, shard uint32) string {
+	return fmt.Sprintf("%s/%v/turns/%04d", name, cluster, shard)
+}
+
 // register is a cached copy of the root register.
 type register struct {
 	version arbiter.Version

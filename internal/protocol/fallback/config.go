@@ -24,6 +24,8 @@ type Config struct {
 	Log     *slog.Logger // nil disables logging
 	Peers   Peers        // nil disables the forwarding of renewals
 	Standby bool         // slows InstallAll because another node is probably running it too
+	// TurnsKey returns the key of the register in which lessors order their waiters for a shard.
+	TurnsKey func(shard uint32) string
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)

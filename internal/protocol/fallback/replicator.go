@@ -73,6 +73,9 @@ func (r *Replicator) spawn(f func()) bool {
 	return true
 }
 
+// Go runs f in a goroutine, unless the Replicator is closed. Close cancels f's context and waits for it.
+func (r *Replicator) Go(f func(context.Context)) { r.spawn(func() { f(r.ctx) }) }
+
 // Serve calls Shard.Serve on every shard. The zero EpochConfig stops serving.
 func (r *Replicator) Serve(cfg EpochConfig) {
 	for _, d := range r.drivers {

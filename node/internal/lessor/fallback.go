@@ -3,6 +3,7 @@ package lessor
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -26,6 +27,8 @@ type fallbackReplicator struct {
 	epoch      fallback.EpochConfig // initial value
 	replicator *fallback.Replicator
 	onGrant    func(*leases.Lease)
+	id         string               // identifies this lessor's turns
+	turns      map[uint32]*turnList // by shard; guarded by mu
 }
 
 var _ replicator = (*fallbackReplicator)(nil)
@@ -37,6 +40,7 @@ func NewFallback(
 	c Config, config fallback.Config, settings fallback.EpochConfig, onGrant func(*leases.Lease),
 ) (*Lessor, *fallback.Replicator) {
 	r := &fallbackReplicator{config: config, epoch: settings, onGrant: onGrant}
+	r.id, r.turns = rand.Text(), map[uint32]*turnList{}
 	r.lessor = &Lessor{cfg: c, replicator: r}
 	if !settings.GraceDone {
 		r.lessor.grace = gracePeriod{epoch: settings.Epoch, until: settings.GraceEnd}
@@ -68,7 +72,17 @@ func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
 			r.lessor.grace.recordEnd(op)
 		}
 		callback(result, err)
+		if op.Kind == table.KindAcquire && err == nil && result.Outcome == table.Rejected {
+			r.overtaken(op.Name)
+		}
 	})
+}
+
+// overtaken requests a turn if name has waiters, after another node granted it. The caller must hold mu.
+func (r *fallbackReplicator) overtaken(name string) {
+	if r.lessor.queues[name] != nil {
+		r.turnsFor(name).want(name)
+	}
 }
 
 // countStale counts ops that were rejected because the epoch changed.
@@ -88,6 +102,10 @@ func (r *fallbackReplicator) changed(events []fallback.Event) {
 		case fallback.Broken:
 			r.lessor.breaking(e.Lease)
 		case fallback.Gone:
+			r.turnsFor(e.Lease.Name).ended(e.Lease.Name)
+			if e.Next != nil && e.Reason == leases.ReasonUnknown {
+				r.overtaken(e.Lease.Name)
+			}
 			r.withdrawn(e)
 		}
 	}
@@ -142,7 +160,12 @@ func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, lim
 	return p, nil
 }
 
-func (r *fallbackReplicator) setHasWaiters(name string, ok bool) { r.replicator.TrackWaiter(name, ok) }
+func (r *fallbackReplicator) setHasWaiters(name string, ok bool) {
+	r.replicator.TrackWaiter(name, ok)
+	if l := r.turnsFor(name); !ok && (l.wanted[name] || l.has(l.turns, name)) {
+		l.refresh() // the turn may be over
+	}
+}
 
 func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	done, wait := r.collect(held)
@@ -233,7 +256,10 @@ func renewalError(h leases.Ref, result table.Result, err error) error {
 }
 
 // granted sets no deadline, because the shard stores the grant's stamp.
-func (r *fallbackReplicator) granted(l *leases.Lease, _ bool) { r.onGrant(l) }
+func (r *fallbackReplicator) granted(l *leases.Lease, _ bool) {
+	r.turnsFor(l.Name).granted(l.Name)
+	r.onGrant(l)
+}
 
 // unconfirmed is always false, because a lease in a shard lasts at least its TTL.
 func (r *fallbackReplicator) unconfirmed(*leases.Lease) bool { return false }

@@ -72,7 +72,8 @@ func newFallbackCluster(t *testing.T, nodes int, graceDone bool) *fallbackCluste
 	clk := clock.NewRuntime()
 	f.config = fallback.Config{
 		Store: f, Clock: clk, Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes},
-		Key: func(shard uint32) string { return fmt.Sprint("shard/", shard) },
+		Key:      func(shard uint32) string { return fmt.Sprint("shard/", shard) },
+		TurnsKey: func(shard uint32) string { return fmt.Sprint("turns/", shard) },
 	}
 	r := epochConfig(graceDone)
 	r.GraceEnd = clk.Now().Add(time.Minute)

@@ -210,7 +210,8 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 	le.lastSeq++
 	c.seq = le.lastSeq
 	l, grace := le.find(c.Name), le.graceError()
-	first := l == nil && grace == nil && q.proposed == nil && len(q.waiting) == 0
+	first := l == nil && grace == nil && q.proposed == nil && len(q.waiting) == 0 &&
+		(c.Wait == 0 || !le.yield(q, c.Name))
 	switch {
 	case l != nil && grantedTo(l, c):
 		go le.repeatGrant(c, l)
@@ -298,6 +299,17 @@ func (q *waitQueue) find(session, attempt leases.ID) *pendingAcquire {
 	return nil
 }
 
+// seqRange returns the sequence numbers of the first and last requests, or zeros if q is nil or empty.
+func (q *waitQueue) seqRange() (first, last uint64) {
+	if q != nil && len(q.waiting) > 0 {
+		first, last = q.waiting[0].seq, q.waiting[len(q.waiting)-1].seq
+	}
+	if q != nil && q.proposed != nil {
+		return q.proposed.seq, max(last, q.proposed.seq)
+	}
+	return first, last
+}
+
 // replace fails old and gives its position to c. The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
 	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
@@ -381,9 +393,20 @@ func (le *Lessor) advance(name string) {
 			go le.repeatGrant(le.removeAt(q, i), l)
 		}
 	}
-	for le.maySubmit(q) && le.find(name) == nil {
+	for le.maySubmit(q) && le.find(name) == nil && !le.yield(q, name) {
 		le.submit(q, le.removeAt(q, 0))
 	}
+}
+
+// yield pauses q and returns true if the free name is left to the waiters at another node. The caller
+// must hold mu.
+func (le *Lessor) yield(q *waitQueue, name string) bool {
+	r, shared := le.replicator.(*fallbackReplicator)
+	if !shared || !r.turnsFor(name).mustYield(name) {
+		return false
+	}
+	le.backOff(q, name)
+	return true
 }
 
 // advanceEarly proposes the first waiter right behind the release of h, so that a handover takes
