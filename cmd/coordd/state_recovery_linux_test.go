@@ -403,7 +403,7 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	q.ready(0, 1, 2, 3)
 	q.countRun(0, 0, "5\n", "", "--confirm", "all")
 	q.network.partition(q.nodes, theArbiter)
-	q.countRun(0, cli.ExitUnavailable, "", "the arbiter", "--restore-wait", "3s", "--quiet")
+	q.countRun(0, cli.ExitUnavailable, "", "the arbiter", "--restore-wait", "3s", "--wait", "3s", "--quiet")
 	q.countRun(0, 0, "6\n", "would go undetected", "--restore-wait", "1s", "--restore", "any", "--confirm", "local")
 }
 
