@@ -292,3 +292,11 @@ func BenchmarkSystem(b *testing.B) {
 		clock.Now()
 	}
 }
+
+func BenchmarkSystemParallel(b *testing.B) {
+	b.RunParallel(func(pb *testing.PB) {
+		for clock := System(); pb.Next(); {
+			clock.Now()
+		}
+	})
+}

@@ -4,13 +4,11 @@ package clock
 
 import "golang.org/x/sys/unix"
 
-type system struct{}
+// System returns a clock that measures time since boot, including suspend. Its instants are
+// comparable between the processes of a machine. On Linux, frequent readings need no system call.
+func System() Clock { return system }
 
-// System returns a clock that measures time since boot, including suspend. A reading takes about
-// 0.4µs.
-func System() Clock { return system{} }
-
-func (system) Now() Instant {
+func readBootClock() Instant {
 	var ts unix.Timespec
 	if err := unix.ClockGettime(bootClock, &ts); err != nil {
 		panic("clock: cannot read the boot clock: " + err.Error())
