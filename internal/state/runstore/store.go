@@ -126,7 +126,8 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	if err == nil && started {
 		// A start under another key finds this one only through the list (O7).
 		if err := s.summarize(ctx, h.Name, r); err != nil {
-			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v", leases.ErrUnknownOutcome, err)
+			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v",
+				leases.ErrUnknownOutcome, err)
 		}
 	} else if err == nil {
 		// A skipped start repairs an entry that is out of date, but need not wait for that.
