@@ -1,13 +1,11 @@
 package node_test
 
 import (
-	"context"
 	"fmt"
 	"runtime"
 	"testing"
 
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node"
 )
 
 // BenchmarkMemory reports a leader's heap per lease, which includes its log and expiry timers.
@@ -18,23 +16,7 @@ func BenchmarkMemory(b *testing.B) {
 }
 
 func heapPerLease(b *testing.B, count int) float64 {
-	ctx := b.Context()
-	n, err := node.New(node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true})
-	if err != nil {
-		b.Fatal(err)
-	}
-	if err := n.Start(ctx); err != nil {
-		b.Fatal(err)
-	}
-	defer n.Close(context.Background())
-	if err := n.WaitReady(ctx); err != nil {
-		b.Fatal(err)
-	}
-	session, err := n.Open(ctx, leases.NewID(), "", func(leases.Event) {})
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer session.Close()
+	ctx, session := b.Context(), startSession(b)
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)

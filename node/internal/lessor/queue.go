@@ -21,8 +21,9 @@ import (
 // waitQueue holds the pending acquires for one name in FIFO order. At most one is in flight.
 type waitQueue struct {
 	proposed   *pendingAcquire
-	waiting    []*pendingAcquire
-	backingOff bool // waiting for retryDelay before the next proposal
+	waiting    []*pendingAcquire              // in order of seq
+	byAttempt  map[attemptKey]*pendingAcquire // index of waiting; nil until a request waits
+	backingOff bool                           // waiting for retryDelay before the next proposal
 }
 
 // pendingAcquire is an acquire request that has no response yet.
@@ -47,6 +48,8 @@ func (s *session) newAcquire(c leases.AcquireRequest, done func(leases.Grant, er
 	}
 	return pending
 }
+
+func (p *pendingAcquire) key() attemptKey { return attemptKey{p.session.id, p.Attempt} }
 
 type acquireResult struct {
 	grant leases.Grant
@@ -255,6 +258,10 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 		i = 0
 	}
 	q.waiting = slices.Insert(q.waiting, i, c)
+	if q.byAttempt == nil {
+		q.byAttempt = map[attemptKey]*pendingAcquire{}
+	}
+	q.byAttempt[c.key()] = c
 	le.waiters++
 	c.quota.Add(leases.CountWaiters, 1)
 	le.ttls.add(c.TTL)
@@ -274,7 +281,13 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 // removeAt removes and returns the waiter at an index. The caller must hold mu.
 func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 	c := q.waiting[i]
-	q.waiting = slices.Delete(q.waiting, i, i+1)
+	if i == 0 { // a handover must not shift the queue
+		q.waiting[0] = nil
+		q.waiting = q.waiting[1:]
+	} else {
+		q.waiting = slices.Delete(q.waiting, i, i+1)
+	}
+	delete(q.byAttempt, c.key())
 	le.waiters--
 	c.quota.Add(leases.CountWaiters, -1)
 	le.ttls.remove(c.TTL)
@@ -289,14 +302,11 @@ func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 
 // find returns the proposed or waiting request for an attempt, or nil.
 func (q *waitQueue) find(session, attempt leases.ID) *pendingAcquire {
-	same := func(c *pendingAcquire) bool { return c.Attempt == attempt && c.session.id == session }
-	if q.proposed != nil && same(q.proposed) {
+	key := attemptKey{session, attempt}
+	if q.proposed != nil && q.proposed.key() == key {
 		return q.proposed
 	}
-	if i := slices.IndexFunc(q.waiting, same); i >= 0 {
-		return q.waiting[i]
-	}
-	return nil
+	return q.byAttempt[key]
 }
 
 // seqRange returns the sequence numbers of the first and last requests, or zeros if q is nil or empty.
@@ -319,7 +329,7 @@ func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
 		return
 	}
 	i := slices.Index(q.waiting, old)
-	q.waiting[i] = c
+	q.waiting[i], q.byAttempt[c.key()] = c, c
 	le.startWaitTimer(c)
 	c.notifyPosition(i + 1)
 }
@@ -389,8 +399,8 @@ func (le *Lessor) advance(name string) {
 		return
 	}
 	if l := le.find(name); l != nil { // an install can restore the grant of a queued retry
-		if i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return grantedTo(l, c) }); i >= 0 {
-			go le.repeatGrant(le.removeAt(q, i), l)
+		if c := q.byAttempt[attemptKey{l.Session, l.Attempt}]; c != nil {
+			go le.repeatGrant(le.removeAt(q, slices.Index(q.waiting, c)), l)
 		}
 	}
 	for le.maySubmit(q) && le.find(name) == nil && !le.yield(q, name) {

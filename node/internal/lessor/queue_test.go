@@ -426,7 +426,13 @@ func (c *workload) check() {
 		if !slices.IsSortedFunc(q.waiting, func(a, b *pendingAcquire) int { return int(a.seq) - int(b.seq) }) {
 			c.t.Errorf("the queue of %s is out of order", name)
 		}
+		if len(q.byAttempt) != len(q.waiting) {
+			c.t.Errorf("the index of %s has %d entries for %d waiters", name, len(q.byAttempt), len(q.waiting))
+		}
 		for _, w := range q.waiting {
+			if q.byAttempt[w.key()] != w {
+				c.t.Errorf("attempt %v waits and is not in the index", w.Attempt)
+			}
 			if le.withdrawn.has(attemptKey{w.session.id, w.Attempt}, le.cfg.Clock) {
 				c.t.Errorf("attempt %v waits and was withdrawn", w.Attempt)
 			}

@@ -37,7 +37,7 @@ func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, 
 
 // withdrawnError returns an error if c's attempt was withdrawn. The caller must hold mu.
 func (le *Lessor) withdrawnError(c *pendingAcquire) error {
-	if !le.withdrawn.has(attemptKey{c.session.id, c.Attempt}, le.cfg.Clock) {
+	if !le.withdrawn.has(c.key(), le.cfg.Clock) {
 		return nil
 	}
 	return &leases.NotHeldError{Name: c.Name, Reason: leases.ReasonWithdrawn}
