@@ -36,9 +36,11 @@ func mayWait(req any) bool {
 // takesSlot reports whether a unary request waits for its rule's semaphore. Acquires have their own
 // limits, and a holder needs the others to keep its lease.
 func takesSlot(req any) bool {
-	switch req.(type) {
+	switch r := req.(type) {
 	case *coorddv1.AcquireRequest, *coorddv1.RenewRequest, *coorddv1.ReclaimRequest, *coorddv1.StatusRequest:
 		return false
+	case *healthv1.HealthCheckRequest: // clients leave a member that fails the default check
+		return r.Service != ""
 	}
 	return true
 }

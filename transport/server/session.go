@@ -21,11 +21,13 @@ import (
 // An acquire can wait for hours, so excess acquires are rejected. Other calls finish quickly, so at
 // their limits the server stops reading the stream instead.
 const (
-	maxOtherCalls     = 16384           // releases, transfers, withdrawals and rejections
-	openTimeout       = 5 * time.Second // for the first message of a stream
-	drainTimeout      = 200 * time.Millisecond
-	shutdownTimeout   = time.Second // for final calls and messages
-	overQuotaLifetime = time.Second // of a session beyond its rule's quota
+	maxOtherCalls   = 16384           // releases, transfers, withdrawals and rejections
+	openTimeout     = 5 * time.Second // for the first message of a stream
+	drainTimeout    = 200 * time.Millisecond
+	shutdownTimeout = time.Second // for final calls and messages
+	// overQuotaLifetime limits a session beyond its rule's quota. A client waits up to 2 s for it to open,
+	// and 3 s for a renewal through a slow arbiter.
+	overQuotaLifetime = 5 * time.Second
 )
 
 var errClientClosed = errors.New("client closed the session")
@@ -157,7 +159,8 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 	}()
 	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
 	mayQueue := slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), wire.ForwardIfBusy)
-	if mayQueue && notServed(err) && !ss.opens.mayReject() {
+	// The queue retries one session for all, so a domain without a delegate would hold up the others.
+	if mayQueue && domain == "" && notServed(err) && !ss.opens.mayReject() {
 		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
 		waiting, stop := ss.untilClosed(ctx, 0)
 		defer stop()
@@ -222,9 +225,15 @@ func (ss *serverStream) run() error {
 	return err
 }
 
+// sharesSlot reports whether a call that holds slot also needs one of its rule's. A forwarded call has
+// one at the other member, and two members could wait for each other.
+func (ss *serverStream) sharesSlot(slot chan struct{}) bool {
+	return slot == ss.others && ss.quota != nil && !ss.caller.forwarded
+}
+
 // beginCall reports whether a call that holds slot may start. If so, the caller must call endCall.
 func (ss *serverStream) beginCall(slot chan struct{}) bool {
-	shared := slot == ss.others && ss.quota != nil
+	shared := ss.sharesSlot(slot)
 	if shared && !ss.acquireSlot(ss.quota.Releases) {
 		return false
 	}
@@ -239,7 +248,7 @@ func (ss *serverStream) beginCall(slot chan struct{}) bool {
 }
 
 func (ss *serverStream) endCall(slot chan struct{}) {
-	if slot == ss.others && ss.quota != nil {
+	if ss.sharesSlot(slot) {
 		<-ss.quota.Releases
 	}
 	ss.mu.Lock()

@@ -1,0 +1,167 @@
+package transport_test
+
+import (
+	"context"
+	"crypto/x509"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
+	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
+)
+
+var tenantLease = leases.Ref{Name: "job", Token: tokens.New(1, 7)}
+
+// testQuota calls test with a client whose rule has 1% of each resource, which is 2 sessions, 10 requests
+// and 40 releases. The member forwards to itself, like two members that forward to each other.
+func testQuota(t *testing.T, b *backend, test func(*testing.T, transport.DialConfig)) {
+	bubble.Test(t, func(t *testing.T) {
+		file := filepath.Join(t.TempDir(), "policy.yaml")
+		rules := `rules: [{subjects: ["cert:tenant"], names: [job], verbs: [acquire], max-percent: 1}]`
+		if err := os.WriteFile(file, []byte(rules), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		policy, err := auth.LoadPolicy(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		f, ca, addrs := memnet.New(1), newTestCA(t), []string{"n1:7420"}
+		member, tenant := ca.load("n1"), ca.load("tenant", withUsages(x509.ExtKeyUsageClientAuth))
+		member.Client.ServerName, tenant.Client.ServerName = "127.0.0.1", "127.0.0.1"
+		forward := dial(t, transport.DialConfig{Addrs: addrs, TLS: member, Network: f.Host("n2"), Direct: true})
+		defer forward.Close()
+		defer serveOn(t, f.Host("n1"), b, withTLS(member), func(cfg *server.Config) {
+			cfg.Authorizer = server.NewAuthorizer(policy, slog.New(slog.DiscardHandler))
+			cfg.Cluster, cfg.Limits.Sessions = forward, 200
+		})()
+		f.Delay("n2", "n1", 10*time.Millisecond, 0)
+		test(t, transport.DialConfig{Addrs: addrs, TLS: tenant, Network: f.Host("client")})
+	})
+}
+
+func TestForwardedReleasesTakeOneSlot(t *testing.T) {
+	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
+		c := dial(t, cfg)
+		defer c.Close()
+		ctx := metadata.AppendToOutgoingContext(timeout(t, time.Minute), wire.ForwardHeader, "true")
+		s, err := c.Open(ctx, leases.NewID(), "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var releases sync.WaitGroup
+		defer releases.Wait()
+		for range 50 {
+			releases.Go(func() { s.Release(ctx, tenantLease) })
+		}
+		synctest.Wait()
+		if _, err := s.Renew(ctx, []leases.Ref{tenantLease}); err != nil {
+			t.Errorf("the renewal behind the releases: %v", err)
+		}
+	})
+}
+
+func TestSessionBeyondItsQuotaOutlastsASlowRenewal(t *testing.T) {
+	slow := &backend{renew: func(ctx context.Context, held []leases.Ref) ([]error, error) {
+		select {
+		case <-time.After(3 * time.Second): // the longest that a client waits
+		case <-ctx.Done():
+		}
+		return make([]error, len(held)), ctx.Err()
+	}}
+	testQuota(t, slow, func(t *testing.T, cfg transport.DialConfig) {
+		c := dial(t, cfg)
+		defer c.Close()
+		for i := range 3 {
+			s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			if err == nil {
+				_, err = s.Renew(t.Context(), []leases.Ref{tenantLease})
+			}
+			if err != nil {
+				t.Errorf("session %d: %v", i+1, err)
+			}
+		}
+	})
+}
+
+// Clients take a failed health check to mean that the member is frozen.
+func TestHealthCheckTakesNoSlot(t *testing.T) {
+	stuck := &backend{get: func(ctx context.Context, _ string) (leases.State, error) {
+		<-ctx.Done()
+		return leases.State{}, ctx.Err()
+	}}
+	testQuota(t, stuck, func(t *testing.T, cfg transport.DialConfig) {
+		cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer cc.Close()
+		for range 10 {
+			go coorddv1.NewCoorddClient(cc).Get(t.Context(), &coorddv1.GetRequest{Name: "job"})
+		}
+		time.Sleep(time.Second)
+		_, err = healthv1.NewHealthClient(cc).Check(timeout(t, time.Second), &healthv1.HealthCheckRequest{})
+		if err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// lostDelegate is a backend whose domains are unavailable.
+type lostDelegate struct{ *backend }
+
+func (b lostDelegate) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (leases.Session, error) {
+	if domain != "" {
+		return nil, leases.ErrUnavailable
+	}
+	return b.backend.Open(ctx, id, domain, on)
+}
+
+func TestUnavailableDomainBlocksNoQueuedSession(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), follower("n2:7420"), func(cfg *server.Config) {
+			cfg.Cluster = lostDelegate{&backend{}}
+		})()
+		cc, err := transport.NewClientConn("n1:7420", nil, f.Host("client"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer cc.Close()
+		ctx := metadata.AppendToOutgoingContext(t.Context(), wire.ForwardHeader, wire.ForwardIfBusy)
+		open := func(domain string) coorddv1.Coordd_SessionClient {
+			stream, err := coorddv1.NewCoorddClient(cc).Session(ctx)
+			if err != nil {
+				t.Fatal(err)
+			}
+			id := leases.NewID()
+			stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Domain: domain}})
+			synctest.Wait()
+			return stream
+		}
+		for range 50 { // more than a member turns away
+			open("")
+		}
+		open("@tenant")
+		start := time.Now()
+		if resp, err := open("").Recv(); resp.GetOpened() == nil || time.Since(start) > 0 {
+			t.Errorf("got %v, %v after %v, want a session at once", resp, err, time.Since(start))
+		}
+	})
+}
