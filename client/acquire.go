@@ -75,6 +75,9 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	} else if o.renewals != 0 {
 		return nil, &leases.InvalidError{Field: "renewals", Value: fmt.Sprint(o.renewals), Want: "4 to 100"}
 	}
+	if l := c.acquireDirect(ctx, name, &o, interval); l != nil {
+		return l, nil
+	}
 	for n := 0; ; n++ {
 		c.pause(ctx, backoff(n, requestTimeout(o.ttl)))
 		// Attempt IDs are random and never reused, so that a delayed request or response cannot

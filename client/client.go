@@ -65,6 +65,7 @@ type Client struct {
 	timeouts  *scheduler // response timeouts of pending acquires
 	conn      io.Closer  // set by Dial; nil if the caller owns the backend
 	hint      string     // set by Dial; advice to append if no node responds
+	direct    sync.Map   // the entries of domains that have had a directSession, for lookups without mu
 
 	ctx         context.Context // canceled when no more requests may be sent
 	stop        context.CancelCauseFunc
@@ -199,11 +200,16 @@ func (c *Client) register(l *Lease) error {
 	if c.closing {
 		return errClosed
 	}
+	l.sessions = c.sessionsFor(leases.DomainOf(l.req.Name))
+	c.activate(l)
+	return nil
+}
+
+// activate requires mu to be held.
+func (c *Client) activate(l *Lease) {
 	c.active[l.req.Attempt] = l
 	c.ttls[l.req.TTL]++
-	l.sessions = c.sessionsFor(leases.DomainOf(l.req.Name))
 	l.sessions.leases++
-	return nil
 }
 
 // registerGrant lets notify find l by its name and token.
@@ -223,7 +229,9 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 	k := c.domains[domain]
 	if k == nil {
 		// A delegate ends its sessions when it releases an idle domain.
-		maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool { return k.leases == 0 && k.idle() })
+		maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool {
+			return k.leases == 0 && k.idle() && k.closeDirect(true)
+		})
 		k = newSessionKeeper(c, domain)
 		c.domains[domain] = k
 	}
@@ -276,6 +284,9 @@ func (c *Client) handleEvent(e leases.Event) {
 
 // notify passes a server notification to the holder of ref, if this client has one.
 func (c *Client) notify(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) {
+	if k, ok := c.direct.Load(leases.DomainOf(ref.Name)); ok {
+		k.(*sessionKeeper).direct.trackAll()
+	}
 	c.mu.Lock()
 	l := c.granted[ref]
 	c.mu.Unlock()

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -32,6 +33,7 @@ func (c *Client) Close(ctx context.Context) error {
 	c.mu.Lock()
 	first := !c.closing
 	c.closing = true
+	domains := slices.Collect(maps.Values(c.domains))
 	c.mu.Unlock()
 	if !first {
 		select {
@@ -49,6 +51,10 @@ func (c *Client) Close(ctx context.Context) error {
 		defer cancel()
 	}
 	c.cancelCalls(errClosed)
+	for _, k := range domains {
+		k.closeDirect(false)
+		k.direct.trackAll()
+	}
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
 		l.notifyClosing()

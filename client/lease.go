@@ -18,14 +18,31 @@ import (
 // concurrent use.
 type Lease struct {
 	client   *Client
-	sessions *sessionKeeper // for the name's domain; set by register
+	sessions *sessionKeeper // for the name's domain; set by register or acquireDirect
 	req      leases.AcquireRequest
 	values   context.Context // supplies the values of ctx
-	wake     chan struct{}   // signaled when the inbox or stage may have changed, or the client closes
 
 	renewInterval  time.Duration // before jitter
-	forWork        bool          // acquired by Run or Elect
 	releaseOnClose atomic.Bool   // Acquire has returned it, without WithManualRelease
+	slot           int32         // index in directPath.untracked, whose mutex guards it
+	forWork        bool          // acquired by Run or Elect
+
+	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
+	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
+	mu        sync.Mutex
+	releasing bool
+	holder    holder.Holder
+	renewed   chan struct{}   // created on first use
+	ctx       context.Context // created on first use
+	cancel    context.CancelCauseFunc
+	cause     error         // why ctx ended; set even if ctx is nil
+	direct    directSession // the session that granted it, while it is untracked
+	*tracking               // nil while it is untracked, and constant afterwards
+}
+
+// tracking is the state that a lease needs for requests and timers. See directPath.
+type tracking struct {
+	wake chan struct{} // signaled when the inbox or stage may have changed, or the client closes
 
 	// Client.mu guards the fields below until the lease has settled. They are constant afterwards.
 	ref         leases.Ref    // key in Client.granted; zero before the grant
@@ -34,20 +51,12 @@ type Lease struct {
 	outcome     error         // result of the release
 	transferred bool          // a successor got the lease; set by the release before it settles
 
-	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
-	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
-	mu         sync.Mutex
-	holder     holder.Holder
+	// Lease.mu guards the fields below.
 	proof      leases.Proof
-	acquiredAt time.Time // informational
+	acquiredAt time.Time // for reclaims; zero after a direct grant, which is never reclaimed
 	inbox      inbox
-	buffer     [1]response   // saves an allocation for the inbox
-	renewed    chan struct{} // created on first use
-	unresolved bool          // an acquire request was still unresolved at the time of the grant
-	releasing  bool
-	ctx        context.Context // created on first use
-	cancel     context.CancelCauseFunc
-	cause      error // why ctx ended; set even if ctx is nil
+	buffer     [1]response // saves an allocation for the inbox
+	unresolved bool        // an acquire request was still unresolved at the time of the grant
 
 	// These are guarded by the mutexes of Client.deadlines, timeouts and renewer, respectively.
 	expiry  timerEntry
@@ -65,16 +74,20 @@ func FromContext(ctx context.Context) (*Lease, bool) {
 
 // newLease returns the state for a new attempt. The lease's context inherits values.
 func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lease {
-	l := &Lease{
-		client: c,
-		req:    req,
-		values: values,
-		wake:   make(chan struct{}, 1),
-		holder: holder.New(req.Name, req.TTL, rules.Set{}),
-	}
-	l.inbox.responses = l.buffer[:0]
-	l.expiry.lease, l.timeout.lease, l.renewal.lease = l, l, l
+	both := new(struct { // saves an allocation
+		lease    Lease
+		tracking tracking
+	})
+	l := &both.lease
+	l.client, l.req, l.values, l.holder = c, req, values, holder.New(req.Name, req.TTL, rules.Set{})
+	l.initTracking(&both.tracking)
 	return l
+}
+
+func (l *Lease) initTracking(t *tracking) {
+	t.wake, t.inbox.responses = make(chan struct{}, 1), t.buffer[:0]
+	t.expiry.lease, t.timeout.lease, t.renewal.lease = l, l, l
+	l.tracking = t
 }
 
 // Name returns the lease's name.
@@ -92,6 +105,9 @@ func (l *Lease) Token() tokens.Token {
 func (l *Lease) Proof() leases.Proof {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.direct != nil {
+		return l.direct.Prove(l.holder.Ref())
+	}
 	return l.proof
 }
 
@@ -174,6 +190,9 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) ho
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v := event(&l.holder, l.client.clock.Now())
+	if v != holder.Ignore && l.direct != nil {
+		l.track()
+	}
 	switch v {
 	case holder.Extend:
 		l.arm()

@@ -44,6 +44,9 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	if err != nil {
 		return false, fmt.Errorf("release: %w", err)
 	}
+	if l.tracking == nil { // it was released directly, so it will never be tracked
+		return false, nil
+	}
 	if send {
 		r.run(ctx)
 	}
@@ -78,7 +81,8 @@ type releaseCall struct {
 	done         bool // the lease has ended in the cluster
 }
 
-// begin ends the lease locally. It returns false if a release has already started.
+// begin ends the lease locally. It returns false if a release has already started, or has
+// finished on the direct path.
 func (r *releaseCall) begin() (send bool, err error) {
 	l := r.lease
 	l.mu.Lock()
@@ -87,8 +91,12 @@ func (r *releaseCall) begin() (send bool, err error) {
 		return false, nil
 	}
 	before := l.holder.Stage()
-	r.ref, r.unresolved, r.began = l.holder.Ref(), l.unresolved, l.client.clock.Now()
+	r.ref, r.began = l.holder.Ref(), l.client.clock.Now()
 	l.releasing = l.holder.Release(r.began)
+	if l.direct != nil && l.releaseDirect(r.successor) {
+		return false, nil
+	}
+	r.unresolved = l.unresolved
 	if before != holder.Ended {
 		l.finish()
 	} else {

@@ -88,7 +88,7 @@ func TestSchedulerFiresOnceAtDeadline(t *testing.T) {
 		})
 		all := make([]Lease, 50)
 		for i := range all {
-			all[i].expiry.lease = &all[i]
+			all[i].initTracking(new(tracking))
 		}
 		for range 2000 {
 			l := &all[rnd.IntN(len(all))]

@@ -91,6 +91,7 @@ type sessionKeeper struct {
 	client *Client
 	domain string
 	leases int // unsettled leases that use it; guarded by Client.mu
+	direct directPath
 
 	mu              sync.Mutex     // guards the fields below
 	session         leases.Session // nil while disconnected
@@ -219,6 +220,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		return
 	}
 	k.session, k.failed, k.outage, k.closed = s, 0, outage{}, false
+	k.setDirect(s)
 	k.client.log.Info("connected", "node", s.Info().Node)
 }
 

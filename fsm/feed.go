@@ -5,6 +5,8 @@ import (
 	"sync/atomic"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/tokens"
 )
 
 // RetainedChanges is the number of table revisions that a node keeps for watchers.
@@ -27,8 +29,13 @@ type feed struct {
 
 // revision records one update of the table.
 type revision struct {
-	epoch  uint32        // the table's epoch after the update
-	change leases.Change // zero if no lease changed, as in an epoch bump
+	epoch uint32 // the table's epoch after the update
+
+	// The rest is the part of the op's result from which a watcher builds the change.
+	outcome table.Outcome
+	reason  leases.EndReason
+	lease   *leases.Lease // nil if no lease changed, as in an epoch bump
+	ended   tokens.Token
 }
 
 func newFeed(capacity int) *feed { return &feed{capacity: capacity, more: make(chan struct{})} }
@@ -92,8 +99,11 @@ func (f *feed) since(prefix string, from leases.Position) (leases.Batch, error) 
 	b, newest := leases.Batch{At: from}, f.newest().Revision
 	for at := from.Revision; at < newest && len(b.Changes) < maxBatch; {
 		at++
-		if c := &f.at(at).change; c.Kind != 0 && strings.HasPrefix(c.Name, prefix) {
-			b.Changes = append(b.Changes, *c)
+		if r := f.at(at); r.lease != nil && strings.HasPrefix(r.lease.Name, prefix) {
+			end := leases.EndRecord{Token: r.ended, Reason: r.reason}
+			if c, ok := table.ChangeOf(table.Result{Outcome: r.outcome, Lease: r.lease, End: end}, at); ok {
+				b.Changes = append(b.Changes, c)
+			}
 		}
 		b.At = f.position(at)
 	}
@@ -107,7 +117,7 @@ func (f *feed) wait() <-chan struct{} {
 }
 
 func (f *feed) notify() {
-	if f.awaited.Swap(false) {
+	if f.awaited.Load() && f.awaited.Swap(false) {
 		close(f.more)
 		f.more = make(chan struct{})
 	}

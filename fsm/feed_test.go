@@ -236,7 +236,8 @@ func TestFeedDoesNotAliasLogEntry(t *testing.T) {
 
 func TestFeedDoesNotAllocateWithoutWatchers(t *testing.T) {
 	f := newFeed(64)
-	add := func() { f.add(revision{1, leases.Change{Kind: leases.ChangeGranted, Name: "job"}}) }
+	job := &leases.Lease{Name: "job"}
+	add := func() { f.add(revision{epoch: 1, outcome: table.Granted, lease: job}) }
 	for range 64 {
 		add()
 	}

@@ -108,8 +108,7 @@ func (f *FSM) apply(op table.Op) table.Result {
 	case r.Outcome == table.Imported: // an import replaces all leases
 		f.restart()
 	case now != before:
-		change, _ := table.ChangeOf(r, now)
-		f.feed.add(revision{f.table.Epoch(), change})
+		f.feed.add(revision{f.table.Epoch(), r.Outcome, r.End.Reason, r.Lease, r.End.Token})
 	}
 	return r
 }

@@ -64,6 +64,7 @@ func (c *Cluster) hold(k *Client, name string) *Hold {
 
 func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
 	const ttl = 2 * time.Second
+	var direct directCounts
 	explore(t, scenario{
 		config: Config{
 			ElectionTimeout: 500 * time.Millisecond, Disks: true, Arbiter: &node.AuthorityConfig{Lease: time.Second},
@@ -72,6 +73,7 @@ func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
 		run: func(c *Cluster) {
 			l := &load{c: c, prefix: "@d/", names: 2, ttl: ttl}
 			l.start(6)
+			stopEmbedded := l.startEmbedded(&direct)
 			for range 6 {
 				time.Sleep(c.between(ttl, 4*ttl))
 				i := max(c.delegate("@d"), 0)
@@ -92,17 +94,22 @@ func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
 				c.Resume(i)
 				c.Restart(i)
 			}
+			stopEmbedded()
 			l.end()
 		},
 		minCounts: history.Counts{Grants: 10, Renewals: 10, Releases: 5},
 	})
+	grants, releases := direct.grants.Load(), direct.releases.Load()
+	if t.Logf("direct path: %d grants, %d releases", grants, releases); releases == 0 {
+		t.Error("the direct path was not taken")
+	}
 }
 
 // Virtual time passes for every message, and the node is cut off anyway.
 func TestEmbeddedDelegateGrantsWithoutMessages(t *testing.T) {
 	once(t, TwoSites(), func(c *Cluster) {
 		follower := (c.Leader() + 1) % c.Size()
-		k := client.New(c.Node(follower), client.WithClock(c.True))
+		k := client.New(c.Node(follower), client.WithClock(c.members[follower].clock))
 		defer k.Close(context.Background())
 		var last tokens.Token
 		cycle := func(n int) {

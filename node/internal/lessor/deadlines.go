@@ -28,17 +28,26 @@ type deadlineTracker struct {
 	due     expiryHeap
 	wakesAt clock.Instant // when the expiry loop runs next
 	wake    chan struct{} // signals an entry before wakesAt
+
+	spare []*leaseDeadline // unused entries, up to its capacity
 }
 
 func (t *deadlineTracker) reset() {
 	t.byName, t.wake = map[string]*leaseDeadline{}, make(chan struct{}, 1)
+	t.due, t.spare = make(expiryHeap, 0, 16), make([]*leaseDeadline, 0, 64)
 }
 
 func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited bool) {
 	if old := t.byName[l.Name]; old != nil { // it was transferred
 		t.forget(old.Ref)
 	}
-	d := &leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
+	var d *leaseDeadline
+	if n := len(t.spare); n > 0 {
+		d, t.spare = t.spare[n-1], t.spare[:n-1]
+	} else {
+		d = new(leaseDeadline)
+	}
+	*d = leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
 	t.byName[l.Name] = d
 	t.schedule(d, deadline)
 }
@@ -49,8 +58,12 @@ func (t *deadlineTracker) forget(h leases.Ref) {
 		return
 	}
 	delete(t.byName, h.Name)
-	if !d.expiring() {
-		heap.Remove(&t.due, d.index)
+	if d.expiring() {
+		return // proposeExpiry still refers to it
+	}
+	heap.Remove(&t.due, d.index)
+	if len(t.spare) < cap(t.spare) {
+		t.spare = append(t.spare, d)
 	}
 }
 

@@ -115,31 +115,42 @@ func (r *domainReplicator) covers(ttl time.Duration) error {
 }
 
 func (r *domainReplicator) propose(op table.Op, callback fsm.Callback) error {
+	result, err := r.apply(&op)
+	if err == nil {
+		callback(result, nil)
+	}
+	return err
+}
+
+// apply applies op if the delegation allows it. After an error, nothing has changed. The caller must
+// hold mu.
+func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 	// Ending a lease is always safe, and reading the clock is a large part of an op's cost.
 	ends := op.Kind == table.KindRelease || op.Kind == table.KindExpire
 	if !ends {
 		if err := r.covers(op.TTL); err != nil {
-			return err
+			return none, err
 		}
 	}
 	op.Epoch = r.epoch
-	result := r.fsm.ApplyOp(op)
+	result := r.fsm.ApplyOp(*op)
 	switch {
 	case ends && result.Outcome == table.Absent:
 		if err := r.covers(0); err != nil { // a successor may have granted it
-			return err
+			return none, err
 		}
 	case result.Outcome == table.TokensExhausted:
 		if err := r.delegation.Exhausted(); err != nil {
-			return err
+			return none, err
 		}
-		return errAwaitingTokens
+		return none, errAwaitingTokens
 	case result.Outcome == table.ShardFull:
-		return &leases.ExhaustedError{Resource: "leases in domain " + r.lessor.domain, Limit: table.MaxDomainLeases}
+		return none, &leases.ExhaustedError{
+			Resource: "leases in domain " + r.lessor.domain, Limit: table.MaxDomainLeases,
+		}
 	}
 	r.applied(op.Kind, &result)
-	callback(result, nil)
-	return nil
+	return result, nil
 }
 
 func (r *domainReplicator) granted(l *leases.Lease, waited bool) {

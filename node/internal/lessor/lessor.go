@@ -35,6 +35,7 @@ type Lessor struct {
 	replicator replicator
 	domain     string          // empty unless it serves a delegation
 	ctx        context.Context // ends when the lessor stops
+	counts     *leaseCounts
 
 	mu        sync.Mutex // guards the fields below and the replicator's state
 	queues    map[string]*waitQueue
@@ -73,7 +74,7 @@ type Limits struct {
 func (le *Lessor) Init(ctx context.Context) {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	le.ctx = ctx
+	le.ctx, le.counts = ctx, le.cfg.Metrics.nextStripe()
 	le.queues = map[string]*waitQueue{}
 	le.ttls = ttlCounts{}
 	le.signer = le.cfg.ProofKey.Signer()
@@ -156,10 +157,16 @@ func (le *Lessor) proposeAndWait(ctx context.Context, op table.Op) (table.Result
 	return wait(ctx)
 }
 
+// recordGrant starts the deadline of a new lease and counts it. The caller must hold mu.
+func (le *Lessor) recordGrant(l *leases.Lease, waited bool) {
+	le.replicator.granted(l, waited)
+	le.counts.grants.Add(1)
+}
+
 // ended notifies the holder of an expired or broken lease and advances the queue. The caller must
 // hold mu.
 func (le *Lessor) ended(l *leases.Lease, e leases.EndRecord) {
-	le.cfg.Metrics.ended[e.Reason].Inc()
+	le.counts.ended[e.Reason].Add(1)
 	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
 		le.notifyHolder(l, leases.Ended{Ref: l.Ref(), Err: e.Err()})
 		if leases.IsDomain(l.Name) {

@@ -2,6 +2,7 @@ package lessor
 
 import (
 	"errors"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -12,23 +13,35 @@ import (
 // Metrics holds the lease metrics, which all of a node's lessors share. Only the node that serves a
 // request counts it, so sums across members are correct.
 type Metrics struct {
-	grants   prometheus.Counter
-	ended    [leases.ReasonTransferred + 1]prometheus.Counter // by reason
-	failures *prometheus.CounterVec                           // by reason
-	renewals *prometheus.CounterVec                           // by outcome
-	reclaims *prometheus.CounterVec                           // by outcome
+	// Lessors take turns over the stripes, so that busy domains do not write to the same cache line.
+	stripes [64]leaseCounts
+	lessors atomic.Uint32
+
+	failures *prometheus.CounterVec // by reason
+	renewals *prometheus.CounterVec // by outcome
+	reclaims *prometheus.CounterVec // by outcome
 	stale    prometheus.Counter
 	breaks   prometheus.Counter
 	lag      prometheus.Histogram
 }
 
+// leaseCounts is one stripe of the counters that change with every lease.
+type leaseCounts struct {
+	_      [128]byte
+	grants atomic.Uint64
+	ended  [leases.ReasonTransferred + 1]atomic.Uint64 // by reason
+}
+
 // NewMetrics creates the lease metrics in set.
 func NewMetrics(set *metrics.Set) *Metrics {
 	m := &Metrics{}
-	m.grants = set.Counter("grants_total", "Leases granted.")
-	ended := set.CounterVec("leases_ended_total", "reason", "Leases that ended, by reason.")
+	set.CounterFunc("grants_total", "Leases granted.", nil, m.sum(func(c *leaseCounts) uint64 {
+		return c.grants.Load()
+	}))
 	for reason := leases.ReasonReleased; reason <= leases.ReasonTransferred; reason++ {
-		m.ended[reason] = ended.WithLabelValues(reason.String())
+		set.CounterFunc("leases_ended_total", "Leases that ended, by reason.",
+			prometheus.Labels{"reason": reason.String()},
+			m.sum(func(c *leaseCounts) uint64 { return c.ended[reason].Load() }))
 	}
 	m.failures = set.CounterVec("acquire_failures_total",
 		"reason", "Acquire requests that failed or had an unknown outcome, by reason.", "exhausted")
@@ -38,6 +51,20 @@ func NewMetrics(set *metrics.Set) *Metrics {
 	m.breaks = set.Counter("breaks_total", "Leases broken by an operator.")
 	m.lag = set.Histogram("expiry_lag_seconds", "Time from a lease's deadline to its expiry.", metrics.LatencyBuckets)
 	return m
+}
+
+func (m *Metrics) nextStripe() *leaseCounts {
+	return &m.stripes[m.lessors.Add(1)%uint32(len(m.stripes))]
+}
+
+// sum returns a function that adds up one counter over all stripes.
+func (m *Metrics) sum(counter func(*leaseCounts) uint64) func() float64 {
+	return func() (total float64) {
+		for i := range m.stripes {
+			total += float64(counter(&m.stripes[i]))
+		}
+		return total
+	}
 }
 
 func (m *Metrics) countAcquire(err error) {

@@ -542,8 +542,7 @@ func (le *Lessor) backOff(q *waitQueue, name string) {
 // (S40). The caller must hold mu.
 func (le *Lessor) grant(c *pendingAcquire, r table.Result) leases.Grant {
 	if r.Outcome == table.Granted || r.Outcome == table.Transferred {
-		le.replicator.granted(r.Lease, c.waited)
-		le.cfg.Metrics.grants.Inc()
+		le.recordGrant(r.Lease, c.waited)
 	}
 	waited := c.waited || le.replicator.unconfirmed(r.Lease)
 	return leases.Grant{

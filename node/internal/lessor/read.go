@@ -56,12 +56,12 @@ func (le *Lessor) List(ctx context.Context, prefix, after string, limit int) (le
 	if err != nil {
 		return leases.Page{}, err
 	}
-	le.mu.Lock()
-	defer le.mu.Unlock()
 	p := leases.Page{At: found.at}
 	for _, l := range found.leases {
+		le.mu.Lock() // for one lease at a time, so that grants do not wait for the whole page
 		s := le.state(l)
 		s.Waiters = le.queueLength(l.Name)
+		le.mu.Unlock()
 		p.Leases = append(p.Leases, s)
 	}
 	if found.more {

@@ -62,7 +62,7 @@ func (le *Lessor) finishTransfer(q *waitQueue, r table.Result, err error) {
 	q.proposed = nil
 	switch {
 	case err == nil && r.Outcome == table.Transferred:
-		le.cfg.Metrics.ended[leases.ReasonTransferred].Inc()
+		le.counts.ended[leases.ReasonTransferred].Add(1)
 		successor.reply(le.grant(successor, r), nil)
 	case errors.Is(err, leases.ErrUnknownOutcome):
 		successor.reply(leases.Grant{}, err)

@@ -14,6 +14,12 @@ func (s *Set) Counter(name, help string) prometheus.Counter {
 	return add(s, prometheus.NewCounter(prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help}))
 }
 
+// CounterFunc adds one series of a counter, which calls value when it is collected.
+func (s *Set) CounterFunc(name, help string, labels prometheus.Labels, value func() float64) {
+	opts := prometheus.CounterOpts{Namespace: "coordd", Name: name, Help: help, ConstLabels: labels}
+	add(s, prometheus.NewCounterFunc(opts, value))
+}
+
 // CounterVec adds a counter with one label. The series for the initial values start at zero. List
 // those that alerts use, because Prometheus sees no increase in a series that first appears at 1.
 func (s *Set) CounterVec(name, label, help string, initial ...string) *prometheus.CounterVec {
