@@ -41,6 +41,7 @@ type Config struct {
 	Rules           rules.Set     // used by nodes
 	Sites           []string      // site of each node; optional
 	Delay, Jitter   time.Duration // per link; default 1ms each
+	LogWrite        time.Duration // time that a node takes to store log entries
 	SnapshotEvery   int           // snapshot threshold and trailing log entries; 0 keeps the defaults
 	Log             *slog.Logger  // for the nodes; nil disables logging
 	// Arbiter, if not nil, adds an in-memory arbiter. Nodes then lose their data on each restart
@@ -211,7 +212,7 @@ func (c *Cluster) TryStart(i int) error {
 		ElectionTimeout: m.electionTimeout, Network: c.Net.Host(m.host), Clock: m.clock, Log: c.cfg.Log,
 	}
 	hooks := nodehook.Hooks{
-		Rules: c.cfg.Rules, Build: m.build, Storage: m.disk.mount(m.writes),
+		Rules: c.cfg.Rules, Build: m.build, Storage: m.disk.mount(m.writes, c.cfg.LogWrite),
 		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
 		Raft: c.configureRaft,
 	}
@@ -221,7 +222,7 @@ func (c *Cluster) TryStart(i int) error {
 	if m.arbiterLink != nil {
 		if !c.cfg.Disks && !c.cfg.Unadopted {
 			m.disk = newDisk()
-			hooks.Storage = m.disk.mount(m.writes)
+			hooks.Storage = m.disk.mount(m.writes, c.cfg.LogWrite)
 		}
 		cfg.Arbiter, cfg.Authority, cfg.RebootstrapAfter = m.arbiterLink, *c.cfg.Arbiter, c.cfg.RebootstrapAfter
 		if len(c.stores) > 0 {

@@ -29,12 +29,12 @@ func newDisk() *disk {
 }
 
 // mount returns the storage for one run of the node. Writes block while g is closed.
-func (d *disk) mount(g *gate) *nodehook.Storage {
-	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive}
+func (d *disk) mount(g *gate, logWrite time.Duration) *nodehook.Storage {
+	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite}
 	s := &nodehook.Storage{Logs: m, Stable: m, Snapshots: d.snapshots, Identity: d.identity}
 	s.Wipe = func() error {
 		d.store, d.snapshots = raft.NewInmemStore(), new(memsnapshot.Store)
-		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive}
+		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite}
 		s.Logs, s.Stable, s.Snapshots = m, m, d.snapshots
 		return nil
 	}
@@ -45,11 +45,13 @@ type mounted struct {
 	*raft.InmemStore
 	gate    *gate
 	archive *logArchive
+	delay   time.Duration // of StoreLogs
 }
 
 func (m *mounted) StoreLog(l *raft.Log) error { return m.StoreLogs([]*raft.Log{l}) }
 
 func (m *mounted) StoreLogs(l []*raft.Log) error {
+	time.Sleep(m.delay)
 	return m.gate.pass(func() error {
 		m.archive.add(l)
 		return m.InmemStore.StoreLogs(l)

@@ -37,6 +37,8 @@ const (
 	FirstDeadline
 	// BreakToken: a break identifies the lease by its token (W7, S51).
 	BreakToken
+	// LeaderStored: an entry commits only after the leader has it on disk too (N10, S91).
+	LeaderStored
 	// TakeoverPromise: a node does not take over until its promise expires (T1).
 	TakeoverPromise
 	// TakeoverWait: a node takes over only after R was unchanged for L(1+ρ) (T2).

@@ -37,7 +37,8 @@ func (g *Group) Committed() []raft.Server {
 	return committed.Servers
 }
 
-// Stores returns Raft's log and snapshots, for reading only.
+// Stores returns Raft's log and snapshots, for reading only. The log has every entry that this node
+// has committed or acknowledged, but lacks those that a leader is still writing (N10).
 func (g *Group) Stores() (raft.LogStore, raft.SnapshotStore) {
 	return g.cfg.Storage.Logs, g.cfg.Storage.Snapshots
 }

@@ -14,12 +14,13 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 	"github.com/coordd/coordd/node/internal/disk/stall"
 )
 
-// Config configures a Group. All fields except Bootstrap are required.
+// Config configures a Group. All fields except Bootstrap and Rules are required.
 type Config struct {
 	ServerID        string
 	Bootstrap       bool // initialize an empty log with this server as the only voter
@@ -31,6 +32,7 @@ type Config struct {
 	Log             *slog.Logger
 	Fail            func(error)                     // called after a fatal disk error
 	Configure       func(*raft.Config) *raft.Config // test hook
+	Rules           rules.Set
 }
 
 // Group is a running Raft instance. It is safe for concurrent use.
@@ -41,6 +43,7 @@ type Group struct {
 	shutdown  func() raft.Future // memoized, because only Raft's first shutdown future waits
 	transport *transport
 	watchdog  *stall.Watchdog
+	log       *overlappedLog // has no pending write if the storage is in memory
 	streams   *streamLayer
 	configs   configurations
 	segments  *segmenter
@@ -68,6 +71,7 @@ const (
 func Start(ctx context.Context, cfg Config) (*Group, error) {
 	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg), segments: newSegmenter()}
 	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
+	g.log = &overlappedLog{LogStore: g.watchdog.Logs(), needsFollower: g.needsFollower}
 	logs, err := g.logStore()
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
@@ -80,6 +84,9 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		Stream: g.streams, MaxPool: 3, Timeout: max(4*cfg.ElectionTimeout, 2*time.Second),
 		Logger: NewLogger(cfg.Log), MsgpackUseNewTimeFormat: true,
 	})
+	if cfg.Rules.On(rules.LeaderStored) {
+		g.transport.awaitStored = g.log.awaitStored
+	}
 	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
 			if err := g.bootstrapLog(logs); err != nil {
@@ -94,7 +101,8 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 			trackedSnapshots{cfg.Storage.Snapshots, &g.configs, g.segments},
 			cfg.Fail,
 		}
-		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, g.watchdog.Stable(), store, g.transport)
+		stable := orderedStable{g.watchdog.Stable(), g.log}
+		g.Raft, err = raft.NewRaft(g.raftConfig(notify), cfg.FSM, store, stable, store, g.transport)
 		return err
 	})
 	if err != nil {
@@ -113,7 +121,14 @@ func (g *Group) logStore() (raft.LogStore, error) {
 	if g.cfg.Storage.InMemory {
 		return g.cfg.Storage.Logs, nil
 	}
-	return raft.NewLogCache(cachedEntries, g.watchdog.Logs())
+	return raft.NewLogCache(cachedEntries, g.log)
+}
+
+// needsFollower reports whether this node is the leader and cannot commit alone. Raft's main loop
+// calls it for commands, which arrive only after Start has set g.Raft. That loop also changes the
+// configuration, so Servers returns the voters that Raft will count.
+func (g *Group) needsFollower() bool {
+	return g.Raft.State() == raft.Leader && Voters(g.Servers()) > 1
 }
 
 // Context returns a context that ends with Start's context or on Close.
@@ -235,6 +250,9 @@ func (g *Group) Close(ctx context.Context) error {
 	_ = await.Group(barrierCtx, &g.barriers, "barriers")
 	cancel()
 	err := await.Future(ctx, g.shutdown())
+	if err == nil {
+		err = g.log.awaitIdle(ctx)
+	}
 	g.stop()
 	g.loops.Wait()
 	if err != nil {

@@ -17,7 +17,7 @@ func (t *transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAd
 		return nil, err
 	}
 	p := &pipeline{
-		conn: c, timeout: t.timeout, responses: make(chan raft.AppendFuture),
+		conn: c, timeout: t.timeout, holdAck: t.holdAck, responses: make(chan raft.AppendFuture),
 		pending: make(chan *exchange, maxPipelined-1), // receive holds one more
 		failed:  make(chan struct{}), closed: make(chan struct{}),
 	}
@@ -34,6 +34,7 @@ func (t *transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAd
 type pipeline struct {
 	conn      *appendConn
 	timeout   time.Duration
+	holdAck   func(*raft.AppendEntriesRequest, *raft.AppendEntriesResponse) error
 	pending   chan *exchange
 	responses chan raft.AppendFuture
 	failed    chan struct{} // closed once err is set
@@ -83,6 +84,9 @@ func (p *pipeline) receive() error {
 		_ = p.conn.SetReadDeadline(time.Now().Add(p.timeout))
 		if err := p.conn.readResponse(e.resp); err != nil {
 			return err // not passed on, because Raft would count it as contact with the peer
+		}
+		if err := p.holdAck(e.req, e.resp); err != nil {
+			return err
 		}
 		select {
 		case p.responses <- e:

@@ -29,6 +29,8 @@ type transport struct {
 	timeout time.Duration // of one request
 	rpcs    chan raft.RPC
 	closed  chan struct{}
+	// awaitStored waits until this node has its log on disk up to index. Set it before Raft starts.
+	awaitStored func(index uint64) error
 
 	mu    sync.Mutex // guards peers and their contents, and the closing of closed
 	peers map[raft.ServerID]*peer
@@ -59,7 +61,7 @@ func (p *peer) setIdle(c *appendConn) {
 func newTransport(cfg raft.NetworkTransportConfig) *transport {
 	t := &transport{
 		stream: cfg.Stream, timeout: cfg.Timeout, rpcs: make(chan raft.RPC), closed: make(chan struct{}),
-		peers: map[raft.ServerID]*peer{},
+		peers: map[raft.ServerID]*peer{}, awaitStored: func(uint64) error { return nil },
 	}
 	cfg.Stream = splitLayer{cfg.Stream, t}
 	t.NetworkTransport = raft.NewNetworkTransportWithConfig(&cfg)
@@ -183,7 +185,16 @@ func (t *transport) AppendEntries(
 		return err
 	}
 	t.update(id, func(p *peer) { p.setIdle(c) })
-	return nil
+	return t.holdAck(req, resp)
+}
+
+// holdAck delays a follower's acknowledgement until the leader has stored the same entries, because
+// Raft already counts the leader's copy (N10). After an error, Raft must not see the response.
+func (t *transport) holdAck(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if !resp.Success {
+		return nil
+	}
+	return t.awaitStored(req.PrevLogEntry + uint64(len(req.Entries)))
 }
 
 // heartbeat uses Raft's own encoding, for which the receiver has a fast path.
