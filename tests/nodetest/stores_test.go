@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
@@ -17,6 +18,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
 )
 
 // startJobs starts jobs at a site, at every phase of the renewal interval.
@@ -313,4 +315,34 @@ func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 			}})
 		})
 	}
+}
+
+func TestSavesSucceedWhileACloudIsLost(t *testing.T) {
+	explore(t, scenario{config: ThreeClouds(), cost: 10, oneStore: true, run: func(c *Cluster) {
+		c.waitSynced()
+		lost, other := c.LeaderSite()
+		ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
+		defer cancel()
+		w := c.Client("writer", ClientConfig{Site: other})
+		h, err := w.Acquire(ctx, "job")
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		state := client.New(w.conn.(*transport.Conn))
+		defer state.Close(ctx)
+		k, err := state.CheckpointOf(ctx, "job", h.Token(), h.Proof())
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		for i := range byte(6) {
+			if i == 2 {
+				c.Store(int(lost[0] - 'a')).Silence()
+				c.IsolateSite(lost)
+			}
+			if err := k.Put(ctx, []byte{i}); err != nil {
+				c.Violationf("save %d failed: %v", i, err)
+			}
+			time.Sleep(time.Second)
+		}
+	}})
 }

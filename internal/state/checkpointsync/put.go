@@ -163,9 +163,7 @@ func (s *PutSequence) failure(err error) error {
 	}
 	r := s.receipt
 	r.Confirmed = peers.Local
-	if errors.Is(err, leases.ErrUnavailable) { // the token check failed, so the other site is needed
-		return &peers.UnconfirmedError{Receipt: r}
-	}
+	// A token check fails until a takeover has ended. That also needs the arbiter, so clients retry both.
 	r.Missing = append(r.Missing, peers.Arbiter)
 	return fmt.Errorf("%w (%v)", &peers.UnconfirmedError{Receipt: r}, err)
 }
