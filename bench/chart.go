@@ -13,9 +13,9 @@ import (
 // the browser reports to an image.
 const chartStyle = `text{font:13px system-ui,sans-serif;fill:#1f2328}.bold{font-weight:600}
 .note{font-size:11px;fill:#59636e}.card{fill:#fff;stroke:#d1d9e0}line{stroke:#e6eaef}
-.delegated{fill:#1a7f37}.replicated{fill:#0969da}.unreplicated{fill:#bc4c00}
+.coordd{fill:#0969da}.etcd{fill:#bf8700}.redis{fill:#cf222e}
 @media (prefers-color-scheme:dark){text{fill:#f0f6fc}.note{fill:#9198a1}.card{fill:#0d1117;stroke:#3d444d}
-line{stroke:#262c36}.delegated{fill:#3fb950}.replicated{fill:#4493f8}.unreplicated{fill:#f0883e}}`
+line{stroke:#262c36}.coordd{fill:#4493f8}.etcd{fill:#e3b341}.redis{fill:#f85149}}`
 
 var thousands = strings.NewReplacer(",000,000", "M", ",000", "k")
 
@@ -34,6 +34,13 @@ func (r *report) chart() string {
 		fmt.Fprintf(&body, "<text x='%.1f' y='%.1f' class='%s' text-anchor='%s'>%s</text>\n",
 			x, y, class, anchor, html.EscapeString(s))
 	}
+	dot := func(x, y float64, program, label string) {
+		fmt.Fprintf(&body, "<circle cx='%.1f' cy='%.1f' r='5' class='%s'/>\n", x, y-4.5, program)
+		text(x+9, y, "", "start", label)
+	}
+	for i, name := range []string{"coordd", "etcd", "Redis"} { // the legend
+		dot(25+75*float64(i), 30, strings.ToLower(name), name)
+	}
 	value := func(s system, workers int, m metric) float64 {
 		if row := r.row(fmt.Sprintf("%s/%d", s.name, workers)); row != nil {
 			return row.median(m)
@@ -51,7 +58,7 @@ func (r *report) chart() string {
 			continue
 		}
 		slices.SortStableFunc(group, func(a, b system) int { return cmp.Compare(value(a, 1, p50), value(b, 1, p50)) })
-		text(20, y+rowHeight-4, "bold "+g.kind, "start", g.title)
+		text(20, y+rowHeight-4, "bold", "start", g.title)
 		y += rowHeight + 10
 		text(20, y, "note", "start", g.note)
 		for _, s := range group {
@@ -89,9 +96,7 @@ func (r *report) chart() string {
 				text(p.x+6, ys[i], "note", "start", "no result")
 				continue
 			}
-			x := position(math.Log10(v))
-			fmt.Fprintf(&body, "<circle cx='%.1f' cy='%.1f' r='5' class='%s'/>\n", x, ys[i]-4.5, s.kind)
-			text(x+9, ys[i], "", "start", number(v))
+			dot(position(math.Log10(v)), ys[i], s.servers.program, number(v))
 		}
 	}
 	text(20, y+44, "note", "start", fmt.Sprintf("Logarithmic axes. Clients and servers share %d cores (%s). %s",
@@ -103,12 +108,5 @@ func (r *report) chart() string {
 <rect class='card' x='.5' y='.5' width='%d' height='%.0f' rx='8'/>
 %s%s</svg>
 `,
-		width,
-		y+60,
-		chartStyle,
-		width-1,
-		y+59,
-		&grid,
-		&body,
-	)
+		width, y+60, chartStyle, width-1, y+59, &grid, &body)
 }

@@ -10,18 +10,24 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 )
 
 // startCoordd starts a cluster with an arbiter: three members, or two at each of two sites.
 func (b *testbed) startCoordd(ctx context.Context, s servers) error {
+	if s.held > 0 {
+		return b.startHolding(ctx, s.held)
+	}
 	names := []string{"n1", "n2", "n3"}
 	if s.wan {
 		names = append(names, "n4")
@@ -72,7 +78,7 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 			args = append(args, "--site", fmt.Sprint("site", i/2+1), "--advertise", advertised[i])
 		}
 		if s.embedded && i == len(names)-1 {
-			embedded, err = b.embed(ctx, name, listen[i], store)
+			embedded, err = b.embed(ctx, node.Config{Name: name, Listen: listen[i], InMemory: true, Arbiter: store})
 		} else {
 			err = b.launch(name, b.coordd, args...)
 		}
@@ -109,6 +115,36 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	return nil
 }
 
+// startHolding embeds the only member of a cluster without an arbiter, and acquires count leases that
+// outlast the measurement.
+func (b *testbed) startHolding(ctx context.Context, count int) error {
+	n, err := b.embed(ctx, node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Bootstrap: true})
+	if err != nil {
+		return err
+	} else if err := n.WaitReady(ctx); err != nil {
+		return err
+	}
+	session, err := n.Open(ctx, leases.NewID(), "", func(leases.Event) {})
+	if err != nil {
+		return err
+	}
+	b.onClose(func() { session.Close() })
+	b.open = func(r *row) (*harness.Target, error) {
+		return openClients(r, func() (*client.Client, error) { return client.New(n), nil })
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	for first := range many {
+		g.Go(func() (err error) {
+			for i := first; i < count && err == nil; i += many {
+				_, err = session.Acquire(ctx,
+					leases.AcquireRequest{Name: fmt.Sprint("held/", i), Attempt: leases.NewID(), TTL: leases.MaxTTL})
+			}
+			return err
+		})
+	}
+	return g.Wait()
+}
+
 func closeWithin(f func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), harness.StopTimeout)
 	defer cancel()
@@ -116,8 +152,8 @@ func closeWithin(f func(context.Context) error) error {
 }
 
 // embed starts a member in this process.
-func (b *testbed) embed(ctx context.Context, name, listen string, store arbiter.Store) (*node.Node, error) {
-	n, err := node.New(node.Config{Name: name, Listen: listen, InMemory: true, Arbiter: store})
+func (b *testbed) embed(ctx context.Context, config node.Config) (*node.Node, error) {
+	n, err := node.New(config)
 	if err != nil {
 		return nil, err
 	}

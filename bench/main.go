@@ -8,10 +8,12 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"math"
 	"os"
 	"os/signal"
 	"regexp"
 	"runtime"
+	"runtime/debug"
 	"slices"
 	"syscall"
 	"time"
@@ -48,8 +50,8 @@ func main() {
 
 func parse(args []string) (s settings, err error) {
 	f := flag.NewFlagSet("bench", flag.ExitOnError)
-	f.DurationVar(&s.Time, "time", 1500*time.Millisecond, "how long to measure each row in each round")
-	f.DurationVar(&s.MemoryTime, "memory-time", 3*time.Minute, "how long to sample the leader's memory")
+	f.DurationVar(&s.Time, "time", time.Second, "how long to measure each row in each round")
+	f.DurationVar(&s.MemoryTime, "memory-time", time.Minute, "how long to sample the leader's memory")
 	f.IntVar(&s.Rounds, "rounds", 3, "number of times to measure each row")
 	quick := f.Bool("quick", false, "smoke test: defaults to one round of 0.3s and -memory-time 1s")
 	only := f.String("only", "", "measure only the rows whose name matches this regular expression")
@@ -103,6 +105,7 @@ func run(ctx context.Context, s settings) error {
 			runGroup(ctx, s, round, rest[:n])
 			rest = rest[n:]
 		}
+		timed = slices.DeleteFunc(timed, (*row).once)
 	}
 	if m := r.row(memoryRow); m != nil {
 		runGroup(ctx, s, 1, []*row{m})
@@ -112,7 +115,8 @@ func run(ctx context.Context, s settings) error {
 	if err := r.save(s.out); err != nil {
 		return err
 	}
-	fmt.Fprintf(os.Stderr, "wrote results.md, results.json and chart.svg to %s\n", s.out)
+	fmt.Fprintf(os.Stderr, "wrote results.md, results.json and chart.svg to %s after %v\n",
+		s.out, time.Since(r.At).Round(time.Second))
 	if slices.ContainsFunc(s.rows, func(r *row) bool { return len(r.Failed) > 0 }) {
 		return errors.New("some rows failed")
 	}
@@ -124,6 +128,7 @@ func runGroup(ctx context.Context, s settings, round int, rows []*row) {
 	if ctx.Err() != nil {
 		return
 	}
+	debug.FreeOSMemory() // or the heap of the previous servers would be returned during a measurement
 	b := &testbed{settings: s}
 	defer b.close()
 	startErr := b.start(ctx, rows[0].system.servers)
@@ -161,13 +166,15 @@ func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
 	if err := harness.Pause(ctx, min(b.Time/3, time.Second)); err != nil {
 		return res, err
 	}
-	busy, own, began := harness.Busy(), b.cpu(), time.Now()
+	allocated, busy, own, began := allocations(), harness.Busy(), b.cpu(), time.Now()
 	load.Begin()
 	switch {
 	case r.Name == memoryRow:
 		res.RSS, res.PeakRSS, err = sampleMemory(ctx, b.leader, b.MemoryTime)
 	case r.system.workload == keep: // renewals come in bursts
 		err = harness.Pause(ctx, max(b.Time, keepTTL))
+	case r.Kind == scale: // a large heap is collected only every few seconds
+		err = harness.Pause(ctx, 4*b.Time)
 	default:
 		err = harness.Pause(ctx, b.Time)
 	}
@@ -183,8 +190,16 @@ func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
 	busy, own = harness.Busy()-busy, b.cpu()-own
 	res.P50, res.P99 = float64(sample.P50)/1e3, float64(sample.P99)/1e3
 	res.Rate = float64(sample.Steps) * float64(r.system.workload.units()) / took
+	res.Allocs = math.Round(10*float64(allocations()-allocated)/(res.Rate*took)) / 10
 	res.CPU, res.Background = percent(own), percent(busy-own)
 	return res, b.verify(ctx)
+}
+
+// allocations returns the number of heap objects that this process has allocated.
+func allocations() uint64 {
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return stats.Mallocs
 }
 
 const memorySamples = 60

@@ -79,7 +79,7 @@ func dialEtcd(addr string) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{Endpoints: []string{addr}, Logger: zap.NewNop()})
 }
 
-// openEtcd gives each worker a mutex on a session of its own, which is created before the loop.
+// openEtcd gives each worker a lease of its own, which is created before the loop.
 func openEtcd(r *row, addr string) (*harness.Target, error) {
 	t := new(harness.Target)
 	var clients []*clientv3.Client
@@ -96,6 +96,9 @@ func openEtcd(r *row, addr string) (*harness.Target, error) {
 		if err != nil {
 			return nil, err
 		}
+		if r.system.workload == transaction {
+			return transactionWorker(c, r.key(i), lease.ID), nil
+		}
 		session, err := concurrency.NewSession(c, concurrency.WithLease(lease.ID))
 		if err != nil {
 			return nil, err
@@ -104,6 +107,19 @@ func openEtcd(r *row, addr string) (*harness.Target, error) {
 		return harness.Timed(m.Lock, m.Unlock), nil
 	}
 	return t, nil
+}
+
+// transactionWorker creates a key if it is absent, and deletes it. Unlike the mutex, this lock has no
+// queue, so it needs no range read.
+func transactionWorker(c *clientv3.Client, key string, lease clientv3.LeaseID) harness.Worker {
+	return harness.Timed(func(ctx context.Context) error {
+		res, err := c.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
+			Then(clientv3.OpPut(key, "", clientv3.WithLease(lease))).Commit()
+		return expect(err == nil && res.Succeeded, err)
+	}, func(ctx context.Context) error {
+		_, err := c.Delete(ctx, key)
+		return err
+	})
 }
 
 // unlock deletes a key if it still has the holder's value.

@@ -28,7 +28,7 @@ type verdict struct {
 	Required    string    `json:"required"`
 	Rounds      []float64 `json:"rounds"`
 	Median      float64   `json:"median"`
-	Result      string    `json:"result"` // met, missed or not measured
+	Result      string    `json:"result"` // met, missed, not measured, or empty without a target
 }
 
 // row returns the named row, or nil if it has not been selected.
@@ -55,11 +55,13 @@ func (r *report) evaluate() {
 			}
 			for _, base := range r.rounds(g.base) {
 				if base.Round == res.Round {
-					v.Rounds = append(v.Rounds, g.metric(res)/g.baseMetric(base))
+					v.Rounds = append(v.Rounds, g.metric(res)/g.metric(base))
 				}
 			}
 		}
 		switch v.Median = harness.Median(v.Rounds); {
+		case g.op == "":
+			v.Required, v.Result = "", ""
 		case len(v.Rounds) == 0:
 			v.Result = "not measured"
 		case g.op == "≤" && v.Median <= g.limit, g.op == "≥" && v.Median >= g.limit:
@@ -77,8 +79,9 @@ func (r *report) method() string {
 
 func (r *report) markdown() string {
 	var b, notes strings.Builder
-	fmt.Fprintf(&b, "%v. %s\n\n| Target | Required | Measured (range) | Result |\n|---|---|---|---|\n",
-		r.Machine, r.method())
+	fmt.Fprintf(&b, "# Benchmark results\n\nWritten by `make bench` at %v. %s\n\n", r.Machine, r.method())
+	b.WriteString("![Latency and throughput of coordd, etcd and Redis](chart.svg)\n\n" +
+		"| Measure | Target | Median (range) | Result |\n|---|---|---|---|\n")
 	for _, v := range r.Targets {
 		measured := ""
 		if len(v.Rounds) > 0 {
@@ -103,14 +106,6 @@ func (r *report) markdown() string {
 		for _, failure := range row.Failed {
 			fmt.Fprintf(&notes, "\n- `%s` failed in %s\n", row.Name, strings.Join(strings.Fields(failure), " "))
 		}
-	}
-	for _, res := range r.rounds(memoryRow) {
-		var peaks []string
-		for part := range slices.Chunk(res.RSS, memorySamples/10) {
-			peaks = append(peaks, number(slices.Max(part)))
-		}
-		fmt.Fprintf(&b, "\nThe leader's highest RSS in each tenth of %v, in MB: %s.\n",
-			r.Settings.MemoryTime, strings.Join(peaks, ", "))
 	}
 	return b.String() + notes.String()
 }

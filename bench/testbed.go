@@ -36,7 +36,7 @@ type testbed struct {
 
 // start returns when the servers are ready. The caller must close b, even after an error.
 func (b *testbed) start(ctx context.Context, s servers) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, harness.StartTimeout)
+	ctx, cancel := context.WithTimeout(ctx, harness.StartTimeout+time.Duration(s.held)*100*time.Microsecond)
 	defer cancel()
 	parent := "/dev/shm"
 	if s.disk {

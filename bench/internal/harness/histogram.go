@@ -22,6 +22,12 @@ type histogram struct {
 
 func (h *histogram) add(d time.Duration) { h.buckets[bucket(d)].Add(1) }
 
+func (h *histogram) merge(other *histogram) {
+	for i := range h.buckets {
+		h.buckets[i].Add(other.buckets[i].Load())
+	}
+}
+
 // bucket returns the index for d. Values below 1<<subBits nanoseconds are exact. Larger ones are
 // indexed by their exponent and the subBits bits after the leading one.
 func bucket(d time.Duration) int {

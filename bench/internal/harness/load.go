@@ -39,11 +39,22 @@ const (
 // Load is a running closed loop. Each worker is a goroutine that runs one step at a time.
 type Load struct {
 	target   *Target
-	counts   atomic.Pointer[histogram] // step latencies
-	stopping atomic.Bool               // tells workers to exit after their current step
+	counts   atomic.Pointer[latencies]
+	stopping atomic.Bool // tells workers to exit after their current step
 	ctx      context.Context
 	cancel   context.CancelCauseFunc // the cause is the first worker error
 	run      sync.WaitGroup
+}
+
+// latencies has several histograms, so that a few fast workers do not write to the same cache lines.
+type latencies [8]histogram
+
+func (l *latencies) merged() *histogram {
+	h := new(histogram)
+	for i := range l {
+		h.merge(&l[i])
+	}
+	return h
 }
 
 // Timed returns a worker that calls acquire and release, and reports the latency of acquire.
@@ -64,7 +75,7 @@ var errStopped = errors.New("load stopped")
 func StartLoad(workers int, t *Target) (*Load, error) {
 	l := &Load{target: t}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
-	l.counts.Store(new(histogram))
+	l.Begin()
 	if err := l.start(workers); err != nil {
 		return nil, errors.Join(err, l.Stop())
 	}
@@ -84,8 +95,8 @@ func (l *Load) start(workers int) error {
 		prepared = append(prepared, w)
 	}
 	stepped := make(chan struct{}, workers)
-	for _, w := range prepared {
-		l.run.Go(func() { l.work(w, stepped) })
+	for i, w := range prepared {
+		l.run.Go(func() { l.work(w, i%len(latencies{}), stepped) })
 	}
 	for range prepared {
 		select {
@@ -97,14 +108,14 @@ func (l *Load) start(workers int) error {
 	return nil
 }
 
-func (l *Load) work(w Worker, stepped chan<- struct{}) {
+func (l *Load) work(w Worker, shard int, stepped chan<- struct{}) {
 	for first := true; !l.stopping.Load(); first = false {
 		took, err := w(l.ctx)
 		if err != nil {
 			l.cancel(err)
 			return
 		}
-		l.counts.Load().add(took)
+		l.counts.Load()[shard].add(took)
 		if first {
 			stepped <- struct{}{}
 		}
@@ -118,17 +129,18 @@ type Sample struct {
 }
 
 // Begin starts a sample.
-func (l *Load) Begin() { l.counts.Store(new(histogram)) }
+func (l *Load) Begin() { l.counts.Store(new(latencies)) }
 
 // End finishes the sample once it has a step. On a busy machine it may have none yet. The error is
 // the one that aborted the load, if any.
 func (l *Load) End() (Sample, error) {
-	for began := time.Now(); l.counts.Load().count() == 0 && l.ctx.Err() == nil; time.Sleep(time.Millisecond) {
+	h := l.counts.Load().merged()
+	for began := time.Now(); h.count() == 0 && l.ctx.Err() == nil; h = l.counts.Load().merged() {
 		if time.Since(began) > StartTimeout {
 			return Sample{}, fmt.Errorf("no worker completed a step within %v", StartTimeout)
 		}
+		time.Sleep(time.Millisecond)
 	}
-	h := l.counts.Swap(new(histogram))
 	return Sample{Steps: h.count(), P50: h.quantile(.5), P99: h.quantile(.99)}, context.Cause(l.ctx)
 }
 
