@@ -25,7 +25,8 @@ OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS) $(SCENARIOS)),$(shel
 
 # `make build RELEASE=1.2.3` overrides the version in the source.
 RELEASE :=
-LDFLAGS := $(if $(RELEASE),-ldflags "-X github.com/coordd/coordd/internal/version.Release=$(RELEASE)")
+# Stack traces and profiles still work without the symbol table and DWARF.
+LDFLAGS := -ldflags "-s -w$(if $(RELEASE), -X github.com/coordd/coordd/internal/version.Release=$(RELEASE))"
 
 FUZZTIME := 2m
 SEEDS := 1-20000

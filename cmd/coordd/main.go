@@ -15,12 +15,10 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/runcmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/version"
 )
 
 func main() {
-	supervisor.Hook()
 	os.Exit(cli.Execute(context.Background(), newRoot(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 

@@ -17,18 +17,11 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
-	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
 )
-
-// The test binary also acts as the supervisor.
-func TestMain(m *testing.M) {
-	supervisor.Hook()
-	os.Exit(m.Run())
-}
 
 // outageJob is a job with --once, on a node whose run records can be made unavailable.
 type outageJob struct {

@@ -43,8 +43,9 @@ const (
 // ErrTooLate means that the command was not started because it would be terminated immediately.
 var ErrTooLate = errors.New("lease expires too soon to start the command")
 
-// Hook must be the first call in main. In a supervisor process, or as PID 1, it does not return.
-func Hook() {
+// In a supervisor process, or as PID 1, init does not return. Doing this before main skips the
+// initialization of most other packages, which takes longer than supervising a short command.
+func init() {
 	if os.Getpid() == 1 {
 		runAsInit()
 	}

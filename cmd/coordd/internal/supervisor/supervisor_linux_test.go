@@ -30,7 +30,6 @@ import (
 
 // The test binary also acts as the wrapper and the supervisor.
 func TestMain(m *testing.M) {
-	Hook()
 	if len(os.Args) > 1 && os.Args[1] == "wrap" {
 		os.Exit(runWrapper(os.Args[2:]))
 	}

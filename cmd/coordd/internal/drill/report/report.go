@@ -14,12 +14,14 @@ import (
 //go:embed report.html
 var source string
 
-var page = template.Must(template.New("report").Funcs(template.FuncMap{
-	"seconds": seconds,
-	"class":   class,
-	"chart":   newChart,
-	"inc":     func(i int) int { return i + 1 },
-}).Parse(source))
+func page() *template.Template {
+	return template.Must(template.New("report").Funcs(template.FuncMap{
+		"seconds": seconds,
+		"class":   class,
+		"chart":   newChart,
+		"inc":     func(i int) int { return i + 1 },
+	}).Parse(source))
+}
 
 // Header is the information at the top of a report.
 type Header struct {
@@ -36,7 +38,7 @@ func Write(w io.Writer, head Header, drills []drill.Summary) error {
 			failed++
 		}
 	}
-	err := page.Execute(w, struct {
+	err := page().Execute(w, struct {
 		Header
 		Drills []drill.Summary
 		Failed int
