@@ -19,16 +19,30 @@ import (
 )
 
 func main() {
-	os.Exit(cli.Execute(context.Background(), newRoot(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
+	os.Exit(cli.Execute(context.Background(), rootFor(os.Args[1:]), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 
-func newRoot() *cobra.Command {
-	root := &cobra.Command{
+// rootFor returns the commands that args need. Scripts call run often, so it does not build the others.
+func rootFor(args []string) *cobra.Command {
+	if len(args) == 0 || args[0] != "run" {
+		return newRoot()
+	}
+	root := emptyRoot()
+	root.AddCommand(runcmd.NewRun())
+	return cli.Setup(root)
+}
+
+func emptyRoot() *cobra.Command {
+	return &cobra.Command{
 		Use:     "coordd COMMAND",
 		Long:    "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
 		Example: `  coordd run nightly -- ./backup.sh    # one machine at a time; start coordd dev first`,
 		Version: version.String(),
 	}
+}
+
+func newRoot() *cobra.Command {
+	root := emptyRoot()
 	cli.AddSection(root, "Jobs and leases",
 		runcmd.NewRun(), runcmd.NewCron(), runcmd.NewRuns(), leasecmd.NewLease(), leasecmd.NewFence(),
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
