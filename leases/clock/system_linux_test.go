@@ -139,7 +139,8 @@ func TestCachedSurvivesInterruptedRefresh(t *testing.T) {
 // checkKernel compares c with the kernel's boot clock.
 func checkKernel(t *testing.T, c Clock) {
 	for range 10_000 {
-		if before, now, after := readBootClock(), c.Now(), readBootClock(); now < before.Add(-tolerance) || now > after {
+		if before, now, after := readBootClock(), c.Now(), readBootClock(); now < before.Add(-tolerance) ||
+			now > after {
 			t.Errorf("got %d, want %d to %d", now, before, after)
 			return
 		}
