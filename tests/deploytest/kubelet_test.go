@@ -405,9 +405,12 @@ func (c *twoClouds) install(t *testing.T) {
 	writeReadable(t, kubeState, "external-dns", nil)
 	c.aws.waitRollout(t) // the first cloud must become ready without the second
 	c.azure.install(t)
-	if got := fmt.Sprint(c.aws.waitHealthy(t, 4).Members); strings.Count(got, " aws}") != 2 ||
-		strings.Count(got, " azure}") != 2 {
-		t.Errorf("the members are %s, want 2 + 2", got)
+	bySite := map[string]int{}
+	for _, m := range c.aws.waitHealthy(t, 4).Members {
+		bySite[m.GetSite()]++
+	}
+	if bySite["aws"] != 2 || bySite["azure"] != 2 {
+		t.Errorf("the members by site are %v, want 2 + 2", bySite)
 	}
 	c.firstTick = nextMinute()
 	for _, s := range []site{c.aws, c.azure} {
