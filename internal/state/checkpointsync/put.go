@@ -85,7 +85,7 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 	s.steps = s.steps[1:]
 	switch step {
 	case TryStoreAll, StoreLocal, StoreWanted:
-		s.receipt, s.stored = r, err == nil
+		s.receipt, s.stored = r, err == nil || step == StoreWanted && s.lackedOnlyTime(r, err)
 		if step == TryStoreAll && err != nil {
 			s.steps, err = []Step{StoreWanted}, nil
 		} else if step != StoreLocal {
@@ -108,6 +108,16 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 	} else if len(s.steps) == 0 {
 		s.lastPuts.add(s.key, s.mark, s.raised)
 	}
+}
+
+// lackedOnlyTime reports whether the request ended just before this site alone could have confirmed the put.
+// A retry can then succeed, as after a failed watermark.
+func (s *PutSequence) lackedOnlyTime(r peers.Receipt, err error) bool {
+	sites := s.replica.sites()
+	local := sites[s.replica.cfg.Self.Site]
+	hasPut := func(p *peer) bool { return !slices.Contains(r.Missing, p.Name) }
+	return errors.Is(err, peers.ErrUnconfirmed) && s.want == peers.Auto && s.replica.member && len(sites) == 2 &&
+		(len(local) == 0 || slices.ContainsFunc(local, hasPut))
 }
 
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.
