@@ -119,7 +119,7 @@ func (k *sessionKeeper) setDirect(s leases.Session) {
 	}
 }
 
-// closeDirect disables the direct path for good, and reports whether it did. If onlyEmpty is set
+// closeDirect permanently disables the direct path, and reports whether it did. If onlyEmpty is set
 // and there are untracked leases, it does nothing.
 func (k *sessionKeeper) closeDirect(onlyEmpty bool) bool {
 	p := &k.direct

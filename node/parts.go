@@ -59,8 +59,9 @@ func newParts(e *env) parts {
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
 		journal: new(journal), levels: new(levelNegotiator),
 	}
-	e.gate = mux.NewGate(min(8192, maxConnections()), e.cfg.Policy.CheckRevoked, e.log)
-	e.gate.Total = maxConnections()
+	connections := maxConnections()
+	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
+	e.gate.Total = connections
 	e.gate.QuotaOf = func(c [][]*x509.Certificate) *leases.Quota { return e.cfg.Policy.Certified(c).OwnQuota() }
 	if e.cfg.Policy != nil {
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}

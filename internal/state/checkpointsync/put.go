@@ -113,11 +113,8 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 // lackedOnlyTime reports whether the request ended just before this site alone could have confirmed the put.
 // A retry can then succeed, as after a failed watermark.
 func (s *PutSequence) lackedOnlyTime(r peers.Receipt, err error) bool {
-	sites := s.replica.sites()
-	local := sites[s.replica.cfg.Self.Site]
 	hasPut := func(p *peer) bool { return !slices.Contains(r.Missing, p.Name) }
-	return errors.Is(err, peers.ErrUnconfirmed) && s.want == peers.Auto && s.replica.member && len(sites) == 2 &&
-		(len(local) == 0 || slices.ContainsFunc(local, hasPut))
+	return errors.Is(err, peers.ErrUnconfirmed) && s.replica.member && s.replica.siteSuffices(s.want, hasPut)
 }
 
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.

@@ -85,14 +85,22 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 	return readWaiting
 }
 
-// atOneSite reports whether c may be confirmed by this site alone. That needs a cluster of exactly
-// two sites, because with more the loss of one does not prevent TwoSites. Two members of the site must
-// have c, or its only member.
+// atOneSite reports whether c may be confirmed by this site alone, and has waited for the other.
 func (r *Replica) atOneSite(c *pendingWrite) bool {
 	connected := slices.ContainsFunc(r.remotePeers(), func(p *peer) bool { return p.connected })
-	if c.want != peers.Auto || len(r.sites()) != 2 || connected && r.now.Before(c.oneSiteAt) {
+	if connected && r.now.Before(c.oneSiteAt) {
+		return false
+	}
+	return r.siteSuffices(c.want, func(p *peer) bool { return c.acked[p.ID] })
+}
+
+// siteSuffices reports whether this site has enough copies of a write to confirm it alone. That needs a
+// cluster of exactly two sites, because with more the loss of one does not prevent TwoSites. Two members
+// of the site must have the write, or its only member.
+func (r *Replica) siteSuffices(want peers.Confirmation, hasWrite func(*peer) bool) bool {
+	if want != peers.Auto || len(r.sites()) != 2 {
 		return false
 	}
 	local := r.sites()[r.cfg.Self.Site]
-	return len(local) == 0 || slices.ContainsFunc(local, func(p *peer) bool { return c.acked[p.ID] })
+	return len(local) == 0 || slices.ContainsFunc(local, hasWrite)
 }
