@@ -11,20 +11,16 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// maxSkew is how far a scheduler's clock may be ahead of a member's.
-const maxSkew = time.Minute
+const (
+	// maxSkew is how far a scheduler's clock may be ahead of a member's.
+	maxSkew = time.Minute
+	day     = 24 * time.Hour
+)
 
 // admit compares a key that is about to start with its job's summary (O7). It returns the run that
 // prevents the start, as a record would, and otherwise the zero Run.
-func (s *Store) admit(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, error) {
-	shard, err := s.loadShard(ctx, shardOf(h.Name))
-	if err != nil {
-		return runs.Run{}, err
-	}
-	j, now := shard.Jobs[h.Name], s.now()
-	if j == nil {
-		return runs.Run{}, nil
-	}
+func (s *Store) admit(ctx context.Context, h runs.Holder, j *job, noRetry bool) (runs.Run, error) {
+	now := s.now()
 	r := j.get(h.Key)
 	if (r.Outcome == runs.Completed || noRetry && r.Attempt > 0) && now.Sub(r.StartedAt) < s.cfg.Retention {
 		return r, nil // its bucket was deleted, or restored from a backup
@@ -82,8 +78,11 @@ func (j *job) anySchedule(match func(*runs.Schedule) bool) bool {
 
 // doneBeforeRemoval reports whether a run at now would only repeat the last time of a removed schedule.
 func (j *job) doneBeforeRemoval(now time.Time) bool {
+	if j.Removed == "" || j.LastCompleted == 0 {
+		return false
+	}
 	s := parse(j.Removed)
-	return s != nil && j.LastCompleted != 0 && s.Covers(toTime(j.LastCompleted), s.Latest(now)) &&
+	return s != nil && s.Covers(toTime(j.LastCompleted), s.Latest(now)) &&
 		!s.Covers(now, s.Next(now))
 }
 
@@ -114,11 +113,18 @@ func (s *Store) doneBeforeSchedule(ctx context.Context, lease string, j *job, at
 // workTime returns the time whose work a run did. That is its start, unless its key is a date too old to
 // mean the current or the previous period in any zone.
 func workTime(r runs.Run, s *runs.Schedule) time.Time {
-	const day = 24 * time.Hour
-	date, err := time.Parse(time.DateOnly, r.Key)
 	previous := s.Latest(s.Latest(r.StartedAt).Add(-time.Second))
-	if end := date.Add(day - time.Second); err == nil && end.Before(previous.Add(-day)) {
+	if end := dateEnd(r.Key); !end.IsZero() && end.Before(previous.Add(-day)) {
 		return end
 	}
 	return due(r)
+}
+
+// dateEnd returns the last second of the day in UTC that key names, or zero if key is not a date.
+func dateEnd(key string) time.Time {
+	date, err := time.Parse(time.DateOnly, key)
+	if err != nil {
+		return time.Time{}
+	}
+	return date.Add(day - time.Second)
 }

@@ -79,6 +79,12 @@ func shorten(o leases.Owner) leases.Owner {
 	return o
 }
 
+// jobID stands for a lease's name, which may be longer than a register's key.
+func jobID(lease string) []byte {
+	sum := sha256.Sum256([]byte(lease))
+	return sum[:16]
+}
+
 func bucketOf(key string) int { return int(sha256.Sum256([]byte(key))[0]) }
 
 // get returns a key's run, which is zero if there is none.
@@ -140,8 +146,7 @@ func (s *Store) load(ctx context.Context, lease string, index int) (b bucket, er
 	if err != nil {
 		return b, err
 	}
-	job := sha256.Sum256([]byte(lease)) // a name may be longer than a register's key
-	b = bucket{Format: format, Lease: lease, key: fmt.Sprintf("%s/runs/%x/%d", s.cfg.Cluster, job[:16], index)}
+	b = bucket{Format: format, Lease: lease, key: fmt.Sprintf("%s/runs/%x/%d", s.cfg.Cluster, jobID(lease), index)}
 	b.register, err = store.Load(ctx, b.key)
 	switch {
 	case err != nil && !errors.Is(err, arbiter.ErrDamaged):

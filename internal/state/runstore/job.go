@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/coordd/coordd/leases/runs"
@@ -26,12 +27,13 @@ type job struct {
 	Hidden        bool     `json:"hidden,omitempty"`    // it was removed, and has not run since
 	Removed       string   `json:"removed,omitempty"`   // its schedule then
 	Cleared       string   `json:"cleared,omitempty"`   // the attemptID of the run that was cleared last
+	Whole         bool     `json:"whole,omitempty"`     // a first schedule need not read the records (O8)
 }
 
 func (j *job) listed() bool { return !j.Hidden && (j.Schedule != "" || len(j.Recent) > 0) }
 
 // remove takes the job off the list. It keeps what a later schedule needs to not repeat the last run,
-// until the shard needs the room.
+// until that run's period has ended and the shard needs the room.
 func (j *job) remove() { j.Hidden, j.Removed, j.Schedule = true, cmp.Or(j.Schedule, j.Removed), "" }
 
 // get returns a key's run, which is zero if it is not recent.
@@ -64,7 +66,7 @@ func (j *job) add(r runs.Run) {
 		}
 	}
 	slices.SortStableFunc(j.Recent, func(a, b record) int { return latestFirst(a.run(), b.run()) })
-	j.Recent = j.Recent[:min(len(j.Recent), runs.MaxRecent)]
+	j.trim(runs.MaxRecent)
 	latest := j.latestToken()
 	for i := range j.Recent {
 		if old := &j.Recent[i]; old.Token < latest {
@@ -72,6 +74,33 @@ func (j *job) add(r runs.Run) {
 			old.Owner.Label, old.Owner.Host, old.Owner.PID = "", "", 0
 		}
 	}
+}
+
+// trim keeps the first n runs, and the one that completed the latest work. Manual runs and backfills would
+// otherwise hide that one from a new schedule.
+func (j *job) trim(n int) {
+	if len(j.Recent) <= n {
+		return
+	}
+	// The record of an unfinished run may have a result that the summary lacks.
+	j.Whole = j.Whole && !slices.ContainsFunc(j.Recent[n:], func(r record) bool { return r.Finished == 0 })
+	var latest time.Time
+	var keep int
+	for i, recent := range j.Recent {
+		r := recent.run()
+		at := due(r)
+		if end := dateEnd(r.Key); !end.IsZero() && end.Before(at) {
+			at = end
+		}
+		if r.Outcome == runs.Completed && !strings.HasPrefix(r.Key, runs.ManualPrefix) && at.After(latest) {
+			latest, keep = at, i
+		}
+	}
+	if !latest.IsZero() && keep >= n {
+		j.Recent[n] = j.Recent[keep]
+		n++
+	}
+	j.Recent = j.Recent[:n]
 }
 
 func (j *job) latestToken() (token uint64) {

@@ -38,6 +38,7 @@ type jobShard struct {
 
 	key      string
 	register arbiter.Register
+	now      time.Time // of the read
 }
 
 func shardOf(lease string) int { return bucketOf(lease) % jobShards }
@@ -48,7 +49,7 @@ func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err e
 	if err != nil {
 		return shard, err
 	}
-	shard.key = fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index)
+	shard.key, shard.now = fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index), s.now()
 	shard.register, err = store.Load(ctx, shard.key)
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
 		shard.register = arbiter.Register{Version: d.Version}
@@ -76,7 +77,7 @@ func (shard *jobShard) encode() []byte {
 	shard.evict(slices.Collect(maps.Keys(shard.Jobs)), maxShardJobs)
 	for keep := runs.MaxRecent; ; keep /= 2 {
 		for _, j := range shard.Jobs {
-			j.Recent = j.Recent[:min(len(j.Recent), keep)]
+			j.trim(keep)
 		}
 		if data := encode(shard); len(data) <= arbiter.MaxData || keep == 0 {
 			return data
@@ -94,16 +95,22 @@ func (shard *jobShard) evict(names []string, keep int) {
 	})
 	excess := len(names) - keep
 	for _, name := range names {
-		if excess > 0 && shard.Jobs[name].Schedule == "" {
+		if excess > 0 && shard.evictable(name) {
 			delete(shard.Jobs, name)
 			excess--
 		}
 	}
 }
 
+// evictable reports whether a job's records have all that a later start needs to know.
+func (shard *jobShard) evictable(name string) bool {
+	j := shard.Jobs[name]
+	return j.Schedule == "" && !j.doneBeforeRemoval(shard.now)
+}
+
+// scheduled returns the jobs that count against the limit.
 func (shard *jobShard) scheduled() []string {
-	return slices.DeleteFunc(slices.Collect(maps.Keys(shard.Jobs)),
-		func(name string) bool { return shard.Jobs[name].Schedule == "" })
+	return slices.DeleteFunc(slices.Collect(maps.Keys(shard.Jobs)), shard.evictable)
 }
 
 // matching returns the names that count against q.
@@ -267,8 +274,43 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	now := s.now()
-	j, err := s.changeJob(ctx, lease, func(j *job) { j.setSchedule(schedule, now) })
+	j, err := s.changeJob(ctx, lease, func(j *job) {
+		if j.Whole || j.Schedule != "" || j.Removed != "" {
+			j.setSchedule(schedule, now)
+		}
+	})
+	if err == nil && j.Schedule == "" {
+		j, err = s.setFirstSchedule(ctx, lease, schedule, now)
+	}
 	return j.view(lease, now), err
+}
+
+// setFirstSchedule schedules a job whose runs may have left the list. It takes them from the records (O8).
+func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Schedule, now time.Time) (job, error) {
+	started, err := s.hasStarted(ctx, lease)
+	var all []runs.Run
+	if started {
+		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
+		defer cancel()
+		all, err = s.loadAll(ctx, lease)
+	}
+	if err != nil {
+		return job{}, err
+	}
+	var recorded job
+	slices.SortFunc(all, latestFirst)
+	for _, r := range all {
+		recorded.Recent = append(recorded.Recent, recordOf(r))
+	}
+	recorded.trim(runs.MaxRecent)
+	return s.changeJob(ctx, lease, func(j *job) {
+		j.setSchedule(to, now)
+		for _, r := range recorded.Recent {
+			j.add(r.run())
+		}
+	})
 }
 
 // RemoveJob implements runs.Backend.

@@ -492,6 +492,7 @@ func TestDateKeyDoesNotRepeatTheNightOfARemovedJob(t *testing.T) {
 	f.now = f.now.Add(3 * time.Hour)
 	f.complete(t, "2026-01-01T02:00:00Z")
 	f.RemoveJob(t.Context(), "job")
+	f.crowd(t)
 	if _, _, err := f.Start(t.Context(), f.grant("2026-01-01"), false); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("got %v, want a refusal", err)
 	}
@@ -522,5 +523,65 @@ func TestOldDateCoversOnlyItsOwnNight(t *testing.T) {
 	f.schedule(t, "0 2 * * *")
 	if f.complete(t, "2025-12-20T02:00:00Z") || !f.complete(t, "2026-01-01T02:00:00Z") {
 		t.Error("the old night ran again, or the current one did not run")
+	}
+}
+
+// crowd runs so many other jobs that "job" leaves the list if it may.
+func (f *fixture) crowd(t *testing.T) {
+	var changes []*jobChange
+	for i := range maxShardJobs {
+		changes = append(changes, &jobChange{lease: fmt.Sprint("other", i), apply: func(j *job) {
+			j.add(runs.Run{Key: "k", Outcome: runs.Completed, Token: 1 << 40})
+			j.setSchedule(parse("@daily"), f.now)
+		}})
+	}
+	if err := f.writeShard(t.Context(), shardOf("job"), changes); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestFirstScheduleSkipsANightThatTheListForgot(t *testing.T) {
+	evict := func(t *testing.T, f *fixture) {
+		f.crowd(t)
+		f.writeShard(t.Context(), shardOf("job"), []*jobChange{{lease: "other0", apply: (*job).remove}})
+	}
+	deleteList := func(_ *testing.T, f *fixture) { f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job"))) }
+	backfill := func(t *testing.T, f *fixture) {
+		for i := range 2 * runs.MaxRecent {
+			f.now = f.now.Add(time.Second)
+			f.complete(t, fmt.Sprintf("2025-11-%02d", i+1))
+		}
+	}
+	manual := func(t *testing.T, f *fixture) { f.complete(t, "manual-1") }
+	slow := func(_ *testing.T, f *fixture) {
+		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
+			return faulty.Fault{Before: func(context.Context) { time.Sleep(400 * time.Millisecond) }}
+		})
+	}
+	for name, steps := range map[string][]func(*testing.T, *fixture){
+		"evicted":                 {evict},
+		"deleted":                 {deleteList},
+		"listed again":            {deleteList, manual},
+		"backfilled":              {backfill},
+		"backfilled, and deleted": {backfill, deleteList},
+		"deleted, on slow stores": {deleteList, slow},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				f := newFixture()
+				f.now = f.now.Add(2 * time.Hour)
+				f.complete(t, "2026-01-01")
+				for _, step := range steps {
+					step(t, f)
+				}
+				f.schedule(t, "0 2 * * *")
+				if f.arbiter.SetPlan(nil); f.complete(t, "2026-01-01T02:00:00Z") {
+					t.Error("the night ran again")
+				}
+				if f.now = f.now.Add(day); !f.complete(t, "2026-01-02T02:00:00Z") {
+					t.Error("the next night did not run")
+				}
+			})
+		})
 	}
 }

@@ -98,6 +98,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
+	var first bool // the job has never run
 	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
 		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
 		switch {
@@ -111,8 +112,18 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
 			return old, err
 		}
-		if done, err := s.admit(ctx, h, noRetry); err != nil || done.Attempt > 0 {
+		shard, err := s.loadShard(ctx, shardOf(h.Name))
+		if err != nil {
+			return old, err
+		}
+		j := cmp.Or(shard.Jobs[h.Name], &job{})
+		if done, err := s.admit(ctx, h, j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
+		}
+		if len(j.Recent) == 0 && !first {
+			if first, err = s.markStarted(ctx, h.Name); err != nil {
+				return old, err
+			}
 		}
 		started = true
 		return runs.Run{
@@ -125,7 +136,10 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	}
 	if err == nil && started {
 		// A start under another key finds this one only through the list (O7).
-		if err := s.summarize(ctx, h.Name, r); err != nil {
+		if _, err := s.changeJob(ctx, h.Name, func(j *job) {
+			j.add(r)
+			j.Whole = j.Whole || first
+		}); err != nil {
 			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v",
 				leases.ErrUnknownOutcome, err)
 		}
