@@ -2,20 +2,60 @@ package arbiter
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"slices"
 
 	"github.com/coordd/coordd/internal/errs"
 )
 
-// InitKey is the register that Initialize writes.
+// InitKey is the register that tells a new store from a wiped one, and a new cluster from a deleted one.
+// It has both facts, so that a deletion cannot leave only the permission to bootstrap.
 const InitKey = "arbiter/initialized"
 
-// ErrNotInitialized means that a plain store has no record of a cluster and Initialize has not run.
-var ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; for a new cluster run coordd arbiter init "+
-	"--table NAME, and for an existing one coordd arbiter recover")
+var (
+	// ErrNotInitialized means that a plain store has no record of a cluster and Initialize has not run.
+	ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; if it has ever held this cluster, run "+
+		"coordd arbiter recover, and otherwise coordd arbiter init --table NAME")
 
-// IsPlain reports whether s is a single external store. A wiped store looks like a new one, so a node
-// bootstraps a cluster in it only after Initialize.
+	// ErrNameUsed means that a store has held a cluster with this name, but has lost its root register.
+	ErrNameUsed = errs.Errorf(nil, "the registers of the cluster with this name were deleted; run coordd arbiter "+
+		"recover, or start a new cluster with another --arbiter-name")
+)
+
+// initRecord is the content of the register InitKey.
+type initRecord struct {
+	Uninitialized bool     `json:"uninitialized,omitempty"` // MarkUsed created the register
+	Clusters      []string `json:"clusters,omitempty"`
+}
+
+func loadInit(ctx context.Context, s Store) (r initRecord, _ Register, _ error) {
+	reg, err := s.Load(ctx, InitKey)
+	if d, ok := errors.AsType[*DamagedError](err); ok {
+		reg, err = Register{Version: d.Version}, nil
+	}
+	if json.Unmarshal(reg.Data, &r) != nil {
+		r = initRecord{Uninitialized: true}
+	}
+	return r, reg, err
+}
+
+// updateInit writes the record if change reports that it changed it.
+func updateInit(ctx context.Context, s Store, change func(*initRecord) bool) (changed bool, _ error) {
+	for {
+		r, reg, err := loadInit(ctx, s)
+		if err != nil || !change(&r) {
+			return false, err
+		}
+		data, _ := json.Marshal(r) // it has only strings
+		err = s.CompareAndSwap(ctx, InitKey, reg.Version, Write{Nonce: NewNonce(), Replaces: reg.Nonce, Data: data})
+		if !errors.Is(err, ErrConflict) {
+			return err == nil, err
+		}
+	}
+}
+
+// IsPlain reports whether s is a single external store. A wiped one looks like a new one.
 func IsPlain(s Store) bool {
 	p, ok := s.(interface{ Plain() bool })
 	return ok && p.Plain()
@@ -25,18 +65,33 @@ func IsPlain(s Store) bool {
 // Call it once, when you create the store. A program that calls it at every start would form a second
 // cluster after a wipe.
 func Initialize(ctx context.Context, s Store) (changed bool, _ error) {
-	err := s.CompareAndSwap(ctx, InitKey, 0, Write{Nonce: NewNonce(), Data: []byte("{}")})
-	if errors.Is(err, ErrConflict) {
-		return false, nil
-	}
-	return err == nil, err
+	return updateInit(ctx, s, func(r *initRecord) (changed bool) {
+		changed, r.Uninitialized = r.Uninitialized, false
+		return changed
+	})
 }
 
-// CheckInitialized returns an error that matches ErrUnreachable unless Initialize has run.
-func CheckInitialized(ctx context.Context, s Store) error {
-	reg, err := s.Load(ctx, InitKey)
-	if err == nil && reg.Version == 0 {
+// MarkUsed records that s holds the named cluster. A node calls it before it uses a root register.
+func MarkUsed(ctx context.Context, s Store, cluster string) error {
+	_, err := updateInit(ctx, s, func(r *initRecord) bool {
+		known := slices.Contains(r.Clusters, cluster)
+		r.Clusters = append(r.Clusters, cluster)
+		return !known
+	})
+	return err
+}
+
+// CheckBootstrap returns an error that matches ErrUnreachable unless a node may create the named cluster in s.
+// It also matches ErrNameUsed after MarkUsed, and ErrNotInitialized for a plain store before Initialize.
+func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
+	r, _, err := loadInit(ctx, s)
+	switch {
+	case err != nil:
+		return err
+	case slices.Contains(r.Clusters, cluster):
+		return Unreachable(InitKey, ErrNameUsed)
+	case r.Uninitialized && IsPlain(s):
 		return Unreachable(InitKey, ErrNotInitialized)
 	}
-	return err
+	return nil
 }

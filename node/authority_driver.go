@@ -42,6 +42,7 @@ type authorityDriver struct {
 	unreachable atomic.Bool   // the last read of the root register failed
 	runsBlocked atomic.Bool   // see AuthorityStatus.RunsBlocked
 	active      atomic.Bool   // see inUse
+	marked      atomic.Bool   // see markUsed
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
@@ -317,20 +318,24 @@ func (a *authorityDriver) load() (fresh bool) {
 	defer cancel()
 	sent := a.clock.Now()
 	reg, err := a.store.Load(ctx, a.key)
-	if err == nil && a.wouldBootstrapPlain(reg.Version) {
-		err = arbiter.CheckInitialized(ctx, a.cfg.Arbiter)
+	if err == nil && reg.Version == 0 {
+		reg, err = a.checkBootstrap()
+	}
+	if err == nil && reg.Version > 0 {
+		err = a.markUsed()
 	}
 	a.metrics.observeArbiterCall("load", sent, err)
+	refused := errors.Is(err, arbiter.ErrNotInitialized) || errors.Is(err, arbiter.ErrNameUsed) // report logs these
 	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
-		if failed {
-			a.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
-		} else {
+		if !failed {
 			a.log.Info("arbiter is reachable again")
+		} else if !refused {
+			a.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
 		}
 	}
 	a.update(func(m *authority.Machine, now clock.Instant) {
 		a.formatErr = nil
-		if errors.Is(err, arbiter.ErrNotRegister) || errors.Is(err, arbiter.ErrNotInitialized) {
+		if errors.Is(err, arbiter.ErrNotRegister) || refused {
 			a.formatErr = err
 		}
 		m.Loaded(sent, now, reg, err)
@@ -344,21 +349,47 @@ func (a *authorityDriver) unreachableError() error {
 		"%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
 }
 
-// wouldBootstrapPlain reports whether a root register with this version makes the node create a cluster in a
-// store that may have been wiped.
-func (a *authorityDriver) wouldBootstrapPlain(root arbiter.Version) bool {
-	return root == 0 && a.local.identity().Cluster.IsZero() && arbiter.IsPlain(a.cfg.Arbiter)
+// checkBootstrap follows a read that found no root register. It fails if a node without data would create a
+// second cluster. It returns the root register if another node has just created it.
+func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
+	if a.marked.Store(false); !a.local.identity().Cluster.IsZero() {
+		return root, nil
+	}
+	ctx, cancel := a.callContext()
+	defer cancel()
+	refused := arbiter.CheckBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	if errors.Is(refused, arbiter.ErrNameUsed) {
+		if root, err := a.store.Load(ctx, a.key); err != nil || root.Version > 0 {
+			return root, err
+		}
+	}
+	return root, refused
+}
+
+// markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.
+func (a *authorityDriver) markUsed() error {
+	if a.marked.Load() {
+		return nil
+	}
+	ctx, cancel := a.callContext()
+	defer cancel()
+	err := arbiter.MarkUsed(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	a.marked.Store(err == nil)
+	return err
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {
 	// An operator may have initialized a wiped table. Its cluster's members need two polls to leave evidence there.
-	if a.wouldBootstrapPlain(s.From) {
+	if s.From == 0 && a.local.identity().Cluster.IsZero() && arbiter.IsPlain(a.cfg.Arbiter) {
 		a.pause(2 * a.lease() / 5)
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
 	err := a.store.CompareAndSwap(ctx, a.key, s.From, s.Write)
+	if err == nil && a.markUsed() != nil {
+		err = arbiter.ErrUnknown // the next read tries again
+	}
 	a.metrics.observeArbiterCall("swap", sent, err)
 	a.update(func(m *authority.Machine, now clock.Instant) { m.Swapped(s, now, err) })
 }

@@ -33,9 +33,6 @@ const (
 	findingRecovery   = "point-in-time recovery"
 )
 
-// detailCreated is the detail of findingTable if this call created the table.
-const detailCreated = "created"
-
 // withRetries enables the SDK's retries. Use it only for idempotent calls.
 func withRetries(o *sdk.Options) { o.Retryer = retry.NewStandard() }
 
@@ -56,10 +53,10 @@ func admin[In, Out any](
 // DynamoDB Local.
 func (s *Store) CreateTable(ctx context.Context, emulator bool) ([]check.Finding, error) {
 	return s.setUp(ctx, emulator, func(ctx context.Context) (check.Finding, error) {
-		f, err := s.create(ctx)
-		if err == nil && f.Detail == detailCreated {
+		f, created, err := s.create(ctx)
+		if err == nil && created {
 			_, err = arbiter.Initialize(ctx, s)
-		} else if err == nil && errors.Is(arbiter.CheckInitialized(ctx, s), arbiter.ErrNotInitialized) {
+		} else if err == nil && errors.Is(arbiter.CheckBootstrap(ctx, s, ""), arbiter.ErrNotInitialized) {
 			f = check.Warn(findingTable, "%s; a new cluster needs coordd arbiter init --table %s", f.Detail, s.table)
 		}
 		return f, err
@@ -97,17 +94,20 @@ func (s *Store) Create(ctx context.Context) error {
 		TableName: &s.table, Key: keyOf(check.ScratchKey), ConsistentRead: aws.Bool(true),
 	})
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
-		_, err = s.setUp(ctx, true, s.create)
+		_, err = s.setUp(ctx, true, func(ctx context.Context) (check.Finding, error) {
+			f, _, err := s.create(ctx)
+			return f, err
+		})
 	}
 	return err
 }
 
 // create creates the table if it is missing and waits until it is active.
-func (s *Store) create(ctx context.Context) (check.Finding, error) {
-	f := check.Pass(findingTable, "already exists")
+func (s *Store) create(ctx context.Context) (f check.Finding, created bool, _ error) {
+	f = check.Pass(findingTable, "already exists")
 	_, err := s.describe(ctx)
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
-		f = check.Pass(findingTable, detailCreated)
+		f = check.Pass(findingTable, "created")
 		_, err = admin(ctx, s.client.CreateTable, &sdk.CreateTableInput{
 			TableName:                 &s.table,
 			BillingMode:               types.BillingModePayPerRequest,
@@ -119,14 +119,15 @@ func (s *Store) create(ctx context.Context) (check.Finding, error) {
 				{AttributeName: aws.String(keyAttribute), KeyType: types.KeyTypeHash},
 			},
 		})
+		created = err == nil
 		if _, raced := errors.AsType[*types.ResourceInUseException](err); raced {
 			f, err = check.Pass(findingTable, "created concurrently by another client"), nil
 		}
 	}
 	if err != nil {
-		return f, err
+		return f, created, err
 	}
-	return f, s.poll(ctx, func() (bool, error) {
+	return f, created, s.poll(ctx, func() (bool, error) {
 		t, err := s.describe(ctx)
 		return err == nil && t.TableStatus == types.TableStatusActive, err
 	})

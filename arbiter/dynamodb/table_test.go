@@ -72,7 +72,8 @@ func TestOnlyCreateTableInitializesAndOnlyANewTable(t *testing.T) {
 		if _, err := s.CreateTable(t.Context(), true); err != nil {
 			t.Fatal(err)
 		}
-		if err := arbiter.CheckInitialized(t.Context(), s); errors.Is(err, arbiter.ErrNotInitialized) != exists {
+		err := arbiter.CheckBootstrap(t.Context(), s, "coordd")
+		if errors.Is(err, arbiter.ErrNotInitialized) != exists {
 			t.Errorf("the table existed: %v; got %v", exists, err)
 		}
 	}

@@ -317,6 +317,33 @@ func TestWipedTableStartsNoSecondCluster(t *testing.T) {
 	}
 }
 
+// The cluster's registers are deleted while its members are stopped, and a member without data starts.
+func TestDeletedRegistersStartNoSecondCluster(t *testing.T) {
+	cfg := ThreeClouds()
+	cfg.Spare, cfg.Sites, cfg.Stores = 1, append(cfg.Sites, "stray"), nil
+	explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
+		stray := c.Size() - 1
+		for i := range stray {
+			c.Crash(i)
+		}
+		time.Sleep(authority.DefaultLease) // for the calls in flight
+		keys, _ := c.arbiter.Keys(c.t.Context())
+		for _, key := range keys {
+			if strings.HasPrefix(key, "coordd/") {
+				c.arbiter.Delete(key)
+			}
+		}
+		if _, err := arbiter.Initialize(c.t.Context(), c.arbiter); err != nil {
+			c.t.Fatal(err)
+		}
+		c.Start(stray)
+		time.Sleep(4 * authority.DefaultLease)
+		if s := c.Node(stray).Status(); !s.Cluster.IsZero() || !errors.Is(s.Authority.Err, arbiter.ErrNameUsed) {
+			c.Violationf("the stray member has cluster %v and error %v", s.Cluster, s.Authority.Err)
+		}
+	}})
+}
+
 func TestSavesSucceedWhileACloudIsLost(t *testing.T) {
 	explore(t, scenario{config: ThreeClouds(), cost: 10, oneStore: true, run: func(c *Cluster) {
 		c.waitSynced()
