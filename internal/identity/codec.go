@@ -2,6 +2,7 @@ package identity
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -46,7 +47,15 @@ func decode(b []byte) (Identity, error) {
 	if err := json.Unmarshal(b, &head); err != nil {
 		return Identity{}, err
 	}
-	// The levels come first, because the rest may look damaged to a release that lacks them.
+	var f file
+	d := json.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	unknown := d.Decode(&f)
+	if unknown == nil && head.Version == fileVersion { // otherwise a later release may have written it
+		if want, err := encode(f.Identity); err != nil || !bytes.Equal(b, want) {
+			return Identity{}, errors.New("checksum mismatch")
+		}
+	}
 	levels := Identity{Level: head.Level, AcceptedLevel: head.AcceptedLevel}
 	if err := levels.CheckLevels(version.Current()); err != nil {
 		return Identity{}, err
@@ -54,16 +63,7 @@ func decode(b []byte) (Identity, error) {
 	if head.Version != fileVersion {
 		return Identity{}, fmt.Errorf("%w %d: this release reads version %d", ErrVersion, head.Version, fileVersion)
 	}
-	var f file
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&f); err != nil {
-		return Identity{}, err
-	}
-	if want, err := encode(f.Identity); err != nil || !bytes.Equal(b, want) {
-		return Identity{}, errors.New("checksum mismatch")
-	}
-	return f.Identity, f.Validate()
+	return f.Identity, cmp.Or(unknown, f.Validate())
 }
 
 // Validate returns an error for the first invalid field.
