@@ -366,3 +366,30 @@ func TestUnfinishedAddShowsInHealth(t *testing.T) {
 		}
 	})
 }
+
+// coordd arbiter create-table initializes a table as a plain arbiter, whatever it is used for later.
+func TestClusterNamesOutlastChangesOfInitializedTables(t *testing.T) {
+	for _, convert := range []bool{false, true} {
+		run(t, nil, func(l *lab) {
+			for _, i := range []int{a, b, c} {
+				_, err := arbiter.Initialize(l.Context(), l.plain(i))
+				l.must(err)
+			}
+			if convert {
+				l.must(l.put(l.plain(a), "k", "value"))
+				l.must(arbiter.MarkUsed(l.Context(), l.plain(a), "old"))
+				l.must(l.convert(a, b))
+			} else {
+				l.must(l.init(a, b))
+				l.must(arbiter.MarkUsed(l.Context(), l.client(a, b), "old"))
+			}
+			l.must(l.remove(a, b))
+			l.must(l.add(c, b))
+			l.must(l.remove(b, c))
+			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), "new"))
+			if err := arbiter.CheckBootstrap(l.Context(), l.client(c), "old"); !errors.Is(err, arbiter.ErrNameUsed) {
+				t.Errorf("convert %v: got %v, want %v", convert, err, arbiter.ErrNameUsed)
+			}
+		})
+	}
+}

@@ -30,9 +30,7 @@ func (s *store) keys(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot list the keys of %s: %w", s.Name, err)
 	}
-	return slices.DeleteFunc(keys, func(key string) bool {
-		return key == markerKey || key == check.ScratchKey || key == arbiter.InitKey
-	}), nil
+	return slices.DeleteFunc(keys, func(key string) bool { return key == markerKey || key == check.ScratchKey }), nil
 }
 
 // forEach calls f for every key concurrently, with retries. progress may be nil.
@@ -85,9 +83,11 @@ func (s *store) scan(
 // Nodes create records without a value in a wiped store, and records of an earlier ID are void.
 func (s *store) hasRegisters(ctx context.Context) (bool, error) {
 	var used atomic.Bool
-	err := s.scan(ctx, nil, func(_ context.Context, _ string, reg arbiter.Register, _ bool) error {
+	err := s.scan(ctx, nil, func(_ context.Context, key string, reg arbiter.Register, _ bool) error {
 		r, err := decodeRecord(reg)
-		if r.hasValue() && s.marker.Self == "" {
+		if key == arbiter.InitKey {
+			return nil // a new table has it too
+		} else if r.hasValue() && s.marker.Self == "" {
 			return reject("%s holds records of an arbiter but no marker: use an empty store", s.Name)
 		} else if err != nil || r.hasValue() && r.Store == s.marker.Self {
 			used.Store(true)
