@@ -287,7 +287,9 @@ func (a *authorityDriver) countTransitions(root authority.Root) {
 func (a *authorityDriver) execute(action authority.Action) {
 	switch action := action.(type) {
 	case authority.Load:
-		a.load()
+		if a.load() && a.local.identity().HasArbiter {
+			_ = a.markUsed() // the next read tries again
+		}
 	case *authority.Swap:
 		a.swap(action)
 	case authority.WriteHeartbeat:
@@ -321,7 +323,9 @@ func (a *authorityDriver) load() (fresh bool) {
 	if err == nil && reg.Version == 0 {
 		reg, err = a.checkBootstrap()
 	}
-	if err == nil && reg.Version > 0 {
+	if errors.Is(err, arbiter.ErrDamaged) {
+		a.marked.Store(false) // the mark may be lost too
+	} else if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
 		err = a.markUsed()
 	}
 	a.metrics.observeArbiterCall("load", sent, err)
@@ -352,7 +356,7 @@ func (a *authorityDriver) unreachableError() error {
 // checkBootstrap follows a read that found no root register. It fails if a node without data would create a
 // second cluster. It returns the root register if another node has just created it.
 func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
-	if a.marked.Store(false); !a.local.identity().Cluster.IsZero() {
+	if !a.local.identity().Cluster.IsZero() {
 		return root, nil
 	}
 	ctx, cancel := a.callContext()
@@ -367,6 +371,7 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 }
 
 // markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.
+// A node that has used the register before does not wait for it, because the arbiter may reject writes.
 func (a *authorityDriver) markUsed() error {
 	if a.marked.Load() {
 		return nil
@@ -387,7 +392,7 @@ func (a *authorityDriver) swap(s *authority.Swap) {
 	defer cancel()
 	sent := a.clock.Now()
 	err := a.store.CompareAndSwap(ctx, a.key, s.From, s.Write)
-	if err == nil && a.markUsed() != nil {
+	if err == nil && s.From == 0 && a.markUsed() != nil {
 		err = arbiter.ErrUnknown // the next read tries again
 	}
 	a.metrics.observeArbiterCall("swap", sent, err)

@@ -344,6 +344,51 @@ func TestDeletedRegistersStartNoSecondCluster(t *testing.T) {
 	}})
 }
 
+// waitNameUsed waits until the arbiter refuses a new cluster with this one's name.
+func (c *Cluster) waitNameUsed() {
+	c.t.Helper()
+	c.eventually("the name is recorded", func() bool {
+		return errors.Is(arbiter.CheckBootstrap(c.t.Context(), c.arbiter, "coordd"), arbiter.ErrNameUsed)
+	})
+}
+
+// The name is missing, as after an upgrade.
+func TestRestartNeedsNoWriteOfTheName(t *testing.T) {
+	t.Parallel()
+	cfg := arbiterConfig()
+	cfg.Disks = true
+	scenario{config: cfg, oneStore: true, run: func(c *Cluster) {
+		time.Sleep(authority.DefaultLease)
+		follower := (c.Leader() + 1) % c.Size()
+		c.Stop(follower)
+		c.arbiter.Delete(arbiter.InitKey)
+		c.rejectWrites(follower)
+		c.Restart(follower)
+		c.eventually("the member reads the root register", func() bool {
+			return c.Node(follower).Status().Authority.Mode == c.Node(c.Leader()).Status().Authority.Mode
+		})
+		c.HealArbiter()
+		c.waitNameUsed()
+	}}.verify(t, 1)
+}
+
+func TestNameIsRecordedAgainAfterARecovery(t *testing.T) {
+	t.Parallel()
+	scenario{config: arbiterConfig(), oneStore: true, run: func(c *Cluster) {
+		time.Sleep(authority.DefaultLease)
+		keys, _ := c.arbiter.Keys(c.t.Context())
+		for _, key := range keys {
+			c.arbiter.Delete(key)
+		}
+		time.Sleep(authority.DefaultLease)
+		r := registers.Recovery{Store: c.arbiter, Name: "coordd"}
+		_, err := r.Plan(c.t.Context(), time.Now())
+		c.expect("plan", err, nil)
+		c.expect("recover", r.Apply(c.t.Context()), nil)
+		c.waitNameUsed()
+	}}.verify(t, 1)
+}
+
 func TestSavesSucceedWhileACloudIsLost(t *testing.T) {
 	explore(t, scenario{config: ThreeClouds(), cost: 10, oneStore: true, run: func(c *Cluster) {
 		c.waitSynced()
