@@ -291,10 +291,12 @@ func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Sch
 	var all []runs.Run
 	if started {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
+		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
+		giveUp := ctx.Done()
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
 		defer cancel()
-		all, err = s.loadAll(ctx, lease)
+		all, err = s.loadAll(ctx, lease, giveUp)
 	}
 	if err != nil {
 		return job{}, err

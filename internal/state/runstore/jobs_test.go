@@ -585,3 +585,35 @@ func TestFirstScheduleSkipsANightThatTheListForgot(t *testing.T) {
 		})
 	}
 }
+
+func TestManyFirstSchedulesFinishOnSlowStores(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const jobs = 20
+		f := newFixture()
+		for i := range jobs {
+			f.markStarted(t.Context(), fmt.Sprint("job", i))
+		}
+		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
+			return faulty.Fault{Before: func(context.Context) { time.Sleep(500 * time.Millisecond) }}
+		})
+		var scheduled sync.Map
+		var requests sync.WaitGroup
+		for range 60 { // each scheduler gives up on a request after 5 s, and sends another
+			for i := range jobs {
+				if _, done := scheduled.Load(i); done {
+					continue
+				}
+				requests.Go(func() {
+					if _, err := f.SetSchedule(t.Context(), fmt.Sprint("job", i), parse("@daily")); err == nil {
+						scheduled.Store(i, true)
+					}
+				})
+			}
+			time.Sleep(5 * time.Second)
+		}
+		requests.Wait()
+		if all, err := f.Jobs(t.Context(), ""); len(all) != jobs {
+			t.Errorf("%d of %d jobs have a schedule (%v)", len(all), jobs, err)
+		}
+	})
+}

@@ -252,7 +252,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 	if req.Key == "" {
-		if page.Runs, err = s.loadAll(ctx, req.Lease); err == nil {
+		if page.Runs, err = s.loadAll(ctx, req.Lease, ctx.Done()); err == nil {
 			page.Runs, err = s.addMissed(ctx, req, page.Runs)
 		}
 	} else if b, loadErr := s.load(ctx, req.Lease, bucketOf(req.Key)); loadErr != nil {
@@ -286,11 +286,12 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 // cursor returns a string that sorts as r does.
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
 
-func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {
+// loadAll reads all of a job's records. It waits for its turn until giveUp is closed.
+func (s *Store) loadAll(ctx context.Context, lease string, giveUp <-chan struct{}) (all []runs.Run, err error) {
 	select {
 	case s.listing <- struct{}{}:
 		defer func() { <-s.listing }()
-	case <-ctx.Done():
+	case <-giveUp:
 		return nil, errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists of runs in progress", cap(s.listing))
 	}
 	var found [buckets]bucket
