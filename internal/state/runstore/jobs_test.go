@@ -617,3 +617,20 @@ func TestManyFirstSchedulesFinishOnSlowStores(t *testing.T) {
 		}
 	})
 }
+
+// A start on slow stores takes several requests. The one that writes the record has no time to spare.
+func TestStartIsRecordedBeforeItsJobIsMarked(t *testing.T) {
+	f := newFixture()
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[c.Key == f.startedKey("job")]}
+	})
+	h := f.grant("k")
+	if _, started, err := f.Start(t.Context(), h, false); started || err == nil || !f.has(t, "k") {
+		t.Fatalf("got %v, %v, want a record and an error", started, err)
+	}
+	f.arbiter.SetPlan(nil)
+	_, started, err := f.Start(t.Context(), h, false)
+	if marked, _ := f.hasStarted(t.Context(), "job"); !started || !marked {
+		t.Errorf("the retry started: %v, and marked the job: %v (%v)", started, marked, err)
+	}
+}

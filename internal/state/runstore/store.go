@@ -98,7 +98,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
-	var first bool // the job has never run
+	var listed bool // the job has an earlier run in the list, so it is marked
 	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
 		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
 		switch {
@@ -120,12 +120,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if done, err := s.admit(ctx, h, j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
-		if len(j.Recent) == 0 && !first {
-			if first, err = s.markStarted(ctx, h.Name); err != nil {
-				return old, err
-			}
-		}
-		started = true
+		started, listed = true, len(j.Recent) > 0
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),
@@ -135,11 +130,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		r = ended(r)
 	}
 	if err == nil && started {
-		// A start under another key finds this one only through the list (O7).
-		if _, err := s.changeJob(ctx, h.Name, func(j *job) {
-			j.add(r)
-			j.Whole = j.Whole || first
-		}); err != nil {
+		if err := s.listStart(ctx, h.Name, r, listed); err != nil {
 			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v",
 				leases.ErrUnknownOutcome, err)
 		}
@@ -147,9 +138,25 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		// A skipped start repairs an entry that is out of date, but need not wait for that.
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		_ = s.summarize(ctx, h.Name, r)
+		_ = s.listStart(ctx, h.Name, r, r.Outcome != runs.Interrupted) // an attempt with a result was listed
 	}
 	return r, started && err == nil, err
+}
+
+// listStart adds a recorded start to the list, because a start under another key finds it only there (O7).
+// Unless the job is known to be marked, it marks it first (O8).
+func (s *Store) listStart(ctx context.Context, lease string, r runs.Run, marked bool) (err error) {
+	var first bool // the job has never run
+	if !marked {
+		if first, err = s.markStarted(ctx, lease); err != nil {
+			return err
+		}
+	}
+	_, err = s.changeJob(ctx, lease, func(j *job) {
+		j.Whole = j.Whole || first && len(j.Recent) == 0
+		j.add(r)
+	})
+	return err
 }
 
 // ended returns r as it is once its holder has lost the lease.
