@@ -89,9 +89,14 @@ func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
 	case err != nil:
 		return err
 	case slices.Contains(r.Clusters, cluster):
-		return Unreachable(InitKey, ErrNameUsed)
+		return refusal(ErrNameUsed)
 	case r.Uninitialized && IsPlain(s):
-		return Unreachable(InitKey, ErrNotInitialized)
+		return refusal(ErrNotInitialized)
 	}
 	return nil
+}
+
+// refusal matches ErrUnreachable but has only the text of cause, because the store did respond.
+func refusal(cause error) error {
+	return errs.Errorf(Unreachable(InitKey, cause), "%v", cause)
 }

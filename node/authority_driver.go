@@ -263,7 +263,7 @@ func (a *authorityDriver) report() {
 	a.logged = line
 	a.countTransitions(root)
 	if err != nil {
-		a.setState("waiting: " + line)
+		a.storeState("waiting: " + line)
 		a.log.Error(line)
 		return
 	}

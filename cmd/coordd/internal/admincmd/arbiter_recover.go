@@ -164,7 +164,8 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	case errors.Is(err, arbiter.ErrUnreachable) && len(o.store.URLs) == 1:
 		return fmt.Errorf("%w (if the only store is lost, stop all members and run coordd arbiter init first)", err)
 	case errors.Is(err, registers.ErrNoRecord):
-		return cli.Usagef("%w: check the arbiter flags and --name, or pass --last-epoch and --members", err)
+		return cli.Usagef("%w: check the arbiter flags and --name, or stop all members and pass --members, "+
+			"--last-epoch (a recent token divided by 2^32) and --cluster-id (from a member's identity.json)", err)
 	case errors.Is(err, authority.ErrForeign), errors.Is(err, leases.ErrUnreadable):
 		return cli.Exit(cli.ExitBadData, err)
 	case err != nil:
