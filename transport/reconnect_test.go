@@ -3,6 +3,11 @@ package transport_test
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
+	"io"
+	"log"
+	"log/slog"
+	"net/http"
 	"runtime"
 	"strings"
 	"sync"
@@ -155,12 +160,24 @@ func TestRaftSkipsQueuedHandshakes(t *testing.T) {
 			}
 			return certificate(hello)
 		}
-		defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member))()
+		gate := mux.NewGate(1024, func(*x509.Certificate) error { return nil }, slog.New(slog.DiscardHandler))
+		defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member),
+			func(cfg *server.Config) { cfg.Listener = gate.Listener(cfg.Listener) })()
+		second, err := f.Host("n1").Listen(t.Context(), "n1:7421")
+		if err != nil {
+			t.Fatal(err)
+		}
+		config := member.Server.Clone()
+		config.NextProtos = []string{mux.ProtoGRPC}
+		https := &http.Server{ErrorLog: log.New(io.Discard, "", 0)}
+		defer https.Close()
+		go https.Serve(mux.NewTLSListener(gate.Listener(second), config))
 		var clients sync.WaitGroup
 		limit := max(1, runtime.GOMAXPROCS(0)/2)
-		for range limit + 3 {
+		for i := range limit + 3 {
 			clients.Go(func() {
-				conn, err := mux.Dial(t.Context(), f.Host("client").Dial, "n1:7420", member.Client, mux.ProtoGRPC)
+				addr := []string{"n1:7420", "n1:7421"}[i%2] // both ports share the queue
+				conn, err := mux.Dial(t.Context(), f.Host("client").Dial, addr, member.Client, mux.ProtoGRPC)
 				if err != nil {
 					t.Error(err)
 					return

@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/server"
@@ -144,7 +145,7 @@ func New(cfg Config) (*Server, error) {
 		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
 		t := cfg.Authorizer.ServerTLS(cfg.TLS)
 		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
-		s.cfg.Listener = tls.NewListener(cfg.Listener, t)
+		s.cfg.Listener = mux.NewTLSListener(cfg.Listener, t)
 	}
 	return s, nil
 }
