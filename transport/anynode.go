@@ -22,7 +22,7 @@ const (
 // anyNodeCall is a call that any node can serve.
 type anyNodeCall struct {
 	timeout      time.Duration // per node
-	fullDeadline bool          // one node may use the whole deadline, because a partial result is useful
+	fullDeadline bool          // one node may use the whole deadline
 	final        func(error) bool
 	call         func(context.Context, *link) error
 }

@@ -25,17 +25,26 @@ func isFinalForRun(err error) bool {
 	return isFinalForWrite(err) || errors.Is(err, leases.ErrNotHeld) || errors.Is(err, leases.ErrHeld)
 }
 
+// write lets one node use the whole deadline, because a change takes many calls to stores that may be slow.
+func (c runBackend) write(
+	ctx context.Context, final func(error) bool, call func(context.Context, coorddv1.RunsClient) error,
+) error {
+	return c.callAnyNode(ctx, anyNodeCall{
+		timeout: nodeTimeout, fullDeadline: true, final: final,
+		call: func(ctx context.Context, l *link) error { return call(ctx, coorddv1.NewRunsClient(l.cc)) },
+	})
+}
+
 // Start implements runs.Backend.
 func (c runBackend) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
 	req := &coorddv1.StartRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(), NoRetry: noRetry,
 	}
 	var resp *coorddv1.StartRunResponse
-	err := c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) (err error) {
-			resp, err = coorddv1.NewRunsClient(l.cc).StartRun(ctx, req)
-			return err
-		}})
+	err := c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) (err error) {
+		resp, err = api.StartRun(ctx, req)
+		return err
+	})
 	return wire.FromRun(resp.GetRun()), resp.GetStarted() && err == nil, err
 }
 
@@ -47,12 +56,11 @@ func (c runBackend) Finish(
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
 		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode),
 	}
-	err = c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: isFinalForRun, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewRunsClient(l.cc).FinishRun(ctx, req)
-			r = wire.FromRun(resp.GetRun())
-			return err
-		}})
+	err = c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) error {
+		resp, err := api.FinishRun(ctx, req)
+		r = wire.FromRun(resp.GetRun())
+		return err
+	})
 	return r, err
 }
 
@@ -79,24 +87,22 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 // run again by then.
 func (c runBackend) Clear(ctx context.Context, lease, key string) (r runs.Run, err error) {
 	final := func(err error) bool { return isFinalForRun(err) || errors.Is(err, leases.ErrUnknownOutcome) }
-	err = c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: final, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewRunsClient(l.cc).ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
-			r = wire.FromRun(resp.GetRun())
-			return err
-		}})
+	err = c.write(ctx, final, func(ctx context.Context, api coorddv1.RunsClient) error {
+		resp, err := api.ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
+		r = wire.FromRun(resp.GetRun())
+		return err
+	})
 	return r, err
 }
 
 // SetSchedule implements runs.Backend.
 func (c runBackend) SetSchedule(ctx context.Context, lease string, s *runs.Schedule) (j runs.Job, err error) {
-	err = c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewRunsClient(l.cc).ScheduleJob(ctx,
-				&coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
-			j = wire.FromJob(resp.GetJob())
-			return err
-		}})
+	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
+		resp, err := api.ScheduleJob(ctx,
+			&coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
+		j = wire.FromJob(resp.GetJob())
+		return err
+	})
 	return j, err
 }
 
@@ -116,11 +122,10 @@ func (c runBackend) Jobs(ctx context.Context, prefix string) (jobs []runs.Job, e
 
 // RemoveJob implements runs.Backend.
 func (c runBackend) RemoveJob(ctx context.Context, lease string) (removed bool, err error) {
-	err = c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: isFinalForWrite, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewRunsClient(l.cc).RemoveJob(ctx, &coorddv1.RemoveJobRequest{Lease: lease})
-			removed = resp.GetRemoved()
-			return err
-		}})
+	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
+		resp, err := api.RemoveJob(ctx, &coorddv1.RemoveJobRequest{Lease: lease})
+		removed = resp.GetRemoved()
+		return err
+	})
 	return removed, err
 }

@@ -214,3 +214,33 @@ func TestClientSaysWhatItWaitsFor(t *testing.T) {
 		t.Errorf("got %q, want one warning for each client, and coordd dev for the default address", got)
 	}
 }
+
+func TestFirstRunOnSlowStores(t *testing.T) {
+	cfg := ThreeClouds()
+	for i := range cfg.Stores {
+		cfg.Stores[i].Far = 150 * time.Millisecond // the limit of coordd arbiter check
+	}
+	explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
+		_, other := c.LeaderSite()
+		c.place("worker", other)
+		conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		defer conn.Close()
+		worker := client.New(conn)
+		defer worker.Close(c.within(time.Minute))
+		l, err := worker.Acquire(c.within(time.Minute), "billing")
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		ctx := c.within(21 * time.Second) // usually too little if each member got only its share of a try
+		run, _, err := worker.StartRun(ctx, l, "monday", false)
+		if err == nil {
+			_, err = worker.FinishRun(ctx, l, run, runs.Result{})
+		}
+		if err != nil {
+			c.Violationf("the run failed: %v", err)
+		}
+	}})
+}

@@ -98,7 +98,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
-	var listed bool // the job has an earlier run in the list, so it is marked
+	var marked bool // see listStart
 	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
 		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
 		switch {
@@ -120,7 +120,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if done, err := s.admit(ctx, h, j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
-		started, listed = true, len(j.Recent) > 0
+		started, marked = true, j.Whole
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),
@@ -130,7 +130,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		r = ended(r)
 	}
 	if err == nil && started {
-		if err := s.listStart(ctx, h.Name, r, listed); err != nil {
+		if err := s.listStart(ctx, h.Name, r, marked); err != nil {
 			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v",
 				leases.ErrUnknownOutcome, err)
 		}
