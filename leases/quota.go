@@ -42,6 +42,7 @@ var counterNames = [...]string{
 // The resources that a Quota limits.
 const (
 	QuotaShardBytes      = "bytes of leases in one shard"
+	QuotaLeases          = "leases without an arbiter"
 	QuotaDomains         = "domains on one member"
 	QuotaJobs            = "scheduled jobs in one shard of the list"
 	QuotaCheckpointBytes = "bytes of checkpoints"
@@ -87,7 +88,7 @@ func (q *Quota) CheckRoom(c Counter, total int) error {
 		return nil
 	}
 	q.counts[c].total.Store(int64(total))
-	return q.Check(counterNames[c], int(q.counts[c].used.Load())+1, total)
+	return q.Check(counterNames[c], q.Used(c)+1, total)
 }
 
 // Add changes the use of c by n, regardless of the limit.
@@ -97,11 +98,14 @@ func (q *Quota) Add(c Counter, n int64) {
 	}
 }
 
+// Used returns the use of c. q must not be nil.
+func (q *Quota) Used(c Counter) int { return int(q.counts[c].used.Load()) }
+
 // Counts returns the use of each counter. q must not be nil.
 func (q *Quota) Counts() (all []QuotaUse) {
 	for c, name := range counterNames {
 		if total := q.counts[c].total.Load(); total > 0 { // a requeued waiter counts without a check
-			all = append(all, q.Use(name, int(q.counts[c].used.Load()), int(total)))
+			all = append(all, q.Use(name, q.Used(Counter(c)), int(total)))
 		}
 	}
 	return all

@@ -99,6 +99,9 @@ type Config struct {
 	// MaxInflightAcquires limits the acquires being replicated at once. MaxWaiters and
 	// MaxWaitersPerName limit the queued ones. Zero selects the default.
 	MaxInflightAcquires, MaxWaiters, MaxWaitersPerName int
+	// MaxLeases limits the leases of a cluster without an arbiter; allow 32 KiB of memory for each. The
+	// node's MaxDomains divide four times as many equally. Zero means no limit.
+	MaxLeases int
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.
 	MaxTTL time.Duration

@@ -49,7 +49,11 @@ func (c *domainCluster) InGrace() bool {
 	return root.Mode == authority.Fallback && !root.GraceDone
 }
 
-func (c *domainCluster) LessorConfig() lessor.Config { return c.lessors.lessorConfig(0, c.log) }
+func (c *domainCluster) LessorConfig() lessor.Config {
+	config := c.lessors.lessorConfig(0, c.log)
+	config.Limits.Leases = (4*c.cfg.MaxLeases + c.cfg.MaxDomains - 1) / c.cfg.MaxDomains // it has no log or snapshots
+	return config
+}
 
 func (c *domainCluster) Cached(name string) (l *leases.Lease) {
 	if root, _ := c.driver.root(); root.Mode == authority.Fallback && c.lessors.active() != nil {

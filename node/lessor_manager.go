@@ -45,7 +45,7 @@ func (mgr *lessorManager) lessorConfig(term uint64, log *slog.Logger) lessor.Con
 		Log: log, ProofKey: mgr.proofKey(),
 		Limits: lessor.Limits{
 			TTL: mgr.cfg.MaxTTL, Inflight: mgr.cfg.MaxInflightAcquires, Waiters: mgr.cfg.MaxWaiters,
-			WaitersPerName: mgr.cfg.MaxWaitersPerName,
+			WaitersPerName: mgr.cfg.MaxWaitersPerName, Leases: mgr.cfg.MaxLeases,
 		},
 	}
 }

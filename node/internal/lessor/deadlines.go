@@ -26,14 +26,15 @@ func (d *leaseDeadline) expiring() bool { return d.index < 0 }
 type deadlineTracker struct {
 	byName  map[string]*leaseDeadline
 	due     expiryHeap
-	wakesAt clock.Instant // when the expiry loop runs next
-	wake    chan struct{} // signals an entry before wakesAt
+	wakesAt clock.Instant         // when the expiry loop runs next
+	wake    chan struct{}         // signals an entry before wakesAt
+	byQuota map[*leases.Quota]int // the number of matching names; only for quotas that checkMemory has seen
 
 	spare []*leaseDeadline // unused entries, up to its capacity
 }
 
 func (t *deadlineTracker) reset() {
-	t.byName, t.wake = map[string]*leaseDeadline{}, make(chan struct{}, 1)
+	t.byName, t.byQuota, t.wake = map[string]*leaseDeadline{}, map[*leases.Quota]int{}, make(chan struct{}, 1)
 	t.due, t.spare = make(expiryHeap, 0, 16), make([]*leaseDeadline, 0, 64)
 }
 
@@ -49,6 +50,7 @@ func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited 
 	}
 	*d = leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
 	t.byName[l.Name] = d
+	t.count(l.Name, 1)
 	t.schedule(d, deadline)
 }
 
@@ -58,12 +60,21 @@ func (t *deadlineTracker) forget(h leases.Ref) {
 		return
 	}
 	delete(t.byName, h.Name)
+	t.count(h.Name, -1)
 	if d.expiring() {
 		return // proposeExpiry still refers to it
 	}
 	heap.Remove(&t.due, d.index)
 	if len(t.spare) < cap(t.spare) {
 		t.spare = append(t.spare, d)
+	}
+}
+
+func (t *deadlineTracker) count(name string, n int) {
+	for q := range t.byQuota { //arch:any-order each quota has its own count
+		if q.Match(name) {
+			t.byQuota[q] += n
+		}
 	}
 }
 

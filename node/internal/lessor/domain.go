@@ -1,6 +1,7 @@
 package lessor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -128,7 +129,7 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 	// Ending a lease is always safe, and reading the clock is a large part of an op's cost.
 	ends := op.Kind == table.KindRelease || op.Kind == table.KindExpire
 	if !ends {
-		if err := r.covers(op.TTL); err != nil {
+		if err := cmp.Or(r.covers(op.TTL), r.checkMemory(op, nil)); err != nil {
 			return none, err
 		}
 	}

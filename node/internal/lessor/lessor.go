@@ -64,10 +64,11 @@ type Config struct {
 	ProofKey proof.Key // signs grants and verifies reclaims
 }
 
-// Limits caps the number of in-flight and queued acquires.
+// Limits caps the number of leases, and of in-flight and queued acquires.
 type Limits struct {
 	Inflight, Waiters, WaitersPerName int
 	TTL                               time.Duration // longest TTL of a new lease; 0 means no limit
+	Leases                            int           // in a table without shards; 0 means no limit
 }
 
 // Init loads the current leases. The lessor stops when ctx ends.

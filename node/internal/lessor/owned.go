@@ -1,6 +1,7 @@
 package lessor
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -50,6 +51,28 @@ func (r *ownedTable) applied(kind table.Kind, result *table.Result) {
 	case result.Outcome == table.Marked, kind == table.KindBreak && result.Outcome == table.Repeated:
 		r.lessor.breaking(result.Lease)
 	}
+}
+
+// checkMemory rejects a new lease beyond Limits.Leases, or quota's part of it. The caller must hold mu.
+func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
+	t, limit := &r.deadlines, r.lessor.cfg.Limits.Leases
+	switch {
+	case limit == 0 || op.Kind != table.KindAcquire || t.byName[op.Name] != nil:
+		return nil
+	case len(t.byName)+max(r.lessor.inflight, 1) > limit: // inflight includes op, unless it is direct
+		resource := "leases in " + cmp.Or(r.lessor.domain, "the cluster")
+		return &leases.ExhaustedError{Resource: resource, Limit: uint64(limit), Flag: "the members' memory limit"}
+	case !quota.Partial():
+		return nil
+	}
+	if _, seen := t.byQuota[quota]; !seen {
+		t.byQuota[quota] = countMatching(quota, r.all())
+	}
+	return quota.Check(leases.QuotaLeases, t.byQuota[quota]+quota.Used(leases.CountInflight), limit)
+}
+
+func countMatching(q *leases.Quota, held []*leases.Lease) int {
+	return len(slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return !q.Match(l.Name) }))
 }
 
 func (r *ownedTable) setHasWaiters(string, bool) {}

@@ -134,3 +134,68 @@ func TestQuotaInFallbackMode(t *testing.T) {
 		testQuota(t, f.config.Shards, f.nodes[0], f.nodes[1], func() { time.Sleep(pollDelay) })
 	})
 }
+
+func TestLeasesWithoutShardsAreLimited(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		quota := &leases.Quota{Rule: "t", Names: []leases.Pattern{"t/*"}, Percent: 50, MaxTTL: time.Minute}
+		le, log, _ := startLessorWith(t, func(c *Config, _ *RaftConfig) { c.Limits.Leases = 4 })
+		tenant, other := openSession(t, le), openSession(t, le)
+		tenant.quota = func(string) *leases.Quota { return quota }
+		start := func(s *session, name string, wait time.Duration) <-chan acquireResult {
+			c := newRequest(wait)
+			c.Name = name
+			return goAcquire(t.Context(), s, c)
+		}
+		acquire := func(s *session, name string) acquireResult {
+			got := start(s, name, 0)
+			log.commitAll()
+			return received(t, got)
+		}
+		release := func(s *session, name string, got acquireResult) {
+			go s.Release(t.Context(), leases.Ref{Name: name, Token: got.grant.Token})
+			synctest.Wait()
+			log.commitAll()
+		}
+
+		first := acquire(other, "t/1") // it counts, although its holder has no quota
+		inflight := start(tenant, "t/2", 0)
+		wantOverQuota(t, "a concurrent acquire", acquire(tenant, "t/3").err)
+		second := received(t, inflight)
+		wantOverQuota(t, "a later acquire", acquire(tenant, "t/3").err)
+		if err := errors.Join(second.err, acquire(other, "a").err, acquire(other, "b").err); err != nil {
+			t.Fatalf("within the limits: %v", err)
+		}
+		if err := acquire(other, "c").err; !errors.Is(err, leases.ErrExhausted) {
+			t.Errorf("got %v, want the cluster's limit", err)
+		}
+		if use := le.QuotaUse([]*leases.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
+			t.Errorf("got the use %+v, want it full", use)
+		}
+
+		waiter := start(tenant, "t/1", leases.Forever)
+		release(other, "t/1", first)
+		if err := received(t, waiter).err; err != nil {
+			t.Errorf("a handover at the limit: %v", err)
+		}
+		release(tenant, "t/2", second)
+		if err := acquire(tenant, "t/3").err; err != nil {
+			t.Errorf("after a release: %v", err)
+		}
+	})
+}
+
+func TestLeasesInADomainAreLimited(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		d, s := startDomain(t)
+		d.cfg.Limits.Leases = 1
+		d.AddBlock(testBlock)
+		if acquireNow(s, "@d/a", time.Minute).Token == 0 || acquireNow(s, "@d/b", time.Minute).Token != 0 {
+			t.Error("want only the first lease on the direct path")
+		}
+		c := newRequest(0)
+		c.Name = "@d/b"
+		if err := received(t, goAcquire(t.Context(), s.session, c)).err; !errors.Is(err, leases.ErrExhausted) {
+			t.Errorf("got %v, want the domain's limit", err)
+		}
+	})
+}

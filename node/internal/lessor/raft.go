@@ -122,7 +122,10 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 // checkQuota applies op's quota to the held and the proposed leases. It indexes them on first use, so
 // that a cluster without quotas pays nothing. The caller must hold mu.
 func (r *raftReplicator) checkQuota(op table.Op) error {
-	if !op.Quota.Partial() || r.layout.Count == 0 {
+	if r.layout.Count == 0 {
+		return r.checkMemory(&op, op.Quota)
+	}
+	if !op.Quota.Partial() {
 		return nil
 	}
 	if r.costs == nil {

@@ -129,14 +129,18 @@ func (le *Lessor) Stats() Stats {
 	return Stats{Leases: le.replicator.count(), Waiters: waiters, ShardUsage: usage}
 }
 
-// QuotaUse returns the use of each quota in its fullest shard, from local state that may be stale.
+// QuotaUse returns the use of each quota, in its fullest shard if any, from local state that may be stale.
 func (le *Lessor) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
 	shards, _ := le.replicator.shards()
-	if shards.Count == 0 || len(quotas) == 0 {
+	if len(quotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
 		return nil
 	}
 	held := le.replicator.all()
 	for _, q := range quotas {
+		if shards.Count == 0 {
+			all = append(all, q.Use(leases.QuotaLeases, countMatching(q, held), le.cfg.Limits.Leases))
+			continue
+		}
 		used := make([]int, shards.Count)
 		for _, l := range held {
 			if q.Match(l.Name) {

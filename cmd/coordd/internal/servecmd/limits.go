@@ -1,6 +1,7 @@
 package servecmd
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 
@@ -59,6 +60,12 @@ func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
 	lower("checkpoint-total-bytes", &c.Checkpoints.Total, max(checkpointBytes, c.Checkpoints.Lease))
 	lower("topic-bytes", &c.Topics.Bytes, max(topicBytes/4, 2*topics.MaxPayload))
 	lower("topic-total-bytes", &c.MaxTopicBytes, max(topicBytes, c.Topics.Bytes))
+	if !fs.Changed("max-domains") { // the history of a domain takes up to 25 MiB
+		c.MaxDomains = int(min(uint64(c.MaxDomains), max(memory/(16<<20), 4)))
+	}
+	// The largest lease takes 2 KiB, and several times that in the log, snapshots and garbage.
+	system, _ := memlimit.FromSystem()
+	c.MaxLeases = int(min(memory, cmp.Or(system, memory), 1<<42) / (32 << 10))
 }
 
 // setJournalLimits applies the topic limits to the journal, but never goes below the defaults.

@@ -174,7 +174,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	cli.EndFlagSection(fs, "Arbiter and failover")
 
 	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains,
-		"maximum domains, such as @jobs, that this member takes")
+		"maximum domains, such as @jobs, that this member takes; a memory limit lowers the default")
 	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL,
 		"longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 10s longer")
 	fs.Var((*domainSites)(&c.DomainSites),
