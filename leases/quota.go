@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 )
 
 // Quota is the part of the shared resources that one policy rule may use. It is safe for concurrent
@@ -17,7 +19,8 @@ type Quota struct {
 
 	// Semaphores for the rule's calls in progress on this member. Further calls wait. The
 	// releases in sessions have their own, so that slow unary requests cannot hold up a session.
-	Requests, Releases chan struct{}
+	Releases           chan struct{}
+	Requests, Renewals *semaphore.Weighted // Renewals counts leases, and must fit the largest batch
 
 	counts [len(counterNames)]struct{ used, total atomic.Int64 }
 }

@@ -72,7 +72,7 @@ func newParts(e *env) parts {
 	if e.cfg.TLS != nil {
 		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
 	}
-	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.status)
+	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.sharedStatus)
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/identity"
@@ -41,6 +42,7 @@ type reporter struct {
 	domains    *domains.Manager
 	health     *healthChecker
 	authorizer *server.Authorizer
+	building   singleflight.Group
 }
 
 // memberAddresses returns the addresses of this node and the other members, for clients. standbys
@@ -72,6 +74,12 @@ func (rp *reporter) memberAddresses() (all, standbys []string) {
 
 // leaderStatusTimeout limits how long a verdict waits for the leader's status.
 const leaderStatusTimeout = 2 * time.Second
+
+// sharedStatus builds one status for concurrent callers, because that visits every lease. It is read-only.
+func (rp *reporter) sharedStatus() Status {
+	s, _, _ := rp.building.Do("", func() (any, error) { return rp.status(), nil })
+	return s.(Status)
+}
 
 // status returns this node's view.
 func (rp *reporter) status() Status {
@@ -238,7 +246,7 @@ func (rp *reporter) serveStatus(ctx context.Context, req *coorddv1.StatusRequest
 
 // handleStatus returns this node's view. Only a serving node can report on a lease (N5).
 func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-	resp := &coorddv1.StatusResponse{Cluster: rp.status().proto()}
+	resp := &coorddv1.StatusResponse{Cluster: rp.sharedStatus().proto()}
 	if req.GetVerdict() {
 		resp.Cluster = rp.servingView(ctx, resp.Cluster)
 		resp.Verdict = health.Assess(resp.Cluster)

@@ -6,7 +6,9 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -96,6 +98,56 @@ func TestSessionBeyondItsQuotaOutlastsASlowRenewal(t *testing.T) {
 			}
 		}
 	})
+}
+
+// The rule has 1,024 places. A call gives them up after 250 ms, so a slow arbiter only limits its rate.
+func TestRenewalsTakePlacesOfTheirRule(t *testing.T) {
+	batch, id := slices.Repeat([]leases.Ref{tenantLease}, 512), leases.NewID()
+	claims := slices.Repeat([]leases.ReclaimRequest{{Ref: tenantLease, TTL: time.Minute}}, 256)
+	for name, c := range map[string]struct {
+		atOnce int32
+		call   func(context.Context, leases.Session, coorddv1.CoorddClient)
+	}{
+		"renew": {2, func(ctx context.Context, s leases.Session, _ coorddv1.CoorddClient) { s.Renew(ctx, batch) }},
+		"reclaim": {4, func(ctx context.Context, s leases.Session, _ coorddv1.CoorddClient) {
+			s.Reclaim(ctx, 2, claims)
+		}},
+		"unary": {128, func(ctx context.Context, _ leases.Session, api coorddv1.CoorddClient) {
+			api.Renew(ctx, &coorddv1.RenewRequest{Name: "job", Session: id.String(), Token: uint64(tenantLease.Token)})
+		}},
+	} {
+		var started atomic.Int32
+		block := func(ctx context.Context) ([]error, error) {
+			started.Add(1)
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+		stuck := &backend{
+			renew: func(ctx context.Context, _ []leases.Ref) ([]error, error) { return block(ctx) },
+			reclaim: func(ctx context.Context, _ uint32, _ []leases.ReclaimRequest) ([]error, error) {
+				return block(ctx)
+			},
+		}
+		testQuota(t, stuck, func(t *testing.T, cfg transport.DialConfig) {
+			conn := dial(t, cfg)
+			defer conn.Close()
+			s, err := conn.Open(t.Context(), id, "", nil)
+			cc, dialErr := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+			if err != nil || dialErr != nil {
+				t.Fatal(err, dialErr)
+			}
+			defer cc.Close()
+			for range 3 * c.atOnce {
+				go c.call(t.Context(), s, coorddv1.NewCoorddClient(cc))
+			}
+			for round := range int32(2) {
+				time.Sleep(200 * time.Millisecond)
+				if got, want := started.Load(), (round+1)*c.atOnce; got != want {
+					t.Errorf("%s: got %d calls in round %d, want %d", name, got, round, want)
+				}
+			}
+		})
+	}
 }
 
 // Clients take a failed health check to mean that the member is frozen.

@@ -199,3 +199,45 @@ func TestRaftSkipsQueuedHandshakes(t *testing.T) {
 		clients.Wait()
 	})
 }
+
+// Any client can claim to speak Raft.
+func TestHandshakesTakeTurnsBySource(t *testing.T) {
+	for _, proto := range []string{mux.ProtoGRPC, mux.ProtoRaft} {
+		bubble.Test(t, func(t *testing.T) {
+			f, member := memnet.New(1), newTestCA(t).load("n1")
+			member.Client.ServerName = "127.0.0.1"
+			certificate := member.Server.GetCertificate
+			member.Server.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+				time.Sleep(time.Millisecond)
+				return certificate(hello)
+			}
+			defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member))()
+			handshake := func(host string) (took time.Duration) {
+				start := time.Now()
+				if conn, err := mux.Dial(t.Context(), f.Host(host).Dial, "n1:7420", member.Client, proto); err != nil {
+					t.Error(err)
+				} else {
+					conn.Close()
+				}
+				return time.Since(start)
+			}
+			var flood sync.WaitGroup
+			defer flood.Wait()
+			start := time.Now()
+			for range 20 * max(1, runtime.GOMAXPROCS(0)/2) {
+				flood.Go(func() { handshake("attacker") })
+			}
+			synctest.Wait()
+			took := make(chan time.Duration, 3) // one source in 1,024 shares the attacker's queue
+			for _, host := range []string{"a", "b", "c"} {
+				flood.Go(func() { took <- handshake(host) })
+			}
+			if first := <-took; first > 3*time.Millisecond {
+				t.Errorf("%s: other sources waited for %v", proto, first)
+			}
+			if flood.Wait(); time.Since(start) < 20*time.Millisecond {
+				t.Errorf("%s: the flood took only %v, so it skipped the queue", proto, time.Since(start))
+			}
+		})
+	}
+}

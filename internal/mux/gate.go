@@ -31,8 +31,8 @@ type Gate struct {
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
-	log          *slog.Logger  // throttled
-	handshakes   chan struct{} // see throttleHandshakes
+	log          *slog.Logger // throttled
+	handshakes   *fairQueue   // see throttleHandshakes
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
@@ -45,7 +45,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 	return &Gate{
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		QuotaOf: func([][]*x509.Certificate) *leases.Quota { return nil },
-		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{}, handshakes: newHandshakeSlots(),
+		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{}, handshakes: newFairQueue(),
 	}
 }
 

@@ -3,10 +3,13 @@ package mux
 import (
 	"context"
 	"crypto/tls"
+	"hash/maphash"
 	"net"
 	"runtime"
 	"slices"
 	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
 )
 
 // NewTLSListener is like tls.NewListener, but queues the handshakes as a Mux does. It modifies t.
@@ -25,29 +28,49 @@ func (l throttledListener) Accept() (net.Conn, error) {
 	return &throttledConn{Conn: conn}, nil
 }
 
-func newHandshakeSlots() chan struct{} { return make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)) }
+// fairQueue hands out slots for half of the CPUs. Sources take turns, so a flood delays only its own.
+// They are hashed (McKenney, "Stochastic Fairness Queueing", 1990). It is safe for concurrent use.
+type fairQueue struct {
+	slots *semaphore.Weighted
+	seed  maphash.Seed
+	turns [1024]chan struct{} // each is held while its source waits for a slot
+}
 
-// throttleHandshakes makes the handshakes of t take turns on half of the CPUs. Otherwise, when all
-// clients reconnect at once, every heartbeat and arbiter call would wait behind a thousand key
-// exchanges. Raft connections skip the queue. The listeners of one Gate share it. Connections must be
+func newFairQueue() *fairQueue {
+	q := &fairQueue{slots: semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2))), seed: maphash.MakeSeed()}
+	for i := range q.turns {
+		q.turns[i] = make(chan struct{}, 1)
+	}
+	return q
+}
+
+// enter takes a slot, which the caller must release. It fails if ctx ends first.
+func (q *fairQueue) enter(ctx context.Context, source string) error {
+	turn := q.turns[maphash.String(q.seed, source)%uint64(len(q.turns))]
+	turn <- struct{}{} // the calls ahead have earlier deadlines
+	defer func() { <-turn }()
+	return q.slots.Acquire(ctx, 1)
+}
+
+// throttleHandshakes makes the handshakes of t wait in a fairQueue. Otherwise, when all clients
+// reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. Raft
+// connections have their own queue, and the listeners of one Gate share the other. Connections must be
 // of type *throttledConn.
 func throttleHandshakes(t *tls.Config) {
-	own, next := newHandshakeSlots(), t.GetConfigForClient
+	own, raft, next := newFairQueue(), newFairQueue(), t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if !slices.Contains(hello.SupportedProtos, ProtoRaft) {
-			conn, slots := hello.Conn.(*throttledConn), own
-			if a, ok := conn.LocalAddr().(gatedAddr); ok {
-				slots = a.conn.gate.handshakes
-			}
-			select {
-			case slots <- struct{}{}:
-				conn.slots.Store(&slots)
-			case <-hello.Context().Done():
-				return nil, context.Cause(hello.Context())
-			}
-			if _, err := conn.Conn.Write(nil); err != nil { // it was closed meanwhile
-				return nil, err
-			}
+		conn, q := hello.Conn.(*throttledConn), own
+		if slices.Contains(hello.SupportedProtos, ProtoRaft) {
+			q = raft
+		} else if a, ok := conn.LocalAddr().(gatedAddr); ok {
+			q = a.conn.gate.handshakes
+		}
+		if err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr())); err != nil {
+			return nil, err
+		}
+		conn.slots.Store(q.slots)
+		if _, err := conn.Conn.Write(nil); err != nil { // it was closed meanwhile
+			return nil, err
 		}
 		if next != nil {
 			return next(hello)
@@ -60,7 +83,7 @@ func throttleHandshakes(t *tls.Config) {
 // while it waits for the network, so a slow client delays nobody.
 type throttledConn struct {
 	net.Conn
-	slots atomic.Pointer[chan struct{}] // nil without a slot
+	slots atomic.Pointer[semaphore.Weighted] // nil without a slot
 }
 
 func (c *throttledConn) Write(p []byte) (int, error) {
@@ -75,6 +98,6 @@ func (c *throttledConn) Close() error {
 
 func (c *throttledConn) release() {
 	if slots := c.slots.Swap(nil); slots != nil {
-		<-*slots
+		slots.Release(1)
 	}
 }

@@ -98,7 +98,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
-		"internal/state/runstore cmd/...",
+		"internal/state/runstore internal/mux leases node transport/auth cmd/...",
 	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"go.yaml.in/yaml/v3"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/coordd/coordd/leases"
 )
@@ -80,7 +81,7 @@ const (
 )
 
 // The calls in progress on a member, of which a rule gets its max-percent.
-const maxRequests, maxReleases = 1024, 4096
+const maxRequests, maxReleases, maxRenewedLeases = 1024, 4096, 16384
 
 // grants is what the rules allow one subject.
 type grants struct {
@@ -276,7 +277,9 @@ func (r *rule) setQuota() error {
 	}
 	r.quota = &leases.Quota{
 		Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl,
-		Requests: make(chan struct{}, maxRequests*percent/100), Releases: make(chan struct{}, maxReleases*percent/100),
+		Releases: make(chan struct{}, maxReleases*percent/100),
+		Requests: semaphore.NewWeighted(int64(maxRequests * percent / 100)),
+		Renewals: semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
 	}
 	return nil
 }

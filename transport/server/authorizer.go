@@ -9,8 +9,10 @@ import (
 	"log/slog"
 	"net"
 	"path"
+	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,6 +24,7 @@ import (
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -286,12 +289,17 @@ func (c call) serveUnary(ctx context.Context, method string, req any, handle grp
 	}
 	// A forwarded request has a slot at the other member, and two members could wait for each other.
 	if q := c.OwnQuota(); q != nil && takesSlot(req) && !c.forwarded {
-		select {
-		case q.Requests <- struct{}{}:
-			defer func() { <-q.Requests }()
-		case <-ctx.Done():
+		if q.Requests.Acquire(ctx, 1) != nil {
 			return nil, &leases.UnavailableError{Reason: "too many requests under the policy rule for " + q.Rule}
 		}
+		defer q.Requests.Release(1)
+	}
+	if _, acquire := req.(*coorddv1.AcquireRequest); !acquire && !takesSlot(req) {
+		leave, ok := c.awaitPlaces(ctx, unaryPlaces)
+		if !ok {
+			return nil, &leases.UnavailableError{Reason: "too many renewals or status requests under one policy rule"}
+		}
+		defer leave()
 	}
 	resp, err := handle(ctx, req)
 	if isAdminMethod(method) {
@@ -299,6 +307,26 @@ func (c call) serveUnary(ctx context.Context, method string, req any, handle grp
 	}
 	c.filter(resp)
 	return resp, err
+}
+
+const (
+	unaryPlaces  = 8                      // a unary request costs more than a lease in a batch
+	placeTimeout = 250 * time.Millisecond // so that a slow arbiter cannot starve a rule
+)
+
+// awaitPlaces waits for n places in the Renewals of c's rule. It returns false if ctx ends first.
+func (c call) awaitPlaces(ctx context.Context, n int) (leave func(), ok bool) {
+	q, places := c.OwnQuota(), int64(min(max(n, 1), wire.MaxRenewLeases))
+	if q == nil || c.forwarded {
+		return func() {}, true
+	}
+	if q.Renewals.Acquire(ctx, places) != nil {
+		return nil, false
+	}
+	leave = sync.OnceFunc(func() { q.Renewals.Release(places) })
+	time.AfterFunc(placeTimeout, leave)
+	runtime.Gosched() // or calls that never block would queue in the scheduler, ahead of other rules
+	return leave, true
 }
 
 // LogAdmin logs the result of an admin request.

@@ -103,13 +103,10 @@ func (ss *serverStream) start(call *coorddv1.Call) {
 				&leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(ss.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
-		if ss.acquireSlot(ss.renews) {
-			ss.serve("Renew", call.Id, ss.renews, func(r *coorddv1.Reply) { ss.renew(x.Renew, r) })
-		}
+		ss.serveBatch("Renew", call.Id, len(x.Renew.GetLeases()), func(r *coorddv1.Reply) { ss.renew(x.Renew, r) })
 	case *coorddv1.Call_Reclaim:
-		if ss.acquireSlot(ss.renews) {
-			ss.serve("Reclaim", call.Id, ss.renews, func(r *coorddv1.Reply) { ss.reclaim(x.Reclaim, r) })
-		}
+		ss.serveBatch("Reclaim", call.Id, len(x.Reclaim.GetLeases()),
+			func(r *coorddv1.Reply) { ss.reclaim(x.Reclaim, r) })
 	case *coorddv1.Call_Withdraw:
 		if ss.acquireSlot(ss.others) {
 			ss.serve("Withdraw", call.Id, ss.others, func(r *coorddv1.Reply) { ss.withdraw(x.Withdraw, r) })
@@ -149,6 +146,13 @@ func (ss *serverStream) acquireSlot(slot chan struct{}) bool {
 func (ss *serverStream) reject(id uint64, err error) {
 	if ss.acquireSlot(ss.others) {
 		ss.out.reply(&coorddv1.Reply{Id: id, Status: wire.ToStatus(err)}, ss.others)
+	}
+}
+
+// serveBatch is like serve for a renewal or reclaim of n leases, but waits for its places.
+func (ss *serverStream) serveBatch(method string, id uint64, n int, f func(*coorddv1.Reply)) {
+	if leave, ok := ss.caller.awaitPlaces(ss.ctx, n); ok && ss.acquireSlot(ss.renews) {
+		ss.serve(method, id, ss.renews, func(r *coorddv1.Reply) { f(r); leave() })
 	}
 }
 

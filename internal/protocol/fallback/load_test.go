@@ -78,6 +78,16 @@ func TestOnlyRoutineRenewalsInBusyShardsArePaced(t *testing.T) {
 	}
 }
 
+func TestFloodOfRenewalsIsNotPaced(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r, held := serveLeases(t, config(newTestStore(arbiterLatency), 1), busyLeases)
+		timeRenewal(t, r, table.Renewed, held...)
+		if took := timeRenewal(t, r, table.Renewed, slices.Repeat(held[:1], 4*maxBatch)...); took > 2*maxWriteInterval {
+			t.Errorf("other leases would wait for %v", took)
+		}
+	})
+}
+
 func TestContendedShardIsReadBeforeWriting(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(arbiterLatency)

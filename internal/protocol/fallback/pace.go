@@ -32,7 +32,7 @@ func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
 	if s.wroteAt.Sub(s.burstFrom) >= maxBurst {
 		return s.wroteAt.Add(maxWriteInterval)
 	}
-	if !s.busy() {
+	if !s.busy() || len(s.queue) >= maxBatch { // a full write gains nothing by waiting
 		return now
 	}
 	wait := maxWriteInterval
