@@ -211,7 +211,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 		return nil
 	}
 	ls.service = server.NewService(server.ServiceConfig{
-		Backend: ls.router, Status: ls.reporter.statusAnywhere, Log: ls.log,
+		Backend: server.Queued(ls.router), Status: ls.reporter.statusAnywhere, Log: ls.log,
 	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),

@@ -16,6 +16,8 @@ const (
 
 	openRetryDelay = 50 * time.Millisecond
 	openTryTimeout = time.Second
+	// maxHold ends the wait of a unary call before its client gives up the connection.
+	maxHold = 4 * time.Second
 )
 
 // openQueue holds the sessions of clients that reconnect at once, until a node serves. A client that
@@ -80,6 +82,33 @@ func (q *openQueue) retry(ctx context.Context, open func(context.Context) error)
 			return err
 		}
 	}
+}
+
+// Queued returns a backend for unary calls that holds them in a queue if many fail for want of a serving
+// node. Otherwise the clients' retries would use the CPU that the failover needs. b must forward calls.
+func Queued(b leases.Backend) leases.Backend {
+	return queuedBackend{b, &openQueue{turn: make(chan struct{}, 1)}}
+}
+
+type queuedBackend struct {
+	leases.Backend
+	queue *openQueue
+}
+
+func (b queuedBackend) Open(
+	ctx context.Context, id leases.ID, domain string, on func(leases.Event),
+) (s leases.Session, err error) {
+	open := func(ctx context.Context) (err error) {
+		s, err = b.Backend.Open(ctx, id, domain, on)
+		return err
+	}
+	if err = open(ctx); domain != "" || !notServed(err) || b.queue.mayReject() {
+		return s, err
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, maxHold, err)
+	defer cancel()
+	err = b.queue.wait(ctx, open)
+	return s, err
 }
 
 // notServed reports whether err means that the session did not reach a serving node.

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, eventually, free_ports, python
+from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, error, eventually, free_ports, python
 
 import coordd
-from coordd import _request, _transport
+from coordd import _request, _threads, _transport
 
 Advance = Callable[[float], None]
 
@@ -109,25 +109,79 @@ def test_retries_reuse_connections_to_members(cluster: Cluster, monkeypatch: pyt
     transport = coordd.Client(cluster.addr)._transport
     transport._discover_at = math.inf
     transport._discover()
-    opened: list[str] = []
-    connect, statuses = _request.Member.connect, [503] * 9
-
-    def counted(member: _request.Member, timeout: float) -> socket.socket:
-        opened.append(str(member))
-        return connect(member, timeout)
+    opened, statuses = count_connections(monkeypatch), [503] * 9
 
     def round_trip(_: object, conn: object, path: str, body: object) -> tuple[int, bytes]:
         if path == "/v1/status":
             return 200, json.dumps(cluster.get(path)).encode()
         return statuses.pop() if statuses else 200, b"{}"
 
-    monkeypatch.setattr(_request.Member, "connect", counted)
     monkeypatch.setattr(_request.Request, "_round_trip", round_trip)
     idle: list[_request.Connection] = []
     transport.call("/v1/renew", {}, resend_after=PATIENCE, idle=idle)
     kept = len(idle)
     _request.close_all(idle)
     assert (len(opened), kept) == (3, 1)
+
+
+@pytest.mark.parametrize("listed", [True, False])
+def test_busy_member_gets_one_request(proxy: Proxy, listed: bool) -> None:
+    proxy.rules["renew"] = proxy.freeze
+    transport = _transport.Transport([proxy.url], None, 1.5)
+    transport._configured[0].listed = listed  # otherwise it may be a load balancer
+    with pytest.raises(coordd.Unavailable):
+        transport.call("/v1/renew", {}, resend_after=0.4, patient_until=0)
+    eventually(lambda: len(proxy.sent("renew")) > (0 if listed else 1))
+    assert not listed or len(proxy.sent("renew")) == 1
+
+
+@pytest.mark.parametrize("holds", [True, False], ids=["holds", "frozen"])
+def test_renewal_stays_with_a_slow_member_at_first(proxy: Proxy, cluster: Cluster, holds: bool) -> None:
+    def hold(*_: object) -> Reply:
+        proxy.thawed.wait(0.3 if holds else None)
+        return error(503, "NO_QUORUM")
+
+    proxy.rules["renew"] = hold
+    transport = _transport.Transport([proxy.url, cluster.url], None, PATIENCE)
+    transport._configured[0].listed = True
+    body, start = {"name": "free", "session": "0" * 31 + "1", "token": 1}, _threads.now()
+    with pytest.raises(coordd.LeaseLost):  # the response of the second member
+        transport.call("/v1/renew", body, resend_after=0.2, patient_until=start + 1)
+    assert _threads.now() - start >= 1
+
+
+def count_connections(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    opened: list[str] = []
+    connect = _request.Member.connect
+
+    def counted(member: _request.Member, timeout: float) -> socket.socket:
+        opened.append(str(member))
+        return connect(member, timeout)
+
+    monkeypatch.setattr(_request.Member, "connect", counted)
+    return opened
+
+
+def test_holder_discovers_on_its_own_connection(
+    client: coordd.Client, name: str, advance: Advance, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transport = client._transport
+    transport._discover_at = math.inf
+    with client.lease(name, ttl=100):
+        opened, transport._discover_at = count_connections(monkeypatch), 0
+        advance(30)
+        eventually(lambda: all(member.listed for member in transport._configured))
+        assert not opened
+
+
+def test_closed_connection_is_replaced_at_the_same_member(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    transport, opened = coordd.Client(cluster.addr)._transport, count_connections(monkeypatch)
+    idle: list[_request.Connection] = []
+    for _ in range(2):
+        transport.call("/v1/status", resend_after=PATIENCE, idle=idle, patient_until=0)
+        idle[0].sock.shutdown(socket.SHUT_RDWR)
+    _request.close_all(idle)
+    assert opened == [str(transport._configured[0])] * 2
 
 
 def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:

@@ -18,6 +18,9 @@ from ._transport import SLOW_RESPONSE, Transport, log
 MAX_CLOCK_DRIFT = 0.01
 WAIT_FOREVER_MS = 2**32 - 1
 RELEASE_TIMEOUT = 5.0
+# How long a renewal stays with a slow member, and how much validity it reserves for trying the others.
+# A reclaim needs less, because its member has just responded.
+MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
 
 
 class LossEvent(threading.Event):
@@ -275,9 +278,19 @@ class Lease:
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
         idle = self._idle if self._deadline or not uses_gevent() else None
-        return self._transport.call(
-            path, body, timeout=timeout, resend_after=self._resend_after, check=check, final=final, idle=idle
+        reserve = RECLAIM_RESERVE if reclaim else RENEW_RESERVE
+        sent = self._transport.call(
+            path,
+            body,
+            timeout=timeout,
+            resend_after=self._resend_after,
+            check=check,
+            final=final,
+            idle=idle,
+            patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
         ).sent
+        self._transport.start_discovery(None if uses_gevent() else idle)
+        return sent
 
     def _keep(self, sent: float) -> None:
         """Renew until the lease ends. Only a rejection or the deadline ends it.

@@ -93,6 +93,9 @@ class Connection(http.client.HTTPConnection):
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
 
+    def __del__(self) -> None:
+        self.close()  # a late request may have left it in the list of a lease that has ended
+
 
 class Request:
     """One HTTP request on its own connection, so that nothing else can delay it.
@@ -106,7 +109,7 @@ class Request:
     ) -> None:
         self.member, self._credentials, self._idle = member, credentials, idle
         self.sent = now()
-        self.tls_failed = False
+        self.connected = self.tls_failed = False
         self._socket: socket.socket | None = None
         self._canceled = False
 
@@ -139,7 +142,20 @@ class Request:
 
     def _exchange(self, path: str, body: bytes | None, timeout: float, wait: bool) -> tuple[int, bytes]:
         context = self._credentials.context() if self._credentials else None
-        conn = self._take_idle(context) or Connection(self.member, context)
+        if conn := self._take_idle(context):
+            self.connected = True
+            try:
+                return self._exchange_on(conn, path, body, timeout, wait)
+            except (ConnectionError, ssl.SSLEOFError):
+                # A member that has just restarted is the best choice during a rolling restart.
+                if self._canceled:
+                    raise
+                self.connected = False
+        return self._exchange_on(Connection(self.member, context), path, body, timeout, wait)
+
+    def _exchange_on(
+        self, conn: Connection, path: str, body: bytes | None, timeout: float, wait: bool
+    ) -> tuple[int, bytes]:
         try:
             if not conn.sock:
                 self._open(conn, timeout)
@@ -171,6 +187,7 @@ class Request:
 
     def _open(self, conn: Connection, timeout: float) -> None:
         conn.sock = self.member.connect(timeout)
+        self.connected = True
         if conn.context:
             conn.sock = handshake(conn.context, conn.sock, self.member.host)
         if self.member.cluster:

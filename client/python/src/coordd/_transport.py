@@ -25,6 +25,7 @@ DEFAULT_ADDR = "127.0.0.1:7420"
 MAX_OPEN_REQUESTS = 8  # per call
 # A request gets at least this long. In fallback mode, a renewal may both read and write a slow arbiter.
 SLOW_RESPONSE = 3.0
+BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
@@ -42,6 +43,15 @@ def await_discovery() -> None:
 atexit.register(await_discovery)
 if sys.platform != "win32":
     os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
+
+
+def busy_members(pending: list[Request], resend_after: float) -> list[Member]:
+    """Return the members that get no second request yet, because it would only cost a handshake.
+
+    When many clients retry, a member queues their handshakes, and holds requests until a node serves.
+    """
+    since = now() - BUSY_INTERVALS * resend_after
+    return [r.member for r in pending if r.member.listed and r.connected and r.sent > since]
 
 
 class Response(NamedTuple):
@@ -75,6 +85,7 @@ class Transport:
         check: Callable[[], object] = lambda: None,
         final: Callable[[Error], bool] = lambda _: False,
         idle: list[Connection] | None = None,
+        patient_until: float | None = None,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
 
@@ -82,6 +93,9 @@ class Transport:
         wins. check is called before each request and while waiting, and may raise to end the call.
         final selects transient errors that are raised instead of retried. A slow call logs that it
         is "waiting to" its purpose, if it has one. idle keeps a connection for the next call.
+
+        All holders retry at once after a failure, and their handshakes could outlast the leases. So
+        renewals set patient_until. They stay with a slow member until then, and start no discovery.
         """
         deadline = now() + (self.timeout if timeout is None else timeout)
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
@@ -95,6 +109,9 @@ class Transport:
         try:
             while True:
                 check()
+                busy, patient = busy_members(pending, resend_after), now() < (patient_until or 0)
+                if busy and patient:
+                    send_at, deadline = now() + TICK, max(deadline, now() + TICK)
                 if now() >= deadline:
                     self._preferred = member
                     last = last or Unavailable("no member responded")
@@ -105,7 +122,13 @@ class Transport:
                     log.warning("waiting to %s%s", purpose, f": {self._explain(last)}" if last else "")
                     warn_at = now() + WARN_EVERY
                 if now() >= send_at:
-                    self._start_discovery()
+                    for _ in busy:
+                        member = self._after(member) if member in busy else member
+                    if member in busy:
+                        send_at = now() + resend_after
+                        continue
+                    if patient_until is None:
+                        self.start_discovery()
                     if len(pending) == MAX_OPEN_REQUESTS:
                         slow = now() - pending[0].sent < SLOW_RESPONSE
                         pending.pop(MAX_OPEN_REQUESTS // 2 if slow else 0).cancel()
@@ -134,7 +157,11 @@ class Transport:
                         raise AccessDenied(f"{result}; check the TLS settings")
                 if result.code or not (last and last.code):  # a member's own error says more
                     last = result
-                if request is newest:  # an older request may fail because this one replaced it
+                # An older request may fail because this one replaced it. While a member is busy with
+                # one, the others are asked only once per interval.
+                if request is newest and not busy_members(pending, resend_after):
+                    if patient and request.member in busy and result.code and now() > request.sent + resend_after:
+                        member = request.member  # it held the request
                     failures += 1
                     rounds, rest = divmod(failures, len(self._configured + self._discovered))
                     backoff = min(0.05 * rounds, resend_after) * random.uniform(0.5, 1)
@@ -176,14 +203,15 @@ class Transport:
             return self._has_worked and bool(self._credentials and self._credentials.headers())
         return isinstance(err, Unavailable)
 
-    def _start_discovery(self) -> None:
+    def start_discovery(self, idle: list[Connection] | None = None) -> None:
+        """Refresh the members if that is due. It borrows a connection from idle, if there is one."""
         if now() < self._discover_at:
             return
         self._discover_at, entry = now() + DISCOVER_EVERY, object()
 
         def run() -> None:
             try:
-                self._discover()
+                self._discover(idle)
             except Exception as err:
                 log.debug("cannot discover members: %s", err)
                 if not isinstance(err, AccessDenied):
@@ -197,11 +225,16 @@ class Transport:
         except RuntimeError:
             discovering.discard(entry)
 
-    def _discover(self) -> None:
+    def _discover(self, idle: list[Connection] | None = None) -> None:
         """Add the members that respond from here. Behind a load balancer, none may."""
-        status = self.call("/v1/status", timeout=SLOW_RESPONSE, resend_after=1, check=gevent_threads.check)
-        cluster, listed = status.body["cluster"]["cluster"], {}
-        for entry in status.body["cluster"]["members"][:MAX_DISCOVERED]:
+        if idle:
+            status = Request(self._preferred, self._credentials, idle).send("/v1/status", None, SLOW_RESPONSE)
+            if isinstance(status, Error):
+                raise status
+        else:
+            status = self.call("/v1/status", timeout=SLOW_RESPONSE, resend_after=1, check=gevent_threads.check).body
+        cluster, listed = status["cluster"]["cluster"], {}
+        for entry in status["cluster"]["members"][:MAX_DISCOVERED]:
             with contextlib.suppress(ValueError):  # it has no address yet
                 member = Member(entry["address"], self._credentials is not None, cluster)
                 listed[str(member)] = member
