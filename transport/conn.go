@@ -250,6 +250,7 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	}
 	if s.domain == "" && !c.cfg.Direct && len(standbys) > 0 {
 		first := c.reconnect.standbys == nil
+		c.reconnect = reconnectState{stopped: c.reconnect.stopped, redialed: c.reconnect.redialed}
 		c.chooseStandby(standbys)
 		c.running.Go(func() { s.keepStandby(first) })
 	}
@@ -288,6 +289,8 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		c.avoid, c.first = s.link.addr, ""
 		if closed {
 			c.reconnect.abandoned = s.link.addr
+		} else if errors.Is(err, leases.ErrUnavailable) {
+			c.reconnect.stopped = s.link.addr
 		}
 		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {
 			c.first = other.Leader

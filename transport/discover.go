@@ -58,9 +58,15 @@ func (c *Conn) discovered() []string {
 	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool { return slices.Contains(c.cfg.Addrs, a) })
 }
 
-// mayBalance reports whether a new connection to addr may reach another member. Until the members
-// are known, it assumes so only for a sole address. The caller must hold mu.
+// mayBalance reports whether to dial addr again in order to reach another member. After a crash or
+// restart, a delay is more likely due to the other clients' handshakes. The caller must hold mu.
 func (c *Conn) mayBalance(addr string) bool {
+	return c.isBalancer(addr) && time.Since(c.reconnect.redialed) > maxQueueTime
+}
+
+// isBalancer reports whether a new connection to addr may reach another member. Until the members
+// are known, it assumes so only for a sole address. The caller must hold mu.
+func (c *Conn) isBalancer(addr string) bool {
 	return !c.cfg.Direct && slices.Contains(c.cfg.Addrs, addr) && !slices.Contains(c.members, addr) &&
 		(len(c.members) > 0 || len(c.cfg.Addrs) == 1)
 }

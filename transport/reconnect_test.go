@@ -4,9 +4,12 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
+	"fmt"
 	"io"
 	"log"
 	"log/slog"
+	"maps"
 	"net/http"
 	"runtime"
 	"strings"
@@ -145,6 +148,76 @@ func TestClientsLeaveTheQueueOfACutOffStandby(t *testing.T) {
 			t.Errorf("the last session opened after %v, want at most 9s", time.Since(start))
 		}
 	})
+}
+
+func TestUnaryCallsAreHeldWhenManyFail(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		start := time.Now()
+		b := server.Queued(&backend{open: func(context.Context) error {
+			if time.Since(start) < 6*time.Second {
+				return leases.ErrNoQuorum
+			}
+			return nil
+		}})
+		for _, want := range []map[string]int{
+			{"0s true": 40, "4s true": 60},  // a burst fails at once, and the others reach the limit
+			{"0s true": 40, "2s false": 60}, // a node begins to serve
+		} {
+			var calls sync.WaitGroup
+			var mu sync.Mutex // guards got
+			got, sent := map[string]int{}, time.Now()
+			for range 100 {
+				calls.Go(func() {
+					_, err := b.Open(t.Context(), leases.NewID(), "", nil)
+					mu.Lock()
+					defer mu.Unlock()
+					got[fmt.Sprint(time.Since(sent), " ", errors.Is(err, leases.ErrNoQuorum))]++
+				})
+			}
+			if calls.Wait(); !maps.Equal(got, want) {
+				t.Errorf("got delays and failures %v, want %v", got, want)
+			}
+		}
+	})
+}
+
+// The session stays at n1 while the members at the other site change.
+func TestStandbyFollowsReplacedMembers(t *testing.T) {
+	for name, tc := range map[string]struct {
+		stopOld bool
+		within  time.Duration
+	}{"the standby was removed": {true, time.Minute}, "a better one was added": {false, 10 * time.Minute}} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				f := memnet.New(1)
+				var standby atomic.Value
+				standby.Store("n2:7420")
+				defer serveOn(t, f.Host("n1"), &backend{}, func(cfg *server.Config) {
+					cfg.Members = func() (all, standbys []string) {
+						addr := standby.Load().(string)
+						return []string{"n1:7420", addr}, []string{addr}
+					}
+				})()
+				stopOld := sync.OnceFunc(serveOn(t, f.Host("n2"), follower("n1:7420")))
+				defer stopOld()
+				defer serveOn(t, f.Host("n3"), follower("n1:7420"))()
+				n := &network{Network: f.Host("client")}
+				c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: n})
+				defer c.Close()
+				if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(2 * time.Second)
+				if standby.Store("n3:7420"); tc.stopOld {
+					stopOld()
+				}
+				time.Sleep(tc.within)
+				if got := n.dialed(); strings.Count(got, "n3") != 1 {
+					t.Errorf("got dials of %s, want one of n3", got)
+				}
+			})
+		})
+	}
 }
 
 func TestRaftSkipsQueuedHandshakes(t *testing.T) {

@@ -24,6 +24,8 @@ const (
 	// spreads the handshakes after a failure, and keeps the link from reaching idleTimeout.
 	minStandbyCheck = 5 * time.Second
 	maxStandbyCheck = 25 * time.Second
+	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
+	refreshEvery = 20
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
 	// members are cut off. With the last wait, it covers a takeover at the defaults.
 	maxQueueTime = 8 * time.Second
@@ -35,18 +37,25 @@ const (
 type reconnectState struct {
 	standbys    []string  // the members that may be the standby, which is the first; nil before any session
 	abandoned   string    // where the client itself closed its last session
+	stopped     string    // where a session last broke; later sessions keep it
+	redialed    time.Time // when the client replaced a broken connection to a balancer; kept too
 	waits       int       // tries that ended in a member's queue, since the last session
 	queuedSince time.Time // the start of the first such try since the last search, or zero
 }
 
-// chooseStandby starts a new reconnectState for a session. The caller must hold mu.
+// chooseStandby prefers a member that is connected, and then one that a rolling restart has already
+// passed. The caller must hold mu.
 func (c *Conn) chooseStandby(offered []string) {
 	addrs := slices.Clone(offered[:min(len(offered), maxMembers)])
 	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
-	if i := slices.IndexFunc(addrs, c.connected); i > 0 {
+	i := slices.IndexFunc(addrs, c.connected)
+	if i < 0 {
+		i = slices.Index(addrs, c.reconnect.stopped)
+	}
+	if i > 0 {
 		addrs[0], addrs[i] = addrs[i], addrs[0]
 	}
-	c.reconnect = reconnectState{standbys: addrs}
+	c.reconnect.standbys = addrs
 }
 
 // connected reports whether a call to addr needs no handshake. The caller must hold mu.
@@ -57,49 +66,72 @@ func (c *Conn) connected(addr string) bool {
 
 // keepStandby keeps the standby connected until the session ends.
 func (s *session) keepStandby(first bool) {
-	for ; ; first = false {
+	for checks := 1; ; checks++ {
 		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
-		if first {
+		if first && checks == 1 {
 			delay = standbyDelay
 		}
 		select {
 		case <-time.After(delay):
-			s.conn.checkStandby(s.stream.Context())
 		case <-s.done:
 			return
+		}
+		if !s.conn.checkStandbys(s.stream.Context()) || checks%refreshEvery == 0 {
+			s.refreshMembers()
 		}
 	}
 }
 
-// checkStandby calls the standby, which connects if necessary. After a failure, the next member takes
-// its place.
-func (c *Conn) checkStandby(session context.Context) {
+// refreshMembers opens and closes another session, to learn of members that were added or replaced.
+func (s *session) refreshMembers() {
+	ctx, cancel := context.WithTimeout(s.stream.Context(), lastTryTimeout)
+	defer cancel()
+	ctx = metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, "true")
+	_, opened, err := s.conn.openStream(ctx, s.link, leases.NewID(), "")
+	if err != nil || len(opened.Standbys) == 0 {
+		return
+	}
+	s.conn.learnMembers(opened.Members)
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	s.conn.chooseStandby(opened.Standbys)
+}
+
+// checkStandbys reports whether a member responds. The first that does becomes the standby.
+func (c *Conn) checkStandbys(session context.Context) bool {
 	c.mu.Lock()
 	addrs := c.reconnect.standbys
 	c.mu.Unlock()
-	if len(addrs) == 0 {
-		return
+	for i, addr := range addrs {
+		if session.Err() == nil && c.checkStandby(session, addr) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			if session.Err() == nil {
+				c.reconnect.standbys = slices.Concat(addrs[i:], addrs[:i])
+			}
+			return true
+		}
 	}
-	l, err := c.acquireLink(addrs[0])
+	return false
+}
+
+// checkStandby calls addr, which connects if necessary.
+func (c *Conn) checkStandby(session context.Context, addr string) bool {
+	l, err := c.acquireLink(addr)
 	if err != nil {
-		return
+		return false
 	}
 	ctx, cancel := context.WithTimeout(session, handshakeTimeout)
 	defer cancel()
 	if err = c.verifyAdvertised(ctx, l); err == nil {
 		_, err = healthv1.NewHealthClient(l.cc).Check(ctx, &healthv1.HealthCheckRequest{})
 	}
-	c.mu.Lock()
-	failed := err != nil && session.Err() == nil
-	if failed {
-		c.reconnect.standbys = slices.Concat(addrs[1:], addrs[:1])
-	}
-	c.mu.Unlock()
-	c.releaseLink(l, failed)
+	c.releaseLink(l, err != nil && session.Err() == nil)
+	return err == nil
 }
 
 // reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
-// is a connected member, in turn, or else the standby.
+// is a connected member, in turn, or else the standby or a load balancer.
 func (c *Conn) reopenAddr() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -122,6 +154,13 @@ func (c *Conn) reopenAddr() string {
 		if !c.isAdvertised(addr) && c.unreachableError(addr) == nil {
 			return addr
 		}
+	}
+	// After a timeout, a balancer may lead to a silent site again, which only a search leaves quickly.
+	if addr := r.stopped; addr != r.abandoned && c.isBalancer(addr) && c.unreachableError(addr) == nil {
+		if time.Since(r.redialed) > retryAfterTimeout {
+			r.redialed = time.Now()
+		}
+		return addr
 	}
 	return ""
 }
