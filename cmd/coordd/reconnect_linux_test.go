@@ -4,11 +4,15 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"os/exec"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/race"
@@ -32,70 +36,253 @@ func (n *countingNetwork) Dial(ctx context.Context, addr string) (net.Conn, erro
 	return conn, err
 }
 
+const balancerAddr = "127.0.0.1:1"
+
+// balancedNetwork reaches only balancerAddr, which leads to the running members in turn. It stands for
+// a load balancer on another machine, so it copies no data.
+type balancedNetwork struct {
+	transport.Network
+	members []string
+	next    atomic.Int64
+}
+
+func (n *balancedNetwork) Dial(ctx context.Context, addr string) (conn net.Conn, err error) {
+	if addr != balancerAddr {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	for range 2 * len(n.members) {
+		if conn, err = n.Network.Dial(ctx, n.members[int(n.next.Add(1))%len(n.members)]); err == nil {
+			break
+		}
+	}
+	return conn, err
+}
+
+// holders is a group of clients that each hold a lease.
+type holders interface {
+	// begin starts to count connections.
+	begin()
+	// observe watches the leases for one TTL.
+	observe() holdersReport
+}
+
+type holdersReport struct {
+	lost, opened int
+	least        time.Duration // of any lease's validity
+	cause        string        // of one loss
+}
+
+// restartInTurn restarts every member, beginning at the given offset from the leader.
+func restartInTurn(offset int, pause time.Duration) func(*deployment, int) {
+	return func(d *deployment, leader int) {
+		for n := range d.nodes {
+			if n > 0 {
+				<-time.After(pause)
+			}
+			i := (leader + offset + n) % len(d.nodes)
+			d.members[i].signal(syscall.SIGTERM)
+			d.members[i].wait(changeTimeout)
+			d.start(i)
+			d.waitHealthy("restart of " + d.nodes[i])
+		}
+	}
+}
+
 func TestManyClientsKeepLeases(t *testing.T) {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
-	for name, fault := range map[string]func(d *deployment, leader int){
-		"leader killed": func(d *deployment, leader int) { d.kill(leader) },
-		"site killed":   func(d *deployment, leader int) { d.kill(leader, leader^1) },
-		"rolling restart": func(d *deployment, leader int) {
-			for i := range d.nodes {
-				i = (leader + 1 + i) % len(d.nodes) // the leader is last
-				d.members[i].signal(syscall.SIGTERM)
-				d.members[i].wait(changeTimeout)
-				d.start(i)
-				d.waitHealthy("restart of " + d.nodes[i])
-			}
-		},
+	killLeader := func(d *deployment, leader int) { d.kill(leader) }
+	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
+	plain, balanced, delegated := goClients{}.start, goClients{balanced: true}.start, goClients{prefix: "@jobs/"}.start
+	for name, tc := range map[string]struct {
+		start func(d *deployment, clients int) holders
+		fault func(d *deployment, leader int)
+		sizes []int // see "Many clients" in docs/reference/limits.md
+	}{
+		"go/leader killed":   {plain, killLeader, []int{500, 2000}},
+		"go/site killed":     {plain, killSite, []int{500, 2000}},
+		"go/rolling restart": {plain, restartInTurn(1, 0), []int{500, 2000}},
+		// Most clients replace their standby during each pause.
+		"go/slow restart":           {plain, restartInTurn(0, 20*time.Second), []int{500}},
+		"balancer/site killed":      {balanced, killSite, []int{500, 2000}},
+		"balancer/rolling restart":  {balanced, restartInTurn(1, 0), []int{2000}},
+		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500}},
+		"python/site killed":        {startPythonHolders, killSite, []int{500}},
 	} {
-		for _, clients := range []int{500, 2000} {
-			t.Run(fmt.Sprint(name, "/", clients), func(t *testing.T) { testManyClients(t, clients, fault) })
+		for _, clients := range tc.sizes {
+			t.Run(fmt.Sprint(name, "/", clients), func(t *testing.T) { testManyClients(t, clients, tc.start, tc.fault) })
 		}
 	}
 }
 
-func testManyClients(t *testing.T, clients int, fault func(d *deployment, leader int)) {
+func testManyClients(t *testing.T, clients int, start func(*deployment, int) holders, fault func(*deployment, int)) {
 	d := newDeployment(t, arbiterTable(t))
 	// The proxies run in this process, where the clients would delay them.
 	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
 	d.startAll()
-	tls, network := d.client.load(t), &countingNetwork{Network: transport.TCP()}
-	var held []*client.Lease
-	for i := range clients {
-		first := i % len(d.addrs)
-		c, err := client.Dial(slices.Concat(d.addrs[first:], d.addrs[:first]),
-			client.WithTLS(tls), client.WithNetwork(network), client.WithLogger(nil))
+	h := start(d, clients)
+	leader, _ := d.waitLeader("all clients hold a lease")
+	h.begin()
+	fault(d, leader)
+	got := h.observe()
+	t.Logf("%d leases lost, %d new connections, least validity %v", got.lost, got.opened, got.least)
+	if got.lost > 0 {
+		t.Errorf("a lease was lost with: %s", got.cause)
+	}
+	if got.opened > 3*clients {
+		t.Error("want at most 3 new connections for each client")
+	}
+}
+
+// goClients describes clients in this process.
+type goClients struct {
+	balanced bool   // they reach only a load balancer
+	prefix   string // of the lease names
+}
+
+type goHolders struct {
+	network *countingNetwork
+	held    []*client.Lease
+}
+
+func (g goClients) start(d *deployment, clients int) holders {
+	t, network := d.t, transport.TCP()
+	if g.balanced {
+		network = &balancedNetwork{Network: network, members: d.addrs}
+	}
+	tls, h := d.client.load(t), &goHolders{network: &countingNetwork{Network: network}}
+	leader, _ := d.waitLeader("the cluster serves")
+	hold := func(i int) (*client.Lease, error) {
+		first := (leader + 2 + i) % len(d.addrs) // a delegate is not at the leader's site
+		addrs := slices.Concat(d.addrs[first:], d.addrs[:first])
+		if g.balanced {
+			addrs = []string{balancerAddr}
+		}
+		c, err := client.Dial(addrs, client.WithTLS(tls), client.WithNetwork(h.network), client.WithLogger(nil))
 		if err != nil {
-			t.Fatal(err)
+			return nil, err
 		}
 		t.Cleanup(func() { _ = c.Close(t.Context()) }) // the context has ended, so it does not wait
 		ctx, cancel := context.WithTimeout(t.Context(), changeTimeout)
-		l, err := c.Acquire(ctx, fmt.Sprint("job", i))
-		cancel()
-		if err != nil {
-			t.Fatal(err)
-		}
-		held = append(held, l)
+		defer cancel()
+		return c.Acquire(ctx, fmt.Sprint(g.prefix, "job", i))
 	}
+	// Behind a balancer, a client first waits for the leader's address, so several start at once.
+	var starting errgroup.Group
+	starting.SetLimit(1)
+	if g.balanced {
+		starting.SetLimit(100)
+	}
+	h.held = make([]*client.Lease, clients)
+	for i := range clients {
+		starting.Go(func() (err error) {
+			h.held[i], err = hold(i)
+			return err
+		})
+	}
+	if err := starting.Wait(); err != nil {
+		t.Fatal(err)
+	}
+	return h
+}
 
-	leader, _ := d.waitLeader("all clients hold a lease")
-	network.opened.Store(0)
-	fault(d, leader)
-	least := leases.DefaultTTL
+func (h *goHolders) begin() { h.network.opened.Store(0) }
+
+func (h *goHolders) observe() holdersReport {
+	r := holdersReport{least: leases.DefaultTTL}
 	for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
-		for _, l := range held {
-			least = min(least, l.Deadline().Sub(clock.System().Now()))
+		for _, l := range h.held {
+			r.least = min(r.least, l.Deadline().Sub(clock.System().Now()))
 		}
 	}
-	lost := slices.DeleteFunc(held, func(l *client.Lease) bool { return l.Err() == nil })
-	opened := int(network.opened.Load())
-	t.Logf("%d leases lost, %d new connections, least validity %v", len(lost), opened, least)
-	if len(lost) > 0 {
-		t.Errorf("the first lease was lost with: %v", lost[0].Err())
+	for _, l := range h.held {
+		if err := l.Err(); err != nil {
+			r.lost, r.cause = r.lost+1, err.Error()
+		}
 	}
-	if opened > 3*clients {
-		t.Error("want at most 3 new connections for each client")
+	r.opened = int(h.network.opened.Load())
+	return r
+}
+
+// pythonHolder runs argv[2] clients. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
+const pythonHolder = `
+import os, signal, socket, sys
+import coordd
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
+# Each thread that waits for the interpreter lock wakes up at this interval. At the default of 5 ms,
+# hundreds of them use all the CPU, which separate programs would not.
+sys.setswitchinterval(1)
+opened, connect = [], socket.create_connection
+
+def counted(*args):
+    sock = connect(*args)
+    opened.append(1)
+    return sock
+
+socket.create_connection = counted
+addrs, held = sys.argv[1].split(","), []
+for i in range(int(sys.argv[2])):
+    first = i % len(addrs)
+    held.append(coordd.Client(addrs[first:] + addrs[:first]).lease(f"job{os.getpid()}-{i}").__enter__())
+print("holding", flush=True)
+signal.sigwait([signal.SIGUSR1])
+opened.clear()
+least = 20.0
+while not signal.sigtimedwait([signal.SIGUSR2], 0.25):
+    least = min(least, *(lease.remaining() for lease in held))
+lost = [lease for lease in held if lease.lost.is_set()]
+print("report", len(lost), len(opened), int(least * 1e9), flush=True)
+if lost:
+    lost[0].check()
+os._exit(0)
+`
+
+// pythonHolders are several processes, so that no interpreter lock limits the clients.
+type pythonHolders []*process
+
+func startPythonHolders(d *deployment, clients int) holders {
+	const processes = 10
+	var h pythonHolders
+	for range processes {
+		cmd := exec.Command("../../scripts/python", "-", strings.Join(d.addrs, ","), fmt.Sprint(clients/processes))
+		cmd.Stdin = strings.NewReader(pythonHolder)
+		cmd.Env = append(environ(d.t), "COORDD_CA="+d.client.ca, "COORDD_CERT="+d.client.cert,
+			"COORDD_KEY="+d.client.key)
+		h = append(h, startProcess(d.t, cmd))
 	}
+	for _, p := range h {
+		p.waitOutput("holding", 2*changeTimeout)
+	}
+	return h
+}
+
+func (h pythonHolders) begin() {
+	for _, p := range h {
+		p.signal(syscall.SIGUSR1)
+	}
+}
+
+func (h pythonHolders) observe() holdersReport {
+	<-time.After(leases.DefaultTTL)
+	for _, p := range h {
+		p.signal(syscall.SIGUSR2)
+	}
+	total := holdersReport{least: leases.DefaultTTL}
+	for _, p := range h {
+		p.wait(changeTimeout)
+		var r holdersReport
+		_, report, _ := strings.Cut(p.out.String(), "report ")
+		if _, err := fmt.Sscan(report, &r.lost, &r.opened, &r.least); err != nil {
+			p.t.Fatalf("no report: %v", err)
+		}
+		total.lost, total.opened, total.least = total.lost+r.lost, total.opened+r.opened, min(total.least, r.least)
+		if r.lost > 0 {
+			total.cause = report
+		}
+	}
+	return total
 }
