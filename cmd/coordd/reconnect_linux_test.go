@@ -113,7 +113,10 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"python/site killed":        {startPythonHolders, killSite, []int{500}},
 	} {
 		for _, clients := range tc.sizes {
-			t.Run(fmt.Sprint(name, "/", clients), func(t *testing.T) { testManyClients(t, clients, tc.start, tc.fault) })
+			t.Run(
+				fmt.Sprint(name, "/", clients),
+				func(t *testing.T) { testManyClients(t, clients, tc.start, tc.fault) },
+			)
 		}
 	}
 }

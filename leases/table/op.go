@@ -98,7 +98,7 @@ type Op struct {
 	Attributes []byte
 	AcquiredAt time.Time
 
-	Quota *leases.Quota // Acquire, Transfer: for the proposer's CheckQuota; neither encoded nor applied
+	Quota *leases.Quota // Acquire, Transfer, Reclaim: for the proposer's CheckQuota; neither encoded nor applied
 
 	Cluster       leases.ID // Bootstrap
 	InitialVoters uint32    // Bootstrap: number of initial members

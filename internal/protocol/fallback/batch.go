@@ -134,6 +134,12 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 	if s.rules.On(rules.ReclaimCeiling) && op.TTL > s.cfg.Ceiling {
 		return table.Result{}, s.cfg.CeilingError(op.TTL)
 	}
+	// Valid leases fit in the shard. Beyond that, a rule could keep others out with the proofs of ended ones.
+	if _, held := t.Get(op.Name); !held && t.Fill()[0] > s.shards.Bytes {
+		if err := op.CheckQuota(s.shards, t.Costs()); err != nil {
+			return table.Result{}, err
+		}
+	}
 	r := t.Apply(op)
 	switch {
 	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():

@@ -88,6 +88,30 @@ func TestFloodOfRenewalsIsNotPaced(t *testing.T) {
 	})
 }
 
+func TestFloodOfRenewalsDoesNotDelayOtherLeases(t *testing.T) {
+	const latency = 150 * time.Millisecond
+	for name, target := range map[string]func(own leases.Ref, i int) leases.Ref{
+		"one lease":     func(own leases.Ref, _ int) leases.Ref { return own },
+		"unknown names": func(own leases.Ref, i int) leases.Ref { return leases.Ref{Name: fmt.Sprint(i), Token: own.Token} },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				r, held := serveLeases(t, config(newTestStore(latency), 1), busyLeases)
+				var flood []leases.Ref
+				for i := range maxQueue + 1 {
+					flood = append(flood, target(held[0], i))
+				}
+				for range 3 {
+					r.Renew(alice, flood, func(int, table.Result, error) {})
+					if took := timeRenewal(t, r, table.Renewed, held[1:]...); took > maxWriteInterval+3*latency {
+						t.Errorf("other leases waited for %v", took)
+					}
+				}
+			})
+		})
+	}
+}
+
 func TestContendedShardIsReadBeforeWriting(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(arbiterLatency)

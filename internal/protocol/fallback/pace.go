@@ -66,6 +66,29 @@ func (s *Shard) readFirst(now clock.Instant) bool {
 // extends reports whether op keeps a held lease alive.
 func extends(op table.Op) bool { return op.Kind == table.KindRenew || op.Kind == table.KindReclaim }
 
+// queueAhead puts one renewal or reclaim of each lease before the rest of a long queue, so that a flood
+// delays only its own leases (V18). It reports whether it queued req.
+func (s *Shard) queueAhead(req *request) bool {
+	name, quota, done := req.op.Name, req.op.Quota, req.done
+	switch {
+	case !extends(req.op) || s.ahead[name]:
+		return false
+	case s.Find(name) == nil && (req.op.Kind == table.KindRenew || s.aheadOf[quota] >= maxBatch/4):
+		return false // a client can make up any number of these
+	}
+	s.queue = slices.Insert(s.queue, min(len(s.ahead), len(s.queue)), req)
+	s.ahead[name] = true
+	s.aheadOf[quota]++
+	req.done = func(res table.Result, err error) {
+		delete(s.ahead, name)
+		if s.aheadOf[quota]--; s.aheadOf[quota] == 0 {
+			delete(s.aheadOf, quota)
+		}
+		done(res, err)
+	}
+	return true
+}
+
 // renewing reports whether a renewal or reclaim is queued or in flight.
 func (s *Shard) renewing() bool {
 	match := func(req *request) bool { return extends(req.op) }

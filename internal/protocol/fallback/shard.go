@@ -59,6 +59,8 @@ type Shard struct {
 	nextExpiry clock.Instant // earliest expiry of a lease in view
 
 	queue      []*request
+	ahead      map[string]bool       // the names with a pending op from queueAhead
+	aheadOf    map[*leases.Quota]int // their number
 	reads      []read
 	hasWaiters bool
 	inflight   *pendingAction // nil if idle
@@ -114,7 +116,10 @@ type pendingAction struct {
 
 // NewShard returns the Shard with the given index. nonce supplies random write IDs and jitter.
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
-	return &Shard{index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never}
+	return &Shard{
+		index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never,
+		ahead: map[string]bool{}, aheadOf: map[*leases.Quota]int{},
+	}
 }
 
 // Serve sets the epoch to serve. The zero EpochConfig stops serving, and other earlier epochs are
@@ -173,6 +178,9 @@ func (s *Shard) Propose(op table.Op, done func(table.Result, error)) {
 	req := &request{op: op, done: done, after: s.actions}
 	if err := s.checkServing(); err != nil {
 		req.reject(err)
+		return
+	}
+	if s.Queued() >= maxBatch && s.queueAhead(req) {
 		return
 	}
 	if s.Queued() >= maxQueue {

@@ -30,7 +30,7 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	case table.KindRenew:
 		resp.Err = single(le.renew(ctx, op.Session, []leases.Ref{ref}))
 	case table.KindReclaim:
-		resp.Err = single(le.reclaim(ctx, op.Session, op.Epoch, []leases.ReclaimRequest{
+		resp.Err = single(le.reclaim(ctx, &session{id: op.Session, quota: noQuota}, op.Epoch, []leases.ReclaimRequest{
 			{
 				Ref: ref, Proof: proof, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
 				AcquiredAt: op.AcquiredAt,
@@ -45,6 +45,8 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	}
 	return resp
 }
+
+func noQuota(string) *leases.Quota { return nil }
 
 func single(results []error, err error) error {
 	if err != nil {

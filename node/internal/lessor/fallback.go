@@ -174,7 +174,7 @@ func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held 
 }
 
 func (r *fallbackReplicator) reclaim(
-	ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest,
+	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
@@ -183,8 +183,8 @@ func (r *fallbackReplicator) reclaim(
 	done, wait := r.collect(refs)
 	for i, c := range held {
 		op := table.Op{
-			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: session, Token: c.Token,
-			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt,
+			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: s.id, Token: c.Token,
+			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt, Quota: s.quota(c.Name),
 		}
 		if err := r.replicator.Propose(op, func(result table.Result, err error) { done(i, result, err) }); err != nil {
 			done(i, table.Result{}, err)

@@ -221,7 +221,7 @@ func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Re
 // reclaim passes on only the requests with a valid proof, because the replicator may have no record
 // to check them against (S80).
 func (le *Lessor) reclaim(
-	ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest,
+	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
 	results := make([]error, len(held))
 	var proven []leases.ReclaimRequest
@@ -239,7 +239,7 @@ func (le *Lessor) reclaim(
 	if len(proven) == 0 {
 		return results, nil
 	}
-	reclaimed, err := le.replicator.reclaim(ctx, session, epoch, proven)
+	reclaimed, err := le.replicator.reclaim(ctx, s, epoch, proven)
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/tokens"
 )
 
 // tenantQuota has room for two small leases in a shard of leases.MinShardBytes, which holds three.
@@ -132,6 +133,30 @@ func TestQuotaInFallbackMode(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFallbackCluster(t, 2, true)
 		testQuota(t, f.config.Shards, f.nodes[0], f.nodes[1], func() { time.Sleep(pollDelay) })
+	})
+}
+
+// The tenant has kept the proofs of leases that it released before the takeover.
+func TestReclaimsOfEndedLeasesLeaveRoomForOthers(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 1, false)
+		reclaim := func(s *session, prefix string, n int) []error {
+			var held []leases.ReclaimRequest
+			for _, c := range inFirstShard(f.config.Shards, prefix, n) {
+				ref := leases.Ref{Name: c.Name, Token: tokens.New(fallbackEpoch-1, 7)}
+				held = append(held, leases.ReclaimRequest{Ref: ref, TTL: time.Minute, Attributes: make([]byte, 512)})
+			}
+			errs, err := s.Reclaim(t.Context(), fallbackEpoch, withProofs(held))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return errs
+		}
+		errs := reclaim(openTenant(t, f.nodes[0]), "t/", 1000)
+		wantOverQuota(t, "the last reclaim", errs[len(errs)-1])
+		if err := errors.Join(reclaim(openSession(t, f.nodes[0]), "other/", 50)...); err != nil {
+			t.Errorf("another client: %v", err)
+		}
 	})
 }
 

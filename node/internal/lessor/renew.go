@@ -106,11 +106,11 @@ func (r *ownedTable) endRecord(h leases.Ref) (e leases.EndRecord) {
 // reclaim renews. There is nothing to reclaim, but a holder may have started to reclaim just before
 // the failback.
 func (r *ownedTable) reclaim(
-	ctx context.Context, session leases.ID, _ uint32, held []leases.ReclaimRequest,
+	ctx context.Context, s *session, _ uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
 	for i, c := range held {
 		refs[i] = c.Ref
 	}
-	return r.lessor.replicator.renew(ctx, session, refs)
+	return r.lessor.replicator.renew(ctx, s.id, refs)
 }

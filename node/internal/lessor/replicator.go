@@ -45,7 +45,7 @@ type replicator interface {
 
 	// renew and reclaim behave as in leases.Session.
 	renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error)
-	reclaim(ctx context.Context, session leases.ID, epoch uint32, held []leases.ReclaimRequest) ([]error, error)
+	reclaim(ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest) ([]error, error)
 
 	// granted records a grant by this node. It is called with mu held.
 	granted(l *leases.Lease, waited bool)

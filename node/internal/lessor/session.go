@@ -117,7 +117,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	ctx, done := s.callContext(ctx)
 	defer done()
-	results, err := s.lessor.reclaim(ctx, s.id, epoch, held)
+	results, err := s.lessor.reclaim(ctx, s, epoch, held)
 	countOutcomes(s.lessor.cfg.Metrics.reclaims, "reclaimed", len(held), results, err)
 	return results, err
 }

@@ -26,7 +26,8 @@ func TestDefaultLimitsFollowTheMemoryLimit(t *testing.T) {
 		{
 			256 * mib,
 			[]string{"--checkpoint-total-bytes=104857600", "--topic-bytes=20971520", "--max-domains=100"},
-			[4]uint64{8 * mib, 100 * mib, 20 * mib, 20 * mib}, 100,
+			[4]uint64{8 * mib, 100 * mib, 20 * mib, 20 * mib},
+			100,
 		},
 	} {
 		debug.SetMemoryLimit(c.memory)
