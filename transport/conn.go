@@ -9,6 +9,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/leases"
@@ -131,12 +132,10 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(le
 	if err := leases.ValidateDomain(domain); domain != "" && err != nil {
 		return nil, err
 	}
-	if domain == "" {
-		if s, err := c.reopen(ctx, id, on); err != nil {
-			return nil, err
-		} else if s != nil {
-			return s, nil
-		}
+	if s, err := c.reopen(ctx, id, domain, on); err != nil {
+		return nil, err
+	} else if s != nil {
+		return s, nil
 	}
 	var opened *session
 	err := c.searchFor(ctx, domain, func(ctx context.Context, l *link, _ *search) (err error) {
@@ -248,10 +247,12 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if s.domain == "" {
 		c.avoid, c.reconnect.abandoned = "", ""
 	}
-	if s.domain == "" && !c.cfg.Direct && len(standbys) > 0 {
-		first := c.reconnect.standbys == nil
-		c.reconnect = reconnectState{stopped: c.reconnect.stopped, redialed: c.reconnect.redialed}
-		c.chooseStandby(standbys)
+	if r := &c.reconnect; !c.cfg.Direct && len(standbys) > 0 {
+		first := r.standbys == nil
+		if r.waits, r.queuedSince = 0, (time.Time{}); s.domain == "" || !r.forServingNode {
+			r.forServingNode = s.domain == ""
+			c.chooseStandby(standbys)
+		}
 		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
@@ -285,6 +286,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		}
 	case s.domain != "":
 		delete(c.delegates, s.domain)
+		c.reconnect.domainEnded = time.Now()
 	default:
 		c.avoid, c.first = s.link.addr, ""
 		if closed {

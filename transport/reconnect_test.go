@@ -65,7 +65,9 @@ func TestOnlyAQuietConnectionIsReplaced(t *testing.T) {
 
 // testStandby calls test with a client whose session at n1 has just ended. Its standby n2 redirects to
 // n3, and can forward a session while forwards is set.
-func testStandby(t *testing.T, test func(f *memnet.Fabric, reopen func() (dialed string), forwards *atomic.Bool)) {
+func testStandby(
+	t *testing.T, domain string, test func(f *memnet.Fabric, reopen func() (dialed string), forwards *atomic.Bool),
+) {
 	bubble.Test(t, func(t *testing.T) {
 		f, addrs := memnet.New(1), []string{"n1:7420", "n2:7420", "n3:7420"}
 		var forwards atomic.Bool
@@ -86,7 +88,7 @@ func testStandby(t *testing.T, test func(f *memnet.Fabric, reopen func() (dialed
 		for range 150 {
 			c := dial(t, transport.DialConfig{Addrs: addrs, Network: n})
 			defer c.Close()
-			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+			if _, err := c.Open(t.Context(), leases.NewID(), domain, nil); err != nil {
 				t.Fatal(err)
 			}
 			conns = append(conns, c)
@@ -102,7 +104,7 @@ func testStandby(t *testing.T, test func(f *memnet.Fabric, reopen func() (dialed
 			for _, c := range conns {
 				clients.Go(func() {
 					for range 10 {
-						if _, err := c.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil); err == nil {
+						if _, err := c.Open(timeout(t, 2*time.Second), leases.NewID(), domain, nil); err == nil {
 							return
 						}
 					}
@@ -116,7 +118,7 @@ func testStandby(t *testing.T, test func(f *memnet.Fabric, reopen func() (dialed
 }
 
 func TestStandbyForwardsWhenManyReconnect(t *testing.T) {
-	testStandby(t, func(_ *memnet.Fabric, reopen func() string, forwards *atomic.Bool) {
+	test := func(_ *memnet.Fabric, reopen func() string, forwards *atomic.Bool) {
 		const outage = 5 * time.Second
 		time.AfterFunc(outage, func() { forwards.Store(true) })
 		start := time.Now()
@@ -127,11 +129,13 @@ func TestStandbyForwardsWhenManyReconnect(t *testing.T) {
 		if took := time.Since(start); took < outage || took > outage+100*time.Millisecond {
 			t.Errorf("the last session opened after %v, want just after %v", took, outage)
 		}
-	})
+	}
+	testStandby(t, "", test)
+	testStandby(t, "@jobs", test)
 }
 
 func TestClientsLeaveASilentStandby(t *testing.T) {
-	testStandby(t, func(f *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
+	testStandby(t, "", func(f *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
 		f.Partition([]string{"client"}, []string{"n2"})
 		start := time.Now()
 		if reopen(); time.Since(start) > 3*time.Second {
@@ -142,7 +146,7 @@ func TestClientsLeaveASilentStandby(t *testing.T) {
 }
 
 func TestClientsLeaveTheQueueOfACutOffStandby(t *testing.T) {
-	testStandby(t, func(_ *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
+	testStandby(t, "", func(_ *memnet.Fabric, reopen func() string, _ *atomic.Bool) {
 		start := time.Now()
 		if reopen(); time.Since(start) > 9*time.Second {
 			t.Errorf("the last session opened after %v, want at most 9s", time.Since(start))

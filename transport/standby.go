@@ -41,6 +41,9 @@ type reconnectState struct {
 	redialed    time.Time // when the client replaced a broken connection to a balancer; kept too
 	waits       int       // tries that ended in a member's queue, since the last session
 	queuedSince time.Time // the start of the first such try since the last search, or zero
+
+	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
+	domainEnded    time.Time // when a domain's session last ended
 }
 
 // chooseStandby prefers a member that is connected, and then one that a rolling restart has already
@@ -132,10 +135,13 @@ func (c *Conn) checkStandby(session context.Context, addr string) bool {
 
 // reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
 // is a connected member, in turn, or else the standby or a load balancer.
-func (c *Conn) reopenAddr() string {
+func (c *Conn) reopenAddr(domain string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := &c.reconnect
+	if domain != "" && time.Since(r.domainEnded) > leases.DefaultTTL {
+		return "" // no lease is at risk, and the search decides which member takes a free domain
+	}
 	if len(r.standbys) == 0 || !r.queuedSince.IsZero() && time.Since(r.queuedSince) >= maxQueueTime {
 		r.queuedSince = time.Time{}
 		return ""
@@ -167,8 +173,8 @@ func (c *Conn) reopenAddr() string {
 
 // reopen asks one member for a session. If many clients do so, the member holds the request until a node
 // serves, and forwards the session. reopen returns nil and no error if the caller should search instead.
-func (c *Conn) reopen(ctx context.Context, id leases.ID, on func(leases.Event)) (*session, error) {
-	addr := c.reopenAddr()
+func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (*session, error) {
+	addr := c.reopenAddr(domain)
 	if addr == "" || !c.enter() {
 		return nil, nil
 	}
@@ -178,7 +184,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, on func(leases.Event)) 
 		return nil, nil
 	}
 	start, lastRead := time.Now(), l.lastRead.Load()
-	s, err := c.open(metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy), l, id, "", on)
+	s, err := c.open(metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy), l, id, domain, on)
 	timedOut := err != nil && contextDone(ctx)
 	// A member that queues the request says so at once. A handshake may wait behind many others.
 	alive := l.lastRead.Load() != lastRead || l.accepted.Load() && l.silence() > 0 && l.silence() < maxHandshakeWait
@@ -188,8 +194,9 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, on func(leases.Event)) 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch r := &c.reconnect; {
-	case err == nil:
+	case err == nil && domain == "":
 		c.first = addr
+	case err == nil:
 	case silent:
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterTimeout)}
 	case timedOut:

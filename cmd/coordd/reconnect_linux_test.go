@@ -109,7 +109,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"go/slow restart":           {plain, restartInTurn(0, 20*time.Second), []int{500}},
 		"balancer/site killed":      {balanced, killSite, []int{500, 2000}},
 		"balancer/rolling restart":  {balanced, restartInTurn(1, 0), []int{2000}},
-		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500}},
+		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":      {startPythonHolders, killLeader, []int{500}},
 		"python/site killed":        {startPythonHolders, killSite, []int{500}},
 		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500}},

@@ -119,7 +119,14 @@ func TestJobsSurviveReconnectStorm(t *testing.T) {
 				if opened > tc.limit*clients {
 					c.Violationf("%d clients opened %d connections, want at most %d each", clients, opened, tc.limit)
 				}
-				c.t.Logf("%d new connections, least headroom %v", opened, c.CheckJobs(jobs...))
+				// The handshakes may use the headroom that CheckJobs requires.
+				least := leases.Forever
+				for _, j := range jobs {
+					if least = min(least, j.Headroom()); j.Err() != nil {
+						c.Violationf("%w", j.Err())
+					}
+				}
+				c.t.Logf("%d new connections, least headroom %v", opened, least)
 			}})
 		})
 	}

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"hash/crc32"
 	"sync"
 	"time"
 
@@ -25,11 +26,25 @@ const (
 // Only a member can tell how many clients there are. Each entry is a stream, so the limits on streams
 // and openTimeout apply. It is safe for concurrent use.
 type openQueue struct {
-	turn      chan struct{} // held by the one session that retries; guards succeeded
-	succeeded time.Time     // when a retry last opened a session
+	// turns[0] is for the serving node. Domains are hashed to the rest, so that one without a delegate
+	// holds up few others.
+	turns [64]openTurn
 
 	mu      sync.Mutex // guards emptyAt
 	emptyAt time.Time  // of the leaky bucket of rejections
+}
+
+type openTurn struct {
+	turn      chan struct{} // held by the one session that retries; guards succeeded
+	succeeded time.Time     // when a retry last opened a session
+}
+
+func newOpenQueue() *openQueue {
+	q := &openQueue{}
+	for i := range q.turns {
+		q.turns[i].turn = make(chan struct{}, 1)
+	}
+	return q
 }
 
 // mayReject reports whether another client may be turned away, and counts it if so.
@@ -45,19 +60,23 @@ func (q *openQueue) mayReject() bool {
 
 // wait calls open until it no longer fails for want of a serving node, or ctx ends. One caller retries,
 // and its success releases all the others.
-func (q *openQueue) wait(ctx context.Context, open func(context.Context) error) error {
+func (q *openQueue) wait(ctx context.Context, domain string, open func(context.Context) error) error {
+	t := &q.turns[0]
+	if domain != "" {
+		t = &q.turns[1+crc32.ChecksumIEEE([]byte(domain))%uint32(len(q.turns)-1)]
+	}
 	for {
 		arrived := time.Now()
 		select {
-		case q.turn <- struct{}{}:
+		case t.turn <- struct{}{}:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
-		if !q.succeeded.After(arrived) {
-			defer func() { <-q.turn }()
-			return q.retry(ctx, open)
+		if !t.succeeded.After(arrived) {
+			defer func() { <-t.turn }()
+			return t.retry(ctx, open)
 		}
-		<-q.turn
+		<-t.turn
 		if err := open(ctx); !notServed(err) {
 			return err
 		}
@@ -65,13 +84,13 @@ func (q *openQueue) wait(ctx context.Context, open func(context.Context) error) 
 }
 
 // retry requires the turn.
-func (q *openQueue) retry(ctx context.Context, open func(context.Context) error) error {
+func (t *openTurn) retry(ctx context.Context, open func(context.Context) error) error {
 	for {
 		try, cancel := context.WithTimeout(ctx, openTryTimeout) // the leader may be frozen
 		err := open(try)
 		cancel()
 		if err == nil {
-			q.succeeded = time.Now()
+			t.succeeded = time.Now()
 		}
 		if !notServed(err) {
 			return err
@@ -87,7 +106,7 @@ func (q *openQueue) retry(ctx context.Context, open func(context.Context) error)
 // Queued returns a backend for unary calls that holds them in a queue if many fail for want of a serving
 // node. Otherwise the clients' retries would use the CPU that the failover needs. b must forward calls.
 func Queued(b leases.Backend) leases.Backend {
-	return queuedBackend{b, &openQueue{turn: make(chan struct{}, 1)}}
+	return queuedBackend{b, newOpenQueue()}
 }
 
 type queuedBackend struct {
@@ -102,12 +121,12 @@ func (b queuedBackend) Open(
 		s, err = b.Backend.Open(ctx, id, domain, on)
 		return err
 	}
-	if err = open(ctx); domain != "" || !notServed(err) || b.queue.mayReject() {
+	if err = open(ctx); !notServed(err) || b.queue.mayReject() {
 		return s, err
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, maxHold, err)
 	defer cancel()
-	err = b.queue.wait(ctx, open)
+	err = b.queue.wait(ctx, domain, open)
 	return s, err
 }
 

@@ -57,7 +57,7 @@ type Service struct {
 	maxSessions int
 	acquires    chan struct{} // semaphore for unary acquires, including their withdrawal
 	watches     chan struct{} // semaphore for watches
-	opens       openQueue
+	opens       *openQueue
 
 	closing    context.Context // canceled when shutdown begins
 	beginClose context.CancelFunc
@@ -82,7 +82,7 @@ func NewService(cfg ServiceConfig) *Service {
 		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
 		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
-		opens:       openQueue{turn: make(chan struct{}, 1)},
+		opens:       newOpenQueue(),
 	}
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s

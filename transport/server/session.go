@@ -157,14 +157,16 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 			s, err = nil, panicError(ss.log, "Open", p)
 		}
 	}()
-	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
 	mayQueue := slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), wire.ForwardIfBusy)
-	// The queue retries one session for all, so a domain without a delegate would hold up the others.
-	if mayQueue && domain == "" && notServed(err) && !ss.opens.mayReject() {
+	if mayQueue && domain != "" && ss.opens.mayReject() { // the client's search knows who should take a free domain
+		return nil, &leases.UnavailableError{Reason: "search for the delegate of " + domain}
+	}
+	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
+	if mayQueue && notServed(err) && (domain != "" || !ss.opens.mayReject()) {
 		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
 		waiting, stop := ss.untilClosed(ctx, 0)
 		defer stop()
-		err = ss.opens.wait(waiting, func(ctx context.Context) (err error) {
+		err = ss.opens.wait(waiting, domain, func(ctx context.Context) (err error) {
 			s, err = ss.cluster.Open(ctx, id, domain, ss.out.event)
 			return err
 		})
