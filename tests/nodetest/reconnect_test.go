@@ -83,6 +83,22 @@ func restartAll(offset int) func(*Cluster, string) {
 	}
 }
 
+// Raft's own backoff would by then leave the first follower without entries for 10 s.
+func TestFollowerReplicatesAtOnceAfterALongOutage(t *testing.T) {
+	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+		k, first, second := c.Client("k", ClientConfig{}), (c.Leader()+1)%c.Size(), (c.Leader()+2)%c.Size()
+		c.Stop(first)
+		c.hold(k, "before")
+		time.Sleep(22 * time.Second)
+		c.Restart(first)
+		time.Sleep(time.Second)
+		c.Stop(second)
+		if _, err := k.Acquire(c.within(time.Second), "after"); err != nil {
+			c.Violationf("%w", err)
+		}
+	}})
+}
+
 // One handshake for each client takes 6 s in all, as with 2,000 clients on two cores.
 func TestJobsSurviveReconnectStorm(t *testing.T) {
 	skipUnderRace(t)

@@ -109,6 +109,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		g.stop()
 		return nil, errors.Join(fmt.Errorf("start Raft: %w", err), g.transport.Close(), g.closeStorage())
 	}
+	g.transport.group.Store(g)
 	g.shutdown = sync.OnceValue(g.Raft.Shutdown)
 	g.loops.Go(func() { g.watchLeadership(notify) })
 	g.loops.Go(g.compactLoop)

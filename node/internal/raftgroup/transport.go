@@ -5,6 +5,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -18,6 +19,8 @@ const (
 	maxPipelined = 16
 	// minSamples keeps one slow heartbeat from making a new peer distant.
 	minSamples = 3
+	// redialInterval is the pause between a leader's dials of a peer that is down.
+	redialInterval = 200 * time.Millisecond
 )
 
 // transport replaces the way in which Raft's transport replicates entries. It uses a cheaper
@@ -31,6 +34,7 @@ type transport struct {
 	closed  chan struct{}
 	// awaitStored waits until this node has its log on disk up to index. Set it before Raft starts.
 	awaitStored func(index uint64) error
+	group       atomic.Pointer[Group] // nil until Raft has started
 
 	mu    sync.Mutex // guards peers and their contents, and the closing of closed
 	peers map[raft.ServerID]*peer
@@ -173,6 +177,11 @@ func (t *transport) AppendEntries(
 		return t.heartbeat(id, target, req, resp)
 	}
 	c, err := t.conn(id, target)
+	// After errors, Raft pauses for up to 10 s. Commits would wait that long for a peer that has restarted.
+	for err != nil && t.replicates(id, req.Term) {
+		time.Sleep(redialInterval)
+		c, err = t.conn(id, target)
+	}
 	if err != nil {
 		return err
 	}
@@ -186,6 +195,12 @@ func (t *transport) AppendEntries(
 	}
 	t.update(id, func(p *peer) { p.setIdle(c) })
 	return t.holdAck(req, resp)
+}
+
+// replicates reports whether this node still leads term, and id is one of its servers.
+func (t *transport) replicates(id raft.ServerID, term uint64) bool {
+	g := t.group.Load()
+	return g != nil && g.Leads(term) && slices.ContainsFunc(g.Servers(), func(s raft.Server) bool { return s.ID == id })
 }
 
 // holdAck delays a follower's acknowledgement until the leader has stored the same entries, because
