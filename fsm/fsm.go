@@ -47,9 +47,9 @@ func New(set rules.Set, fatal func(error)) *FSM {
 }
 
 // NewLocal returns a state machine for a domain's table, which is not replicated. Change it only
-// with ApplyOp and AddBlock.
-func NewLocal(t *table.Table) *FSM {
-	f := &FSM{table: t, feed: newFeed(RetainedChanges)}
+// with ApplyOp and AddBlock. It keeps the given number of revisions for watchers, from 100 to RetainedChanges.
+func NewLocal(t *table.Table, retained int) *FSM {
+	f := &FSM{table: t, feed: newFeed(min(max(retained, 100), RetainedChanges))}
 	f.restart()
 	return f
 }

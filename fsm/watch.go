@@ -9,7 +9,7 @@ import (
 
 // progressInterval is the number of unrelated revisions after which a watcher gets an empty batch.
 // This keeps its resume position within the retained history.
-const progressInterval = RetainedChanges / 10
+func (f *FSM) progressInterval() uint64 { return uint64(f.feed.capacity) / 10 }
 
 // Position returns the table's current position.
 func (f *FSM) Position() leases.Position {
@@ -55,7 +55,7 @@ func (f *FSM) Changes(ctx context.Context, prefix string, from leases.Position) 
 		switch {
 		case err != nil:
 			return leases.Batch{}, err
-		case len(batch.Changes) > 0 || batch.At.Revision-from.Revision >= progressInterval:
+		case len(batch.Changes) > 0 || batch.At.Revision-from.Revision >= f.progressInterval():
 			return batch, nil
 		}
 		at = batch.At

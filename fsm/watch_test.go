@@ -284,10 +284,10 @@ func TestIdleWatchReportsProgress(t *testing.T) {
 		result := startChanges(t, f, "quiet/", at(1, 1))
 		for range 3 {
 			from := f.Position()
-			toggle(f, "job", progressInterval-1)
+			toggle(f, "job", RetainedChanges/10-1)
 			mustBlock(t, result)
 			toggle(f, "job", 1)
-			want := at(1, from.Revision+progressInterval)
+			want := at(1, from.Revision+RetainedChanges/10)
 			if a := <-result; a.err != nil || len(a.Changes) != 0 || a.At != want {
 				t.Fatalf("got %+v, %v, want no changes up to %v", a.Batch, a.err, want)
 			}

@@ -110,8 +110,8 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"balancer/site killed":      {balanced, killSite, []int{500, 2000}},
 		"balancer/rolling restart":  {balanced, restartInTurn(1, 0), []int{2000}},
 		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
-		"python/leader killed":      {startPythonHolders, killLeader, []int{500}},
-		"python/site killed":        {startPythonHolders, killSite, []int{500}},
+		"python/leader killed":      {startPythonHolders, killLeader, []int{500, 2000}},
+		"python/site killed":        {startPythonHolders, killSite, []int{500, 2000}},
 		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500}},
 	} {
 		for _, clients := range tc.sizes {

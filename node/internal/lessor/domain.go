@@ -52,8 +52,9 @@ var errAwaitingTokens = &leases.UnavailableError{Reason: "the domain is waiting 
 func NewDomain(c Config, ref leases.Ref, delegation Delegation, inherited []*leases.Lease) *Domain {
 	t := table.NewDomain(c.Rules, ref, inherited)
 	le := &Lessor{cfg: c, domain: ref.Name}
+	retained := cmp.Or(c.Limits.Leases, fsm.RetainedChanges) // a change takes about as much memory as a lease
 	r := &domainReplicator{
-		ownedTable: ownedTable{lessor: le, fsm: fsm.NewLocal(t)},
+		ownedTable: ownedTable{lessor: le, fsm: fsm.NewLocal(t, retained)},
 		delegation: delegation, epoch: t.Epoch(), lowTokens: make(chan struct{}, 1),
 	}
 	le.replicator = r

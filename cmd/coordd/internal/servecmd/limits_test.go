@@ -43,6 +43,9 @@ func TestDefaultLimitsFollowTheMemoryLimit(t *testing.T) {
 		if err != nil || got != c.want {
 			t.Errorf("%d bytes, flags %q: got %v, %v, want %v", c.memory, c.flags, got, err, c.want)
 		}
+		if n.MaxWaiters != n.MaxLeases || n.MaxInflightAcquires > n.MaxLeases {
+			t.Errorf("%d bytes: got %d waiters and %d acquires", c.memory, n.MaxWaiters, n.MaxInflightAcquires)
+		}
 		if want := int(c.memory >> 15); n.MaxDomains != c.domains || n.MaxLeases != want {
 			t.Errorf("%d bytes: got %d domains and %d leases, want %d and %d",
 				c.memory, n.MaxDomains, n.MaxLeases, c.domains, want)
