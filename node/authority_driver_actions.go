@@ -19,7 +19,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/surveyor"
@@ -179,7 +178,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 		}
 		a.log.Warn("authority window is closed; transferring leadership to a member that can reach the arbiter",
 			"to", s.ID)
-		if err := await.Future(ctx, g.Raft.LeadershipTransferToServer(s.ID, s.Address)); err != nil {
+		if err := g.TransferLeadership(ctx, s); err != nil {
 			a.log.Warn("failed to transfer leadership", "err", err)
 		}
 		return

@@ -153,12 +153,12 @@ func (ms *membership) quorumWithout(g *group, excluded raft.ServerID) (reachable
 // transferLeadership makes another voter the leader and returns its name.
 func (ms *membership) transferLeadership(ctx context.Context, g *group, to string) (string, error) {
 	self, term := ms.local.identity().ServerID(), g.Raft.CurrentTerm()
-	var future raft.Future
+	var failed error
 	if to == "" {
 		if raftgroup.Voters(g.Servers()) < 2 {
 			return "", &leases.UnavailableError{Reason: ms.cfg.Name + " is the only voter, so no other member can lead"}
 		}
-		future = g.Raft.LeadershipTransfer()
+		failed = await.Future(ctx, g.Raft.LeadershipTransfer())
 	} else {
 		server, err := g.ServerByName(to)
 		if err != nil {
@@ -176,12 +176,12 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 				Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.Address),
 			}
 		}
-		future = g.Raft.LeadershipTransferToServer(server.ID, server.Address)
+		failed = g.TransferLeadership(ctx, server)
 	}
-	if err := await.Future(ctx, future); ctx.Err() != nil {
+	if ctx.Err() != nil {
 		return "", await.Unknown(ctx)
-	} else if err != nil {
-		return "", errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %v", err)
+	} else if failed != nil {
+		return "", errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %v", failed)
 	}
 	for ctx.Err() == nil && ms.ctx.Err() == nil {
 		_, id := g.Raft.LeaderWithID()

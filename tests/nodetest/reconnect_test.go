@@ -12,6 +12,8 @@ import (
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // handshakeQueue models the CPU that all handshakes share. A handshake uses its share even if the
@@ -146,4 +148,27 @@ func TestJobsSurviveReconnectStorm(t *testing.T) {
 			}})
 		})
 	}
+}
+
+func TestTransfersToACrashedMemberDoNotBlockTheLeader(t *testing.T) {
+	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+		k, leader := c.Client("k", ClientConfig{}), c.Leader()
+		down := (leader + 1) % c.Size()
+		conn, err := c.Operator("operator").dial(c.Addr(leader))
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		c.hold(k, "first")
+		c.Crash(down) // it counts as reachable for two more seconds
+		c.hold(k, "second")
+		for range 3 {
+			_, _ = peerv1.NewPeerClient(conn).Admin(c.within(5*time.Second), &peerv1.AdminRequest{
+				ForwardedBy:        c.serverID((leader + 2) % c.Size()),
+				TransferLeadership: &adminv1.TransferLeadershipRequest{To: c.Host(down)},
+			})
+		}
+		if _, err := k.Acquire(c.within(5*time.Second), "third"); err != nil {
+			c.Violationf("%w", err)
+		}
+	}})
 }

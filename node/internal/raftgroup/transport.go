@@ -2,6 +2,8 @@ package raftgroup
 
 import (
 	"bufio"
+	"context"
+	"fmt"
 	"io"
 	"slices"
 	"sync"
@@ -9,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/node/internal/await"
 )
 
 const (
@@ -46,9 +50,10 @@ var (
 )
 
 type peer struct {
-	used time.Time
-	idle *appendConn // may be nil
-	down bool        // the latest heartbeat failed
+	used      time.Time
+	idle      *appendConn // may be nil
+	down      bool        // the latest heartbeat failed
+	redialing bool        // AppendEntries waits for a connection
 
 	// The minimum of the latest heartbeats' round trips excludes dialing and scheduling delays.
 	samples [32]time.Duration
@@ -177,10 +182,8 @@ func (t *transport) AppendEntries(
 		return t.heartbeat(id, target, req, resp)
 	}
 	c, err := t.conn(id, target)
-	// After errors, Raft pauses for up to 10 s. Commits would wait that long for a peer that has restarted.
-	for err != nil && t.replicates(id, req.Term) {
-		time.Sleep(redialInterval)
-		c, err = t.conn(id, target)
+	if err != nil {
+		c, err = t.redial(id, target, req.Term, err)
 	}
 	if err != nil {
 		return err
@@ -195,6 +198,30 @@ func (t *transport) AppendEntries(
 	}
 	t.update(id, func(p *peer) { p.setIdle(c) })
 	return t.holdAck(req, resp)
+}
+
+// redial dials a peer for as long as this node replicates to it. After errors, Raft would pause for up to
+// 10 s, and commits could wait that long for a peer that has restarted.
+func (t *transport) redial(
+	id raft.ServerID, target raft.ServerAddress, term uint64, err error,
+) (c *appendConn, _ error) {
+	defer t.update(id, func(p *peer) { p.redialing = false })
+	for err != nil && t.replicates(id, term) {
+		t.update(id, func(p *peer) { p.redialing = true })
+		time.Sleep(redialInterval)
+		c, err = t.conn(id, target)
+	}
+	return c, err
+}
+
+// TransferLeadership makes s the leader. It refuses a peer that redial waits for, because a second
+// transfer to that peer would block Raft, which rejects every write meanwhile.
+func (g *Group) TransferLeadership(ctx context.Context, s raft.Server) error {
+	var redialing bool
+	if g.transport.update(s.ID, func(p *peer) { redialing = p.redialing }); redialing {
+		return fmt.Errorf("%s accepts no Raft connection", s.ID)
+	}
+	return await.Future(ctx, g.Raft.LeadershipTransferToServer(s.ID, s.Address))
 }
 
 // replicates reports whether this node still leads term, and id is one of its servers.
