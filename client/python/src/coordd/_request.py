@@ -201,7 +201,11 @@ class Request:
             raise ConnectionAbortedError("canceled")
         headers = {"Content-Type": "application/json"}
         headers |= self._credentials.headers() if self._credentials else {}
-        conn.request("GET" if body is None else "POST", path, body, headers)
+        try:
+            conn.request("GET" if body is None else "POST", path, body, headers)
+        except (ConnectionError, ssl.SSLEOFError):
+            conn.sock.recv(1)  # raises the alert of a member that has rejected the certificate
+            raise
         with conn.getresponse() as response:
             return response.status, response.read(MAX_RESPONSE_BYTES)
 
