@@ -157,7 +157,8 @@ func (p *parts) connect(e *env) {
 func (p *parts) newDomains(e *env) *domains.Manager {
 	return domains.New(e.ctx, domains.Config{
 		Cluster: p.cluster, MaxDomains: e.cfg.MaxDomains, MaxTTL: e.cfg.MaxDelegatedTTL, Sites: e.cfg.DomainSites,
-		Clock: e.clock, Log: e.log, Ended: e.metrics.delegationsEnded,
+		MaxAccepted: 2 * max(e.cfg.MaxDomains, DefaultMaxDomains), // other members may have more memory
+		Clock:       e.clock, Log: e.log, Ended: e.metrics.delegationsEnded,
 	})
 }
 

@@ -124,7 +124,8 @@ func (c *Conn) enter() bool {
 // the serving node or delegate is unreachable, another member forwards the session. So does a member
 // to which many clients reconnect at once.
 //
-// The first configured address that responds takes a free domain.
+// The first configured address that responds takes a free domain. Such a busy member may take one whose
+// session has just ended.
 func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
@@ -247,12 +248,10 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if s.domain == "" {
 		c.avoid, c.reconnect.abandoned = "", ""
 	}
-	if r := &c.reconnect; !c.cfg.Direct && len(standbys) > 0 {
-		first := r.standbys == nil
-		if r.waits, r.queuedSince = 0, (time.Time{}); s.domain == "" || !r.forServingNode {
-			r.forServingNode = s.domain == ""
-			c.chooseStandby(standbys)
-		}
+	delete(c.reconnect.outages, s.domain)
+	if !c.cfg.Direct && len(standbys) > 0 {
+		first := c.reconnect.standbys == nil
+		c.chooseStandby(s.domain, standbys)
 		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
@@ -286,7 +285,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		}
 	case s.domain != "":
 		delete(c.delegates, s.domain)
-		c.reconnect.domainEnded = time.Now()
+		c.reconnect.setOutage(s.domain, outage{began: time.Now()})
 	default:
 		c.avoid, c.first = s.link.addr, ""
 		if closed {

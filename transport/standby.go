@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"slices"
@@ -35,20 +36,37 @@ const (
 
 // reconnectState is what a Conn needs to replace its session. Conn.mu guards it.
 type reconnectState struct {
-	standbys    []string  // the members that may be the standby, which is the first; nil before any session
-	abandoned   string    // where the client itself closed its last session
-	stopped     string    // where a session last broke; later sessions keep it
-	redialed    time.Time // when the client replaced a broken connection to a balancer; kept too
-	waits       int       // tries that ended in a member's queue, since the last session
-	queuedSince time.Time // the start of the first such try since the last search, or zero
-
+	standbys       []string  // the members that may be the standby, which is the first; nil before any session
+	abandoned      string    // where the client itself closed its last session
+	stopped        string    // where a session last broke; later sessions keep it
+	redialed       time.Time // when the client replaced a broken connection to a balancer; kept too
 	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
-	domainEnded    time.Time // when a domain's session last ended
+
+	outages map[string]outage // by domain, or "" for the serving node
+}
+
+// outage lasts from the end of a session until it is replaced.
+type outage struct {
+	began       time.Time
+	waits       int       // tries that ended in a member's queue
+	queuedSince time.Time // the start of the first such try since the last search, or zero
+}
+
+// setOutage forgets the other domains if there are too many. The caller must hold mu.
+func (r *reconnectState) setOutage(domain string, o outage) {
+	if r.outages == nil || len(r.outages) > maxDelegates {
+		r.outages = map[string]outage{}
+	}
+	r.outages[domain] = o
 }
 
 // chooseStandby prefers a member that is connected, and then one that a rolling restart has already
 // passed. The caller must hold mu.
-func (c *Conn) chooseStandby(offered []string) {
+func (c *Conn) chooseStandby(domain string, offered []string) {
+	if domain != "" && c.reconnect.forServingNode {
+		return
+	}
+	c.reconnect.forServingNode = domain == ""
 	addrs := slices.Clone(offered[:min(len(offered), maxMembers)])
 	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
 	i := slices.IndexFunc(addrs, c.connected)
@@ -97,7 +115,7 @@ func (s *session) refreshMembers() {
 	s.conn.learnMembers(opened.Members)
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
-	s.conn.chooseStandby(opened.Standbys)
+	s.conn.chooseStandby(s.domain, opened.Standbys)
 }
 
 // checkStandbys reports whether a member responds. The first that does becomes the standby.
@@ -139,11 +157,13 @@ func (c *Conn) reopenAddr(domain string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := &c.reconnect
-	if domain != "" && time.Since(r.domainEnded) > leases.DefaultTTL {
+	o := r.outages[domain]
+	if domain != "" && time.Since(o.began) > leases.DefaultTTL {
 		return "" // no lease is at risk, and the search decides which member takes a free domain
 	}
-	if len(r.standbys) == 0 || !r.queuedSince.IsZero() && time.Since(r.queuedSince) >= maxQueueTime {
-		r.queuedSince = time.Time{}
+	if len(r.standbys) == 0 || !o.queuedSince.IsZero() && time.Since(o.queuedSince) >= maxQueueTime {
+		o.queuedSince = time.Time{}
+		r.setOutage(domain, o)
 		return ""
 	}
 	var ready []string
@@ -154,7 +174,7 @@ func (c *Conn) reopenAddr(domain string) string {
 		}
 	}
 	if len(ready) > 0 {
-		return ready[r.waits%len(ready)]
+		return ready[o.waits%len(ready)]
 	}
 	for _, addr := range r.standbys {
 		if !c.isAdvertised(addr) && c.unreachableError(addr) == nil {
@@ -198,11 +218,12 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		c.first = addr
 	case err == nil:
 	case silent:
+		r.redialed = time.Time{} // a balancer may have another backend
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterTimeout)}
 	case timedOut:
-		if r.waits++; r.queuedSince.IsZero() {
-			r.queuedSince = start
-		}
+		o := r.outages[domain]
+		o.waits, o.queuedSince = o.waits+1, cmp.Or(o.queuedSince, start)
+		r.setOutage(domain, o)
 	case !alive: // the connection failed, and the next try uses another standby
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
 	}

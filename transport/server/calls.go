@@ -151,6 +151,10 @@ func (ss *serverStream) reject(id uint64, err error) {
 
 // serveBatch is like serve for a renewal or reclaim of n leases, but waits for its places.
 func (ss *serverStream) serveBatch(method string, id uint64, n int, f func(*coorddv1.Reply)) {
+	if ss.quota != nil {
+		ss.out.hold(false) // the wait must not delay finished replies
+		ss.out.signal()
+	}
 	if leave, ok := ss.caller.awaitPlaces(ss.ctx, n); ok && ss.acquireSlot(ss.renews) {
 		ss.serve(method, id, ss.renews, func(r *coorddv1.Reply) { f(r); leave() })
 	}

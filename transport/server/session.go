@@ -158,8 +158,11 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 		}
 	}()
 	mayQueue := slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), wire.ForwardIfBusy)
-	if mayQueue && domain != "" && ss.opens.mayReject() { // the client's search knows who should take a free domain
-		return nil, &leases.UnavailableError{Reason: "search for the delegate of " + domain}
+	if mayQueue && domain != "" {
+		if ss.opens.mayReject() { // the client's search knows who should take a free domain
+			return nil, &leases.UnavailableError{Reason: "search for the delegate of " + domain}
+		}
+		_ = ss.stream.SendHeader(nil) // as below, because finding the delegate may wait for the leader
 	}
 	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
 	if mayQueue && notServed(err) && (domain != "" || !ss.opens.mayReject()) {

@@ -56,13 +56,14 @@ type Member struct {
 
 // Config configures a Manager. All fields except Sites are required.
 type Config struct {
-	Cluster    Cluster
-	MaxDomains int
-	MaxTTL     time.Duration     // of a delegated lease
-	Sites      map[string]string // pinned domains and their sites
-	Clock      clock.Clock
-	Log        *slog.Logger
-	Ended      *prometheus.CounterVec // counts delegations by how they ended
+	Cluster     Cluster
+	MaxDomains  int
+	MaxAccepted int               // the higher limit for a handover
+	MaxTTL      time.Duration     // of a delegated lease
+	Sites       map[string]string // pinned domains and their sites
+	Clock       clock.Clock
+	Log         *slog.Logger
+	Ended       *prometheus.CounterVec // counts delegations by how they ended
 }
 
 // Manager holds a node's domains. It is safe for concurrent use.

@@ -32,7 +32,7 @@ type Handover struct {
 // background. It fails with leases.ErrNotHeld if the delegation has ended or was already replaced.
 func (m *Manager) Accept(ctx context.Context, h Handover) error {
 	// A member at its limit must still be able to take the domains of another one.
-	d, started, err := m.start(h, 2*m.cfg.MaxDomains, nil)
+	d, started, err := m.start(h, m.cfg.MaxAccepted, nil)
 	switch {
 	case err != nil:
 		return err
@@ -120,5 +120,5 @@ func (d *Domain) handOver(successors []Member) {
 	case watched && d.release():
 		return
 	}
-	_, _, _ = m.start(h, 2*m.cfg.MaxDomains, nil) // unless this node is stopping, it can be its own successor
+	_, _, _ = m.start(h, m.cfg.MaxAccepted, nil) // unless this node is stopping, it can be its own successor
 }
