@@ -128,8 +128,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 		t.Fatalf("check reported nothing: %v", err)
 	}
 	for _, c := range report.Checks {
-		// A busy machine can cause a warning about the latency of reads.
-		if c.Result != "ok" && c.Name != "read" {
+		// A busy machine can cause a warning about the latency of reads. The table is initialized below.
+		if (c.Result != "ok") != (c.Name == "initialized") && c.Name != "read" {
 			t.Errorf("check: %+v", c)
 		}
 	}
