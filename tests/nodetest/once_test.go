@@ -21,17 +21,25 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
+// dialWorker returns a client on the host "worker" that the history does not record, and a function that closes it.
+func (c *Cluster) dialWorker() (*client.Client, func()) {
+	conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	worker := client.New(conn)
+	return worker, func() {
+		worker.Close(c.within(time.Minute))
+		conn.Close()
+	}
+}
+
 func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		c.place("worker", other)
-		conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		defer conn.Close()
-		worker := client.New(conn)
-		defer worker.Close(c.within(time.Minute))
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
 		var cancel context.CancelFunc // of the latest call
 		once := func(
 			key string, limit time.Duration, wantRan bool, wantErr error, work func(), opts ...client.LeaseOption,
@@ -77,13 +85,8 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 	for _, lost := range []string{"coordd/", "/shard/0000"} {
 		bubble.Test(t, func(t *testing.T) {
 			c := New(t, arbiterConfig())
-			conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer conn.Close()
-			worker := client.New(conn)
-			defer worker.Close(c.within(time.Minute))
+			worker, closeWorker := c.dialWorker()
+			defer closeWorker()
 			once := func(key string, wantRan bool, wantErr error) {
 				t.Helper()
 				_, ran, err := worker.RunOnce(c.within(time.Minute), "billing", key,
@@ -223,13 +226,8 @@ func TestFirstRunOnSlowStores(t *testing.T) {
 	explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
 		_, other := c.LeaderSite()
 		c.place("worker", other)
-		conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		defer conn.Close()
-		worker := client.New(conn)
-		defer worker.Close(c.within(time.Minute))
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
 		l, err := worker.Acquire(c.within(time.Minute), "billing")
 		if err != nil {
 			c.t.Fatal(err)

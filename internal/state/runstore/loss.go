@@ -50,25 +50,40 @@ func (s *Store) guardBucket(ctx context.Context, store arbiter.Store, b bucket, 
 			"%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
 			runs.ErrRecordsLost, b.key, key, b.Lease)
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
-		err := store.CompareAndSwap(ctx, usedKey(s.cfg.Cluster, b), 0, arbiter.Write{Nonce: arbiter.NewNonce()})
-		if err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrDamaged) {
-			return unreachable(err)
-		}
+		_, err := createMark(ctx, store, usedKey(s.cfg.Cluster, b))
+		return err
 	}
 	return nil
 }
 
 // lost reports whether a bucket that was read as missing has been deleted.
 func (s *Store) lost(ctx context.Context, store arbiter.Store, b bucket) (bool, error) {
-	reg, err := store.Load(ctx, usedKey(s.cfg.Cluster, b))
-	used := reg.Version > 0 || errors.Is(err, arbiter.ErrDamaged)
-	if used { // another member may have created both since the first read
-		reg, err = store.Load(ctx, b.key)
+	if used, err := hasMark(ctx, store, usedKey(s.cfg.Cluster, b)); !used {
+		return false, err
 	}
+	reg, err := store.Load(ctx, b.key) // another member may have created both since the first read
 	if err != nil {
 		return false, unreachable(err)
 	}
-	return used && reg.Version == 0, nil
+	return reg.Version == 0, nil
+}
+
+// createMark creates an empty register, and reports whether it was missing. A damaged one exists.
+func createMark(ctx context.Context, store arbiter.Store, key string) (created bool, _ error) {
+	err := store.CompareAndSwap(ctx, key, 0, arbiter.Write{Nonce: arbiter.NewNonce()})
+	if err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrDamaged) {
+		return false, unreachable(err)
+	}
+	return err == nil, nil
+}
+
+// hasMark reports whether a register from createMark exists.
+func hasMark(ctx context.Context, store arbiter.Store, key string) (bool, error) {
+	reg, err := store.Load(ctx, key)
+	if err != nil && !errors.Is(err, arbiter.ErrDamaged) {
+		return false, unreachable(err)
+	}
+	return err != nil || reg.Version > 0, nil
 }
 
 // startedKey names the empty register that shows that a job has run, even after it has left the list (O8).
@@ -82,11 +97,7 @@ func (s *Store) markStarted(ctx context.Context, lease string) (first bool, _ er
 	if err != nil {
 		return false, err
 	}
-	err = store.CompareAndSwap(ctx, s.startedKey(lease), 0, arbiter.Write{Nonce: arbiter.NewNonce()})
-	if err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrDamaged) {
-		return false, unreachable(err)
-	}
-	return err == nil, nil
+	return createMark(ctx, store, s.startedKey(lease))
 }
 
 // hasStarted reports whether that register exists.
@@ -95,11 +106,7 @@ func (s *Store) hasStarted(ctx context.Context, lease string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	reg, err := store.Load(ctx, s.startedKey(lease))
-	if err != nil && !errors.Is(err, arbiter.ErrDamaged) {
-		return false, unreachable(err)
-	}
-	return err != nil || reg.Version > 0, nil
+	return hasMark(ctx, store, s.startedKey(lease))
 }
 
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones, so that their keys run

@@ -60,14 +60,14 @@ func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
 	lower("checkpoint-total-bytes", &c.Checkpoints.Total, max(checkpointBytes, c.Checkpoints.Lease))
 	lower("topic-bytes", &c.Topics.Bytes, max(topicBytes/4, 2*topics.MaxPayload))
 	lower("topic-total-bytes", &c.MaxTopicBytes, max(topicBytes, c.Topics.Bytes))
-	if !fs.Changed("max-domains") { // so that each has room for a useful number of leases
-		c.MaxDomains = int(min(uint64(c.MaxDomains), max(memory/(16<<20), 4)))
+	lowerCount := func(flag string, limit *int, to uint64) {
+		n := uint64(*limit)
+		lower(flag, &n, to)
+		*limit = int(n)
 	}
-	for flag, limit := range map[string]*int{"max-waiters": &c.MaxWaiters, "max-inflight-acquires": &c.MaxInflightAcquires} {
-		if !fs.Changed(flag) {
-			*limit = int(min(uint64(*limit), memory/(32<<10)))
-		}
-	}
+	lowerCount("max-domains", &c.MaxDomains, max(memory/(16<<20), 4)) // each needs room for a useful number of leases
+	lowerCount("max-waiters", &c.MaxWaiters, memory/(32<<10))
+	lowerCount("max-inflight-acquires", &c.MaxInflightAcquires, memory/(32<<10))
 	// The largest lease takes 2 KiB, and several times that in the log, snapshots and garbage.
 	system, _ := memlimit.FromSystem()
 	c.MaxLeases = int(min(memory, cmp.Or(system, memory), 1<<42) / (32 << 10))
