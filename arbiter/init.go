@@ -13,10 +13,16 @@ import (
 // It has both facts, so that a deletion cannot leave only the permission to bootstrap.
 const InitKey = "arbiter/initialized"
 
+// InitData is the content of InitKey in an initialized store that has held no cluster.
+const InitData = "{}"
+
 var (
-	// ErrNotInitialized means that a plain store has no record of a cluster and Initialize has not run.
+	// ErrNotInitialized means that a store has no record of a cluster, and was not initialized or has lost InitKey.
 	ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; if it has ever held this cluster, run "+
 		"coordd arbiter recover, and otherwise coordd arbiter init --table NAME")
+
+	errSetEmptied = errs.Errorf(ErrNotInitialized, "the arbiter's registers were deleted; if it has ever held this "+
+		"cluster, run coordd arbiter recover, and otherwise coordd arbiter init with empty stores")
 
 	// ErrNameUsed means that a store has held a cluster with this name, but has lost its root register.
 	ErrNameUsed = errs.Errorf(nil, "the registers of the cluster with this name were deleted; run coordd arbiter "+
@@ -55,9 +61,12 @@ func updateInit(ctx context.Context, s Store, change func(*initRecord) bool) (ch
 	}
 }
 
+// external is a store whose registers someone else can delete.
+type external interface{ Plain() bool }
+
 // IsPlain reports whether s is a single external store. A wiped one looks like a new one.
 func IsPlain(s Store) bool {
-	p, ok := s.(interface{ Plain() bool })
+	p, ok := s.(external)
 	return ok && p.Plain()
 }
 
@@ -82,8 +91,9 @@ func MarkUsed(ctx context.Context, s Store, cluster string) error {
 }
 
 // CheckBootstrap returns an error that matches ErrUnreachable unless a node may create the named cluster in s.
-// It also matches ErrNameUsed after MarkUsed, and ErrNotInitialized for a plain store before Initialize.
+// It also matches ErrNameUsed after MarkUsed, and ErrNotInitialized for an external store that is not initialized.
 func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
+	_, isExternal := s.(external)
 	r, _, err := loadInit(ctx, s)
 	switch {
 	case err != nil:
@@ -92,6 +102,8 @@ func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
 		return refusal(ErrNameUsed)
 	case r.Uninitialized && IsPlain(s):
 		return refusal(ErrNotInitialized)
+	case r.Uninitialized && isExternal:
+		return refusal(errSetEmptied)
 	}
 	return nil
 }

@@ -393,3 +393,33 @@ func TestClusterNamesOutlastChangesOfInitializedTables(t *testing.T) {
 		})
 	}
 }
+
+// Someone deletes every item but the marker, so that the set still has a majority.
+func TestEmptiedSetStartsNoCluster(t *testing.T) {
+	for _, set := range [][]int{{a}, {a, b}, {a, b, c}} {
+		run(t, nil, func(l *lab) {
+			l.must(l.init(set...))
+			l.must(arbiter.CheckBootstrap(l.Context(), l.client(set...), "old"))
+			client := l.client(set...)
+			l.must(arbiter.MarkUsed(l.Context(), client, "old"))
+			client.Wait()
+			for _, i := range set {
+				l.sites[i].store.Load().Delete(arbiter.InitKey)
+			}
+			l.must(l.init(set...))
+			err := arbiter.CheckBootstrap(l.Context(), l.client(set...), "old")
+			if !errors.Is(err, arbiter.ErrNotInitialized) {
+				t.Errorf("%d stores: got %v, want %v", len(set), err, arbiter.ErrNotInitialized)
+			}
+		})
+	}
+}
+
+func TestInitRejectsATableThatOnlyNamesItsCluster(t *testing.T) {
+	run(t, nil, func(l *lab) {
+		l.must(arbiter.MarkUsed(l.Context(), l.plain(a), "old"))
+		if err := l.init(a, b); !errors.Is(err, ErrRejected) {
+			t.Errorf("got %v, want %v", err, ErrRejected)
+		}
+	})
+}

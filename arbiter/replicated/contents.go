@@ -85,8 +85,8 @@ func (s *store) hasRegisters(ctx context.Context) (bool, error) {
 	var used atomic.Bool
 	err := s.scan(ctx, nil, func(_ context.Context, key string, reg arbiter.Register, _ bool) error {
 		r, err := decodeRecord(reg)
-		if key == arbiter.InitKey {
-			return nil // a new table has it too
+		if key == arbiter.InitKey && (isRecord(reg) || string(reg.Data) == arbiter.InitData) {
+			return nil // a new table has it too, and so does a store after an interrupted Init
 		} else if r.hasValue() && s.marker.Self == "" {
 			return reject("%s holds records of an arbiter but no marker: use an empty store", s.Name)
 		} else if err != nil || r.hasValue() && r.Store == s.marker.Self {
@@ -127,7 +127,7 @@ func (s *store) requireIdle(ctx context.Context) error {
 	return arbiter.ContextErr(ctx)
 }
 
-// convert turns the registers of a plain arbiter into records, with a ballot below all others.
+// convert turns the registers of a plain arbiter into records.
 func (s *store) convert(ctx context.Context, progress func(int, int)) error {
 	return s.scan(ctx, progress, func(ctx context.Context, key string, reg arbiter.Register, damaged bool) error {
 		if damaged {
@@ -135,11 +135,28 @@ func (s *store) convert(ctx context.Context, progress func(int, int)) error {
 		} else if isRecord(reg) {
 			return nil
 		}
-		first := ballot{Generation: 1}
-		value := proposal{Ballot: first}.apply(arbiter.Write{Nonce: reg.Nonce, Data: reg.Data, Version: reg.Version})
-		r := record{Store: s.marker.Self, Promised: first, Accepted: value, nonce: reg.Nonce}
-		return s.CompareAndSwap(ctx, key, reg.Version, r.write())
+		return s.seed(ctx, key, reg, arbiter.Write{Nonce: reg.Nonce, Data: reg.Data, Version: reg.Version})
 	})
+}
+
+// initialize lets clusters bootstrap in the set that a store is about to join. It precedes the set's marker,
+// so that no later Init takes a deleted InitKey for an unfinished step.
+func (s *store) initialize(ctx context.Context) error {
+	return forEach(ctx, []string{arbiter.InitKey}, nil, func(ctx context.Context, key string) error {
+		reg, err := s.Load(ctx, key)
+		if r, _ := decodeRecord(reg); err != nil || r.Store == s.marker.Self {
+			return err
+		}
+		// The stores share the ballot, so concurrent calls must write the same value.
+		return s.seed(ctx, key, reg, arbiter.Write{Nonce: arbiter.Nonce{1}, Data: []byte(arbiter.InitData)})
+	})
+}
+
+// seed replaces old with a record of the value w, with a ballot below all others.
+func (s *store) seed(ctx context.Context, key string, old arbiter.Register, w arbiter.Write) error {
+	first := ballot{Generation: 1}
+	r := record{Store: s.marker.Self, Promised: first, Accepted: proposal{Ballot: first}.apply(w), nonce: old.Nonce}
+	return s.CompareAndSwap(ctx, key, old.Version, r.write())
 }
 
 // reset gives a store that is in no set a new ID, which voids its records (P10). It overwrites the items that
