@@ -271,25 +271,30 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 	if err := leases.ValidateAcquirable(lease); err != nil {
 		return runs.Job{}, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	listing, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	now := s.now()
-	j, err := s.changeJob(ctx, lease, func(j *job) {
+	j, err := s.changeJob(listing, lease, func(j *job) {
 		if j.Whole || j.Schedule != "" || j.Removed != "" {
 			j.setSchedule(schedule, now)
 		}
 	})
 	if err == nil && j.Schedule == "" {
-		j, err = s.setFirstSchedule(ctx, lease, schedule, now)
+		j, err = s.setFirstSchedule(listing, lease, schedule, false)
+	}
+	if err == nil {
+		err = s.changeMark(ctx, lease, func(m *jobMark) { *m = jobMark{Schedule: j.Schedule} })
 	}
 	return j.view(lease, now), err
 }
 
 // setFirstSchedule schedules a job whose runs may have left the list. It takes them from the records (O8).
-func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Schedule, now time.Time) (job, error) {
-	started, err := s.hasStarted(ctx, lease)
+// With removed, it then removes the job again.
+func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Schedule, removed bool) (job, error) {
+	now := s.now()
+	_, mark, err := s.loadMark(ctx, lease)
 	var all []runs.Run
-	if started {
+	if mark.Version > 0 {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
 		giveUp := ctx.Done()
@@ -312,6 +317,9 @@ func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Sch
 		for _, r := range recorded.Recent {
 			j.add(r.run())
 		}
+		if removed {
+			j.remove()
+		}
 	})
 }
 
@@ -327,6 +335,9 @@ func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 		listed.Store(listed.Load() || j.listed())
 		j.remove()
 	})
+	if err == nil {
+		err = s.changeMark(ctx, lease, func(m *jobMark) { m.Removed = m.Schedule != "" })
+	}
 	return listed.Load(), err
 }
 

@@ -586,6 +586,41 @@ func TestFirstScheduleSkipsANightThatTheListForgot(t *testing.T) {
 	}
 }
 
+func TestStartRestoresAScheduleThatTheListLost(t *testing.T) {
+	for _, tt := range []struct {
+		name            string
+		removed, manual bool
+		later           time.Duration
+		want            error
+	}{
+		{name: "scheduled", later: 3 * day, want: leases.ErrInvalid},
+		{name: "after a manual run", manual: true, want: leases.ErrInvalid},
+		{name: "just removed", removed: true, want: leases.ErrInvalid},
+		{name: "removed earlier", removed: true, later: 3 * day},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f := newFixture()
+			f.now = f.now.Add(2 * time.Hour)
+			f.schedule(t, "0 2 * * *")
+			f.complete(t, "2026-01-01T02:00:00Z")
+			if tt.removed {
+				f.RemoveJob(t.Context(), "job")
+			}
+			f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job")))
+			if f.now = f.now.Add(tt.later); tt.manual {
+				f.complete(t, "manual-1")
+			}
+			if _, _, err := f.Start(t.Context(), f.grant("2026-01-01"), false); !errors.Is(err, tt.want) {
+				t.Errorf("the start of a date returned %v, want %v", err, tt.want)
+			}
+			jobs, _ := f.Jobs(t.Context(), "")
+			if scheduled := len(jobs) == 1 && jobs[0].Schedule != ""; scheduled == tt.removed {
+				t.Errorf("the list is %v", jobs)
+			}
+		})
+	}
+}
+
 func TestManyFirstSchedulesFinishOnSlowStores(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		const jobs = 20
@@ -622,7 +657,8 @@ func TestManyFirstSchedulesFinishOnSlowStores(t *testing.T) {
 func TestStartIsRecordedBeforeItsJobIsMarked(t *testing.T) {
 	f := newFixture()
 	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[c.Key == f.startedKey("job")]}
+		fails := c.Swap && c.Key == f.markKey("job")
+		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[fails]}
 	})
 	h := f.grant("k")
 	if _, started, err := f.Start(t.Context(), h, false); started || err == nil || !f.has(t, "k") {
@@ -630,7 +666,7 @@ func TestStartIsRecordedBeforeItsJobIsMarked(t *testing.T) {
 	}
 	f.arbiter.SetPlan(nil)
 	_, started, err := f.Start(t.Context(), h, false)
-	if marked, _ := f.hasStarted(t.Context(), "job"); !started || !marked {
+	if _, marked, _ := f.loadJob(t.Context(), "job"); !started || !marked {
 		t.Errorf("the retry started: %v, and marked the job: %v (%v)", started, marked, err)
 	}
 }

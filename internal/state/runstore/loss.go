@@ -86,29 +86,6 @@ func hasMark(ctx context.Context, store arbiter.Store, key string) (bool, error)
 	return err != nil || reg.Version > 0, nil
 }
 
-// startedKey names the empty register that shows that a job has run, even after it has left the list (O8).
-func (s *Store) startedKey(lease string) string {
-	return fmt.Sprintf("%s/created/jobs/%x", s.cfg.Cluster, jobID(lease))
-}
-
-// markStarted creates that register, and reports whether it was missing.
-func (s *Store) markStarted(ctx context.Context, lease string) (first bool, _ error) {
-	store, err := s.cfg.Arbiter()
-	if err != nil {
-		return false, err
-	}
-	return createMark(ctx, store, s.startedKey(lease))
-}
-
-// hasStarted reports whether that register exists.
-func (s *Store) hasStarted(ctx context.Context, lease string) (bool, error) {
-	store, err := s.cfg.Arbiter()
-	if err != nil {
-		return false, err
-	}
-	return hasMark(ctx, store, s.startedKey(lease))
-}
-
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones, so that their keys run
 // again. It reports whether there were any. It is idempotent.
 func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease string) (bool, error) {

@@ -112,15 +112,14 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
 			return old, err
 		}
-		shard, err := s.loadShard(ctx, shardOf(h.Name))
+		j, isMarked, err := s.loadJob(ctx, h.Name)
 		if err != nil {
 			return old, err
 		}
-		j := cmp.Or(shard.Jobs[h.Name], &job{})
-		if done, err := s.admit(ctx, h, j, noRetry); err != nil || done.Attempt > 0 {
+		if done, err := s.admit(ctx, h, &j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
-		started, marked = true, j.Whole
+		started, marked = true, isMarked
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),

@@ -332,7 +332,10 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 		f := newFixture()
 		audit := &auditor{Store: f.memory, succeeded: map[tokens.Token]bool{}}
 		f.rules, f.arbiter = without, faulty.New(audit)
-		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
+		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+			if !c.Swap && c.Key == f.markKey("job") { // it runs beside another read, which fails in its place
+				return faulty.Fault{}
+			}
 			kinds := []faulty.Kind{
 				faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable, 11: faulty.None,
 			}
