@@ -423,3 +423,20 @@ func TestInitRejectsATableThatOnlyNamesItsCluster(t *testing.T) {
 		}
 	})
 }
+
+func TestStoreThatMissedABootstrapStartsNoSecondCluster(t *testing.T) {
+	run(t, []int{a, b, c}, func(l *lab) {
+		client := l.client(a, b)
+		l.must(arbiter.MarkUsed(l.Context(), client, "old"))
+		client.Wait()
+		for _, i := range []int{a, b} {
+			l.sites[i].store.Load().Delete(arbiter.InitKey)
+		}
+		for _, reached := range [][]int{{a, c}, {a, b, c}} {
+			if arbiter.CheckBootstrap(l.Context(), l.client(reached...), "old") == nil {
+				t.Errorf("stores %v allow a bootstrap", reached)
+			}
+		}
+		l.must(arbiter.MarkUsed(l.Context(), l.client(a, b, c), "old")) // as after a recovery
+	})
+}

@@ -79,9 +79,10 @@ func (g *register) read(ctx context.Context) (proposal, error) {
 	g.roundTrip.Store(int64(time.Since(start)))
 	top := highest(records)
 	// A slower store may have shown an unfinished write last time. If it were completed only much later,
-	// it would restart the wait for a takeover.
+	// it would restart the wait for a takeover. That must not restore an InitKey that quorum has left out.
 	g.cache.with(g.key, func(e *entry) {
-		if late := highest(e.in(set)); late.compare(top) > 0 && late.Ballot.Generation == set.Generation {
+		late := highest(e.in(set))
+		if late.compare(top) > 0 && late.Ballot.Generation == set.Generation && g.key != arbiter.InitKey {
 			top = late
 		}
 	})

@@ -11,16 +11,20 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
+// scheduleState is a job's schedule, and what it needs to know of earlier ones. Times are in Unix milliseconds.
+type scheduleState struct {
+	Schedule      string `json:"schedule,omitempty"`
+	Since         int64  `json:"since,omitempty"`
+	Replaced      string `json:"replaced,omitempty"` // the last earlier schedule that had a time
+	Other         string `json:"other,omitempty"`    // the schedule before
+	ReplacedSince int64  `json:"replaced_since,omitempty"`
+	ReplacedUntil int64  `json:"replaced_until,omitempty"`
+	DueAtChange   int64  `json:"due_at_change,omitempty"`
+}
+
 // job is the stored summary of a lease's runs. A completed record never depends on it.
 type job struct {
-	// Times are in Unix milliseconds.
-	Schedule      string   `json:"schedule,omitempty"`
-	Since         int64    `json:"since,omitempty"`
-	Replaced      string   `json:"replaced,omitempty"` // the last earlier schedule that had a time
-	Other         string   `json:"other,omitempty"`    // the schedule before
-	ReplacedSince int64    `json:"replaced_since,omitempty"`
-	ReplacedUntil int64    `json:"replaced_until,omitempty"`
-	DueAtChange   int64    `json:"due_at_change,omitempty"`
+	scheduleState
 	LastSuccess   int64    `json:"success,omitempty"`
 	LastCompleted int64    `json:"completed,omitempty"` // a scheduled time, which manual runs may push out of Recent
 	Recent        []record `json:"runs,omitempty"`      // with the latest first

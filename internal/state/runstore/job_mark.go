@@ -15,8 +15,8 @@ import (
 // jobMark is the content of the register that shows that a job has existed, even after it has left the list (O8).
 // The register is empty until the job has a schedule.
 type jobMark struct {
-	Schedule string `json:"schedule"`
-	Removed  bool   `json:"removed,omitempty"`
+	scheduleState
+	Removed bool `json:"removed,omitempty"`
 }
 
 func (s *Store) markKey(lease string) string {
@@ -88,8 +88,8 @@ func (s *Store) loadJob(ctx context.Context, lease string) (j job, marked bool, 
 		return j, false, err
 	}
 	j = *cmp.Or(shard.Jobs[lease], &job{})
-	if schedule := parse(mark.Schedule); schedule != nil && j.Schedule+j.Removed == "" {
-		j, err = s.setFirstSchedule(ctx, lease, schedule, mark.Removed)
+	if mark.Schedule != "" && j.Schedule+j.Removed == "" {
+		j, err = s.rebuildJob(ctx, lease, nil)
 	}
 	return j, reg.Version > 0, err
 }

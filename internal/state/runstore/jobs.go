@@ -280,21 +280,21 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 		}
 	})
 	if err == nil && j.Schedule == "" {
-		j, err = s.setFirstSchedule(listing, lease, schedule, false)
+		j, err = s.rebuildJob(listing, lease, schedule)
 	}
 	if err == nil {
-		err = s.changeMark(ctx, lease, func(m *jobMark) { *m = jobMark{Schedule: j.Schedule} })
+		err = s.changeMark(ctx, lease, func(m *jobMark) { *m = jobMark{scheduleState: j.scheduleState} })
 	}
 	return j.view(lease, now), err
 }
 
-// setFirstSchedule schedules a job whose runs may have left the list. It takes them from the records (O8).
-// With removed, it then removes the job again.
-func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Schedule, removed bool) (job, error) {
+// rebuildJob restores what a job may have lost by leaving the list: its schedule from the mark, and its runs from
+// the records (O8). It then sets the schedule, unless that is nil.
+func (s *Store) rebuildJob(ctx context.Context, lease string, to *runs.Schedule) (job, error) {
 	now := s.now()
-	_, mark, err := s.loadMark(ctx, lease)
+	mark, reg, err := s.loadMark(ctx, lease)
 	var all []runs.Run
-	if mark.Version > 0 {
+	if reg.Version > 0 {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
 		giveUp := ctx.Done()
@@ -312,13 +312,21 @@ func (s *Store) setFirstSchedule(ctx context.Context, lease string, to *runs.Sch
 		recorded.Recent = append(recorded.Recent, recordOf(r))
 	}
 	recorded.trim(runs.MaxRecent)
-	return s.changeJob(ctx, lease, func(j *job) {
-		j.setSchedule(to, now)
+	addRuns := func(j *job) { // after a schedule, which tells the scheduled times
 		for _, r := range recorded.Recent {
 			j.add(r.run())
 		}
-		if removed {
-			j.remove()
+	}
+	return s.changeJob(ctx, lease, func(j *job) {
+		if mark.Schedule != "" && j.Schedule+j.Removed == "" {
+			j.scheduleState = mark.scheduleState
+			if addRuns(j); mark.Removed {
+				j.remove()
+			}
+		}
+		if to != nil {
+			j.setSchedule(to, now)
+			addRuns(j)
 		}
 	})
 }

@@ -621,6 +621,21 @@ func TestStartRestoresAScheduleThatTheListLost(t *testing.T) {
 	}
 }
 
+func TestAnEditOutlastsTheList(t *testing.T) {
+	f := newFixture()
+	f.now = f.now.Add(23 * time.Hour)
+	f.schedule(t, "0 23 * * *")
+	f.complete(t, "2026-01-01T23:00:00Z")
+	f.now = f.now.Add(30 * time.Minute)
+	f.schedule(t, "0 1 * * *")
+	f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job")))
+	f.now = f.now.Add(90 * time.Minute)
+	due := f.schedule(t, "0 1 * * *").Due(parse("0 1 * * *"), f.now)
+	if f.complete(t, runs.ScheduledKey(due)) {
+		t.Errorf("the night ran again as %v", due)
+	}
+}
+
 func TestManyFirstSchedulesFinishOnSlowStores(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		const jobs = 20
