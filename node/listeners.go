@@ -104,6 +104,25 @@ func (n gatedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.gate.Dialed(conn), nil
 }
 
+// maxStopDelay is half of the time that coordd serve has to stop.
+const maxStopDelay = 4 * time.Second
+
+// delayStop keeps a node with many TLS clients serving for a moment. In a rolling restart, the previous member's
+// clients can then reconnect and renew before this one adds its own to the queues.
+func (ls *listeners) delayStop(ctx context.Context) {
+	delay := min(ls.gate.ReconnectTime(), maxStopDelay)
+	if ls.cfg.TLS == nil || delay == 0 {
+		return
+	}
+	ls.log.Info("waiting before many clients are disconnected", "delay", delay)
+	ctx, cancel := await.Half(ctx)
+	defer cancel()
+	select {
+	case <-time.After(delay):
+	case <-ctx.Done():
+	}
+}
+
 // closeService must run first, because it needs a running node to withdraw abandoned acquires.
 func (ls *listeners) closeService(ctx context.Context) error {
 	if ls.service == nil {

@@ -162,13 +162,14 @@ func (n *Node) Err() error { return n.fatalErr() }
 
 // Close hands over its domains and leadership if possible, and releases all resources. It returns no
 // later than the end of ctx, even if a disk write hangs. The node remains a cluster member. Close is
-// idempotent.
+// idempotent. With more than 100 TLS connections, it first keeps serving for up to 4 s.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if n.Err() == nil {
 			half, cancel := await.Half(ctx)
 			_ = n.domains.Close(half) // each domain logs its own failure
 			cancel()
+			n.listeners.delayStop(ctx)
 		}
 		if g := n.local.raftGroup(); g != nil && n.Err() == nil {
 			n.syncer.Drain(ctx)

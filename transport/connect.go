@@ -31,6 +31,8 @@ const (
 	// handshakeTimeout applies instead once the address has accepted the connection. When all clients
 	// reconnect at once, starting again would only add to the member's queue.
 	handshakeTimeout = 15 * time.Second
+	// maxQueuedHandshake is how long a client relies on a member that has queued its handshake.
+	maxQueuedHandshake = 10 * time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
@@ -129,6 +131,12 @@ func (l *link) silence() time.Duration {
 		return time.Since(*since)
 	}
 	return 0
+}
+
+// queued reports whether l's handshake waits at a busy member. Another dial would only add to the queues.
+func (l *link) queued() bool {
+	at := l.queuedAt.Load()
+	return at != nil && time.Since(*at) < maxQueuedHandshake && l.cc.GetState() == connectivity.Connecting
 }
 
 // stale reports whether a dial that continued in the background should be started again.

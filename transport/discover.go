@@ -77,8 +77,8 @@ func (c *Conn) rebalance(l *link) (ready bool) {
 	c.mu.Lock()
 	old := l.replacement.Load()
 	ready = old != nil && old.cc.GetState() == connectivity.Ready
-	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) ||
-		old != nil && time.Since(old.created) < directTimeout {
+	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) || l.queued() ||
+		old != nil && (time.Since(old.created) < directTimeout || old.queued()) {
 		c.mu.Unlock()
 		return current && ready
 	}

@@ -59,6 +59,8 @@ type link struct {
 	created      time.Time
 	accepted     atomic.Bool  // the latest dial has reached its handshake
 	lastRead     atomic.Int64 // the link's age when the node last sent data
+	// queuedAt is when the member queued the latest dial's handshake, or nil.
+	queuedAt atomic.Pointer[time.Time]
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
 	unansweredSince atomic.Pointer[time.Time]
 	replacement     atomic.Pointer[link] // see Conn.rebalance
@@ -73,12 +75,15 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
 		defer cancel()
 		conn, err := n.Dial(ctx, addr)
-		l.accepted.Store(err == nil)
-		return conn, err
+		if l.accepted.Store(err == nil); err != nil || t == nil {
+			return conn, err
+		}
+		return mux.OnQueued(conn, func() { l.queuedAt.Store(new(time.Now())) }), nil
 	}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		l.dials.Add(1)
 		l.accepted.Store(false)
+		l.queuedAt.Store(nil)
 		l.unansweredSince.CompareAndSwap(nil, new(time.Now()))
 		conn, err := mux.Dial(ctx, connect, addr, t.client(), mux.ProtoGRPC)
 		if err != nil {

@@ -318,3 +318,57 @@ func TestHandshakesTakeTurnsBySource(t *testing.T) {
 		})
 	}
 }
+
+func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, member := memnet.New(1), newTestCA(t).load("n1")
+		member.Client.ServerName = "127.0.0.1"
+		clients, certificate := 40*max(1, runtime.GOMAXPROCS(0)/2), member.Server.GetCertificate
+		member.Server.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+			time.Sleep(100 * time.Millisecond)
+			return certificate(hello)
+		}
+		stop := serveOn(t, f.Host("lb"), &backend{}, withTLS(member), func(cfg *server.Config) {
+			cfg.Members = func() (all, standbys []string) { return []string{"n1:7420"}, []string{"n1:7420"} }
+		})
+		n := &network{Network: f.Host("client")}
+		var opening sync.WaitGroup
+		var c *transport.Conn
+		var session leases.Session
+		for i := range clients {
+			conn := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: n, TLS: member})
+			defer conn.Close()
+			opening.Go(func() {
+				for range 5 {
+					if s, err := conn.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil); err == nil {
+						if i == 0 {
+							c, session = conn, s
+						}
+						return
+					}
+				}
+				t.Error("no session after 5 tries")
+			})
+		}
+		opening.Wait()
+		if got := strings.Count(n.dialed(), "lb"); got != clients {
+			t.Errorf("%d clients dialed %d times", clients, got)
+		}
+		if stop(); t.Failed() {
+			return
+		}
+
+		<-session.Done()
+		silent, err := f.Host("lb").Listen(t.Context(), "lb:7420")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer silent.Close()
+		for range 2 {
+			c.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil)
+		}
+		if got := strings.Count(n.dialed(), "lb"); got < 2 {
+			t.Errorf("got %d dials in 4s with a silent backend, want more", got)
+		}
+	})
+}

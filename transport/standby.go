@@ -191,6 +191,18 @@ func (c *Conn) reopenAddr(domain string) string {
 	return ""
 }
 
+// mayBeSlow reports whether to keep waiting for a connection that was accepted but is silent. A load
+// balancer accepts connections even for a lost member.
+func (c *Conn) mayBeSlow(l *link) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	limit := maxHandshakeWait
+	if c.cfg.TLS != nil && c.isBalancer(l.addr) {
+		limit = tryTimeout
+	}
+	return l.accepted.Load() && l.silence() > 0 && l.silence() < limit
+}
+
 // reopen asks one member for a session. If many clients do so, the member holds the request until a node
 // serves, and forwards the session. reopen returns nil and no error if the caller should search instead.
 func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (*session, error) {
@@ -206,8 +218,8 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	start, lastRead := time.Now(), l.lastRead.Load()
 	s, err := c.open(metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy), l, id, domain, on)
 	timedOut := err != nil && contextDone(ctx)
-	// A member that queues the request says so at once. A handshake may wait behind many others.
-	alive := l.lastRead.Load() != lastRead || l.accepted.Load() && l.silence() > 0 && l.silence() < maxHandshakeWait
+	// A member that queues the request or the handshake says so at once.
+	alive := l.lastRead.Load() != lastRead || l.queued() || c.mayBeSlow(l)
 	silent := timedOut && !alive && ctx.Err() != context.Canceled
 	c.releaseLink(l, err != nil && l.needsRedial(silent))
 

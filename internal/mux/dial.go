@@ -44,6 +44,9 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	t = t.Clone()
 	t.MinVersion = tls.VersionTLS13
 	t.NextProtos = []string{proto}
+	if _, ok := raw.(*queuedConn); ok {
+		t.NextProtos = append(t.NextProtos, protoQueued)
+	}
 	if t.ServerName == "" {
 		if t.ServerName, _, err = net.SplitHostPort(addr); err != nil {
 			raw.Close()

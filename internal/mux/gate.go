@@ -38,6 +38,8 @@ type Gate struct {
 	pending map[*gatedConn]struct{}
 	certs   map[*gatedConn]*x509.Certificate // of the other side
 	evicted uint64
+
+	trusted atomic.Int64 // open connections that are authenticated
 }
 
 // NewGate returns a Gate that keeps at most limit unauthenticated connections. checkRevoked must not block.
@@ -76,6 +78,12 @@ func (g *Gate) Stats() (pending int, evicted uint64) {
 	return len(g.pending), g.evicted
 }
 
+// ReconnectTime returns how long the authenticated connections need to be made again, at a rate that leaves
+// CPU for renewals. The first 100, which include the members' own, need no time.
+func (g *Gate) ReconnectTime() time.Duration {
+	return time.Duration(max(0, g.trusted.Load()-100)) * 10 * time.Millisecond
+}
+
 // Authenticated exempts a connection from the limit of its Gate, if it has one and quota has room. It
 // takes the connection's LocalAddr, because TLS, gRPC and net/http all pass that on.
 func Authenticated(local net.Addr, quota *leases.Quota) {
@@ -90,6 +98,7 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 		c.quota = quota
 		quota.Add(leases.CountConnections, 1)
 		c.authenticated.Store(true)
+		g.trusted.Add(1)
 		delete(g.pending, c)
 	}
 }
@@ -122,6 +131,9 @@ func (g *Gate) remove(c *gatedConn) {
 	delete(g.certs, c)
 	c.quota.Add(leases.CountConnections, -1)
 	c.quota = nil
+	if c.authenticated.Swap(false) {
+		g.trusted.Add(-1)
+	}
 }
 
 // add returns the connections to close to make room for c. They come in batches, to amortize sorting.

@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"hash/maphash"
@@ -11,6 +12,30 @@ import (
 
 	"golang.org/x/sync/semaphore"
 )
+
+// protoQueued in a ClientHello asks for queuedAlert if the handshake must wait. It is never negotiated.
+const protoQueued = "coordd-queued"
+
+// queuedAlert is the warning unrecognized_name, which crypto/tls ignores before the ServerHello. It lets a
+// client tell a busy member from a load balancer whose backend is lost.
+var queuedAlert = []byte{21, 3, 3, 0, 2, 1, 112}
+
+// OnQueued returns a connection, for use in a DialFunc, that calls f if the server queues its handshake.
+func OnQueued(conn net.Conn, f func()) net.Conn { return &queuedConn{Conn: conn, queued: f} }
+
+type queuedConn struct {
+	net.Conn
+	queued func()
+	read   atomic.Bool
+}
+
+func (c *queuedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 && !c.read.Swap(true) && bytes.HasPrefix(p[:n], queuedAlert) {
+		c.queued()
+	}
+	return n, err
+}
 
 // NewTLSListener is like tls.NewListener, but queues the handshakes as a Mux does. It modifies t.
 func NewTLSListener(l net.Listener, t *tls.Config) net.Listener {
@@ -44,6 +69,15 @@ func newFairQueue() *fairQueue {
 	return q
 }
 
+// full reports whether enter would have to wait.
+func (q *fairQueue) full() bool {
+	free := q.slots.TryAcquire(1)
+	if free {
+		q.slots.Release(1)
+	}
+	return !free
+}
+
 // enter takes a slot, which the caller must release. It fails if ctx ends first.
 func (q *fairQueue) enter(ctx context.Context, source string) error {
 	turn := q.turns[maphash.String(q.seed, source)%uint64(len(q.turns))]
@@ -64,6 +98,9 @@ func throttleHandshakes(t *tls.Config) {
 			q = raft
 		} else if a, ok := conn.LocalAddr().(gatedAddr); ok {
 			q = a.conn.gate.handshakes
+		}
+		if slices.Contains(hello.SupportedProtos, protoQueued) && q.full() {
+			conn.Conn.Write(queuedAlert) // a failure shows again below
 		}
 		if err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr())); err != nil {
 			return nil, err
