@@ -35,6 +35,12 @@ type initRecord struct {
 	Clusters      []string `json:"clusters,omitempty"`
 }
 
+// Initialized reports whether data is a content of InitKey that lets some cluster bootstrap.
+func Initialized(data []byte) bool {
+	var r initRecord
+	return json.Unmarshal(data, &r) == nil && !r.Uninitialized
+}
+
 func loadInit(ctx context.Context, s Store) (r initRecord, _ Register, _ error) {
 	reg, err := s.Load(ctx, InitKey)
 	if d, ok := errors.AsType[*DamagedError](err); ok {

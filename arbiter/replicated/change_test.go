@@ -426,7 +426,9 @@ func TestInitRejectsATableThatOnlyNamesItsCluster(t *testing.T) {
 
 func TestStoreThatMissedABootstrapStartsNoSecondCluster(t *testing.T) {
 	run(t, []int{a, b, c}, func(l *lab) {
-		client := l.client(a, b)
+		all, client := l.client(a, b, c), l.client(a, b)
+		l.must(arbiter.MarkUsed(l.Context(), all, "other"))
+		all.Wait()
 		l.must(arbiter.MarkUsed(l.Context(), client, "old"))
 		client.Wait()
 		for _, i := range []int{a, b} {
@@ -436,6 +438,9 @@ func TestStoreThatMissedABootstrapStartsNoSecondCluster(t *testing.T) {
 			if arbiter.CheckBootstrap(l.Context(), l.client(reached...), "old") == nil {
 				t.Errorf("stores %v allow a bootstrap", reached)
 			}
+		}
+		if err := l.remove(a, b, c); !errors.Is(err, ErrRejected) {
+			t.Errorf("a removal returned %v, want %v", err, ErrRejected)
 		}
 		l.must(arbiter.MarkUsed(l.Context(), l.client(a, b, c), "old")) // as after a recovery
 	})

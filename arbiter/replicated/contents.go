@@ -105,6 +105,32 @@ func (s *store) requireEmpty(ctx context.Context) error {
 	return err
 }
 
+// requireNames rejects a change if only some of the stores have arbiter.InitKey. Their copy may lack the names of
+// clusters, and the change would spread it; see quorum.
+func requireNames(ctx context.Context, stores []*store) error {
+	var initialized bool
+	var lacking *store
+	for _, s := range stores {
+		err := retrying(ctx, func(ctx context.Context) error {
+			reg, err := s.Load(ctx, arbiter.InitKey)
+			if r, _ := decodeRecord(reg); r.Store == s.marker.Self && r.hasValue() {
+				initialized = initialized || arbiter.Initialized(r.Accepted.Data)
+			} else if err == nil {
+				lacking = s
+			}
+			return err
+		})
+		if err != nil {
+			return fmt.Errorf("cannot reach %s: %w", s.Name, err)
+		}
+	}
+	if initialized && lacking != nil {
+		return reject("%s has lost register %s: remove that store and add it again first; if that is rejected too, %s",
+			lacking.Name, arbiter.InitKey, startOver)
+	}
+	return nil
+}
+
 // requireIdle returns an error if a plain arbiter is damaged or in use.
 func (s *store) requireIdle(ctx context.Context) error {
 	var versions sync.Map
