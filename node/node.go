@@ -172,7 +172,9 @@ func (n *Node) Close(ctx context.Context) (err error) {
 			n.listeners.delayStop(ctx)
 		}
 		if g := n.local.raftGroup(); g != nil && n.Err() == nil {
-			n.syncer.Drain(ctx)
+			half, cancel := await.Half(ctx)
+			n.syncer.Drain(half)
+			cancel()
 			g.StepDown(ctx)
 		}
 		err = n.release(ctx)

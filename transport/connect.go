@@ -8,6 +8,8 @@ import (
 
 	"google.golang.org/grpc/connectivity"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/coordd/coordd/internal/mux"
 )
 
 // A lost site drops packets instead of refusing connections. A search therefore dials further
@@ -31,8 +33,8 @@ const (
 	// handshakeTimeout applies instead once the address has accepted the connection. When all clients
 	// reconnect at once, starting again would only add to the member's queue.
 	handshakeTimeout = 15 * time.Second
-	// maxQueuedHandshake is how long a client relies on a member that has queued its handshake.
-	maxQueuedHandshake = 10 * time.Second
+	// queuedTimeout is how long a client relies on a member's report that its handshake is queued.
+	queuedTimeout = mux.QueuedInterval + time.Second
 )
 
 // awaitConnection waits until l has connected or failed, or ctx ends. It returns early with a
@@ -136,7 +138,7 @@ func (l *link) silence() time.Duration {
 // queued reports whether l's handshake waits at a busy member. Another dial would only add to the queues.
 func (l *link) queued() bool {
 	at := l.queuedAt.Load()
-	return at != nil && time.Since(*at) < maxQueuedHandshake && l.cc.GetState() == connectivity.Connecting
+	return at != nil && time.Since(*at) < queuedTimeout && l.cc.GetState() == connectivity.Connecting
 }
 
 // stale reports whether a dial that continued in the background should be started again.

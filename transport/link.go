@@ -59,7 +59,7 @@ type link struct {
 	created      time.Time
 	accepted     atomic.Bool  // the latest dial has reached its handshake
 	lastRead     atomic.Int64 // the link's age when the node last sent data
-	// queuedAt is when the member queued the latest dial's handshake, or nil.
+	// queuedAt is when the member last reported that the latest dial's handshake is queued, or nil.
 	queuedAt atomic.Pointer[time.Time]
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
 	unansweredSince atomic.Pointer[time.Time]

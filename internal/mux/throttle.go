@@ -8,7 +8,9 @@ import (
 	"net"
 	"runtime"
 	"slices"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 )
@@ -20,19 +22,48 @@ const protoQueued = "coordd-queued"
 // client tell a busy member from a load balancer whose backend is lost.
 var queuedAlert = []byte{21, 3, 3, 0, 2, 1, 112}
 
-// OnQueued returns a connection, for use in a DialFunc, that calls f if the server queues its handshake.
+const (
+	// QueuedInterval is how often a server repeats that a handshake is queued.
+	QueuedInterval = 2 * time.Second
+	// maxQueuedAlerts is below the 16 records that crypto/tls ignores.
+	maxQueuedAlerts = 8
+)
+
+// reportQueued sends queuedAlert until stop is called. No alert follows the return of stop.
+func reportQueued(conn net.Conn) (stop func()) {
+	done := make(chan struct{})
+	var sending sync.WaitGroup
+	sending.Go(func() {
+		for range maxQueuedAlerts {
+			conn.Write(queuedAlert) // the handshake sees any failure too
+			select {
+			case <-time.After(QueuedInterval):
+			case <-done:
+				return
+			}
+		}
+	})
+	return func() { close(done); sending.Wait() }
+}
+
+// OnQueued returns a connection, for use in a DialFunc, that calls f whenever the server reports that the
+// handshake is queued.
 func OnQueued(conn net.Conn, f func()) net.Conn { return &queuedConn{Conn: conn, queued: f} }
 
 type queuedConn struct {
 	net.Conn
 	queued func()
-	read   atomic.Bool
+	served atomic.Bool // the server has sent something else
 }
 
 func (c *queuedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if n > 0 && !c.read.Swap(true) && bytes.HasPrefix(p[:n], queuedAlert) {
+	switch {
+	case n == 0 || c.served.Load():
+	case bytes.HasPrefix(p[:n], queuedAlert):
 		c.queued()
+	default:
+		c.served.Store(true)
 	}
 	return n, err
 }
@@ -99,10 +130,12 @@ func throttleHandshakes(t *tls.Config) {
 		} else if a, ok := conn.LocalAddr().(gatedAddr); ok {
 			q = a.conn.gate.handshakes
 		}
+		stop := func() {}
 		if slices.Contains(hello.SupportedProtos, protoQueued) && q.full() {
-			conn.Conn.Write(queuedAlert) // a failure shows again below
+			stop = reportQueued(conn.Conn)
 		}
-		if err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr())); err != nil {
+		err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr()))
+		if stop(); err != nil {
 			return nil, err
 		}
 		conn.slots.Store(q.slots)
