@@ -25,6 +25,8 @@ var queuedAlert = []byte{21, 3, 3, 0, 2, 1, 112}
 const (
 	// QueuedInterval is how often a server repeats that a handshake is queued.
 	QueuedInterval = 2 * time.Second
+	// firstQueuedAlert spares short waits the alert. A client dials again after 250 ms without one.
+	firstQueuedAlert = 20 * time.Millisecond
 	// maxQueuedAlerts is below the 16 records that crypto/tls ignores.
 	maxQueuedAlerts = 8
 )
@@ -34,13 +36,15 @@ func reportQueued(conn net.Conn) (stop func()) {
 	done := make(chan struct{})
 	var sending sync.WaitGroup
 	sending.Go(func() {
+		delay := firstQueuedAlert
 		for range maxQueuedAlerts {
-			conn.Write(queuedAlert) // the handshake sees any failure too
 			select {
-			case <-time.After(QueuedInterval):
+			case <-time.After(delay):
 			case <-done:
 				return
 			}
+			conn.Write(queuedAlert) // the handshake sees any failure too
+			delay = QueuedInterval
 		}
 	})
 	return func() { close(done); sending.Wait() }
@@ -100,15 +104,6 @@ func newFairQueue() *fairQueue {
 	return q
 }
 
-// full reports whether enter would have to wait.
-func (q *fairQueue) full() bool {
-	free := q.slots.TryAcquire(1)
-	if free {
-		q.slots.Release(1)
-	}
-	return !free
-}
-
 // enter takes a slot, which the caller must release. It fails if ctx ends first.
 func (q *fairQueue) enter(ctx context.Context, source string) error {
 	turn := q.turns[maphash.String(q.seed, source)%uint64(len(q.turns))]
@@ -131,7 +126,7 @@ func throttleHandshakes(t *tls.Config) {
 			q = a.conn.gate.handshakes
 		}
 		stop := func() {}
-		if slices.Contains(hello.SupportedProtos, protoQueued) && q.full() {
+		if slices.Contains(hello.SupportedProtos, protoQueued) {
 			stop = reportQueued(conn.Conn)
 		}
 		err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr()))
