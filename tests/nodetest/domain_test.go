@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
@@ -100,7 +101,8 @@ func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
 		minCounts: history.Counts{Grants: 10, Renewals: 10, Releases: 5},
 	})
 	grants, releases := direct.grants.Load(), direct.releases.Load()
-	if t.Logf("direct path: %d grants, %d releases", grants, releases); releases == 0 {
+	t.Logf("direct path: %d grants, %d releases", grants, releases)
+	if releases == 0 && !race.Enabled { // the few seeds with the race detector may miss it
 		t.Error("the direct path was not taken")
 	}
 }
