@@ -3,10 +3,16 @@ package node
 import (
 	"context"
 	"fmt"
+	"time"
 
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // router is the leases.Backend that serves a request on this node, or forwards it to the leader or
@@ -40,6 +46,44 @@ func forward[T any](r *router, call func(leases.Backend) (T, error)) (none T, er
 		return none, err
 	}
 	return call(conn)
+}
+
+// recovery says whether this node will take over after it has lost the majority. It does not if it cannot
+// reach the arbiter, or if the majority has a leader. The result is known only while holders with the
+// default TTL are at risk. After that, their retries would only waste CPU.
+func (r *router) recovery() server.Recovery {
+	g, driver := r.lessors.local.raftGroup(), r.lessors.driver
+	if g == nil {
+		return server.RecoveryUnknown
+	}
+	alone := time.Since(g.Raft.LastContact())
+	if _, leader := g.Raft.LeaderWithID(); leader != "" || alone > leases.DefaultTTL || r.reachesMajority(g.Servers()) {
+		return server.RecoveryUnknown
+	}
+	recovery := server.RecoveryElsewhere
+	if driver.inUse() {
+		driver.view(func(m *authority.Machine, now clock.Instant) {
+			// A leader without a majority may write until it notices.
+			if m.ArbiterReachable(now) && !m.LeaderWroteWithin(now, alone-2*r.cfg.ElectionTimeout) {
+				recovery = server.RecoveryHere
+			}
+		})
+	}
+	return recovery
+}
+
+func (r *router) reachesMajority(servers []raft.Server) bool {
+	self, lead := r.lessors.local.identity().ServerID(), 0
+	for _, s := range servers {
+		switch _, alive := r.dir.Alive(string(s.ID)); {
+		case s.Suffrage != raft.Voter:
+		case alive || string(s.ID) == self:
+			lead++
+		default:
+			lead--
+		}
+	}
+	return lead > 0
 }
 
 // Get implements leases.Reader.

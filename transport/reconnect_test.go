@@ -162,7 +162,7 @@ func TestUnaryCallsAreHeldWhenManyFail(t *testing.T) {
 				return leases.ErrNoQuorum
 			}
 			return nil
-		}})
+		}}, nil)
 		for _, want := range []map[string]int{
 			{"0s true": 40, "4s true": 60},  // a burst fails at once, and the others reach the limit
 			{"0s true": 40, "2s false": 60}, // a node begins to serve
@@ -369,6 +369,32 @@ func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {
 		}
 		if got := strings.Count(n.dialed(), "lb"); got < 2 {
 			t.Errorf("got %d dials in 4s with a silent backend, want more", got)
+		}
+	})
+}
+
+func TestClientDialsABalancerAgainAfterARejection(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		stop := serveOn(t, f.Host("lb"), &backend{}, func(cfg *server.Config) {
+			cfg.Members = func() (all, standbys []string) { return []string{"n1:7420"}, []string{"n1:7420"} }
+		})
+		n := &network{Network: f.Host("client")}
+		c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: n})
+		defer c.Close()
+		session, err := c.Open(t.Context(), leases.NewID(), "", nil)
+		if stop(); err != nil {
+			t.Fatal(err)
+		}
+		<-session.Done()
+		defer serveOn(t, f.Host("lb"), &backend{open: func(context.Context) error { return leases.ErrNoQuorum }})()
+		n.dialed()
+		for range 4 {
+			c.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil)
+			time.Sleep(500 * time.Millisecond)
+		}
+		if got := strings.Count(n.dialed(), "lb"); got < 3 {
+			t.Errorf("got %d dials in 4 tries, want at least 3", got)
 		}
 	})
 }

@@ -238,6 +238,8 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		r.setOutage(domain, o)
 	case !alive: // the connection failed, and the next try uses another standby
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
+	default:
+		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others
 	}
 	if timedOut {
 		return nil, errs.Errorf(leases.ErrUnavailable, "no serving node at %s (timed out); "+seeStatus, addr)

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -114,26 +115,44 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	}})
 }
 
-// One site has lost the other and the arbiter, but the balancer still reaches it. With many
-// clients, each new connection is as likely to lead there as to a survivor.
+// A site has lost the others and cannot take over, but the balancer still reaches it. With many
+// clients, each new connection is as likely to lead there as to a survivor, and members queue them.
 func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
 	skipUnderRace(t)
-	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
-		lost, other := c.LeaderSite()
-		var names []string
-		for i := range 32 {
-			names = append(names, fmt.Sprint("job", i))
-		}
-		addrs := c.balancer(other, names...)
-		var jobs []*Job
-		for _, name := range names {
-			jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
-		}
-		c.Partition(c.nodes(c.NodesAt(lost)...), c.nodes(c.NodesAt(other)...))
-		c.CutArbiter(c.NodesAt(lost)...)
-		time.Sleep(leases.DefaultTTL)
-		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
-	}})
+	threeSites := TwoSites()
+	threeSites.Nodes, threeSites.Sites = 5, append(threeSites.Sites, "c")
+	for name, config := range map[string]Config{"without the arbiter": TwoSites(), "in the minority": threeSites} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: config, cost: 10, oneStore: true, run: func(c *Cluster) {
+				lost, other := c.LeaderSite()
+				var names []string
+				for i := range 300 {
+					names = append(names, fmt.Sprint("job", i))
+				}
+				addrs := c.balancer(other, names...)
+				jobs := make([]*Job, len(names))
+				var starting sync.WaitGroup
+				for i, name := range names { // at every phase of the renewal interval
+					starting.Go(func() { jobs[i] = c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}) })
+					time.Sleep(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
+				}
+				starting.Wait()
+				var rest []int
+				for i, site := range config.Sites {
+					if site != lost {
+						rest = append(rest, i)
+					}
+				}
+				c.Partition(c.nodes(c.NodesAt(lost)...), c.nodes(rest...))
+				if c.Size() == 4 {
+					c.CutArbiter(c.NodesAt(lost)...)
+				}
+				time.Sleep(leases.DefaultTTL)
+				// A few of so many clients reach the stranded site ten times in a row.
+				c.t.Log("least headroom: ", c.checkJobsRun(jobs))
+			}})
+		})
+	}
 }
 
 func TestClientLeavesIsolatedMemberBehindBalancer(t *testing.T) {

@@ -85,6 +85,17 @@ func restartAll(offset int) func(*Cluster, string) {
 	}
 }
 
+// checkJobsRun is CheckJobs without the required headroom.
+func (c *Cluster) checkJobsRun(jobs []*Job) time.Duration {
+	least := leases.Forever
+	for _, j := range jobs {
+		if least = min(least, j.Headroom()); j.Err() != nil {
+			c.Violationf("%w", j.Err())
+		}
+	}
+	return least
+}
+
 // Raft's own backoff would by then leave the first follower without entries for 10 s.
 func TestFollowerReplicatesAtOnceAfterALongOutage(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
@@ -138,13 +149,7 @@ func TestJobsSurviveReconnectStorm(t *testing.T) {
 					c.Violationf("%d clients opened %d connections, want at most %d each", clients, opened, tc.limit)
 				}
 				// The handshakes may use the headroom that CheckJobs requires.
-				least := leases.Forever
-				for _, j := range jobs {
-					if least = min(least, j.Headroom()); j.Err() != nil {
-						c.Violationf("%w", j.Err())
-					}
-				}
-				c.t.Logf("%d new connections, least headroom %v", opened, least)
+				c.t.Logf("%d new connections, least headroom %v", opened, c.checkJobsRun(jobs))
 			}})
 		})
 	}

@@ -21,11 +21,24 @@ const (
 	maxHold = 4 * time.Second
 )
 
+// Recovery says where a node that does not serve expects service to resume.
+type Recovery int
+
+const (
+	// RecoveryUnknown queues reconnecting clients only if there are many.
+	RecoveryUnknown Recovery = iota
+	// RecoveryHere queues them all. Behind a load balancer, their next connection could only be worse.
+	RecoveryHere
+	// RecoveryElsewhere rejects them all, so that they look for another node.
+	RecoveryElsewhere
+)
+
 // openQueue holds the sessions of clients that reconnect at once, until a node serves. A client that
 // is rejected or redirected dials other members, and thousands of handshakes would outlast the leases.
 // Only a member can tell how many clients there are. Each entry is a stream, so the limits on streams
 // and openTimeout apply. It is safe for concurrent use.
 type openQueue struct {
+	recovery func() Recovery
 	// turns[0] is for the serving node. Domains are hashed to the rest, so that one without a delegate
 	// holds up few others.
 	turns [64]openTurn
@@ -39,8 +52,11 @@ type openTurn struct {
 	succeeded time.Time     // when a retry last opened a session
 }
 
-func newOpenQueue() *openQueue {
-	q := &openQueue{}
+func newOpenQueue(recovery func() Recovery) *openQueue {
+	if recovery == nil {
+		recovery = func() Recovery { return RecoveryUnknown }
+	}
+	q := &openQueue{recovery: recovery}
 	for i := range q.turns {
 		q.turns[i].turn = make(chan struct{}, 1)
 	}
@@ -49,6 +65,9 @@ func newOpenQueue() *openQueue {
 
 // mayReject reports whether another client may be turned away, and counts it if so.
 func (q *openQueue) mayReject() bool {
+	if r := q.recovery(); r != RecoveryUnknown {
+		return r == RecoveryElsewhere
+	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	level := max(time.Until(q.emptyAt), 0) + rejectionCost
@@ -58,8 +77,8 @@ func (q *openQueue) mayReject() bool {
 	return level <= rejectionBurst
 }
 
-// wait calls open until it no longer fails for want of a serving node, or ctx ends. One caller retries,
-// and its success releases all the others.
+// wait calls open until it no longer fails for want of a serving node, only other nodes can serve, or
+// ctx ends. One caller retries, and its success releases all the others.
 func (q *openQueue) wait(ctx context.Context, domain string, open func(context.Context) error) error {
 	t := &q.turns[0]
 	if domain != "" {
@@ -74,7 +93,7 @@ func (q *openQueue) wait(ctx context.Context, domain string, open func(context.C
 		}
 		if !t.succeeded.After(arrived) {
 			defer func() { <-t.turn }()
-			return t.retry(ctx, open)
+			return q.retry(ctx, t, open)
 		}
 		<-t.turn
 		if err := open(ctx); !notServed(err) {
@@ -84,7 +103,7 @@ func (q *openQueue) wait(ctx context.Context, domain string, open func(context.C
 }
 
 // retry requires the turn.
-func (t *openTurn) retry(ctx context.Context, open func(context.Context) error) error {
+func (q *openQueue) retry(ctx context.Context, t *openTurn, open func(context.Context) error) error {
 	for {
 		try, cancel := context.WithTimeout(ctx, openTryTimeout) // the leader may be frozen
 		err := open(try)
@@ -92,7 +111,7 @@ func (t *openTurn) retry(ctx context.Context, open func(context.Context) error) 
 		if err == nil {
 			t.succeeded = time.Now()
 		}
-		if !notServed(err) {
+		if !notServed(err) || q.recovery() == RecoveryElsewhere {
 			return err
 		}
 		select {
@@ -105,8 +124,9 @@ func (t *openTurn) retry(ctx context.Context, open func(context.Context) error) 
 
 // Queued returns a backend for unary calls that holds them in a queue if many fail for want of a serving
 // node. Otherwise the clients' retries would use the CPU that the failover needs. b must forward calls.
-func Queued(b leases.Backend) leases.Backend {
-	return queuedBackend{b, newOpenQueue()}
+// recovery may be nil.
+func Queued(b leases.Backend, recovery func() Recovery) leases.Backend {
+	return queuedBackend{b, newOpenQueue(recovery)}
 }
 
 type queuedBackend struct {

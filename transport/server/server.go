@@ -52,9 +52,10 @@ type Config struct {
 	Authorizer *Authorizer
 	// Sessions serves lease calls. Its Open fails while this node is not serving.
 	Sessions leases.Backend
-	// Cluster and Members are described in ServiceConfig.
-	Cluster leases.Backend
-	Members func() (all, standbys []string)
+	// Cluster, Members and Recovery are described in ServiceConfig.
+	Cluster  leases.Backend
+	Members  func() (all, standbys []string)
+	Recovery func() Recovery
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
@@ -105,7 +106,7 @@ func New(cfg Config) *Server {
 		}),
 		service: NewService(ServiceConfig{
 			Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits,
-			Log: cfg.Log,
+			Recovery: cfg.Recovery, Log: cfg.Log,
 		}),
 		log: cfg.Log,
 		grpc: NewGRPC(cfg.Log, append(authorizer.options(false),

@@ -39,8 +39,10 @@ type ServiceConfig struct {
 	// Members returns the members' addresses, and those that suit a standby connection. Sessions report
 	// them to clients. It may be nil.
 	Members func() (all, standbys []string)
-	Limits  Limits
-	Log     *slog.Logger // nil: silent
+	// Recovery decides whether reconnecting clients wait here while Backend does not serve. It may be nil.
+	Recovery func() Recovery
+	Limits   Limits
+	Log      *slog.Logger // nil: silent
 }
 
 // Service implements coordd.v1.Coordd on top of a backend. Register it with a server from NewGRPC.
@@ -82,7 +84,7 @@ func NewService(cfg ServiceConfig) *Service {
 		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
 		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
-		opens:       newOpenQueue(),
+		opens:       newOpenQueue(cfg.Recovery),
 	}
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s

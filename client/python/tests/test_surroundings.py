@@ -124,6 +124,14 @@ def test_retries_reuse_connections_to_members(cluster: Cluster, monkeypatch: pyt
     assert (len(opened), kept) == (3, 1)
 
 
+def test_renewal_leaves_a_failing_member_behind_a_balancer(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened = count_connections(monkeypatch)
+    monkeypatch.setattr(_request.Request, "_round_trip", lambda *_: (503 if len(opened) < 3 else 200, b"{}"))
+    idle: list[_request.Connection] = []
+    _transport.Transport([proxy.url], None, 5).call("/v1/renew", {}, idle=idle, patient_until=0)
+    _request.close_all(idle)
+
+
 @pytest.mark.parametrize("listed", [True, False])
 def test_busy_member_gets_one_request(proxy: Proxy, listed: bool) -> None:
     proxy.rules["renew"] = proxy.freeze

@@ -507,6 +507,12 @@ func (m *Machine) ArbiterReachable(now clock.Instant) bool {
 // ArbiterDown reports whether the arbiter has not responded for a whole authority lease.
 func (m *Machine) ArbiterDown(now clock.Instant) bool { return now.Sub(m.lastResponse) > m.lease() }
 
+// LeaderWroteWithin reports whether the cluster is in Raft mode, and the root register is known to have
+// changed within the last d.
+func (m *Machine) LeaderWroteWithin(now clock.Instant, d time.Duration) bool {
+	return m.r.root.Mode == Raft && m.changedAfter != 0 && now.Sub(m.changedAfter) < d
+}
+
 // FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
 func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 	return m.r.root.Epoch, m.rootErr == nil && m.r.version > 0 && m.r.root.Mode == Fallback

@@ -165,7 +165,8 @@ class Request:
             conn.close()
             raise
         self._socket = None
-        if self._idle is None or not conn.sock:
+        # Behind a load balancer, only a new connection can reach a member that serves.
+        if self._idle is None or not conn.sock or response[0] >= 500 and not self.member.listed:
             conn.close()
         else:
             for other in list(self._idle):
