@@ -163,7 +163,7 @@ func TestArbiterRecover(t *testing.T) {
 
 	run(0, "creates two clusters", "--name", "warned", "--last-epoch", "7", "--members", "n1", "--shards", "2", "--yes")
 	for _, text := range []string{"accepted:", "nothing to accept"} {
-		if got := command(t, "arbiter", "accept-lost-runs", "--endpoint", at.endpoint); got.code != 0 ||
+		if got := command(t, "arbiter", "accept-lost-runs", "--yes", "--endpoint", at.endpoint); got.code != 0 ||
 			!strings.Contains(got.stdout, text) {
 			t.Fatalf("got %+v, want %q", got, text)
 		}

@@ -254,6 +254,7 @@ that may retry one.`,
 	}
 	flags.RegisterBare(cmd.Flags())
 	flags.RegisterBareName(cmd.Flags())
+	cmd.Flags().BoolP("yes", "y", false, "accepted as for recover; this command asks nothing")
 	return out.Register(cmd)
 }
 
