@@ -17,6 +17,9 @@ import (
 type jobMark struct {
 	scheduleState
 	Removed bool `json:"removed,omitempty"`
+
+	version arbiter.Version // of the register, or 0 if that is missing
+	nonce   arbiter.Nonce
 }
 
 func (s *Store) markKey(lease string) string {
@@ -32,20 +35,21 @@ func (s *Store) markStarted(ctx context.Context, lease string) (first bool, _ er
 	return createMark(ctx, store, s.markKey(lease))
 }
 
-// loadMark returns a job's mark, and its register. A damaged mark exists and has no schedule.
-func (s *Store) loadMark(ctx context.Context, lease string) (m jobMark, reg arbiter.Register, _ error) {
+// loadMark reads a job's mark, or a bucket's, which is empty. A damaged mark exists and has no schedule.
+func (s *Store) loadMark(ctx context.Context, key string) (m jobMark, _ error) {
 	store, err := s.cfg.Arbiter()
 	if err != nil {
-		return m, reg, err
+		return m, err
 	}
-	reg, err = store.Load(ctx, s.markKey(lease))
+	reg, err := store.Load(ctx, key)
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		return m, arbiter.Register{Version: max(d.Version, 1)}, nil
+		return jobMark{version: max(d.Version, 1)}, nil
 	} else if err != nil {
-		return m, reg, unreachable(err)
+		return m, unreachable(err)
 	}
 	_ = json.Unmarshal(reg.Data, &m)
-	return m, reg, nil
+	m.version, m.nonce = reg.Version, reg.Nonce
+	return m, nil
 }
 
 // changeMark applies an idempotent change to a job's mark.
@@ -53,20 +57,26 @@ func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMa
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	store, err := s.cfg.Arbiter()
-	for err == nil {
-		old, reg, err := s.loadMark(ctx, lease)
-		next := old
-		if change(&next); err != nil || next == old {
+	if err != nil {
+		return err
+	}
+	for {
+		old, err := s.loadMark(ctx, s.markKey(lease))
+		if err != nil {
 			return err
 		}
-		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: reg.Nonce, Data: encode(next)}
-		if err := store.CompareAndSwap(ctx, s.markKey(lease), reg.Version, w); err == nil {
+		next := old
+		if change(&next); next == old {
 			return nil
-		} else if !errors.Is(err, arbiter.ErrConflict) {
+		}
+		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: old.nonce, Data: encode(next)}
+		switch err := store.CompareAndSwap(ctx, s.markKey(lease), old.version, w); {
+		case err == nil:
+			return nil
+		case !errors.Is(err, arbiter.ErrConflict):
 			return unreachable(err)
 		}
 	}
-	return err
 }
 
 // loadJob returns a job's summary, and whether the job is marked. If the list has lost the job's schedule,
@@ -74,14 +84,13 @@ func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMa
 func (s *Store) loadJob(ctx context.Context, lease string) (j job, marked bool, err error) {
 	var shard jobShard
 	var mark jobMark
-	var reg arbiter.Register
 	var reads errgroup.Group // slow stores leave a start little time
 	reads.Go(func() (err error) {
 		shard, err = s.loadShard(ctx, shardOf(lease))
 		return err
 	})
 	reads.Go(func() (err error) {
-		mark, reg, err = s.loadMark(ctx, lease)
+		mark, err = s.loadMark(ctx, s.markKey(lease))
 		return err
 	})
 	if err = reads.Wait(); err != nil {
@@ -89,7 +98,7 @@ func (s *Store) loadJob(ctx context.Context, lease string) (j job, marked bool, 
 	}
 	j = *cmp.Or(shard.Jobs[lease], &job{})
 	if mark.Schedule != "" && j.Schedule+j.Removed == "" {
-		j, err = s.rebuildJob(ctx, lease, nil)
+		j, err = s.rebuildJob(ctx, lease, mark, nil)
 	}
-	return j, reg.Version > 0, err
+	return j, mark.version > 0, err
 }

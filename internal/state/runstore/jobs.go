@@ -119,16 +119,17 @@ func matching(q *leases.Quota, names []string) []string {
 }
 
 // apply makes a change, unless that adds a schedule without room. A rule at its quota makes room for a
-// new job among its own.
+// new job among its own. A job that the list lost was admitted before, so it returns even if others have
+// taken its place. Only the register's size limits that.
 func (shard *jobShard) apply(c *jobChange) {
 	old, scheduled := shard.Jobs[c.lease], shard.scheduled()
 	j := *cmp.Or(old, &job{})
 	c.apply(&j)
 	if c.err = nil; j.Schedule != "" && !slices.Contains(scheduled, c.lease) {
-		if len(scheduled) >= maxShardJobs {
+		if len(scheduled) >= 2*maxShardJobs || len(scheduled) >= maxShardJobs && !c.admitted {
 			full := &leases.ExhaustedError{Resource: "scheduled jobs", Limit: jobShards * maxShardJobs}
 			c.err = errs.Advise(full, "remove old ones with coordd runs remove")
-		} else if c.quota.Partial() {
+		} else if c.quota.Partial() && !c.admitted {
 			c.err = c.quota.Check(leases.QuotaJobs, len(matching(c.quota, scheduled))+1, maxShardJobs)
 		}
 	}
@@ -161,10 +162,11 @@ type shardWriter struct {
 
 // jobChange is one caller's change. The writer sets its results before it closes done.
 type jobChange struct {
-	lease string
-	quota *leases.Quota
-	apply func(*job) // idempotent
-	done  chan struct{}
+	lease    string
+	quota    *leases.Quota
+	apply    func(*job) // idempotent
+	admitted bool       // the job's mark shows that it is scheduled
+	done     chan struct{}
 
 	job job
 	err error
@@ -172,9 +174,15 @@ type jobChange struct {
 
 // changeJob applies a change to a job's summary, and returns the new summary.
 func (s *Store) changeJob(ctx context.Context, lease string, apply func(*job)) (job, error) {
-	w, change := &s.shards[shardOf(lease)], &jobChange{lease: lease, apply: apply, done: make(chan struct{})}
+	return s.submit(ctx, &jobChange{lease: lease, apply: apply})
+}
+
+// submit queues a change, and waits until it is written.
+func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
+	w := &s.shards[shardOf(change.lease)]
+	change.done = make(chan struct{})
 	if s.cfg.Quota != nil {
-		change.quota = s.cfg.Quota(ctx, lease)
+		change.quota = s.cfg.Quota(ctx, change.lease)
 	}
 	w.mu.Lock()
 	w.pending = append(w.pending, change)
@@ -182,7 +190,7 @@ func (s *Store) changeJob(ctx context.Context, lease string, apply func(*job)) (
 	for {
 		batch, written := w.take()
 		if batch != nil {
-			err := s.writeShard(ctx, shardOf(lease), batch)
+			err := s.writeShard(ctx, shardOf(change.lease), batch)
 			w.finish(batch, err)
 		}
 		select {
@@ -280,31 +288,32 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 		}
 	})
 	if err == nil && j.Schedule == "" {
-		j, err = s.rebuildJob(listing, lease, schedule)
+		var mark jobMark
+		if mark, err = s.loadMark(listing, s.markKey(lease)); err == nil {
+			j, err = s.rebuildJob(listing, lease, mark, schedule)
+		}
 	}
 	if err == nil {
-		err = s.changeMark(ctx, lease, func(m *jobMark) { *m = jobMark{scheduleState: j.scheduleState} })
+		err = s.changeMark(ctx, lease, func(m *jobMark) { m.scheduleState, m.Removed = j.scheduleState, false })
 	}
 	return j.view(lease, now), err
 }
 
 // rebuildJob restores what a job may have lost by leaving the list: its schedule from the mark, and its runs from
 // the records (O8). It then sets the schedule, unless that is nil.
-func (s *Store) rebuildJob(ctx context.Context, lease string, to *runs.Schedule) (job, error) {
+func (s *Store) rebuildJob(ctx context.Context, lease string, mark jobMark, to *runs.Schedule) (_ job, err error) {
 	now := s.now()
-	mark, reg, err := s.loadMark(ctx, lease)
 	var all []runs.Run
-	if reg.Version > 0 {
+	if mark.version > 0 {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
 		giveUp := ctx.Done()
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
 		defer cancel()
-		all, err = s.loadAll(ctx, lease, giveUp)
-	}
-	if err != nil {
-		return job{}, err
+		if all, err = s.loadAll(ctx, lease, giveUp); err != nil {
+			return job{}, err
+		}
 	}
 	var recorded job
 	slices.SortFunc(all, latestFirst)
@@ -317,7 +326,7 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, to *runs.Schedule)
 			j.add(r.run())
 		}
 	}
-	return s.changeJob(ctx, lease, func(j *job) {
+	rebuild := func(j *job) {
 		if mark.Schedule != "" && j.Schedule+j.Removed == "" {
 			j.scheduleState = mark.scheduleState
 			if addRuns(j); mark.Removed {
@@ -328,7 +337,8 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, to *runs.Schedule)
 			j.setSchedule(to, now)
 			addRuns(j)
 		}
-	})
+	}
+	return s.submit(ctx, &jobChange{lease: lease, apply: rebuild, admitted: mark.Schedule != "" && !mark.Removed})
 }
 
 // RemoveJob implements runs.Backend.
@@ -338,14 +348,18 @@ func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	if err := s.changeMark(ctx, lease, func(m *jobMark) { m.Removed = m.Schedule != "" }); err != nil {
+		return false, err
+	}
+	// A job that the list lost needs an entry, or a start that read the mark earlier would restore its schedule.
+	if _, _, err := s.loadJob(ctx, lease); err != nil {
+		return false, err
+	}
 	var listed atomic.Bool
 	_, err := s.changeJob(ctx, lease, func(j *job) {
 		listed.Store(listed.Load() || j.listed())
 		j.remove()
 	})
-	if err == nil {
-		err = s.changeMark(ctx, lease, func(m *jobMark) { m.Removed = m.Schedule != "" })
-	}
 	return listed.Load(), err
 }
 

@@ -621,6 +621,60 @@ func TestStartRestoresAScheduleThatTheListLost(t *testing.T) {
 	}
 }
 
+func TestRestoringAJobDoesNotUndoItsRemoval(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.now = f.now.Add(2 * time.Hour)
+	f.schedule(t, "0 2 * * *")
+	f.complete(t, "2026-01-01T02:00:00Z")
+	list := fmt.Sprint("c/jobs/", shardOf("job"))
+	f.memory.Delete(list)
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		if c.Swap && c.Key == list {
+			f.arbiter.SetPlan(nil)
+			if _, err := New(f.cfg).RemoveJob(ctx, "job"); err != nil {
+				t.Error(err)
+			}
+		}
+		return faulty.Fault{}
+	})
+	if _, _, err := f.Start(ctx, f.grant("2026-01-01"), false); !errors.Is(err, leases.ErrInvalid) {
+		t.Errorf("a date key for the completed night: got %v, want a refusal", err)
+	}
+	if jobs, _ := f.Jobs(ctx, ""); len(jobs) != 0 {
+		t.Fatalf("the removed job is listed: %+v", jobs)
+	}
+	if f.now = f.now.Add(day); !f.complete(t, "2026-01-02") {
+		t.Error("the next night did not run")
+	}
+}
+
+func TestLostJobReturnsToAFullList(t *testing.T) {
+	for _, scheduleFirst := range []bool{false, true} {
+		f := newFixture()
+		f.cfg.Quota = func(context.Context, string) *leases.Quota {
+			return &leases.Quota{Names: []leases.Pattern{"*"}, Percent: 25}
+		}
+		f.now = f.now.Add(2 * time.Hour)
+		f.schedule(t, "0 2 * * *")
+		f.complete(t, "2026-01-01T02:00:00Z")
+		f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job")))
+		f.crowd(t)
+		if f.now = f.now.Add(day); scheduleFirst {
+			f.schedule(t, "0 2 * * *")
+		}
+		if !f.complete(t, "2026-01-02T02:00:00Z") || f.complete(t, "2026-01-01T02:00:00Z") {
+			t.Error("the next night did not run, or the last one ran again")
+		}
+		f.RemoveJob(t.Context(), "job")
+		f.now = f.now.Add(2 * day)
+		f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job")))
+		f.crowd(t)
+		if _, err := f.SetSchedule(t.Context(), "job", parse("0 2 * * *")); !errors.Is(err, leases.ErrExhausted) {
+			t.Errorf("a removed job: got %v, want a full list", err)
+		}
+	}
+}
+
 func TestAnEditOutlastsTheList(t *testing.T) {
 	f := newFixture()
 	f.now = f.now.Add(23 * time.Hour)

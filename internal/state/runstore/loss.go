@@ -58,7 +58,7 @@ func (s *Store) guardBucket(ctx context.Context, store arbiter.Store, b bucket, 
 
 // lost reports whether a bucket that was read as missing has been deleted.
 func (s *Store) lost(ctx context.Context, store arbiter.Store, b bucket) (bool, error) {
-	if used, err := hasMark(ctx, store, usedKey(s.cfg.Cluster, b)); !used {
+	if used, err := s.loadMark(ctx, usedKey(s.cfg.Cluster, b)); used.version == 0 {
 		return false, err
 	}
 	reg, err := store.Load(ctx, b.key) // another member may have created both since the first read
@@ -75,15 +75,6 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 		return false, unreachable(err)
 	}
 	return err == nil, nil
-}
-
-// hasMark reports whether a register from createMark exists.
-func hasMark(ctx context.Context, store arbiter.Store, key string) (bool, error) {
-	reg, err := store.Load(ctx, key)
-	if err != nil && !errors.Is(err, arbiter.ErrDamaged) {
-		return false, unreachable(err)
-	}
-	return err != nil || reg.Version > 0, nil
 }
 
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones, so that their keys run
