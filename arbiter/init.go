@@ -35,21 +35,23 @@ type initRecord struct {
 	Clusters      []string `json:"clusters,omitempty"`
 }
 
-// Initialized reports whether data is a content of InitKey that lets some cluster bootstrap.
-func Initialized(data []byte) bool {
-	var r initRecord
-	return json.Unmarshal(data, &r) == nil && !r.Uninitialized
+// decodeInit takes missing or malformed data for an uninitialized store.
+func decodeInit(data []byte) (r initRecord) {
+	if json.Unmarshal(data, &r) != nil {
+		return initRecord{Uninitialized: true}
+	}
+	return r
 }
 
-func loadInit(ctx context.Context, s Store) (r initRecord, _ Register, _ error) {
+// Initialized reports whether data is a content of InitKey that lets some cluster bootstrap.
+func Initialized(data []byte) bool { return !decodeInit(data).Uninitialized }
+
+func loadInit(ctx context.Context, s Store) (initRecord, Register, error) {
 	reg, err := s.Load(ctx, InitKey)
 	if d, ok := errors.AsType[*DamagedError](err); ok {
 		reg, err = Register{Version: d.Version}, nil
 	}
-	if json.Unmarshal(reg.Data, &r) != nil {
-		r = initRecord{Uninitialized: true}
-	}
-	return r, reg, err
+	return decodeInit(reg.Data), reg, err
 }
 
 // updateInit writes the record if change reports that it changed it.

@@ -105,32 +105,6 @@ func (s *store) requireEmpty(ctx context.Context) error {
 	return err
 }
 
-// requireNames rejects a change if only some of the stores have arbiter.InitKey. Their copy may lack the names of
-// clusters, and the change would spread it; see quorum.
-func requireNames(ctx context.Context, stores []*store) error {
-	var initialized bool
-	var lacking *store
-	for _, s := range stores {
-		err := retrying(ctx, func(ctx context.Context) error {
-			reg, err := s.Load(ctx, arbiter.InitKey)
-			if r, _ := decodeRecord(reg); r.Store == s.marker.Self && r.hasValue() {
-				initialized = initialized || arbiter.Initialized(r.Accepted.Data)
-			} else if err == nil {
-				lacking = s
-			}
-			return err
-		})
-		if err != nil {
-			return fmt.Errorf("cannot reach %s: %w", s.Name, err)
-		}
-	}
-	if initialized && lacking != nil {
-		return reject("%s has lost register %s: remove that store and add it again first; if that is rejected too, %s",
-			lacking.Name, arbiter.InitKey, startOver)
-	}
-	return nil
-}
-
 // requireIdle returns an error if a plain arbiter is damaged or in use.
 func (s *store) requireIdle(ctx context.Context) error {
 	var versions sync.Map
@@ -168,13 +142,13 @@ func (s *store) convert(ctx context.Context, progress func(int, int)) error {
 // initialize lets clusters bootstrap in the set that a store is about to join. It precedes the set's marker,
 // so that no later Init takes a deleted InitKey for an unfinished step.
 func (s *store) initialize(ctx context.Context) error {
-	return forEach(ctx, []string{arbiter.InitKey}, nil, func(ctx context.Context, key string) error {
-		reg, err := s.Load(ctx, key)
+	return retrying(ctx, func(ctx context.Context) error {
+		reg, err := s.Load(ctx, arbiter.InitKey)
 		if r, _ := decodeRecord(reg); err != nil || r.Store == s.marker.Self {
 			return err
 		}
 		// The stores share the ballot, so concurrent calls must write the same value.
-		return s.seed(ctx, key, reg, arbiter.Write{Nonce: arbiter.Nonce{1}, Data: []byte(arbiter.InitData)})
+		return s.seed(ctx, arbiter.InitKey, reg, arbiter.Write{Nonce: arbiter.Nonce{1}, Data: []byte(arbiter.InitData)})
 	})
 }
 
