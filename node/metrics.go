@@ -42,13 +42,12 @@ type nodeMetrics struct {
 	stalePuts        prometheus.Counter
 	delegationsEnded *prometheus.CounterVec // by reason
 
-	all        metrics.Set
-	fromStatus []statusMetric
-	status     func() Status
+	all    metrics.Set
+	status func() Status
 }
 
 func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetrics {
-	m := &nodeMetrics{clock: c}
+	m := &nodeMetrics{clock: c, status: status}
 	m.lessor = lessor.NewMetrics(&m.all)
 	m.quorumChecks = m.all.CounterVec("quorum_checks_total", "outcome", "Quorum checks by the leader, by outcome.")
 	m.quorumCheckTime = m.all.Histogram("quorum_check_duration_seconds",
@@ -84,231 +83,113 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 			Help: "Log lines lost because the output was blocked or failing.",
 		},
 		func() float64 { return float64(logqueue.Dropped(log)) }))
-	m.status = status
-	for name, g := range map[string]statusMetric{
-		"leases": {
-			help: "Held leases known to this node.", value: func(s Status) float64 { return float64(s.Leases) },
-		},
-		"waiters": {
-			help: "Queued acquire requests.", value: func(s Status) float64 { return float64(s.Waiters) },
-		},
-		"domains": {
-			help: "Domains that this member serves.", value: func(s Status) float64 {
-				return s.sumOwnDomains(func(Domain) int { return 1 })
-			},
-		},
-		"delegated_leases": {
-			help: "Held leases in this member's domains.", value: func(s Status) float64 {
-				return s.sumOwnDomains(func(d Domain) int { return d.Leases })
-			},
-		},
-		"delegated_waiters": {
-			help: "Queued acquire requests in this member's domains.", value: func(s Status) float64 {
-				return s.sumOwnDomains(func(d Domain) int { return d.Waiters })
-			},
-		},
-		"serving": {
-			help: "1 if this node handles lease requests itself.", value: func(s Status) float64 {
-				return boolValue(s.Serving)
-			},
-		},
-		"feature_level": {
-			help:  "The feature level that this member uses.",
-			value: func(s Status) float64 { return float64(s.FeatureLevel) },
-		},
-		"releases": {help: "Different releases among the members. Above 1 during an upgrade.", value: Status.releases},
-		"can_grant": {
-			help: "1 if new leases can be acquired through this member.", value: func(s Status) float64 {
-				return boolValue(s.GrantErr == nil)
-			},
-		},
-		"can_renew": {
-			help: "1 if holders can keep their leases through this member.", value: func(s Status) float64 {
-				return boolValue(s.RenewErr == nil)
-			},
-		},
-		"certificate_expiry_timestamp_seconds": {
-			help:  "When the member's certificate or one of its CAs expires, in Unix time. 0 without TLS.",
-			value: func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) },
-		},
-		"policy_healthy": {
-			help:  "0 if the policy file was invalid at the last reload, or an issuer's keys cannot be fetched.",
-			value: func(s Status) float64 { return boolValue(s.PolicyHealthy) },
-		},
-		"auth_rejected_total": {
-			help: "Requests that failed authentication or were denied.", value: func(s Status) float64 {
-				return float64(s.RejectedRequests)
-			}, counter: true,
-		},
-		"unauthenticated_connections": {
-			help:  "Open connections that have not authenticated.",
-			value: func(s Status) float64 { return float64(s.PendingConns) },
-		},
-		"connections_evicted_total": {
-			help:  "Unauthenticated connections that were closed to make room for new ones.",
-			value: func(s Status) float64 { return float64(s.EvictedConns) }, counter: true,
-		},
-		"term": {help: "Current Raft term.", value: func(s Status) float64 { return float64(s.Term) }},
-		"epoch": {
-			help: "Epoch of the fencing tokens.", value: func(s Status) float64 { return float64(s.Epoch) },
-		},
-		"revision": {
-			help: "Ops applied since bootstrap.", value: func(s Status) float64 { return float64(s.Revision) },
-		},
-		"voters": {
-			help: "Voters known to this node.", value: func(s Status) float64 { return float64(s.voters()) },
-		},
-		"authority_mode": {
-			help:  "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.",
-			value: func(s Status) float64 { return s.Authority.mode() },
-		},
-		"window_remaining_seconds": {help: "Time left in the leader's authority window.", value: func(
-			s Status,
-		) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
-		}},
-		"grace_remaining_seconds": {help: "Time left in the grace period.", value: func(s Status) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
-		}},
-		"ttl_ceiling_seconds": {help: "The TTL ceiling, which determines the length of a grace period.", value: func(
-			s Status,
-		) float64 {
-			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.root.Ceiling() })
-		}},
-		"arbiter_reachable": {
-			help: "1 if this node can reach the arbiter.", value: func(s Status) float64 {
-				return boolValue(s.Authority != nil && s.Authority.Arbiter.Reachable)
-			},
-		},
-		"runs_blocked": {
-			help: "1 if run --once starts no key until an operator accepts the loss of run records.",
-			value: func(s Status) float64 {
-				return boolValue(s.Authority != nil && s.Authority.RunsBlocked)
-			},
-		},
-		"fullest_quota_ratio": {
-			help:  "Highest utilization of any policy rule's quota. At 1, that rule's new work is rejected.",
-			value: func(s Status) float64 { return s.FullestQuota.Ratio() },
-		},
-		"fullest_shard_ratio": {
-			help:  "Utilization of the fullest shard. At 1, new leases in that shard are rejected.",
-			value: func(s Status) float64 { return s.Authority.fullest() },
-		},
-	} {
-		m.addStatusMetric(name, g)
-	}
-	for name, g := range stateSyncMetrics {
-		m.addStatusMetric(name, g)
-	}
-	for name, g := range gossipMetrics {
-		m.addStatusMetric(name, g)
-	}
 	return m
 }
 
-var stateSyncMetrics = map[string]statusMetric{
-	"checkpoints": {
-		help: "Stored checkpoints, including tombstones.", value: func(s Status) float64 {
-			return float64(s.JobState.Checkpoints.Keys)
-		},
-	},
-	"checkpoint_bytes": {
-		help: "Bytes of all checkpoints.", value: func(s Status) float64 {
-			return float64(s.JobState.Checkpoints.Bytes)
-		},
-	},
-	"checkpoints_unconfirmed": {
-		help: "Checkpoint writes waiting for confirmation.", value: func(s Status) float64 {
-			return float64(s.JobState.Checkpoints.Unconfirmed)
-		},
-	},
-	"checkpoints_compactable": {
-		help: "Checkpoints waiting for compaction.", value: func(s Status) float64 {
-			return float64(s.JobState.Checkpoints.Compactable)
-		},
-	},
-	"compaction_pending_members": {
-		help: "Members that have not acknowledged a pending compaction.", value: func(s Status) float64 {
-			return float64(len(s.JobState.Checkpoints.CompactionPendingMembers))
-		},
-	},
-	"synced": {
-		help: "1 if this member has caught up with its peers since it started.", value: func(s Status) float64 {
-			return boolValue(s.JobState.Synced)
-		},
-	},
-	"topics": {
-		help: "Topics with retained messages, excluding the journal.", value: func(s Status) float64 {
-			return float64(s.JobState.Topics)
-		},
-	},
-	"topic_messages": {
-		help: "Retained messages, excluding the journal.", value: func(s Status) float64 {
-			return float64(s.JobState.Messages)
-		},
-	},
-	"topic_bytes": {
-		help: "Bytes of retained messages, excluding the journal.", value: func(s Status) float64 {
-			return float64(s.JobState.TopicBytes)
-		},
-	},
-	"streams_connected": {
-		help: "Members with an open peer stream.", value: func(s Status) float64 {
-			return float64(s.JobState.Connected)
-		},
-	},
-	"streams_opened_total": {
-		help: "Peer streams opened.", value: func(s Status) float64 {
-			return float64(s.JobState.Opened)
-		}, counter: true,
-	},
-	"streams_rejected_total": {
-		help: "Incoming peer streams rejected.", value: func(s Status) float64 {
-			return float64(s.JobState.Rejected)
-		}, counter: true,
-	},
-	"streams_failed_total": {
-		help: "Peer streams closed because of an invalid message.", value: func(s Status) float64 {
-			return float64(s.JobState.Failed)
-		}, counter: true,
-	},
-}
+var statusMetrics = []statusMetric{
+	gauge("leases", "Held leases known to this node.", func(s Status) float64 { return float64(s.Leases) }),
+	gauge("waiters", "Queued acquire requests.", func(s Status) float64 { return float64(s.Waiters) }),
+	gauge("domains", "Domains that this member serves.",
+		func(s Status) float64 { return s.sumOwnDomains(func(Domain) int { return 1 }) }),
+	gauge("delegated_leases", "Held leases in this member's domains.",
+		func(s Status) float64 { return s.sumOwnDomains(func(d Domain) int { return d.Leases }) }),
+	gauge("delegated_waiters", "Queued acquire requests in this member's domains.",
+		func(s Status) float64 { return s.sumOwnDomains(func(d Domain) int { return d.Waiters }) }),
+	gauge("serving", "1 if this node handles lease requests itself.",
+		func(s Status) float64 { return boolValue(s.Serving) }),
+	gauge("feature_level", "The feature level that this member uses.",
+		func(s Status) float64 { return float64(s.FeatureLevel) }),
+	gauge("releases", "Different releases among the members. Above 1 during an upgrade.", Status.releases),
+	gauge("can_grant", "1 if new leases can be acquired through this member.",
+		func(s Status) float64 { return boolValue(s.GrantErr == nil) }),
+	gauge("can_renew", "1 if holders can keep their leases through this member.",
+		func(s Status) float64 { return boolValue(s.RenewErr == nil) }),
+	gauge("certificate_expiry_timestamp_seconds",
+		"When the member's certificate or one of its CAs expires, in Unix time. 0 without TLS.",
+		func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) }),
+	gauge("policy_healthy",
+		"0 if the policy file was invalid at the last reload, or an issuer's keys cannot be fetched.",
+		func(s Status) float64 { return boolValue(s.PolicyHealthy) }),
+	counter("auth_rejected_total", "Requests that failed authentication or were denied.",
+		func(s Status) float64 { return float64(s.RejectedRequests) }),
+	gauge("unauthenticated_connections", "Open connections that have not authenticated.",
+		func(s Status) float64 { return float64(s.PendingConns) }),
+	counter("connections_evicted_total", "Unauthenticated connections that were closed to make room for new ones.",
+		func(s Status) float64 { return float64(s.EvictedConns) }),
+	gauge("term", "Current Raft term.", func(s Status) float64 { return float64(s.Term) }),
+	gauge("epoch", "Epoch of the fencing tokens.", func(s Status) float64 { return float64(s.Epoch) }),
+	gauge("revision", "Ops applied since bootstrap.", func(s Status) float64 { return float64(s.Revision) }),
+	gauge("voters", "Voters known to this node.", func(s Status) float64 { return float64(s.voters()) }),
+	gauge("authority_mode", "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.",
+		func(s Status) float64 { return s.Authority.mode() }),
+	gauge("window_remaining_seconds", "Time left in the leader's authority window.", func(s Status) float64 {
+		return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.WindowRemaining })
+	}),
+	gauge("grace_remaining_seconds", "Time left in the grace period.", func(s Status) float64 {
+		return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.GraceRemaining })
+	}),
+	gauge("ttl_ceiling_seconds", "The TTL ceiling, which determines the length of a grace period.",
+		func(s Status) float64 {
+			return s.Authority.seconds(func(a *AuthorityStatus) time.Duration { return a.root.Ceiling() })
+		}),
+	gauge("arbiter_reachable", "1 if this node can reach the arbiter.",
+		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.Arbiter.Reachable) }),
+	gauge("runs_blocked", "1 if run --once starts no key until an operator accepts the loss of run records.",
+		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.RunsBlocked) }),
+	gauge("fullest_quota_ratio",
+		"Highest utilization of any policy rule's quota. At 1, that rule's new work is rejected.",
+		func(s Status) float64 { return s.FullestQuota.Ratio() }),
+	gauge("fullest_shard_ratio", "Utilization of the fullest shard. At 1, new leases in that shard are rejected.",
+		func(s Status) float64 { return s.Authority.fullest() }),
 
-var gossipMetrics = map[string]statusMetric{
-	"gossip_members": {
-		help:  "Live members according to gossip, including this one. 0 if gossip is disabled.",
-		value: func(s Status) float64 { return float64(s.JobState.Gossip.Members) },
-	},
-	"gossip_rejoins_total": {
-		help: "Attempts to contact members missing from gossip, counted per address.", value: func(s Status) float64 {
-			return float64(s.JobState.Gossip.Rejoins)
-		}, counter: true,
-	},
-	"gossip_conflicts_total": {
-		help: "Announcements that used a live member's name with a different address.", value: func(s Status) float64 {
-			return float64(s.JobState.Gossip.Conflicts)
-		}, counter: true,
-	},
+	gauge("checkpoints", "Stored checkpoints, including tombstones.",
+		func(s Status) float64 { return float64(s.JobState.Checkpoints.Keys) }),
+	gauge("checkpoint_bytes", "Bytes of all checkpoints.",
+		func(s Status) float64 { return float64(s.JobState.Checkpoints.Bytes) }),
+	gauge("checkpoints_unconfirmed", "Checkpoint writes waiting for confirmation.",
+		func(s Status) float64 { return float64(s.JobState.Checkpoints.Unconfirmed) }),
+	gauge("checkpoints_compactable", "Checkpoints waiting for compaction.",
+		func(s Status) float64 { return float64(s.JobState.Checkpoints.Compactable) }),
+	gauge("compaction_pending_members", "Members that have not acknowledged a pending compaction.",
+		func(s Status) float64 { return float64(len(s.JobState.Checkpoints.CompactionPendingMembers)) }),
+	gauge("synced", "1 if this member has caught up with its peers since it started.",
+		func(s Status) float64 { return boolValue(s.JobState.Synced) }),
+	gauge("topics", "Topics with retained messages, excluding the journal.",
+		func(s Status) float64 { return float64(s.JobState.Topics) }),
+	gauge("topic_messages", "Retained messages, excluding the journal.",
+		func(s Status) float64 { return float64(s.JobState.Messages) }),
+	gauge("topic_bytes", "Bytes of retained messages, excluding the journal.",
+		func(s Status) float64 { return float64(s.JobState.TopicBytes) }),
+	gauge("streams_connected", "Members with an open peer stream.",
+		func(s Status) float64 { return float64(s.JobState.Connected) }),
+	counter("streams_opened_total", "Peer streams opened.",
+		func(s Status) float64 { return float64(s.JobState.Opened) }),
+	counter("streams_rejected_total", "Incoming peer streams rejected.",
+		func(s Status) float64 { return float64(s.JobState.Rejected) }),
+	counter("streams_failed_total", "Peer streams closed because of an invalid message.",
+		func(s Status) float64 { return float64(s.JobState.Failed) }),
+
+	gauge("gossip_members", "Live members according to gossip, including this one. 0 if gossip is disabled.",
+		func(s Status) float64 { return float64(s.JobState.Gossip.Members) }),
+	counter("gossip_rejoins_total", "Attempts to contact members missing from gossip, counted per address.",
+		func(s Status) float64 { return float64(s.JobState.Gossip.Rejoins) }),
+	counter("gossip_conflicts_total", "Announcements that used a live member's name with a different address.",
+		func(s Status) float64 { return float64(s.JobState.Gossip.Conflicts) }),
 }
 
 // statusMetric is a metric derived from Status at collection time.
 type statusMetric struct {
-	help    string
-	value   func(Status) float64
-	counter bool // a gauge otherwise
-	desc    *prometheus.Desc
+	desc  *prometheus.Desc
+	kind  prometheus.ValueType
+	value func(Status) float64
 }
 
-func (m *nodeMetrics) addStatusMetric(name string, g statusMetric) {
-	g.desc = prometheus.NewDesc("coordd_"+name, g.help, nil, nil)
-	m.fromStatus = append(m.fromStatus, g)
+func gauge(name, help string, value func(Status) float64) statusMetric {
+	return statusMetric{prometheus.NewDesc("coordd_"+name, help, nil, nil), prometheus.GaugeValue, value}
 }
 
-func (m statusMetric) kind() prometheus.ValueType {
-	if m.counter {
-		return prometheus.CounterValue
-	}
-	return prometheus.GaugeValue
+func counter(name, help string, value func(Status) float64) statusMetric {
+	return statusMetric{prometheus.NewDesc("coordd_"+name, help, nil, nil), prometheus.CounterValue, value}
 }
 
 func boolValue(ok bool) float64 {
@@ -350,7 +231,7 @@ func (m *nodeMetrics) Describe(to chan<- *prometheus.Desc) {
 	for _, c := range m.all {
 		c.Describe(to)
 	}
-	for _, g := range m.fromStatus {
+	for _, g := range statusMetrics {
 		to <- g.desc
 	}
 	to <- storeReachable
@@ -364,8 +245,8 @@ func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 		c.Collect(to)
 	}
 	s := m.status()
-	for _, g := range m.fromStatus {
-		to <- prometheus.MustNewConstMetric(g.desc, g.kind(), g.value(s))
+	for _, g := range statusMetrics {
+		to <- prometheus.MustNewConstMetric(g.desc, g.kind, g.value(s))
 	}
 	if s.Authority != nil {
 		collectStores(to, s.Authority.Arbiter.Stores)
