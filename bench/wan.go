@@ -12,7 +12,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -22,21 +21,32 @@ const siteDelay = 10 * time.Millisecond
 // proxy returns an address that forwards to addr. It delays both directions of a connection unless
 // local reports that it comes from addr's own site.
 func (b *testbed) proxy(addr string, local func(net.Conn) bool) (string, error) {
-	l := new(harness.Listener)
-	b.onClose(l.Close)
-	return l.Listen(func(in net.Conn) error {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return "", err
+	}
+	b.onClose(func() { l.Close() }) // the connections end with the server
+	relay := func(in net.Conn) {
+		defer in.Close()
 		delay := siteDelay
 		if local(in) {
 			delay = 0
 		}
-		out, err := net.Dial("tcp", addr)
-		if err != nil {
-			return err
+		if out, err := net.Dial("tcp", addr); err == nil {
+			go forward(in, out, delay)
+			forward(out, in, delay)
 		}
-		go forward(in, out, delay)
-		forward(out, in, delay)
-		return nil
-	})
+	}
+	go func() {
+		for {
+			in, err := l.Accept()
+			if err != nil {
+				return
+			}
+			go relay(in)
+		}
+	}()
+	return l.Addr().String(), nil
 }
 
 // forward copies src to dst and then closes dst. It keeps reading while earlier data waits, so the

@@ -70,13 +70,10 @@ func (h *histogram) quantile(q float64) time.Duration {
 
 // Median returns 0 for an empty slice.
 func Median(values []float64) float64 {
-	values = slices.Sorted(slices.Values(values))
-	switch n := len(values); {
-	case n == 0:
+	n := len(values)
+	if n == 0 {
 		return 0
-	case n%2 == 1:
-		return values[n/2]
-	default:
-		return (values[n/2-1] + values[n/2]) / 2
 	}
+	values = slices.Sorted(slices.Values(values))
+	return (values[(n-1)/2] + values[n/2]) / 2
 }
