@@ -48,11 +48,8 @@ func SplitValue(value []byte) (data []byte, positions map[string]Position, err e
 	version, text, _ := strings.Cut(string(line), " ")
 	if err = json.Unmarshal([]byte(text), &positions); err != nil || !terminated || version != envelopeVersion ||
 		positions == nil {
-		return nil, nil, &leases.InvalidError{
-			Field: "positions", Value: string(value[:min(len(value), 60)]),
-			Want: fmt.Sprintf("a header line of \"%s%s\", a space and a JSON object of positions (%v)",
-				envelope, envelopeVersion, err),
-		}
+		return nil, nil, leases.Invalidf("positions", string(value[:min(len(value), 60)]),
+			"a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, err)
 	}
 	return data, positions, nil
 }
@@ -67,9 +64,7 @@ func joinValue(data []byte, positions map[string]Position) ([]byte, error) {
 	}
 	text, err := json.Marshal(positions)
 	if err != nil {
-		return nil, &leases.InvalidError{
-			Field: "positions", Value: fmt.Sprint(len(positions)), Want: fmt.Sprintf("valid topic positions (%v)", err),
-		}
+		return nil, leases.Invalidf("positions", len(positions), "valid topic positions (%v)", err)
 	}
 	return fmt.Appendf(nil, "%s%s %s\n%s", envelope, envelopeVersion, text, data), nil
 }

@@ -299,11 +299,7 @@ func (c *Client) notify(ref leases.Ref, err error, event func(*holder.Holder, er
 func (c *Client) activeLeases() []*Lease {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	all := make([]*Lease, 0, len(c.active))
-	for _, l := range c.active {
-		all = append(all, l)
-	}
-	return all
+	return slices.Collect(maps.Values(c.active))
 }
 
 // shortestTimeout returns the shortest request timeout of all active leases.

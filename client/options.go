@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"log/slog"
 	"os"
@@ -61,9 +62,7 @@ func newOptions(opts []Option) options {
 	for _, opt := range opts {
 		opt(&o)
 	}
-	if o.logger == nil {
-		o.logger = slog.New(slog.DiscardHandler)
-	}
+	o.logger = cmp.Or(o.logger, slog.New(slog.DiscardHandler))
 	o.logger, o.flushLog = logqueue.Wrap(o.logger)
 	return o
 }

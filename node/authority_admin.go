@@ -204,7 +204,7 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 
 // checkHandover fails if a shard is lost, or the arbiter is too slow for the current leases.
 func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root) error {
-	if root.Mode != authority.Raft || ad.driver.currentTerm() == nil {
+	if root.Mode != authority.Raft || ad.driver.term.Load() == nil {
 		return nil // the handover fails anyway
 	}
 	var held []*leases.Lease

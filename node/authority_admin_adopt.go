@@ -122,19 +122,12 @@ func (ad *authorityAdmin) adoptionShards(count, bytes, lease uint32) (leases.Sha
 	}
 	switch own := uint32(ad.cfg.Authority.Lease.Milliseconds()); {
 	case s.Count > leases.MaxShards:
-		return s, &leases.InvalidError{
-			Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards),
-		}
+		return s, leases.Invalidf("shards", s.Count, "1 to %d", leases.MaxShards)
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return s, &leases.InvalidError{
-			Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d",
-				leases.MinShardBytes, leases.MaxShardBytes),
-		}
+		return s, leases.Invalidf("shard bytes", s.Bytes, "%d to %d", leases.MinShardBytes, leases.MaxShardBytes)
 	case lease != 0 && lease != own:
-		return s, &leases.InvalidError{
-			Field: "authority lease", Value: fmt.Sprintf("%d ms", lease),
-			Want: fmt.Sprintf("%d ms, as configured on the nodes", own),
-		}
+		return s, leases.Invalidf("authority lease", fmt.Sprintf("%d ms", lease), "%d ms, as configured on the nodes",
+			own)
 	}
 	return s, nil
 }

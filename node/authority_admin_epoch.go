@@ -30,9 +30,7 @@ func (ad *authorityAdmin) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpoch
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
 	if to > MaxRequestedEpoch {
-		return RaiseEpochResult{}, &leases.InvalidError{
-			Field: "epoch", Value: fmt.Sprint(to), Want: fmt.Sprintf("1 to %d", MaxRequestedEpoch),
-		}
+		return RaiseEpochResult{}, leases.Invalidf("epoch", to, "1 to %d", MaxRequestedEpoch)
 	}
 	before := ad.local.newestToken().Epoch()
 	raise := ad.raiseTable

@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/directory"
 )
 
@@ -28,7 +29,6 @@ type authorityDriver struct {
 	local   *localMember
 	removed *removedSet
 	joiner  *joiner
-	lessors *lessorManager
 	levels  *levelNegotiator
 
 	store  *registers.Store
@@ -61,8 +61,7 @@ type authorityDriver struct {
 
 	raise atomic.Uint32 // the requested epoch, or 0
 
-	termMu  sync.Mutex // guards term
-	term    *leaderTerm
+	term    atomic.Pointer[leaderTerm] // nil unless this node leads
 	ceiling ceiling
 }
 
@@ -161,12 +160,7 @@ func (a *authorityDriver) sleep(next clock.Instant) {
 }
 
 // notify wakes run.
-func (a *authorityDriver) notify() {
-	select {
-	case a.wake <- struct{}{}:
-	default:
-	}
-}
+func (a *authorityDriver) notify() { await.Signal(a.wake) }
 
 // broadcast wakes all goroutines that wait for the authority state machine to change. The caller
 // must hold mu.
@@ -422,7 +416,7 @@ func (a *authorityDriver) reread() {
 
 // executeAsLeader performs an action that belongs to the current leader term.
 func (a *authorityDriver) executeAsLeader(action authority.Action) error {
-	r := a.currentTerm()
+	r := a.term.Load()
 	if r == nil {
 		return errTermEnded
 	}
@@ -439,25 +433,12 @@ func (a *authorityDriver) executeAsLeader(action authority.Action) error {
 	return fmt.Errorf("unknown step %T", action)
 }
 
-// currentTerm returns the current leader term, or nil.
-func (a *authorityDriver) currentTerm() *leaderTerm {
-	a.termMu.Lock()
-	defer a.termMu.Unlock()
-	return a.term
-}
-
 // beginTerm makes r the current term until the returned function is called.
 func (a *authorityDriver) beginTerm(r *leaderTerm) (end func()) {
-	a.termMu.Lock()
-	a.term = r
-	a.termMu.Unlock()
+	a.term.Store(r)
 	a.notify()
 	return func() {
-		a.termMu.Lock()
-		if a.term == r {
-			a.term = nil
-		}
-		a.termMu.Unlock()
+		a.term.CompareAndSwap(r, nil)
 		a.notify()
 	}
 }

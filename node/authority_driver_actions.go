@@ -19,7 +19,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
-	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/surveyor"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
@@ -252,10 +251,7 @@ func (a *authorityDriver) drain(r *leaderTerm) error {
 	ctx, cancel := context.WithTimeoutCause(r.ctx, limit,
 		fmt.Errorf("the Raft group did not apply pending ops within %v", limit))
 	defer cancel()
-	a.termMu.Lock()
-	le := r.lessor
-	a.termMu.Unlock()
-	if le != nil {
+	if le := r.lessor.Load(); le != nil {
 		if err := le.Drain(ctx); err != nil {
 			return r.explain(err)
 		}
@@ -272,10 +268,4 @@ func (a *authorityDriver) install(r *leaderTerm, action authority.Install) error
 		fmt.Errorf("the arbiter did not store all leases within the grace period of %v", root.Grace()))
 	defer cancel()
 	return fallback.InstallAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, held)
-}
-
-func (a *authorityDriver) setLessor(r *leaderTerm, le *lessor.Lessor) {
-	a.termMu.Lock()
-	defer a.termMu.Unlock()
-	r.lessor = le
 }

@@ -34,9 +34,7 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 		return 0
 	}
 	c, now := &a.ceiling, a.clock.Now()
-	a.termMu.Lock()
-	le := r.lessor
-	a.termMu.Unlock()
+	le := r.lessor.Load()
 	if le == nil {
 		return 0
 	}

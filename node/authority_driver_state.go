@@ -97,7 +97,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	if !f.Leading {
 		return f
 	}
-	r := a.currentTerm()
+	r := a.term.Load()
 	f.Ready = r != nil && r.group == g && r.term == f.Term
 	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
 	for _, s := range g.Servers() {

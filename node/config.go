@@ -223,17 +223,9 @@ func (c *Config) Validate() error {
 			problems = append(problems, err)
 		}
 	}
-	if c.FirstEpoch > tokens.MaxEpoch/2 {
-		reject("--first-epoch", fmt.Sprint(c.FirstEpoch), fmt.Sprintf("1 to %d", tokens.MaxEpoch/2))
-	}
-	if c.ElectionTimeout < MinElectionTimeout || c.ElectionTimeout > MaxElectionTimeout {
-		reject("--election-timeout", c.ElectionTimeout.String(),
-			fmt.Sprintf("%v to %v", MinElectionTimeout, MaxElectionTimeout))
-	}
-	if c.MaxTTL < leases.MinTTL || c.MaxTTL > leases.MaxTTL || c.MaxTTL%time.Millisecond != 0 {
-		reject("--max-ttl", c.MaxTTL.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
-			leases.MinTTL, leases.MaxTTL))
-	}
+	checkRange(reject, "--first-epoch", c.FirstEpoch, 1, tokens.MaxEpoch/2)
+	checkRange(reject, "--election-timeout", c.ElectionTimeout, MinElectionTimeout, MaxElectionTimeout)
+	checkMillis(reject, "--max-ttl", c.MaxTTL, leases.MinTTL, leases.MaxTTL)
 	if len(c.Join) > maxJoin {
 		reject("--join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
@@ -245,14 +237,10 @@ func (c *Config) Validate() error {
 	if err := c.validateAdvertise(); err != nil {
 		problems = append(problems, err)
 	}
-	checkLimit := func(flag string, value int) {
-		if value < 1 || value > 10_000_000 {
-			reject(flag, fmt.Sprint(value), "1 to 10000000")
-		}
-	}
-	checkLimit("--max-inflight-acquires", c.MaxInflightAcquires)
-	checkLimit("--max-waiters", c.MaxWaiters)
-	checkLimit("--max-waiters-per-name", c.MaxWaitersPerName)
+	const maxAcquires = 10_000_000
+	checkRange(reject, "--max-inflight-acquires", c.MaxInflightAcquires, 1, maxAcquires)
+	checkRange(reject, "--max-waiters", c.MaxWaiters, 1, maxAcquires)
+	checkRange(reject, "--max-waiters-per-name", c.MaxWaitersPerName, 1, maxAcquires)
 	if c.Policy != nil && c.TLS == nil {
 		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
 	}
@@ -260,6 +248,18 @@ func (c *Config) Validate() error {
 		reject("--cert", "revoked", "a certificate that the policy does not revoke")
 	}
 	return errors.Join(problems...)
+}
+
+func checkRange[T cmp.Ordered](reject func(field, value, want string), flag string, value, low, high T) {
+	if value < low || value > high {
+		reject(flag, fmt.Sprint(value), fmt.Sprintf("%v to %v", low, high))
+	}
+}
+
+func checkMillis(reject func(field, value, want string), flag string, d, low, high time.Duration) {
+	if d < low || d > high || d%time.Millisecond != 0 {
+		reject(flag, d.String(), fmt.Sprintf("%v to %v, in whole milliseconds", low, high))
+	}
 }
 
 func (c *Config) validateListeners(reject func(field, value, want string)) {
@@ -284,21 +284,10 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	if !validName.MatchString(c.ArbiterName) {
 		reject("--arbiter-name", c.ArbiterName, "1 to 63 letters, digits, - and _")
 	}
-	if a.Lease < authority.MinLease || a.Lease > authority.MaxLease || a.Lease%time.Millisecond != 0 {
-		reject("--authority-lease", a.Lease.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
-			authority.MinLease, authority.MaxLease))
-	}
-	if a.Shards.Count < 1 || a.Shards.Count > leases.MaxShards {
-		reject("--shards", fmt.Sprint(a.Shards.Count), fmt.Sprintf("1 to %d", leases.MaxShards))
-	}
-	if a.Shards.Bytes < leases.MinShardBytes || a.Shards.Bytes > leases.MaxShardBytes {
-		reject("--shard-bytes", fmt.Sprint(a.Shards.Bytes),
-			fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
-	}
-	if a.MinGracePeriod < leases.MinTTL || a.MinGracePeriod > leases.MaxTTL || a.MinGracePeriod%time.Millisecond != 0 {
-		reject("--min-grace-period", a.MinGracePeriod.String(), fmt.Sprintf("%v to %v, in whole milliseconds",
-			leases.MinTTL, leases.MaxTTL))
-	}
+	checkMillis(reject, "--authority-lease", a.Lease, authority.MinLease, authority.MaxLease)
+	checkRange(reject, "--shards", a.Shards.Count, 1, leases.MaxShards)
+	checkRange(reject, "--shard-bytes", a.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes)
+	checkMillis(reject, "--min-grace-period", a.MinGracePeriod, leases.MinTTL, leases.MaxTTL)
 	if c.RunRetention < time.Hour || c.RunRetention > 10*365*24*time.Hour {
 		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
 	}
@@ -308,9 +297,7 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 }
 
 func (c *Config) validateDomains(reject func(field, value, want string)) {
-	if c.MaxDomains < 1 || c.MaxDomains > 512 { // each of a client's domains needs its own stream
-		reject("--max-domains", fmt.Sprint(c.MaxDomains), "1 to 512")
-	}
+	checkRange(reject, "--max-domains", c.MaxDomains, 1, 512) // each of a client's domains needs its own stream
 	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL &&
 		(ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
 		reject("--max-delegated-ttl", ttl.String(), fmt.Sprintf("%v to %v (--max-ttl), in whole milliseconds",
@@ -349,9 +336,7 @@ func (c *Config) setDefaults() {
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 }
 
 func loopback(addr string) bool {
@@ -397,12 +382,8 @@ func (c *Config) gossip(cluster leases.ID) gossip.Config {
 func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
-			return []error{
-				&leases.InvalidError{
-					Field: "--gossip",
-					Want:  "the IP address and port to listen on, because other gossip options are set",
-				},
-			}
+			want := "the IP address and port to listen on, because other gossip options are set"
+			return []error{&leases.InvalidError{Field: "--gossip", Want: want}}
 		}
 		return nil
 	}
@@ -410,11 +391,7 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{
-				&leases.InvalidError{
-					Field: "--gossip-keyring", Value: c.GossipKeyring, Want: "a valid keyring file: " + err.Error(),
-				},
-			}
+			return []error{leases.Invalidf("--gossip-keyring", c.GossipKeyring, "a valid keyring file: %v", err)}
 		}
 		c.gossipKeys = keys
 	}

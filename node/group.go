@@ -18,24 +18,14 @@ type group struct {
 	running sync.WaitGroup // the node's loops for this group
 	joined  atomic.Bool    // a configuration has included this node at some point
 
-	mu      sync.Mutex // guards restart
-	restart func()     // restarts serving in the current term; nil on a follower
+	restart atomic.Pointer[func()] // restarts serving in the current term; nil on a follower
 }
 
 // restartServing makes a leader restart serving within its current term.
 func (g *group) restartServing() {
-	g.mu.Lock()
-	restart := g.restart
-	g.mu.Unlock()
-	if restart != nil {
-		restart()
+	if restart := g.restart.Load(); restart != nil {
+		(*restart)()
 	}
-}
-
-func (g *group) setRestart(restart func()) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.restart = restart
 }
 
 // takeoverCandidates returns the members that are takeover candidates while they are alive. A

@@ -3,6 +3,7 @@ package node
 import (
 	"encoding/json"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -122,11 +123,7 @@ func (j *journal) RecordRejected(p checkpoints.Put, err error) {
 func (j *journal) allowStale(lease string, now clock.Instant) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	for name, at := range j.lastStale {
-		if now.Sub(at) >= refillInterval {
-			delete(j.lastStale, name)
-		}
-	}
+	maps.DeleteFunc(j.lastStale, func(_ string, at clock.Instant) bool { return now.Sub(at) >= refillInterval })
 	if _, recent := j.lastStale[lease]; recent || !j.staleLimiter.allow(now, staleBurst) {
 		return false
 	}

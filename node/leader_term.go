@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/leases/table"
@@ -16,8 +17,8 @@ type leaderTerm struct {
 	ctx      context.Context // ends with the term
 	group    *group
 	term     uint64
-	proposer *fsm.Proposer  // for internal ops, which need no window
-	lessor   *lessor.Lessor // nil outside a window; guarded by authorityDriver.termMu
+	proposer *fsm.Proposer                 // for internal ops, which need no window
+	lessor   atomic.Pointer[lessor.Lessor] // nil outside a window
 }
 
 var errTermEnded = errors.New("this node is no longer the leader")

@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/lessor"
 )
 
@@ -22,7 +21,6 @@ import (
 // window of such a term, or in a fallback epoch.
 type lessorManager struct {
 	*env
-	dir     *directory.Directory
 	local   *localMember
 	driver  *authorityDriver
 	quorum  *quorumChecker

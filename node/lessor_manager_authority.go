@@ -120,9 +120,9 @@ func (mgr *lessorManager) serveWindow(ctx context.Context, r *leaderTerm, opened
 	}
 	le := mgr.newRaftLessor(r.group, r.term, w)
 	end := mgr.startLessor(ctx, le)
-	a.setLessor(r, le)
+	r.lessor.Store(le)
 	defer func() {
-		a.setLessor(r, nil)
+		r.lessor.Store(nil)
 		cancel(nil)
 		end()
 	}()

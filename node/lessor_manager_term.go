@@ -42,8 +42,9 @@ func (mgr *lessorManager) leadershipLoop(g *group) {
 func (mgr *lessorManager) runTerm(g *group, term uint64) {
 	log := mgr.log.With("term", term)
 	ctx, cancel := context.WithCancelCause(g.Context())
-	g.setRestart(func() { cancel(&leases.UnavailableError{Reason: "the leader is restarting its lease service"}) })
-	defer g.setRestart(nil)
+	restart := func() { cancel(&leases.UnavailableError{Reason: "the leader is restarting its lease service"}) }
+	g.restart.Store(&restart)
+	defer g.restart.Store(nil)
 	var running sync.WaitGroup
 	running.Go(func() {
 		defer cancel(&leases.NotLeaderError{Node: mgr.cfg.Name})

@@ -114,24 +114,13 @@ func (ms *membership) unsyncedWarning(g *group, without string) string {
 }
 
 // removedSet holds the server IDs removed through this node, to be dropped from the root register.
-type removedSet struct {
-	mu  sync.Mutex // guards ids
-	ids map[string]bool
-}
+type removedSet struct{ ids sync.Map }
 
-func (s *removedSet) add(id string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.ids == nil {
-		s.ids = map[string]bool{}
-	}
-	s.ids[id] = true
-}
+func (s *removedSet) add(id string) { s.ids.Store(id, nil) }
 
 func (s *removedSet) has(id string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.ids[id]
+	_, ok := s.ids.Load(id)
+	return ok
 }
 
 // quorumWithout counts the reachable and total voters, excluding one server.

@@ -89,9 +89,7 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, raftEnded: make(chan struct{}),
 		groupLoops: []func(*group){p.lessors.leadershipLoop, p.watches.monitorLeader},
 	}
-	*p.lessors = lessorManager{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, quorum: p.quorum, journal: p.journal,
-	}
+	*p.lessors = lessorManager{env: e, local: p.local, driver: p.driver, quorum: p.quorum, journal: p.journal}
 	*p.quorum = quorumChecker{env: e, dir: p.dir, local: p.local}
 	*p.backend = localBackend{
 		env: e, local: p.local, driver: p.driver, lessors: p.lessors, watches: p.watches, domains: p.domains,
@@ -147,8 +145,8 @@ func (p *parts) connect(e *env) {
 	}
 	if p.driver != nil {
 		*p.driver = authorityDriver{
-			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, lessors: p.lessors,
-			levels: p.levels, otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
+			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, levels: p.levels,
+			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
 		}
 		p.driver.init()
 	}

@@ -199,19 +199,13 @@ func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1
 func validateNode(p *peerv1.Node) error {
 	switch {
 	case !validName.MatchString(p.GetName()):
-		return &leases.InvalidError{
-			Field: "node name", Value: truncate(p.GetName()), Want: "1 to 63 letters, digits, - and _",
-		}
+		return leases.Invalidf("node name", truncate(p.GetName()), "1 to 63 letters, digits, - and _")
 	case len(p.GetServerId()) > 128 || identity.NameOf(p.GetServerId()) != p.GetName():
 		return &leases.InvalidError{Field: "server ID", Value: truncate(p.GetServerId()), Want: "name.incarnation"}
 	case p.GetAddress() == "" || len(p.GetAddress()) > 300:
-		return &leases.InvalidError{
-			Field: "address", Value: truncate(p.GetAddress()), Want: "host:port of at most 300 bytes",
-		}
+		return leases.Invalidf("address", truncate(p.GetAddress()), "host:port of at most 300 bytes")
 	case len(p.GetGossip()) > 300:
-		return &leases.InvalidError{
-			Field: "gossip address", Value: truncate(p.GetGossip()), Want: "host:port of at most 300 bytes",
-		}
+		return leases.Invalidf("gossip address", truncate(p.GetGossip()), "host:port of at most 300 bytes")
 	case len(p.GetSite()) > 63:
 		return &leases.InvalidError{Field: "site", Value: truncate(p.GetSite()), Want: "at most 63 bytes"}
 	case len(p.GetRelease()) > 128:

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -48,9 +49,7 @@ type Recovery struct {
 // OpenRecovery reads the data directory of a stopped member. log receives Raft's output and may be
 // nil.
 func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
-	if log == nil {
-		log = slog.New(slog.DiscardHandler)
-	}
+	log = cmp.Or(log, slog.New(slog.DiscardHandler))
 	self, known, err := identity.Peek(dir)
 	if err != nil {
 		return nil, err
@@ -154,10 +153,7 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 // leases.ErrInvalid.
 func (r *Recovery) SetEpoch(epoch uint32) error {
 	if epoch < r.NewEpoch || epoch > tokens.MaxEpoch {
-		return &leases.InvalidError{
-			Field: "epoch", Value: fmt.Sprint(epoch), Want: fmt.Sprintf("%d to %d",
-				r.NewEpoch, uint32(tokens.MaxEpoch)),
-		}
+		return leases.Invalidf("epoch", epoch, "%d to %d", r.NewEpoch, uint32(tokens.MaxEpoch))
 	}
 	r.NewEpoch = epoch
 	return nil

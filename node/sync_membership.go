@@ -1,6 +1,7 @@
 package node
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
@@ -70,12 +71,7 @@ func (sm *syncMembership) Members() []peers.Member {
 			}
 		}
 	}
-	all := make([]peers.Member, 0, len(by))
-	for _, m := range by {
-		all = append(all, m)
-	}
-	slices.SortFunc(all, func(a, b peers.Member) int { return strings.Compare(a.Name, b.Name) })
-	return all
+	return slices.SortedFunc(maps.Values(by), func(a, b peers.Member) int { return strings.Compare(a.Name, b.Name) })
 }
 
 // asPeer describes a member for the replicas. An unknown site counts as a site of its own.

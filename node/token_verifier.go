@@ -36,8 +36,8 @@ func (v *tokenVerifier) Verify(ctx context.Context, lease string, token tokens.T
 	if err := v.lessors.proofKey().Verify(ref, p); err != nil {
 		return err
 	}
-	if check := v.checkLocal(lease, token); check.decided {
-		return check.err
+	if decided, err := v.checkLocal(lease, token); decided {
+		return err
 	}
 	if newest := v.syncer.NewestToken(lease); newest > token { // stale without asking the serving node
 		return &checkpoints.StaleError{Lease: lease, Token: token, Known: newest}
@@ -69,28 +69,22 @@ func (v *tokenVerifier) provesNewest(c leases.CheckResult) bool {
 		c.TokenState == leases.TokenEnded && c.Newest == c.Token && c.Token.Epoch() >= v.externalEpoch()
 }
 
-// tokenCheck is the result of a local check. If decided is false, ask the serving node.
-type tokenCheck struct {
-	decided bool
-	err     error
-}
-
 // checkLocal checks a token against the cached shards, or against the lease table if that has
-// reached the newest known epoch.
-func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (check tokenCheck) {
+// reached the newest known epoch. If decided is false, ask the serving node.
+func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (decided bool, err error) {
 	if leases.DomainOf(lease) != "" { // only the delegate knows
-		return check
+		return false, nil
 	}
 	if l := v.cachedLease(lease); l != nil {
 		switch {
 		case l.Token == token:
-			return tokenCheck{decided: true}
+			return true, nil
 		case l.Token > token:
-			return tokenCheck{decided: true, err: &checkpoints.StaleError{Lease: lease, Token: token, Known: l.Token}}
+			return true, &checkpoints.StaleError{Lease: lease, Token: token, Known: l.Token}
 		}
 	}
 	if root, known := v.driver.root(); known && root.Mode == authority.Fallback {
-		return check // the table is from an earlier epoch
+		return false, nil // the table is from an earlier epoch
 	}
 	v.fsm.View(func(table *table.Table) {
 		if table.Epoch() == 0 || table.Epoch() < v.externalEpoch() {
@@ -98,12 +92,12 @@ func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (check toke
 		}
 		switch c := table.Check(lease, token); {
 		case v.provesNewest(c):
-			check.decided = true
+			decided = true
 		case c.TokenState == leases.TokenSuperseded:
-			check = tokenCheck{decided: true, err: &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}}
+			decided, err = true, &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
 		}
 	})
-	return check
+	return decided, err
 }
 
 func (v *tokenVerifier) cachedLease(name string) *leases.Lease {

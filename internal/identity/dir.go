@@ -35,7 +35,7 @@ var (
 	ErrLocked = errors.New("data directory is in use")
 	// ErrUnusable means that the directory's contents are invalid. See UnusableError.
 	ErrUnusable = errors.New("data directory cannot be used")
-	// ErrName means that the directory belongs to a node with another name. See NameError.
+	// ErrName means that the directory belongs to a node with another name.
 	ErrName = errors.New("data directory belongs to another node")
 )
 
@@ -75,17 +75,6 @@ func (e *UnusableError) Is(target error) bool { return target == ErrUnusable }
 
 // Unwrap returns the cause.
 func (e *UnusableError) Unwrap() error { return e.Cause }
-
-// NameError reports that a node's name differs from its saved name. It matches ErrName.
-type NameError struct{ Want, Found string }
-
-func (e *NameError) Error() string {
-	return fmt.Sprintf("the data directory belongs to node %q, not %q: use that name or another directory",
-		e.Found, e.Want)
-}
-
-// Is matches ErrName.
-func (e *NameError) Is(target error) bool { return target == ErrName }
 
 // Dir is a locked data directory. It is safe for concurrent use.
 type Dir struct {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
@@ -92,10 +93,11 @@ func SortMembers(members []Member) {
 	slices.SortFunc(members, func(a, b Member) int { return strings.Compare(a.ServerID, b.ServerID) })
 }
 
-// CheckName returns a *NameError unless the identity has the given name.
+// CheckName returns an error that matches ErrName unless the identity has the given name.
 func (id Identity) CheckName(name string) error {
 	if id.Name != name {
-		return &NameError{Want: name, Found: id.Name}
+		return errs.Errorf(ErrName, "the data directory belongs to node %q, not %q: use that name or another directory",
+			id.Name, name)
 	}
 	return nil
 }
@@ -103,8 +105,7 @@ func (id Identity) CheckName(name string) error {
 func (id Identity) clone() Identity {
 	id.Members = slices.Clone(id.Members)
 	if id.Recovered != nil {
-		r := *id.Recovered
-		id.Recovered = &r
+		id.Recovered = new(*id.Recovered)
 	}
 	return id
 }

@@ -1,6 +1,7 @@
 package table
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"time"
@@ -31,42 +32,19 @@ const (
 	KindReserve                    // reserves a block of tokens for a domain
 )
 
+var kinds = [...]string{
+	KindBootstrap: "bootstrap", KindAcquire: "acquire", KindWithdraw: "withdraw", KindRelease: "release",
+	KindExpire: "expire", KindBump: "bump", KindBreak: "break", KindTransfer: "transfer",
+	KindImportPart: "import part", KindImport: "import", KindAdopt: "adopt", KindRenew: "renew",
+	KindReclaim: "reclaim", KindDelegate: "delegate", KindReserve: "reserve",
+}
+
 // String returns the kind's lowercase name.
 func (k Kind) String() string {
-	switch k {
-	case KindBootstrap:
-		return "bootstrap"
-	case KindAcquire:
-		return "acquire"
-	case KindWithdraw:
-		return "withdraw"
-	case KindRelease:
-		return "release"
-	case KindExpire:
-		return "expire"
-	case KindBump:
-		return "bump"
-	case KindBreak:
-		return "break"
-	case KindTransfer:
-		return "transfer"
-	case KindImportPart:
-		return "import part"
-	case KindImport:
-		return "import"
-	case KindAdopt:
-		return "adopt"
-	case KindRenew:
-		return "renew"
-	case KindReclaim:
-		return "reclaim"
-	case KindDelegate:
-		return "delegate"
-	case KindReserve:
-		return "reserve"
-	default:
-		return fmt.Sprintf("kind %d", uint8(k))
+	if k.known() {
+		return kinds[k]
 	}
+	return fmt.Sprintf("kind %d", uint8(k))
 }
 
 func (k Kind) known() bool { return KindBootstrap <= k && k <= KindReserve }
@@ -128,31 +106,31 @@ func (op Op) Validate() error {
 func (op *Op) invalid() *leases.InvalidError {
 	switch op.Kind {
 	case KindBootstrap:
-		return firstError(required("cluster", op.Cluster),
+		return cmp.Or(required("cluster", op.Cluster),
 			positive("initial voters", uint64(op.InitialVoters), math.MaxUint32), op.invalidShards())
 	case KindBump, KindImport:
 		return nil
 	case KindAcquire:
-		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
 			op.invalidLeaseFields())
 	case KindWithdraw:
-		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt))
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt))
 	case KindRelease, KindRenew:
-		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token))
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token))
 	case KindExpire, KindBreak:
-		return firstError(nameSize(op.Name), positiveToken(op.Token))
+		return cmp.Or(nameSize(op.Name), positiveToken(op.Token))
 	case KindTransfer:
-		return firstError(
+		return cmp.Or(
 			nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
 			required("successor", op.Successor), required("attempt", op.Attempt), op.invalidLeaseFields())
 	case KindReclaim:
-		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
 			op.invalidLeaseFields())
 	case KindDelegate:
-		return firstError(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), required("attempt", op.Attempt),
 			positiveToken(max(op.Token, 1)), op.invalidLeaseFields())
 	case KindReserve:
-		return firstError(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
+		return cmp.Or(nameSize(op.Name), required("session", op.Session), positiveToken(op.Token),
 			positive("count", uint64(op.Count), MaxBlock))
 	case KindImportPart:
 		return op.invalidPart()
@@ -168,7 +146,7 @@ func (op *Op) invalidLeaseFields() *leases.InvalidError {
 }
 
 func invalidLeaseFields(ttl time.Duration, o leases.Owner, attributes []byte) *leases.InvalidError {
-	return firstError(
+	return cmp.Or(
 		wholeTTL(ttl), size("owner label", len(o.Label), 0, leases.MaxLabel), size("owner site", len(o.Site), 0,
 			leases.MaxLabel),
 		size("owner host", len(o.Host), 0, leases.MaxLabel), size("attributes", len(attributes), 0,
@@ -184,22 +162,10 @@ func (op *Op) invalidShards() *leases.InvalidError {
 
 func (op *Op) invalidPart() *leases.InvalidError {
 	if len(op.Leases) > MaxPart {
-		return &leases.InvalidError{
-			Field: "leases", Value: fmt.Sprint(len(op.Leases)), Want: fmt.Sprintf("at most %d", MaxPart),
-		}
+		return leases.Invalidf("leases", len(op.Leases), "at most %d", MaxPart)
 	}
 	for _, l := range op.Leases {
 		if err := invalidLease(l); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// firstError returns the first non-nil error.
-func firstError(errs ...*leases.InvalidError) *leases.InvalidError {
-	for _, err := range errs {
-		if err != nil {
 			return err
 		}
 	}
@@ -221,9 +187,7 @@ func required(field string, id leases.ID) *leases.InvalidError {
 
 func size(field string, n, minimum, limit int) *leases.InvalidError {
 	if n < minimum || n > limit {
-		return &leases.InvalidError{
-			Field: field, Value: fmt.Sprintf("%d bytes", n), Want: fmt.Sprintf("%d to %d bytes", minimum, limit),
-		}
+		return leases.Invalidf(field, fmt.Sprintf("%d bytes", n), "%d to %d bytes", minimum, limit)
 	}
 	return nil
 }
@@ -237,9 +201,7 @@ func positive(field string, n, limit uint64) *leases.InvalidError {
 
 func wholeTTL(d time.Duration) *leases.InvalidError {
 	if d <= 0 || d > maxOpTTL || d%time.Millisecond != 0 {
-		return &leases.InvalidError{
-			Field: "ttl", Value: d.String(), Want: fmt.Sprintf("whole milliseconds up to %v", maxOpTTL),
-		}
+		return leases.Invalidf("ttl", d.String(), "whole milliseconds up to %v", maxOpTTL)
 	}
 	return nil
 }
@@ -330,21 +292,16 @@ func invalidLease(l *leases.Lease) *leases.InvalidError {
 	if l == nil {
 		return &leases.InvalidError{Field: "lease", Value: "none", Want: "a lease"}
 	}
-	return firstError(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token),
+	return cmp.Or(nameSize(l.Name), required("session", l.Session), positiveToken(l.Token),
 		invalidLeaseFields(l.TTL, l.Owner, l.Attributes))
 }
 
 func invalidShards(s leases.Shards) *leases.InvalidError {
 	switch {
 	case s.Count < 1 || s.Count > leases.MaxShards:
-		return &leases.InvalidError{
-			Field: "shards", Value: fmt.Sprint(s.Count), Want: fmt.Sprintf("1 to %d", leases.MaxShards),
-		}
+		return leases.Invalidf("shards", s.Count, "1 to %d", leases.MaxShards)
 	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return &leases.InvalidError{
-			Field: "shard bytes", Value: fmt.Sprint(s.Bytes), Want: fmt.Sprintf("%d to %d",
-				leases.MinShardBytes, leases.MaxShardBytes),
-		}
+		return leases.Invalidf("shard bytes", s.Bytes, "%d to %d", leases.MinShardBytes, leases.MaxShardBytes)
 	}
 	return nil
 }

@@ -156,7 +156,7 @@ func (d *decoder) endRecord() leases.EndRecord {
 		Reason: leases.EndReason(d.Byte("end reason")), Next: d.token("next token"),
 	}
 	if d.Err() == nil {
-		if err := firstError(nameSize(e.Name), positiveToken(e.Token),
+		if err := cmp.Or(nameSize(e.Name), positiveToken(e.Token),
 			positive("end reason", uint64(e.Reason), uint64(leases.ReasonTransferred))); err != nil {
 			d.Failf("%w", err)
 		}

@@ -4,12 +4,14 @@
 package nodetest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -127,12 +129,8 @@ func (c *Cluster) WaitVoters() {
 }
 
 func newCluster(t testing.TB, cfg Config) *Cluster {
-	if cfg.Nodes == 0 {
-		cfg.Nodes = 3
-	}
-	if cfg.ElectionTimeout == 0 {
-		cfg.ElectionTimeout = node.DefaultElectionTimeout
-	}
+	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
+	cfg.ElectionTimeout = cmp.Or(cfg.ElectionTimeout, node.DefaultElectionTimeout)
 	if cfg.Delay == 0 {
 		cfg.Delay, cfg.Jitter = time.Millisecond, time.Millisecond
 	}
@@ -167,12 +165,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 // isVoter reports whether n lists itself as a voter.
 func isVoter(n *node.Node) bool {
 	s := n.Status()
-	for _, m := range s.Members {
-		if m.Name == s.Node {
-			return m.Voter
-		}
-	}
-	return false
+	return slices.ContainsFunc(s.Members, func(m node.Member) bool { return m.Name == s.Node && m.Voter })
 }
 
 // Size returns the number of nodes, including spares.

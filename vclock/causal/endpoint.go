@@ -3,6 +3,7 @@ package causal
 import (
 	"bytes"
 	"fmt"
+	"maps"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/vclock"
@@ -120,11 +121,7 @@ func (e *Endpoint) Receive(b []byte) ([]Delivery, []Response, error) {
 // such as once a second. A lost message is requested within about two rounds.
 func (e *Endpoint) Round() []byte {
 	e.round++
-	for a, p := range e.peers {
-		if e.round-p.lastRound > e.timeout {
-			delete(e.peers, a)
-		}
-	}
+	maps.DeleteFunc(e.peers, func(_ vclock.Actor, p *peer) bool { return e.round-p.lastRound > e.timeout })
 	e.updateWaiting()
 	d := digest{sender: e.actor, seen: e.seen, floor: e.kept.floor, missed: e.missed}
 	d.target, d.skip = e.chooseTarget()

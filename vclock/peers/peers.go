@@ -61,9 +61,7 @@ func ParseConfirmation(s string) (Confirmation, error) {
 			return c, nil
 		}
 	}
-	return 0, &leases.InvalidError{
-		Field: "confirmation", Value: s[:min(len(s), 40)], Want: "auto, local, two-sites or all",
-	}
+	return 0, leases.Invalidf("confirmation", s[:min(len(s), 40)], "auto, local, two-sites or all")
 }
 
 // Receipt describes a stored write.

@@ -118,9 +118,8 @@ func (s *Store) findExisting(
 			continue
 		}
 		if order == 0 && (v.Value.Deleted != p.Delete || !bytes.Equal(v.Value.Data, p.Data)) {
-			return checkpoints.Version{}, false, &leases.InvalidError{
-				Field: "n", Value: fmt.Sprint(p.N), Want: "a number that this writer has not used for different data",
-			}
+			return checkpoints.Version{}, false, leases.Invalidf("n", p.N,
+				"a number that this writer has not used for different data")
 		}
 		if !ok || checkpoints.Compare(v, found) > 0 {
 			found, ok = v, true
@@ -165,10 +164,7 @@ func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock
 	for _, v := range before.Versions {
 		replaces := p.Context.Has(v.Dot) && v.Value.Token == p.Token
 		if s.rules.On(rules.PutIncreasingN) && replaces && v.Value.N >= p.N {
-			return &leases.InvalidError{
-				Field: "n", Value: fmt.Sprint(p.N), Want: fmt.Sprintf("more than %d, the n of the version it replaces",
-					v.Value.N),
-			}
+			return leases.Invalidf("n", p.N, "more than %d, the n of the version it replaces", v.Value.N)
 		}
 	}
 	// Only a forged context from a peer can cover a future dot. The new version would be treated as
@@ -195,10 +191,8 @@ func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 		v, live := state.Get(d)
 		switch {
 		case live && v.Writer == winner.Value.Writer:
-			return &leases.InvalidError{
-				Field: "version", Value: d.String(),
-				Want: "a conflicting version; use put or delete to replace the winner",
-			}
+			return leases.Invalidf("version", d.String(),
+				"a conflicting version; use put or delete to replace the winner")
 		case live:
 			puts = append(puts, v)
 		case !state.Context.Has(d):

@@ -1,6 +1,8 @@
 package topicsync
 
 import (
+	"slices"
+
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -88,12 +90,10 @@ func (r *Replica) advanceWaiters(touched map[string]bool) {
 
 // reachable reports whether a connected peer has any of the missing dots.
 func (r *Replica) reachable(topic string, needed vclock.Context) bool {
-	for _, p := range r.sortedPeers {
-		if v := p.views[topic]; p.connected && v != nil && !needed.Minus(v.has).Equal(needed) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
+		v := p.views[topic]
+		return p.connected && v != nil && !needed.Minus(v.has).Equal(needed)
+	})
 }
 
 // waitResult reports whether w is finished, and with which error.

@@ -1,6 +1,8 @@
 package topicsync
 
 import (
+	"slices"
+
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
 )
@@ -100,12 +102,7 @@ func (r *Replica) lostQueryDone(l *log) bool {
 	if r.now.Sub(l.lostQueryAt) >= peerTimeout {
 		return true
 	}
-	for _, p := range r.sortedPeers {
-		if !p.hasResponded(l.topic, l.lostQuery) {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !p.hasResponded(l.topic, l.lostQuery) })
 }
 
 // hasResponded reports whether p is connected and has responded to the query.

@@ -79,9 +79,7 @@ func (r *Replica) nonMember() bool { return r.rules.On(rules.TopicMembers) && !r
 // member has in the topic. A non-member stores it and replicates it after joining.
 func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vclock.Dot, error) {
 	if !isReserved(topic) {
-		return vclock.Dot{}, &leases.InvalidError{
-			Field: "topic", Value: topic, Want: fmt.Sprintf("a name that begins with %q", topics.ReservedPrefix),
-		}
+		return vclock.Dot{}, leases.Invalidf("topic", topic, "a name that begins with %q", topics.ReservedPrefix)
 	}
 	p := topics.Publish{Topic: topic, Payload: payload, At: at}
 	if l := r.logs[topic]; l != nil {
@@ -119,18 +117,12 @@ func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
 
 func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 	if c.Len() > topics.MaxContext {
-		return &leases.InvalidError{
-			Field: "position", Value: fmt.Sprintf("%d intervals", c.Len()),
-			Want: fmt.Sprintf("at most %d; include only your latest message, or read the messages in the gaps",
-				topics.MaxContext),
-		}
+		return leases.Invalidf("position", fmt.Sprintf("%d intervals", c.Len()),
+			"at most %d; include only your latest message, or read the messages in the gaps", topics.MaxContext)
 	}
 	if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
-		return &leases.InvalidError{
-			Field: "position", Value: fmt.Sprintf("message %d from this member", n),
-			Want: fmt.Sprintf("a position from topic %.40q, in which this member has accepted %d messages",
-				topic, r.counter(topic)),
-		}
+		return leases.Invalidf("position", fmt.Sprintf("message %d from this member", n),
+			"a position from topic %.40q, in which this member has accepted %d messages", topic, r.counter(topic))
 	}
 	return nil
 }
@@ -165,10 +157,7 @@ func (l *log) checkDuplicate(d vclock.Dot, p topics.Publish) error {
 	if bytes.Equal(l.records[i].Payload, p.Payload) {
 		return nil
 	}
-	return &leases.InvalidError{
-		Field: "count", Value: fmt.Sprint(p.ID.Count),
-		Want: "a count that this publisher has not used for a different message",
-	}
+	return leases.Invalidf("count", p.ID.Count, "a count that this publisher has not used for a different message")
 }
 
 // dependencies returns After for a new message: the known dots in position, minus the intervals

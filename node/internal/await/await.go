@@ -28,6 +28,14 @@ func Group(ctx context.Context, group *sync.WaitGroup, what string) error {
 	}
 }
 
+// Signal sends on c without blocking.
+func Signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
 // Future waits for f until ctx ends. No other goroutine may wait for f.
 func Future(ctx context.Context, f raft.Future) error {
 	done := make(chan error, 1)

@@ -1,12 +1,14 @@
 package gossip
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
 	"strconv"
+	"strings"
 	"unicode"
 	"unicode/utf8"
 
@@ -106,21 +108,14 @@ func (c *Config) validateNetwork(reject func(field, value, want string)) {
 }
 
 func (c *Config) defaults() {
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	if c.Seeds == nil {
 		c.Seeds = func() []string { return nil }
 	}
 }
 
 func validName(s string) bool {
-	for _, r := range s {
-		if r == ' ' || r == '/' {
-			return false
-		}
-	}
-	return s != "" && printable(s, maxName)
+	return s != "" && !strings.ContainsAny(s, " /") && printable(s, maxName)
 }
 
 func validAddress(s string) bool {
@@ -129,12 +124,8 @@ func validAddress(s string) bool {
 }
 
 func printable(s string, limit int) bool {
-	for _, r := range s {
-		if !unicode.IsPrint(r) {
-			return false
-		}
-	}
-	return len(s) <= limit && utf8.ValidString(s)
+	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }
+	return len(s) <= limit && utf8.ValidString(s) && !strings.ContainsFunc(s, unprintable)
 }
 
 // truncate limits the size of an invalid value that is stored in an error.

@@ -50,7 +50,6 @@ type Gossip struct {
 	bound, advertised string // IP:port; set by Start before anything runs
 
 	mu      sync.Mutex // guards the fields below
-	started bool
 	closed  bool
 	list    *memberlist.Memberlist // nil before Start
 	end     context.CancelFunc
@@ -92,7 +91,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	switch {
 	case g.closed:
 		return leases.ErrClosed
-	case g.started:
+	case g.list != nil:
 		return errors.New("gossip: already started")
 	}
 	logger := newLogger(g.cfg.Log)
@@ -106,7 +105,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("start gossip: %w", err), socks.Shutdown())
 	}
-	g.started, g.list = true, list
+	g.list = list
 	running, end := context.WithCancel(context.Background())
 	g.end = end
 	g.running.Go(func() { g.rejoinLoop(running, list) })

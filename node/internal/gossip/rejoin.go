@@ -31,12 +31,10 @@ func (g *Gossip) rejoinLoop(ctx context.Context, list *memberlist.Memberlist) {
 		if !g.tune.rules.On(rules.GossipRejoin) {
 			return
 		}
-		next := time.NewTimer(jitter(delay))
 		select {
 		case <-ctx.Done():
-			next.Stop()
 			return
-		case <-next.C:
+		case <-time.After(jitter(delay)):
 		}
 	}
 }

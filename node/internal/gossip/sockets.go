@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -25,14 +26,10 @@ type sockets struct {
 	*memberlist.NetTransport
 	allow   func(address string) bool // optional traffic filter for tests
 	streams chan net.Conn
-	ctx     context.Context // cancels dials
+	ctx     context.Context // ends at Shutdown
 	end     context.CancelFunc
-	done    chan struct{}
+	closed  atomic.Bool
 	running sync.WaitGroup
-
-	mu     sync.Mutex // guards the fields below
-	closed bool
-	conns  map[*stream]struct{}
 }
 
 var _ memberlist.NodeAwareTransport = (*sockets)(nil)
@@ -49,10 +46,7 @@ func openSockets(bind netip.AddrPort, logger *log.Logger, allow func(string) boo
 			BindAddrs: []string{bind.Addr().String()}, BindPort: int(bind.Port()), Logger: logger,
 		})
 		if err == nil {
-			s := &sockets{
-				NetTransport: inner, allow: allow, streams: make(chan net.Conn),
-				done: make(chan struct{}), conns: map[*stream]struct{}{},
-			}
+			s := &sockets{NetTransport: inner, allow: allow, streams: make(chan net.Conn)}
 			s.ctx, s.end = context.WithCancel(context.Background())
 			s.running.Go(s.pump)
 			return s, nil
@@ -68,9 +62,9 @@ func (s *sockets) pump() {
 		case conn := <-s.NetTransport.StreamCh():
 			select {
 			case s.streams <- s.track(conn):
-			case <-s.done:
+			case <-s.ctx.Done():
 			}
-		case <-s.done:
+		case <-s.ctx.Done():
 			return
 		}
 	}
@@ -102,20 +96,10 @@ func (s *sockets) DialAddressTimeout(to memberlist.Address, timeout time.Duratio
 
 // Shutdown closes all sockets and waits for their goroutines. It is idempotent.
 func (s *sockets) Shutdown() error {
-	s.mu.Lock()
-	if s.closed {
-		s.mu.Unlock()
+	if s.closed.Swap(true) {
 		return nil
 	}
-	s.closed = true
-	conns := s.conns
-	s.conns = nil
-	s.mu.Unlock()
 	s.end()
-	for c := range conns {
-		c.Conn.Close()
-	}
-	close(s.done)
 	s.running.Wait()
 	stopped := make(chan struct{})
 	s.running.Go(func() { s.drain(stopped) })
@@ -138,29 +122,19 @@ func (s *sockets) drain(stopped <-chan struct{}) {
 	}
 }
 
-// track registers conn for Shutdown, or closes it if Shutdown has already run.
+// track makes Shutdown close conn, even if Shutdown has already run.
 func (s *sockets) track(conn net.Conn) net.Conn {
-	c := &stream{Conn: conn, owner: s}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.closed {
-		conn.Close()
-		return c
-	}
-	s.conns[c] = struct{}{}
-	return c
+	return &stream{conn, context.AfterFunc(s.ctx, func() { conn.Close() })}
 }
 
 // stream is a connection that Shutdown closes.
 type stream struct {
 	net.Conn
-	owner *sockets
+	untrack func() bool
 }
 
 // Close closes the connection.
 func (c *stream) Close() error {
-	c.owner.mu.Lock()
-	delete(c.owner.conns, c)
-	c.owner.mu.Unlock()
+	c.untrack()
 	return c.Conn.Close()
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
 )
 
 // leaseDeadline is the in-memory state for one lease.
@@ -84,15 +85,7 @@ func (t *deadlineTracker) schedule(d *leaseDeadline, at clock.Instant) {
 	heap.Push(&t.due, d)
 	if at < t.wakesAt {
 		t.wakesAt = at
-		signal(t.wake)
-	}
-}
-
-// signal sends on c without blocking.
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		await.Signal(t.wake)
 	}
 }
 

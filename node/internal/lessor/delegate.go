@@ -39,9 +39,7 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	case table.KindRelease:
 		resp.Err = le.release(ctx, op.Session, ref)
 	default:
-		resp.Err = &leases.InvalidError{
-			Field: "op", Value: op.Kind.String(), Want: "delegate, reserve, renew, reclaim or release",
-		}
+		resp.Err = leases.Invalidf("op", op.Kind.String(), "delegate, reserve, renew, reclaim or release")
 	}
 	return resp
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/await"
 )
 
 // Delegation limits what a delegate may do. Its methods are called with the lessor's mutex held, so
@@ -158,7 +159,7 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 func (r *domainReplicator) granted(l *leases.Lease, waited bool) {
 	r.track(l, r.checked, waited)
 	if unused, _ := r.unused(); unused == r.lowWater {
-		signal(r.lowTokens)
+		await.Signal(r.lowTokens)
 	}
 }
 

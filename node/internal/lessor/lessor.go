@@ -13,7 +13,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -191,10 +190,8 @@ func (le *Lessor) notifyHolder(l *leases.Lease, e leases.Event) {
 // checkDomain rejects a name that another lessor serves, so that it is not reported as free.
 func (le *Lessor) checkDomain(name string) error {
 	if domain := leases.DomainOf(name); domain != le.domain {
-		return &leases.InvalidError{
-			Field: "name", Value: name,
-			Want: fmt.Sprintf("a name in the session's domain %q: open a session for domain %q", le.domain, domain),
-		}
+		return leases.Invalidf("name", name, "a name in the session's domain %q: open a session for domain %q",
+			le.domain, domain)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
 )
 
 // Waiters are notified of their position when they are queued and when it changes. One release
@@ -27,7 +28,7 @@ func newPositionUpdates() positionUpdates {
 
 func (p *positionUpdates) moved(name string) {
 	p.names[name] = struct{}{}
-	signal(p.wake)
+	await.Signal(p.wake)
 }
 
 // notifyPosition sends a waiter its 1-based position if it changed.

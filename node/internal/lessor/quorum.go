@@ -51,10 +51,7 @@ func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 	if joined == nil {
 		joined = &quorumCheck{done: make(chan struct{})}
 		q.waiting = joined
-		select {
-		case q.wake <- struct{}{}:
-		default:
-		}
+		await.Signal(q.wake)
 	}
 	q.mu.Unlock()
 	select {

@@ -10,15 +10,11 @@ import (
 func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
 	switch {
 	case p.TTL != retry.TTL:
-		return &leases.InvalidError{
-			Field: "ttl", Value: retry.TTL.String(), Want: "the attempt's original value, " + p.TTL.String(),
-		}
+		return leases.Invalidf("ttl", retry.TTL.String(), "the attempt's original value, %s", p.TTL)
 	case string(p.Attributes) != string(retry.Attributes):
 		return &leases.InvalidError{Field: "attributes", Value: "changed", Want: "the attempt's original value"}
 	case p.Owner != retry.Owner:
-		return &leases.InvalidError{
-			Field: "owner", Value: retry.Owner.String(), Want: "the attempt's original value, " + p.Owner.String(),
-		}
+		return leases.Invalidf("owner", retry.Owner.String(), "the attempt's original value, %s", p.Owner)
 	}
 	return nil
 }

@@ -2,7 +2,6 @@ package lessor
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"time"
 
@@ -263,20 +262,14 @@ func (s *session) validate(c leases.AcquireRequest) error {
 	switch limit := le.cfg.Limits.TTL; {
 	case limit == 0 || c.TTL <= limit:
 	case le.domain != "":
-		return &leases.InvalidError{
-			Field: "ttl", Value: c.TTL.String(),
-			Want: fmt.Sprintf("at most %v in domain %s (the members' --max-delegated-ttl)", limit, le.domain),
-		}
+		return leases.Invalidf("ttl", c.TTL.String(), "at most %v in domain %s (the members' --max-delegated-ttl)",
+			limit, le.domain)
 	default:
-		return &leases.InvalidError{
-			Field: "ttl", Value: c.TTL.String(), Want: "at most " + limit.String() + " (the cluster's --max-ttl)",
-		}
+		return leases.Invalidf("ttl", c.TTL.String(), "at most %s (the cluster's --max-ttl)", limit)
 	}
 	if q := s.quota(c.Name); q != nil && c.TTL > q.MaxTTL {
-		return &leases.InvalidError{
-			Field: "ttl", Value: c.TTL.String(),
-			Want: fmt.Sprintf("at most %v (the max-ttl of the policy rule for %s)", q.MaxTTL, q.Rule),
-		}
+		return leases.Invalidf("ttl", c.TTL.String(), "at most %v (the max-ttl of the policy rule for %s)", q.MaxTTL,
+			q.Rule)
 	}
 	if r, ok := le.replicator.(*fallbackReplicator); ok && c.TTL > r.epoch.Ceiling {
 		return &leases.CeilingError{TTL: c.TTL, Ceiling: r.epoch.Ceiling, Fallback: true}

@@ -36,10 +36,7 @@ func (s *segmenter) add(entry *raft.Log) {
 		return
 	}
 	s.written.Store(0)
-	select {
-	case s.full <- struct{}{}:
-	default:
-	}
+	await.Signal(s.full)
 }
 
 // compactLoop takes a snapshot at the end of each segment. If that fails, Raft logs the error and

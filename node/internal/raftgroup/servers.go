@@ -52,9 +52,7 @@ func (g *Group) ServerByName(name string) (raft.Server, error) {
 			names = append(names, identity.NameOf(string(s.ID)))
 		}
 		slices.Sort(names)
-		return raft.Server{}, &leases.InvalidError{
-			Field: "member", Value: fmt.Sprintf("%.40s", name), Want: fmt.Sprintf("one of %v", names),
-		}
+		return raft.Server{}, leases.Invalidf("member", fmt.Sprintf("%.40s", name), "one of %v", names)
 	}
 	return servers[i], nil
 }

@@ -34,24 +34,30 @@ type writeResult struct {
 	stored  <-chan struct{} // closed when the write is on disk; nil if it already is
 }
 
+// request starts an operation of a replica and returns its result. If ctx ends first, it cancels the
+// operation, which must then report a result too.
+func request[T any](ctx context.Context, l *linkSet, start func(done func(T)) (cancel func())) T {
+	results := make(chan T, 1)
+	var cancel func()
+	l.update(func() { cancel = start(func(r T) { results <- r }) })
+	select {
+	case r := <-results:
+		return r
+	case <-ctx.Done():
+		l.update(cancel)
+		return <-results
+	}
+}
+
 // confirm applies a change to a key and waits until it is confirmed or ctx ends. It reports a
 // change as stored locally only once it is on disk.
 func (s *Syncer) confirm(
 	ctx context.Context, k checkpoints.Key, change func(done func(peers.Receipt, error)) (cancel func()),
 ) (peers.Receipt, error) {
 	s.Refresh() // a member that just joined may confirm the change
-	results := make(chan writeResult, 1)
-	var cancel func()
-	s.links.update(func() {
-		cancel = change(func(r peers.Receipt, err error) { results <- writeResult{r, err, s.flusher.storedKey(k)} })
+	a := request(ctx, s.links, func(done func(writeResult)) func() {
+		return change(func(r peers.Receipt, err error) { done(writeResult{r, err, s.flusher.storedKey(k)}) })
 	})
-	var a writeResult
-	select {
-	case a = <-results:
-	case <-ctx.Done():
-		s.links.update(cancel)
-		a = <-results // from cancel, unless the write completed first
-	}
 	if changed := a.err == nil || errors.Is(a.err, peers.ErrUnconfirmed); changed && !a.waitStored(ctx) {
 		return peers.Receipt{}, await.Unknown(ctx)
 	}
@@ -149,18 +155,7 @@ func (s checkpointBackend) Get(
 			return s.checkpoints.ReadWithWatermark(k, r.Seen, mark, done)
 		}
 	}
-	results := make(chan checkpoints.ReadResult, 1)
-	var cancel func()
-	s.links.update(func() {
-		cancel = read(func(f checkpoints.ReadResult) { results <- f })
-	})
-	var f checkpoints.ReadResult
-	select {
-	case f = <-results:
-	case <-ctx.Done():
-		s.links.update(cancel)
-		f = <-results
-	}
+	f := request(ctx, s.links, read)
 	if !r.Complete && len(f.Missing) > 0 {
 		return f, &peers.BehindError{Missing: f.Missing}
 	}

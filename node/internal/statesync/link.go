@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -30,10 +31,7 @@ type link struct {
 
 func (k *link) wake() {
 	for _, w := range k.wakes {
-		select {
-		case w <- struct{}{}:
-		default:
-		}
+		await.Signal(w)
 	}
 }
 

@@ -2,10 +2,13 @@ package statesync
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node/internal/await"
 )
 
 // notifier tells subscribers which items changed, without blocking on slow subscribers.
@@ -37,10 +40,7 @@ func (n notifier[T]) changed(t T) {
 		if f.changed[t] = struct{}{}; len(f.changed) > maxBacklog {
 			f.changed = nil
 		}
-		select {
-		case f.wake <- struct{}{}:
-		default:
-		}
+		await.Signal(f.wake)
 	}
 }
 
@@ -71,10 +71,7 @@ func (n notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
 		return nil, errs.Errorf(leases.ErrUnavailable,
 			"fell behind by more than %d changes; restart the watch, and read faster or watch fewer keys", maxBacklog)
 	}
-	all := make([]T, 0, len(f.changed))
-	for t := range f.changed {
-		all = append(all, t)
-	}
+	all := slices.Collect(maps.Keys(f.changed))
 	clear(f.changed)
 	return all, nil
 }

@@ -152,14 +152,5 @@ func (s *Syncer) putWithWatermark(
 func (s *Syncer) recheck(ctx context.Context, put *checkpointsync.PutSequence) error {
 	ctx, stop := context.WithTimeout(ctx, allTimeout)
 	defer stop()
-	result := make(chan error, 1)
-	var cancel func()
-	s.links.update(func() { cancel = put.Recheck(func(err error) { result <- err }) })
-	select {
-	case err := <-result:
-		return err
-	case <-ctx.Done():
-		s.links.update(cancel)
-		return <-result
-	}
+	return request(ctx, s.links, put.Recheck)
 }

@@ -3,6 +3,7 @@ package drill
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
@@ -16,17 +17,16 @@ type sample struct {
 	up                bool
 	node.Status       // zero if the node is down
 	root              node.AuthorityStatus
-	sequence          uint64 // version of root; 0 if the node has not read it yet
-	window            bool   // the node is a leader with an open window
-	inFallback        bool   // the node serves in root's fallback epoch
-	failedStores      int    // stores of the arbiter that the node cannot use
-	voters, reachable int    // in the node's own view of its Raft group
+	window            bool // the node is a leader with an open window
+	inFallback        bool // the node serves in root's fallback epoch
+	failedStores      int  // stores of the arbiter that the node cannot use
+	voters, reachable int  // in the node's own view of its Raft group
 }
 
 func newSample(name string, before, after clock.Instant, s node.Status) sample {
 	l := sample{node: name, before: before, after: after, up: true, Status: s}
 	if a := s.Authority; a != nil {
-		l.root, l.sequence = *a, a.Sequence
+		l.root = *a
 		l.window = a.WindowRemaining > 0
 		l.inFallback = s.Serving && a.Sequence > 0 && a.Mode == node.ModeFallback
 		for _, store := range a.Arbiter.Stores {
@@ -71,10 +71,9 @@ type view []sample
 
 // newest returns the newest root register that any node has read, or the zero value.
 func (v view) newest() (root node.AuthorityStatus) {
-	var sequence uint64
 	for _, l := range v {
-		if l.sequence > sequence {
-			root, sequence = l.root, l.sequence
+		if l.root.Sequence > root.Sequence {
+			root = l.root
 		}
 	}
 	return root
@@ -100,12 +99,9 @@ func (v view) grantsIn(mode node.Mode) bool {
 	case mode == node.ModeRaft:
 		return v.leader() != ""
 	}
-	for _, l := range v {
-		if l.inFallback && l.root.Epoch == root.Epoch && l.root.GraceDone {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(v, func(l sample) bool {
+		return l.inFallback && l.root.Epoch == root.Epoch && l.root.GraceDone
+	})
 }
 
 // healthy reports whether all nodes are up, are voters and agree on a serving leader.

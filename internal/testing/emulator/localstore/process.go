@@ -110,10 +110,7 @@ func Launch(program Program) (*Process, error) {
 }
 
 func (p *Process) waitReady() error {
-	limit := time.NewTimer(startTimeout)
-	defer limit.Stop()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
+	limit := time.After(startTimeout)
 	for {
 		var ok bool
 		if p.Address, ok = p.program.Ready(p.output()); ok {
@@ -122,9 +119,9 @@ func (p *Process) waitReady() error {
 		select {
 		case <-p.exited:
 			return fmt.Errorf("%v: %v\n%s", p.program.Command, p.program.Command.ProcessState, p.output())
-		case <-limit.C:
+		case <-limit:
 			return fmt.Errorf("%v: not ready within %v\n%s", p.program.Command, startTimeout, p.output())
-		case <-tick.C:
+		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }
