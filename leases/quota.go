@@ -21,6 +21,7 @@ type Quota struct {
 	// releases in sessions have their own, so that slow unary requests cannot hold up a session.
 	Releases           chan struct{}
 	Requests, Renewals *semaphore.Weighted // Renewals counts leases, and must fit the largest batch
+	Rejections         *semaphore.Weighted // recent calls that were denied, invalid or exhausted
 
 	counts [len(counterNames)]struct{ used, total atomic.Int64 }
 }
@@ -36,10 +37,12 @@ const (
 	CountWatches
 	CountSessions
 	CountConnections
+	CountThrottled
 )
 
 var counterNames = [...]string{
 	"waiters", "in-flight acquires", "pending unary acquires", "watches and subscriptions", "sessions", "connections",
+	"sessions with too many rejections or unread replies",
 }
 
 // The resources that a Quota limits.

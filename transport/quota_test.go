@@ -1,21 +1,26 @@
 package transport_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
@@ -216,4 +221,138 @@ func TestUnavailableDomainBlocksNoQueuedSession(t *testing.T) {
 			t.Errorf("got %v, %v after %v, want a session at once", resp, err, time.Since(start))
 		}
 	})
+}
+
+const floodCalls = 2000
+
+// flood opens a session that sends call floodCalls times. It reads nothing after Opened.
+func flood(t *testing.T, cc *grpc.ClientConn, call *coorddv1.Call) coorddv1.Coordd_SessionClient {
+	t.Helper()
+	stream, err := coorddv1.NewCoorddClient(cc).Session(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	id := leases.NewID()
+	stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}})
+	if first, err := stream.Recv(); first.GetOpened() == nil {
+		t.Fatal(first, err)
+	}
+	go func() {
+		for id := range uint64(floodCalls) {
+			stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: id + 1, Call: call.Call}}})
+		}
+	}()
+	return stream
+}
+
+// A rule has 8,192 places for 250 ms. Each case needs more, but not twice as many.
+func TestRejectionsAreDelayed(t *testing.T) {
+	long := leases.Ref{Name: strings.Repeat("n", leases.MaxName), Token: tenantLease.Token} // takes 3 places
+	full := &backend{acquire: func(context.Context, leases.AcquireRequest) (leases.Grant, error) {
+		return leases.Grant{}, &leases.ExhaustedError{Resource: long.Name}
+	}}
+	type clients struct {
+		leases.Session
+		api coorddv1.CoorddClient
+	}
+	for name, c := range map[string]struct {
+		calls int
+		want  error
+		call  func(context.Context, clients) error
+	}{
+		"release": {3000, leases.ErrDenied, func(ctx context.Context, c clients) error {
+			return c.Release(ctx, long)
+		}},
+		"batch": {30, leases.ErrDenied, func(ctx context.Context, c clients) error {
+			results, err := c.Renew(ctx, slices.Repeat([]leases.Ref{long}, 100))
+			return errors.Join(append(results, err)...)
+		}},
+		"acquire": {3000, leases.ErrExhausted, func(ctx context.Context, c clients) error {
+			_, err := c.Acquire(ctx, acquireRequest("job"))
+			return err
+		}},
+		"unary": {600, leases.ErrInvalid, func(ctx context.Context, c clients) error {
+			_, err := c.api.Renew(ctx, &coorddv1.RenewRequest{Name: "job"})
+			return transport.FromGRPC(err)
+		}},
+		"watch": {600, leases.ErrDenied, func(ctx context.Context, c clients) error {
+			stream, err := c.api.Watch(ctx, &coorddv1.WatchRequest{Prefix: "other"})
+			if err == nil {
+				_, err = stream.Recv()
+			}
+			return transport.FromGRPC(err)
+		}},
+	} {
+		testQuota(t, full, func(t *testing.T, cfg transport.DialConfig) {
+			conn := dial(t, cfg)
+			defer conn.Close()
+			s, err := conn.Open(t.Context(), leases.NewID(), "", nil)
+			cc, dialErr := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+			if err != nil || dialErr != nil {
+				t.Fatal(err, dialErr)
+			}
+			defer cc.Close()
+			start := time.Now()
+			for range c.calls {
+				if err := c.call(t.Context(), clients{s, coorddv1.NewCoorddClient(cc)}); !errors.Is(err, c.want) {
+					t.Fatalf("%s: got %v, want %v", name, err, c.want)
+				}
+			}
+			if took := time.Since(start); took != 250*time.Millisecond {
+				t.Errorf("%s: %d rejections took %v, want 250ms", name, c.calls, took)
+			}
+		})
+	}
+}
+
+// The rule may have one session that waits for its client.
+func TestUnreadRepliesAreLimited(t *testing.T) {
+	var started atomic.Int32
+	b := &backend{release: func(context.Context, leases.Ref) error {
+		started.Add(1)
+		return errs.Errorf(leases.ErrNotHeld, "%s", strings.Repeat("x", 2000)) // not a rejection
+	}}
+	release := &coorddv1.Call{Call: &coorddv1.Call_Release{Release: &coorddv1.Release{Lease: wire.ToRef(tenantLease)}}}
+	testQuota(t, b, func(t *testing.T, cfg transport.DialConfig) {
+		cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer cc.Close()
+		first := flood(t, cc, release)
+		time.Sleep(time.Second)
+		if got := started.Load(); got > 1500 { // the client's window holds 500 replies
+			t.Errorf("the member served %d calls whose replies were not read", got)
+		}
+		second := flood(t, cc, release)
+		time.Sleep(100 * time.Millisecond)
+
+		c := dial(t, cfg)
+		defer c.Close()
+		s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+		if err == nil {
+			_, err = s.Renew(t.Context(), []leases.Ref{tenantLease})
+		}
+		if err != nil {
+			t.Errorf("a renewal under the same rule: %v", err)
+		}
+		if err := readReplies(second); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("the second session: got %v, want unavailable", err)
+		}
+		if err := readReplies(first); err != nil {
+			t.Errorf("the first session did not resume: %v", err)
+		}
+	})
+}
+
+// readReplies reads all replies to a flood, or returns the session's final status.
+func readReplies(stream coorddv1.Coordd_SessionClient) error {
+	for n := 0; n < floodCalls; {
+		resp, err := stream.Recv()
+		if err = cmp.Or(err, wire.FromStatus(resp.GetStatus())); err != nil {
+			return err
+		}
+		n += len(resp.Replies)
+	}
+	return nil
 }

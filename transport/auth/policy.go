@@ -83,6 +83,10 @@ const (
 // The calls in progress on a member, of which a rule gets its max-percent.
 const maxRequests, maxReleases, maxRenewedLeases = 1024, 4096, 16384
 
+// maxRejections is the same for all rules, because a lower rate would hold up the renewals that follow
+// a burst of rejected acquires in a session.
+const maxRejections = 8192
+
 // grants is what the rules allow one subject.
 type grants struct {
 	names  verbNames
@@ -277,9 +281,10 @@ func (r *rule) setQuota() error {
 	}
 	r.quota = &leases.Quota{
 		Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl,
-		Releases: make(chan struct{}, maxReleases*percent/100),
-		Requests: semaphore.NewWeighted(int64(maxRequests * percent / 100)),
-		Renewals: semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
+		Releases:   make(chan struct{}, maxReleases*percent/100),
+		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
+		Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
+		Rejections: semaphore.NewWeighted(maxRejections),
 	}
 	return nil
 }

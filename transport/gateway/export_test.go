@@ -1,5 +1,7 @@
 package gateway
 
+import "net/http"
+
 var (
 	Statuses = statuses
 	OpenAPI  = openAPI
@@ -22,3 +24,6 @@ const (
 	WriteTimeout    = writeTimeout
 	ShutdownTimeout = shutdownTimeout
 )
+
+// ServeHTTP serves a request without a connection.
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) { s.serve(w, r) }

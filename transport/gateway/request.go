@@ -54,9 +54,10 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if private && !s.cfg.MonitorOnly {
 		mux.Authenticated(local, server.CallerOf(ctx).OwnQuota())
 	}
+	resp := &response{w, control, cancel, ctx}
 	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {
-		reject(w, status, err)
+		reject(resp, status, err)
 		return
 	}
 	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
@@ -65,13 +66,13 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	r = r.WithContext(ctx)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	if route.events != nil && wantsEvents(r.Header) {
-		route.events.ServeHTTP(&response{w, control, cancel}, r)
+		route.events.ServeHTTP(resp, r)
 		return
 	}
 	if !route.page {
 		r.Header = http.Header{} // keep grpc-gateway from reading timeouts, methods and metadata
 	}
-	route.handler.ServeHTTP(&response{w, control, cancel}, r)
+	route.handler.ServeHTTP(resp, r)
 }
 
 // checkRequest returns the route and body of r, or an HTTP status and error to reject it with.

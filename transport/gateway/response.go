@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/http"
 	"time"
+
+	"github.com/coordd/coordd/transport/server"
 )
 
 // response cancels the call when a write fails. It hides the error from grpc-gateway, which would
@@ -12,6 +14,15 @@ type response struct {
 	http.ResponseWriter
 	control *http.ResponseController
 	cancel  context.CancelCauseFunc
+	ctx     context.Context // identifies the caller
+}
+
+// WriteHeader limits the rate of a rule's rejections. Statuses that report a lease's state are exempt.
+func (w *response) WriteHeader(code int) {
+	if code/100 == 4 && code != http.StatusNotFound && code != http.StatusConflict && code != http.StatusGone {
+		server.DelayRejection(w.ctx)
+	}
+	w.ResponseWriter.WriteHeader(code)
 }
 
 func (w *response) Write(b []byte) (int, error) {

@@ -247,7 +247,10 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		if stream.Context().Err() == nil && ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		return err
+		if trusted { // the gateway delays its own responses
+			return err
+		}
+		return delayIfRejected(ctx, err)
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
@@ -272,7 +275,8 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 					return nil, wire.ToGRPC(err)
 				}
 			}
-			return m.Handler(srv, ctx, decode, next)
+			resp, err := m.Handler(srv, ctx, decode, next)
+			return resp, delayIfRejected(ctx, err) // here, the wait no longer holds the request
 		}
 	}
 	r.Server.RegisterService(&wrapped, impl)

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"fmt"
 	"sync/atomic"
 
@@ -32,6 +33,9 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 			}
 		}
 		ss.lastID = call.Id
+		if err := ss.throttle(); err != nil {
+			return err
+		}
 		if err := ss.authorize(call); err != nil {
 			ss.reject(call.Id, err)
 		} else {
@@ -330,9 +334,8 @@ func setResults(r *coorddv1.Reply, n int, results []error, err error) {
 		return
 	}
 	r.Renewed = make([]*coorddv1.Status, n)
+	ok := &coorddv1.Status{} // shared, so that an unread reply holds little more than its encoded size
 	for i, err := range results {
-		if r.Renewed[i] = wire.ToStatus(err); err == nil {
-			r.Renewed[i] = &coorddv1.Status{}
-		}
+		r.Renewed[i] = cmp.Or(wire.ToStatus(err), ok)
 	}
 }

@@ -2,6 +2,7 @@ package server
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -14,6 +15,11 @@ import (
 // that their calls hold. Excess events are dropped, which is safe because events are only hints.
 type outbox struct {
 	wake chan struct{} // wakes the writer
+
+	// For serverStream.throttle.
+	taken      chan struct{} // signaled when replies leave
+	size       atomic.Int64  // of the queued replies, in bytes
+	rejections atomic.Int64  // places that the session has yet to take
 
 	mu        sync.Mutex // guards the fields below
 	replies   []reply
@@ -28,22 +34,32 @@ type outbox struct {
 type reply struct {
 	*coorddv1.Reply
 	slot chan struct{}
+	size int
 }
 
 func newOutbox() *outbox {
-	return &outbox{wake: make(chan struct{}, 1), positions: make(map[leases.ID]*coorddv1.Queued)}
+	return &outbox{
+		wake: make(chan struct{}, 1), taken: make(chan struct{}, 1), positions: make(map[leases.ID]*coorddv1.Queued),
+	}
 }
 
-func (o *outbox) signal() {
+func (o *outbox) signal() { notify(o.wake) }
+
+func notify(c chan struct{}) {
 	select {
-	case o.wake <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }
 
 func (o *outbox) reply(r *coorddv1.Reply, slot chan struct{}) {
+	size := replySize(r)
+	o.size.Add(int64(size))
+	if n := rejectionPlaces(r.Status) + rejectionPlaces(r.Renewed...); n > 0 {
+		o.rejections.Add(n)
+	}
 	o.mu.Lock()
-	o.replies = append(o.replies, reply{r, slot})
+	o.replies = append(o.replies, reply{r, slot, size})
 	held := o.held
 	o.mu.Unlock()
 	if !held {
@@ -113,10 +129,12 @@ func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 	for size < wire.FullMessage && len(msg.Replies) < min(wire.MaxCalls, len(o.replies)) {
 		r := o.replies[len(msg.Replies)]
 		<-r.slot
-		size += replySize(r.Reply)
+		size += r.size
+		o.size.Add(-int64(r.size))
 		msg.Replies = append(msg.Replies, r.Reply)
 	}
 	o.replies = wire.Dequeue(o.replies, len(msg.Replies))
+	notify(o.taken)
 	return msg, nil
 }
 

@@ -53,6 +53,9 @@ func (s *Service) serveSession(
 		reason := &leases.UnavailableError{Reason: c.overQuota.Error()}
 		defer time.AfterFunc(overQuotaLifetime, func() { end(reason) }).Stop()
 	}
+	if c.throttled() && c.checkThrottledRoom() != nil { // or clients would replace the ended sessions at once
+		awaitRejections(ctx, rejectionBatch)
+	}
 	s.running.Go(c.read)
 	err := c.open()
 	if err == nil {
@@ -233,7 +236,7 @@ func (ss *serverStream) run() error {
 // sharesSlot reports whether a call that holds slot also needs one of its rule's. A forwarded call has
 // one at the other member, and two members could wait for each other.
 func (ss *serverStream) sharesSlot(slot chan struct{}) bool {
-	return slot == ss.others && ss.quota != nil && !ss.caller.forwarded
+	return slot == ss.others && ss.throttled()
 }
 
 // beginCall reports whether a call that holds slot may start. If so, the caller must call endCall.
@@ -318,7 +321,7 @@ func (ss *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
 func (ss *serverStream) flush() {
 	switch {
 	case !ss.out.hold(false):
-	case ss.sendMu.TryLock():
+	case !ss.throttled() && ss.sendMu.TryLock(): // a reader that blocks here would escape throttle
 		defer ss.sendMu.Unlock()
 		ss.sendQueued()
 	default:

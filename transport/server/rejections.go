@@ -1,0 +1,87 @@
+package server
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/internal/wire"
+)
+
+// A rejection takes places in the Rejections of its rule for placeTimeout, which limits their rate.
+const (
+	unaryRejection = 16  // places for a rejection outside a session
+	rejectionBatch = 128 // places that a session takes at once
+)
+
+// awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
+// waits at the member that forwarded it.
+func awaitRejections(ctx context.Context, n int64) {
+	c := callOf(ctx)
+	if q := c.OwnQuota(); q != nil && c.Known() && !c.forwarded && q.Rejections.Acquire(ctx, n) == nil {
+		time.AfterFunc(placeTimeout, func() { q.Rejections.Release(n) })
+	}
+}
+
+// DelayRejection waits until the rule of ctx's caller may get another response that says denied, invalid
+// or exhausted, or until ctx ends. It does not wait for a caller without a quota.
+func DelayRejection(ctx context.Context) { awaitRejections(ctx, unaryRejection) }
+
+// delayIfRejected returns err, after DelayRejection if it is a rejection.
+func delayIfRejected(ctx context.Context, err error) error {
+	switch status.Code(wire.ToGRPC(err)) {
+	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
+		DelayRejection(ctx)
+	}
+	return err
+}
+
+// rejectionPlaces returns the places for the rejections among results. Quoting a long name costs more.
+func rejectionPlaces(results ...*coorddv1.Status) (n int64) {
+	for _, s := range results {
+		switch s.GetCode() {
+		case coorddv1.Code_CODE_PERMISSION_DENIED, coorddv1.Code_CODE_INVALID, coorddv1.Code_CODE_EXHAUSTED:
+			n += 1 + int64(len(s.Reason))/256
+		}
+	}
+	return n
+}
+
+// throttled reports whether the limits on rejections and unread replies apply. A member that forwards
+// a session applies them itself, and always reads.
+func (ss *serverStream) throttled() bool { return ss.quota != nil && !ss.caller.forwarded }
+
+// throttle blocks the reader until the rule can afford the session's rejections, and the client has read
+// most replies. gRPC meanwhile buffers up to wire.StreamWindow, so only a few sessions may wait. An
+// error ends the stream.
+func (ss *serverStream) throttle() error {
+	if !ss.throttled() || ss.out.rejections.Load() < rejectionBatch && ss.out.size.Load() < wire.FullMessage {
+		return nil
+	}
+	if err := ss.checkThrottledRoom(); err != nil {
+		return &leases.UnavailableError{Reason: err.Error()}
+	}
+	ss.quota.Add(leases.CountThrottled, 1)
+	defer ss.quota.Add(leases.CountThrottled, -1)
+	ss.out.hold(false)
+	ss.out.signal()
+	for ; ss.out.rejections.Load() >= rejectionBatch; ss.out.rejections.Add(-rejectionBatch) {
+		awaitRejections(ss.ctx, rejectionBatch)
+	}
+	for ss.out.size.Load() >= wire.FullMessage && ss.ctx.Err() == nil {
+		select {
+		case <-ss.out.taken:
+		case <-ss.ctx.Done():
+		}
+	}
+	return context.Cause(ss.ctx)
+}
+
+// checkThrottledRoom derives its total from maxSessions, which follows the memory limit.
+func (ss *serverStream) checkThrottledRoom() error {
+	return ss.quota.CheckRoom(leases.CountThrottled, max(ss.maxSessions/256, 64))
+}
