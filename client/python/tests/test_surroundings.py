@@ -222,3 +222,23 @@ def test_explains_the_port_that_it_derived() -> None:
     with pytest.raises(coordd.Unavailable) as caught:
         list(coordd.Client(f"127.0.0.1:{port}", timeout=1).runs("job"))
     assert f"127.0.0.1:{port + 1} (the HTTP port of 127.0.0.1:{port}): " in str(caught.value)
+
+
+def test_timer_sleeps_until_it_is_woken() -> None:
+    timer = _threads.Timer(PATIENCE)
+    sleeper = threading.Thread(target=timer.sleep, args=(math.inf,))
+    sleeper.start()
+    sleeper.join(2 * _threads.TICK)
+    assert sleeper.is_alive()
+    timer.wake()
+    sleeper.join(PATIENCE / 2)
+    assert not sleeper.is_alive()
+
+
+def test_slow_renewal_starts_no_discovery(client: coordd.Client, name: str, advance: Advance) -> None:
+    transport = client._transport
+    transport._discover_at = math.inf
+    with client.lease(name, ttl=100) as lease:
+        transport._discover_at = 0
+        lease._renew(PATIENCE, lambda: advance(0.6))
+        assert transport._discover_at == 0

@@ -12,7 +12,7 @@ from ._errors import Error, Interrupted, LeaseLost, RetryRefused, Unavailable
 from ._request import Connection, Json, close_all
 from ._run import ActiveRun, Run, check_finished, check_key, check_synchronous, decode_run
 from ._signals import SignalExit, StopSignals
-from ._threads import TICK, gevent_threads, native_lock, now, spawn, uses_gevent
+from ._threads import TICK, Timer, gevent_threads, native_lock, now, spawn, uses_gevent
 from ._transport import SLOW_RESPONSE, Transport, log
 
 MAX_CLOCK_DRIFT = 0.01
@@ -72,6 +72,7 @@ class Lease:
         self._grant: Json = {}
         self._epoch = 0  # the lowest epoch in which a reclaim is still useful
         self._renew_now = False
+        self._timer = Timer(self._resend_after)  # of the renewal thread
         self._renew_error: Exception | None = None
         self._idle: list[Connection] = []  # lets renewals go on while no connection can be opened
         self._unrecorded: dict[str, tuple[Run, Json]] = {}  # by key: an attempt and its result
@@ -206,6 +207,7 @@ class Lease:
         def final(err: Error) -> bool:
             if err.code == "GRACE":  # the call needs a reclaim first
                 self._renew_now = True
+                self._timer.wake()
             return err.code == "EXHAUSTED" and not path.startswith("/v1/run/")
 
         def check() -> None:
@@ -223,6 +225,7 @@ class Lease:
     def _end(self, reason: str) -> None:
         with self._lock:
             self._end_reason = self._end_reason or reason
+        self._timer.wake()
 
     def _acquire(self) -> bool:
         """Make one attempt. Return False if it ended unused, and another may succeed."""
@@ -278,7 +281,7 @@ class Lease:
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
         idle = self._idle if self._deadline or not uses_gevent() else None
-        reserve = RECLAIM_RESERVE if reclaim else RENEW_RESERVE
+        began, reserve = now(), RECLAIM_RESERVE if reclaim else RENEW_RESERVE
         sent = self._transport.call(
             path,
             body,
@@ -288,8 +291,10 @@ class Lease:
             final=final,
             idle=idle,
             patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
+            tick=self._timer.limit if self._deadline else TICK,
         ).sent
-        self._transport.start_discovery(None if uses_gevent() else idle)
+        if now() - began < self._resend_after / 2:  # otherwise it would add to an overload
+            self._transport.start_discovery(None if uses_gevent() else idle)
         return sent
 
     def _keep(self, sent: float) -> None:
@@ -305,7 +310,7 @@ class Lease:
 
         while self.remaining() and not gevent_threads.stopping:
             if now() < due and not self._renew_now:
-                time.sleep(max(0, min(TICK, due - now())))
+                self._timer.sleep(due - now())
                 continue
             self._renew_now = False
             try:

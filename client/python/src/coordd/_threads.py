@@ -2,14 +2,16 @@
 
 import _thread
 import atexit
+import contextlib
 import os
+import queue
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable
 
-# Timers stop while the machine is suspended, so no wait lasts longer than this.
+# Timers stop while the machine is suspended, so no wait lasts longer than this, or a Timer's limit.
 TICK = 0.25
 
 
@@ -32,6 +34,30 @@ def native_lock() -> threading.RLock:
 def uses_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return bool(monkey and monkey.is_anything_patched())
+
+
+class Timer:
+    """A sleep of at most limit seconds, which another thread or a signal handler can end.
+
+    Polling at every TICK would use much of the CPU of a machine with many holders.
+    """
+
+    def __init__(self, limit: float) -> None:
+        # gevent's queue does not work between threads.
+        self._wakeups: queue.SimpleQueue[None] | None = None if uses_gevent() else queue.SimpleQueue()
+        self.limit = TICK if self._wakeups is None else max(TICK, limit)
+
+    def sleep(self, seconds: float) -> None:
+        seconds = max(0, min(seconds, self.limit))
+        if self._wakeups is None:
+            time.sleep(seconds)
+            return
+        with contextlib.suppress(queue.Empty):
+            self._wakeups.get(timeout=seconds)
+
+    def wake(self) -> None:
+        if self._wakeups is not None and self._wakeups.empty():
+            self._wakeups.put(None)
 
 
 def refuse_eventlet() -> None:

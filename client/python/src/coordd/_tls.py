@@ -43,8 +43,8 @@ class Credentials:
             self._headers = self._load_headers()
         return self._headers
 
-    def _versions(self) -> list[bytes]:
-        return [file.read_bytes() for file in self._pair]
+    def _versions(self) -> list[tuple[int, int, int]]:
+        return [(s.st_ino, s.st_ctime_ns, s.st_size) for s in map(os.stat, self._pair)]
 
     def _load_context(self) -> ssl.SSLContext:
         def refuse_password() -> str:

@@ -86,11 +86,12 @@ class Transport:
         final: Callable[[Error], bool] = lambda _: False,
         idle: list[Connection] | None = None,
         patient_until: float | None = None,
+        tick: float = TICK,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
 
         If a member is silent for resend_after, the next one is tried too, and the first response
-        wins. check is called before each request and while waiting, and may raise to end the call.
+        wins. check is called before each request and after each tick, and may raise to end the call.
         final selects transient errors that are raised instead of retried. A slow call logs that it
         is "waiting to" its purpose, if it has one. idle keeps a connection for the next call.
 
@@ -111,7 +112,8 @@ class Transport:
                 check()
                 busy, patient = busy_members(pending, resend_after), now() < (patient_until or 0)
                 if busy and patient:
-                    send_at, deadline = now() + TICK, max(deadline, now() + TICK)
+                    send_at = min(now() + tick, patient_until or 0)
+                    deadline = max(deadline, send_at + TICK)
                 if now() >= deadline:
                     self._preferred = member
                     last = last or Unavailable("no member responded")
@@ -137,7 +139,7 @@ class Transport:
                     self._start(newest, path, body() if callable(body) else body, results.put)
                     member, send_at = self._after(member), now() + resend_after
                 try:
-                    wait = min(TICK, send_at - now(), deadline - now())
+                    wait = min(tick, send_at - now(), deadline - now())
                     request, result = results.get(timeout=max(0, wait))
                 except queue.Empty:
                     continue
