@@ -243,7 +243,8 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 		return nil
 	}
 	ls.service = server.NewService(server.ServiceConfig{
-		Backend: server.Queued(ls.router, ls.router.recovery), Status: ls.reporter.statusAnywhere, Log: ls.log,
+		Backend: server.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
+		Status: ls.reporter.statusAnywhere, Log: ls.log,
 	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),

@@ -48,6 +48,21 @@ func forward[T any](r *router, call func(leases.Backend) (T, error)) (none T, er
 	return call(conn)
 }
 
+// tryRenew forwards a renewal to the Raft leader in one round trip, where a session takes three. In
+// fallback mode a renewal may be slow, so it needs a session.
+func (r *router) tryRenew(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error) {
+	_, err = r.lessors.require()
+	redirect, ok := err.(*leases.NotLeaderError) // only in Raft mode
+	if !ok || redirect.Leader == "" || leases.DomainOf(held.Name) != "" {
+		return false, nil
+	}
+	conn, err := r.dir.Forward(redirect.Leader)
+	if err != nil {
+		return false, err
+	}
+	return conn.TryRenew(ctx, session, held)
+}
+
 // recovery says whether this node will take over after it has lost the majority. It does not if it cannot
 // reach the arbiter, or if the majority has a leader. The result is known only while holders with the
 // default TTL are at risk. After that, their retries would only waste CPU.
@@ -56,8 +71,10 @@ func (r *router) recovery() server.Recovery {
 	if g == nil {
 		return server.RecoveryUnknown
 	}
-	alone := time.Since(g.Raft.LastContact())
-	if _, leader := g.Raft.LeaderWithID(); leader != "" || alone > leases.DefaultTTL || r.reachesMajority(g.Servers()) {
+	alone, margin := time.Since(g.Raft.LastContact()), r.voterMargin(g.Servers())
+	_, leader := g.Raft.LeaderWithID()
+	stalemate := margin == 0 && !driver.inUse() // neither half can serve
+	if leader != "" || alone > leases.DefaultTTL || margin > 0 || stalemate {
 		return server.RecoveryUnknown
 	}
 	recovery := server.RecoveryElsewhere
@@ -72,18 +89,19 @@ func (r *router) recovery() server.Recovery {
 	return recovery
 }
 
-func (r *router) reachesMajority(servers []raft.Server) bool {
-	self, lead := r.lessors.local.identity().ServerID(), 0
+// voterMargin returns the number of voters that this node reaches, minus the number of the others.
+func (r *router) voterMargin(servers []raft.Server) (margin int) {
+	self := r.lessors.local.identity().ServerID()
 	for _, s := range servers {
 		switch _, alive := r.dir.Alive(string(s.ID)); {
 		case s.Suffrage != raft.Voter:
 		case alive || string(s.ID) == self:
-			lead++
+			margin++
 		default:
-			lead--
+			margin--
 		}
 	}
-	return lead > 0
+	return margin
 }
 
 // Get implements leases.Reader.

@@ -55,6 +55,20 @@ func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter,
 	return waiters, err
 }
 
+// TryRenew renews one lease in one round trip, without a session. If decided is true, err is nil or matches
+// leases.ErrNotHeld. Otherwise the caller should try a session.
+func (c *Conn) TryRenew(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error) {
+	r := &coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}
+	renew := func(ctx context.Context, node coorddv1.CoorddClient) error {
+		if _, err = node.Renew(ctx, r); errors.Is(err, leases.ErrNotHeld) {
+			return nil
+		}
+		return err
+	}
+	decided = c.callServingNode(withHeaders(ctx, ctx), held.Name, renew) == nil
+	return decided, err
+}
+
 // callServingNode performs a read at the node that serves a name or prefix. It does not retry an
 // invalid request.
 func (c *Conn) callServingNode(

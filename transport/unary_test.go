@@ -19,8 +19,10 @@ import (
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
+	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // client is a plain gRPC client of n.
@@ -525,5 +527,32 @@ func TestUnaryPanicsBecomeErrors(t *testing.T) {
 	n.stop()
 	if !strings.Contains(n.log.String(), "ouch") {
 		t.Errorf("the panics were not logged: %s", n.log)
+	}
+}
+
+// A member forwards a renewal without a session, unless the leader cannot decide it.
+func TestForwardedRenewalNeedsNoSession(t *testing.T) {
+	held := leases.Ref{Name: "job", Token: tokens.New(1, 7)}
+	for _, tc := range []struct {
+		atLeader, want error
+		sessions       int
+	}{
+		{nil, nil, 0},
+		{&leases.NotHeldError{Name: held.Name, Token: held.Token}, leases.ErrNotHeld, 0},
+		{leases.ErrNoQuorum, nil, 1},
+	} {
+		leader, forwarded := &backend{}, &backend{}
+		leader.renew = func(context.Context, []leases.Ref) ([]error, error) { return []error{tc.atLeader}, nil }
+		conn := dial(t, transport.DialConfig{Addrs: []string{serve(t, leader).addr}})
+		follower := server.NewService(server.ServiceConfig{Backend: forwarded, TryRenew: conn.TryRenew})
+		session := leases.NewID()
+		_, err := follower.Renew(timeout(t, 20*time.Second),
+			&coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)})
+		if err != nil {
+			err = wire.FromGRPC(err)
+		}
+		if n := len(forwarded.opened()); !errors.Is(err, tc.want) || n != tc.sessions || leader.last().id != session {
+			t.Errorf("after %v: got %v with %d sessions, want %v with %d", tc.atLeader, err, n, tc.want, tc.sessions)
+		}
 	}
 }

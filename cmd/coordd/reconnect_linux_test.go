@@ -112,7 +112,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":      {startPythonHolders, killLeader, []int{500, 2000}},
 		"python/site killed":        {startPythonHolders, killSite, []int{500, 2000}},
-		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500}},
+		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(
@@ -260,7 +260,7 @@ func startPythonHolders(d *deployment, clients int) holders {
 		h = append(h, startProcess(d.t, cmd))
 	}
 	for _, p := range h {
-		p.waitOutput("holding", 2*changeTimeout)
+		p.waitOutput("holding", 4*changeTimeout)
 	}
 	return h
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/coordd/coordd/transport/server"
 )
 
-// client is the gRPC client that grpc-gateway calls. It overrides Acquire and Watch.
+// client is the gRPC client that grpc-gateway calls. It overrides Acquire, Renew and Watch.
 type client struct {
 	coorddv1.CoorddClient
 	cluster   coorddv1.CoorddServer
@@ -31,21 +31,35 @@ func newClient(conn *grpc.ClientConn, cfg Config) client {
 func (c client) Acquire(
 	ctx context.Context, r *coorddv1.AcquireRequest, _ ...grpc.CallOption,
 ) (*coorddv1.AcquireResponse, error) {
-	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: coorddv1.Coordd_Acquire_FullMethodName}
-	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, _ any) (any, error) {
-		if err := server.Authorize(ctx, r); err != nil {
-			return nil, err
-		}
-		resp, err := c.cluster.Acquire(ctx, r)
+	return callDirect(ctx, c, coorddv1.Coordd_Acquire_FullMethodName, c.cluster.Acquire, r)
+}
+
+// Renew calls the service directly, because it is the most frequent call and that costs less.
+func (c client) Renew(
+	ctx context.Context, r *coorddv1.RenewRequest, _ ...grpc.CallOption,
+) (*coorddv1.RenewResponse, error) {
+	return callDirect(ctx, c, coorddv1.Coordd_Renew_FullMethodName, c.cluster.Renew, r)
+}
+
+// callDirect calls a method with the checks and error encoding of the in-memory connection.
+func callDirect[Req, Resp any](
+	ctx context.Context, c client, method string, call func(context.Context, Req) (*Resp, error), r Req,
+) (*Resp, error) {
+	handle := func(ctx context.Context, _ any) (any, error) {
+		resp, err := call(ctx, r)
 		if err != nil && err == ctx.Err() {
 			err = status.FromContextError(err).Err() // as a gRPC connection would
 		}
 		return resp, err
+	}
+	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: method}
+	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, r any) (any, error) {
+		return server.ServeDirect(ctx, method, r, handle)
 	})
 	if err != nil {
 		return nil, err
 	}
-	return resp.(*coorddv1.AcquireResponse), nil
+	return resp.(*Resp), nil
 }
 
 // Watch waits for the first response, so that a rejection gets an HTTP error status instead of 200.

@@ -186,7 +186,7 @@ func (c call) requireKnown() error {
 
 // AuthenticateHTTP admits an HTTP request from a subject that the policy knows. The returned context
 // ends with the caller's credentials, and identifies it to a server with InternalOptions and to
-// Authorize. The caller must call stop unless there is an error.
+// ServeDirect. The caller must call stop unless there is an error.
 func (a *Authorizer) AuthenticateHTTP(
 	ctx context.Context, path, remote, authorization string, chains [][]*x509.Certificate,
 ) (_ context.Context, stop func(), err error) {
@@ -212,8 +212,14 @@ func CallerMetadata(ctx context.Context) metadata.MD {
 	return nil
 }
 
-// Authorize checks a request that bypasses gRPC, with a context from AuthenticateHTTP.
-func Authorize(ctx context.Context, req any) error { return callOf(ctx).authorize(req) }
+// ServeDirect applies the policy and its limits to a unary request that bypasses gRPC, and calls handle.
+// ctx must come from AuthenticateHTTP.
+func ServeDirect(ctx context.Context, method string, req any, handle grpc.UnaryHandler) (any, error) {
+	if c := callOf(ctx); c.Caller != nil {
+		return c.serveUnary(ctx, method, req, handle)
+	}
+	return handle(ctx, req)
+}
 
 // InternalOptions returns the options of a gRPC server that only this process can reach.
 func (a *Authorizer) InternalOptions() []grpc.ServerOption { return a.options(true) }

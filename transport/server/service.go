@@ -41,6 +41,9 @@ type ServiceConfig struct {
 	Members func() (all, standbys []string)
 	// Recovery decides whether reconnecting clients wait here while Backend does not serve. It may be nil.
 	Recovery func() Recovery
+	// TryRenew may renew a lease for a unary call, at less cost than a session of Backend. Unless it
+	// has decided the call, its error is ignored and a session follows. It may be nil.
+	TryRenew func(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error)
 	Limits   Limits
 	Log      *slog.Logger // nil: silent
 }
@@ -49,11 +52,12 @@ type ServiceConfig struct {
 // It is safe for concurrent use.
 type Service struct {
 	coorddv1.UnimplementedCoorddServer
-	backend leases.Backend
-	cluster leases.Backend
-	status  func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
-	members func() (all, standbys []string)
-	log     *slog.Logger
+	backend  leases.Backend
+	cluster  leases.Backend
+	status   func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
+	members  func() (all, standbys []string)
+	tryRenew func(context.Context, leases.ID, leases.Ref) (bool, error)
+	log      *slog.Logger
 
 	maxAcquires int // per session stream
 	maxSessions int
@@ -80,6 +84,7 @@ func NewService(cfg ServiceConfig) *Service {
 	}
 	s := &Service{
 		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
+		tryRenew:    cfg.TryRenew,
 		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
 		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),

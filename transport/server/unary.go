@@ -55,6 +55,11 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 // Renew restarts a lease's TTL.
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
+	if err == nil && s.tryRenew != nil {
+		if decided, err := s.tryRenew(ctx, session, ref); decided {
+			return respond(&coorddv1.RenewResponse{}, err)
+		}
+	}
 	if err == nil {
 		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error {
 			return singleResult(b.Renew(ctx, []leases.Ref{ref}))
