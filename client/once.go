@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -37,7 +38,7 @@ func (c *Client) RunOnce(
 	for n := 0; ; n++ {
 		c.pause(ctx, backoff(n, maxRequestTimeout))
 		run, ran, err = c.tryOnce(ctx, name, key, f, opts)
-		if ran || ctx.Err() != nil || !matches(err, leases.ErrLost, leases.ErrNotHeld) {
+		if ran || ctx.Err() != nil || !errs.IsAny(err, leases.ErrLost, leases.ErrNotHeld) {
 			return run, ran, err
 		}
 		c.log.Warn("lost the lease before the work started; retrying", "lease", name, "key", key, "err", err)

@@ -151,8 +151,8 @@ func withRetry[T any](
 
 // isPermanent reports whether a retry would fail in the same way.
 func isPermanent(err error, also ...error) bool {
-	return !peers.NeedsArbiter(err) && matches(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed,
-		checkpoints.ErrStale, checkpoints.ErrStateLost, peers.ErrUnconfirmed) || matches(err, also...)
+	return !peers.NeedsArbiter(err) && errs.IsAny(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed,
+		checkpoints.ErrStale, checkpoints.ErrStateLost, peers.ErrUnconfirmed) || errs.IsAny(err, also...)
 }
 
 // canceledError returns the error for an operation whose context ended. lastErr may be nil.

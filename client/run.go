@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -40,7 +41,7 @@ func (c *Client) releaseAfterWork(ctx context.Context, l *Lease, err error) erro
 	switch {
 	case released == nil:
 		return err
-	case !matches(released, leases.ErrLost, leases.ErrExpired):
+	case !errs.IsAny(released, leases.ErrLost, leases.ErrExpired):
 		c.log.Warn("failed to release lease", "lease", l.Name(), "token", l.Token(), "err", released)
 		return err
 	case errors.Is(err, leases.ErrLost):

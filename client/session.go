@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
@@ -49,7 +48,7 @@ func backoff(n int, limit time.Duration) time.Duration {
 // isDefinite reports whether err is the server's decision, as opposed to a transient failure.
 func isDefinite(err error) bool {
 	return isFinal(err) || aboveCeiling(err) || !errors.Is(err, leases.ErrUnknownOutcome) &&
-		matches(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
+		errs.IsAny(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
 }
 
 func aboveCeiling(err error) bool {
@@ -62,17 +61,14 @@ func atLimit(err error) bool { return aboveCeiling(err) || errors.Is(err, leases
 
 // isFinal reports whether a retry would get the same response.
 func isFinal(err error) bool {
-	return err == nil || !errors.Is(err, leases.ErrUnknownOutcome) && matches(err, leases.ErrNotHeld, leases.ErrInvalid)
+	return err == nil ||
+		!errors.Is(err, leases.ErrUnknownOutcome) && errs.IsAny(err, leases.ErrNotHeld, leases.ErrInvalid)
 }
 
 // hadNoEffect reports whether err proves that the request changed nothing.
 func hadNoEffect(err error) bool {
 	return err != nil && !errors.Is(err, leases.ErrUnknownOutcome) &&
-		(isDefinite(err) || matches(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum))
-}
-
-func matches(err error, targets ...error) bool {
-	return slices.ContainsFunc(targets, func(t error) bool { return errors.Is(err, t) })
+		(isDefinite(err) || errs.IsAny(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum))
 }
 
 // errTimeout is preallocated because every request needs a timeout cause.
@@ -195,7 +191,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	if err != nil {
 		switch {
 		case ctx.Err() == nil || errors.Is(err, leases.ErrUnavailable):
-		case matches(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster):
+		case errs.IsAny(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster):
 			// The backend's error already explains the timeout, so add the sentinel without text.
 			err = errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
 		default:
@@ -203,7 +199,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 				limit, err)
 		}
 		k.failed++
-		k.err, k.closed = err, matches(err, leases.ErrClosed, leases.ErrInvalid) ||
+		k.err, k.closed = err, errs.IsAny(err, leases.ErrClosed, leases.ErrInvalid) ||
 			k.domain != "" && errors.Is(err, leases.ErrExhausted)
 		level := slog.LevelDebug
 		if k.failed == 1 {
@@ -298,7 +294,7 @@ func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) 
 		return false
 	}
 	k.transientErrors++
-	return k.transientErrors >= maxTransientErrors || matches(err, leases.ErrNotLeader, leases.ErrNoQuorum)
+	return k.transientErrors >= maxTransientErrors || errs.IsAny(err, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
 
 // onTimeout discards s because its node may be hung.

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -59,7 +60,7 @@ func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) e
 		err = stream(ctx, t, limit, func(ctx context.Context, on func(leases.Batch) error) error {
 			return c.backend.Watch(ctx, w.prefix, from, on)
 		}, func(b leases.Batch) bool { return w.deliver(b, yield) })
-		return isPermanent(err) || !w.started && matches(err, leases.ErrExhausted), err
+		return isPermanent(err) || !w.started && errs.IsAny(err, leases.ErrExhausted), err
 	})
 }
 

@@ -3,7 +3,6 @@ package fsm
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -267,8 +266,7 @@ func mapRaftError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrNotLeader) ||
-		errors.Is(err, raft.ErrLeadershipTransferInProgress) {
+	if errs.IsAny(err, raft.ErrEnqueueTimeout, raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress) {
 		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	return fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, err)

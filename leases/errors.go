@@ -64,20 +64,10 @@ const (
 
 // String returns the reason's lowercase name.
 func (r EndReason) String() string {
-	switch r {
-	case ReasonReleased:
-		return "released"
-	case ReasonExpired:
-		return "expired"
-	case ReasonWithdrawn:
-		return "withdrawn"
-	case ReasonBroken:
-		return "broken"
-	case ReasonTransferred:
-		return "transferred"
-	default:
-		return "unknown"
+	if r > ReasonTransferred {
+		r = ReasonUnknown
 	}
+	return [...]string{"unknown", "released", "expired", "withdrawn", "broken", "transferred"}[r]
 }
 
 // MarshalText implements encoding.TextMarshaler.

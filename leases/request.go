@@ -1,6 +1,7 @@
 package leases
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"strings"
@@ -54,9 +55,7 @@ type Owner struct {
 // String returns a short description, such as "billing on host7 (pid 12, aws)".
 func (o Owner) String() string {
 	s := o.Label
-	if s == "" {
-		s = "an unnamed client"
-	}
+	s = cmp.Or(s, "an unnamed client")
 	if o.Host != "" {
 		s += " on " + o.Host
 	}

@@ -333,9 +333,7 @@ func (c *Config) setDefaults() {
 	c.MaxDelegatedTTL = cmp.Or(c.MaxDelegatedTTL, min(leases.DefaultTTL, c.MaxTTL))
 	c.MaxWaiters = cmp.Or(c.MaxWaiters, DefaultMaxWaiters)
 	c.MaxWaitersPerName = cmp.Or(c.MaxWaitersPerName, DefaultMaxWaitersPerName)
-	if c.Clock == nil {
-		c.Clock = clock.System()
-	}
+	c.Clock = cmp.Or(c.Clock, clock.System())
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 }
 

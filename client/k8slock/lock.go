@@ -69,9 +69,7 @@ func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 		opt(l)
 	}
 	if l.identity == "" {
-		return nil, &leases.InvalidError{
-			Field: "identity", Value: "", Want: fmt.Sprintf("1 to %d bytes of printable UTF-8", leases.MaxLabel),
-		}
+		return nil, leases.Invalidf("identity", "", "1 to %d bytes of printable UTF-8", leases.MaxLabel)
 	}
 	req := leases.AcquireRequest{
 		Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity},
@@ -128,9 +126,7 @@ func (l *Lock) Update(ctx context.Context, r resourcelock.LeaderElectionRecord) 
 	case r.HolderIdentity == "":
 		return t.release(ctx)
 	case r.HolderIdentity != l.identity:
-		return &leases.InvalidError{
-			Field: "holder identity", Value: r.HolderIdentity, Want: "the lock's identity, " + l.identity,
-		}
+		return leases.Invalidf("holder identity", r.HolderIdentity, "the lock's identity, %s", l.identity)
 	case t == nil:
 		return l.acquire(ctx, r)
 	default:

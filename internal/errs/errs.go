@@ -4,6 +4,7 @@ package errs
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -38,6 +39,11 @@ func Errorf(match error, format string, args ...any) error {
 		}
 	}
 	return &textError{cause, next, match}
+}
+
+// IsAny reports whether err matches one of targets, as errors.Is does.
+func IsAny(err error, targets ...error) bool {
+	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
 
 // Advise wraps err and replaces its next step.

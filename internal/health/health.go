@@ -291,15 +291,8 @@ func (v view) names(match func(member) bool) string {
 
 // quorum describes a missing quorum. It returns "" if enough voters are reachable.
 func (v view) quorum() string {
-	voters, reachable := 0, 0
-	for _, m := range v.members {
-		if m.Voter {
-			voters++
-			if m.Reachable {
-				reachable++
-			}
-		}
-	}
+	down := func(m member) bool { return !m.Reachable }
+	voters, reachable := countVoters(v.members), countVoters(slices.DeleteFunc(slices.Clone(v.members), down))
 	if reachable > voters/2 || voters == 0 {
 		return ""
 	}

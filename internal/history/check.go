@@ -65,14 +65,11 @@ func violation(kind ViolationKind, reason string, evidence ...fmt.Stringer) erro
 }
 
 // grants returns the granted acquires.
-func (h History) grants() []*Event {
-	var grants []*Event
-	for _, e := range h.Events {
-		if e.Kind == Acquire && e.Outcome == Done {
-			grants = append(grants, e)
-		}
-	}
-	return grants
+func (h History) grants() []*Event { return h.acquires(Done) }
+
+// acquires returns the acquires with outcome o, in invocation order.
+func (h History) acquires(o Outcome) []*Event {
+	return slices.DeleteFunc(slices.Clone(h.Events), func(e *Event) bool { return e.Kind != Acquire || e.Outcome != o })
 }
 
 // checkTokens finds tokens that were granted twice.
@@ -171,9 +168,8 @@ func (h History) checkHolds() error {
 			errs = append(errs, violation(NotExclusive, "a lease was held but never granted", b))
 		}
 		if at, ok := freed[b.Token]; ok && at.Before(b.Until) {
-			part := *b
-			part.Until = at
-			b = &part
+			b = new(*b)
+			b.Until = at
 		}
 		if b.From.Before(b.Until) {
 			byName[b.Name] = append(byName[b.Name], b)

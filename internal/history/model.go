@@ -213,12 +213,7 @@ func (c *contenders) add(x contender) {
 // contended returns the rejected acquires that are valid even if the model's name is free, because
 // another attempt was in flight or had an unknown outcome.
 func (h History) contended() map[*Event]bool {
-	var rejections []*Event
-	for _, e := range h.Events {
-		if e.Kind == Acquire && e.Outcome == Held {
-			rejections = append(rejections, e)
-		}
-	}
+	rejections := h.acquires(Held)
 	slices.SortFunc(rejections, func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
 	set, byName, sent := map[*Event]bool{}, map[string]*contenders{}, h.Events
 	for _, e := range rejections {

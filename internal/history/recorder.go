@@ -99,8 +99,7 @@ func (r *Recorder) History() History {
 	defer r.mu.Unlock()
 	h := History{Epoch: r.epoch, Events: slices.Clone(r.events)}
 	for i, e := range h.Events {
-		copied := *e
-		h.Events[i] = &copied
+		h.Events[i] = new(*e)
 	}
 	for _, b := range r.holds {
 		held := b.hold

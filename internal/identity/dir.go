@@ -177,9 +177,6 @@ func (d *Dir) check(name string) error {
 	return nil
 }
 
-// Path returns the directory's absolute path.
-func (d *Dir) Path() string { return d.dir }
-
 // Load returns the saved identity, or false if there is none. Errors match version.ErrLevel or
 // ErrUnusable, and the latter also ErrVersion if the file has an unknown format.
 func (d *Dir) Load() (Identity, bool, error) {

@@ -40,10 +40,9 @@ func (r *route) deliver(ctx context.Context, c net.Conn) bool {
 	case r.conns <- c:
 		return true
 	case <-r.done:
-		return false
 	case <-ctx.Done():
-		return false
 	}
+	return false
 }
 
 // tlsConn has a non-blocking Close. tls.Conn.Close sends close_notify first, which takes up to 5s

@@ -3,6 +3,7 @@ package table
 import (
 	"fmt"
 	"iter"
+	"slices"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -75,9 +76,7 @@ func (t *Table) Shard() Shard {
 	if t.shard != nil {
 		s.Closed = t.shard.closed
 	}
-	for l := range t.All() {
-		s.Leases = append(s.Leases, l)
-	}
+	s.Leases = slices.AppendSeq(s.Leases, t.All())
 	return s
 }
 

@@ -119,12 +119,10 @@ func New(t testing.TB, cfg Config) *Cluster {
 func (c *Cluster) WaitVoters() {
 	c.t.Helper()
 	c.eventually("all nodes vote", func() bool {
-		for _, m := range c.members {
-			if n := m.node.Load(); n != nil && !isVoter(n) {
-				return false
-			}
-		}
-		return true
+		return !slices.ContainsFunc(c.members, func(m *member) bool {
+			n := m.node.Load()
+			return n != nil && !isVoter(n)
+		})
 	})
 }
 
@@ -141,11 +139,10 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
 	for i := range cfg.Nodes + cfg.Spare {
-		c.members = append(c.members,
-			&member{
-				host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True),
-				electionTimeout: cfg.ElectionTimeout,
-			})
+		c.members = append(c.members, &member{
+			host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True),
+			electionTimeout: cfg.ElectionTimeout,
+		})
 	}
 	for i, site := range cfg.Sites {
 		c.place(c.Host(i), site)

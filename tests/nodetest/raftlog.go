@@ -22,8 +22,7 @@ func (a *logArchive) add(entries []*raft.Log) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, e := range entries {
-		kept := *e
-		a.entries[e.Index] = &kept
+		a.entries[e.Index] = new(*e)
 	}
 }
 

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -38,9 +39,7 @@ func (s *Sim) script(stages ...stage) {
 			return
 		}
 		if t := &stages[i]; s.now-since > t.timeout && t.timeout > 0 || s.now-since > 30*s.lease {
-			if t.invariant == "" {
-				t.invariant = "script"
-			}
+			t.invariant = cmp.Or(t.invariant, "script")
 			s.violate(t.invariant, "timed out after %v waiting until %s", s.now-since, t.desc)
 			return
 		}
@@ -92,9 +91,7 @@ func (s *Sim) settled(i int) stage {
 func (s *Sim) wait(d time.Duration) stage {
 	var from Time
 	return stage{when: func() bool {
-		if from == 0 {
-			from = s.now
-		}
+		from = cmp.Or(from, s.now)
 		return s.now-from >= d
 	}}
 }

@@ -77,12 +77,7 @@ func (q *waitQueue) replace(n *node, r *request) bool {
 	if replace(q.proposed) {
 		return true
 	}
-	for _, c := range q.waiting {
-		if replace(c) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(q.waiting, replace)
 }
 
 var errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent again"}

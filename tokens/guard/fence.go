@@ -34,10 +34,8 @@ func From(ctx context.Context, scope string) (Fence, error) {
 			continue
 		}
 		if f.Token == 0 {
-			return Fence{}, &NoTokenError{
-				Scope: scope, Cause: fmt.Sprintf("the token for lease %q is 0; check that the lease was granted",
-					scope),
-			}
+			cause := fmt.Sprintf("the token for lease %q is 0; check that the lease was granted", scope)
+			return Fence{}, &NoTokenError{Scope: scope, Cause: cause}
 		}
 		if f.Token > tokens.Max {
 			return Fence{}, &NoTokenError{Scope: scope, Invalid: f.Token}

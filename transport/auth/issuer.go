@@ -87,14 +87,10 @@ var validIssuerName = regexp.MustCompile(`^[a-z][a-z0-9-]{0,62}$`)
 
 func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 	if !validIssuerName.MatchString(c.Name) || c.Name == certKind || c.Name == memberKind {
-		return nil, &leases.InvalidError{
-			Field: "name", Value: c.Name, Want: "lowercase letters, digits and -, other than cert and member",
-		}
+		return nil, leases.Invalidf("name", c.Name, "lowercase letters, digits and -, other than cert and member")
 	}
 	if !isHTTPS(c.URL) {
-		return nil, &leases.InvalidError{
-			Field: "url", Value: c.URL, Want: "the https URL in the iss claim of its tokens",
-		}
+		return nil, leases.Invalidf("url", c.URL, "the https URL in the iss claim of its tokens")
 	}
 	c.Audience = cmp.Or(c.Audience, "coordd")
 	config := &tls.Config{MinVersion: tls.VersionTLS12}

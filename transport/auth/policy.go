@@ -243,10 +243,8 @@ func (r rule) validate(kinds []string) error {
 	}
 	for _, s := range r.Subjects {
 		if m := validSubject.FindStringSubmatch(s); m == nil || !slices.Contains(kinds, m[1]) {
-			return &leases.InvalidError{
-				Field: "subject", Value: s,
-				Want: strings.Join(kinds, ":NAME or ") + ":NAME, with an optional * at the end",
-			}
+			return leases.Invalidf("subject", s, "%s:NAME, with an optional * at the end",
+				strings.Join(kinds, ":NAME or "))
 		}
 	}
 	for _, p := range r.Names {
@@ -275,9 +273,7 @@ func (r *rule) setQuota() error {
 	case percent < 1 || percent > 100:
 		return &leases.InvalidError{Field: "max-percent", Value: fmt.Sprint(percent), Want: "1 to 100"}
 	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
-		return &leases.InvalidError{
-			Field: "max-ttl", Value: ttl.String(), Want: fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL),
-		}
+		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
 	r.quota = &leases.Quota{
 		Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl,

@@ -18,10 +18,8 @@ func newRevocations(entries []string) (revocations, error) {
 	r := revocations{}
 	for _, e := range entries {
 		if r[e] = true; !validRevoked.MatchString(e) {
-			return nil, &leases.InvalidError{
-				Field: "revoked entry", Value: e,
-				Want: "member:NAME, cert:NAME, or key: and 64 lowercase hexadecimal digits",
-			}
+			return nil, leases.Invalidf("revoked entry", e,
+				"member:NAME, cert:NAME, or key: and 64 lowercase hexadecimal digits")
 		}
 	}
 	return r, nil

@@ -1,6 +1,7 @@
 package causal
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -59,9 +60,7 @@ func (c Config) withDefaults() (Config, error) {
 		{"KeepBytes", &c.KeepBytes, 16 << 20, MaxFrame, 1 << 40},
 		{"TimeoutRounds", &c.TimeoutRounds, 10, 1, 1 << 20},
 	} {
-		if *f.value == 0 {
-			*f.value = f.def
-		}
+		*f.value = cmp.Or(*f.value, f.def)
 		if *f.value < f.minimum || *f.value > f.limit {
 			return Config{}, fmt.Errorf("%w: %s %d: want %d to %d, or 0 for %d",
 				ErrInvalid, f.name, *f.value, f.minimum, f.limit, f.def)

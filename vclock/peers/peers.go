@@ -39,19 +39,10 @@ const (
 
 // String returns "two-sites", "local", "all", "auto" or "one-site".
 func (c Confirmation) String() string {
-	switch c {
-	case TwoSites:
-		return "two-sites"
-	case Local:
-		return "local"
-	case All:
-		return "all"
-	case Auto:
-		return "auto"
-	case OneSite:
-		return "one-site"
+	if c > OneSite {
+		return "unknown"
 	}
-	return "unknown"
+	return [...]string{TwoSites: "two-sites", Local: "local", All: "all", Auto: "auto", OneSite: "one-site"}[c]
 }
 
 // ParseConfirmation is the inverse of Confirmation.String for the levels that can be requested.

@@ -78,9 +78,7 @@ func NewCaller(o Options) *Caller {
 	c := &Caller{Options: o, health: arbiter.Health{Store: o.Name, Provider: o.Provider, Reachable: true}}
 	c.Timeout = cmp.Or(o.Timeout, DefaultTimeout)
 	c.Log, c.flushLog = logqueue.Wrap(cmp.Or(o.Log, slog.New(slog.DiscardHandler)))
-	if o.Clock == nil {
-		c.Clock = clock.System()
-	}
+	c.Clock = cmp.Or(o.Clock, clock.System())
 	return c
 }
 

@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -15,10 +16,7 @@ const Tick = 10 * time.Millisecond
 
 // Busy returns the total CPU time used since boot, or 0 if /proc/stat is not available.
 func Busy() time.Duration {
-	stat, err := os.ReadFile("/proc/stat")
-	if err != nil {
-		return 0
-	}
+	stat, _ := os.ReadFile("/proc/stat") // exists only on Linux
 	return parseBusy(string(stat))
 }
 
@@ -48,11 +46,9 @@ type Machine struct {
 // ThisMachine describes this machine and the working directory's commit.
 func ThisMachine() Machine {
 	m := Machine{
-		Commit: commit(), CPU: "unknown", Cores: runtime.NumCPU(), Memory: Field("/proc/meminfo", "MemTotal"),
+		Commit: commit(), CPU: cmp.Or(Field("/proc/cpuinfo", "model name"), "unknown"),
+		Cores: runtime.NumCPU(), Memory: Field("/proc/meminfo", "MemTotal"),
 		System: runtime.GOOS + "/" + runtime.GOARCH, Go: runtime.Version(),
-	}
-	if cpu := Field("/proc/cpuinfo", "model name"); cpu != "" {
-		m.CPU = cpu
 	}
 	if release, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
 		m.System += " " + strings.TrimSpace(string(release))

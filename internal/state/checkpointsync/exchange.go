@@ -3,6 +3,7 @@ package checkpointsync
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -89,10 +90,7 @@ func (it *keyIterator) peek(r *Replica) (checkpoints.Key, bool) {
 		for it.bucket = 0; it.remaining>>it.bucket&1 == 0; it.bucket++ {
 		}
 		it.remaining &^= 1 << it.bucket
-		it.keys = it.keys[:0]
-		for k := range r.buckets[it.bucket] {
-			it.keys = append(it.keys, k)
-		}
+		it.keys = slices.AppendSeq(it.keys[:0], maps.Keys(r.buckets[it.bucket]))
 		slices.SortFunc(it.keys, checkpoints.Key.Compare)
 	}
 	return it.keys[0], true

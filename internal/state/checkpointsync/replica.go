@@ -1,6 +1,7 @@
 package checkpointsync
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -81,12 +82,8 @@ type Replica struct {
 
 // NewReplica returns an empty replica. It is inactive until SetMembers includes it.
 func NewReplica(cfg ReplicaConfig) *Replica {
-	if cfg.Interval == 0 {
-		cfg.Interval = DefaultInterval
-	}
-	if cfg.part == 0 {
-		cfg.part = maxPart
-	}
+	cfg.Interval = cmp.Or(cfg.Interval, DefaultInterval)
+	cfg.part = cmp.Or(cfg.part, maxPart)
 	if cfg.TokenIssued == nil {
 		cfg.TokenIssued = func(string, tokens.Token) bool { return false }
 	}

@@ -174,17 +174,13 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return runs.Run{}, err
 	}
 	if attempt == 0 {
-		return runs.Run{}, &leases.InvalidError{
-			Field: "attempt", Value: "0", Want: "the number that the start returned",
-		}
+		return runs.Run{}, leases.Invalidf("attempt", 0, "the number that the start returned")
 	}
 	outcome := runs.Completed
 	if result.Failed {
 		outcome = runs.Failed
 	} else if result.ExitCode != 0 {
-		return runs.Run{}, &leases.InvalidError{
-			Field: "exit_code", Value: fmt.Sprint(result.ExitCode), Want: "0, unless the attempt failed",
-		}
+		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -199,10 +195,8 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		case r.Outcome == runs.Started:
 			r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode
 		case r.Outcome != outcome:
-			return r, &leases.InvalidError{
-				Field: "outcome", Value: string(outcome),
-				Want: string(r.Outcome) + ", which this attempt has already recorded",
-			}
+			return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
+				string(r.Outcome))
 		}
 		return r, nil
 	})

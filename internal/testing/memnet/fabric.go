@@ -141,20 +141,16 @@ func (f *Fabric) Crash(name string) {
 
 // Pause simulates SIGSTOP. The host's current and future network calls block until Resume,
 // regardless of deadlines and contexts. Incoming data is buffered.
-func (f *Fabric) Pause(name string) {
-	h := f.Host(name)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	h.paused = true
-	f.wakeAll()
-}
+func (f *Fabric) Pause(name string) { f.setPaused(name, true) }
 
 // Resume undoes Pause.
-func (f *Fabric) Resume(name string) {
+func (f *Fabric) Resume(name string) { f.setPaused(name, false) }
+
+func (f *Fabric) setPaused(name string, paused bool) {
 	h := f.Host(name)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	h.paused = false
+	h.paused = paused
 	f.wakeAll()
 }
 

@@ -57,9 +57,7 @@ func single(results []error, err error) error {
 // the leases that the domain must cover.
 func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response {
 	if op.TTL > leases.MaxTTL {
-		return delegation.Response{
-			Err: &leases.InvalidError{Field: "ttl", Value: op.TTL.String(), Want: "at most " + leases.MaxTTL.String()},
-		}
+		return delegation.Response{Err: leases.Invalidf("ttl", op.TTL, "at most %v", leases.MaxTTL)}
 	}
 	if le.authority != nil {
 		if err := le.authority.WaitForTTL(ctx, op.TTL); err != nil {

@@ -2,6 +2,7 @@ package blobguard
 
 import (
 	"fmt"
+	"maps"
 	"net/url"
 	"strings"
 
@@ -24,11 +25,7 @@ func (m metadata) get(name string) string {
 
 // set replaces a value, or removes it if value is empty.
 func (m metadata) set(name, value string) {
-	for n := range m {
-		if strings.EqualFold(n, name) {
-			delete(m, n)
-		}
-	}
+	maps.DeleteFunc(m, func(n string, _ *string) bool { return strings.EqualFold(n, name) })
 	if value != "" {
 		m[name] = &value
 	}

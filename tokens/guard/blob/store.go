@@ -38,11 +38,10 @@ var conditions = []string{"If-Match", "If-None-Match"}
 // replaces returns the condition that the blob has the version, or is missing if version is "".
 func replaces(version string) *blob.AccessConditions {
 	var c blob.ModifiedAccessConditions
-	if etag := azcore.ETag(version); etag != "" {
-		c.IfMatch = &etag
+	if version != "" {
+		c.IfMatch = new(azcore.ETag(version))
 	} else {
-		etag = azcore.ETagAny
-		c.IfNoneMatch = &etag
+		c.IfNoneMatch = new(azcore.ETagAny)
 	}
 	return &blob.AccessConditions{ModifiedAccessConditions: &c}
 }
@@ -57,10 +56,9 @@ func etagString(etag *azcore.ETag) string {
 // Load implements items.Store.
 func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	r, err := s.blob(key).DownloadStream(ctx, nil)
-	if err != nil {
-		if isNotFound(err) {
-			return items.Item{}, nil
-		}
+	if isNotFound(err) {
+		return items.Item{}, nil
+	} else if err != nil {
 		return items.Item{}, classify(err)
 	}
 	body := r.NewRetryReader(ctx, nil) // resumes with the same version

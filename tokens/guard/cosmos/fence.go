@@ -15,6 +15,7 @@ import (
 
 	"github.com/Azure/azure-sdk-for-go/sdk/data/azcosmos"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -169,12 +170,7 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 
 // isPermanent reports whether a retry would fail in the same way.
 func isPermanent(err error) bool {
-	for _, e := range []error{items.ErrRejected, guard.ErrNotSent, guard.ErrCorruptToken, guard.ErrScope} {
-		if errors.Is(err, e) {
-			return true
-		}
-	}
-	return false
+	return errs.IsAny(err, items.ErrRejected, guard.ErrNotSent, guard.ErrCorruptToken, guard.ErrScope)
 }
 
 // change patches the fence and returns its new state.

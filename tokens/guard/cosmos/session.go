@@ -43,8 +43,7 @@ func (s *session) token() *string {
 	for _, at := range slices.Sorted(maps.Keys(s.parts)) {
 		all = append(all, at+":"+s.parts[at])
 	}
-	token := strings.Join(all, ",")
-	return &token
+	return new(strings.Join(all, ","))
 }
 
 // behind reports whether a is older than b by version and LSN. It is false if either is malformed.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -208,13 +209,10 @@ func failed(r types.CancellationReason) bool { return aws.ToString(r.Code) == "C
 
 // anyBusy reports whether a transaction was canceled for a transient reason.
 func anyBusy(reasons []types.CancellationReason) bool {
-	for _, r := range reasons {
-		switch aws.ToString(r.Code) {
-		case "TransactionConflict", "ThrottlingError", "ProvisionedThroughputExceeded":
-			return true
-		}
-	}
-	return false
+	transient := []string{"TransactionConflict", "ThrottlingError", "ProvisionedThroughputExceeded"}
+	return slices.ContainsFunc(reasons, func(r types.CancellationReason) bool {
+		return slices.Contains(transient, aws.ToString(r.Code))
+	})
 }
 
 // checkKey rejects the keys that are reserved for fences.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/tokens"
@@ -173,9 +174,5 @@ func (m *middleware) reject(w http.ResponseWriter, r *http.Request, f guard.Fenc
 
 // isSafe reports whether method is read-only according to RFC 9110.
 func isSafe(method string) bool {
-	switch method {
-	case http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace:
-		return true
-	}
-	return false
+	return slices.Contains([]string{http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace}, method)
 }

@@ -10,6 +10,7 @@ import (
 	"mime"
 	"net/http"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 )
@@ -145,10 +146,7 @@ func rejectedFence(ctx context.Context, err error) (f guard.Fence, ok bool) {
 		f, err = guard.From(ctx, other.Scope)
 		return f, err == nil
 	}
-	for _, known := range []error{guard.ErrCorruptToken, guard.ErrBusy, guard.ErrNotSent} {
-		ok = ok || errors.Is(err, known)
-	}
-	return f, ok
+	return f, errs.IsAny(err, guard.ErrCorruptToken, guard.ErrBusy, guard.ErrNotSent)
 }
 
 // maxProblem limits how many bytes ErrorFromResponse reads.

@@ -1,6 +1,7 @@
 package httpguard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -118,9 +119,7 @@ func (t *Transport) CloseIdleConnections() {
 var defaultPorts = map[string]string{"http": "80", "https": "443"}
 
 func originOf(u *url.URL) string {
-	scheme, port := strings.ToLower(u.Scheme), u.Port()
-	if port == "" {
-		port = defaultPorts[scheme]
-	}
+	scheme := strings.ToLower(u.Scheme)
+	port := cmp.Or(u.Port(), defaultPorts[scheme])
 	return scheme + "://" + net.JoinHostPort(strings.ToLower(u.Hostname()), port)
 }

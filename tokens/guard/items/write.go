@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/backoff"
@@ -203,16 +204,9 @@ func (d *Documents) fenceMoved(ctx context.Context, f guard.Fence) error {
 
 // isDefinite reports whether err guarantees that the request had no effect.
 func isDefinite(err error) bool {
-	var conflict *ConflictError
-	for _, e := range []error{
-		ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale, guard.ErrCorruptToken,
-		guard.ErrScope, guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken,
-	} {
-		if errors.Is(err, e) {
-			return true
-		}
-	}
-	return errors.As(err, &conflict)
+	_, conflict := errors.AsType[*ConflictError](err)
+	return conflict || errs.IsAny(err, ErrFenceMismatch, ErrRejected, guard.ErrBusy, guard.ErrNotSent, guard.ErrStale,
+		guard.ErrCorruptToken, guard.ErrScope, guard.ErrFenceLost, guard.ErrInvalid, guard.ErrNoToken)
 }
 
 // isUncertain reports whether any copy of a failed swap may have been applied.

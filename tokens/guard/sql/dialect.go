@@ -1,6 +1,7 @@
 package sqlguard
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -22,15 +23,8 @@ const (
 
 // String returns the name of the database.
 func (d Dialect) String() string {
-	switch d {
-	case PostgreSQL:
-		return "PostgreSQL"
-	case MySQL:
-		return "MySQL"
-	case SQLite:
-		return "SQLite"
-	}
-	return fmt.Sprintf("Dialect(%d)", int(d))
+	names := map[Dialect]string{PostgreSQL: "PostgreSQL", MySQL: "MySQL", SQLite: "SQLite"}
+	return cmp.Or(names[d], fmt.Sprintf("Dialect(%d)", int(d)))
 }
 
 func (d Dialect) validate() error {

@@ -99,10 +99,8 @@ func (v *ReportView) addVotes(ctx context.Context, replicas []replicated.Replica
 	set.Wait()
 	if !set.Replicated() && err == nil {
 		if errors.Is(arbiter.CheckBootstrap(ctx, set, ""), arbiter.ErrNotInitialized) {
-			v.add(
-				replicas[0].Name,
-				check.Warn("initialized", "no; a new cluster needs coordd arbiter init --table NAME"),
-			)
+			v.add(replicas[0].Name,
+				check.Warn("initialized", "no; a new cluster needs coordd arbiter init --table NAME"))
 		}
 		return // a plain arbiter needs no vote
 	}

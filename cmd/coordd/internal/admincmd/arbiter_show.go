@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -112,11 +113,7 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 	if err := reads.Wait(); err != nil {
 		return view, err
 	}
-	for _, s := range shards {
-		if s.Leases > 0 {
-			view.Shards = append(view.Shards, s)
-		}
-	}
+	view.Shards = slices.DeleteFunc(shards, func(s shardView) bool { return s.Leases == 0 })
 	return view, nil
 }
 

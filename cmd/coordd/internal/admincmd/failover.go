@@ -48,7 +48,7 @@ leases may expire.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if to.Value == "" {
-				return cli.Usagef("--to (or %s) is required: pass %s or %s", cli.EnvName("to"), ToFallback, ToRaft)
+				return cli.Required("to", "pass "+ToFallback+" or "+ToRaft)
 			}
 			if force && to.Value != ToRaft {
 				return cli.Usagef("--force requires --to %s", ToRaft)

@@ -54,11 +54,7 @@ func (v *ImportedView) fill(i *lockImport, f locktable.Findings) {
 	}
 	v.Live, v.LiveLocks = f.Live, []lockView{}
 	for _, l := range f.LiveList {
-		lock := lockView{Key: l.Key, Session: l.Session, Token: l.Token}
-		if !l.Expiry.IsZero() {
-			lock.Until = &l.Expiry
-		}
-		v.LiveLocks = append(v.LiveLocks, lock)
+		v.LiveLocks = append(v.LiveLocks, lockView{l.Key, l.Session, l.Token, cli.OptionalTime(l.Expiry)})
 	}
 	v.Invalid, v.InvalidKeys = f.Invalid, []invalidKeyView{}
 	for _, u := range f.InvalidKeys {

@@ -54,14 +54,10 @@ func completeValues(cmd *cobra.Command) {
 }
 
 // CompleteLease completes the first argument with the names of held leases.
-func CompleteLease(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
+func CompleteLease(cmd *cobra.Command, args []string, prefix string) (names []string, _ cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return heldNames(cmd, prefix), cobra.ShellCompDirectiveNoFileComp
-}
-
-func heldNames(cmd *cobra.Command, prefix string) (names []string) {
 	queryForCompletion(cmd, func(ctx context.Context, c *transport.Conn) {
 		page, _ := c.List(ctx, prefix, "", maxCompletions)
 		for _, l := range page.Leases {
@@ -71,7 +67,7 @@ func heldNames(cmd *cobra.Command, prefix string) (names []string) {
 			}
 		}
 	})
-	return names
+	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
 // CompletePublish completes a topic name and then a file name.

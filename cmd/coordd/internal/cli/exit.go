@@ -106,33 +106,27 @@ func Required(flag, hint string) error {
 
 // ExitCode returns the exit code for a command's error.
 func ExitCode(err error) int {
-	if err == nil {
+	switch e, ok := errors.AsType[*ExitError](err); {
+	case err == nil:
 		return 0
-	}
-	if e, ok := errors.AsType[*ExitError](err); ok {
+	case ok:
 		return e.code
-	}
-	for _, row := range []struct {
-		code int
-		of   []error
-	}{
-		{ExitLost, []error{leases.ErrLost}},
-		{ExitDenied, []error{leases.ErrUnauthenticated, leases.ErrDenied}},
-		{ExitUsage, []error{leases.ErrInvalid}},
-		{ExitHeld, []error{leases.ErrHeld}},
-		{ExitStateLost, []error{checkpoints.ErrStateLost, runs.ErrRecordsLost}},
-		{ExitMissed, []error{leases.ErrMissed}},
-		{ExitUnavailable, []error{
-			leases.ErrUnavailable, leases.ErrNoQuorum, leases.ErrNotLeader, leases.ErrUnknownOutcome,
-			leases.ErrWrongCluster, leases.ErrExhausted, leases.ErrGrace, arbiter.ErrUnreachable,
-			peers.ErrUnconfirmed, checkpoints.ErrIncomplete, peers.ErrBehind, context.DeadlineExceeded,
-		}},
-	} {
-		for _, target := range row.of {
-			if errors.Is(err, target) {
-				return row.code
-			}
-		}
+	case errors.Is(err, leases.ErrLost):
+		return ExitLost
+	case errs.IsAny(err, leases.ErrUnauthenticated, leases.ErrDenied):
+		return ExitDenied
+	case errors.Is(err, leases.ErrInvalid):
+		return ExitUsage
+	case errors.Is(err, leases.ErrHeld):
+		return ExitHeld
+	case errs.IsAny(err, checkpoints.ErrStateLost, runs.ErrRecordsLost):
+		return ExitStateLost
+	case errors.Is(err, leases.ErrMissed):
+		return ExitMissed
+	case errs.IsAny(err, leases.ErrUnavailable, leases.ErrNoQuorum, leases.ErrNotLeader, leases.ErrUnknownOutcome,
+		leases.ErrWrongCluster, leases.ErrExhausted, leases.ErrGrace, arbiter.ErrUnreachable,
+		peers.ErrUnconfirmed, checkpoints.ErrIncomplete, peers.ErrBehind, context.DeadlineExceeded):
+		return ExitUnavailable
 	}
 	return ExitInternal
 }

@@ -50,9 +50,7 @@ func (c *Config) setDefaults() {
 	if c.Store == nil {
 		c.Store = arbiter.NewMemory()
 	}
-	if c.Clock == nil {
-		c.Clock = clock.System()
-	}
+	c.Clock = cmp.Or(c.Clock, clock.System())
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	c.Cluster = cmp.Or(c.Cluster, "drill") + "-" + strings.ToLower(crand.Text()[:8])
 }

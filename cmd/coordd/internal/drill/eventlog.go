@@ -1,6 +1,7 @@
 package drill
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync"
@@ -94,9 +95,7 @@ func (l *eventLog) end() clock.Instant {
 	now := l.clock.Now()
 	l.endPhase(now)
 	for _, f := range l.faults {
-		if f.to == 0 {
-			f.to = now
-		}
+		f.to = cmp.Or(f.to, now)
 	}
 	return now
 }

@@ -156,9 +156,7 @@ func (n *remoteNode) start(ctx context.Context) error {
 
 func (n *remoteNode) handOver(ctx context.Context, to string) (node.AuthorityChange, error) {
 	r, err := n.drills.Handover(ctx, &drillv1.HandoverRequest{To: to})
-	return node.AuthorityChange{
-		Epoch: r.GetEpoch(), Took: time.Duration(r.GetPauseMs()) * time.Millisecond,
-	}, n.wrapErr(err)
+	return node.AuthorityChange{Epoch: r.GetEpoch(), Took: millis(r.GetPauseMs())}, n.wrapErr(err)
 }
 
 func (n *remoteNode) close() {

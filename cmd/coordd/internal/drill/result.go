@@ -1,6 +1,10 @@
 package drill
 
-import "github.com/coordd/coordd/tokens"
+import (
+	"slices"
+
+	"github.com/coordd/coordd/tokens"
+)
 
 // Result is the outcome of one round of a drill. Times are milliseconds since the drill started.
 type Result struct {
@@ -24,12 +28,8 @@ type Result struct {
 
 // Failed reports whether a check was violated or inconclusive, or the scenario did not finish.
 func (r *Result) Failed() bool {
-	for _, v := range r.Verdicts {
-		if v.Outcome == Violated || v.Outcome == Inconclusive {
-			return true
-		}
-	}
-	return r.Failure != ""
+	bad := func(v Verdict) bool { return v.Outcome == Violated || v.Outcome == Inconclusive }
+	return r.Failure != "" || slices.ContainsFunc(r.Verdicts, bad)
 }
 
 // Stalled reports whether the machine stalled long enough that it may have caused an election.

@@ -115,17 +115,14 @@ const historyTimeout = 20 * time.Second
 
 func (f *findings) checkHistory(h history.History) {
 	for _, err := range flatten(h.Check(historyTimeout)) {
-		v, ok := errors.AsType[*history.Violation](err)
-		if !ok { // the check timed out
+		switch v, ok := errors.AsType[*history.Violation](err); {
+		case !ok: // the check timed out
 			f.unknown[Exclusion] = err.Error()
-			continue
-		}
-		switch v.Kind {
-		case history.TokenDecreased:
+		case v.Kind == history.TokenDecreased:
 			f.add(f.orderInvariant(), v.Error())
-		case history.BadToken:
+		case v.Kind == history.BadToken:
 			f.add(Tokens, v.Error())
-		case history.LostEarly:
+		case v.Kind == history.LostEarly:
 			f.add(Continuity, v.Error())
 		default:
 			f.add(Exclusion, v.Error())

@@ -107,12 +107,8 @@ func (v view) grantsIn(mode node.Mode) bool {
 // healthy reports whether all nodes are up, are voters and agree on a serving leader.
 func (v view) healthy() bool {
 	leader := v.leader()
-	for _, l := range v {
-		if !l.up || l.Leader != leader || l.voters != len(v) {
-			return false
-		}
-	}
-	return leader != ""
+	disagrees := func(l sample) bool { return !l.up || l.Leader != leader || l.voters != len(v) }
+	return leader != "" && !slices.ContainsFunc(v, disagrees)
 }
 
 // String describes the cluster for timeout errors.

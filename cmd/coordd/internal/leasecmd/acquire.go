@@ -1,6 +1,7 @@
 package leasecmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,18 +122,13 @@ func (a *acquirer) validate() error {
 	if !a.attempt.IsZero() && a.session.IsZero() {
 		return cli.Usagef("--session (or %s) is required with --attempt", cli.EnvName("session"))
 	}
-	if a.session.IsZero() {
-		a.session = leases.NewID()
-	}
+	a.session = cmp.Or(a.session, leases.NewID())
 	a.newAttempt()
 	return a.request.Validate()
 }
 
 func (a *acquirer) newAttempt() {
-	a.request.Attempt, a.sent, a.maybeGranted = a.attempt, 0, false
-	if a.attempt.IsZero() {
-		a.request.Attempt = leases.NewID()
-	}
+	a.request.Attempt, a.sent, a.maybeGranted = cmp.Or(a.attempt, leases.NewID()), 0, false
 }
 
 // run acquires the lease and prints it. If either step fails, it withdraws the attempt.
@@ -227,9 +223,7 @@ func (a *acquirer) disconnect() {
 // send sends the request, which may wait in the queue until end. It resends a queued request
 // periodically, which keeps its position and detects a node that no longer responds.
 func (a *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
-	if a.sent == 0 {
-		a.sent = clock.System().Now()
-	}
+	a.sent = cmp.Or(a.sent, clock.System().Now())
 	for resent := false; ; resent = true {
 		req, positions := a.request, a.positions.Load()
 		if left := end.Sub(clock.System().Now()); a.wait == leases.Forever {

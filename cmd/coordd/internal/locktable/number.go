@@ -1,6 +1,7 @@
 package locktable
 
 import (
+	"cmp"
 	"fmt"
 	"math/big"
 	"strings"
@@ -31,15 +32,8 @@ const (
 )
 
 func (u Unit) String() string {
-	switch u {
-	case Milliseconds:
-		return "milliseconds"
-	case Microseconds:
-		return "microseconds"
-	case Nanoseconds:
-		return "nanoseconds"
-	}
-	return "seconds"
+	names := map[Unit]string{Milliseconds: "milliseconds", Microseconds: "microseconds", Nanoseconds: "nanoseconds"}
+	return cmp.Or(names[u], "seconds")
 }
 
 // digits limits the size of parsed numbers. DynamoDB's have 38 digits and an exponent.

@@ -1,6 +1,7 @@
 package runcmd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -87,13 +88,7 @@ func copyProgram(from, to string) (bytes int64, err error) {
 	if bytes, err = io.Copy(tmp, program); err != nil {
 		return 0, err
 	}
-	if err := tmp.Chmod(0o755); err != nil {
-		return 0, err
-	}
-	if err := tmp.Sync(); err != nil {
-		return 0, err
-	}
-	if err := tmp.Close(); err != nil {
+	if err := cmp.Or(tmp.Chmod(0o755), tmp.Sync(), tmp.Close()); err != nil {
 		return 0, err
 	}
 	if err := os.Rename(tmp.Name(), to); err != nil {

@@ -1,6 +1,7 @@
 package servecmd
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -67,9 +68,7 @@ func NewDev() *cobra.Command {
 			if err := rejectZeros(cmd.Flags()); err != nil {
 				return err
 			}
-			if store.Name == "" {
-				store.Name = devPrefix + strings.ToLower(rand.Text()[:8])
-			}
+			store.Name = cmp.Or(store.Name, devPrefix+strings.ToLower(rand.Text()[:8]))
 			if !strings.HasPrefix(store.Name, devPrefix) {
 				return cli.Usagef(
 					"invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster",

@@ -35,9 +35,8 @@ func viewMessage(e topics.Event) MessageView {
 		v.Missed = &missedView{Messages: e.Missed.Count(), Range: e.Missed.String(), Lost: e.Lost()}
 		return v
 	}
-	payload := append([]byte{}, m.Payload...)
-	v.ID, v.Payload, v.Node, v.Site, v.At = m.Dot.String(), &payload, m.Node, m.Site,
-		cli.OptionalTime(time.UnixMilli(m.At))
+	v.ID, v.Node, v.Site, v.At = m.Dot.String(), m.Node, m.Site, cli.OptionalTime(time.UnixMilli(m.At))
+	v.Payload = new(append([]byte{}, m.Payload...))
 	return v
 }
 

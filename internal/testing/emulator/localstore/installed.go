@@ -42,10 +42,8 @@ func LookPath(name string, patterns ...string) (string, error) {
 		return path, nil
 	}
 	for _, p := range patterns {
-		found, _ := filepath.Glob(filepath.Join(p, name))
-		slices.Sort(found)
-		if n := len(found); n > 0 {
-			return found[n-1], nil
+		if found, _ := filepath.Glob(filepath.Join(p, name)); len(found) > 0 {
+			return slices.Max(found), nil
 		}
 	}
 	return "", fmt.Errorf("program %s not found: %w", name, ErrMissing)

@@ -1,14 +1,13 @@
 package localstore
 
 import (
+	"cmp"
 	"os/exec"
 	"syscall"
 )
 
 // setProcAttr gives cmd its own process group and has the kernel kill it when this process exits.
 func setProcAttr(cmd *exec.Cmd) {
-	if cmd.SysProcAttr == nil {
-		cmd.SysProcAttr = &syscall.SysProcAttr{}
-	}
+	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
 	cmd.SysProcAttr.Setpgid, cmd.SysProcAttr.Pdeathsig = true, syscall.SIGKILL
 }

@@ -35,10 +35,8 @@ func sleep(ctx context.Context, n int, shortest, longest time.Duration, last err
 		}
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, context.Cause(ctx))
 	}
-	timer := time.NewTimer(retry.FullJitter(n, shortest, longest))
-	defer timer.Stop()
 	select {
-	case <-timer.C:
+	case <-time.After(retry.FullJitter(n, shortest, longest)):
 		return nil
 	case <-ctx.Done():
 	}

@@ -99,9 +99,7 @@ func (l *listener) Close() error {
 func waitForChange(ctx context.Context, at time.Time, changed <-chan struct{}) error {
 	var alarm <-chan time.Time
 	if !at.IsZero() {
-		timer := time.NewTimer(time.Until(at))
-		defer timer.Stop()
-		alarm = timer.C
+		alarm = time.After(time.Until(at))
 	}
 	select {
 	case <-changed:

@@ -197,14 +197,10 @@ func label(s drill.Span) string {
 		drill.SpanLeader: "leader without authority", drill.SpanWindow: "leader",
 		drill.SpanRegisters: "serving in fallback",
 	}[s.Kind]
-	switch {
-	case kind == "":
-		return s.Text
-	case s.Text == "":
-		return kind
-	default:
-		return kind + ", " + s.Text
+	if kind == "" || s.Text == "" {
+		return kind + s.Text
 	}
+	return kind + ", " + s.Text
 }
 
 // fit truncates text to a bar of width w. It returns "" if too little would remain to be useful.

@@ -2,6 +2,7 @@
 package report
 
 import (
+	"cmp"
 	_ "embed"
 	"fmt"
 	"html/template"
@@ -58,12 +59,5 @@ func seconds(ms int64) string {
 
 // class returns the CSS class for an outcome.
 func class(o drill.Outcome) string {
-	switch o {
-	case drill.Passed:
-		return "passed"
-	case drill.Violated:
-		return "violated"
-	default:
-		return "open"
-	}
+	return cmp.Or(map[drill.Outcome]string{drill.Passed: "passed", drill.Violated: "violated"}[o], "open")
 }

@@ -3,6 +3,7 @@
 package subject
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"sync"
@@ -158,9 +159,5 @@ func (s *Subject) throttled(faulty.Call) faulty.Fault {
 		return faulty.Fault{Kind: faulty.Throttled}
 	}
 	slow := 20*time.Millisecond + time.Duration(s.rand.Int64N(int64(200*time.Millisecond)))
-	c := s.config.Clock
-	if c == nil {
-		c = clock.System()
-	}
-	return faulty.Fault{Before: faulty.Delay(c, slow)}
+	return faulty.Fault{Before: faulty.Delay(cmp.Or(s.config.Clock, clock.System()), slow)}
 }
