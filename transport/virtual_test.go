@@ -151,7 +151,7 @@ func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*server.C
 	s := server.New(cfg)
 	s.Start()
 	return func() {
-		if err := s.Close(t.Context()); err != nil {
+		if err := s.Close(context.WithoutCancel(t.Context())); err != nil {
 			t.Errorf("closing %s: %v", h.Name(), err)
 		}
 	}

@@ -18,6 +18,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
@@ -42,10 +44,24 @@ const floodPolicy = `rules:
 
 // floods start the load on one member.
 var floods = map[string]func(f *flooder, addr string){
-	"handshakes":      func(f *flooder, addr string) { f.handshakes(addr, mux.ProtoGRPC) },
-	"Raft handshakes": func(f *flooder, addr string) { f.handshakes(addr, mux.ProtoRaft) },
-	"HTTPS handshakes": func(f *flooder, addr string) {
-		f.handshakes(strings.TrimPrefix(httpURL(addr), "http://"), "http/1.1")
+	"handshakes":               func(f *flooder, addr string) { f.handshakes(addr, mux.ProtoGRPC) },
+	"Raft handshakes":          func(f *flooder, addr string) { f.handshakes(addr, mux.ProtoRaft) },
+	"HTTPS handshakes":         func(f *flooder, addr string) { f.handshakes(httpAddress(addr), "http/1.1") },
+	"certificate chains":       func(f *flooder, addr string) { f.chains(addr, mux.ProtoGRPC) },
+	"Raft certificate chains":  func(f *flooder, addr string) { f.chains(addr, mux.ProtoRaft) },
+	"HTTPS certificate chains": func(f *flooder, addr string) { f.chains(httpAddress(addr), "http/1.1") },
+	"retried key exchanges":    (*flooder).retriedKeyExchanges,
+	"anonymous HTTPS": func(f *flooder, addr string) {
+		f.anonymous().https(addr, "/v1/renew", "{}")
+		f.anonymous().https(addr, "/readyz", "")
+		f.anonymous().https(addr, "/missing", "")
+	},
+	"anonymous calls": func(f *flooder, addr string) { f.frames(addr, f.requestFrames()) },
+	"forged tokens": func(f *flooder, addr string) {
+		f.frames(addr, f.requestFrames(hpack.HeaderField{Name: "authorization", Value: "Bearer " + forgedToken()}))
+	},
+	"HTTP2 frames": func(f *flooder, addr string) {
+		f.frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
 	},
 	"renewals": func(f *flooder, addr string) { f.sessions(addr, f.renewals(f.held)) },
 	"renewals in one shard": func(f *flooder, addr string) {
@@ -328,7 +344,7 @@ func (f *flooder) https(addr, path, body string) {
 		method, path, len(body), body), 100)
 	dialer := tls.Dialer{NetDialer: &f.dialer, Config: f.tls}
 	f.repeat(500, func() bool {
-		conn, err := dialer.DialContext(f.ctx, "tcp", strings.TrimPrefix(httpURL(addr), "http://"))
+		conn, err := dialer.DialContext(f.ctx, "tcp", httpAddress(addr))
 		if err != nil {
 			return false
 		}

@@ -2,6 +2,7 @@ package mux
 
 import (
 	"cmp"
+	"context"
 	"crypto/x509"
 	"errors"
 	"log/slog"
@@ -22,7 +23,8 @@ const silentAfter = 250 * time.Millisecond
 
 // Gate limits the unauthenticated connections of a process's listeners. It always accepts, because a
 // member waits in the kernel's queue like anyone else, and makes room by closing earlier connections.
-// It also closes the connections of revoked certificates. It is safe for concurrent use.
+// It also limits their CPU time, and closes the connections of revoked certificates. It is safe for
+// concurrent use.
 type Gate struct {
 	// Total is the number of connections that the rules' quotas divide. QuotaOf returns the quota of a
 	// certificate. They must not change after the first connection.
@@ -33,6 +35,7 @@ type Gate struct {
 	checkRevoked func(*x509.Certificate) error
 	log          *slog.Logger // throttled
 	handshakes   *fairQueue   // see throttleHandshakes
+	anonymous    *fairQueue   // for all other reads and requests of connections that have shown no credentials
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
@@ -47,7 +50,8 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 	return &Gate{
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		QuotaOf: func([][]*x509.Certificate) *leases.Quota { return nil },
-		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{}, handshakes: newFairQueue(),
+		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
+		handshakes: newFairQueue(0), anonymous: newFairQueue(maxAnonymousTurn),
 	}
 }
 
@@ -55,7 +59,17 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 func (g *Gate) Listener(l net.Listener) net.Listener { return gatedListener{l, g} }
 
 // Dialed makes an outgoing connection subject to revocation, for use in a DialFunc.
-func (g *Gate) Dialed(conn net.Conn) net.Conn { return &gatedConn{Conn: conn, gate: g} }
+func (g *Gate) Dialed(conn net.Conn) net.Conn {
+	c := g.newConn(conn)
+	c.endAnonymous(nil)
+	return c
+}
+
+func (g *Gate) newConn(conn net.Conn) *gatedConn {
+	c := &gatedConn{Conn: conn, gate: g, opened: time.Now()}
+	c.anonymous, c.endAnonymous = context.WithCancelCause(context.Background())
+	return c
+}
 
 // CloseRevoked closes the connections whose certificates are now revoked, and returns their number.
 func (g *Gate) CloseRevoked() (closed int) {
@@ -92,6 +106,8 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 		return
 	}
 	c, g := a.conn, a.conn.gate
+	c.endAnonymous(nil) // even beyond its quota
+	c.turn.end()
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if _, pending := g.pending[c]; pending && quota.CheckRoom(leases.CountConnections, g.Total) == nil {
@@ -176,7 +192,8 @@ func (l gatedListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &gatedConn{Conn: conn, gate: l.gate, source: sourceOf(conn.RemoteAddr()), opened: time.Now()}
+	c := l.gate.newConn(conn)
+	c.source = sourceOf(conn.RemoteAddr())
 	if evict := l.gate.add(c); len(evict) > 0 {
 		l.gate.log.Warn("too many unauthenticated connections; closing some", "limit", l.gate.limit,
 			"source", evict[0].source)
@@ -203,6 +220,12 @@ type gatedConn struct {
 	opened time.Time
 	quota  *leases.Quota // that counts it; guarded by Gate.mu
 
+	anonymous    context.Context // ends when it shows credentials, or with net.ErrClosed
+	endAnonymous context.CancelCauseFunc
+	turn         heldTurn        // from one read to the next
+	handshake    context.Context // that of a throttledConn; used only by the reader
+	reads        int             // used only by the reader
+
 	heard, reading, answered, authenticated, closed atomic.Bool
 }
 
@@ -216,11 +239,21 @@ type gatedAddr struct {
 
 func (c *gatedConn) LocalAddr() net.Addr { return gatedAddr{c.Conn.LocalAddr(), c} }
 
+// Read makes an anonymous connection wait for a turn before it returns data. That bounds the work for
+// whatever the data is, such as TLS key updates or HTTP/2 frames.
 func (c *gatedConn) Read(p []byte) (int, error) {
+	c.turn.end()
 	c.reading.Store(true)
-	defer c.reading.Store(false)
 	n, err := c.Conn.Read(p)
+	c.reading.Store(false)
 	c.heard.CompareAndSwap(false, n > 0)
+	c.reads++
+	free := c.handshake == nil && c.reads <= freeReads || c.handshake != nil && c.handshake.Err() == nil
+	if n > 0 && !free && c.anonymous.Err() == nil {
+		if err := c.awaitTurn(&c.turn, newWork); err != nil {
+			return 0, err
+		}
+	}
 	return n, err
 }
 
@@ -239,6 +272,8 @@ func (c *gatedConn) CloseWrite() error {
 
 func (c *gatedConn) Close() error {
 	c.closed.Store(true)
+	c.endAnonymous(net.ErrClosed)
+	c.turn.end()
 	c.gate.remove(c)
 	return c.Conn.Close()
 }

@@ -215,9 +215,7 @@ func (m *Mux) open(conn net.Conn) {
 }
 
 func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
-	throttled := &throttledConn{Conn: conn}
-	defer throttled.release() // if the handshake ends without a write
-	tc := tls.Server(throttled, m.cfg.TLS)
+	tc := tls.Server(&throttledConn{Conn: conn}, m.cfg.TLS)
 	if err := tc.HandshakeContext(ctx); err != nil {
 		var notTLS tls.RecordHeaderError
 		switch {

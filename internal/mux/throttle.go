@@ -4,15 +4,12 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"hash/maphash"
+	"errors"
 	"net"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"golang.org/x/sync/semaphore"
 )
 
 // protoQueued in a ClientHello asks for queuedAlert if the handshake must wait. It is never negotiated.
@@ -88,52 +85,31 @@ func (l throttledListener) Accept() (net.Conn, error) {
 	return &throttledConn{Conn: conn}, nil
 }
 
-// fairQueue hands out slots for half of the CPUs. Sources take turns, so a flood delays only its own.
-// They are hashed (McKenney, "Stochastic Fairness Queueing", 1990). It is safe for concurrent use.
-type fairQueue struct {
-	slots *semaphore.Weighted
-	seed  maphash.Seed
-	turns [1024]chan struct{} // each is held while its source waits for a slot
-}
-
-func newFairQueue() *fairQueue {
-	q := &fairQueue{slots: semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2))), seed: maphash.MakeSeed()}
-	for i := range q.turns {
-		q.turns[i] = make(chan struct{}, 1)
-	}
-	return q
-}
-
-// enter takes a slot, which the caller must release. It fails if ctx ends first.
-func (q *fairQueue) enter(ctx context.Context, source string) error {
-	turn := q.turns[maphash.String(q.seed, source)%uint64(len(q.turns))]
-	turn <- struct{}{} // the calls ahead have earlier deadlines
-	defer func() { <-turn }()
-	return q.slots.Acquire(ctx, 1)
-}
-
 // throttleHandshakes makes the handshakes of t wait in a fairQueue. Otherwise, when all clients
 // reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. Raft
 // connections have their own queue, and the listeners of one Gate share the other. Connections must be
 // of type *throttledConn.
 func throttleHandshakes(t *tls.Config) {
-	own, raft, next := newFairQueue(), newFairQueue(), t.GetConfigForClient
+	own, raft, next := newFairQueue(0), newFairQueue(0), t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		conn, q := hello.Conn.(*throttledConn), own
-		if slices.Contains(hello.SupportedProtos, ProtoRaft) {
-			q = raft
-		} else if a, ok := conn.LocalAddr().(gatedAddr); ok {
-			q = a.conn.gate.handshakes
+		conn := hello.Conn.(*throttledConn)
+		conn.queue, conn.handshake = own, hello.Context()
+		if a, ok := conn.LocalAddr().(gatedAddr); ok {
+			conn.queue, a.conn.handshake = a.conn.gate.handshakes, conn.handshake
+			a.conn.turn.end()
 		}
+		if slices.Contains(hello.SupportedProtos, ProtoRaft) {
+			conn.queue = raft
+		}
+		context.AfterFunc(conn.handshake, func() { conn.turn.end() })
 		stop := func() {}
 		if slices.Contains(hello.SupportedProtos, protoQueued) {
 			stop = reportQueued(conn.Conn)
 		}
-		err := q.enter(hello.Context(), sourceOf(conn.RemoteAddr()))
+		err := conn.awaitTurn(newWork)
 		if stop(); err != nil {
 			return nil, err
 		}
-		conn.slots.Store(q.slots)
 		if _, err := conn.Conn.Write(nil); err != nil { // it was closed meanwhile
 			return nil, err
 		}
@@ -144,25 +120,102 @@ func throttleHandshakes(t *tls.Config) {
 	}
 }
 
-// throttledConn holds a slot from the ClientHello until the server's response. It never does so
-// while it waits for the network, so a slow client delays nobody.
+// throttledConn holds a slot from the ClientHello to the end of the handshake, which includes the
+// verification of the client's certificates. It never does so while it waits for the network, so a slow
+// client delays nobody.
 type throttledConn struct {
 	net.Conn
-	slots atomic.Pointer[semaphore.Weighted] // nil without a slot
+	// The handshake sets these at the ClientHello. Its context ends with it.
+	queue     *fairQueue
+	handshake context.Context
+	turn      heldTurn
 }
 
-func (c *throttledConn) Write(p []byte) (int, error) {
-	c.release()
-	return c.Conn.Write(p)
-}
+const (
+	// maxHandshakeRead limits what crypto/tls reads ahead. Such data needs no turn after the handshake.
+	maxHandshakeRead = 2 << 10
+	// maxRetryRequest is longer than a HelloRetryRequest, and shorter than a ServerHello with its messages.
+	maxRetryRequest = 128
+)
 
-func (c *throttledConn) Close() error {
-	c.release()
-	return c.Conn.Close()
-}
-
-func (c *throttledConn) release() {
-	if slots := c.slots.Swap(nil); slots != nil {
-		slots.Release(1)
+func (c *throttledConn) Read(p []byte) (int, error) {
+	c.turn.end()
+	if c.handshake == nil || c.handshake.Err() != nil {
+		return c.Conn.Read(p)
 	}
+	n, err := c.Conn.Read(p[:min(len(p), maxHandshakeRead)])
+	if err != nil {
+		return n, err
+	}
+	if err := c.awaitTurn(startedWork); err != nil {
+		return 0, err
+	}
+	return n, nil
+}
+
+// Write takes a slot again after a HelloRetryRequest, because the second ClientHello may already be here.
+func (c *throttledConn) Write(p []byte) (int, error) {
+	held := c.turn.end()
+	n, err := c.Conn.Write(p)
+	if held && err == nil && n <= maxRetryRequest && c.handshake.Err() == nil {
+		err = c.awaitTurn(startedWork)
+	}
+	return n, err
+}
+
+func (c *throttledConn) awaitTurn(p priority) error {
+	leave, err := c.queue.enter(c.handshake, sourceOf(c.RemoteAddr()), p)
+	if err != nil {
+		return err
+	}
+	if c.turn.leave.Store(&leave); c.handshake.Err() != nil { // it timed out meanwhile
+		c.turn.end()
+	}
+	return c.handshake.Err()
+}
+
+const (
+	// maxAnonymousTurn is about the time to parse a TLS record that is full of HTTP/2 requests.
+	maxAnonymousTurn = 10 * time.Millisecond
+	// freeReads are enough for a first message. They cost no more than accepting the connection.
+	freeReads = 4
+)
+
+// requestTurn is the turn of one request. A nil *requestTurn is its context key.
+type requestTurn struct {
+	heldTurn
+	conn *gatedConn
+}
+
+// AwaitTurn delays a request on the connection with the given LocalAddr, unless that has shown credentials.
+// The caller must call leave, which is idempotent, when it has authenticated or answered the request. It
+// returns net.ErrClosed if the connection closes first.
+func AwaitTurn(ctx context.Context, local net.Addr) (_ context.Context, leave func(), err error) {
+	a, ok := local.(gatedAddr)
+	if !ok || a.conn.authenticated.Load() {
+		return ctx, func() {}, nil
+	}
+	a.conn.turn.end() // of the read that delivered the request
+	t := &requestTurn{conn: a.conn}
+	err = t.conn.awaitTurn(&t.heldTurn, startedWork)
+	return context.WithValue(ctx, (*requestTurn)(nil), t), func() { t.end() }, err
+}
+
+// PauseTurn lets other requests run while one with a context from AwaitTurn waits for something else.
+func PauseTurn(ctx context.Context) (resume func() error) {
+	if t, ok := ctx.Value((*requestTurn)(nil)).(*requestTurn); ok && t.end() {
+		return func() error { return t.conn.awaitTurn(&t.heldTurn, startedWork) }
+	}
+	return func() error { return nil }
+}
+
+// awaitTurn takes no turn once c has shown credentials.
+func (c *gatedConn) awaitTurn(t *heldTurn, p priority) error {
+	leave, err := c.gate.anonymous.enter(c.anonymous, c.source, p)
+	if err == nil {
+		t.leave.Store(&leave)
+	} else if errors.Is(context.Cause(c.anonymous), net.ErrClosed) {
+		return net.ErrClosed
+	}
+	return nil
 }

@@ -17,6 +17,9 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/leases"
 )
@@ -311,4 +314,28 @@ func TestCallsEndWithTheirCredentials(t *testing.T) {
 		t.Fatal(err)
 	}
 	wantEnd("replaced issuer", long, errPolicyChanged)
+}
+
+// Otherwise the clients of an issuer that is down would delay health checks and all other token clients.
+func TestWaitForKeysHoldsNoTurn(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		l, _ := f.Host("n1").Listen(t.Context(), "n1:7420")
+		defer l.Close()
+		f.Host("client").Dial(t.Context(), "n1:7420")
+		conn, _ := mux.NewGate(16, nil, slog.New(slog.DiscardHandler)).Listener(l).Accept()
+		silent, _ := newIssuer(issuerConfig{Name: "a", URL: "https://a"}, "")
+		start := time.Now()
+		var requests sync.WaitGroup
+		for range 200 {
+			requests.Go(func() {
+				ctx, leave, _ := mux.AwaitTurn(t.Context(), conn.LocalAddr())
+				defer leave()
+				silent.keysFor(ctx, "new")
+			})
+		}
+		if requests.Wait(); time.Since(start) != keyWait {
+			t.Errorf("the requests took %v, want %v", time.Since(start), keyWait)
+		}
+	})
 }

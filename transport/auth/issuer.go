@@ -27,6 +27,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
@@ -244,12 +245,16 @@ func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
 		case i.wake <- struct{}{}:
 		default:
 		}
+		resume := mux.PauseTurn(ctx)
 		select {
 		case <-s.next:
 		case <-timeout:
 			waiting = false
 		case <-ctx.Done():
 			waiting = false
+		}
+		if resume() != nil {
+			break
 		}
 	}
 	return nil, errs.Errorf(leases.CauseNoIssuerKeys,

@@ -39,6 +39,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if r.TLS != nil && mux.Verified(local, r.TLS.VerifiedChains) != nil {
 		return // revoked since the handshake, so the connection is closed
 	}
+	ctx, leave, err := mux.AwaitTurn(ctx, local)
+	if err != nil {
+		return
+	}
+	defer leave()
 	route, known := s.routes[r.URL.Path]
 	private := known && !route.public
 	if private && r.TLS != nil {
@@ -53,6 +58,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	}
 	if private && !s.cfg.MonitorOnly {
 		mux.Authenticated(local, server.CallerOf(ctx).OwnQuota())
+		leave()
 	}
 	resp := &response{w, control, cancel, ctx}
 	route, body, status, err := s.checkRequest(w, r)

@@ -153,6 +153,11 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 	if p, ok := peer.FromContext(ctx); ok {
 		c.remote, local = p.Addr.String(), p.LocalAddr
 	}
+	ctx, leave, err := mux.AwaitTurn(ctx, local)
+	if err != nil {
+		return nil, &leases.UnavailableError{Reason: "the connection was closed"}
+	}
+	defer leave()
 	chains := verifiedChains(ctx)
 	if isPeerMethod(method) {
 		if err := mux.VerifyMember(chains); err != nil {

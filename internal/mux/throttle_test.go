@@ -1,0 +1,110 @@
+package mux_test
+
+import (
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"runtime"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
+)
+
+// In these tests, sleeping stands for computing.
+
+func slots() int { return max(1, runtime.GOMAXPROCS(0)/2) }
+
+// stubGate returns a function that connects to a new Gate from 10.0.0.host.
+func stubGate() (connect func(host byte) net.Conn) {
+	gate := mux.NewGate(1024, nil, slog.New(slog.DiscardHandler))
+	return func(host byte) net.Conn {
+		remote := net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, 0, host}), 1))
+		conn, _ := gate.Listener(&stubListener{next: &stubConn{remote: remote}}).Accept()
+		return conn
+	}
+}
+
+func TestOnlyAnonymousReadsAreLimited(t *testing.T) {
+	const reads = 100
+	full := &leases.Quota{Percent: 25} // of no connections
+	full.Add(leases.CountConnections, 1)
+	for name, c := range map[string]struct {
+		identify    func(net.Addr)
+		least, most time.Duration
+	}{
+		"anonymous":        {func(net.Addr) {}, 7 * reads * time.Millisecond, 8 * reads * time.Millisecond},
+		"authenticated":    {func(a net.Addr) { mux.Authenticated(a, nil) }, 0, reads * time.Millisecond},
+		"beyond its quota": {func(a net.Addr) { mux.Authenticated(a, full) }, 0, reads * time.Millisecond},
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			connect, start := stubGate(), time.Now()
+			var readers sync.WaitGroup
+			for i := range 4 * slots() {
+				readers.Go(func() {
+					conn := connect(byte(i))
+					defer conn.Close()
+					c.identify(conn.LocalAddr())
+					for range reads {
+						conn.Read(nil)
+						time.Sleep(time.Millisecond)
+					}
+				})
+			}
+			if readers.Wait(); time.Since(start) < c.least || time.Since(start) > c.most {
+				t.Errorf("%s: took %v, want %v to %v", name, time.Since(start), c.least, c.most)
+			}
+		})
+	}
+}
+
+func TestSourcesShareTimeRatherThanTurns(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+		connect, end := stubGate(), time.Now().Add(time.Second)
+		var used [4]time.Duration // two sources in 1,024 share a queue, so the test has spares
+		var callers sync.WaitGroup
+		for host, cost := range []time.Duration{9, 1, 1, 1} {
+			callers.Go(func() {
+				for conn := connect(byte(host)); time.Now().Before(end); used[host] += cost * time.Millisecond {
+					_, leave, _ := mux.AwaitTurn(t.Context(), conn.LocalAddr())
+					time.Sleep(cost * time.Millisecond)
+					leave()
+				}
+			})
+		}
+		if callers.Wait(); used[0] > 2*max(used[1], used[2], used[3]) {
+			t.Errorf("got the times %v, want them about equal", used)
+		}
+	})
+}
+
+func TestWaitForATurnEnds(t *testing.T) {
+	for name, c := range map[string]struct {
+		event func(waiting net.Conn)
+		after time.Duration
+		want  error
+	}{
+		"the others block":    {func(net.Conn) {}, 20 * time.Millisecond, nil},
+		"it is closed":        {func(c net.Conn) { c.Close() }, 0, net.ErrClosed},
+		"it is authenticated": {func(c net.Conn) { mux.Authenticated(c.LocalAddr(), nil) }, 0, nil},
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			connect, start := stubGate(), time.Now()
+			for range slots() {
+				mux.AwaitTurn(t.Context(), connect(1).LocalAddr())
+			}
+			conn := connect(2)
+			go func() { synctest.Wait(); c.event(conn) }()
+			_, _, err := mux.AwaitTurn(t.Context(), conn.LocalAddr())
+			if !errors.Is(err, c.want) || time.Since(start) != c.after {
+				t.Errorf("%s: got %v after %v, want %v after %v", name, err, time.Since(start), c.want, c.after)
+			}
+		})
+	}
+}
