@@ -338,7 +338,17 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, mark jobMark, to *
 			addRuns(j)
 		}
 	}
-	return s.submit(ctx, &jobChange{lease: lease, apply: rebuild, admitted: mark.Schedule != "" && !mark.Removed})
+	admitted := mark.Schedule != "" && !mark.Removed
+	j, err := s.submit(ctx, &jobChange{lease: lease, apply: rebuild, admitted: admitted})
+	if err != nil || !admitted || to != nil {
+		return j, err
+	}
+	// A removal changes the mark before the list. If it found no entry to remove, the mark shows it now.
+	if mark, err = s.loadMark(ctx, s.markKey(lease)); err == nil && mark.Removed {
+		j.remove()
+		_, err = s.changeJob(ctx, lease, (*job).remove)
+	}
+	return j, err
 }
 
 // RemoveJob implements runs.Backend.
@@ -349,10 +359,6 @@ func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := s.changeMark(ctx, lease, func(m *jobMark) { m.Removed = m.Schedule != "" }); err != nil {
-		return false, err
-	}
-	// A job that the list lost needs an entry, or a start that read the mark earlier would restore its schedule.
-	if _, _, err := s.loadJob(ctx, lease); err != nil {
 		return false, err
 	}
 	var listed atomic.Bool

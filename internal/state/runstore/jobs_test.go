@@ -648,6 +648,47 @@ func TestRestoringAJobDoesNotUndoItsRemoval(t *testing.T) {
 	}
 }
 
+func TestRemovalOutlastsARestoreIntoAFullList(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.now = f.now.Add(2 * time.Hour)
+	f.schedule(t, "0 2 * * *")
+	f.complete(t, "2026-01-01T02:00:00Z")
+	list := fmt.Sprint("c/jobs/", shardOf("job"))
+	f.memory.Delete(list)
+	f.crowd(t)
+	f.now = f.now.Add(day)
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		if c.Swap && c.Key == list {
+			f.arbiter.SetPlan(nil)
+			if _, err := New(f.cfg).RemoveJob(ctx, "job"); err != nil {
+				t.Error(err)
+			}
+		}
+		return faulty.Fault{}
+	})
+	f.complete(t, "2026-01-02T02:00:00Z")
+	if jobs, err := f.Jobs(ctx, "job"); err != nil || len(jobs) > 0 && jobs[0].Schedule != "" {
+		t.Errorf("got %+v, %v, want no schedule", jobs, err)
+	}
+}
+
+func TestRemovalNeedsNoRecords(t *testing.T) {
+	const key = "2026-01-01T02:00:00Z"
+	f, ctx := newFixture(), t.Context()
+	f.now = f.now.Add(2 * time.Hour)
+	f.schedule(t, "0 2 * * *")
+	f.complete(t, key)
+	f.memory.Delete(fmt.Sprint("c/jobs/", shardOf("job")))
+	b, _ := f.load(ctx, "job", bucketOf(key))
+	damage := arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("xxx")}
+	if err := f.memory.CompareAndSwap(ctx, b.key, b.register.Version, damage); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.RemoveJob(ctx, "job"); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestLostJobReturnsToAFullList(t *testing.T) {
 	for _, scheduleFirst := range []bool{false, true} {
 		f := newFixture()
