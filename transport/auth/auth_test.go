@@ -92,6 +92,7 @@ func TestInvalidPolicyIsReportedAndTheOldOneStays(t *testing.T) {
 		rule("cert:a", "@ /*", "read"):  "invalid name",
 		"rules: [{subjects: ['cert:a'], names: [a], verbs: [acquire], max-percent: 0}]": "want 1 to 100",
 		"rules: [{subjects: ['cert:a'], names: [a], verbs: [acquire], max-ttl: 1h}]":    "want 1s to 5m",
+		"rules: [{subjects: ['cert:a'], names: [a], verbs: [acquire], max-ttl: 60}]":    "max-ttl with a unit",
 		"rules: [{subjects: ['cert:a'], names: [a], verbs: [read], max-ttl: 1m}]":       "limits only acquires",
 		"rules: [{prefixes: [a]}]":   "use names, and end each prefix with *",
 		rule("cert:a", "a", "write"): `invalid verb "write"`,

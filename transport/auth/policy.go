@@ -232,6 +232,7 @@ var yamlTypes = strings.NewReplacer(
 	"prefixes not found in type auth.rule", `prefixes is not supported: use names, and end each prefix with *`,
 	"not found in type auth.rule", "is unknown: want subjects, names, verbs, max-percent or max-ttl",
 	"into []string", "into a list", "into []auth.Verb", "into a list", "into []leases.Pattern", "into a list",
+	"into time.Duration", "into a duration: write max-ttl with a unit, such as 60s",
 	"auth.", "",
 )
 

@@ -98,8 +98,11 @@ func writeStatus(w http.ResponseWriter, s *coorddv1.Status) {
 	if !ok {
 		code = http.StatusInternalServerError
 	}
-	if code == http.StatusUnauthorized {
+	switch code {
+	case http.StatusUnauthorized:
 		w.Header().Set("WWW-Authenticate", `Bearer realm="coordd"`)
+	case http.StatusTooManyRequests:
+		w.Header().Set("Retry-After", "1") // only a minimum: other clients decide when there is room again
 	}
 	writeJSON(w, code, errorBody(s))
 }

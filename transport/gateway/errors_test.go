@@ -246,6 +246,15 @@ func TestErrorsHaveDetails(t *testing.T) {
 	}
 }
 
+func TestRetryAfterIsSetAtALimit(t *testing.T) {
+	s := serve(t, failing(func() error { return wire.ToGRPC(&leases.ExhaustedError{Resource: "waiters"}) }))
+	for _, call := range everyCall {
+		if resp, _ := s.send(t, call); resp.Header.Get("Retry-After") != "1" {
+			t.Errorf("%s: got %d and the headers %v, want Retry-After", call, resp.StatusCode, resp.Header)
+		}
+	}
+}
+
 func TestRetryAfterIsSetOnlyForAcquiresInGracePeriod(t *testing.T) {
 	for _, tt := range []struct {
 		err  error
