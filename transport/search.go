@@ -191,6 +191,10 @@ func (s *search) err() error {
 		}
 		responded, advice = responded || f.responded, cmp.Or(advice, next)
 	}
+	mismatch := slices.IndexFunc(s.failures, func(f failure) bool { return errors.Is(f.err, mux.ErrTLS) })
+	if mismatch >= 0 && !responded { // it says more than a node that is down
+		best = s.failures[mismatch].err
+	}
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}

@@ -98,6 +98,9 @@ func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
 	return &TLS{Client: &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: pool}, Token: file.current}, nil
 }
 
+// ErrTLS matches the error of a handshake that failed because of the TLS settings or a certificate.
+var ErrTLS = mux.ErrTLS
+
 // LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the
 // certificate and key when their files change, so rotation needs no restart. If the new files are
 // unusable, it keeps the old pair until that expires. The CA file is read only once.

@@ -141,6 +141,11 @@ func TestTLSMismatchesAreExplained(t *testing.T) {
 			if !errors.Is(err, leases.ErrUnavailable) {
 				t.Errorf("Open: got %v, want unavailable", err)
 			}
+			oneDown := dial(t, transport.DialConfig{Addrs: []string{"127.0.0.1:1", c.addr}, TLS: c.tls})
+			_, err = oneDown.Open(ctx, leases.NewID(), "", nil)
+			if err == nil || !strings.Contains(err.Error(), advice) {
+				t.Errorf("with a node down: got %v, want the advice %q", err, advice)
+			}
 			_, err = conn.Status(ctx, "")
 			check("Status", err)
 			_, err = coorddv1.NewCoorddClient(clientConn(t, c.addr, c.tls)).Status(ctx, &coorddv1.StatusRequest{})

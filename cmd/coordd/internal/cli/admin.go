@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -89,9 +90,16 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 	}
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
+	var mismatch error // it says more than a member that is down
 	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
 		err := call(ctx, adminv1.NewAdminClient(firstReady(ctx, conns)))
 		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
+		if errors.Is(err, transport.ErrTLS) {
+			mismatch = errs.Advise(err, "check the certificate, key and CA on both sides")
+		}
+		if mismatch != nil && errors.Is(err, leases.ErrUnavailable) {
+			err = mismatch
+		}
 		late := ctx.Err() != nil
 		switch {
 		case late && errors.Is(err, leases.ErrUnknownOutcome):
