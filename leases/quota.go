@@ -117,10 +117,11 @@ func (q *Quota) Counts() (all []QuotaUse) {
 	return all
 }
 
-// QuotaUse is how much of one resource a rule uses.
+// QuotaUse is how much of one resource a rule uses, or all clients if Flag is set.
 type QuotaUse struct {
 	Rule, Resource string
 	Used, Limit    int
+	Flag           string // as in ExhaustedError
 }
 
 // Ratio returns the used part of the limit, or 0 for the zero value.

@@ -81,12 +81,12 @@ func (o operator) makeLeader(name string) {
 	})
 }
 
-// removeDead removes a stopped member as soon as a leader considers it unreachable.
+// removeDead removes a stopped member as soon as there is a leader, which must not consider it reachable.
 func (o operator) removeDead(name string) {
 	o.t.Helper()
 	eventually(o.t, name+" is removed", func() bool {
 		_, err := o.remove(name, false)
-		if errors.Is(err, leases.ErrInvalid) && !strings.Contains(err.Error(), "still reachable") {
+		if errors.Is(err, leases.ErrInvalid) {
 			o.t.Fatalf("remove %s: %v", name, err)
 		}
 		return err == nil

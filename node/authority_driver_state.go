@@ -187,12 +187,18 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 // checkRestartable fails during an outage of the arbiter, when the leader's window needs a promise from
 // every member (W1). A short interruption does not count.
 func (a *authorityDriver) checkRestartable() error {
-	var down bool
-	a.view(func(m *authority.Machine, now clock.Instant) { down = m.ArbiterDown(now) })
+	var down, read bool
+	a.view(func(m *authority.Machine, now clock.Instant) {
+		down = m.ArbiterDown(now)
+		_, _, read = m.Root()
+	})
 	if down || a.writes.ErrAfter(a.lease()) != nil {
 		return errs.Errorf(leases.ErrUnavailable,
 			"%s cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check",
 			a.cfg.Name)
+	}
+	if !read {
+		return &leases.UnavailableError{Reason: a.cfg.Name + " has not read the arbiter's root register yet"}
 	}
 	return nil
 }

@@ -38,6 +38,9 @@ type membership struct {
 // remove permanently removes a member. Removing a reachable member requires force. A removal that
 // would leave the cluster without a quorum always fails.
 func (ms *membership) remove(ctx context.Context, g *group, name string, force bool) (string, error) {
+	if !force {
+		ms.prober.awaitSilence(ctx, name)
+	}
 	ms.changing <- struct{}{}
 	defer func() { <-ms.changing }()
 	server, err := g.ServerByName(name)

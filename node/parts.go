@@ -110,7 +110,7 @@ func (p *parts) connect(e *env) {
 	}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
-		backend: p.backend, runs: p.runs,
+		backend: p.backend, runs: p.runs, prober: p.prober,
 		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{

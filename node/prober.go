@@ -2,12 +2,16 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -23,7 +27,8 @@ type prober struct {
 	driver *authorityDriver
 	syncer *statesync.Syncer
 
-	processID uint64 // tells this process from another one with a copy of its data
+	processID uint64   // tells this process from another one with a copy of its data
+	tlsErrors sync.Map // by address: the error text, if the latest probe failed in the TLS handshake
 }
 
 // isReachable reports whether a member responded recently or responds now. The extra probe keeps an
@@ -37,6 +42,30 @@ func (pr *prober) isReachable(id string) (directory.Peer, bool) {
 		return e, false
 	}
 	return pr.dir.Alive(id) // another node may have responded at that address
+}
+
+// awaitSilence lets the last contact with a member grow old if the member no longer responds.
+func (pr *prober) awaitSilence(ctx context.Context, name string) {
+	for _, e := range pr.dir.Reachable() {
+		if e.Name != name {
+			continue
+		}
+		if _, err := pr.hello(e.Address); err != nil {
+			e, _ = pr.dir.Get(e.ID) // a last message may have been under way
+			_ = clock.Wait(ctx, pr.clock, e.LastContact.Add(2*pr.cfg.ElectionTimeout+time.Millisecond))
+		}
+	}
+}
+
+// recheck briefly probes the members that last reported a problem. One that was starting may be ready now.
+func (pr *prober) recheck() {
+	var probes sync.WaitGroup
+	for _, e := range pr.dir.Reachable() {
+		if e.Unsynced || e.NoArbiter && pr.driver.inUse() || len(e.FailedStores) > 0 {
+			probes.Go(func() { _, _ = pr.helloWithin(e.Address, min(pr.cfg.ElectionTimeout, time.Second)/4) })
+		}
+	}
+	probes.Wait()
 }
 
 func (pr *prober) probeMembers(g *group) {
@@ -61,7 +90,13 @@ func (pr *prober) probeMembers(g *group) {
 	var probes sync.WaitGroup
 	for a := range addresses {
 		probes.Go(func() {
-			if resp, err := pr.hello(a); err == nil {
+			resp, err := pr.hello(a)
+			if !errors.Is(err, mux.ErrTLS) {
+				pr.tlsErrors.Delete(a)
+			} else if _, known := pr.tlsErrors.Swap(a, strings.ToValidUTF8(err.Error(), "?")); !known {
+				pr.log.Warn("cannot connect to a member", "address", a, "err", err)
+			}
+			if err == nil {
 				pr.recordPeers(resp)
 			} else {
 				pr.log.Debug("no response", "from", a, "err", err)
@@ -73,11 +108,15 @@ func (pr *prober) probeMembers(g *group) {
 
 // hello exchanges node information with the node at an address.
 func (pr *prober) hello(address string) (*peerv1.HelloResponse, error) {
+	return pr.helloWithin(address, pr.cfg.ElectionTimeout)
+}
+
+func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.HelloResponse, error) {
 	client, err := pr.dir.Dial(address)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(pr.ctx, pr.cfg.ElectionTimeout)
+	ctx, cancel := context.WithTimeout(pr.ctx, timeout)
 	defer cancel()
 	self := pr.local.identity()
 	joined := pr.local.joined() // read first, because the node may join while the response is in flight

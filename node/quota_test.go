@@ -99,6 +99,30 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 	}
 }
 
+func TestFullRuleDoesNotHideAnAlmostFullTotal(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, `
+  - {subjects: ["cert:tenant"], names: [tenant/*], verbs: [acquire, publish], max-percent: 1}
+  - {subjects: ["cert:other"], names: ["*"], verbs: [acquire]}`, func(c *node.Config) {
+		c.Checkpoints = checkpoints.Limits{Value: 90_000, Lease: 100_000, Total: 100_000, Siblings: 16}
+		c.MaxTopics = 100
+	})
+	n, ctx := s.nodes[0], timeout(t)
+	lease := must(s.dial(s.cert("other"), n).Acquire(ctx, "other"))
+	tenant := coorddv1.NewTopicsClient(s.grpc(s.cert("tenant"), n))
+	must(tenant.Publish(ctx, &coorddv1.PublishRequest{Topic: "tenant/t"}))
+	if u := n.Status().FullestQuota; u.Rule != "[tenant/*]" || u.Ratio() != 1 {
+		t.Fatalf("got %+v, want the rule's only topic", u)
+	}
+	must(coorddv1.NewCheckpointsClient(s.grpc(s.cert("other"), n)).PutCheckpoint(ctx, &coorddv1.PutCheckpointRequest{
+		Lease: "other", Token: uint64(lease.Token()), Proof: lease.Proof().String(), Key: "k",
+		Writer: leases.NewID().String(), N: 1, Data: make([]byte, 85_000),
+	}))
+	if u := n.Status().FullestQuota; u.Limit != 100_000 || !strings.Contains(u.Flag, "--checkpoint-total-bytes") {
+		t.Errorf("got %+v, want the total of the checkpoints", u)
+	}
+}
+
 func TestSessionBeyondItsQuotaOnlyRenews(t *testing.T) {
 	t.Parallel()
 	s, n, _ := startTenants(t, 1, arbiter.NewMemory())

@@ -34,6 +34,7 @@ type reporter struct {
 	local      *localMember
 	driver     *authorityDriver
 	removed    *removedSet
+	prober     *prober
 	lessors    *lessorManager
 	backend    *localBackend
 	router     *router
@@ -132,7 +133,7 @@ func (rp *reporter) status() Status {
 	return s
 }
 
-// fullestQuota returns the use that is closest to a rule's limit. le may be nil.
+// fullestQuota returns the use that is closest to its limit. le may be nil.
 func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leases.QuotaUse) {
 	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
 	all := rp.syncer.QuotaUse(quotas, rp.cfg.Policy.Quotas(auth.Publish))
@@ -153,6 +154,9 @@ func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leas
 		}
 	}
 	for _, u := range all {
+		if u.Flag != "" && health.AlmostFull(uint64(u.Used), uint64(u.Limit)) {
+			return u // it concerns every client, so a full rule must not hide it
+		}
 		if u.Ratio() > fullest.Ratio() {
 			fullest = u
 		}
@@ -212,6 +216,9 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel = e.Release, e.MaxLevel
+		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {
+			m.TLSError = cause.(string)
+		}
 	}
 	switch {
 	case m.Voter:
@@ -246,6 +253,9 @@ func (rp *reporter) serveStatus(ctx context.Context, req *coorddv1.StatusRequest
 
 // handleStatus returns this node's view. Only a serving node can report on a lease (N5).
 func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	if req.GetName() == "" {
+		_, _, _ = rp.building.Do("recheck", func() (any, error) { rp.prober.recheck(); return nil, nil })
+	}
 	resp := &coorddv1.StatusResponse{Cluster: rp.sharedStatus().proto()}
 	if req.GetVerdict() {
 		resp.Cluster = rp.servingView(ctx, resp.Cluster)

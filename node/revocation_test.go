@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -134,6 +135,12 @@ func TestRevokedMemberIsCutOff(t *testing.T) {
 			}
 			eventually(t, "the revoked member has no leader", func() bool { return revoked.Status().Leader == "" })
 			must(s.dial(s.cert("job"), serving(t, others)).Acquire(timeout(t), "a"))
+			eventually(t, "status gives the cause", func() bool {
+				return slices.ContainsFunc(others[0].Status().Members, func(m node.Member) bool {
+					return m.Name == revoked.Status().Node && strings.Contains(m.TLSError, "is revoked")
+				})
+			})
+			s.awaitLog(revoked, "cannot connect to a member")
 			if got := revoked.Status(); got.Leases != 0 || got.Leader != "" {
 				t.Errorf("the revoked member has %d leases and the leader %q, want neither", got.Leases, got.Leader)
 			}

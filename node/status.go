@@ -48,6 +48,7 @@ type Member struct {
 	Reachable                     bool          // in contact within two election timeouts
 	RoundTrip                     time.Duration // 0 until measured
 	Note                          string        // why it is not a voter
+	TLSError                      string        // why the handshake fails, if it is unreachable for that reason
 	Unsynced                      bool          // as reported by the member
 	Excluded                      bool          // listed in the root register, but not in the Raft group
 	CatchingUp                    bool          // it will become a voter
@@ -95,7 +96,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	}
 	if u := s.FullestQuota; u.Used > 0 {
 		p.FullestQuota = &coorddv1.QuotaUse{
-			Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit),
+			Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit), Flag: u.Flag,
 		}
 	}
 	if !s.Cluster.IsZero() {
@@ -106,7 +107,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Name: m.Name, ServerId: m.ServerID, Address: m.Address, Site: m.Site, Voter: m.Voter, Leader: m.Leader,
 			Reachable: m.Reachable, RoundTripUs: uint32(m.RoundTrip.Microseconds()), Note: m.Note, Unsynced: m.Unsynced,
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
-			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors,
+			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors, TlsError: m.TLSError,
 			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel,
 		})
 	}

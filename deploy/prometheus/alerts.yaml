@@ -169,7 +169,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A policy rule uses over 80% of its quota.
+          summary: A quota or the storage for checkpoints or topics is over 80% full.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddquotaalmostfull
 
       - alert: CoorddLimitReached

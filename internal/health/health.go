@@ -66,17 +66,22 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	v := view{ClusterStatus: cmp.Or(c, &coorddv1.ClusterStatus{})}
 	v.granting = v.GetServing() && v.RenewError == "" && !v.inGracePeriod()
 	for _, m := range v.GetMembers() {
-		v.members = append(v.members, member{m, slices.Contains(v.Authority.GetPartitioned(), m.Name)})
+		partitioned := m.TlsError == "" && slices.Contains(v.Authority.GetPartitioned(), m.Name)
+		v.members = append(v.members, member{m, partitioned})
 	}
 	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
 		(*coorddv1.ArbiterHealth).GetUnused)
 	verdict := v.verdict()
-	if q := v.FullestQuota; almostFull(q.GetUsed(), q.GetLimit()) { // only a warning: other rules are unaffected
+	// Only a warning: other rules are unaffected, and raising a total takes a rolling restart, which waits for health.
+	if q := v.FullestQuota; AlmostFull(q.GetUsed(), q.GetLimit()) {
+		user := "the policy rule for " + cmp.Or(q.Rule, "some names")
+		if q.Flag != "" {
+			user = "the cluster"
+		}
 		verdict.Problems = append(verdict.Problems, &coorddv1.Problem{
-			Cause: fmt.Sprintf("the policy rule for %s uses %d of its %d %s",
-				cmp.Or(q.Rule, "some names"), q.Used, q.Limit, q.Resource),
-			NextStep: "stop the client that causes the load, or raise the rule's max-percent",
+			Cause:    fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
+			NextStep: "stop the client that causes the load, or raise " + cmp.Or(q.Flag, "the rule's max-percent"),
 		})
 	}
 	if v.granting {
@@ -96,6 +101,10 @@ func (v view) verdict() *coorddv1.Verdict {
 			add(fmt.Sprintf("more than one process runs as %s, at %s", m.Name, strings.Join(m.Duplicates, " and ")),
 				"stop the extra process now, then give it its own --name and an empty data directory")
 		}
+		if m.TlsError != "" {
+			add(fmt.Sprintf("cannot connect to %s: %s", m.Name, m.TlsError),
+				"replace the certificate, or stop a revoked member and run coordd remove NAME")
+		}
 	}
 	a := v.Authority
 	if a != nil && v.granting {
@@ -110,7 +119,8 @@ func (v view) verdict() *coorddv1.Verdict {
 		add("a recovery may have lost run records, so run --once starts no key",
 			"stop any retries of completed keys, then run coordd arbiter accept-lost-runs")
 	}
-	if names := v.names(func(m member) bool { return !m.Reachable && !m.partitioned }); names != "" {
+	silent := func(m member) bool { return !m.Reachable && !m.partitioned && m.TlsError == "" }
+	if names := v.names(silent); names != "" {
 		next := "restart each member or repair the network"
 		if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
 			next += "; if one is permanently lost, run coordd remove NAME"
@@ -121,7 +131,7 @@ func (v view) verdict() *coorddv1.Verdict {
 		add("no delegate serves "+strings.Join(blocked, ", "),
 			"wait for the delegation to expire; coordd lease get "+blocked[0]+" shows when")
 	}
-	if s := a.GetShards(); almostFull(uint64(s.GetFullestBytes()), uint64(s.GetBytes())) {
+	if s := a.GetShards(); AlmostFull(uint64(s.GetFullestBytes()), uint64(s.GetBytes())) {
 		add(fmt.Sprintf("shard %d uses %d of %d bytes", s.Fullest, s.FullestBytes, s.Bytes),
 			"release leases or shorten their attributes")
 	}
@@ -146,8 +156,8 @@ func (v view) verdict() *coorddv1.Verdict {
 	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
 }
 
-// almostFull has the threshold of the alerts in deploy/prometheus, 80%.
-func almostFull(used, limit uint64) bool { return limit > 0 && 5*used > 4*limit }
+// AlmostFull has the threshold of the alerts in deploy/prometheus, 80%.
+func AlmostFull(used, limit uint64) bool { return limit > 0 && 5*used > 4*limit }
 
 // blockedDomains omits those beyond a partition, where their delegates may still be serving.
 func (v view) blockedDomains() (names []string) {

@@ -230,6 +230,25 @@ func TestStoreProblems(t *testing.T) {
 	}
 }
 
+func TestTLSFailureIsNoPartition(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	m := c.Members[3]
+	m.Reachable, m.TlsError, c.Authority.Partitioned = false, "it is revoked", []string{m.Name}
+	v := Assess(c)
+	if v.Health != Degraded || len(v.Problems) != 1 || !strings.HasSuffix(v.Problems[0].Cause, m.TlsError) {
+		t.Errorf("got %v, want only the TLS error", v)
+	}
+}
+
+func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.FullestQuota = &coorddv1.QuotaUse{Resource: "bytes", Used: 81, Limit: 100, Flag: "--total"}
+	if p := Assess(c).Problems; len(p) != 1 || p[0].Cause != "the cluster uses 81 of its 100 bytes" ||
+		!strings.HasSuffix(p[0].NextStep, "raise --total") {
+		t.Errorf("got %v, want a warning about the total", p)
+	}
+}
+
 func TestLimitsDegradeHealthBeforeTheyAreReached(t *testing.T) {
 	for used, want := range map[uint32]int{80: 0, 81: 2} {
 		c := cluster(twoClouds, threeStores)

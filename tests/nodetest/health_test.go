@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/coordd/coordd/client"
@@ -21,6 +22,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // wantChecks fails unless exactly the listed health checks pass on the nodes.
@@ -143,6 +145,43 @@ func TestStatusPrefersMemberThatReachesArbiter(t *testing.T) {
 			if m.NoArbiter != (m.Name == cut) {
 				t.Errorf("got %v, want only %s without the arbiter", m, cut)
 			}
+		}
+	})
+}
+
+// A rolling restart waits for readiness, and then checks the status.
+func TestClusterIsHealthyOnceARestartedMemberIsReady(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, arbiterConfig())
+		c.waitSynced()
+		leader := c.Leader()
+		follower := (leader + 1) % c.Size()
+		dial := func(i int) *grpc.ClientConn {
+			conn, err := transport.NewClientConn(c.Addr(i), nil, c.Net.Host("operator"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return conn
+		}
+		for _, delay := range []time.Duration{0, 100 * time.Millisecond, 300 * time.Millisecond} {
+			time.Sleep(3 * time.Second)
+			c.Stop(follower)
+			c.ArbiterLink(follower).SetPlan(func(faulty.Call) faulty.Fault {
+				return faulty.Fault{Before: func(context.Context) { time.Sleep(delay) }}
+			})
+			c.Restart(follower)
+			restarted, serving := dial(follower), dial(leader)
+			c.eventually("the member is ready", func() bool {
+				r, _ := healthv1.NewHealthClient(restarted).Check(t.Context(),
+					&healthv1.HealthCheckRequest{Service: "ready"})
+				return r.GetStatus() == healthv1.HealthCheckResponse_SERVING
+			})
+			r, err := coorddv1.NewCoorddClient(serving).Status(t.Context(), &coorddv1.StatusRequest{Verdict: true})
+			if err != nil || len(r.Verdict.Problems) > 0 {
+				t.Errorf("with an arbiter %v away: got %v, %v", delay, r.GetVerdict(), err)
+			}
+			restarted.Close()
+			serving.Close()
 		}
 	})
 }

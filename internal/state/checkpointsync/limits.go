@@ -78,6 +78,14 @@ func (s *Store) validate(p checkpoints.Put) error {
 // SetTotal replaces Limits.Total for later writes.
 func (s *Store) SetTotal(bytes uint64) { s.limits.Total = bytes }
 
+// TotalUse returns the use of Limits.Total.
+func (s *Store) TotalUse() leases.QuotaUse {
+	return leases.QuotaUse{
+		Resource: "bytes in all checkpoints", Used: int(s.bytes), Limit: int(s.limits.Total),
+		Flag: leases.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
+	}
+}
+
 // checkLimits returns an error if the change from before to after exceeds a limit.
 func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) error {
 	growth := size(p.Key, after) - size(p.Key, before) // may wrap around; the sums are still correct
@@ -98,9 +106,11 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 	case len(p.Data) > s.limits.Value:
 		return exhausted("bytes in a checkpoint value", uint64(s.limits.Value), flagValue)
 	case s.usage(p.Key.Lease).bytes+growth > s.limits.Lease:
-		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease, flagLease)
+		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease,
+			leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease))
 	case s.bytes+growth > s.limits.Total:
-		return exhausted("bytes in all checkpoints", s.limits.Total, flagTotal)
+		u := s.TotalUse()
+		return exhausted(u.Resource, s.limits.Total, u.Flag)
 	case p.Quota.Partial():
 		return p.Quota.Check(leases.QuotaCheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
 	}

@@ -52,7 +52,8 @@ func TestByteLimitsAllowReplacements(t *testing.T) {
 				}
 			}
 			n, err := fill(t, m, 0, lease, "", data)
-			if err.Flag != tt.flag || err.Limit != tt.limit || !strings.Contains(err.Error(), "bytes") {
+			want := "the members' memory limit, or " + tt.flag + " if it is set"
+			if err.Flag != want || err.Limit != tt.limit || !strings.Contains(err.Error(), "bytes") {
 				t.Errorf("got %v", err)
 			}
 			if n < 30 || m[0].Bytes() > tt.limit || m[0].Bytes()+2000 < tt.limit {
@@ -67,7 +68,7 @@ func TestByteLimitsAllowReplacements(t *testing.T) {
 			}
 			m.put(t, 0, h, "") // a tombstone is smaller than the value
 			m.put(t, 0, newHandle(checkpoints.Key{Lease: lease, Name: "new"}, 5, 9), "fits")
-			if _, err := fill(t, m, 0, lease, "more", "x"); err.Flag != tt.flag {
+			if _, err := fill(t, m, 0, lease, "more", "x"); err.Flag != want {
 				t.Errorf("got %v", err)
 			}
 			m.join(1, 0) // replacement also works at another member
@@ -158,7 +159,7 @@ func TestOneLeaseCannotExhaustTheStore(t *testing.T) {
 	m := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})
 	quiet := newHandle(checkpoints.Key{Lease: "quiet", Name: "state"}, 5, 9)
 	m.put(t, 0, quiet, "before")
-	if _, err := fill(t, m, 0, "flood", "", strings.Repeat("x", 1000)); err.Flag != flagLease {
+	if _, err := fill(t, m, 0, "flood", "", strings.Repeat("x", 1000)); !strings.Contains(err.Flag, flagLease) {
 		t.Errorf("got %v, want the per-lease limit", err)
 	}
 	m.agree(t, quiet.key, "5 before")

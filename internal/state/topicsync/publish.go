@@ -201,6 +201,14 @@ func (r *Replica) discardedByAll(l *log) vclock.Context {
 // SetTotal replaces Config.Total for later publishes.
 func (r *Replica) SetTotal(bytes uint64) { r.cfg.Total = bytes }
 
+// TotalUse returns the use of Config.Total.
+func (r *Replica) TotalUse() leases.QuotaUse {
+	return leases.QuotaUse{
+		Resource: "bytes in all topics", Used: int(r.bytes), Limit: int(r.cfg.Total),
+		Flag: leases.MemoryFlag("--topic-total-bytes", r.cfg.Total, topics.DefaultTotal),
+	}
+}
+
 // checkLimits enforces the limits across all topics. A message can evict only from its own topic. A
 // topic with no retained messages counts only against topics.MaxTopicNames.
 func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error {
@@ -218,7 +226,8 @@ func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error 
 	}
 	total := r.bytes + size(m) - l.evictedBy(m)
 	if total > r.cfg.Total && total > r.bytes {
-		return &leases.ExhaustedError{Resource: "bytes in all topics", Limit: r.cfg.Total, Flag: "--topic-total-bytes"}
+		u := r.TotalUse()
+		return &leases.ExhaustedError{Resource: u.Resource, Limit: r.cfg.Total, Flag: u.Flag}
 	}
 	if !q.Partial() || total <= r.bytes {
 		return nil

@@ -411,7 +411,7 @@ func TestTotalLimitsApplyOnlyToClients(t *testing.T) {
 	} {
 		_, err, _ := a.publish(c.p, peers.Local)
 		var full *leases.ExhaustedError
-		if !errors.As(err, &full) || full.Flag != c.flag {
+		if !errors.As(err, &full) || !strings.Contains(full.Flag, c.flag) {
 			t.Errorf("%s: got %v, want one that names %s", name, err, c.flag)
 		}
 	}

@@ -308,9 +308,10 @@ func (s *Syncer) Status() Status {
 	return all
 }
 
-// QuotaUse returns the use of checkpoints by the rules in acquire, and of topics by those in publish.
+// QuotaUse returns the use of checkpoints by the rules in acquire, of topics by those in publish, and of both totals.
 func (s *Syncer) QuotaUse(acquire, publish []*leases.Quota) (all []leases.QuotaUse) {
 	s.links.locked(func() {
+		all = append(all, s.checkpoints.Store().TotalUse(), s.topics.TotalUse())
 		for _, q := range acquire {
 			all = append(all, s.checkpoints.Store().QuotaUse(q))
 		}

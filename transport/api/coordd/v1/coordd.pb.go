@@ -4542,7 +4542,7 @@ type ClusterStatus struct {
 	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`                   // absent until this node is a member
 	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"`             // why leases cannot be renewed through this node; empty if they can
 	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                     // sorted by name
-	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"` // absent while no rule with a quota uses anything
+	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"` // absent while nothing is in use; an almost full total comes first
 	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`      // selects the protocols and formats that this node uses
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -4725,13 +4725,14 @@ func (x *ClusterStatus) GetFeatureLevel() uint32 {
 	return 0
 }
 
-// QuotaUse is how much of a shared resource the names of one policy rule use.
+// QuotaUse is how much of a shared resource the names of one policy rule use, or all clients.
 type QuotaUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rule          string                 `protobuf:"bytes,1,opt,name=rule,proto3" json:"rule,omitempty"` // the rule's names; empty unless the caller may read all names
 	Resource      string                 `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
 	Used          uint64                 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
 	Limit         uint64                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	Flag          string                 `protobuf:"bytes,5,opt,name=flag,proto3" json:"flag,omitempty"` // what sets the limit, if it is a total for all clients; empty for a rule
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4792,6 +4793,13 @@ func (x *QuotaUse) GetLimit() uint64 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *QuotaUse) GetFlag() string {
+	if x != nil {
+		return x.Flag
+	}
+	return ""
 }
 
 // Domain is a group of names that one member grants from its own memory.
@@ -5515,6 +5523,7 @@ type Member struct {
 	StoreErrors     []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                // the error of each of failed_stores
 	Release         string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                           // as last reported, with the commit if known; empty if it has not been in contact
 	MaxFeatureLevel uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"` // the highest that its release supports; 0 if unknown
+	TlsError        string                 `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`                         // why the TLS handshake with an unreachable member fails, such as a revoked certificate
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -5673,6 +5682,13 @@ func (x *Member) GetMaxFeatureLevel() uint32 {
 		return x.MaxFeatureLevel
 	}
 	return 0
+}
+
+func (x *Member) GetTlsError() string {
+	if x != nil {
+		return x.TlsError
+	}
+	return ""
 }
 
 type LeaseStatus struct {
@@ -6132,12 +6148,13 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\x12=\n" +
 	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12#\n" +
 	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevelB\x10\n" +
-	"\x0e_fullest_quota\"d\n" +
+	"\x0e_fullest_quota\"x\n" +
 	"\bQuotaUse\x12\x12\n" +
 	"\x04rule\x18\x01 \x01(\tR\x04rule\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x12\n" +
 	"\x04used\x18\x03 \x01(\x04R\x04used\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\x04R\x05limit\"\xa0\x01\n" +
+	"\x05limit\x18\x04 \x01(\x04R\x05limit\x12\x12\n" +
+	"\x04flag\x18\x05 \x01(\tR\x04flag\"\xa0\x01\n" +
 	"\x06Domain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bdelegate\x18\x02 \x01(\tR\bdelegate\x12\x1a\n" +
@@ -6212,7 +6229,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x91\x04\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xae\x04\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6236,7 +6253,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rfailed_stores\x18\x0f \x03(\tR\ffailedStores\x12!\n" +
 	"\fstore_errors\x18\x10 \x03(\tR\vstoreErrors\x12\x18\n" +
 	"\arelease\x18\x11 \x01(\tR\arelease\x12*\n" +
-	"\x11max_feature_level\x18\x12 \x01(\rR\x0fmaxFeatureLevel\"\xdd\x02\n" +
+	"\x11max_feature_level\x18\x12 \x01(\rR\x0fmaxFeatureLevel\x12\x1b\n" +
+	"\ttls_error\x18\x13 \x01(\tR\btlsError\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +
