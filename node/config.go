@@ -102,6 +102,9 @@ type Config struct {
 	// MaxLeases limits the leases of a cluster without an arbiter; allow 32 KiB of memory for each. The
 	// node's MaxDomains divide four times as many equally. Zero means no limit.
 	MaxLeases int
+	// MemoryLimit is the size in bytes that the process's heap may reach. Near it, the node closes the
+	// connections of the policy rule that sends the most. Zero means no limit.
+	MemoryLimit uint64
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.
 	MaxTTL time.Duration

@@ -62,6 +62,7 @@ func newParts(e *env) parts {
 	connections := maxConnections()
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
+	e.gate.LimitMemory(e.cfg.MemoryLimit)
 	e.gate.QuotaOf = func(c [][]*x509.Certificate) *leases.Quota { return e.cfg.Policy.Certified(c).OwnQuota() }
 	if e.cfg.Policy != nil {
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}

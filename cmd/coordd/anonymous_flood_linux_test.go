@@ -34,8 +34,8 @@ func (f flooder) anonymous() *flooder {
 
 // connections calls use with one new TLS connection after another, in n goroutines.
 func (f *flooder) connections(n int, addr, protocol string, use func(*tls.Conn)) {
-	f.tls.NextProtos = []string{protocol}
-	dialer := tls.Dialer{NetDialer: &f.dialer, Config: f.tls}
+	dialer := tls.Dialer{NetDialer: &f.dialer, Config: f.tls.Clone()}
+	dialer.Config.NextProtos = []string{protocol}
 	f.repeat(n, func() bool {
 		conn, err := dialer.DialContext(f.ctx, "tcp", addr)
 		if err == nil {
@@ -111,7 +111,7 @@ func (f *flooder) retriedKeyExchanges(addr string) {
 
 // frames writes HTTP/2 frames without credentials. It passes a new stream ID to each call of write.
 func (f *flooder) frames(addr string, write func(w *http2.Framer, stream uint32)) {
-	f.anonymous().connections(200, addr, mux.ProtoGRPC, func(conn *tls.Conn) {
+	f.connections(200, addr, mux.ProtoGRPC, func(conn *tls.Conn) {
 		go io.Copy(io.Discard, conn)
 		buffer := bufio.NewWriterSize(conn, 16<<10)
 		w := http2.NewFramer(buffer, nil)
@@ -125,7 +125,7 @@ func (f *flooder) frames(addr string, write func(w *http2.Framer, stream uint32)
 }
 
 // requestFrames returns a writer of calls. After the first, each refers to its headers in a few bytes.
-func (f *flooder) requestFrames(extra ...hpack.HeaderField) func(*http2.Framer, uint32) {
+func (f *flooder) requestFrames(end bool, extra ...hpack.HeaderField) func(*http2.Framer, uint32) {
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
 	encode := func() []byte {
@@ -141,7 +141,7 @@ func (f *flooder) requestFrames(extra ...hpack.HeaderField) func(*http2.Framer, 
 	}
 	first, later := encode(), encode()
 	return func(w *http2.Framer, stream uint32) {
-		headers := http2.HeadersFrameParam{StreamID: stream, BlockFragment: later, EndHeaders: true, EndStream: true}
+		headers := http2.HeadersFrameParam{StreamID: stream, BlockFragment: later, EndHeaders: true, EndStream: end}
 		if stream == 1 {
 			headers.BlockFragment = first
 		}

@@ -42,6 +42,9 @@ const floodPolicy = `rules:
 - {subjects: ["cert:victim"], names: [victim/*], verbs: [acquire]}
 - {subjects: ["cert:tenant"], names: [tenant/*], verbs: [acquire]}`
 
+// unfinishedRequests is the flood that fills the memory. Its members have a limit of floodMemory MiB.
+const unfinishedRequests, floodMemory = "unfinished requests", 256
+
 // floods start the load on one member.
 var floods = map[string]func(f *flooder, addr string){
 	"handshakes":               func(f *flooder, addr string) { f.handshakes(addr, mux.ProtoGRPC) },
@@ -56,12 +59,33 @@ var floods = map[string]func(f *flooder, addr string){
 		f.anonymous().https(addr, "/readyz", "")
 		f.anonymous().https(addr, "/missing", "")
 	},
-	"anonymous calls": func(f *flooder, addr string) { f.frames(addr, f.requestFrames()) },
+	"anonymous calls": func(f *flooder, addr string) { f.anonymous().frames(addr, f.requestFrames(true)) },
 	"forged tokens": func(f *flooder, addr string) {
-		f.frames(addr, f.requestFrames(hpack.HeaderField{Name: "authorization", Value: "Bearer " + forgedToken()}))
+		token := hpack.HeaderField{Name: "authorization", Value: "Bearer " + forgedToken()}
+		f.anonymous().frames(addr, f.requestFrames(true, token))
 	},
 	"HTTP2 frames": func(f *flooder, addr string) {
+		f.anonymous().frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
+	},
+	"tenant frames": func(f *flooder, addr string) {
 		f.frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
+	},
+	"canceled calls": func(f *flooder, addr string) {
+		begin := f.requestFrames(false)
+		f.frames(addr, func(w *http2.Framer, stream uint32) {
+			begin(w, stream)
+			w.WriteRSTStream(stream, http2.ErrCodeCancel)
+		})
+	},
+	unfinishedRequests: func(f *flooder, addr string) {
+		begin, data := f.requestFrames(false), make([]byte, 16<<10)
+		f.frames(addr, func(w *http2.Framer, stream uint32) {
+			begin(w, stream)
+			w.WriteData(stream, false, []byte{0, 0, 0x10, 0, 0}) // announces 1 MiB
+			for range 60 {
+				w.WriteData(stream, false, data)
+			}
+		})
 	},
 	"renewals": func(f *flooder, addr string) { f.sessions(addr, f.renewals(f.held)) },
 	"renewals in one shard": func(f *flooder, addr string) {
@@ -115,6 +139,9 @@ func testFlood(t *testing.T, flood string, site bool) {
 	}
 	victim, tenant := issue("victim").load(t), issue("tenant")
 	d.http.Transport = &http.Transport{DisableKeepAlives: true, TLSClientConfig: victim.Client}
+	if flood == unfinishedRequests {
+		setenv(t, "GOMEMLIMIT", fmt.Sprint(floodMemory*9/10, "MiB"))
+	}
 	d.startAll()
 	leader, _ := d.waitLeader("before the flood")
 
@@ -145,6 +172,9 @@ func testFlood(t *testing.T, flood string, site bool) {
 				least = min(least, l.Deadline().Sub(clock.System().Now()))
 			}
 			leastHTTP = min(leastHTTP, worker.validity())
+			if flood == unfinishedRequests {
+				checkMemory(t, d.members[leader^1], floodMemory)
+			}
 		}
 	}
 	watch(5 * time.Second)
@@ -159,6 +189,21 @@ func testFlood(t *testing.T, flood string, site bool) {
 	}
 	if min(least, leastHTTP) < leases.DefaultTTL/3 { // the failover alone leaves about half of the TTL
 		t.Error("a lease was lost or nearly lost")
+	}
+}
+
+// checkMemory stops the test if p has ever had more than limit MiB of resident memory, besides its code.
+func checkMemory(t *testing.T, p *process, limit int) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid))
+	noError(t, err)
+	kib := func(field string) (n int) {
+		_, rest, _ := strings.Cut(string(status), field)
+		_, err := fmt.Sscan(rest, &n)
+		noError(t, err)
+		return n
+	}
+	if peak := (kib("VmHWM:") - kib("RssFile:")) >> 10; peak > limit {
+		t.Fatalf("a member used %d MiB, want at most %d", peak, limit)
 	}
 }
 

@@ -36,6 +36,7 @@ type Gate struct {
 	log          *slog.Logger // throttled
 	handshakes   *fairQueue   // see throttleHandshakes
 	anonymous    *fairQueue   // for all other reads and requests of connections that have shown no credentials
+	memory       memoryGuard
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
@@ -106,6 +107,7 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 		return
 	}
 	c, g := a.conn, a.conn.gate
+	g.memory.track(c, quota)
 	c.endAnonymous(nil) // even beyond its quota
 	c.turn.end()
 	g.mu.Lock()
@@ -226,6 +228,9 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	reads        int             // used only by the reader
 
+	rule     atomic.Pointer[leases.Quota] // set by memoryGuard, even beyond the rule's connections
+	received atomic.Int64                 // bytes since then
+
 	heard, reading, answered, authenticated, closed atomic.Bool
 }
 
@@ -247,6 +252,7 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	c.reading.Store(false)
 	c.heard.CompareAndSwap(false, n > 0)
+	c.limitMemory(n)
 	c.reads++
 	free := c.handshake == nil && c.reads <= freeReads || c.handshake != nil && c.handshake.Err() == nil
 	if n > 0 && !free && c.anonymous.Err() == nil {
@@ -275,5 +281,6 @@ func (c *gatedConn) Close() error {
 	c.endAnonymous(net.ErrClosed)
 	c.turn.end()
 	c.gate.remove(c)
+	c.gate.memory.forget(c)
 	return c.Conn.Close()
 }

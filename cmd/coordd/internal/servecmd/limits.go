@@ -71,6 +71,7 @@ func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
 	// The largest lease takes 2 KiB, and several times that in the log, snapshots and garbage.
 	system, _ := memlimit.FromSystem()
 	c.MaxLeases = int(min(memory, cmp.Or(system, memory), 1<<42) / (32 << 10))
+	c.MemoryLimit = min(memory, cmp.Or(system/2, memory)) // without a limit, garbage can double the heap
 }
 
 // setJournalLimits applies the topic limits to the journal, but never goes below the defaults.

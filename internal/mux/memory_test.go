@@ -1,0 +1,54 @@
+package mux
+
+import (
+	"log/slog"
+	"net"
+	"testing"
+
+	"github.com/coordd/coordd/leases"
+)
+
+// endlessConn fills every buffer.
+type endlessConn struct{ net.Conn }
+
+func (endlessConn) Read(p []byte) (int, error) { return len(p), nil }
+func (endlessConn) Close() error               { return nil }
+func (endlessConn) LocalAddr() net.Addr        { return &net.TCPAddr{} }
+
+func TestGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
+	const mib = 1 << 20
+	g, heap := NewGate(10, nil, slog.New(slog.DiscardHandler)), uint64(0)
+	g.LimitMemory(64 * mib)
+	g.memory.live = func() uint64 { return heap }
+	connect := func(rule *leases.Quota) *gatedConn {
+		c := g.newConn(endlessConn{})
+		Authenticated(c.LocalAddr(), rule)
+		return c
+	}
+	send := func(c *gatedConn, bytes int) {
+		for buffer := make([]byte, 4096); bytes > 0; bytes -= len(buffer) {
+			c.Read(buffer)
+		}
+	}
+	tenant := &leases.Quota{Percent: 25}
+	member, victim := connect(nil), connect(&leases.Quota{Percent: 25})
+	flood, light := connect(tenant), connect(tenant)
+
+	send(victim, 100*mib) // while there is room
+	heap = 40 * mib
+	send(flood, 10*mib)
+	send(member, 100*mib)
+	if flood.closed.Load() {
+		t.Fatal("a connection was closed below three quarters of the limit")
+	}
+	heap = 50 * mib
+	send(victim, 3*mib) // the flood has stopped, but still holds the memory
+	for name, c := range map[string]*gatedConn{"flood": flood, "light": light, "victim": victim, "member": member} {
+		if got := c.closed.Load(); got != (c == flood) {
+			t.Errorf("%s: closed = %v", name, got)
+		}
+	}
+	if len(g.memory.conns) != 2 {
+		t.Errorf("%d connections are tracked, want the 2 open ones with a rule", len(g.memory.conns))
+	}
+}
