@@ -24,6 +24,20 @@ type Quota struct {
 	Rejections         *semaphore.Weighted // recent calls that were denied, invalid or exhausted
 
 	counts [len(counterNames)]struct{ used, total atomic.Int64 }
+
+	// Received counts bytes. Unanswered counts the calls that have begun, minus those with a useful response.
+	Received, Unanswered PerSecond
+}
+
+// PerSecond is an approximate counter that returns to zero every second. It is safe for concurrent use.
+type PerSecond struct{ second, n atomic.Int64 }
+
+// Add adds n, and returns the sum for the current second.
+func (c *PerSecond) Add(n int64) int64 {
+	if now := time.Now().Unix(); c.second.Swap(now) != now {
+		c.n.Store(0)
+	}
+	return c.n.Add(n)
 }
 
 // Counter is a resource of one member whose use a Quota counts itself.

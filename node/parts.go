@@ -63,7 +63,10 @@ func newParts(e *env) parts {
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
-	e.gate.QuotaOf = func(c [][]*x509.Certificate) *leases.Quota { return e.cfg.Policy.Certified(c).OwnQuota() }
+	e.gate.Certified = func(chains [][]*x509.Certificate) (*leases.Quota, bool) {
+		caller := e.cfg.Policy.Certified(chains)
+		return caller.OwnQuota(), caller.Known()
+	}
 	if e.cfg.Policy != nil {
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
 	}

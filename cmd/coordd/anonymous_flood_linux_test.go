@@ -124,6 +124,9 @@ func (f *flooder) frames(addr string, write func(w *http2.Framer, stream uint32)
 	})
 }
 
+// validCall completes the headers of requestFrames. Without it, gRPC's transport itself rejects the call.
+var validCall = []hpack.HeaderField{{Name: ":authority", Value: "x"}, {Name: "content-type", Value: "application/grpc"}}
+
 // requestFrames returns a writer of calls. After the first, each refers to its headers in a few bytes.
 func (f *flooder) requestFrames(end bool, extra ...hpack.HeaderField) func(*http2.Framer, uint32) {
 	var block bytes.Buffer
@@ -133,7 +136,6 @@ func (f *flooder) requestFrames(end bool, extra ...hpack.HeaderField) func(*http
 		for _, field := range append([]hpack.HeaderField{
 			{Name: ":method", Value: "POST"},
 			{Name: ":path", Value: coorddv1.Coordd_Renew_FullMethodName},
-			{Name: "content-type", Value: "application/grpc"},
 		}, extra...) {
 			noError(f.t, encoder.WriteField(field))
 		}

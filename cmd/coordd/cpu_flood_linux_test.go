@@ -20,6 +20,7 @@ import (
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
@@ -59,10 +60,10 @@ var floods = map[string]func(f *flooder, addr string){
 		f.anonymous().https(addr, "/readyz", "")
 		f.anonymous().https(addr, "/missing", "")
 	},
-	"anonymous calls": func(f *flooder, addr string) { f.anonymous().frames(addr, f.requestFrames(true)) },
+	"anonymous calls": func(f *flooder, addr string) { f.anonymous().frames(addr, f.requestFrames(true, validCall...)) },
 	"forged tokens": func(f *flooder, addr string) {
 		token := hpack.HeaderField{Name: "authorization", Value: "Bearer " + forgedToken()}
-		f.anonymous().frames(addr, f.requestFrames(true, token))
+		f.anonymous().frames(addr, f.requestFrames(true, append(slices.Clip(validCall), token)...))
 	},
 	"HTTP2 frames": func(f *flooder, addr string) {
 		f.anonymous().frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
@@ -70,15 +71,16 @@ var floods = map[string]func(f *flooder, addr string){
 	"tenant frames": func(f *flooder, addr string) {
 		f.frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
 	},
+	"malformed calls": func(f *flooder, addr string) { f.frames(addr, f.requestFrames(true)) },
 	"canceled calls": func(f *flooder, addr string) {
-		begin := f.requestFrames(false)
+		begin := f.requestFrames(false, validCall...)
 		f.frames(addr, func(w *http2.Framer, stream uint32) {
 			begin(w, stream)
 			w.WriteRSTStream(stream, http2.ErrCodeCancel)
 		})
 	},
 	unfinishedRequests: func(f *flooder, addr string) {
-		begin, data := f.requestFrames(false), make([]byte, 16<<10)
+		begin, data := f.requestFrames(false, validCall...), make([]byte, 16<<10)
 		f.frames(addr, func(w *http2.Framer, stream uint32) {
 			begin(w, stream)
 			w.WriteData(stream, false, []byte{0, 0, 0x10, 0, 0}) // announces 1 MiB
@@ -217,15 +219,12 @@ func noError(t *testing.T, err error) {
 // inParallel calls f for each number below n, and stops the test after an error.
 func inParallel(t *testing.T, n int, f func(int) error) {
 	t.Helper()
-	errs := make([]error, n)
-	var running sync.WaitGroup
+	var running errgroup.Group
+	running.SetLimit(1024) // within a rule's acquires in flight at floodMemory
 	for i := range n {
-		running.Go(func() { errs[i] = f(i) })
+		running.Go(func() error { return f(i) })
 	}
-	running.Wait()
-	for _, err := range errs {
-		noError(t, err)
-	}
+	noError(t, running.Wait())
 }
 
 func renewalOf(g *coorddv1.AcquireResponse) *coorddv1.RenewRequest {

@@ -26,16 +26,17 @@ const silentAfter = 250 * time.Millisecond
 // It also limits their CPU time, and closes the connections of revoked certificates. It is safe for
 // concurrent use.
 type Gate struct {
-	// Total is the number of connections that the rules' quotas divide. QuotaOf returns the quota of a
-	// certificate. They must not change after the first connection.
-	Total   int
-	QuotaOf func([][]*x509.Certificate) *leases.Quota
+	// Total is the number of connections that the rules' quotas divide. Certified returns the quota of a
+	// certificate, and whether it has any rights. They must not change after the first connection.
+	Total     int
+	Certified func([][]*x509.Certificate) (_ *leases.Quota, known bool)
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
 	log          *slog.Logger // throttled
 	handshakes   *fairQueue   // see throttleHandshakes
 	anonymous    *fairQueue   // for all other reads and requests of connections that have shown no credentials
+	busyRules    *fairQueue   // for the reads of rules beyond freeBytes
 	memory       memoryGuard
 
 	mu      sync.Mutex // guards the fields below
@@ -50,9 +51,9 @@ type Gate struct {
 func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Logger) *Gate {
 	return &Gate{
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
-		QuotaOf: func([][]*x509.Certificate) *leases.Quota { return nil },
-		pending: map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		handshakes: newFairQueue(0), anonymous: newFairQueue(maxAnonymousTurn),
+		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
+		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
+		handshakes: newFairQueue(0), anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
 	}
 }
 
@@ -121,15 +122,25 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	}
 }
 
-// Verified records the verified chains, if any, of the connection with the given LocalAddr, which makes
-// it authenticated. If the certificate is revoked, it closes the connection and returns the reason.
+// QuotaOf returns the first quota that Authenticated was given for a connection, or nil.
+func QuotaOf(local net.Addr) *leases.Quota {
+	if a, ok := local.(gatedAddr); ok {
+		return a.conn.rule.Load()
+	}
+	return nil
+}
+
+// Verified records the verified chains, if any, of the connection with the given LocalAddr, which makes it
+// authenticated if they have rights. If the certificate is revoked, it closes the connection and returns the reason.
 func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 	a, ok := local.(gatedAddr)
 	if !ok || len(chains) == 0 {
 		return nil
 	}
 	c, g := a.conn, a.conn.gate
-	Authenticated(local, g.QuotaOf(chains))
+	if quota, known := g.Certified(chains); known {
+		Authenticated(local, quota)
+	}
 	g.mu.Lock()
 	if !c.closed.Load() {
 		g.certs[c] = chains[0][0] // before the check, or a concurrent CloseRevoked could miss it
@@ -244,8 +255,8 @@ type gatedAddr struct {
 
 func (c *gatedConn) LocalAddr() net.Addr { return gatedAddr{c.Conn.LocalAddr(), c} }
 
-// Read makes an anonymous connection wait for a turn before it returns data. That bounds the work for
-// whatever the data is, such as TLS key updates or HTTP/2 frames.
+// Read waits for a turn before it returns data, if the connection is anonymous or its rule sends much. That
+// bounds the work for whatever the data is, such as TLS key updates or HTTP/2 frames.
 func (c *gatedConn) Read(p []byte) (int, error) {
 	c.turn.end()
 	c.reading.Store(true)
@@ -259,6 +270,9 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 		if err := c.awaitTurn(&c.turn, newWork); err != nil {
 			return 0, err
 		}
+	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(int64(n)) > freeBytes {
+		leave, _ := c.gate.busyRules.enter(context.Background(), rule.Rule, newWork) // every turn ends soon
+		c.turn.leave.Store(&leave)
 	}
 	return n, err
 }

@@ -42,9 +42,9 @@ func liveHeap() uint64 {
 	return sample[0].Value.Uint64()
 }
 
-// track subjects c to the limit of rule, unless it has a rule or is closed.
+// track sets the rule of c, unless it has one.
 func (m *memoryGuard) track(c *gatedConn, rule *leases.Quota) {
-	if m.limit == 0 || rule == nil || !c.rule.CompareAndSwap(nil, rule) {
+	if rule == nil || !c.rule.CompareAndSwap(nil, rule) || m.limit == 0 {
 		return
 	}
 	m.mu.Lock()
@@ -62,7 +62,7 @@ func (m *memoryGuard) forget(c *gatedConn) {
 
 // count records that c has received n bytes. It returns the connections to close, and their rule.
 func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *leases.Quota) {
-	if rule = c.rule.Load(); rule == nil {
+	if rule = c.rule.Load(); rule == nil || m.limit == 0 {
 		return nil, nil
 	}
 	c.received.Add(n)

@@ -4,7 +4,9 @@ import (
 	"log/slog"
 	"net"
 	"testing"
+	"time"
 
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -29,6 +31,7 @@ func TestGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 		for buffer := make([]byte, 4096); bytes > 0; bytes -= len(buffer) {
 			c.Read(buffer)
 		}
+		c.turn.end()
 	}
 	tenant := &leases.Quota{Percent: 25}
 	member, victim := connect(nil), connect(&leases.Quota{Percent: 25})
@@ -51,4 +54,22 @@ func TestGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 	if len(g.memory.conns) != 2 {
 		t.Errorf("%d connections are tracked, want the 2 open ones with a rule", len(g.memory.conns))
 	}
+}
+
+func TestBusyRuleReadsInTurns(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		g, rule := NewGate(10, nil, slog.New(slog.DiscardHandler)), &leases.Quota{Percent: 25}
+		c := g.newConn(endlessConn{})
+		Authenticated(c.LocalAddr(), rule)
+		if c.Read(make([]byte, freeBytes)); c.turn.end() {
+			t.Error("a read within the free bytes took a turn")
+		}
+		if c.Read(make([]byte, 1)); !c.turn.end() {
+			t.Error("a read beyond the free bytes took no turn")
+		}
+		time.Sleep(time.Second)
+		if c.Read(make([]byte, 1)); c.turn.end() {
+			t.Error("the next second has no free bytes")
+		}
+	})
 }

@@ -175,10 +175,12 @@ func (c *throttledConn) awaitTurn(p priority) error {
 }
 
 const (
-	// maxAnonymousTurn is about the time to parse a TLS record that is full of HTTP/2 requests.
-	maxAnonymousTurn = 10 * time.Millisecond
+	// maxTurn is about the time to parse a TLS record that is full of HTTP/2 requests.
+	maxTurn = 10 * time.Millisecond
 	// freeReads are enough for a first message. They cost no more than accepting the connection.
 	freeReads = 4
+	// freeBytes per rule and second are enough for the renewals of thousands of HTTP clients with tokens.
+	freeBytes = 1 << 20
 )
 
 // requestTurn is the turn of one request. A nil *requestTurn is its context key.

@@ -5,8 +5,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -14,28 +17,59 @@ import (
 
 // A rejection takes places in the Rejections of its rule for placeTimeout, which limits their rate.
 const (
-	unaryRejection = 16  // places for a rejection outside a session
-	rejectionBatch = 128 // places that a session takes at once
+	unaryRejection = 16   // places for a rejection outside a session
+	rejectionBatch = 128  // places that a session takes at once
+	maxUnanswered  = 2048 // calls per second that may be canceled or rejected before new ones wait
 )
 
 // awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
 // waits at the member that forwarded it.
 func awaitRejections(ctx context.Context, n int64) {
-	c := callOf(ctx)
-	if q := c.OwnQuota(); q != nil && c.Known() && !c.forwarded && q.Rejections.Acquire(ctx, n) == nil {
+	if c := callOf(ctx); c.OwnQuota() != nil && c.Known() && !c.forwarded {
+		takeRejections(ctx, c.OwnQuota(), n)
+	}
+}
+
+func takeRejections(ctx context.Context, q *leases.Quota, n int64) (ok bool) {
+	if ok = q.Rejections.Acquire(ctx, n) == nil; ok {
 		time.AfterFunc(placeTimeout, func() { q.Rejections.Release(n) })
 	}
+	return ok
+}
+
+// delayNewCall stops the reader of a connection while its rule has too many calls without a useful
+// response. A client could otherwise cancel each call to avoid the delay of its rejection.
+func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return ctx, nil
+	}
+	q := mux.QuotaOf(p.LocalAddr)
+	if q == nil || q.Unanswered.Add(1) <= maxUnanswered {
+		return ctx, nil
+	}
+	// The call's own deadline must not shorten the wait. gRPC holds a lock that Stop needs.
+	waiting, cancel := context.WithTimeout(context.Background(), gracefulTimeout)
+	defer cancel()
+	if !takeRejections(waiting, q, unaryRejection) {
+		return ctx, wire.ToGRPC(&leases.UnavailableError{Reason: "too many failed calls under one policy rule"})
+	}
+	return ctx, nil
 }
 
 // DelayRejection waits until the rule of ctx's caller may get another response that says denied, invalid
 // or exhausted, or until ctx ends. It does not wait for a caller without a quota.
 func DelayRejection(ctx context.Context) { awaitRejections(ctx, unaryRejection) }
 
-// delayIfRejected returns err, after DelayRejection if it is a rejection.
+// delayIfRejected returns err, after DelayRejection if it is a rejection. It counts other results as answers.
 func delayIfRejected(ctx context.Context, err error) error {
 	switch status.Code(wire.ToGRPC(err)) {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
 		DelayRejection(ctx)
+	default:
+		if c := callOf(ctx); c.OwnQuota() != nil && !c.forwarded && ctx.Err() == nil {
+			c.OwnQuota().Unanswered.Add(-1)
+		}
 	}
 	return err
 }

@@ -113,6 +113,7 @@ func New(cfg Config) *Server {
 			grpc.Creds(creds),
 			grpc.ChainUnaryInterceptor(peers.unary),
 			grpc.ChainStreamInterceptor(peers.stream),
+			grpc.InTapHandle(delayNewCall),
 			grpc.ConnectionTimeout(wire.ConnectTimeout),
 			grpc.MaxConcurrentStreams(maxStreams),
 			grpc.MaxRecvMsgSize(wire.MaxPutRequest),
