@@ -33,10 +33,10 @@ type Gate struct {
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
-	log          *slog.Logger // throttled
-	handshakes   *fairQueue   // see throttleHandshakes
-	anonymous    *fairQueue   // for all other reads and requests of connections that have shown no credentials
-	busyRules    *fairQueue   // for the reads of rules beyond freeBytes
+	log          *slog.Logger    // throttled
+	handshakes   handshakeQueues // see throttleHandshakes
+	anonymous    *fairQueue      // for all other reads and requests of connections that have shown no credentials
+	busyRules    *fairQueue      // for the reads of rules beyond freeBytes
 	memory       memoryGuard
 
 	mu      sync.Mutex // guards the fields below
@@ -53,7 +53,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		handshakes: newFairQueue(0), anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
+		handshakes: newHandshakeQueues(), anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
 	}
 }
 
@@ -68,7 +68,7 @@ func (g *Gate) Dialed(conn net.Conn) net.Conn {
 }
 
 func (g *Gate) newConn(conn net.Conn) *gatedConn {
-	c := &gatedConn{Conn: conn, gate: g, opened: time.Now()}
+	c := &gatedConn{Conn: conn, gate: g, opened: time.Now(), freeReads: freeReads}
 	c.anonymous, c.endAnonymous = context.WithCancelCause(context.Background())
 	return c
 }
@@ -237,7 +237,7 @@ type gatedConn struct {
 	endAnonymous context.CancelCauseFunc
 	turn         heldTurn        // from one read to the next
 	handshake    context.Context // that of a throttledConn; used only by the reader
-	reads        int             // used only by the reader
+	freeReads    int             // that are left outside a handshake; used only by the reader
 
 	rule     atomic.Pointer[leases.Quota] // set by memoryGuard, even beyond the rule's connections
 	received atomic.Int64                 // bytes since then
@@ -264,8 +264,10 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 	c.reading.Store(false)
 	c.heard.CompareAndSwap(false, n > 0)
 	c.limitMemory(n)
-	c.reads++
-	free := c.handshake == nil && c.reads <= freeReads || c.handshake != nil && c.handshake.Err() == nil
+	free := c.handshake != nil && c.handshake.Err() == nil
+	if !free && c.freeReads > 0 {
+		free, c.freeReads = true, c.freeReads-1
+	}
 	if n > 0 && !free && c.anonymous.Err() == nil {
 		if err := c.awaitTurn(&c.turn, newWork); err != nil {
 			return 0, err

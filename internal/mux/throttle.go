@@ -82,31 +82,38 @@ func (l throttledListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &throttledConn{Conn: conn}, nil
+	// The HTTP server sees the client's certificate only after it has read a request.
+	return &throttledConn{Conn: conn, freeReads: 2}, nil
 }
+
+// handshakeQueues has a queue for each of the client's flights. Under load, handing over a slot takes longer
+// than the work, so one queue for both would halve the rate of handshakes.
+type handshakeQueues struct{ hello, finish *fairQueue }
+
+func newHandshakeQueues() handshakeQueues { return handshakeQueues{newFairQueue(0), newFairQueue(0)} }
 
 // throttleHandshakes makes the handshakes of t wait in a fairQueue. Otherwise, when all clients
 // reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. Raft
 // connections have their own queue, and the listeners of one Gate share the other. Connections must be
 // of type *throttledConn.
 func throttleHandshakes(t *tls.Config) {
-	own, raft, next := newFairQueue(0), newFairQueue(0), t.GetConfigForClient
+	own, raft, next := newHandshakeQueues(), newHandshakeQueues(), t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn := hello.Conn.(*throttledConn)
-		conn.queue, conn.handshake = own, hello.Context()
+		conn.queues, conn.handshake = own, hello.Context()
 		if a, ok := conn.LocalAddr().(gatedAddr); ok {
-			conn.queue, a.conn.handshake = a.conn.gate.handshakes, conn.handshake
+			conn.queues, a.conn.handshake, a.conn.freeReads = a.conn.gate.handshakes, conn.handshake, conn.freeReads
 			a.conn.turn.end()
 		}
 		if slices.Contains(hello.SupportedProtos, ProtoRaft) {
-			conn.queue = raft
+			conn.queues = raft
 		}
 		context.AfterFunc(conn.handshake, func() { conn.turn.end() })
 		stop := func() {}
 		if slices.Contains(hello.SupportedProtos, protoQueued) {
 			stop = reportQueued(conn.Conn)
 		}
-		err := conn.awaitTurn(newWork)
+		err := conn.awaitTurn(conn.queues.hello)
 		if stop(); err != nil {
 			return nil, err
 		}
@@ -125,8 +132,9 @@ func throttleHandshakes(t *tls.Config) {
 // client delays nobody.
 type throttledConn struct {
 	net.Conn
+	freeReads int // after the handshake
 	// The handshake sets these at the ClientHello. Its context ends with it.
-	queue     *fairQueue
+	queues    handshakeQueues
 	handshake context.Context
 	turn      heldTurn
 }
@@ -147,7 +155,7 @@ func (c *throttledConn) Read(p []byte) (int, error) {
 	if err != nil {
 		return n, err
 	}
-	if err := c.awaitTurn(startedWork); err != nil {
+	if err := c.awaitTurn(c.queues.finish); err != nil {
 		return 0, err
 	}
 	return n, nil
@@ -158,13 +166,13 @@ func (c *throttledConn) Write(p []byte) (int, error) {
 	held := c.turn.end()
 	n, err := c.Conn.Write(p)
 	if held && err == nil && n <= maxRetryRequest && c.handshake.Err() == nil {
-		err = c.awaitTurn(startedWork)
+		err = c.awaitTurn(c.queues.finish)
 	}
 	return n, err
 }
 
-func (c *throttledConn) awaitTurn(p priority) error {
-	leave, err := c.queue.enter(c.handshake, sourceOf(c.RemoteAddr()), p)
+func (c *throttledConn) awaitTurn(q *fairQueue) error {
+	leave, err := q.enter(c.handshake, sourceOf(c.RemoteAddr()), startedWork)
 	if err != nil {
 		return err
 	}
