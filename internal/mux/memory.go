@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"net"
 	"runtime/metrics"
 	"sync"
 	"sync/atomic"
@@ -16,7 +17,8 @@ const (
 
 // memoryGuard finds the connections to close when memory runs out. gRPC and net/http buffer unread and
 // unfinished requests without reporting their size. So it counts what each rule sends while the heap is
-// above half of the limit. Above three quarters, the rule that has sent the most loses its connections.
+// above half of the limit. Above three quarters, the rule that has sent the most loses its connections,
+// unless that is too little to be the cause. Responses count as sent.
 type memoryGuard struct {
 	limit    uint64        // in bytes; 0 disables it
 	live     func() uint64 // the size of the heap
@@ -72,13 +74,16 @@ func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *le
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.sent[rule] += n; !due || !m.check() {
+	if m.sent[rule] += n; !due || !m.check(n) {
 		return nil, nil
 	}
 	for other, sent := range m.sent {
 		if sent > m.sent[rule] {
 			rule = other
 		}
+	}
+	if uint64(m.sent[rule]) < m.limit/16 {
+		return nil, nil
 	}
 	delete(m.sent, rule)
 	for other := range m.conns {
@@ -91,16 +96,23 @@ func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *le
 
 // check reports whether to close connections. The heap's size is known only after a collection, so it
 // allows another 32nd of the limit each time. The caller must hold mu.
-func (m *memoryGuard) check() bool {
+func (m *memoryGuard) check(n int64) bool {
 	live := m.live()
 	if m.counting.Store(live > m.limit/2); live <= m.limit/2 {
 		clear(m.sent)
 	}
-	if m.excess += memoryCheckEvery; live > m.limit/4*3 && m.excess < m.limit/32 {
+	if m.excess += uint64(max(n, memoryCheckEvery)); live > m.limit/4*3 && m.excess < m.limit/32 {
 		return false
 	}
 	m.excess = 0
 	return live > m.limit/4*3
+}
+
+// CountResponse counts n bytes that the connection with the given LocalAddr may keep in memory by not reading.
+func CountResponse(local net.Addr, n int) {
+	if a, ok := local.(gatedAddr); ok {
+		a.conn.limitMemory(n)
+	}
 }
 
 // limitMemory must be called after c has read n bytes.

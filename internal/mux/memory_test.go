@@ -39,13 +39,18 @@ func TestGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 
 	send(victim, 100*mib) // while there is room
 	heap = 40 * mib
-	send(flood, 10*mib)
+	send(flood, 3*mib)
+	CountResponse(flood.LocalAddr(), 3*mib)
 	send(member, 100*mib)
 	if flood.closed.Load() {
 		t.Fatal("a connection was closed below three quarters of the limit")
 	}
 	heap = 50 * mib
 	send(victim, 3*mib) // the flood has stopped, but still holds the memory
+	heap = 0
+	send(victim, mib)
+	heap = 50 * mib
+	send(victim, 3*mib) // too little to be the cause
 	for name, c := range map[string]*gatedConn{"flood": flood, "light": light, "victim": victim, "member": member} {
 		if got := c.closed.Load(); got != (c == flood) {
 			t.Errorf("%s: closed = %v", name, got)

@@ -105,7 +105,7 @@ func throttleHandshakes(t *tls.Config) {
 			conn.queues, a.conn.handshake, a.conn.freeReads = a.conn.gate.handshakes, conn.handshake, conn.freeReads
 			a.conn.turn.end()
 		}
-		if slices.Contains(hello.SupportedProtos, ProtoRaft) {
+		if slices.Contains(hello.SupportedProtos, ProtoRaft) && !slices.Contains(t.NextProtos, "http/1.1") {
 			conn.queues = raft
 		}
 		context.AfterFunc(conn.handshake, func() { conn.turn.end() })

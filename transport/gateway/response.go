@@ -2,9 +2,11 @@ package gateway
 
 import (
 	"context"
+	"net"
 	"net/http"
 	"time"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -26,6 +28,8 @@ func (w *response) WriteHeader(code int) {
 }
 
 func (w *response) Write(b []byte) (int, error) {
+	local, _ := w.ctx.Value(http.LocalAddrContextKey).(net.Addr)
+	mux.CountResponse(local, len(b))
 	w.control.SetWriteDeadline(time.Now().Add(writeTimeout))
 	if _, err := w.ResponseWriter.Write(b); err != nil {
 		w.cancel(err)

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/logqueue"
@@ -287,6 +288,9 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 				}
 			}
 			resp, err := m.Handler(srv, ctx, decode, next)
+			if msg, ok := resp.(proto.Message); ok { // gRPC keeps it until the client reads it
+				mux.CountResponse(localAddr(ctx), proto.Size(msg))
+			}
 			return resp, delayIfRejected(ctx, err) // here, the wait no longer holds the request
 		}
 	}

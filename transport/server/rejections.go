@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"net"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -40,11 +41,7 @@ func takeRejections(ctx context.Context, q *leases.Quota, n int64) (ok bool) {
 // delayNewCall stops the reader of a connection while its rule has too many calls without a useful
 // response. A client could otherwise cancel each call to avoid the delay of its rejection.
 func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
-	p, ok := peer.FromContext(ctx)
-	if !ok {
-		return ctx, nil
-	}
-	q := mux.QuotaOf(p.LocalAddr)
+	q := mux.QuotaOf(localAddr(ctx))
 	if q == nil || q.Unanswered.Add(1) <= maxUnanswered {
 		return ctx, nil
 	}
@@ -57,6 +54,14 @@ func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
 	return ctx, nil
 }
 
+// localAddr returns the address that identifies a gRPC call's connection to package mux, or nil.
+func localAddr(ctx context.Context) net.Addr {
+	if p, ok := peer.FromContext(ctx); ok {
+		return p.LocalAddr
+	}
+	return nil
+}
+
 // DelayRejection waits until the rule of ctx's caller may get another response that says denied, invalid
 // or exhausted, or until ctx ends. It does not wait for a caller without a quota.
 func DelayRejection(ctx context.Context) { awaitRejections(ctx, unaryRejection) }
@@ -67,8 +72,8 @@ func delayIfRejected(ctx context.Context, err error) error {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
 		DelayRejection(ctx)
 	default:
-		if c := callOf(ctx); c.OwnQuota() != nil && !c.forwarded && ctx.Err() == nil {
-			c.OwnQuota().Unanswered.Add(-1)
+		if q := mux.QuotaOf(localAddr(ctx)); q != nil && ctx.Err() == nil { // the caller's changes with the policy
+			q.Unanswered.Add(-1)
 		}
 	}
 	return err
