@@ -186,6 +186,31 @@ func TestUnaryCallsAreHeldWhenManyFail(t *testing.T) {
 }
 
 // The session stays at n1 while the members at the other site change.
+func TestStandbyIsReplacedSoonAfterItRestarts(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, addrs := memnet.New(1), []string{"n1:7420", "n2:7420"}
+		members := func(cfg *server.Config) {
+			cfg.Members = func() (all, standbys []string) { return addrs, addrs[1:] }
+		}
+		defer serveOn(t, f.Host("n1"), &backend{}, members)()
+		stop := serveOn(t, f.Host("n2"), follower("n1:7420"), members)
+		n := &network{Network: f.Host("client")}
+		c := dial(t, transport.DialConfig{Addrs: addrs, Network: n})
+		defer c.Close()
+		if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(1500 * time.Millisecond) // the next check is at least 4.5 s away
+		n.dialed()
+		stop()
+		defer serveOn(t, f.Host("n2"), follower("n1:7420"), members)()
+		time.Sleep(4100 * time.Millisecond)
+		if got := n.dialed(); strings.Count(got, "n2") != 1 {
+			t.Errorf("dialed %q, want n2 once", got)
+		}
+	})
+}
+
 func TestStandbyFollowsReplacedMembers(t *testing.T) {
 	for name, tc := range map[string]struct {
 		stopOld bool

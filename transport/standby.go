@@ -25,6 +25,10 @@ const (
 	// spreads the handshakes after a failure, and keeps the link from reaching idleTimeout.
 	minStandbyCheck = 5 * time.Second
 	maxStandbyCheck = 25 * time.Second
+	// A standby whose connection was closed is replaced between these limits. In a rolling restart, that is
+	// before the next member stops, so the leader's clients need no handshakes when it stops last.
+	minStandbyRedial = 500 * time.Millisecond
+	maxStandbyRedial = 4 * time.Second
 	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
 	refreshEvery = 20
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
@@ -92,8 +96,12 @@ func (s *session) keepStandby(first bool) {
 		if first && checks == 1 {
 			delay = standbyDelay
 		}
+		due := time.Now().Add(delay)
+		if s.conn.awaitStandbyLoss(s.stream.Context(), delay) {
+			due = time.Now().Add(minStandbyRedial + rand.N(maxStandbyRedial-minStandbyRedial))
+		}
 		select {
-		case <-time.After(delay):
+		case <-time.After(time.Until(due)):
 		case <-s.done:
 			return
 		}
@@ -101,6 +109,19 @@ func (s *session) keepStandby(first bool) {
 			s.refreshMembers()
 		}
 	}
+}
+
+// awaitStandbyLoss reports whether the standby is connected, and loses that connection within limit.
+func (c *Conn) awaitStandbyLoss(ctx context.Context, limit time.Duration) bool {
+	var l *link
+	c.mu.Lock()
+	if addrs := c.reconnect.standbys; len(addrs) > 0 && c.connected(addrs[0]) {
+		l = c.links[addrs[0]]
+	}
+	c.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	return l != nil && l.cc.WaitForStateChange(ctx, connectivity.Ready)
 }
 
 // refreshMembers opens and closes another session, to learn of members that were added or replaced.

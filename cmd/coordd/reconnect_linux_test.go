@@ -73,14 +73,15 @@ type holdersReport struct {
 	cause        string        // of one loss
 }
 
-// restartInTurn restarts every member, beginning at the given offset from the leader.
+// restartInTurn restarts every member, beginning at the given offset from the leader. The site of the standbys
+// follows the leader's, which leaves them the least time before a leader that restarts last.
 func restartInTurn(offset int, pause time.Duration) func(*deployment, int) {
 	return func(d *deployment, leader int) {
 		for n := range d.nodes {
 			if n > 0 {
 				<-time.After(pause)
 			}
-			i := (leader + offset + n) % len(d.nodes)
+			i := leader ^ (offset+n)%len(d.nodes)
 			d.members[i].signal(syscall.SIGTERM)
 			d.members[i].wait(changeTimeout)
 			d.start(i)
