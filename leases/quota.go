@@ -32,9 +32,9 @@ type Quota struct {
 // PerSecond is an approximate counter that returns to zero every second. It is safe for concurrent use.
 type PerSecond struct{ second, n atomic.Int64 }
 
-// Add adds n, and returns the sum for the current second.
-func (c *PerSecond) Add(n int64) int64 {
-	if now := time.Now().Unix(); c.second.Swap(now) != now {
+// Add adds n, and returns the sum for the second of now.
+func (c *PerSecond) Add(now time.Time, n int64) int64 {
+	if c.second.Swap(now.Unix()) != now.Unix() {
 		c.n.Store(0)
 	}
 	return c.n.Add(n)

@@ -13,7 +13,7 @@ import (
 
 func TestOnlyKnownCallersAreExemptFromEviction(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\"], names: [a], verbs: [read]}")
+	s := startSecured(t, 1, "\n  - {subjects: [\"k8s:job\", \"cert:standby\"], names: [a], verbs: [read]}")
 	n, ctx, want := s.nodes[0], timeout(t), 0
 	check := func(what string, added int) {
 		t.Helper()
@@ -28,6 +28,7 @@ func TestOnlyKnownCallersAreExemptFromEviction(t *testing.T) {
 	}{
 		{"no token", &transport.TLS{Client: known.Client}, 1},
 		{"a token without a rule", s.token("stranger", time.Hour), 1},
+		{"a certificate without a rule", s.cert("stranger"), 1},
 		{"a token with a rule", known, 0},
 		{"a member", s.member("n2"), 0},
 	} {

@@ -272,7 +272,7 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 		if err := c.awaitTurn(&c.turn, newWork); err != nil {
 			return 0, err
 		}
-	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(int64(n)) > freeBytes {
+	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
 		leave, _ := c.gate.busyRules.enter(context.Background(), rule.Rule, newWork) // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}

@@ -42,7 +42,7 @@ func takeRejections(ctx context.Context, q *leases.Quota, n int64) (ok bool) {
 // response. A client could otherwise cancel each call to avoid the delay of its rejection.
 func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
 	q := mux.QuotaOf(localAddr(ctx))
-	if q == nil || q.Unanswered.Add(1) <= maxUnanswered {
+	if q == nil || q.Unanswered.Add(time.Now(), 1) <= maxUnanswered {
 		return ctx, nil
 	}
 	// The call's own deadline must not shorten the wait. gRPC holds a lock that Stop needs.
@@ -73,7 +73,7 @@ func delayIfRejected(ctx context.Context, err error) error {
 		DelayRejection(ctx)
 	default:
 		if q := mux.QuotaOf(localAddr(ctx)); q != nil && ctx.Err() == nil { // the caller's changes with the policy
-			q.Unanswered.Add(-1)
+			q.Unanswered.Add(time.Now(), -1)
 		}
 	}
 	return err
