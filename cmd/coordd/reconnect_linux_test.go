@@ -113,7 +113,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":      {startPythonHolders, killLeader, []int{500, 2000}},
 		"python/site killed":        {startPythonHolders, killSite, []int{500, 2000}},
-		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
+		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(

@@ -79,6 +79,7 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
 	q.raceDetector = true
+	q.electionTimeout = 2 * testElection // a group of two loses its leader whenever either is slow
 	q.startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
