@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
+	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
@@ -98,14 +99,14 @@ func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 }
 
 // init completes a driver whose references to the other parts are set.
-func (a *authorityDriver) init() {
+func (a *authorityDriver) init(seen *floors.Table) {
 	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
 	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
 	a.writes = &registers.WriteMonitor{Store: a.cfg.Arbiter, Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2}
 	a.store = registers.NewStore(a.ctx, registers.Config{
 		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,
 		Cluster:  func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
-		MaxLevel: a.build.MaxLevel,
+		MaxLevel: a.build.MaxLevel, Floors: seen,
 	})
 }
 

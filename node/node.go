@@ -88,6 +88,7 @@ func (n *Node) start(ctx context.Context) error {
 	if err := n.local.restoreCheckpoints(n.syncer); err != nil {
 		return err
 	}
+	n.floors.load()
 	if err := n.listeners.open(ctx); err != nil {
 		return err
 	}

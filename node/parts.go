@@ -47,6 +47,7 @@ type parts struct {
 	syncMembers *syncMembership
 	tokens      *tokenVerifier
 	journal     *journal
+	floors      *floorKeeper
 }
 
 // newParts allocates the parts before it fills them in, because some of them refer to each other.
@@ -57,7 +58,7 @@ func newParts(e *env) parts {
 		joiner: new(joiner), members: new(membership), reporter: new(reporter), health: new(healthChecker),
 		listeners: new(listeners), authority: new(authorityAdmin), admin: new(adminServer), peers: new(peerServer),
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
-		journal: new(journal), levels: new(levelNegotiator),
+		journal: new(journal), levels: new(levelNegotiator), floors: new(floorKeeper),
 	}
 	connections := maxConnections()
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
@@ -135,7 +136,7 @@ func (p *parts) connect(e *env) {
 	}
 	*p.peers = peerServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members,
-		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin,
+		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin, floors: p.floors,
 	}
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,
@@ -147,12 +148,13 @@ func (p *parts) connect(e *env) {
 	*p.journal = journal{
 		env: e, driver: p.driver, syncer: p.syncer, lastStale: map[string]clock.Instant{},
 	}
+	*p.floors = floorKeeper{env: e, dir: p.dir, driver: p.driver, tableID: newNonce(), caughtUp: make(chan struct{})}
 	if p.driver != nil {
 		*p.driver = authorityDriver{
 			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, levels: p.levels,
-			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback},
+			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback, p.floors.run},
 		}
-		p.driver.init()
+		p.driver.init(&p.floors.table)
 	}
 }
 
@@ -168,8 +170,8 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 	return runstore.New(runstore.Config{
 		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
 		Retention: e.cfg.RunRetention, Now: time.Now,
-		LostIn: p.driver.runsLostIn,
-		Quota:  func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
+		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await,
+		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }
 

@@ -37,6 +37,12 @@ type peerServer struct {
 	syncer  *statesync.Syncer
 	domains *domains.Manager
 	admin   *adminServer
+	floors  *floorKeeper
+}
+
+// Floors returns the floors that have risen since the caller's last request.
+func (p *peerServer) Floors(_ context.Context, req *peerv1.FloorsRequest) (*peerv1.FloorsResponse, error) {
+	return p.floors.serve(req), nil
 }
 
 // Admin handles a forwarded admin request. The caller must be a member whose address is known, so that

@@ -50,12 +50,16 @@ var components = []struct{ packages, mayImport patterns }{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
 		apiTypes + "arbiter/check arbiter/internal/remote",
 	},
+	{"internal/state/runstore", apiTypes + "internal/protocol/floors"},
 	{
-		"arbiter/... vclock/... internal/protocol/holder internal/state/runstore node/internal/gossip " +
+		"arbiter/... vclock/... internal/protocol/holder internal/protocol/floors node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
 	},
 	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
-	{"internal/protocol/registers", apiTypes + "leases/table internal/protocol/authority internal/protocol/proof"},
+	{
+		"internal/protocol/registers",
+		apiTypes + "leases/table internal/protocol/authority internal/protocol/floors internal/protocol/proof",
+	},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
 	{"internal/health", "arbiter internal/protocol/authority transport/api/coordd/v1"},
 	{dialing, apiTypes + dialing},
@@ -68,7 +72,8 @@ var components = []struct{ packages, mayImport patterns }{
 			"node/internal/await node/internal/metrics",
 	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/protocol/delegation node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
+		internal/protocol/delegation internal/protocol/floors
+		node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills +
 			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",

@@ -7,7 +7,9 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -17,10 +19,11 @@ type lossyArbiter struct {
 	*arbiter.Memory
 	s      *Sim
 	stores map[*authority.Machine]*registers.Store
+	floors floors.Table // as if the nodes copied them without delay, and one kept its disk
 }
 
 func newLossyArbiter(s *Sim) *lossyArbiter {
-	l := &lossyArbiter{arbiter.NewMemory(), s, map[*authority.Machine]*registers.Store{}}
+	l := &lossyArbiter{Memory: arbiter.NewMemory(), s: s, stores: map[*authority.Machine]*registers.Store{}}
 	s.arbiter.readThrough = func(n *node, key int) (arbiter.Register, error) {
 		return l.store(n).Load(context.Background(), l.key(key))
 	}
@@ -34,7 +37,7 @@ func (l *lossyArbiter) store(n *node) *registers.Store {
 	if l.stores[n.machine] == nil {
 		l.stores[n.machine] = registers.NewStore(context.Background(), registers.Config{
 			Store: l, Name: "sim", Rules: l.s.rules, Timeout: func() time.Duration { return time.Hour },
-			Cluster: func() (leases.ID, bool) { return n.cluster, !n.cluster.IsZero() },
+			Cluster: func() (leases.ID, bool) { return n.cluster, !n.cluster.IsZero() }, Floors: &l.floors,
 		})
 	}
 	return l.stores[n.machine]
@@ -114,6 +117,24 @@ func shardsCreated(s *Sim) {
 		s.holdsInFallback(),
 		l.lose(1+s.shardOf(leaseNames[x])), s.loseAllMemory(), s.tries(b, x, s.lease, s.lease),
 		l.recover(),
+	)...)
+}
+
+func versionFloors(s *Sim) {
+	l := newLossyArbiter(s)
+	var backup backuptest.Backup
+	s.script(stages(
+		s.settled(0), s.holdsInFallback(),
+		do("the table is backed up", func() { backup = backuptest.Take(l.Memory) }),
+		s.gets(b, x+1, 1, s.lease),
+		do("the shards are restored while all nodes restart", func() {
+			backup.Restore(l.Memory, "/shard/")
+			for _, n := range s.nodes {
+				n.crash(false)
+				n.start()
+			}
+		}),
+		s.tries(a, x+1, s.lease, s.lease), l.recover(),
 	)...)
 }
 

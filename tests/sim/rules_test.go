@@ -125,7 +125,8 @@ var ruleCases = []ruleCase{
 
 	// Lost registers.
 	{"RootBackup", "S84", rules.RootBackup, "I3", scripted(rootBackup), nil},
-	{"ShardsCreated", "S85", rules.ShardsCreated, "I2", scripted(shardsCreated), nil},
+	{"ShardsCreated", "S85", rules.ShardsCreated, "I2", scripted(shardsCreated), []rules.Rule{rules.VersionFloors}},
+	{"VersionFloors", "S92", rules.VersionFloors, "I2", scripted(versionFloors), nil},
 	{"RecoverySeals", "S86", rules.RecoverySeals, "I2", scripted(recoverySeals), nil},
 	{"RecoveryTakeover", "S87", rules.RecoveryTakeover, "I2", schedule{script: recoveryTakeover, spare: true}, nil},
 

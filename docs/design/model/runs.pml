@@ -8,7 +8,7 @@
 
 mtype = { none, started, failed, completed };
 mtype outcome = none;
-byte token, version; /* the register */
+byte token, version, nonce, writes; /* the register */
 byte holder, latest; /* the lease's token, and that of the latest attempt that started */
 bool done;
 bool gone, marked; /* the table was replaced; a recovery has recorded that in R */
@@ -28,24 +28,53 @@ bool used; /* the mark of O6 */
 active proctype accident() { end: atomic { used -> outcome = none; token = 0; version = 100 } }
 #endif
 
+/* O9. The floor is shared at once: the rule covers only writes that the starting member knows of. */
+byte floor;
+bool lost; /* in the job's mark */
+#define RAISE floor = (version > floor -> version : floor)
+#ifdef RESTORE /* The register returns to any earlier state. That outlasts a request, so no earlier write matches. */
+active proctype restore() {
+  mtype o; byte t, v;
+  atomic { o = outcome; t = token; v = version };
+  atomic { outcome = o; token = t; version = v; nonce = 100 }
+}
+#endif
+
 #ifdef M_BLIND
 #define UNCHANGED true
 #else
-#define UNCHANGED (version == v)
+#define UNCHANGED (version == v && nonce == n)
 #endif
+#define WRITTEN version++; writes++; nonce = writes; RAISE
+
+inline read() {
+  atomic { o = outcome; t = token; v = version; n = nonce; f = floor };
+#if defined(RESTORE) && !defined(M_NOFLOOR)
+  if
+  :: v < f ->
+#ifndef M_RAISEFIRST
+     lost = true;
+#endif
+     atomic { if :: UNCHANGED -> version = f; WRITTEN :: else fi };
+     lost = true; goto end
+  :: else
+  fi
+#endif
+}
 
 active [3] proctype job() {
-  byte me, t, v;
+  byte me, t, v, n, f;
   mtype o;
   atomic { holder++; me = holder }; /* the grant, and the read of O1 */
 start:
 #ifdef M_ROOTFIRST
   if :: gone || marked -> goto end :: else fi;
 #endif
-  atomic { o = outcome; t = token; v = version };
+  read();
 #ifndef M_ROOTFIRST
   if :: gone || marked -> goto end :: else fi; /* O5 */
 #endif
+  if :: lost -> goto end :: else fi; /* O9 */
 #ifndef M_NOUSED
   if :: o == none && used -> goto end :: else fi; /* O6 */
 #endif
@@ -62,23 +91,23 @@ start:
     if
     :: UNCHANGED ->
        CHECK(8, !done && latest < me);
-       outcome = started; token = me; version++; latest = me
+       outcome = started; token = me; WRITTEN; latest = me
     :: else -> goto start
     fi
   };
   if :: goto end /* crash */ :: skip fi;
   used = true;
 finish:
-  atomic { o = outcome; t = token; v = version };
+  read();
 #ifndef M_FINISHFENCE
   if :: t != me -> goto end :: else fi;
 #endif
   atomic {
     if
-    :: UNCHANGED -> outcome = failed; version++
+    :: UNCHANGED -> outcome = failed; WRITTEN
     :: UNCHANGED ->
-       CHECK(8, latest == me);
-       outcome = completed; version++; done = true;
+       CHECK(8, latest == me || lost); /* a rollback may have removed a later start */
+       outcome = completed; WRITTEN; done = true;
 #if ONLY == 9
        assert(me != 3 || version < 4) /* witness: a retry completes */
 #endif

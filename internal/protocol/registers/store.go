@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
@@ -31,6 +32,8 @@ type Config struct {
 	// Timeout returns the time limit for each additional request that a call needs.
 	Timeout func() time.Duration
 	Rules   rules.Set
+	// Floors has the versions that earlier processes and other nodes have seen. It may be nil.
+	Floors *floors.Table
 	// MaxLevel is the highest feature level that the node supports.
 	MaxLevel uint32
 }
@@ -158,6 +161,7 @@ func (s *Store) verify(key string, floor position, reg arbiter.Register) (err er
 		}
 	}
 	s.advance(key, position{reg.Version, reg.Nonce})
+	s.shared().Raise(key, reg.Version)
 	return nil
 }
 
@@ -174,6 +178,8 @@ func (s *Store) lost(key string, found arbiter.Register) error {
 	problem := "was rolled back or replaced"
 	if found.Version == 0 {
 		problem = "is missing, but this cluster has used it"
+	} else if found.Version/generation < s.shared().Get(key)/generation {
+		problem = "is older than the last recovery, which may have moved the cluster to another table"
 	}
 	return &arbiter.DamagedError{Key: key, Version: found.Version, Problem: problem}
 }
@@ -332,9 +338,23 @@ func (s *Store) lastRoot() (authority.Root, position) {
 	return s.root, s.rootAt
 }
 
+// shared returns the floors of the node's cluster. A recovery raises all versions, so they outlast it.
+func (s *Store) shared() floors.Scope {
+	id, _ := s.cfg.Cluster()
+	root, _ := s.lastRoot()
+	if id = cmp.Or(id, root.Cluster); id.IsZero() || !s.cfg.Rules.On(rules.VersionFloors) {
+		return floors.Scope{}
+	}
+	return floors.Scope{Table: s.cfg.Floors, Cluster: id}
+}
+
 func (s *Store) floor(key string) position {
+	shared := s.shared().Get(key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if shared > s.seen[key].version {
+		return position{version: shared}
+	}
 	return s.seen[key]
 }
 

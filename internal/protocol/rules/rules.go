@@ -195,6 +195,8 @@ const (
 	RecoverySeals
 	// RecoveryTakeover: after a recovery, only a takeover starts serving (section 7a, S87).
 	RecoveryTakeover
+	// VersionFloors: a register below a version that any node has seen is lost (section 7b, S92).
+	VersionFloors
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandoverReclaims
 	// Survey: a survey of the voters' logs ends the grace period early (section 5a, V12).

@@ -37,8 +37,7 @@ type bucket struct {
 	Lease   string   `json:"lease"`
 	Records []record `json:"runs"` // in the order of their last change
 
-	key      string
-	register arbiter.Register
+	register `json:"-"`
 	damaged  bool
 }
 
@@ -141,24 +140,31 @@ func encode(v any) []byte {
 	return data.Bytes()
 }
 
-func (s *Store) load(ctx context.Context, lease string, index int) (b bucket, err error) {
-	store, err := s.cfg.Arbiter()
-	if err != nil {
+func (s *Store) bucketKey(lease string, index int) string {
+	return fmt.Sprintf("%s/runs/%x/%d", s.cfg.Cluster, jobID(lease), index)
+}
+
+// load reads a bucket. If that has lost a write, it first records the loss.
+func (s *Store) load(ctx context.Context, lease string, index int) (bucket, error) {
+	for {
+		b, err := s.readBucket(ctx, lease, index)
+		if err != nil || !b.rolledBack() {
+			return b, err
+		}
+		if err := s.recordRollback(ctx, b); err != nil {
+			return bucket{}, err
+		}
+	}
+}
+
+func (s *Store) readBucket(ctx context.Context, lease string, index int) (b bucket, err error) {
+	b = bucket{Format: format, Lease: lease}
+	var damaged bool
+	if b.register, damaged, err = s.read(ctx, s.bucketKey(lease, index)); err != nil || b.Version == 0 && !damaged {
 		return b, err
 	}
-	b = bucket{Format: format, Lease: lease, key: fmt.Sprintf("%s/runs/%x/%d", s.cfg.Cluster, jobID(lease), index)}
-	b.register, err = store.Load(ctx, b.key)
-	switch {
-	case err != nil && !errors.Is(err, arbiter.ErrDamaged):
-		return b, unreachable(err)
-	case err == nil && b.register.Version == 0:
-		return b, nil
-	}
-	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		b.register.Version = d.Version
-	}
 	b.Format = 0
-	switch invalid := json.Unmarshal(b.register.Data, &b); {
+	switch invalid := json.Unmarshal(b.Data, &b); {
 	case b.Format > format:
 		return b, errs.Errorf(leases.ErrUnavailable,
 			"the run records in register %s are from a later release; upgrade coordd", b.key)
@@ -183,7 +189,10 @@ func unreachable(err error) error {
 func (s *Store) update(
 	ctx context.Context, lease, key string, change func(runs.Run) (runs.Run, error),
 ) (runs.Run, error) {
-	store, err := s.cfg.Arbiter()
+	_, err := s.cfg.Arbiter()
+	if err == nil {
+		err = s.cfg.AwaitFloors(ctx)
+	}
 	for err == nil {
 		var b bucket
 		if b, err = s.load(ctx, lease, bucketOf(key)); err != nil {
@@ -194,7 +203,7 @@ func (s *Store) update(
 		if err != nil || next == old {
 			return old, err
 		}
-		if err := s.guardBucket(ctx, store, b, key, next); err != nil {
+		if err := s.guardBucket(ctx, b, key, next); err != nil {
 			return old, err
 		}
 		if !b.set(key, next, s.now(), s.cfg.Retention) {
@@ -203,8 +212,7 @@ func (s *Store) update(
 				Limit:    uint64(buckets * len(b.Records)),
 			}, "run it less often, or lower --run-retention")
 		}
-		switch err := store.CompareAndSwap(ctx, b.key, b.register.Version,
-			arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: encode(b)}); {
+		switch err := b.write(ctx, encode(b)); {
 		case err == nil:
 			return next, nil
 		case errors.Is(err, arbiter.ErrUnknown):

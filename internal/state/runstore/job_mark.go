@@ -17,9 +17,16 @@ import (
 type jobMark struct {
 	scheduleState
 	Removed bool `json:"removed,omitempty"`
+	// LostBefore is set after a rollback of the job's registers (O9). A recovery in this epoch or a later one
+	// replaces that loss with its own.
+	LostBefore uint32 `json:"lost_before,omitempty"`
+}
 
-	version arbiter.Version // of the register, or 0 if that is missing
-	nonce   arbiter.Nonce
+// storedMark is a jobMark as it was read.
+type storedMark struct {
+	jobMark
+	register
+	exists bool
 }
 
 func (s *Store) markKey(lease string) string {
@@ -32,45 +39,47 @@ func (s *Store) markStarted(ctx context.Context, lease string) (first bool, _ er
 	if err != nil {
 		return false, err
 	}
-	return createMark(ctx, store, s.markKey(lease))
+	scope := s.cfg.Floors()
+	if first, err = createMark(ctx, store, s.markKey(lease)); first {
+		scope.Raise(s.markKey(lease), 1)
+	}
+	return first, err
 }
 
-// loadMark reads a job's mark, or a bucket's, which is empty. A damaged mark exists and has no schedule.
-func (s *Store) loadMark(ctx context.Context, key string) (m jobMark, _ error) {
-	store, err := s.cfg.Arbiter()
-	if err != nil {
-		return m, err
+// loadMark reads a job's mark. A damaged mark exists and has no schedule. One that has lost a write may have
+// recorded a rollback, so loadMark records that again.
+func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) {
+	for {
+		r, damaged, err := s.read(ctx, s.markKey(lease))
+		m := storedMark{register: r, exists: r.Version > 0 || damaged}
+		_ = json.Unmarshal(r.Data, &m.jobMark)
+		if err != nil || !r.rolledBack() {
+			return m, err
+		}
+		if err := s.checkScope(ctx, r); err != nil {
+			return m, err
+		}
+		m.LostBefore = r.scope.Recovery + 1
+		if err := r.write(ctx, encode(m.jobMark)); err != nil && !errors.Is(err, arbiter.ErrConflict) {
+			return m, unreachable(err)
+		}
 	}
-	reg, err := store.Load(ctx, key)
-	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		return jobMark{version: max(d.Version, 1)}, nil
-	} else if err != nil {
-		return m, unreachable(err)
-	}
-	_ = json.Unmarshal(reg.Data, &m)
-	m.version, m.nonce = reg.Version, reg.Nonce
-	return m, nil
 }
 
 // changeMark applies an idempotent change to a job's mark.
 func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMark)) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	store, err := s.cfg.Arbiter()
-	if err != nil {
-		return err
-	}
 	for {
-		old, err := s.loadMark(ctx, s.markKey(lease))
+		old, err := s.loadMark(ctx, lease)
 		if err != nil {
 			return err
 		}
-		next := old
-		if change(&next); next == old {
+		next := old.jobMark
+		if change(&next); next == old.jobMark {
 			return nil
 		}
-		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: old.nonce, Data: encode(next)}
-		switch err := store.CompareAndSwap(ctx, s.markKey(lease), old.version, w); {
+		switch err := old.write(ctx, encode(next)); {
 		case err == nil:
 			return nil
 		case !errors.Is(err, arbiter.ErrConflict):
@@ -79,26 +88,27 @@ func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMa
 	}
 }
 
-// loadJob returns a job's summary, and whether the job is marked. If the list has lost the job's schedule,
+// loadJob returns a job's summary and mark. If the list has lost the job's schedule,
 // loadJob restores the summary from the mark and the records (O8).
-func (s *Store) loadJob(ctx context.Context, lease string) (j job, marked bool, err error) {
+func (s *Store) loadJob(ctx context.Context, lease string) (j job, mark storedMark, err error) {
 	var shard jobShard
-	var mark jobMark
 	var reads errgroup.Group // slow stores leave a start little time
 	reads.Go(func() (err error) {
 		shard, err = s.loadShard(ctx, shardOf(lease))
 		return err
 	})
 	reads.Go(func() (err error) {
-		mark, err = s.loadMark(ctx, s.markKey(lease))
+		mark, err = s.loadMark(ctx, lease)
 		return err
 	})
 	if err = reads.Wait(); err != nil {
-		return j, false, err
+		return j, mark, err
 	}
 	j = *cmp.Or(shard.Jobs[lease], &job{})
 	if mark.Schedule != "" && j.Schedule+j.Removed == "" {
-		j, err = s.rebuildJob(ctx, lease, mark, nil)
+		if j, err = s.rebuildJob(ctx, lease, mark, nil); err == nil {
+			mark, err = s.loadMark(ctx, lease) // the records may have shown a rollback
+		}
 	}
-	return j, mark.version > 0, err
+	return j, mark, err
 }

@@ -36,27 +36,22 @@ type jobShard struct {
 	Format int             `json:"format"`
 	Jobs   map[string]*job `json:"jobs"` // by lease name
 
-	key      string
-	register arbiter.Register
+	register `json:"-"`
 	now      time.Time // of the read
 }
 
 func shardOf(lease string) int { return bucketOf(lease) % jobShards }
 
-// loadShard returns a damaged shard as empty. Its jobs return with their next runs.
+// loadShard returns a shard that is damaged or has lost a write as empty. Its jobs return with their next runs.
 func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err error) {
-	store, err := s.cfg.Arbiter()
-	if err != nil {
+	shard.now = s.now()
+	if shard.register, _, err = s.read(ctx, fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index)); err != nil {
 		return shard, err
 	}
-	shard.key, shard.now = fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index), s.now()
-	shard.register, err = store.Load(ctx, shard.key)
-	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		shard.register = arbiter.Register{Version: d.Version}
-	} else if err != nil {
-		return shard, unreachable(err)
+	if shard.rolledBack() {
+		shard.Data = nil
 	}
-	if json.Unmarshal(shard.register.Data, &shard) != nil || shard.Jobs == nil {
+	if json.Unmarshal(shard.Data, &shard) != nil || shard.Jobs == nil {
 		shard.Jobs = map[string]*job{}
 	}
 	if shard.Format > format {
@@ -239,21 +234,19 @@ func (w *shardWriter) drop(change *jobChange) {
 
 // writeShard applies changes in one conditional write, and repeats that after a conflict.
 func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange) error {
-	store, err := s.cfg.Arbiter()
-	for try := 0; err == nil; try++ {
-		var shard jobShard
-		if shard, err = s.loadShard(ctx, index); err != nil {
-			break
+	for try := 0; ; try++ {
+		shard, err := s.loadShard(ctx, index)
+		if err != nil {
+			return err
 		}
 		for _, c := range changes {
 			shard.apply(c)
 		}
 		data := shard.encode()
-		if bytes.Equal(data, shard.register.Data) {
-			break
+		if bytes.Equal(data, shard.Data) {
+			return nil
 		}
-		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: shard.register.Nonce, Data: data}
-		switch err := store.CompareAndSwap(ctx, shard.key, shard.register.Version, w); {
+		switch err := shard.write(ctx, data); {
 		case err == nil:
 			s.seen[index].Store(new(shard.scheduled()))
 			return nil
@@ -265,7 +258,6 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 		case <-ctx.Done():
 		}
 	}
-	return err
 }
 
 // summarize adds a run to its job's summary.
@@ -288,8 +280,8 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 		}
 	})
 	if err == nil && j.Schedule == "" {
-		var mark jobMark
-		if mark, err = s.loadMark(listing, s.markKey(lease)); err == nil {
+		var mark storedMark
+		if mark, err = s.loadMark(listing, lease); err == nil {
 			j, err = s.rebuildJob(listing, lease, mark, schedule)
 		}
 	}
@@ -301,10 +293,10 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 
 // rebuildJob restores what a job may have lost by leaving the list: its schedule from the mark, and its runs from
 // the records (O8). It then sets the schedule, unless that is nil.
-func (s *Store) rebuildJob(ctx context.Context, lease string, mark jobMark, to *runs.Schedule) (_ job, err error) {
+func (s *Store) rebuildJob(ctx context.Context, lease string, mark storedMark, to *runs.Schedule) (_ job, err error) {
 	now := s.now()
 	var all []runs.Run
-	if mark.version > 0 {
+	if mark.exists {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
 		giveUp := ctx.Done()
@@ -344,7 +336,7 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, mark jobMark, to *
 		return j, err
 	}
 	// A removal changes the mark before the list. If it found no entry to remove, the mark shows it now.
-	if mark, err = s.loadMark(ctx, s.markKey(lease)); err == nil && mark.Removed {
+	if mark, err = s.loadMark(ctx, lease); err == nil && mark.Removed {
 		j.remove()
 		_, err = s.changeJob(ctx, lease, (*job).remove)
 	}

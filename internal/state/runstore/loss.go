@@ -40,32 +40,29 @@ func usedKey(cluster string, b bucket) string { return cluster + "/created" + b.
 
 // guardBucket precedes a write of next to b (O6). It refuses to create a lost bucket again, and marks a
 // bucket as used before its first result.
-func (s *Store) guardBucket(ctx context.Context, store arbiter.Store, b bucket, key string, next runs.Run) error {
+func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs.Run) error {
 	switch {
-	case b.register.Version == 0:
-		if lost, err := s.lost(ctx, store, b); !lost {
+	case b.Version == 0:
+		if lost, err := s.lost(ctx, b); !lost {
 			return err
 		}
 		return errs.Errorf(runs.ErrRecordsLost,
 			"%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
 			runs.ErrRecordsLost, b.key, key, b.Lease)
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
-		_, err := createMark(ctx, store, usedKey(s.cfg.Cluster, b))
+		_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b))
 		return err
 	}
 	return nil
 }
 
 // lost reports whether a bucket that was read as missing has been deleted.
-func (s *Store) lost(ctx context.Context, store arbiter.Store, b bucket) (bool, error) {
-	if used, err := s.loadMark(ctx, usedKey(s.cfg.Cluster, b)); used.version == 0 {
+func (s *Store) lost(ctx context.Context, b bucket) (bool, error) {
+	if used, damaged, err := s.read(ctx, usedKey(s.cfg.Cluster, b)); used.Version == 0 && !damaged {
 		return false, err
 	}
-	reg, err := store.Load(ctx, b.key) // another member may have created both since the first read
-	if err != nil {
-		return false, unreachable(err)
-	}
-	return reg.Version == 0, nil
+	r, damaged, err := s.read(ctx, b.key) // another member may have created both since the first read
+	return err == nil && r.Version == 0 && !damaged, err
 }
 
 // createMark creates an empty register, and reports whether it was missing. A damaged one exists.
@@ -77,24 +74,29 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 	return err == nil, nil
 }
 
-// AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones, so that their keys run
-// again. It reports whether there were any. It is idempotent.
+// AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones and accepts a rollback,
+// so that its keys run again. It reports whether there was any loss. It is idempotent.
 func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease string) (bool, error) {
 	s := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
 	var found atomic.Bool
 	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, lease, i)
-		if err == nil && b.register.Version == 0 {
-			b.damaged, err = s.lost(ctx, store, b)
+		if err == nil && b.Version == 0 {
+			b.damaged, err = s.lost(ctx, b)
 		}
 		if !b.damaged {
 			return err
 		}
 		found.Store(true)
-		empty := bucket{Format: format, Lease: lease}
-		w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: b.register.Nonce, Data: encode(empty)}
-		return store.CompareAndSwap(ctx, b.key, b.register.Version, w)
+		b.floor = b.Version | (1<<32 - 1) // the members' floors are unknown here
+		return b.write(ctx, encode(bucket{Format: format, Lease: lease}))
 	})
+	if err == nil {
+		err = s.changeMark(ctx, lease, func(m *jobMark) {
+			found.Store(found.Load() || m.LostBefore != 0)
+			m.LostBefore = 0
+		})
+	}
 	return found.Load(), err
 }
 

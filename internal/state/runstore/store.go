@@ -16,6 +16,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -34,7 +35,7 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. All fields but Quota are required.
+// Config configures a Store. Quota, Floors and AwaitFloors are optional.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
@@ -45,6 +46,10 @@ type Config struct {
 	// arbiter, and fail if that is lost and not yet recovered.
 	LostIn func(context.Context) (uint32, error)
 	Now    func() time.Time // for display and retention only
+	// Floors returns the floors since the last recovery that the member knows of.
+	Floors func() floors.Scope
+	// AwaitFloors returns once those include the floors of the other members.
+	AwaitFloors func(context.Context) error
 	// Quota returns the quota of a request's caller for a lease, or nil.
 	Quota func(ctx context.Context, lease string) *leases.Quota
 }
@@ -61,7 +66,15 @@ type Store struct {
 var _ runs.Backend = (*Store)(nil)
 
 // New returns a Store.
-func New(cfg Config) *Store { return &Store{cfg: cfg, listing: make(chan struct{}, 2)} }
+func New(cfg Config) *Store {
+	if cfg.Floors == nil {
+		cfg.Floors = func() floors.Scope { return floors.Scope{} }
+	}
+	if cfg.AwaitFloors == nil {
+		cfg.AwaitFloors = func(context.Context) error { return nil }
+	}
+	return &Store{cfg: cfg, listing: make(chan struct{}, 2)}
+}
 
 func (s *Store) verify(h runs.Holder) error {
 	if err := h.Validate(); err != nil {
@@ -112,14 +125,17 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
 			return old, err
 		}
-		j, isMarked, err := s.loadJob(ctx, h.Name)
+		j, mark, err := s.loadJob(ctx, h.Name)
+		if err == nil {
+			err = s.checkRollback(ctx, h, mark)
+		}
 		if err != nil {
 			return old, err
 		}
 		if done, err := s.admit(ctx, h, &j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
-		started, marked = true, isMarked
+		started, marked = true, mark.exists
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),

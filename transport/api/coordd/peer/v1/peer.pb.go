@@ -24,6 +24,119 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// FloorsRequest continues after an earlier response. With another table_id, it starts from the beginning.
+type FloorsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"`
+	After         uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"` // that response's last
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FloorsRequest) Reset() {
+	*x = FloorsRequest{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FloorsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FloorsRequest) ProtoMessage() {}
+
+func (x *FloorsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FloorsRequest.ProtoReflect.Descriptor instead.
+func (*FloorsRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *FloorsRequest) GetTableId() uint64 {
+	if x != nil {
+		return x.TableId
+	}
+	return 0
+}
+
+func (x *FloorsRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+type FloorsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"` // random at each start
+	Last          uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`                      // the sequence number of the last change that floors covers
+	Floors        []byte                 `protobuf:"bytes,3,opt,name=floors,proto3" json:"floors,omitempty"`                   // up to 4,096 pairs of a register's ID and its version, each 8 bytes, big-endian
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FloorsResponse) Reset() {
+	*x = FloorsResponse{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FloorsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FloorsResponse) ProtoMessage() {}
+
+func (x *FloorsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FloorsResponse.ProtoReflect.Descriptor instead.
+func (*FloorsResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *FloorsResponse) GetTableId() uint64 {
+	if x != nil {
+		return x.TableId
+	}
+	return 0
+}
+
+func (x *FloorsResponse) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *FloorsResponse) GetFloors() []byte {
+	if x != nil {
+		return x.Floors
+	}
+	return nil
+}
+
 type SurveyRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Cluster  []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`                   // 16 bytes
@@ -37,7 +150,7 @@ type SurveyRequest struct {
 
 func (x *SurveyRequest) Reset() {
 	*x = SurveyRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +162,7 @@ func (x *SurveyRequest) String() string {
 func (*SurveyRequest) ProtoMessage() {}
 
 func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[0]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +175,7 @@ func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyRequest.ProtoReflect.Descriptor instead.
 func (*SurveyRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{0}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *SurveyRequest) GetCluster() []byte {
@@ -105,7 +218,7 @@ type SurveyResponse struct {
 
 func (x *SurveyResponse) Reset() {
 	*x = SurveyResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -117,7 +230,7 @@ func (x *SurveyResponse) String() string {
 func (*SurveyResponse) ProtoMessage() {}
 
 func (x *SurveyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[1]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -130,7 +243,7 @@ func (x *SurveyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyResponse.ProtoReflect.Descriptor instead.
 func (*SurveyResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SurveyResponse) GetLastTerm() uint64 {
@@ -166,7 +279,7 @@ type DelegateRequest struct {
 
 func (x *DelegateRequest) Reset() {
 	*x = DelegateRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -178,7 +291,7 @@ func (x *DelegateRequest) String() string {
 func (*DelegateRequest) ProtoMessage() {}
 
 func (x *DelegateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[2]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -191,7 +304,7 @@ func (x *DelegateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DelegateRequest.ProtoReflect.Descriptor instead.
 func (*DelegateRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DelegateRequest) GetCluster() []byte {
@@ -236,7 +349,7 @@ type DelegateResponse struct {
 
 func (x *DelegateResponse) Reset() {
 	*x = DelegateResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -248,7 +361,7 @@ func (x *DelegateResponse) String() string {
 func (*DelegateResponse) ProtoMessage() {}
 
 func (x *DelegateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[3]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -261,7 +374,7 @@ func (x *DelegateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DelegateResponse.ProtoReflect.Descriptor instead.
 func (*DelegateResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DelegateResponse) GetToken() uint64 {
@@ -323,7 +436,7 @@ type TakeDomainRequest struct {
 
 func (x *TakeDomainRequest) Reset() {
 	*x = TakeDomainRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -335,7 +448,7 @@ func (x *TakeDomainRequest) String() string {
 func (*TakeDomainRequest) ProtoMessage() {}
 
 func (x *TakeDomainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[4]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -348,7 +461,7 @@ func (x *TakeDomainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDomainRequest.ProtoReflect.Descriptor instead.
 func (*TakeDomainRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TakeDomainRequest) GetCluster() []byte {
@@ -415,7 +528,7 @@ type TakeDomainResponse struct {
 
 func (x *TakeDomainResponse) Reset() {
 	*x = TakeDomainResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +540,7 @@ func (x *TakeDomainResponse) String() string {
 func (*TakeDomainResponse) ProtoMessage() {}
 
 func (x *TakeDomainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[5]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +553,7 @@ func (x *TakeDomainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDomainResponse.ProtoReflect.Descriptor instead.
 func (*TakeDomainResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 // Domain describes a domain that the sender serves.
@@ -455,7 +568,7 @@ type Domain struct {
 
 func (x *Domain) Reset() {
 	*x = Domain{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -467,7 +580,7 @@ func (x *Domain) String() string {
 func (*Domain) ProtoMessage() {}
 
 func (x *Domain) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[6]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -480,7 +593,7 @@ func (x *Domain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Domain.ProtoReflect.Descriptor instead.
 func (*Domain) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Domain) GetName() string {
@@ -518,7 +631,7 @@ type StreamFrame struct {
 
 func (x *StreamFrame) Reset() {
 	*x = StreamFrame{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -530,7 +643,7 @@ func (x *StreamFrame) String() string {
 func (*StreamFrame) ProtoMessage() {}
 
 func (x *StreamFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[7]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -543,7 +656,7 @@ func (x *StreamFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFrame.ProtoReflect.Descriptor instead.
 func (*StreamFrame) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamFrame) GetFrame() isStreamFrame_Frame {
@@ -617,7 +730,7 @@ type StreamHandshake struct {
 
 func (x *StreamHandshake) Reset() {
 	*x = StreamHandshake{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -629,7 +742,7 @@ func (x *StreamHandshake) String() string {
 func (*StreamHandshake) ProtoMessage() {}
 
 func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[8]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -642,7 +755,7 @@ func (x *StreamHandshake) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHandshake.ProtoReflect.Descriptor instead.
 func (*StreamHandshake) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StreamHandshake) GetCluster() []byte {
@@ -705,7 +818,7 @@ type StreamFragment struct {
 
 func (x *StreamFragment) Reset() {
 	*x = StreamFragment{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -717,7 +830,7 @@ func (x *StreamFragment) String() string {
 func (*StreamFragment) ProtoMessage() {}
 
 func (x *StreamFragment) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[9]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -730,7 +843,7 @@ func (x *StreamFragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFragment.ProtoReflect.Descriptor instead.
 func (*StreamFragment) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StreamFragment) GetChannel() uint32 {
@@ -769,7 +882,7 @@ type PromiseRequest struct {
 
 func (x *PromiseRequest) Reset() {
 	*x = PromiseRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -781,7 +894,7 @@ func (x *PromiseRequest) String() string {
 func (*PromiseRequest) ProtoMessage() {}
 
 func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[10]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -794,7 +907,7 @@ func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseRequest.ProtoReflect.Descriptor instead.
 func (*PromiseRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PromiseRequest) GetCluster() []byte {
@@ -857,7 +970,7 @@ type PromiseResponse struct {
 
 func (x *PromiseResponse) Reset() {
 	*x = PromiseResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -869,7 +982,7 @@ func (x *PromiseResponse) String() string {
 func (*PromiseResponse) ProtoMessage() {}
 
 func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[11]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -882,7 +995,7 @@ func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
 func (*PromiseResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PromiseResponse) GetPromised() bool {
@@ -916,7 +1029,7 @@ type ForwardRenewalsRequest struct {
 
 func (x *ForwardRenewalsRequest) Reset() {
 	*x = ForwardRenewalsRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -928,7 +1041,7 @@ func (x *ForwardRenewalsRequest) String() string {
 func (*ForwardRenewalsRequest) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[12]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -941,7 +1054,7 @@ func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ForwardRenewalsRequest) GetSession() []byte {
@@ -967,7 +1080,7 @@ type ForwardRenewalsResponse struct {
 
 func (x *ForwardRenewalsResponse) Reset() {
 	*x = ForwardRenewalsResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1092,7 @@ func (x *ForwardRenewalsResponse) String() string {
 func (*ForwardRenewalsResponse) ProtoMessage() {}
 
 func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1105,7 @@ func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsResponse.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ForwardRenewalsResponse) GetRenewed() []bool {
@@ -1018,7 +1131,7 @@ type AdminRequest struct {
 
 func (x *AdminRequest) Reset() {
 	*x = AdminRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1143,7 @@ func (x *AdminRequest) String() string {
 func (*AdminRequest) ProtoMessage() {}
 
 func (x *AdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1156,7 @@ func (x *AdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdminRequest.ProtoReflect.Descriptor instead.
 func (*AdminRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AdminRequest) GetRemove() *v1.RemoveRequest {
@@ -1110,7 +1223,7 @@ type AdminResponse struct {
 
 func (x *AdminResponse) Reset() {
 	*x = AdminResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1122,7 +1235,7 @@ func (x *AdminResponse) String() string {
 func (*AdminResponse) ProtoMessage() {}
 
 func (x *AdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1135,7 +1248,7 @@ func (x *AdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdminResponse.ProtoReflect.Descriptor instead.
 func (*AdminResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AdminResponse) GetRemove() *v1.RemoveResponse {
@@ -1201,7 +1314,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1213,7 +1326,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1339,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Node) GetName() string {
@@ -1324,7 +1437,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1449,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1462,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1399,7 +1512,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1524,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1537,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -1564,7 +1677,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1689,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1702,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1623,7 +1736,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1635,7 +1748,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1648,7 +1761,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1677,7 +1790,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1689,7 +1802,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1702,7 +1815,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -1744,7 +1857,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +1869,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +1882,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -1803,7 +1916,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1815,7 +1928,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1828,7 +1941,7 @@ func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest_Renewal.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest_Renewal) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{12, 0}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14, 0}
 }
 
 func (x *ForwardRenewalsRequest_Renewal) GetName() string {
@@ -1849,7 +1962,14 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"\x86\x01\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"@\n" +
+	"\rFloorsRequest\x12\x19\n" +
+	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\"W\n" +
+	"\x0eFloorsResponse\x12\x19\n" +
+	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
+	"\x06floors\x18\x03 \x01(\fR\x06floors\"\x86\x01\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x1d\n" +
@@ -2004,7 +2124,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fConfirmResponse\x12\x1c\n" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2\x8a\x06\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term2\xd3\x06\n" +
 	"\x04Peer\x12D\n" +
 	"\x05Hello\x12\x1c.coordd.peer.v1.HelloRequest\x1a\x1d.coordd.peer.v1.HelloResponse\x12A\n" +
 	"\x04Join\x12\x1b.coordd.peer.v1.JoinRequest\x1a\x1c.coordd.peer.v1.JoinResponse\x12J\n" +
@@ -2015,7 +2135,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\bDelegate\x12\x1f.coordd.peer.v1.DelegateRequest\x1a .coordd.peer.v1.DelegateResponse\x12U\n" +
 	"\n" +
 	"TakeDomain\x12!.coordd.peer.v1.TakeDomainRequest\x1a\".coordd.peer.v1.TakeDomainResponse(\x01\x12D\n" +
-	"\x05Admin\x12\x1c.coordd.peer.v1.AdminRequest\x1a\x1d.coordd.peer.v1.AdminResponse\x12F\n" +
+	"\x05Admin\x12\x1c.coordd.peer.v1.AdminRequest\x1a\x1d.coordd.peer.v1.AdminResponse\x12G\n" +
+	"\x06Floors\x12\x1d.coordd.peer.v1.FloorsRequest\x1a\x1e.coordd.peer.v1.FloorsResponse\x12F\n" +
 	"\x06Stream\x12\x1b.coordd.peer.v1.StreamFrame\x1a\x1b.coordd.peer.v1.StreamFrame(\x010\x01B>Z<github.com/coordd/coordd/transport/api/coordd/peer/v1;peerv1b\x06proto3"
 
 var (
@@ -2030,89 +2151,93 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*SurveyRequest)(nil),                  // 0: coordd.peer.v1.SurveyRequest
-	(*SurveyResponse)(nil),                 // 1: coordd.peer.v1.SurveyResponse
-	(*DelegateRequest)(nil),                // 2: coordd.peer.v1.DelegateRequest
-	(*DelegateResponse)(nil),               // 3: coordd.peer.v1.DelegateResponse
-	(*TakeDomainRequest)(nil),              // 4: coordd.peer.v1.TakeDomainRequest
-	(*TakeDomainResponse)(nil),             // 5: coordd.peer.v1.TakeDomainResponse
-	(*Domain)(nil),                         // 6: coordd.peer.v1.Domain
-	(*StreamFrame)(nil),                    // 7: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),                // 8: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),                 // 9: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),                 // 10: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 11: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 12: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 13: coordd.peer.v1.ForwardRenewalsResponse
-	(*AdminRequest)(nil),                   // 14: coordd.peer.v1.AdminRequest
-	(*AdminResponse)(nil),                  // 15: coordd.peer.v1.AdminResponse
-	(*Node)(nil),                           // 16: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 17: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 18: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                    // 19: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 20: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 21: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 22: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 23: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	(*v1.RemoveRequest)(nil),               // 24: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 25: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 26: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 27: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 28: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 29: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 30: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 31: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 32: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 33: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 34: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 35: coordd.admin.v1.RaiseEpochResponse
+	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
+	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
+	(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
+	(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
+	(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
+	(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
+	(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
+	(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
+	(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
+	(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
+	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
+	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
+	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
+	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
+	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
+	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
+	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
+	(*Node)(nil),                           // 18: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
+	(*JoinRequest)(nil),                    // 21: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 22: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 23: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 24: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 25: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	(*v1.RemoveRequest)(nil),               // 26: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 27: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 28: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 29: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 30: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 31: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 32: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 33: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 34: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 35: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 36: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 37: coordd.admin.v1.RaiseEpochResponse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	8,  // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
-	9,  // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	23, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	24, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	25, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	26, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	27, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	28, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	29, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	30, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	31, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	32, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	33, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	34, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	35, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
-	16, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	16, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	16, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	16, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	6,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	16, // 20: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	17, // 21: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	19, // 22: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	21, // 23: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	10, // 24: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	0,  // 25: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	12, // 26: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	2,  // 27: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	4,  // 28: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	14, // 29: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	7,  // 30: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	18, // 31: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	20, // 32: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	22, // 33: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	11, // 34: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	1,  // 35: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	13, // 36: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	3,  // 37: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	5,  // 38: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	15, // 39: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	7,  // 40: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	31, // [31:41] is the sub-list for method output_type
-	21, // [21:31] is the sub-list for method input_type
+	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
+	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
+	25, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	26, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	27, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	28, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	29, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	30, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	31, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	32, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	33, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	34, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	35, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	36, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	37, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	18, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	18, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	18, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	18, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	8,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
+	18, // 20: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 21: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	21, // 22: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	23, // 23: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 24: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 25: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	14, // 26: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 27: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 28: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	16, // 29: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 30: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 31: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	20, // 32: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	22, // 33: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	24, // 34: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	13, // 35: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 36: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	15, // 37: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 38: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 39: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	17, // 40: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 41: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 42: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	32, // [32:43] is the sub-list for method output_type
+	21, // [21:32] is the sub-list for method input_type
 	21, // [21:21] is the sub-list for extension type_name
 	21, // [21:21] is the sub-list for extension extendee
 	0,  // [0:21] is the sub-list for field type_name
@@ -2123,7 +2248,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 	if File_coordd_peer_v1_peer_proto != nil {
 		return
 	}
-	file_coordd_peer_v1_peer_proto_msgTypes[7].OneofWrappers = []any{
+	file_coordd_peer_v1_peer_proto_msgTypes[9].OneofWrappers = []any{
 		(*StreamFrame_Handshake)(nil),
 		(*StreamFrame_Fragment)(nil),
 		(*StreamFrame_Epoch)(nil),
@@ -2134,7 +2259,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

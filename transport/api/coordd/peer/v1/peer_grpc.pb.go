@@ -30,6 +30,7 @@ const (
 	Peer_Delegate_FullMethodName        = "/coordd.peer.v1.Peer/Delegate"
 	Peer_TakeDomain_FullMethodName      = "/coordd.peer.v1.Peer/TakeDomain"
 	Peer_Admin_FullMethodName           = "/coordd.peer.v1.Peer/Admin"
+	Peer_Floors_FullMethodName          = "/coordd.peer.v1.Peer/Floors"
 	Peer_Stream_FullMethodName          = "/coordd.peer.v1.Peer/Stream"
 )
 
@@ -56,6 +57,8 @@ type PeerClient interface {
 	TakeDomain(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse], error)
 	// Admin carries an admin request that a member forwards to the leader or a delegate.
 	Admin(ctx context.Context, in *AdminRequest, opts ...grpc.CallOption) (*AdminResponse, error)
+	// Floors returns the versions of the arbiter's registers that a member knows (section 7b).
+	Floors(ctx context.Context, in *FloorsRequest, opts ...grpc.CallOption) (*FloorsResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
@@ -174,6 +177,16 @@ func (c *peerClient) Admin(ctx context.Context, in *AdminRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *peerClient) Floors(ctx context.Context, in *FloorsRequest, opts ...grpc.CallOption) (*FloorsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FloorsResponse)
+	err := c.cc.Invoke(ctx, Peer_Floors_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerClient) Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamFrame, StreamFrame], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[2], Peer_Stream_FullMethodName, cOpts...)
@@ -210,6 +223,8 @@ type PeerServer interface {
 	TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error
 	// Admin carries an admin request that a member forwards to the leader or a delegate.
 	Admin(context.Context, *AdminRequest) (*AdminResponse, error)
+	// Floors returns the versions of the arbiter's registers that a member knows (section 7b).
+	Floors(context.Context, *FloorsRequest) (*FloorsResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
@@ -252,6 +267,9 @@ func (UnimplementedPeerServer) TakeDomain(grpc.ClientStreamingServer[TakeDomainR
 }
 func (UnimplementedPeerServer) Admin(context.Context, *AdminRequest) (*AdminResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Admin not implemented")
+}
+func (UnimplementedPeerServer) Floors(context.Context, *FloorsRequest) (*FloorsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Floors not implemented")
 }
 func (UnimplementedPeerServer) Stream(grpc.BidiStreamingServer[StreamFrame, StreamFrame]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
@@ -421,6 +439,24 @@ func _Peer_Admin_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_Floors_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FloorsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).Floors(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_Floors_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).Floors(ctx, req.(*FloorsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Peer_Stream_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(PeerServer).Stream(&grpc.GenericServerStream[StreamFrame, StreamFrame]{ServerStream: stream})
 }
@@ -462,6 +498,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Admin",
 			Handler:    _Peer_Admin_Handler,
+		},
+		{
+			MethodName: "Floors",
+			Handler:    _Peer_Floors_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -1,0 +1,158 @@
+package runstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/protocol/floors"
+	"github.com/coordd/coordd/internal/testing/backuptest"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// withFloors gives the fixture floors, whose scope the caller may change.
+func (f *fixture) withFloors() *floors.Scope {
+	scope := &floors.Scope{Table: new(floors.Table)}
+	f.cfg.Floors = func() floors.Scope { return *scope }
+	return scope
+}
+
+func (f *fixture) wantRefused(t *testing.T, key string, want error) {
+	t.Helper()
+	if _, started, err := f.Start(t.Context(), f.grant(key), false); started || !errors.Is(err, want) {
+		t.Fatalf("key %q: got %v, %v, want %v", key, started, err, want)
+	}
+}
+
+func (f *fixture) wantAccepted(t *testing.T) {
+	t.Helper()
+	for _, want := range []bool{true, false} {
+		if got, err := AcceptJobLoss(t.Context(), f.memory, "c", "job"); got != want || err != nil {
+			t.Fatalf("accepting returned %v, %v, want %v", got, err, want)
+		}
+	}
+}
+
+// completeMany completes more keys than a job's summary has.
+func (f *fixture) completeMany(t *testing.T, prefix string) {
+	t.Helper()
+	for i := range 2 * runs.MaxRecent {
+		if !f.complete(t, fmt.Sprint(prefix, i)) {
+			t.Fatalf("key %d did not run", i)
+		}
+	}
+}
+
+func TestRollbackBlocksAJobUntilAccepted(t *testing.T) {
+	for name, lose := range map[string]func(*arbiter.Memory, backuptest.Backup){
+		"table restored":              func(m *arbiter.Memory, b backuptest.Backup) { b.Restore(m, "") },
+		"records restored":            func(m *arbiter.Memory, b backuptest.Backup) { b.Restore(m, "/runs/") },
+		"records deleted, with marks": func(m *arbiter.Memory, _ backuptest.Backup) { backuptest.Backup{}.Restore(m, "/runs/") },
+		"all items of jobs deleted":   func(m *arbiter.Memory, _ backuptest.Backup) { backuptest.Backup{}.Restore(m, "") },
+	} {
+		for _, protected := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, "/floors=", protected), func(t *testing.T) {
+				f := newFixture()
+				if protected {
+					f.withFloors()
+				}
+				f.complete(t, "old")
+				backup := backuptest.Take(f.memory)
+				f.complete(t, "lost")
+				f.completeMany(t, "later")
+				lose(f.memory, backup)
+				if !protected {
+					if !f.complete(t, "lost") {
+						t.Error("the loss is detected without floors, so this case does not test them")
+					}
+					return
+				}
+				f.wantRefused(t, "lost", runs.ErrRecordsLost)
+				f.wantRefused(t, "lost", runs.ErrRecordsLost)
+				f.wantRefused(t, "new", runs.ErrRecordsLost)
+				f.wantAccepted(t)
+				if !f.complete(t, "lost") || f.complete(t, "lost") {
+					t.Error("the key did not run exactly once after the loss was accepted")
+				}
+				f.complete(t, "later0") // one acceptance covers all buckets
+				f.completeMany(t, "new")
+			})
+		}
+	}
+}
+
+// The two keys are in different buckets, so only the summary or the mark can lead to the lost record.
+func TestRollbackDoesNotRepeatWorkUnderAScheduledKey(t *testing.T) {
+	for _, ranBefore := range []bool{false, true} {
+		f := newFixture()
+		f.withFloors()
+		if ranBefore {
+			f.complete(t, "2025-01-01")
+		}
+		backup := backuptest.Take(f.memory)
+		f.complete(t, "2026-01-01")
+		backup.Restore(f.memory, "")
+		if _, err := f.SetSchedule(t.Context(), "job", parse("@daily")); err != nil {
+			t.Fatal(err)
+		}
+		f.wantRefused(t, runs.ScheduledKey(f.now), runs.ErrRecordsLost)
+	}
+}
+
+func TestRollbackOutlastsFailedWritesAndAnotherRestore(t *testing.T) {
+	f := newFixture()
+	f.withFloors()
+	f.complete(t, "old")
+	backup := backuptest.Take(f.memory)
+	f.complete(t, "lost")
+	backup.Restore(f.memory, "")
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[c.Swap && c.Key == f.markKey("job")]}
+	})
+	f.wantRefused(t, "lost", leases.ErrUnavailable)
+	f.arbiter.SetPlan(nil)
+	f.wantRefused(t, "lost", runs.ErrRecordsLost)
+	backup.Restore(f.memory, f.markKey("job"))
+	f.wantRefused(t, "lost", runs.ErrRecordsLost)
+	if f.complete(t, "old") {
+		t.Error("a key with an intact record ran again")
+	}
+}
+
+func TestRecoveryReplacesARollback(t *testing.T) {
+	for _, noticed := range []bool{false, true} {
+		f := newFixture()
+		scope := f.withFloors()
+		f.complete(t, "lost")
+		backuptest.Backup{}.Restore(f.memory, "")
+		if noticed {
+			f.wantRefused(t, "lost", runs.ErrRecordsLost)
+		}
+		f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
+		if _, err := AcceptLoss(t.Context(), f.memory, "c", 1025); err != nil {
+			t.Fatal(err)
+		}
+		if !noticed {
+			f.wantRefused(t, "lost", leases.ErrUnavailable) // the member has not read the new root register yet
+		}
+		scope.Recovery = 1025
+		if !f.complete(t, "lost") {
+			t.Error("the key did not run")
+		}
+	}
+}
+
+func TestLostSummaryAloneBlocksNothing(t *testing.T) {
+	f := newFixture()
+	f.withFloors()
+	f.complete(t, "old")
+	backuptest.Backup{}.Restore(f.memory, "c/jobs/")
+	f.complete(t, "new")
+	if jobs, err := f.Jobs(t.Context(), ""); len(jobs) != 1 {
+		t.Errorf("got jobs %v, %v, want one", jobs, err)
+	}
+}

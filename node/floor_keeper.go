@@ -1,0 +1,154 @@
+package node
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/floors"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/directory"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+)
+
+const (
+	floorsFile  = "floors" // in the data directory: a CRC-32, then the encoded floors
+	floorsBatch = 4096     // floors in one response
+)
+
+// floorKeeper saves the floors of the arbiter's registers, and copies those of the other members. A
+// member can then detect the loss of a write that only another member or an earlier process has seen.
+type floorKeeper struct {
+	*env
+	dir    *directory.Directory
+	driver *authorityDriver
+
+	table    floors.Table
+	tableID  uint64        // tells other members that the sequence numbers have started again
+	caughtUp chan struct{} // closed once every member was asked
+
+	saved  uint64 // the sequence number of the file; owned by run
+	failed bool   // the last save failed; owned by run
+}
+
+// runScope returns the floors of the run records.
+func (k *floorKeeper) runScope() floors.Scope {
+	root, _ := k.driver.root()
+	return floors.Scope{Table: &k.table, Cluster: root.Cluster, Recovery: root.RunsLost}
+}
+
+// await waits until a node that has just started knows what it has missed.
+func (k *floorKeeper) await(ctx context.Context) error {
+	select {
+	case <-k.caughtUp:
+		return nil
+	case <-ctx.Done():
+		return errs.Errorf(leases.ErrUnavailable, "%s is still starting", k.cfg.Name)
+	}
+}
+
+func (k *floorKeeper) persistent() bool { return k.cfg.DataDir != "" && k.cfg.hooks.Storage == nil }
+
+// load reads the file. An unusable one does not stop the node, because the other members have the same floors.
+func (k *floorKeeper) load() {
+	if !k.persistent() {
+		return
+	}
+	path := filepath.Join(k.cfg.DataDir, floorsFile)
+	data, err := os.ReadFile(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+	case err != nil || len(data) < 4 || binary.BigEndian.Uint32(data) != crc32.ChecksumIEEE(data[4:]):
+		k.log.Warn("ignoring a damaged file, which the other members will restore", "path", path, "err", err)
+	default:
+		k.table.Merge(data[4:])
+		k.saved = k.table.Sequence()
+	}
+}
+
+func (k *floorKeeper) save() {
+	if !k.persistent() || k.table.Sequence() == k.saved {
+		return
+	}
+	data, last := k.table.Since(0, floors.Limit)
+	data = append(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(data)), data...)
+	err := identity.WriteFile(k.cfg.DataDir, floorsFile, data)
+	if err == nil {
+		k.saved = last
+	} else if !k.failed {
+		k.log.Warn("failed to save the versions of the arbiter's registers", "err", err)
+	}
+	k.failed = err != nil
+}
+
+// run copies and saves the floors five times per authority lease, until the node stops.
+func (k *floorKeeper) run() {
+	defer k.save()
+	_ = k.driver.waitUntil(k.ctx, func(m *authority.Machine, _ clock.Instant) bool {
+		_, version, _ := m.Root()
+		return version > 0
+	})
+	caughtUp := sync.OnceFunc(func() { close(k.caughtUp) })
+	var cursors map[string]*peerv1.FloorsRequest // by address
+	for ; k.ctx.Err() == nil; k.pause(k.driver.lease() / 5) {
+		cursors = k.pullAll(cursors)
+		caughtUp()
+		k.save()
+	}
+}
+
+// pullAll asks every member for its changes, and returns the requests for the next ones.
+func (k *floorKeeper) pullAll(old map[string]*peerv1.FloorsRequest) map[string]*peerv1.FloorsRequest {
+	addresses := k.driver.peerAddresses()
+	for _, m := range k.dir.Members() {
+		addresses = append(addresses, m.Address)
+	}
+	cursors := map[string]*peerv1.FloorsRequest{}
+	var pulls sync.WaitGroup
+	for _, address := range addresses {
+		if cursors[address] != nil || address == k.cfg.Advertise {
+			continue
+		}
+		req := &peerv1.FloorsRequest{TableId: old[address].GetTableId(), After: old[address].GetAfter()}
+		cursors[address] = req
+		pulls.Go(func() { k.pull(address, req) })
+	}
+	pulls.Wait()
+	return cursors
+}
+
+// pull merges a member's changes after req, and advances req. The next round repeats a failed request.
+func (k *floorKeeper) pull(address string, req *peerv1.FloorsRequest) {
+	client, err := k.dir.Dial(address)
+	for more := floors.Limit / floorsBatch; err == nil && more > 0; more-- {
+		ctx, cancel := context.WithTimeout(k.ctx, k.cfg.ElectionTimeout)
+		resp, err := client.Floors(ctx, &peerv1.FloorsRequest{TableId: req.GetTableId(), After: req.GetAfter()})
+		if cancel(); err != nil {
+			return
+		}
+		k.table.Merge(resp.GetFloors())
+		req.TableId, req.After = resp.GetTableId(), resp.GetLast()
+		if len(resp.GetFloors()) < floorsBatch*floors.EntrySize {
+			return
+		}
+	}
+}
+
+// serve responds to another member's pull.
+func (k *floorKeeper) serve(req *peerv1.FloorsRequest) *peerv1.FloorsResponse {
+	var after uint64
+	if req.GetTableId() == k.tableID {
+		after = req.GetAfter()
+	}
+	data, last := k.table.Since(after, floorsBatch)
+	return &peerv1.FloorsResponse{TableId: k.tableID, Last: last, Floors: data}
+}

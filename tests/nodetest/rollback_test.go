@@ -1,0 +1,90 @@
+package nodetest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/testing/backuptest"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/node"
+)
+
+// These members keep floors only in memory, so after a rolling restart they know only what they have copied.
+func TestRestoredTableRepeatsNoKeyAfterEveryMemberRestarts(t *testing.T) {
+	skipUnderRace(t)
+	bubble.Test(t, func(t *testing.T) {
+		cfg := arbiterConfig()
+		cfg.Disks = true
+		c := New(t, cfg)
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
+		once := func() (bool, error) {
+			_, ran, err := worker.RunOnce(c.within(time.Minute), "billing", "monday",
+				func(context.Context, runs.Run) error { return nil }, client.WithTTL(3*time.Second))
+			return ran, err
+		}
+		backup := backuptest.Take(c.arbiter)
+		if ran, err := once(); !ran || err != nil {
+			t.Fatal(ran, err)
+		}
+		for i := range c.Size() {
+			time.Sleep(3 * time.Second)
+			c.Crash(i)
+			c.Start(i)
+		}
+		for _, part := range []string{"/runs/", "/jobs/"} {
+			backup.Restore(c.arbiter, part)
+		}
+		if ran, err := once(); ran || !errors.Is(err, runs.ErrRecordsLost) {
+			t.Errorf("got %v, %v, want %v", ran, err, runs.ErrRecordsLost)
+		}
+	})
+}
+
+// An operator continues with a new table at one site, although the other site and the old table still work.
+func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
+	skipUnderRace(t)
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, arbiterConfig())
+		old, moved := []int{0, 1}, []int{2, 3}
+		c.Partition(c.nodes(old...), c.nodes(moved...))
+		root := c.WaitMode(authority.Fallback)
+
+		table := arbiter.NewMemory()
+		r := registers.Recovery{Store: table, Name: "coordd", Known: root}
+		r.Known.Candidates = root.Candidates[2:]
+		if _, err := r.Plan(t.Context(), time.Now()); cmp.Or(err, r.Apply(t.Context())) != nil {
+			t.Fatal("the recovery failed", err)
+		}
+		c.cfg.Configure = func(cfg *node.Config) { cfg.Arbiter = table }
+		for _, i := range moved {
+			c.Crash(i)
+			c.Start(i)
+		}
+		c.eventually(
+			"both sites serve",
+			func() bool { return c.Node(0).Status().Serving && c.Node(2).Status().Serving },
+		)
+
+		c.HealAll()
+		time.Sleep(5 * root.Params.Lease())
+		for _, i := range old {
+			if s := c.Node(i).Status(); s.Serving || !strings.Contains(fmt.Sprint(s.Authority.Err), "another table") {
+				t.Errorf("%s: serving = %v, error %v", s.Node, s.Serving, s.Authority.Err)
+			}
+		}
+		if s := c.Node(2).Status(); s.Authority.Err != nil || !s.Serving && !c.Node(3).Status().Serving {
+			t.Errorf("the recovered site does not serve: %s, %v", s.State, s.Authority.Err)
+		}
+	})
+}
