@@ -21,8 +21,8 @@ var (
 	ErrNotInitialized = errs.Errorf(nil, "the table is new or was wiped; if it has ever held this cluster, run "+
 		"coordd arbiter recover, and otherwise coordd arbiter init --table NAME")
 
-	errSetEmptied = errs.Errorf(ErrNotInitialized, "the arbiter's registers were deleted; if it has ever held this "+
-		"cluster, run coordd arbiter recover, and otherwise coordd arbiter init with empty stores")
+	errSetEmptied = errs.Errorf(ErrNotInitialized, "the arbiter is not initialized, or its registers were deleted; "+
+		"if it has ever held this cluster, run coordd arbiter recover, and otherwise coordd arbiter init")
 
 	// ErrNameUsed means that a store has held a cluster with this name, but has lost its root register.
 	ErrNameUsed = errs.Errorf(nil, "the registers of the cluster with this name were deleted; run coordd arbiter "+
@@ -78,7 +78,7 @@ func IsPlain(s Store) bool {
 	return ok && p.Plain()
 }
 
-// Initialize allows nodes to bootstrap clusters in a plain store, and reports whether it changed the store.
+// Initialize allows nodes to bootstrap clusters in s, and reports whether it changed the store.
 // Call it once, when you create the store. A program that calls it at every start would form a second
 // cluster after a wipe.
 func Initialize(ctx context.Context, s Store) (changed bool, _ error) {
@@ -96,6 +96,12 @@ func MarkUsed(ctx context.Context, s Store, cluster string) error {
 		return !known
 	})
 	return err
+}
+
+// Clusters returns the names that MarkUsed has recorded in s.
+func Clusters(ctx context.Context, s Store) ([]string, error) {
+	r, _, err := loadInit(ctx, s)
+	return r.Clusters, err
 }
 
 // CheckBootstrap returns an error that matches ErrUnreachable unless a node may create the named cluster in s.

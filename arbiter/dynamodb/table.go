@@ -102,6 +102,17 @@ func (s *Store) Create(ctx context.Context) error {
 	return err
 }
 
+// Exists reports whether the table exists. It needs DescribeTable.
+func (s *Store) Exists(ctx context.Context) (bool, error) {
+	_, err := s.describe(ctx)
+	if _, absent := errors.AsType[*types.ResourceNotFoundException](err); absent {
+		return false, nil
+	} else if err != nil {
+		return false, fmt.Errorf("table %s: %w", s.table, err)
+	}
+	return true, nil
+}
+
 // create creates the table if it is missing and waits until it is active.
 func (s *Store) create(ctx context.Context) (f check.Finding, created bool, _ error) {
 	f = check.Pass(findingTable, "already exists")

@@ -101,6 +101,7 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		code       int
 	}{
 		{"--yes=false", "canceled", cli.ExitUsage},
+		{"--yes=false", "creates two clusters", cli.ExitUsage},
 		{"--check", "does not exist", cli.ExitUnavailable},
 		{"--yes", "Done.", 0},
 	} {

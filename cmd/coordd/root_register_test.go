@@ -154,6 +154,7 @@ func TestArbiterRecover(t *testing.T) {
 	}
 	run(cli.ExitUsage, "--last-epoch", "--yes")
 	run(cli.ExitUsage, "canceled", known...)
+	run(cli.ExitUsage, "creates two clusters", known...)
 	run(cli.ExitUsage, "shards", append(known, "--shards", "0", "--yes")...)
 	run(0, "1031", append(known, "--check")...)
 	if keys := clusterKeys(table); len(keys) > 0 {

@@ -79,7 +79,7 @@ var components = []struct{ packages, mayImport patterns }{
 			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",
 	},
 	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/pki internal/state/runstore`},
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki internal/state/runstore`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.

@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 )
 
 // replicatedLimits rates one store of several.
@@ -38,7 +39,8 @@ func newArbiterCheck() *cobra.Command {
 		Short: "Check that this machine can use the arbiter",
 		Long: `Checks each store's settings, then tests reads and conditional writes on a
 ` + "scratch register (" + check.ScratchKey + `). With several stores, it also checks that each
-has a vote. Run it on every member's machine.`,
+has a vote. It then looks for deleted root registers and shards. Run it on every
+member's machine.`,
 		Example: `  coordd arbiter check --table coordd --region eu-central-1
   coordd arbiter check --arbiter dynamodb://coordd --arbiter azblob://acme/coordd
   coordd arbiter check -o json | jq -r .result`,
@@ -60,17 +62,18 @@ has a vote. Run it on every member's machine.`,
 				return err
 			}
 			defer cli.CloseReplicas(replicas)
-			return printReport(cmd.OutOrStdout(), out, checkStores(cmd.Context(), replicas, limits))
+			return printReport(cmd.OutOrStdout(), out, checkStores(cmd.Context(), replicas, limits, store.Name))
 		},
 	}
 	store.RegisterBare(cmd.Flags())
+	store.RegisterBareName(cmd.Flags())
 	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease,
 		"the cluster's authority lease, which sets the request timeout")
 	return out.Register(cmd)
 }
 
-// checkStores checks all stores at once, and then their votes. Each must be a check.Store.
-func checkStores(ctx context.Context, replicas []replicated.Replica, limits check.Limits) ReportView {
+// checkStores checks all stores at once, and then their votes and registers. Each must be a check.Store.
+func checkStores(ctx context.Context, replicas []replicated.Replica, limits check.Limits, cluster string) ReportView {
 	reports := make([]check.Report, len(replicas))
 	var wg sync.WaitGroup
 	for i, r := range replicas {
@@ -86,23 +89,22 @@ func checkStores(ctx context.Context, replicas []replicated.Replica, limits chec
 		view.add(replicas[i].Name, r.Findings...)
 	}
 	if len(replicas) > 1 || reports[0].Reads > 0 {
-		view.addVotes(ctx, replicas)
+		set := replicated.New(replicas, nil)
+		defer set.Close()
+		if view.addVotes(ctx, set) {
+			view.addRegisters(ctx, set, cluster)
+		}
 	}
 	return view
 }
 
-// addVotes reads a register as a member would, and reports which stores took part.
-func (v *ReportView) addVotes(ctx context.Context, replicas []replicated.Replica) {
-	set := replicated.New(replicas, nil)
-	defer set.Close()
+// addVotes reads a register as a member would, and adds which stores took part. It reports whether the read
+// succeeded.
+func (v *ReportView) addVotes(ctx context.Context, set *replicated.Store) bool {
 	_, err := set.Load(ctx, check.ScratchKey+"/vote") // never written
 	set.Wait()
 	if !set.Replicated() && err == nil {
-		if errors.Is(arbiter.CheckBootstrap(ctx, set, ""), arbiter.ErrNotInitialized) {
-			v.add(replicas[0].Name,
-				check.Warn("initialized", "no; a new cluster needs coordd arbiter init --table NAME"))
-		}
-		return // a plain arbiter needs no vote
+		return true // a plain arbiter needs no vote
 	}
 	var votes, members int
 	for i, h := range set.Health().Stores {
@@ -120,6 +122,36 @@ func (v *ReportView) addVotes(ctx context.Context, replicas []replicated.Replica
 		v.add("", check.Fail("majority", "%v", err))
 	} else {
 		v.add("", check.Pass("majority", "%d of %d stores vote", votes, members))
+	}
+	return err == nil
+}
+
+// addRegisters looks for deleted registers. A loss in another cluster than the named one is only a warning,
+// because that cluster may have been retired.
+func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cluster string) {
+	const name = "registers"
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // a cluster may have thousands of shards
+	defer cancel()
+	store, initCommand := "", "coordd arbiter init"
+	if set.Plain() {
+		store, initCommand = v.Stores[0].Name, "coordd arbiter init --table NAME"
+	}
+	if errors.Is(checkInitialized(ctx, set), arbiter.ErrNotInitialized) {
+		v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
+	}
+	others, _ := arbiter.Clusters(ctx, set) // Verify reads them too, and reports the error
+	others = slices.DeleteFunc(others, func(c string) bool { return c == cluster })
+	for _, c := range append([]string{cluster}, others...) {
+		switch err := registers.Verify(ctx, set, c); {
+		case errors.Is(err, registers.ErrNoRecord):
+			v.add(store, check.Pass(name, "no record of cluster %q", c))
+		case err == nil:
+			v.add(store, check.Pass(name, "cluster %q has lost no root register or shard", c))
+		case c == cluster:
+			v.add(store, check.Fail(name, "%v", err))
+		default:
+			v.add(store, check.Warn(name, "%v", err))
+		}
 	}
 }
 

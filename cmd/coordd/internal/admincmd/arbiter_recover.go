@@ -42,7 +42,8 @@ If the DynamoDB table was deleted, pass --create-table. Do not create it yoursel
 running members then stop renewing leases until the recovery ends.
 
 If the table has no record of the cluster, stop all members and describe it with
---last-epoch and the flags marked "no record".
+--last-epoch and the flags marked "no record". Never recover in a new table while
+the old one is only unreachable: when it returns, both grant the same leases.
 
 Run records may have been lost too, so run --once then starts no key until you
 run coordd arbiter accept-lost-runs.`,

@@ -10,8 +10,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
@@ -191,5 +194,70 @@ func TestArbiterCheckOutput(t *testing.T) {
 		compare(t, filepath.Join("testdata", "arbiter", c.name), c.code, func(w io.Writer, out cli.Output) error {
 			return printReport(w, out, view(c.last))
 		})
+	}
+}
+
+func TestArbiterCheckReportsDeletedRoot(t *testing.T) {
+	r := newRegisters(t)
+	r.root(nil)
+	if err := arbiter.MarkUsed(t.Context(), r.store, "billing"); err != nil {
+		t.Fatal(err)
+	}
+	r.store.Delete(authority.RootKey("billing"))
+	stores := []replicated.Replica{{Store: checkedMemory{r.store}, Name: "table", Plain: true}}
+	for cluster, want := range map[string]check.Finding{"billing": check.Fail("", ""), "other": check.Warn("", "")} {
+		view := checkStores(t.Context(), stores, check.Limits{}, cluster)
+		if last := view.Checks[len(view.Checks)-1]; last.Result != want.Severity ||
+			!strings.Contains(last.Detail, "billing/root is missing") {
+			t.Errorf("--name %s: got %+v, want the missing root as %s", cluster, last, want.Severity)
+		}
+	}
+}
+
+type checkedMemory struct{ *arbiter.Memory }
+
+func (checkedMemory) Settings(context.Context) []check.Finding { return nil }
+
+// The baseline's init wrote no InitKey.
+func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
+	var stores []replicated.Replica
+	for _, name := range []string{"a", "b", "c"} {
+		stores = append(stores, replicated.Replica{Store: arbiter.NewMemory(), Name: name})
+	}
+	if err := replicated.Init(t.Context(), stores, replicated.Options{}); err != nil {
+		t.Fatal(err)
+	}
+	for _, r := range stores {
+		r.Store.(*arbiter.Memory).Delete(arbiter.InitKey)
+	}
+	set := replicated.New(stores, nil)
+	defer set.Close()
+	if err := arbiter.MarkUsed(t.Context(), set, "old"); err != nil {
+		t.Fatal(err)
+	}
+	set.Wait()
+	o := initOptions{cmd: &cobra.Command{}, findMember: func(context.Context) (*LocalMember, error) { return nil, nil }}
+	o.cmd.SetErr(io.Discard)
+	for _, want := range []error{arbiter.ErrNotInitialized, nil} {
+		o.yes = want == nil
+		err := o.initSet(t.Context(), stores, replicated.Options{Confirm: func(replicated.Plan) error { return nil }})
+		if got := arbiter.CheckBootstrap(t.Context(), set, "new"); err != nil || !errors.Is(got, want) {
+			t.Errorf("--yes=%v: init returned %v, and a bootstrap %v; want %v", o.yes, err, got, want)
+		}
+	}
+	if err := arbiter.CheckBootstrap(t.Context(), set, "old"); !errors.Is(err, arbiter.ErrNameUsed) {
+		t.Errorf("got %v, want %v", err, arbiter.ErrNameUsed)
+	}
+}
+
+func TestMemberWithItsRootHasLostNothing(t *testing.T) {
+	r := newRegisters(t)
+	r.root(nil)
+	stores := []replicated.Replica{{Store: r.store, Name: "table", Plain: true}}
+	for id, want := range map[leases.ID]bool{r.cluster: false, {9}: true} {
+		m := LocalMember{Cluster: id, ArbiterName: "billing"}
+		if got := m.lostCluster(t.Context(), stores); got != want {
+			t.Errorf("cluster %v: got %v, want %v", id, got, want)
+		}
 	}
 }

@@ -58,7 +58,7 @@ func Setup(root *cobra.Command) *cobra.Command {
 		&cobra.Command{Use: "environment", Long: environmentHelp})
 	for _, cmd := range Subcommands(root) {
 		cmd.Flags().SortFlags = false
-		bindEnv(cmd.Flags())
+		BindEnv(cmd.Flags())
 		if cmd.Args != nil && !cmd.HasSubCommands() {
 			cmd.Args = withUsage(cmd.Args)
 		}

@@ -98,7 +98,7 @@ func queryForCompletion(cmd *cobra.Command, fn func(context.Context, *transport.
 	var conn ClientFlags
 	fs := pflag.NewFlagSet(cmd.Name(), pflag.ContinueOnError)
 	conn.Register(fs)
-	bindEnv(fs)
+	BindEnv(fs)
 	fs.VisitAll(func(f *pflag.Flag) {
 		if given := cmd.Flags().Lookup(f.Name); given != nil && given.Changed {
 			_ = fs.Set(f.Name, given.Value.String())

@@ -29,9 +29,9 @@ const SourceAnnotation = "from"
 // so that they cannot be set by accident.
 var commandLineOnly = []string{"yes", "now", "force", "holders-stopped"}
 
-// bindEnv assigns each flag an environment variable, unless it has one. The flag's help names the
+// BindEnv assigns each flag an environment variable, unless it has one. The flag's help names the
 // variable if it does not follow the usual pattern.
-func bindEnv(fs *pflag.FlagSet) {
+func BindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		if slices.Contains(commandLineOnly, f.Name) {
 			return

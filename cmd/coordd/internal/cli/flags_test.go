@@ -39,7 +39,7 @@ func TestFlagsOverrideEnvironment(t *testing.T) {
 			}
 			fs := pflag.NewFlagSet("test", pflag.ContinueOnError)
 			got := fs.Duration("election-timeout", time.Second, "")
-			bindEnv(fs)
+			BindEnv(fs)
 			if err := fs.Parse(c.args); err != nil {
 				t.Fatal(err)
 			}
