@@ -2,6 +2,8 @@ import asyncio
 import contextlib
 import itertools
 import math
+import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
@@ -35,6 +37,24 @@ def test_async_with(client: coordd.Client, cluster: Cluster, name: str) -> None:
         assert not cluster.lease(name)["held"]
 
     asyncio.run(main())
+
+
+def test_end_of_asyncio_ends_a_wait_in_a_thread(client: coordd.Client, cluster: Cluster, name: str) -> None:
+    worked = threading.Event()
+
+    def work(run: coordd.Run) -> None:
+        worked.set()
+        time.sleep(1)
+
+    async def main(until: Callable[[], object]) -> None:
+        await cancel_when(asyncio.create_task(asyncio.to_thread(client.run, name, work, key="k", wait=20)), until)
+
+    with client.lease(name):
+        began = time.monotonic()
+        asyncio.run(main(lambda: cluster.waiters(name)))
+        assert time.monotonic() - began < 15 and not cluster.waiters(name)
+    asyncio.run(main(worked.is_set))  # work that has started is still recorded
+    assert [r.outcome for r in client.runs(name)] == ["completed"]
 
 
 def test_grant_during_cancellation_is_released(proxy: Proxy, cluster: Cluster, name: str) -> None:
@@ -127,7 +147,7 @@ def test_misuse_is_loud(client: coordd.Client, name: str, caplog: pytest.LogCapt
     with (holder := client.lease(name)), pytest.raises(RuntimeError, match="only once"), holder:
         pass
     asyncio.run(asyncio.to_thread(client.run, name, print, key="k", wait=1))
-    assert "cancellation cannot end the wait" in caplog.text
+    assert "canceling a task cannot end the wait" in caplog.text
 
 
 def test_lease_outlives_its_dropped_context_manager(client: coordd.Client, cluster: Cluster, name: str) -> None:

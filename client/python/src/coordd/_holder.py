@@ -7,6 +7,7 @@ import inspect
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
@@ -28,7 +29,7 @@ class Holder:
         self._transport, self._name, self._ttl, self._owner = transport, name, ttl, owner
         self._wait, self._wait_until = wait, 0.0
         self._lease: Lease | None = None
-        self._used = self._canceled = False
+        self._used = self._canceled = self._granted = False
         self._signals = StopSignals()  # entered only for a run
         self._busy = threading.Lock()  # held by the thread that works for an asynchronous caller
 
@@ -99,18 +100,21 @@ class Holder:
             raise RuntimeError("the result of Client.lease can be used only once: call it again")
         self._used, self._wait_until = True, now() + self._wait
         if blocking and self._wait and in_asyncio():
-            log.warning("cancellation cannot end the wait for lease %r: use async with or run_async", self._name)
+            log.warning("canceling a task cannot end the wait for lease %r: use async with or run_async", self._name)
 
     def _check_canceled(self) -> None:
         self._signals.check()
-        if self._canceled:
+        # After the grant, the work may have a result, which must be recorded even as the program ends.
+        if self._canceled or not self._granted and asyncio_has_ended():
             raise Error("canceled")
 
     def _acquire(self) -> Lease:
         while True:
             lease = Lease(self._transport, self._name, self._ttl, self._owner, self._wait_until, self._check_canceled)
-            self._lease = lease
+            self._lease, self._granted = lease, False
             if lease._acquire():
+                self._check_canceled()
+                self._granted = True
                 return lease
             lease.release()
             if now() >= self._wait_until + self._transport.timeout:
@@ -196,3 +200,13 @@ async def await_work(work: Callable[[ActiveRun], Awaitable[object]], run: Active
 def in_asyncio() -> bool:
     """Report whether the caller is a coroutine, or was started by asyncio.to_thread."""
     return bool(asyncio._get_running_loop()) or threading.current_thread().name.startswith("asyncio_")
+
+
+def asyncio_has_ended() -> bool:
+    """Report whether asyncio.run, which has canceled its tasks, is waiting for the caller's thread to end.
+
+    No public API shows that. A worker's first argument is a weak reference to its executor.
+    """
+    thread = threading.current_thread()
+    args = getattr(thread, "_args", ()) if thread.name.startswith("asyncio_") else ()
+    return any(isinstance(a, weakref.ref) and getattr(a(), "_shutdown", False) for a in args)
