@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"time"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
@@ -23,6 +25,8 @@ import (
 const (
 	floorsFile  = "floors" // in the data directory: a CRC-32, then the encoded floors
 	floorsBatch = 4096     // floors in one response
+	// floorsWriteRate limits the bytes per second that saving writes. The root register's floor always rises.
+	floorsWriteRate = 32 << 10
 )
 
 // floorKeeper saves the floors of the arbiter's registers, and copies those of the other members. A
@@ -30,14 +34,21 @@ const (
 type floorKeeper struct {
 	*env
 	dir    *directory.Directory
+	local  *localMember
 	driver *authorityDriver
 
 	table    floors.Table
 	tableID  uint64        // tells other members that the sequence numbers have started again
 	caughtUp chan struct{} // closed once every member was asked
+}
 
-	saved  uint64 // the sequence number of the file; owned by run
-	failed bool   // the last save failed; owned by run
+// afterCatchUp returns a loop that starts once the node knows the other members' floors.
+func (k *floorKeeper) afterCatchUp(loop func()) func() {
+	return func() {
+		if k.await(k.ctx) == nil {
+			loop()
+		}
+	}
 }
 
 // runScope returns the floors of the run records.
@@ -71,28 +82,33 @@ func (k *floorKeeper) load() {
 		k.log.Warn("ignoring a damaged file, which the other members will restore", "path", path, "err", err)
 	default:
 		k.table.Merge(data[4:])
-		k.saved = k.table.Sequence()
 	}
 }
 
-func (k *floorKeeper) save() {
-	if !k.persistent() || k.table.Sequence() == k.saved {
-		return
+// saveLoop saves the floors once per authority lease, or less often if they are many, and when the node stops.
+func (k *floorKeeper) saveLoop() {
+	var saved uint64
+	var size int
+	for failed, stopped := false, !k.persistent(); !stopped; {
+		k.pause(max(k.driver.lease(), time.Duration(size/floorsWriteRate)*time.Second))
+		stopped = k.ctx.Err() != nil
+		data, last := k.table.Since(0, 0)
+		if size = len(data); last == saved {
+			continue
+		}
+		data = append(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(data)), data...)
+		err := identity.WriteFile(k.cfg.DataDir, floorsFile, data)
+		if err == nil {
+			saved = last
+		} else if !failed {
+			k.log.Warn("failed to save the versions of the arbiter's registers", "err", err)
+		}
+		failed = err != nil
 	}
-	data, last := k.table.Since(0, floors.Limit)
-	data = append(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(data)), data...)
-	err := identity.WriteFile(k.cfg.DataDir, floorsFile, data)
-	if err == nil {
-		k.saved = last
-	} else if !k.failed {
-		k.log.Warn("failed to save the versions of the arbiter's registers", "err", err)
-	}
-	k.failed = err != nil
 }
 
-// run copies and saves the floors five times per authority lease, until the node stops.
-func (k *floorKeeper) run() {
-	defer k.save()
+// copyLoop copies the other members' floors five times per authority lease, until the node stops.
+func (k *floorKeeper) copyLoop() {
 	_ = k.driver.waitUntil(k.ctx, func(m *authority.Machine, _ clock.Instant) bool {
 		_, version, _ := m.Root()
 		return version > 0
@@ -102,7 +118,6 @@ func (k *floorKeeper) run() {
 	for ; k.ctx.Err() == nil; k.pause(k.driver.lease() / 5) {
 		cursors = k.pullAll(cursors)
 		caughtUp()
-		k.save()
 	}
 }
 
@@ -129,9 +144,11 @@ func (k *floorKeeper) pullAll(old map[string]*peerv1.FloorsRequest) map[string]*
 // pull merges a member's changes after req, and advances req. The next round repeats a failed request.
 func (k *floorKeeper) pull(address string, req *peerv1.FloorsRequest) {
 	client, err := k.dir.Dial(address)
-	for more := floors.Limit / floorsBatch; err == nil && more > 0; more-- {
+	for more := 2 * floors.Limit / floorsBatch; err == nil && more > 0; more-- {
 		ctx, cancel := context.WithTimeout(k.ctx, k.cfg.ElectionTimeout)
-		resp, err := client.Floors(ctx, &peerv1.FloorsRequest{TableId: req.GetTableId(), After: req.GetAfter()})
+		resp, err := client.Floors(ctx, &peerv1.FloorsRequest{
+			Cluster: idBytes(k.runScope().Cluster), TableId: req.GetTableId(), After: req.GetAfter(),
+		})
 		if cancel(); err != nil {
 			return
 		}
@@ -145,6 +162,10 @@ func (k *floorKeeper) pull(address string, req *peerv1.FloorsRequest) {
 
 // serve responds to another member's pull.
 func (k *floorKeeper) serve(req *peerv1.FloorsRequest) *peerv1.FloorsResponse {
+	// The identity comes first, because a member that refuses a restored root register has none.
+	if cluster, _ := parseID(req.GetCluster()); cluster != cmp.Or(k.local.identity().Cluster, k.runScope().Cluster) {
+		return &peerv1.FloorsResponse{}
+	}
 	var after uint64
 	if req.GetTableId() == k.tableID {
 		after = req.GetAfter()

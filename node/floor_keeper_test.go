@@ -47,7 +47,7 @@ func TestOnlyMemberDetectsARestoreAfterItRestarts(t *testing.T) {
 			want := runs.ErrRecordsLost
 			if path := filepath.Join(cfg.DataDir, "floors"); damaged { // a wrong floor would stop a healthy cluster
 				data, _ := os.ReadFile(path)
-				for i := 4 + 8; i < len(data); i += 16 {
+				for i := 4 + 8; i < len(data); i += 24 {
 					data[i] = 1
 				}
 				want = os.WriteFile(path, data, 0o600)

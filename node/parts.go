@@ -148,11 +148,16 @@ func (p *parts) connect(e *env) {
 	*p.journal = journal{
 		env: e, driver: p.driver, syncer: p.syncer, lastStale: map[string]clock.Instant{},
 	}
-	*p.floors = floorKeeper{env: e, dir: p.dir, driver: p.driver, tableID: newNonce(), caughtUp: make(chan struct{})}
+	*p.floors = floorKeeper{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, tableID: newNonce(), caughtUp: make(chan struct{}),
+	}
 	if p.driver != nil {
 		*p.driver = authorityDriver{
 			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, levels: p.levels,
-			otherLoops: []func(){p.joiner.joinRootGroup, p.lessors.serveFallback, p.floors.run},
+			otherLoops: []func(){
+				p.joiner.joinRootGroup, p.floors.copyLoop, p.floors.saveLoop,
+				p.floors.afterCatchUp(p.lessors.serveFallback),
+			},
 		}
 		p.driver.init(&p.floors.table)
 	}

@@ -88,3 +88,32 @@ func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
 		}
 	})
 }
+
+// The restored table responds sooner than the members that know better.
+func TestRestartedMemberGrantsNothingFromARestoredTable(t *testing.T) {
+	skipUnderRace(t)
+	bubble.Test(t, func(t *testing.T) {
+		cfg := arbiterConfig()
+		cfg.Disks, cfg.Sites = true, []string{"a", "a", "a", "b"}
+		cfg.SiteRoundTrip, cfg.ArbiterRoundTrip = 80*time.Millisecond, 10*time.Millisecond
+		c, ttl := New(t, cfg), client.WithTTL(3*time.Second)
+		c.handOver("fallback")
+		c.Crash(3)
+		time.Sleep(5 * time.Second)
+		backup := backuptest.Take(c.arbiter)
+		first := c.Client("first", ClientConfig{Nodes: []int{0}, Site: "a"})
+		if _, err := first.Acquire(c.within(time.Minute), "x", ttl); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(5 * time.Second)
+		backup.Restore(c.arbiter, "")
+		c.Start(3)
+		second := c.Client("second", ClientConfig{Nodes: []int{3}, Site: "b"})
+		for end := time.Now().Add(time.Second); !c.Node(3).Status().Serving && time.Now().Before(end); {
+			time.Sleep(time.Millisecond)
+		}
+		if _, err := second.TryAcquire(c.within(time.Second), "x", ttl); err == nil {
+			t.Error("the lease has a second holder")
+		}
+	})
+}

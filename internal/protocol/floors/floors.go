@@ -3,10 +3,12 @@
 package floors
 
 import (
-	"container/list"
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 
 	"github.com/coordd/coordd/arbiter"
@@ -14,68 +16,69 @@ import (
 )
 
 const (
-	// Limit is the number of floors in a Table. Beyond it, the one that rose longest ago is dropped.
+	// Limit is the number of floors that a Table always keeps: those that rose last. It may have an eighth more.
 	Limit = 1 << 16
-	// EntrySize is the encoded size of one floor: an ID and a version, each 8 bytes in big-endian order.
-	EntrySize = 16
+	// EntrySize is the encoded size of one floor: an ID, a version and a stamp, each 8 bytes in big-endian order.
+	EntrySize = 24
+
+	maxValue = 1 << 60 // above any real version or stamp; a faulty one must not overflow
 )
 
-// Table holds floors in the order of their last change. The zero value is empty. It is safe for concurrent use.
+// Table holds floors. The zero value is empty. It is safe for concurrent use.
 type Table struct {
 	mu       sync.Mutex // guards the fields below
-	byID     map[uint64]*list.Element
-	order    list.List // of entry
-	sequence uint64    // of the last change
+	byID     map[uint64]entry
+	sequence uint64 // of the last change
+	clock    uint64 // the highest stamp
+	dropped  uint64 // the highest stamp of a floor that was dropped
 }
 
 type entry struct {
-	id       uint64
-	version  arbiter.Version
-	sequence uint64
+	id      uint64
+	version arbiter.Version
+	// stamp is the Lamport time at which the floor rose. It is copied with the floor, so that the old table
+	// of a member that returns does not displace newer floors.
+	stamp    uint64
+	sequence uint64 // of the change in this table
 }
 
-func (t *Table) get(id uint64) arbiter.Version {
-	if e := t.byID[id]; e != nil {
-		return e.Value.(entry).version
-	}
-	return 0
-}
-
-func (t *Table) raise(id uint64, version arbiter.Version) {
-	if version <= t.get(id) {
+// raise needs mu.
+func (t *Table) raise(e entry) {
+	old, known := t.byID[e.id]
+	if e.version <= old.version || !known && e.stamp <= t.dropped || max(uint64(e.version), e.stamp) > maxValue {
 		return
 	}
-	switch old := t.byID[id]; {
-	case old != nil:
-		t.order.Remove(old)
-	case t.byID == nil:
-		t.byID = map[uint64]*list.Element{}
-	case len(t.byID) == Limit:
-		delete(t.byID, t.order.Remove(t.order.Front()).(entry).id)
+	if t.byID == nil {
+		t.byID = map[uint64]entry{}
 	}
 	t.sequence++
-	t.byID[id] = t.order.PushBack(entry{id, version, t.sequence})
-}
-
-// Sequence returns the number of changes so far.
-func (t *Table) Sequence() uint64 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.sequence
-}
-
-// Since encodes the first limit floors that rose after the given change, and returns the last change that it covers.
-func (t *Table) Since(sequence uint64, limit int) (data []byte, last uint64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	var first *list.Element
-	for e := t.order.Back(); e != nil && e.Value.(entry).sequence > sequence; e = e.Prev() {
-		first = e
+	e.stamp, e.sequence, t.clock = max(e.stamp, old.stamp), t.sequence, max(t.clock, e.stamp)
+	if t.byID[e.id] = e; len(t.byID) > Limit+Limit/8 {
+		all := slices.SortedFunc(maps.Values(t.byID), func(a, b entry) int { return cmp.Compare(b.stamp, a.stamp) })
+		t.dropped = all[Limit].stamp
+		for _, e := range all[Limit:] {
+			delete(t.byID, e.id)
+		}
 	}
-	for e := first; e != nil && len(data) < limit*EntrySize; e = e.Next() {
-		f := e.Value.(entry)
-		data = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(data, f.id), uint64(f.version))
-		sequence = f.sequence
+}
+
+// Since encodes the first limit floors that changed after the given sequence number, or all if limit is 0. It also
+// returns the sequence number of the last one.
+func (t *Table) Since(sequence uint64, limit int) (data []byte, last uint64) {
+	var changed []entry
+	t.mu.Lock()
+	for _, e := range t.byID {
+		if e.sequence > sequence {
+			changed = append(changed, e)
+		}
+	}
+	t.mu.Unlock()
+	slices.SortFunc(changed, func(a, b entry) int { return cmp.Compare(a.sequence, b.sequence) })
+	for _, e := range changed[:min(len(changed), cmp.Or(limit, len(changed)))] {
+		for _, field := range []uint64{e.id, uint64(e.version), e.stamp} {
+			data = binary.BigEndian.AppendUint64(data, field)
+		}
+		sequence = e.sequence
 	}
 	return data, sequence
 }
@@ -84,8 +87,8 @@ func (t *Table) Since(sequence uint64, limit int) (data []byte, last uint64) {
 func (t *Table) Merge(data []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for ; len(data) >= EntrySize; data = data[EntrySize:] {
-		t.raise(binary.BigEndian.Uint64(data), arbiter.Version(binary.BigEndian.Uint64(data[8:])))
+	for field := binary.BigEndian.Uint64; len(data) >= EntrySize; data = data[EntrySize:] {
+		t.raise(entry{id: field(data), version: arbiter.Version(field(data[8:])), stamp: field(data[16:])})
 	}
 }
 
@@ -111,7 +114,7 @@ func (s Scope) Get(key string) arbiter.Version {
 	id := s.id(key)
 	s.Table.mu.Lock()
 	defer s.Table.mu.Unlock()
-	return s.Table.get(id)
+	return s.Table.byID[id].version
 }
 
 // Raise records that the arbiter has confirmed a version of a register.
@@ -122,5 +125,5 @@ func (s Scope) Raise(key string, version arbiter.Version) {
 	id := s.id(key)
 	s.Table.mu.Lock()
 	defer s.Table.mu.Unlock()
-	s.Table.raise(id, version)
+	s.Table.raise(entry{id: id, version: version, stamp: s.Table.clock + 1})
 }

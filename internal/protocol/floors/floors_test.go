@@ -2,6 +2,7 @@ package floors
 
 import (
 	"fmt"
+	"math"
 	"testing"
 
 	"github.com/coordd/coordd/leases"
@@ -11,8 +12,9 @@ func TestFloorsOnlyRiseAndBelongToTheirScope(t *testing.T) {
 	s := Scope{Table: new(Table), Cluster: leases.NewID()}
 	s.Raise("k", 5)
 	s.Raise("k", 4)
-	if got := s.Get("k"); got != 5 || s.Table.Sequence() != 1 {
-		t.Errorf("got floor %d after %d changes, want 5 after 1", got, s.Table.Sequence())
+	s.Raise("k", math.MaxUint64)
+	if got := s.Get("k"); got != 5 {
+		t.Errorf("got floor %d, want 5", got)
 	}
 	for _, other := range []Scope{{s.Table, leases.NewID(), 0}, {s.Table, s.Cluster, 1}, {}} {
 		if got := other.Get("k"); got != 0 {
@@ -37,27 +39,33 @@ func TestCopyInBatchesMissesNoChange(t *testing.T) {
 			t.Errorf("%s: got %d, want %d", key, to.Get(key), from.Get(key))
 		}
 	}
-	if last != from.Table.Sequence() {
-		t.Errorf("stopped at change %d of %d", last, from.Table.Sequence())
-	}
 }
 
-func TestFullTableDropsTheOldestChange(t *testing.T) {
+func TestOldTableDoesNotDisplaceNewerFloors(t *testing.T) {
 	s := Scope{Table: new(Table)}
-	for i := range Limit {
-		s.Raise(fmt.Sprint(i), 1)
+	fill := func(prefix string) {
+		for i := range Limit {
+			s.Raise(fmt.Sprint(prefix, i), 1)
+		}
 	}
-	s.Raise("0", 2)
-	s.Raise("new", 1)
-	if got := fmt.Sprint(s.Get("0"), s.Get("1"), s.Get("2"), s.Get("new")); got != "2 0 1 1" {
-		t.Errorf("got floors %s, want 2 0 1 1", got)
+	fill("old")
+	old, _ := s.Table.Since(0, 0)
+	fill("new")
+	s.Table.Merge(old)
+	for i := range Limit {
+		if s.Get(fmt.Sprint("new", i)) != 1 {
+			t.Fatalf("floor %d was dropped", i)
+		}
+	}
+	if size := len(s.Table.byID); size > Limit+Limit/8 || s.Get("old0") != 0 {
+		t.Errorf("the table has %d floors, and its oldest is %d", size, s.Get("old0"))
 	}
 }
 
 func TestEncodingIsFixed(t *testing.T) {
 	s := Scope{Table: new(Table), Cluster: leases.ID{1}, Recovery: 7}
 	s.Raise("coordd/root", 1<<32+2)
-	const want = "2f7b8801f77f76620000000100000002"
+	const want = "2f7b8801f77f766200000001000000020000000000000001"
 	if data, _ := s.Table.Since(0, 1); fmt.Sprintf("%x", data) != want {
 		t.Errorf("got %x, want %s", data, want)
 	}

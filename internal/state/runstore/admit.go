@@ -46,7 +46,7 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, j *job, noRetry bool) 
 				"or start the key of an extra run with %q", h.Key, h.Name, j.Schedule,
 			runs.ScheduledKey(j.due(schedule, now)), runs.ManualPrefix)
 	}
-	return s.doneBeforeSchedule(ctx, h.Name, j, at)
+	return s.doneBeforeSchedule(ctx, h, j, at)
 }
 
 // isOwed reports whether at was a time of the schedule that was then in effect. A time of any other
@@ -88,7 +88,7 @@ func (j *job) doneBeforeRemoval(now time.Time) bool {
 
 // doneBeforeSchedule returns the run that did the work of a scheduled time under a key of its own, such as
 // a date, before the job had a schedule. The result has the scheduled key, or is zero.
-func (s *Store) doneBeforeSchedule(ctx context.Context, lease string, j *job, at time.Time) (runs.Run, error) {
+func (s *Store) doneBeforeSchedule(ctx context.Context, h runs.Holder, j *job, at time.Time) (runs.Run, error) {
 	for _, recent := range j.Recent {
 		r := recent.run()
 		if j.hasTime(runs.ScheduledTime(r.Key)) || strings.HasPrefix(r.Key, runs.ManualPrefix) ||
@@ -96,7 +96,10 @@ func (s *Store) doneBeforeSchedule(ctx context.Context, lease string, j *job, at
 			continue
 		}
 		if r.Outcome != runs.Completed { // its result may have reached only the record
-			b, err := s.load(ctx, lease, bucketOf(r.Key))
+			b, err := s.load(ctx, h.Name, bucketOf(r.Key))
+			if err == nil {
+				err = s.recheckRollback(ctx, h)
+			}
 			if err != nil {
 				return runs.Run{}, err
 			}

@@ -151,6 +151,11 @@ func (s *Store) load(ctx context.Context, lease string, index int) (bucket, erro
 		if err != nil || !b.rolledBack() {
 			return b, err
 		}
+		if b.Version == 0 { // leave it missing if its mark shows the loss, which earlier releases see too (O6)
+			if lost, err := s.lost(ctx, b); lost || err != nil {
+				return b, err
+			}
+		}
 		if err := s.recordRollback(ctx, b); err != nil {
 			return bucket{}, err
 		}
@@ -189,14 +194,10 @@ func unreachable(err error) error {
 func (s *Store) update(
 	ctx context.Context, lease, key string, change func(runs.Run) (runs.Run, error),
 ) (runs.Run, error) {
-	_, err := s.cfg.Arbiter()
-	if err == nil {
-		err = s.cfg.AwaitFloors(ctx)
-	}
-	for err == nil {
-		var b bucket
-		if b, err = s.load(ctx, lease, bucketOf(key)); err != nil {
-			break
+	for {
+		b, err := s.load(ctx, lease, bucketOf(key))
+		if err != nil {
+			return runs.Run{}, err
 		}
 		old := b.get(key)
 		next, err := change(old)
@@ -221,7 +222,6 @@ func (s *Store) update(
 			return old, unreachable(err)
 		}
 	}
-	return runs.Run{}, err
 }
 
 // finishBytes is the most that a result adds to a record. A start reserves it, so that there is always

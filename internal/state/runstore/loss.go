@@ -43,7 +43,7 @@ func usedKey(cluster string, b bucket) string { return cluster + "/created" + b.
 func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs.Run) error {
 	switch {
 	case b.Version == 0:
-		if lost, err := s.lost(ctx, b); !lost {
+		if lost, err := s.lost(ctx, b); !lost && !b.rolledBack() {
 			return err
 		}
 		return errs.Errorf(runs.ErrRecordsLost,

@@ -26,6 +26,9 @@ func (s *Store) read(ctx context.Context, key string) (r register, damaged bool,
 	if r.store, err = s.cfg.Arbiter(); err != nil {
 		return r, false, err
 	}
+	if err := s.cfg.AwaitFloors(ctx); err != nil {
+		return r, false, err
+	}
 	r.key, r.scope = key, s.cfg.Floors()
 	r.floor = r.scope.Get(key)
 	r.Register, err = r.store.Load(ctx, key)
@@ -81,6 +84,15 @@ func (s *Store) recordRollback(ctx context.Context, b bucket) error {
 		return unreachable(err)
 	}
 	return nil
+}
+
+// recheckRollback is like checkRollback, but reads the mark.
+func (s *Store) recheckRollback(ctx context.Context, h runs.Holder) error {
+	m, err := s.loadMark(ctx, h.Name)
+	if err != nil {
+		return err
+	}
+	return s.checkRollback(ctx, h, m)
 }
 
 // checkRollback fails if a job's mark shows a rollback that no operator has accepted (O9).

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/coordd/coordd/arbiter"
@@ -154,5 +155,48 @@ func TestLostSummaryAloneBlocksNothing(t *testing.T) {
 	f.complete(t, "new")
 	if jobs, err := f.Jobs(t.Context(), ""); len(jobs) != 1 {
 		t.Errorf("got jobs %v, %v, want one", jobs, err)
+	}
+}
+
+func TestRollbackOfAResultIsFound(t *testing.T) {
+	for _, next := range []string{"the same holder", "a scheduled key"} {
+		f, ctx := newFixture(), t.Context()
+		f.withFloors()
+		h := f.grant("2026-01-01")
+		r, _, _ := f.Start(ctx, h, false)
+		backup := backuptest.Take(f.memory)
+		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault { // the result reaches only the record
+			fails := c.Swap && strings.HasPrefix(c.Key, "c/jobs/")
+			return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[fails]}
+		})
+		_, _ = f.Finish(ctx, h, r.Attempt, runs.Result{})
+		if f.arbiter.SetPlan(nil); next == "a scheduled key" {
+			_, _ = f.SetSchedule(ctx, "job", parse("@daily"))
+			h = f.grant(runs.ScheduledKey(f.now))
+		}
+		backup.Restore(f.memory, "/runs/")
+		if _, started, err := f.Start(ctx, h, false); started || !errors.Is(err, runs.ErrRecordsLost) {
+			t.Errorf("%s: got %v, %v, want %v", next, started, err, runs.ErrRecordsLost)
+		}
+	}
+}
+
+// A member without floors stands for an earlier release.
+func TestDeletedBucketStaysMissingUntilAccepted(t *testing.T) {
+	f := newFixture()
+	scope := f.withFloors()
+	f.complete(t, "lost")
+	f.completeMany(t, "later")
+	f.memory.Delete(f.bucketKey("job", bucketOf("lost")))
+	f.wantRefused(t, "lost", runs.ErrRecordsLost)
+	known := scope.Table
+	scope.Table = nil
+	f.wantRefused(t, "lost", runs.ErrRecordsLost)
+	if b, _ := f.load(t.Context(), "job", bucketOf("lost")); b.Version != 0 {
+		t.Error("the bucket was created again")
+	}
+	f.wantAccepted(t)
+	if scope.Table = known; !f.complete(t, "lost") {
+		t.Error("the key did not run")
 	}
 }

@@ -115,7 +115,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
 		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
 		switch {
-		case started, old.Outcome == runs.Completed:
+		case started:
+			return old, s.recheckRollback(ctx, h)
+		case old.Outcome == runs.Completed:
 			return old, nil
 		case s.rules.On(rules.StartFence) && old.Token > h.Token: // O2
 			return old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}

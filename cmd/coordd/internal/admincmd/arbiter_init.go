@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 )
@@ -97,7 +98,9 @@ func (o *initOptions) initSet(ctx context.Context, stores []replicated.Replica, 
 	// sees a missing store as an empty one until then.
 	planned, missing := slices.Clone(stores), map[*pendingStore]replicated.Replica{}
 	for i, r := range stores {
-		if _, err := r.Store.Load(ctx, check.ScratchKey); errors.Is(err, arbiter.ErrNoStore) {
+		if absent, err := isMissing(ctx, r.Store); err != nil {
+			return fmt.Errorf("cannot prepare %s: %w", r.Name, err)
+		} else if absent {
 			pending := &pendingStore{arbiter.NewMemory()}
 			planned[i].Store, missing[pending] = pending, r
 		}
@@ -135,6 +138,19 @@ func (o *initOptions) initSet(ctx context.Context, stores []replicated.Replica, 
 	}
 	opts.Confirm = confirm
 	return o.initialize(ctx, set, stores, opts)
+}
+
+// isMissing reports whether s has no table or container. The first read may time out while credentials are fetched.
+func isMissing(ctx context.Context, s arbiter.Store) (_ bool, err error) {
+	for range 3 {
+		_, err = s.Load(ctx, check.ScratchKey)
+		if errors.Is(err, arbiter.ErrNoStore) {
+			return true, nil
+		} else if err == nil || errors.Is(err, arbiter.ErrDamaged) || errors.Is(err, arbiter.ErrNotRegister) {
+			return false, nil
+		}
+	}
+	return false, errs.Errorf(err, "%v", arbiter.Cause(err))
 }
 
 // pendingStore stands in for a store that has not been created yet.

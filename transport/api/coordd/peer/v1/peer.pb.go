@@ -28,7 +28,8 @@ const (
 type FloorsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"`
-	After         uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"` // that response's last
+	After         uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`    // that response's last
+	Cluster       []byte                 `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; a member of another cluster returns nothing
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -77,11 +78,18 @@ func (x *FloorsRequest) GetAfter() uint64 {
 	return 0
 }
 
+func (x *FloorsRequest) GetCluster() []byte {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
 type FloorsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"` // random at each start
 	Last          uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`                      // the sequence number of the last change that floors covers
-	Floors        []byte                 `protobuf:"bytes,3,opt,name=floors,proto3" json:"floors,omitempty"`                   // up to 4,096 pairs of a register's ID and its version, each 8 bytes, big-endian
+	Floors        []byte                 `protobuf:"bytes,3,opt,name=floors,proto3" json:"floors,omitempty"`                   // up to 4,096 times a register's ID, its version and a Lamport stamp, each 8 bytes, big-endian
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1962,10 +1970,11 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"@\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"Z\n" +
 	"\rFloorsRequest\x12\x19\n" +
 	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\x04R\x05after\"W\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x18\n" +
+	"\acluster\x18\x03 \x01(\fR\acluster\"W\n" +
 	"\x0eFloorsResponse\x12\x19\n" +
 	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
