@@ -5,6 +5,9 @@ SHELL := bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL: # steps are timed and would compete for cores
 
+# Only the race detector needs cgo. With one setting, all other builds share their compiled packages.
+export CGO_ENABLED := 0
+
 STEP := @scripts/step
 TOOL := $(CURDIR)/scripts/tool
 GOLINES := $(TOOL) golines -m 120 --ignore-generated --no-reformat-tags --no-chain-split-dots --base-formatter gofmt
@@ -16,12 +19,19 @@ OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./cmd/... ./node ./tests/storetest ./transport/gateway ./node/internal/gossip
+REALTIME := ./examples/site-loss ./node ./tests/storetest ./transport/gateway ./node/internal/gossip \
+	$(addprefix ./cmd/coordd/internal/,drill/... runcmd supervisor)
+PROCESSES := ./cmd/coordd
+# Only this test has members with the race detector. In the others, it would just slow the proxies.
+RACE_PROCESSES := ^TestLeasesSurviveTheirLeader$$
 GUARDS := ./tokens/guard/...
 SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
-RACE_SCENARIOS := Safe|EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
-OTHERS = $(filter-out $(shell go list $(REALTIME) $(GUARDS) $(SCENARIOS)),$(shell go list ./...))
+# A process then uses only one core, so two run at once.
+RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
+# The race detector has nothing to check in these.
+NO_RACE := ./tests/arch ./tests/deploytest
+OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(NO_RACE)),$(shell go list ./...))
 
 # `make build RELEASE=1.2.3` overrides the version in the source.
 RELEASE :=
@@ -43,7 +53,7 @@ help: ## list the targets
 
 .PHONY: build
 build: ## build bin/coordd as a static binary
-	CGO_ENABLED=0 go build $(LDFLAGS) -o bin/coordd ./cmd/coordd
+	go build $(LDFLAGS) -o bin/coordd ./cmd/coordd
 
 IMAGE := coordd
 IMAGE_BUILDER = $(firstword $(shell command -v docker podman buildah) docker) build
@@ -51,7 +61,7 @@ CA_ROOTS = $(firstword $(wildcard /etc/ssl/certs/ca-certificates.crt /etc/pki/tl
 
 .PHONY: image
 image: bin/ca-certificates.crt ## build the container image IMAGE with Docker, Podman or Buildah
-	CGO_ENABLED=0 GOOS=linux go build $(LDFLAGS) -o bin/image/coordd ./cmd/coordd
+	GOOS=linux go build $(LDFLAGS) -o bin/image/coordd ./cmd/coordd
 	cp $< bin/image
 	$(IMAGE_BUILDER) -f deploy/image/Containerfile -t $(IMAGE) bin/image
 
@@ -76,7 +86,7 @@ demo: ## show a job that survives the loss of a cloud
 
 .PHONY: test
 test: ## run the fast tests (needs only Go)
-	$(STEP) 'fast tests' $(GOTEST) ./...
+	$(STEP) 'fast tests' $(GOTEST) -vet=off ./...
 
 # Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
@@ -99,15 +109,19 @@ lint: ## check formatting, go.mod, vet and staticcheck in every module
 	$(foreach m,$(MODULES),$(STEP) 'lint $(m)' sh -c 'cd $(m) && go mod tidy -diff && go vet ./... && $(TOOL) staticcheck ./...'$(newline))
 
 RACE := -race -vet=off -count=1 -timeout 30m
+# By default, each program with the race detector sleeps for a second when it exits.
+RACE_ENV := env CGO_ENABLED=1 GORACE=atexit_sleep_ms=0
 
 .PHONY: test-integration
 test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
-	$(STEP) 'race detector' $(GOTEST) $(RACE) $(OTHERS)
-	$(STEP) 'scenarios with the race detector' $(GOTEST) $(RACE) -run '$(RACE_SCENARIOS)' $(SCENARIOS)
-	$(STEP) 'real processes' $(GOTEST) $(RACE) -p 1 $(REALTIME)
-	$(STEP) 'guards' scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
-	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
+	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
+	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
+	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
+	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
+	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)
+	$(STEP) 'guards' $(RACE_ENV) scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
+	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' $(RACE_ENV) sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
 
 .PHONY: test-python
 test-python: build ## check the Python package with mypy, and test it against bin/coordd
@@ -116,7 +130,7 @@ test-python: build ## check the Python package with mypy, and test it against bi
 
 .PHONY: test-deploy
 test-deploy: build deps ## test the files under deploy with Terraform, Kubernetes and containers, and the status page (Linux, as root)
-	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 COORDD_TIER=$${COORDD_TIER:-integration} $(GOTEST) -count=1 -timeout 20m $(ARGS) ./tests/deploytest'
+	$(STEP) 'deployment' bash -ec 'tools=$$(scripts/deploy-tools); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 COORDD_TIER=$${COORDD_TIER:-integration} $(GOTEST) -vet=off -count=1 -timeout 20m $(ARGS) ./tests/deploytest'
 
 # The test is compiled first, because the clusters' network has no access to modules.
 .PHONY: test-kubernetes
@@ -138,8 +152,8 @@ soak: deps cross generate-check proto-compatibility test-full test-kubernetes be
 .PHONY: test-full
 test-full: export COORDD_TIER := soak
 test-full:
-	$(STEP) 'all scenarios with the race detector' env COORDD_TIER=integration $(GOTEST) $(RACE) $(SCENARIOS)
-	$(STEP) 'real processes with the race detector' $(GOTEST) -race -count=1 -timeout 24h ./cmd/coordd
+	$(STEP) 'all scenarios with the race detector' $(RACE_ENV) COORDD_TIER=integration $(GOTEST) $(RACE) $(SCENARIOS)
+	$(STEP) 'real processes with the race detector' $(RACE_ENV) $(GOTEST) -race -count=1 -timeout 24h $(PROCESSES)
 	$(foreach m,$(MODULES),$(STEP) 'full sizes $(m)' sh -c 'cd $(m) && $(GOTEST) -count=1 -p 1 -timeout 24h ./...'$(newline))
 	$(MAKE) test-deploy
 
@@ -158,7 +172,7 @@ model: ## check the protocol models (needs spin, takes hours)
 .PHONY: bench
 bench: build ## compare with etcd and Redis (6 minutes, or ARGS=-quick)
 	$(STEP) 'etcd and Redis' scripts/peers
-	CGO_ENABLED=0 go build -C bench -o ../bin/bench .
+	go build -C bench -o ../bin/bench .
 	PATH="$$PATH:$(CURDIR)/bin/redis/bin" bin/bench -etcd bin/etcd $(ARGS)
 
 .PHONY: bench-smoke
@@ -167,9 +181,9 @@ bench-smoke:
 
 .PHONY: cross
 cross: ## check the linux/arm64 and darwin/arm64 builds
-	$(STEP) 'build for linux/arm64' env CGO_ENABLED=0 GOOS=linux GOARCH=arm64 go build -o /dev/null ./cmd/coordd
-	$(STEP) 'build for darwin/arm64' env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/coordd
-	$(STEP) 'vet for darwin/arm64' env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go vet ./...
+	$(STEP) 'build for linux/arm64' env GOOS=linux GOARCH=arm64 go build -o /dev/null ./cmd/coordd
+	$(STEP) 'build for darwin/arm64' env GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/coordd
+	$(STEP) 'vet for darwin/arm64' env GOOS=darwin GOARCH=arm64 go vet ./...
 
 BUF_GENERATE := $(TOOL) buf generate transport/api --template transport/api/buf.gen.yaml
 

@@ -185,7 +185,7 @@ func listRuns(t *testing.T, addr, job string) []runs.Run {
 }
 
 func TestCronRunsEachTimeOnce(t *testing.T) {
-	integration(t, light)
+	integration(t, heavy)
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at).startAll()
 	k := startTicker(t, binary(t), strings.Join(q.listen, ","),

@@ -49,11 +49,13 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// pool limits how many integration tests of one kind run at once.
+// pool limits how many integration tests of one kind run at once. The limits keep about one core busy
+// without the race detector. With it, use -run to select a few tests, or the soak tier.
 type pool chan struct{}
 
 var (
-	light = make(pool, tier.Size(3, 1)) // tests that mostly wait
+	light = make(pool, tier.Size(4, 1)) // tests that mostly wait
+	sites = make(pool, tier.Size(2, 1)) // the same in TestTwoSites, whose clusters are sensitive to load
 	heavy = make(pool, 1)               // tests that generate load
 )
 
@@ -63,6 +65,11 @@ func integration(t *testing.T, p pool) {
 	tier.Require(t, tier.Integration)
 	t.Parallel()
 	binary(t)
+	p.enter(t)
+}
+
+// enter waits for a slot, and holds it until t ends.
+func (p pool) enter(t *testing.T) {
 	p <- struct{}{}
 	t.Cleanup(func() { <-p })
 }
@@ -102,6 +109,7 @@ func binary(t testing.TB) string {
 			return
 		}
 		build := exec.Command("go", "build", "-o", built.dir, ".")
+		build.Env = append(os.Environ(), "CGO_ENABLED=0") // as make build does, whose cache it shares
 		if out, err := build.CombinedOutput(); err != nil {
 			built.err = fmt.Errorf("%w\n%s", err, out)
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/tier"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -31,27 +32,40 @@ const (
 // These clusters send their Raft and arbiter traffic through this process, so other tests in it can
 // delay their heartbeats. They run in parallel only with each other.
 func TestTwoSites(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	// These run alone, because a busy machine makes the emulators too slow for a failback.
+	t.Run("JobsSurviveTheLossOfAWS", providerLoss{}.test)
+	t.Run("OperatorContinuesWithOneOfTwoStores", testOperatorContinuesWithOneOfTwoStores)
+	t.Run("PythonWorkerBillsEachDateOnce", func(t *testing.T) {
+		sites.enter(t) // before the others, because it takes longest
+		t.Parallel()
+		testPythonWorkerBillsEachDateOnce(t)
+	})
+	idle := tier.Size(light, sites) // the next two use little CPU, except with the race detector
+	t.Run("JobsSurviveSiteLossAtDefaults", func(t *testing.T) {
+		integration(t, idle)
+		siteLoss{leader: true, silent: true}.test(t)
+	})
+	t.Run("RestoreNeedsCompleteRead", func(t *testing.T) {
+		integration(t, idle)
+		testRestoreNeedsCompleteRead(t)
+	})
 	for name, test := range map[string]func(*testing.T){
-		"SiteSplitFailsOverAndBack":           testSiteSplitFailsOverAndBack,
-		"LongSiteSplitNeedsForce":             testLongSiteSplitNeedsForce,
-		"LeasesSurviveLossOfMajority":         testLeasesSurviveLossOfMajority,
-		"LeasesSurviveLossOfAllNodes":         testLeasesSurviveLossOfAllNodes,
-		"LeaderServesDuringArbiterOutage":     testLeaderServesDuringArbiterOutage,
-		"LeaderLossNeedsNoTakeover":           testLeaderLossNeedsNoTakeover,
-		"JobsSurviveSiteLossAtDefaults":       siteLoss{leader: true, silent: true}.test,
-		"JobsSurviveTheLossOfAWS":             providerLoss{}.test,
-		"OperatorContinuesWithOneOfTwoStores": testOperatorContinuesWithOneOfTwoStores,
-		"JobResumesAfterSiteLoss":             testJobResumesAfterSiteLoss,
-		"FormerHolderWriteBecomesConflict":    testFormerHolderWriteBecomesConflict,
-		"RestoreNeedsCompleteRead":            testRestoreNeedsCompleteRead,
-		"JobSavesAtOneSiteUntilStateIsLost":   testJobSavesAtOneSiteUntilStateIsLost,
-		"JobSavesAtOneSiteWithDisks":          testJobSavesAtOneSiteWithDisks,
-		"CheckpointsSurviveRollingRestart":    testCheckpointsSurviveRollingRestart,
-		"PythonWorkerBillsEachDateOnce":       testPythonWorkerBillsEachDateOnce,
-		"ConcurrentNodesBootstrapOneCluster":  testConcurrentNodesBootstrapOneCluster,
+		"SiteSplitFailsOverAndBack":          testSiteSplitFailsOverAndBack,
+		"LongSiteSplitNeedsForce":            testLongSiteSplitNeedsForce,
+		"LeasesSurviveLossOfMajority":        testLeasesSurviveLossOfMajority,
+		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
+		"LeaderServesDuringArbiterOutage":    testLeaderServesDuringArbiterOutage,
+		"LeaderLossNeedsNoTakeover":          testLeaderLossNeedsNoTakeover,
+		"JobResumesAfterSiteLoss":            testJobResumesAfterSiteLoss,
+		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
+		"JobSavesAtOneSiteUntilStateIsLost":  testJobSavesAtOneSiteUntilStateIsLost,
+		"JobSavesAtOneSiteWithDisks":         testJobSavesAtOneSiteWithDisks,
+		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
+		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
 	} {
 		t.Run(name, func(t *testing.T) {
-			integration(t, heavy)
+			integration(t, sites)
 			test(t)
 		})
 	}

@@ -17,7 +17,12 @@ func (endlessConn) Read(p []byte) (int, error) { return len(p), nil }
 func (endlessConn) Close() error               { return nil }
 func (endlessConn) LocalAddr() net.Addr        { return &net.TCPAddr{} }
 
+// A busy rule's reads wait for turns, which takes seconds in real time.
 func TestGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
+	bubble.Test(t, testGateClosesTheRuleThatFillsTheMemory)
+}
+
+func testGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 	const mib = 1 << 20
 	g, heap := NewGate(10, nil, slog.New(slog.DiscardHandler)), uint64(0)
 	g.LimitMemory(64 * mib)

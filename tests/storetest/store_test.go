@@ -48,8 +48,8 @@ func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {
 // for a real takeover, so only soak runs every kind. Package nodetest runs all in virtual time.
 func TestLeaseSurvivesLostArbiterCalls(t *testing.T) {
 	open := createTable(t)
-	for _, kind := range []faulty.Kind{faulty.LostRequest, faulty.LostResponse} {
-		for _, step := range tier.Size([]string{"takeover", "write shard", "failback"}, nodetest.Steps) {
+	for _, kind := range []faulty.Kind{faulty.LostResponse, faulty.LostRequest}[:tier.Size(1, 2)] {
+		for _, step := range tier.Size([]string{"takeover", "write shard"}, nodetest.Steps) {
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				t.Parallel()
 				dir := t.TempDir() // removed after the nodes stop
