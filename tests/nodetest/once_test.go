@@ -135,7 +135,14 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 				}
 			}
 			wantStatus(true)
-			if got, err := runstore.AcceptLoss(t.Context(), c.arbiter, "coordd", root.RunsLost); !got || err != nil {
+			if got, err := runstore.AcceptLoss(
+				t.Context(),
+				c.arbiter,
+				"coordd",
+				root.RunsLost,
+				time.Now(),
+			); !got ||
+				err != nil {
 				t.Errorf("%s lost: accepting returned %v, %v", lost, got, err)
 			}
 			wantStatus(false)

@@ -143,6 +143,8 @@ var errOutdated = fmt.Errorf("%w: the register changed during the request", arbi
 // verify checks a response to a request that was sent when floor was known.
 func (s *Store) verify(key string, floor position, reg arbiter.Register) (err error) {
 	switch {
+	case reg.Version < floor.version && key == s.rootKey && s.isOnlyForeign(reg):
+		return nil // the authority state machine reports that
 	case reg.Version < floor.version, reg.Version == floor.version && floor.nonce != arbiter.Nonce{} &&
 		reg.Nonce != floor.nonce:
 		if floor.nonce != (arbiter.Nonce{}) { // a write that this node saw, possibly after a recovery
@@ -163,6 +165,14 @@ func (s *Store) verify(key string, floor position, reg arbiter.Register) (err er
 	s.advance(key, position{reg.Version, reg.Nonce})
 	s.shared().Raise(key, reg.Version)
 	return nil
+}
+
+// isOnlyForeign reports whether a root register is another cluster's, and the node has read none of its own.
+func (s *Store) isOnlyForeign(reg arbiter.Register) bool {
+	id, _ := s.cfg.Cluster()
+	root, err := authority.DecodeRoot(reg.Data)
+	_, at := s.lastRoot()
+	return at.version == 0 && err == nil && !id.IsZero() && root.Cluster != id
 }
 
 // lost returns the error for a lost register. From then on only a recovered one is accepted, because

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -216,4 +217,16 @@ func TestDamagedHeartbeatNeedsNoRecovery(t *testing.T) {
 		t.Fatalf("got %v, want a conflict", err)
 	}
 	want(t, s.CompareAndSwap(t.Context(), key, c.Found.Version, w), nil)
+}
+
+// The advice to recover would keep the wrong cluster.
+func TestRestartedNodeLeavesAForeignRootToTheStateMachine(t *testing.T) {
+	table, s := arbiter.NewMemory(), newStore(t, nil)
+	s.cfg.Store, s.cfg.Floors = table, new(floors.Table)
+	s.cfg.Cluster = func() (leases.ID, bool) { return leases.ID{1}, true }
+	s.shared().Raise(rootKey, 100)
+	want(t, putRoot(t, table, 2, 0, 1), nil)
+	want(t, load(t, s, rootKey), nil)
+	want(t, putRoot(t, table, 1, 1, 1), nil)
+	want(t, load(t, s, rootKey), arbiter.ErrDamaged)
 }

@@ -5,33 +5,77 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
 const acceptAdvice = "stop any retries of completed keys, then run coordd arbiter accept-lost-runs"
 
-// checkLoss fails if a missing or unfinished record does not prove that key is not completed (O5).
-func (s *Store) checkLoss(ctx context.Context, key string) error {
+// checkLoss fails if a missing or unfinished record does not prove that key is not completed (O5). It reports
+// whether there was a recovery.
+func (s *Store) checkLoss(ctx context.Context, key string) (recovered bool, _ error) {
 	store, err := s.cfg.Arbiter()
 	if err != nil {
-		return err
+		return false, err
 	}
 	epoch, err := s.cfg.LostIn(ctx)
 	if err != nil {
-		return unreachable(err)
+		return false, unreachable(err)
 	}
 	switch _, pending, err := loadAcceptance(ctx, store, s.cfg.Cluster, epoch); {
 	case err != nil:
-		return unreachable(err)
+		return false, unreachable(err)
 	case pending:
-		return errs.Errorf(runs.ErrRecordsLost, "%v in a recovery of the arbiter, so key %q may already be completed; "+
-			acceptAdvice, runs.ErrRecordsLost, key)
+		return false, errs.Errorf(runs.ErrRecordsLost,
+			"%v in a recovery of the arbiter, so key %q may already be completed; "+acceptAdvice,
+			runs.ErrRecordsLost, key)
 	}
-	return nil
+	return epoch != 0, nil
+}
+
+// checkLostTime fails for a scheduled time from before a loss was accepted, until an operator clears it (O10).
+// A scheduler that catches up would otherwise repeat it. old is the key's record.
+func (s *Store) checkLostTime(ctx context.Context, h runs.Holder, old runs.Run, m storedMark, recovered bool) error {
+	at, until := runs.ScheduledTime(h.Key), m.AcceptedAt
+	if at.IsZero() || m.Schedule == "" {
+		return nil
+	}
+	if recovered {
+		r, _, err := s.read(ctx, acceptedAtKey(s.cfg.Cluster))
+		if err != nil {
+			return err
+		}
+		ms, _ := strconv.ParseInt(string(r.Data), 10, 64)
+		until = max(until, ms)
+	}
+	if at.UnixMilli() > until || old.StartedAt.UnixMilli() > until || m.Cleared == h.Key && m.ClearedAt > until {
+		return nil
+	}
+	return errs.Errorf(runs.ErrRecordsLost, "%v, so the time %s may already be completed; "+
+		"if it is not, run coordd runs clear %q %s", runs.ErrRecordsLost, h.Key, h.Name, h.Key)
+}
+
+// allowLostTime lets a key start that checkLostTime refuses, and reports whether it is such a key.
+func (s *Store) allowLostTime(ctx context.Context, lease, key string) (bool, error) {
+	if runs.ScheduledTime(key).IsZero() {
+		return false, nil
+	}
+	m, err := s.loadMark(ctx, lease)
+	if err == nil {
+		h := runs.Holder{Ref: leases.Ref{Name: lease}, Key: key}
+		m.Cleared = ""
+		err = s.checkLostTime(ctx, h, runs.Run{}, m, true)
+	}
+	if !errors.Is(err, runs.ErrRecordsLost) {
+		return false, err
+	}
+	return true, s.changeMark(ctx, lease, func(m *jobMark) { m.Cleared, m.ClearedAt = key, s.now().UnixMilli() })
 }
 
 // usedKey names the empty register that shows that a bucket has held a result. It is outside NAME/runs/, so
@@ -76,9 +120,13 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones and accepts a rollback,
 // so that its keys run again. It reports whether there was any loss. It is idempotent.
-func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease string) (bool, error) {
+func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease string, now time.Time) (bool, error) {
 	s := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
 	var found atomic.Bool
+	accept := func(ctx context.Context) error {
+		found.Store(true)
+		return s.changeMark(ctx, lease, func(m *jobMark) { m.LostBefore, m.AcceptedAt = 0, now.UnixMilli() })
+	}
 	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, lease, i)
 		if err == nil && b.Version == 0 {
@@ -87,24 +135,35 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 		if !b.damaged {
 			return err
 		}
-		found.Store(true)
+		if err := accept(ctx); err != nil {
+			return err
+		}
 		b.floor = b.Version | (1<<32 - 1) // the members' floors are unknown here
 		return b.write(ctx, encode(bucket{Format: format, Lease: lease}))
 	})
-	if err == nil {
-		err = s.changeMark(ctx, lease, func(m *jobMark) {
-			found.Store(found.Load() || m.LostBefore != 0)
-			m.LostBefore = 0
-		})
+	if err != nil {
+		return false, err
+	}
+	m, err := s.loadMark(ctx, lease)
+	if err == nil && m.LostBefore != 0 {
+		err = accept(ctx)
 	}
 	return found.Load(), err
 }
 
 // AcceptLoss lets keys run again after the recovery in the given epoch, which may be 0 for none. It
 // reports whether they were blocked. It is idempotent.
-func AcceptLoss(ctx context.Context, store arbiter.Store, cluster string, epoch uint32) (bool, error) {
+func AcceptLoss(ctx context.Context, store arbiter.Store, cluster string, epoch uint32, now time.Time) (bool, error) {
 	version, pending, err := loadAcceptance(ctx, store, cluster, epoch)
 	if err != nil || !pending {
+		return false, err
+	}
+	s := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }})
+	at, _, err := s.read(ctx, acceptedAtKey(cluster))
+	if err == nil {
+		err = at.write(ctx, fmt.Append(nil, now.UnixMilli()))
+	}
+	if err != nil {
 		return false, err
 	}
 	return true, store.CompareAndSwap(ctx, acceptanceKey(cluster), version,
@@ -120,7 +179,10 @@ func LossPending(ctx context.Context, store arbiter.Store, cluster string, epoch
 // acceptanceKey names the register that holds the epoch of the last accepted loss.
 func acceptanceKey(cluster string) string { return cluster + "/runs/accepted" }
 
-// loadAcceptance returns that register's version, and whether a loss in epoch awaits acceptance.
+// acceptedAtKey names the register that holds the time of that acceptance, in Unix milliseconds.
+func acceptedAtKey(cluster string) string { return cluster + "/runs/accepted-at" }
+
+// loadAcceptance returns the version of the former register, and whether a loss in epoch awaits acceptance.
 func loadAcceptance(
 	ctx context.Context, store arbiter.Store, cluster string, epoch uint32,
 ) (_ arbiter.Version, pending bool, _ error) {

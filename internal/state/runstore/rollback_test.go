@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
@@ -32,7 +33,7 @@ func (f *fixture) wantRefused(t *testing.T, key string, want error) {
 func (f *fixture) wantAccepted(t *testing.T) {
 	t.Helper()
 	for _, want := range []bool{true, false} {
-		if got, err := AcceptJobLoss(t.Context(), f.memory, "c", "job"); got != want || err != nil {
+		if got, err := AcceptJobLoss(t.Context(), f.memory, "c", "job", f.now); got != want || err != nil {
 			t.Fatalf("accepting returned %v, %v, want %v", got, err, want)
 		}
 	}
@@ -134,7 +135,7 @@ func TestRecoveryReplacesARollback(t *testing.T) {
 			f.wantRefused(t, "lost", runs.ErrRecordsLost)
 		}
 		f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
-		if _, err := AcceptLoss(t.Context(), f.memory, "c", 1025); err != nil {
+		if _, err := AcceptLoss(t.Context(), f.memory, "c", 1025, f.now); err != nil {
 			t.Fatal(err)
 		}
 		if !noticed {
@@ -198,5 +199,47 @@ func TestDeletedBucketStaysMissingUntilAccepted(t *testing.T) {
 	f.wantAccepted(t)
 	if scope.Table = known; !f.complete(t, "lost") {
 		t.Error("the key did not run")
+	}
+}
+
+func TestScheduledTimeFromBeforeALossRunsOnlyIfCleared(t *testing.T) {
+	for _, loss := range []string{"recovery", "rollback", "deletion"} {
+		t.Run(loss, func(t *testing.T) {
+			f, ctx := newFixture(), t.Context()
+			scope := f.withFloors()
+			schedule := func() string {
+				if _, err := f.SetSchedule(ctx, "job", parse("@daily")); err != nil {
+					t.Fatal(err)
+				}
+				return runs.ScheduledKey(f.now.Truncate(day))
+			}
+			key, backup := schedule(), backuptest.Take(f.memory)
+			f.complete(t, key)
+			f.now = f.now.Add(time.Hour)
+			if loss == "deletion" {
+				backup.Restore(f.memory, "c/runs/")
+				backup.Restore(f.memory, "c/jobs/")
+			} else {
+				backup.Restore(f.memory, "")
+			}
+			if loss == "recovery" {
+				f.cfg.LostIn, scope.Recovery = func(context.Context) (uint32, error) { return 1025, nil }, 1025
+				_, _ = AcceptLoss(ctx, f.memory, "c", 1025, f.now)
+			} else {
+				f.wantRefused(t, key, runs.ErrRecordsLost)
+				f.wantAccepted(t)
+			}
+			f.now = f.now.Add(time.Hour)
+			f.wantRefused(t, schedule(), runs.ErrRecordsLost)
+			if r, err := f.Clear(ctx, "job", key); err != nil || r.Key != key {
+				t.Fatalf("clearing returned %v, %v", r, err)
+			}
+			if !f.complete(t, key) || f.complete(t, key) {
+				t.Error("the cleared time did not run exactly once")
+			}
+			if f.now = f.now.Add(day); !f.complete(t, schedule()) {
+				t.Error("the next time did not run")
+			}
+		})
 	}
 }

@@ -124,7 +124,8 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		case old.Attempt > 0 && noRetry:
 			return old, nil
 		}
-		if err := s.checkLoss(ctx, h.Key); err != nil { // after the read, which may have come from a new table
+		recovered, err := s.checkLoss(ctx, h.Key) // after the read, which may have come from a new table
+		if err != nil {
 			return old, err
 		}
 		j, mark, err := s.loadJob(ctx, h.Name)
@@ -136,6 +137,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		}
 		if done, err := s.admit(ctx, h, &j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
+		}
+		if err := s.checkLostTime(ctx, h, old, mark, recovered); err != nil {
+			return old, err
 		}
 		started, marked = true, mark.exists
 		return runs.Run{
@@ -245,9 +249,16 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 					leases.ErrHeld, key, r.Owner)
 			}
 		}
+		lost, err := s.allowLostTime(ctx, lease, key)
+		if err != nil {
+			return r, err
+		}
 		if cleared = ended(r); r.Attempt == 0 {
 			shard, err := s.loadShard(ctx, shardOf(lease))
-			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 {
+			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 && lost {
+				cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
+				return r, err
+			} else if cleared.Attempt == 0 {
 				return r, cmp.Or(err, errs.Errorf(leases.ErrInvalid,
 					"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key))
 			}

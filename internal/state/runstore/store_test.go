@@ -177,7 +177,7 @@ func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
 		}
 		f.complete(t, "new")
 		for _, want := range []bool{!later, false} {
-			if got, err := AcceptJobLoss(ctx, f.memory, "c", "job"); got != want || (err != nil) != later {
+			if got, err := AcceptJobLoss(ctx, f.memory, "c", "job", f.now); got != want || (err != nil) != later {
 				t.Fatalf("%q: accepting returned %v, %v, want %v", data, got, err, want)
 			}
 		}

@@ -163,7 +163,8 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	root, err := r.Plan(cmd.Context(), time.Now())
 	switch {
 	case errors.Is(err, arbiter.ErrUnreachable) && len(o.store.URLs) == 1:
-		return fmt.Errorf("%w (if the only store is lost, stop all members and run coordd arbiter init first)", err)
+		return errs.Advise(err, "if the only store is lost, stop all members, run coordd arbiter init --yes, "+
+			"and run this command again")
 	case errors.Is(err, registers.ErrNoRecord):
 		return cli.Usagef("%w: check the arbiter flags and --name, or stop all members and pass --members, "+
 			"--last-epoch (a recent token divided by 2^32) and --cluster-id (from a member's identity.json)", err)
@@ -219,9 +220,11 @@ func newArbiterAcceptLostRuns() *cobra.Command {
 		Use:   "accept-lost-runs [LEASE]",
 		Short: "Let run --once start keys again after a loss of records",
 		Long: `Accepts that coordd arbiter recover may have lost run records. With LEASE, it
-instead accepts the loss of that job's deleted or damaged records. A completed key
-whose record was lost runs again if it is started, so first stop any scheduler
-that may retry one.`,
+instead accepts the loss of that job's deleted, damaged or restored records.
+
+Scheduled times up to now still do not run, unless you clear them with coordd runs
+clear. Any other completed key whose record was lost runs again if it is started,
+so first stop any script that may retry one.`,
 		Example: "  coordd arbiter accept-lost-runs --table coordd --region eu-central-1",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -243,9 +246,11 @@ that may retry one.`,
 			}
 			var accepted bool
 			if len(args) == 0 {
-				accepted, err = runstore.AcceptLoss(ctx, store, flags.Name, root.RunsLost)
+				accepted, err = runstore.AcceptLoss(ctx, store, flags.Name, root.RunsLost, time.Now())
+			} else if pending, _ := runstore.LossPending(ctx, store, flags.Name, root.RunsLost); pending {
+				return cli.Usagef("a recovery has blocked the keys of all jobs: run this command without a lease name")
 			} else {
-				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0])
+				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0], time.Now())
 			}
 			if err != nil {
 				return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
@@ -265,7 +270,8 @@ type acceptedView struct {
 
 func (v acceptedView) WriteText(w io.Writer) {
 	if v.Accepted {
-		fmt.Fprintln(w, "accepted: keys without a completed record can run again")
+		fmt.Fprintln(w, "accepted: keys without a completed record can run again; "+
+			"a scheduled time up to now first needs coordd runs clear")
 	} else {
 		fmt.Fprintln(w, "nothing to accept: found no such loss")
 	}
