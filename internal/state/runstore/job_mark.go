@@ -20,9 +20,11 @@ type jobMark struct {
 	// LostBefore is set after a rollback of the job's registers (O9). A recovery in this epoch or a later one
 	// replaces that loss with its own.
 	LostBefore uint32 `json:"lost_before,omitempty"`
-	AcceptedAt int64  `json:"accepted_at,omitempty"` // when its last loss was accepted, in Unix milliseconds (O10)
-	Cleared    string `json:"cleared,omitempty"`     // the time from before a loss that was cleared last
-	ClearedAt  int64  `json:"cleared_at,omitempty"`
+	// LostUntil is the cutoff of the job's last accepted loss, in Unix milliseconds (O10). Cleared lists the
+	// keys, with spaces between them, that an operator has cleared since the cutoff ClearedAfter.
+	LostUntil    int64  `json:"lost_until,omitempty"`
+	Cleared      string `json:"cleared,omitempty"`
+	ClearedAfter int64  `json:"cleared_after,omitempty"`
 }
 
 // storedMark is a jobMark as it was read.

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -39,43 +39,71 @@ func (s *Store) checkLoss(ctx context.Context, key string) (recovered bool, _ er
 	return epoch != 0, nil
 }
 
-// checkLostTime fails for a scheduled time from before a loss was accepted, until an operator clears it (O10).
-// A scheduler that catches up would otherwise repeat it. old is the key's record.
-func (s *Store) checkLostTime(ctx context.Context, h runs.Holder, old runs.Run, m storedMark, recovered bool) error {
-	at, until := runs.ScheduledTime(h.Key), m.AcceptedAt
-	if at.IsZero() || m.Schedule == "" {
-		return nil
+// lostUntil returns the cutoff of a job's last accepted loss if key is a scheduled time up to it, and otherwise 0.
+func (s *Store) lostUntil(ctx context.Context, key string, m jobMark, recovered bool) (int64, error) {
+	at, until := runs.ScheduledTime(key), m.LostUntil
+	if at.IsZero() {
+		return 0, nil
+	}
+	if schedule := parse(m.Schedule); schedule != nil && at.UnixMilli() == m.DueAtChange {
+		// A restore may have undone the change, after this time's work was done under the new schedule's key.
+		at = slices.MinFunc([]time.Time{at, schedule.Due(toTime(m.Since))}, time.Time.Compare)
 	}
 	if recovered {
-		r, _, err := s.read(ctx, acceptedAtKey(s.cfg.Cluster))
+		r, damaged, err := s.read(ctx, cutoffKey(s.cfg.Cluster))
 		if err != nil {
-			return err
+			return 0, err
+		} else if damaged || r.rolledBack() {
+			return 0, errs.Errorf(runs.ErrRecordsLost, "%v with register %s; "+acceptAdvice, runs.ErrRecordsLost, r.key)
 		}
 		ms, _ := strconv.ParseInt(string(r.Data), 10, 64)
 		until = max(until, ms)
 	}
-	if at.UnixMilli() > until || old.StartedAt.UnixMilli() > until || m.Cleared == h.Key && m.ClearedAt > until {
-		return nil
+	if at.UnixMilli() > until {
+		return 0, nil
+	}
+	return until, nil
+}
+
+// checkLostTime fails for a scheduled time from before an accepted loss, until an operator clears it (O10).
+// A scheduler that catches up would otherwise repeat it. old is the key's record.
+func (s *Store) checkLostTime(ctx context.Context, h runs.Holder, old runs.Run, m jobMark, recovered bool) error {
+	until, err := s.lostUntil(ctx, h.Key, m, recovered)
+	if until == 0 || old.StartedAt.UnixMilli() > until ||
+		m.ClearedAfter == until && slices.Contains(strings.Fields(m.Cleared), h.Key) {
+		return err
 	}
 	return errs.Errorf(runs.ErrRecordsLost, "%v, so the time %s may already be completed; "+
 		"if it is not, run coordd runs clear %q %s", runs.ErrRecordsLost, h.Key, h.Name, h.Key)
 }
 
-// allowLostTime lets a key start that checkLostTime refuses, and reports whether it is such a key.
-func (s *Store) allowLostTime(ctx context.Context, lease, key string) (bool, error) {
+// maxClearedTimes limits the size of a job's mark. An earlier time must be cleared again.
+const maxClearedTimes = 100
+
+// clearLostTime lets a key start that checkLostTime refuses, and reports whether it is such a key.
+func (s *Store) clearLostTime(ctx context.Context, lease, key string) (bool, error) {
 	if runs.ScheduledTime(key).IsZero() {
 		return false, nil
 	}
-	m, err := s.loadMark(ctx, lease)
-	if err == nil {
-		h := runs.Holder{Ref: leases.Ref{Name: lease}, Key: key}
-		m.Cleared = ""
-		err = s.checkLostTime(ctx, h, runs.Run{}, m, true)
-	}
-	if !errors.Is(err, runs.ErrRecordsLost) {
+	recovered, err := s.checkLoss(ctx, key)
+	if err != nil {
 		return false, err
 	}
-	return true, s.changeMark(ctx, lease, func(m *jobMark) { m.Cleared, m.ClearedAt = key, s.now().UnixMilli() })
+	m, err := s.loadMark(ctx, lease)
+	if err != nil {
+		return false, err
+	}
+	until, err := s.lostUntil(ctx, key, m.jobMark, recovered)
+	if until == 0 {
+		return false, err
+	}
+	return true, s.changeMark(ctx, lease, func(m *jobMark) {
+		times := slices.DeleteFunc(strings.Fields(m.Cleared), func(t string) bool {
+			return t == key || m.ClearedAfter != until
+		})
+		times = append(times[max(0, len(times)+1-maxClearedTimes):], key)
+		m.Cleared, m.ClearedAfter = strings.Join(times, " "), until
+	})
 }
 
 // usedKey names the empty register that shows that a bucket has held a result. It is outside NAME/runs/, so
@@ -125,7 +153,7 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 	var found atomic.Bool
 	accept := func(ctx context.Context) error {
 		found.Store(true)
-		return s.changeMark(ctx, lease, func(m *jobMark) { m.LostBefore, m.AcceptedAt = 0, now.UnixMilli() })
+		return s.changeMark(ctx, lease, func(m *jobMark) { m.LostBefore, m.LostUntil = 0, now.UnixMilli() })
 	}
 	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, lease, i)
@@ -138,8 +166,7 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 		if err := accept(ctx); err != nil {
 			return err
 		}
-		b.floor = b.Version | (1<<32 - 1) // the members' floors are unknown here
-		return b.write(ctx, encode(bucket{Format: format, Lease: lease}))
+		return b.overwrite(ctx, encode(bucket{Format: format, Lease: lease}))
 	})
 	if err != nil {
 		return false, err
@@ -151,20 +178,30 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 	return found.Load(), err
 }
 
-// AcceptLoss lets keys run again after the recovery in the given epoch, which may be 0 for none. It
-// reports whether they were blocked. It is idempotent.
-func AcceptLoss(ctx context.Context, store arbiter.Store, cluster string, epoch uint32, now time.Time) (bool, error) {
+// AcceptLoss lets keys run again after the recovery in the given epoch, which may be 0 for none. Scheduled
+// times up to cutoff stay refused. It reports whether keys were blocked. It is idempotent.
+func AcceptLoss(
+	ctx context.Context,
+	store arbiter.Store,
+	cluster string,
+	epoch uint32,
+	cutoff time.Time,
+) (bool, error) {
 	version, pending, err := loadAcceptance(ctx, store, cluster, epoch)
-	if err != nil || !pending {
+	if err != nil || epoch == 0 {
 		return false, err
 	}
-	s := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }})
-	at, _, err := s.read(ctx, acceptedAtKey(cluster))
-	if err == nil {
-		err = at.write(ctx, fmt.Append(nil, now.UnixMilli()))
-	}
+	r, _, err := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }}).read(ctx, cutoffKey(cluster))
 	if err != nil {
 		return false, err
+	}
+	// The register is rewritten in any case, because only the members know whether it was restored.
+	ms, _ := strconv.ParseInt(string(r.Data), 10, 64)
+	if pending || ms == 0 {
+		ms = cutoff.UnixMilli()
+	}
+	if err := r.overwrite(ctx, fmt.Append(nil, ms)); err != nil || !pending {
+		return err == nil && len(r.Data) == 0, err
 	}
 	return true, store.CompareAndSwap(ctx, acceptanceKey(cluster), version,
 		arbiter.Write{Nonce: arbiter.NewNonce(), Data: fmt.Append(nil, epoch)})
@@ -179,8 +216,8 @@ func LossPending(ctx context.Context, store arbiter.Store, cluster string, epoch
 // acceptanceKey names the register that holds the epoch of the last accepted loss.
 func acceptanceKey(cluster string) string { return cluster + "/runs/accepted" }
 
-// acceptedAtKey names the register that holds the time of that acceptance, in Unix milliseconds.
-func acceptedAtKey(cluster string) string { return cluster + "/runs/accepted-at" }
+// cutoffKey names the register that holds the time of that loss, in Unix milliseconds.
+func cutoffKey(cluster string) string { return cluster + "/runs/lost-until" }
 
 // loadAcceptance returns the version of the former register, and whether a loss in epoch awaits acceptance.
 func loadAcceptance(

@@ -59,6 +59,12 @@ func (r register) write(ctx context.Context, data []byte) error {
 	return err
 }
 
+// overwrite is write for an operator's command, which does not know the floor.
+func (r register) overwrite(ctx context.Context, data []byte) error {
+	r.floor = r.Version | (1<<32 - 1)
+	return r.write(ctx, data)
+}
+
 // checkScope fails if the floors of a read may be from before a recovery, which makes them meaningless.
 func (s *Store) checkScope(ctx context.Context, r register) error {
 	switch epoch, err := s.cfg.LostIn(ctx); {

@@ -231,8 +231,14 @@ func TestScheduledTimeFromBeforeALossRunsOnlyIfCleared(t *testing.T) {
 			}
 			f.now = f.now.Add(time.Hour)
 			f.wantRefused(t, schedule(), runs.ErrRecordsLost)
-			if r, err := f.Clear(ctx, "job", key); err != nil || r.Key != key {
-				t.Fatalf("clearing returned %v, %v", r, err)
+			if f.memory.Delete(cutoffKey("c")); loss == "recovery" {
+				f.wantRefused(t, key, runs.ErrRecordsLost)
+				_, _ = AcceptLoss(ctx, f.memory, "c", 1025, f.now)
+			}
+			for _, key := range []string{key, "2025-12-31T00:00:00Z"} {
+				if r, err := f.Clear(ctx, "job", key); err != nil || r.Key != key {
+					t.Fatalf("clearing returned %v, %v", r, err)
+				}
 			}
 			if !f.complete(t, key) || f.complete(t, key) {
 				t.Error("the cleared time did not run exactly once")
@@ -241,5 +247,34 @@ func TestScheduledTimeFromBeforeALossRunsOnlyIfCleared(t *testing.T) {
 				t.Error("the next time did not run")
 			}
 		})
+	}
+}
+
+func TestAcceptedLossCoversTimesThatTheScheduleNoLongerShows(t *testing.T) {
+	for _, before := range []string{"", "0 3 * * *"} { // the schedule in the backup
+		f, ctx := newFixture(), t.Context()
+		scope := f.withFloors()
+		due := func(expr string) string {
+			j, err := f.SetSchedule(ctx, "job", parse(expr))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return runs.ScheduledKey(j.Due(parse(expr), f.now))
+		}
+		if before != "" {
+			due(before)
+		}
+		backup := backuptest.Take(f.memory)
+		due("0 2 * * *")
+		f.now = f.now.Add(2 * time.Hour)
+		key := due("0 2 * * *")
+		f.complete(t, key)
+		backup.Restore(f.memory, "")
+		f.cfg.LostIn, scope.Recovery = func(context.Context) (uint32, error) { return 1025, nil }, 1025
+		_, _ = AcceptLoss(ctx, f.memory, "c", 1025, f.now.Add(time.Minute))
+		if f.now = f.now.Add(2 * time.Hour); before != "" {
+			key = due("0 2 * * *")
+		}
+		f.wantRefused(t, key, runs.ErrRecordsLost)
 	}
 }

@@ -138,7 +138,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if done, err := s.admit(ctx, h, &j, noRetry); err != nil || done.Attempt > 0 {
 			return done, err
 		}
-		if err := s.checkLostTime(ctx, h, old, mark, recovered); err != nil {
+		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
 			return old, err
 		}
 		started, marked = true, mark.exists
@@ -249,7 +249,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 					leases.ErrHeld, key, r.Owner)
 			}
 		}
-		lost, err := s.allowLostTime(ctx, lease, key)
+		lost, err := s.clearLostTime(ctx, lease, key)
 		if err != nil {
 			return r, err
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
 )
 
 type recoverOptions struct {
@@ -222,9 +224,9 @@ func newArbiterAcceptLostRuns() *cobra.Command {
 		Long: `Accepts that coordd arbiter recover may have lost run records. With LEASE, it
 instead accepts the loss of that job's deleted, damaged or restored records.
 
-Scheduled times up to now still do not run, unless you clear them with coordd runs
-clear. Any other completed key whose record was lost runs again if it is started,
-so first stop any script that may retry one.`,
+Scheduled times from before the loss still do not run, unless you clear them with
+coordd runs clear. Any other completed key whose record was lost runs again if it is
+started, so first stop any script that may retry one.`,
 		Example: "  coordd arbiter accept-lost-runs --table coordd --region eu-central-1",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -245,17 +247,23 @@ so first stop any script that may retry one.`,
 					"check --name, or run coordd arbiter recover first", flags.Name))
 			}
 			var accepted bool
+			cutoff := time.Now()
 			if len(args) == 0 {
-				accepted, err = runstore.AcceptLoss(ctx, store, flags.Name, root.RunsLost, time.Now())
+				if i := slices.IndexFunc(root.History, func(t authority.Transition) bool {
+					return t.Epoch == root.RunsLost
+				}); i >= 0 {
+					cutoff = root.History[i].At // no key has started since the recovery
+				}
+				accepted, err = runstore.AcceptLoss(ctx, store, flags.Name, root.RunsLost, cutoff)
 			} else if pending, _ := runstore.LossPending(ctx, store, flags.Name, root.RunsLost); pending {
 				return cli.Usagef("a recovery has blocked the keys of all jobs: run this command without a lease name")
 			} else {
-				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0], time.Now())
+				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0], cutoff)
 			}
 			if err != nil {
 				return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
 			}
-			return out.Print(cmd.OutOrStdout(), acceptedView{accepted})
+			return out.Print(cmd.OutOrStdout(), acceptedView{accepted, runs.ScheduledKey(cutoff)})
 		},
 	}
 	flags.RegisterBare(cmd.Flags())
@@ -266,12 +274,13 @@ so first stop any script that may retry one.`,
 
 type acceptedView struct {
 	Accepted bool `json:"accepted"`
+	cutoff   string
 }
 
 func (v acceptedView) WriteText(w io.Writer) {
 	if v.Accepted {
-		fmt.Fprintln(w, "accepted: keys without a completed record can run again; "+
-			"a scheduled time up to now first needs coordd runs clear")
+		fmt.Fprintf(w, "accepted: keys without a completed record can run again; "+
+			"a scheduled time up to %s first needs coordd runs clear\n", v.cutoff)
 	} else {
 		fmt.Fprintln(w, "nothing to accept: found no such loss")
 	}

@@ -140,9 +140,9 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	case t.outcome == held:
 		s.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", s.name, s.once.key)
 		s.plan.fail(due, 0, time.Now())
-	case errors.Is(t.err, runs.ErrRecordsLost) && !s.schedule.Next(due).After(time.Now()):
-		s.warnf("cron %s: skipping key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
-		s.plan.finish(due) // it needs an operator, and must not hold up the later times
+	case errors.Is(t.err, runs.ErrRecordsLost):
+		s.warnf("cron %s: cannot start key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
+		s.plan.postpone(due, time.Now())
 	case !s.stopping:
 		next := fmt.Sprintf("giving up after %d attempts", s.attempt.Attempt)
 		if delay, again := s.plan.fail(due, s.attempt.Attempt, time.Now()); again {

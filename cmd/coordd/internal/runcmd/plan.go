@@ -111,4 +111,11 @@ func (p *plan) fail(due time.Time, attempts uint32, now time.Time) (delay time.D
 	return delay, true
 }
 
+// postpone handles a time that needs an operator. It is retried, but does not hold up the next one.
+func (p *plan) postpone(due, now time.Time) {
+	if p.fail(due, 0, now); !p.retryAt.Before(p.schedule.Next(due).Add(p.startDelay)) {
+		p.finish(due)
+	}
+}
+
 func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }

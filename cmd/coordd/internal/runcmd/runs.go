@@ -143,8 +143,9 @@ func newRunsClear() *cobra.Command {
 		Use:   "clear NAME KEY",
 		Short: "Let a key run again",
 		Long: `Deletes the record of KEY, so that the next coordd run NAME --once KEY runs its
-command as a first attempt. coordd cron does not return to it. It fails while the key
-is running.`,
+command as a first attempt. coordd cron does not return to a time that it has passed.
+It fails while the key is running. After a loss of records, it also lets a scheduled
+time from before the loss run.`,
 		Example: "  coordd runs clear billing 2026-12-25",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -171,6 +172,9 @@ type clearedView struct {
 }
 
 func (v clearedView) WriteText(w io.Writer) {
-	fmt.Fprintf(w, "cleared: %v\nto run it now, use coordd run with --once %s\n",
-		v.Cleared, cli.ShellQuote(v.Cleared.Key))
+	what := v.Cleared.String()
+	if v.Cleared.Outcome == runs.Missed { // it may have run before a loss
+		what = fmt.Sprintf("key %q has no record, and may now run once", v.Cleared.Key)
+	}
+	fmt.Fprintf(w, "cleared: %s\nto run it now, use coordd run with --once %s\n", what, cli.ShellQuote(v.Cleared.Key))
 }
