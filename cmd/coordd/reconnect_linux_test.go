@@ -103,9 +103,10 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		fault func(d *deployment, leader int)
 		sizes []int // see "Many clients" in docs/reference/limits.md
 	}{
-		"go/leader killed":   {plain, killLeader, []int{500, 2000}},
-		"go/site killed":     {plain, killSite, []int{500, 2000}},
-		"go/rolling restart": {plain, restartInTurn(1, 0), []int{500, 2000}},
+		"go/leader killed":         {plain, killLeader, []int{500, 2000}},
+		"go/site killed":           {plain, killSite, []int{500, 2000}},
+		"go/rolling restart":       {plain, restartInTurn(1, 0), []int{500, 2000}},
+		"go/leader restarts first": {plain, restartInTurn(0, 0), []int{2000}},
 		// Most clients replace their standby during each pause.
 		"go/slow restart":           {plain, restartInTurn(0, 20*time.Second), []int{500}},
 		"balancer/site killed":      {balanced, killSite, []int{500, 2000}},
@@ -113,7 +114,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":      {startPythonHolders, killLeader, []int{500, 2000}},
 		"python/site killed":        {startPythonHolders, killSite, []int{500, 2000}},
-		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500}},
+		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(

@@ -182,6 +182,13 @@ def test_holder_discovers_on_its_own_connection(
         assert not opened
 
 
+def test_renewal_needs_no_new_thread(client: coordd.Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    client._transport._discover_at = math.inf
+    with client.lease(name, ttl=100) as lease, monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread was started"))
+        lease._renew(PATIENCE, lease.check)
+
+
 def test_closed_connection_is_replaced_at_the_same_member(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     transport, opened = coordd.Client(cluster.addr)._transport, count_connections(monkeypatch)
     idle: list[_request.Connection] = []

@@ -72,7 +72,7 @@ class Lease:
         self._grant: Json = {}
         self._epoch = 0  # the lowest epoch in which a reclaim is still useful
         self._renew_now = False
-        self._timer = Timer(self._resend_after)  # of the renewal thread
+        self._timer = Timer(min(ttl / 8, 2.5))  # of the renewal thread
         self._renew_error: Exception | None = None
         self._idle: list[Connection] = []  # lets renewals go on while no connection can be opened
         self._unrecorded: dict[str, tuple[Run, Json]] = {}  # by key: an attempt and its result
@@ -291,7 +291,7 @@ class Lease:
             final=final,
             idle=idle,
             patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
-            tick=self._timer.limit if self._deadline else TICK,
+            tick=min(self._timer.limit, max(TICK, self._resend_after)) if self._deadline else TICK,
         ).sent
         if now() - began < self._resend_after / 2:  # otherwise it would add to an overload
             self._transport.start_discovery(None if uses_gevent() else idle)

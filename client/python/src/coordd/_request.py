@@ -112,12 +112,36 @@ class Request:
         self.connected = self.tls_failed = False
         self._socket: socket.socket | None = None
         self._canceled = False
+        self._begun: Connection | None = None  # send reads its response
 
     def cancel(self) -> None:
         self._canceled = True
         if sock := self._socket:
             with contextlib.suppress(OSError, ValueError):
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)  # below TLS, which is in use
+
+    def exchange_quickly(self, path: str, body: bytes | None, timeout: float) -> Json | Error | None:
+        """Try an idle connection, and wait about timeout. After None, send continues the request.
+
+        A usual renewal thus needs no thread, which would add half to its cost.
+        """
+        conn = None
+        try:
+            if not (conn := self._take_idle(self._credentials.context() if self._credentials else None)):
+                return None
+            conn.sock.settimeout(timeout)
+            self._write(conn, path, body)
+            self._begun, self.connected = conn, True
+            try:
+                socket.socket.recv(conn.sock, 1, socket.MSG_PEEK)  # below TLS
+            except TimeoutError:
+                return None
+            return self._decode(*self._exchange_on(conn, path, body, timeout, False))
+        except Exception:  # a new connection may work
+            if conn:
+                conn.close()
+            self._begun, self.connected = None, False
+            return None
 
     def send(self, path: str, body: bytes | None, timeout: float, wait: bool = False) -> Json | Error:
         """timeout limits each step. With wait, only cancel ends the wait for the response."""
@@ -127,6 +151,9 @@ class Request:
             closed = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
             self.tls_failed = isinstance(err, ssl.SSLError) and not isinstance(err, closed)
             return Unavailable(f"{self.member.describe()}: {str(err) or repr(err)}")
+        return self._decode(status, text)
+
+    def _decode(self, status: int, text: bytes) -> Json | Error:
         try:
             result: Json = {**json.loads(text)}
             if status == 200:
@@ -142,7 +169,7 @@ class Request:
 
     def _exchange(self, path: str, body: bytes | None, timeout: float, wait: bool) -> tuple[int, bytes]:
         context = self._credentials.context() if self._credentials else None
-        if conn := self._take_idle(context):
+        if conn := self._begun or self._take_idle(context):
             self.connected = True
             try:
                 return self._exchange_on(conn, path, body, timeout, wait)
@@ -197,6 +224,12 @@ class Request:
                 raise ConnectionError("it is not a member of this cluster")
 
     def _round_trip(self, conn: Connection, path: str, body: bytes | None) -> tuple[int, bytes]:
+        if conn is not self._begun:
+            self._write(conn, path, body)
+        with conn.getresponse() as response:
+            return response.status, response.read(MAX_RESPONSE_BYTES)
+
+    def _write(self, conn: Connection, path: str, body: bytes | None) -> None:
         self._socket = conn.sock
         if self._canceled:
             raise ConnectionAbortedError("canceled")
@@ -207,8 +240,6 @@ class Request:
         except (ConnectionError, ssl.SSLEOFError):
             conn.sock.recv(1)  # raises the alert of a member that has rejected the certificate
             raise
-        with conn.getresponse() as response:
-            return response.status, response.read(MAX_RESPONSE_BYTES)
 
 
 def close_all(idle: list[Connection]) -> None:

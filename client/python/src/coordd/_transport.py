@@ -136,8 +136,9 @@ class Transport:
                         pending.pop(MAX_OPEN_REQUESTS // 2 if slow else 0).cancel()
                     newest = Request(member, self._credentials, idle)
                     pending.append(newest)
-                    self._start(newest, path, body() if callable(body) else body, results.put)
                     member, send_at = self._after(member), now() + resend_after
+                    wait = min(tick, resend_after) if last is None and len(pending) == 1 else 0
+                    self._start(newest, path, body() if callable(body) else body, results.put, wait)
                 try:
                     wait = min(tick, send_at - now(), deadline - now())
                     request, result = results.get(timeout=max(0, wait))
@@ -178,8 +179,13 @@ class Transport:
         path: str,
         fields: Json | None,
         deliver: Callable[[tuple[Request, Json | Error]], None],
+        patience: float,
     ) -> None:
+        """Send a request. It gets a thread unless an idle connection responds within patience."""
         body = None if fields is None else json.dumps(fields).encode()
+        if patience and (result := request.exchange_quickly(path, body, patience)) is not None:
+            deliver((request, result))
+            return
 
         def send(timeout: float, wait: bool) -> None:
             deliver((request, request.send(path, body, timeout, wait)))
