@@ -114,6 +114,10 @@ func TestOlderSurvivingCheckpointIsNotComplete(t *testing.T) {
 		h, w := c.acquireJob("first", 20*time.Second), c.writer(1)
 		c.expect("old", w.put(0, h.Token(), "old", peers.All, 5*time.Second), nil)
 		c.Partition([]string{"n4"}, []string{"n1", "n2", "n3"})
+		c.eventually("the majority serves", func() bool { // n4 may have led
+			leader, ok := c.Serving()
+			return ok && leader != 3
+		})
 		c.expect("new", w.put(0, h.Token(), "new", peers.Auto, 5*time.Second), nil)
 		c.restartTogether(0, 1, 2)
 		c.HealAll()
