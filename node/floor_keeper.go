@@ -61,8 +61,12 @@ func (k *floorKeeper) runScope() floors.Scope {
 func (k *floorKeeper) await(ctx context.Context) error {
 	select {
 	case <-k.caughtUp:
-		return nil
 	case <-ctx.Done():
+	}
+	select { // if both have happened, the caller reports its own timeout
+	case <-k.caughtUp:
+		return nil
+	default:
 		return errs.Errorf(leases.ErrUnavailable, "%s is still starting", k.cfg.Name)
 	}
 }
@@ -114,46 +118,49 @@ func (k *floorKeeper) copyLoop() {
 		return version > 0
 	})
 	caughtUp := sync.OnceFunc(func() { close(k.caughtUp) })
-	var cursors map[string]*peerv1.FloorsRequest // by address
+	var cursors map[string]*floorCursor // by address
 	for ; k.ctx.Err() == nil; k.pause(k.driver.lease() / 5) {
 		cursors = k.pullAll(cursors)
 		caughtUp()
 	}
 }
 
-// pullAll asks every member for its changes, and returns the requests for the next ones.
-func (k *floorKeeper) pullAll(old map[string]*peerv1.FloorsRequest) map[string]*peerv1.FloorsRequest {
+// floorCursor is the last change that was copied from a member's table.
+type floorCursor struct{ tableID, last uint64 }
+
+// pullAll asks every member for its changes. It returns the cursors of the current members.
+func (k *floorKeeper) pullAll(old map[string]*floorCursor) map[string]*floorCursor {
 	addresses := k.driver.peerAddresses()
 	for _, m := range k.dir.Members() {
 		addresses = append(addresses, m.Address)
 	}
-	cursors := map[string]*peerv1.FloorsRequest{}
+	cursors := map[string]*floorCursor{}
 	var pulls sync.WaitGroup
 	for _, address := range addresses {
 		if cursors[address] != nil || address == k.cfg.Advertise {
 			continue
 		}
-		req := &peerv1.FloorsRequest{TableId: old[address].GetTableId(), After: old[address].GetAfter()}
-		cursors[address] = req
-		pulls.Go(func() { k.pull(address, req) })
+		cursor := cmp.Or(old[address], new(floorCursor))
+		cursors[address] = cursor
+		pulls.Go(func() { k.pull(address, cursor) })
 	}
 	pulls.Wait()
 	return cursors
 }
 
-// pull merges a member's changes after req, and advances req. The next round repeats a failed request.
-func (k *floorKeeper) pull(address string, req *peerv1.FloorsRequest) {
+// pull merges a member's changes after the cursor, and advances it. The next round repeats a failed request.
+func (k *floorKeeper) pull(address string, cursor *floorCursor) {
 	client, err := k.dir.Dial(address)
 	for more := 2 * floors.Limit / floorsBatch; err == nil && more > 0; more-- {
 		ctx, cancel := context.WithTimeout(k.ctx, k.cfg.ElectionTimeout)
 		resp, err := client.Floors(ctx, &peerv1.FloorsRequest{
-			Cluster: idBytes(k.runScope().Cluster), TableId: req.GetTableId(), After: req.GetAfter(),
+			Cluster: idBytes(k.runScope().Cluster), TableId: cursor.tableID, After: cursor.last,
 		})
 		if cancel(); err != nil {
 			return
 		}
 		k.table.Merge(resp.GetFloors())
-		req.TableId, req.After = resp.GetTableId(), resp.GetLast()
+		*cursor = floorCursor{resp.GetTableId(), resp.GetLast()}
 		if len(resp.GetFloors()) < floorsBatch*floors.EntrySize {
 			return
 		}
