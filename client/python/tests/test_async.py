@@ -11,6 +11,7 @@ import pytest
 from harness import Cluster, Json, Proxy, Reply, eventually
 
 import coordd
+from coordd import _holder
 
 
 async def never(run: coordd.Run) -> None:
@@ -44,7 +45,7 @@ def test_end_of_asyncio_ends_a_wait_in_a_thread(client: coordd.Client, cluster: 
 
     def work(run: coordd.Run) -> None:
         worked.set()
-        time.sleep(1)
+        eventually(_holder.asyncio_has_ended)
 
     async def main(until: Callable[[], object]) -> None:
         await cancel_when(asyncio.create_task(asyncio.to_thread(client.run, name, work, key="k", wait=20)), until)

@@ -185,10 +185,11 @@ func (s *Store) lost(key string, found arbiter.Register) error {
 		root.Revision = at.version
 		_, _ = s.backUp(root) // the next poll retries
 	}
-	problem := "was rolled back or replaced"
 	if found.Version == 0 {
-		problem = "is missing, but this cluster has used it"
-	} else if found.Version/generation < s.shared().Get(key)/generation {
+		return deletedError(key)
+	}
+	problem := "was rolled back or replaced"
+	if found.Version/generation < s.shared().Get(key)/generation {
 		problem = "is older than the last recovery, which may have moved the cluster to another table"
 	}
 	return &arbiter.DamagedError{Key: key, Version: found.Version, Problem: problem}
@@ -299,23 +300,28 @@ func (s *Store) CreateShards(root authority.Root) error {
 	}
 	const batch = 8 // a takeover is slower while shards are missing
 	for ; s.nextShard < root.Params.Shards.Count; s.nextShard += batch {
-		errs := make([]error, min(batch, root.Params.Shards.Count-s.nextShard))
-		var writes sync.WaitGroup
-		for i := range errs {
-			writes.Go(func() {
-				err := s.write(authority.ShardKey(s.cfg.Name, root.Cluster, s.nextShard+uint32(i)),
-					arbiter.Register{}, nil)
-				if !errors.Is(err, arbiter.ErrConflict) {
-					errs[i] = err
-				}
-			})
-		}
-		writes.Wait()
-		if err := cmp.Or(errs...); err != nil {
+		err := forShards(root, s.cfg.Name, s.nextShard, batch, func(key string) error {
+			if err := s.write(key, arbiter.Register{}, nil); !errors.Is(err, arbiter.ErrConflict) {
+				return err
+			}
+			return nil
+		})
+		if err != nil {
 			return err
 		}
 	}
 	return s.write(done, arbiter.Register{}, nil)
+}
+
+// forShards calls f at once for the keys of up to n shards from first on. It returns the lowest shard's error.
+func forShards(root authority.Root, name string, first, n uint32, f func(key string) error) error {
+	errs := make([]error, min(n, root.Params.Shards.Count-first))
+	var calls sync.WaitGroup
+	for i := range errs {
+		calls.Go(func() { errs[i] = f(authority.ShardKey(name, root.Cluster, first+uint32(i))) })
+	}
+	calls.Wait()
+	return cmp.Or(errs...)
 }
 
 func backupKey(name string) string                    { return name + "/backup" }

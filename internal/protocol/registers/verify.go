@@ -1,11 +1,9 @@
 package registers
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -42,19 +40,14 @@ func Verify(ctx context.Context, s arbiter.Store, name string) error {
 	}
 	const batch = 16
 	for first := uint32(0); first < root.Params.Shards.Count; first += batch {
-		errs := make([]error, min(batch, root.Params.Shards.Count-first))
-		var reads sync.WaitGroup
-		for i := range errs {
-			reads.Go(func() {
-				key := authority.ShardKey(name, root.Cluster, first+uint32(i))
-				reg, err := s.Load(ctx, key)
-				if errs[i] = err; err == nil && reg.Version == 0 {
-					errs[i] = deletedError(key)
-				}
-			})
-		}
-		reads.Wait()
-		if err := cmp.Or(errs...); err != nil {
+		err := forShards(root, name, first, batch, func(key string) error {
+			reg, err := s.Load(ctx, key)
+			if err == nil && reg.Version == 0 {
+				return deletedError(key)
+			}
+			return err
+		})
+		if err != nil {
 			return err
 		}
 	}

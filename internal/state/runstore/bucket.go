@@ -38,7 +38,6 @@ type bucket struct {
 	Records []record `json:"runs"` // in the order of their last change
 
 	register `json:"-"`
-	damaged  bool
 }
 
 // record is the stored form of a run. Its names are short, because a write costs by the kilobyte.
@@ -164,8 +163,7 @@ func (s *Store) load(ctx context.Context, lease string, index int) (bucket, erro
 
 func (s *Store) readBucket(ctx context.Context, lease string, index int) (b bucket, err error) {
 	b = bucket{Format: format, Lease: lease}
-	var damaged bool
-	if b.register, damaged, err = s.read(ctx, s.bucketKey(lease, index)); err != nil || b.Version == 0 && !damaged {
+	if b.register, err = s.read(ctx, s.bucketKey(lease, index)); err != nil || !b.exists() {
 		return b, err
 	}
 	b.Format = 0

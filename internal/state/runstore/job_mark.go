@@ -31,7 +31,6 @@ type jobMark struct {
 type storedMark struct {
 	jobMark
 	register
-	exists bool
 }
 
 func (s *Store) markKey(lease string) string {
@@ -55,8 +54,8 @@ func (s *Store) markStarted(ctx context.Context, lease string) (first bool, _ er
 // recorded a rollback, so loadMark records that again.
 func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) {
 	for {
-		r, damaged, err := s.read(ctx, s.markKey(lease))
-		m := storedMark{register: r, exists: r.Version > 0 || damaged}
+		r, err := s.read(ctx, s.markKey(lease))
+		m := storedMark{register: r}
 		_ = json.Unmarshal(r.Data, &m.jobMark)
 		if err != nil || !r.rolledBack() {
 			return m, err

@@ -45,7 +45,7 @@ func shardOf(lease string) int { return bucketOf(lease) % jobShards }
 // loadShard returns a shard that is damaged or has lost a write as empty. Its jobs return with their next runs.
 func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err error) {
 	shard.now = s.now()
-	if shard.register, _, err = s.read(ctx, fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index)); err != nil {
+	if shard.register, err = s.read(ctx, fmt.Sprintf("%s/jobs/%d", s.cfg.Cluster, index)); err != nil {
 		return shard, err
 	}
 	if shard.rolledBack() {
@@ -296,7 +296,7 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 func (s *Store) rebuildJob(ctx context.Context, lease string, mark storedMark, to *runs.Schedule) (_ job, err error) {
 	now := s.now()
 	var all []runs.Run
-	if mark.exists {
+	if mark.exists() {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
 		giveUp := ctx.Done()

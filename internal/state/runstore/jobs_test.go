@@ -776,7 +776,7 @@ func TestStartIsRecordedBeforeItsJobIsMarked(t *testing.T) {
 	}
 	f.arbiter.SetPlan(nil)
 	_, started, err := f.Start(t.Context(), h, false)
-	if _, mark, _ := f.loadJob(t.Context(), "job"); !started || !mark.exists {
-		t.Errorf("the retry started: %v, and marked the job: %v (%v)", started, mark.exists, err)
+	if _, mark, _ := f.loadJob(t.Context(), "job"); !started || !mark.exists() {
+		t.Errorf("the retry started: %v, and marked the job: %v (%v)", started, mark.exists(), err)
 	}
 }

@@ -50,10 +50,10 @@ func (s *Store) lostUntil(ctx context.Context, key string, m jobMark, recovered 
 		at = slices.MinFunc([]time.Time{at, schedule.Due(toTime(m.Since))}, time.Time.Compare)
 	}
 	if recovered {
-		r, damaged, err := s.read(ctx, cutoffKey(s.cfg.Cluster))
+		r, err := s.read(ctx, cutoffKey(s.cfg.Cluster))
 		if err != nil {
 			return 0, err
-		} else if damaged || r.rolledBack() {
+		} else if r.damaged || r.rolledBack() {
 			return 0, errs.Errorf(runs.ErrRecordsLost, "%v with register %s; "+acceptAdvice, runs.ErrRecordsLost, r.key)
 		}
 		ms, _ := strconv.ParseInt(string(r.Data), 10, 64)
@@ -130,11 +130,11 @@ func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs
 
 // lost reports whether a bucket that was read as missing has been deleted.
 func (s *Store) lost(ctx context.Context, b bucket) (bool, error) {
-	if used, damaged, err := s.read(ctx, usedKey(s.cfg.Cluster, b)); used.Version == 0 && !damaged {
+	if used, err := s.read(ctx, usedKey(s.cfg.Cluster, b)); !used.exists() {
 		return false, err
 	}
-	r, damaged, err := s.read(ctx, b.key) // another member may have created both since the first read
-	return err == nil && r.Version == 0 && !damaged, err
+	r, err := s.read(ctx, b.key) // another member may have created both since the first read
+	return err == nil && !r.exists(), err
 }
 
 // createMark creates an empty register, and reports whether it was missing. A damaged one exists.
@@ -146,10 +146,15 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 	return err == nil, nil
 }
 
+// forOperator returns a Store for a command that uses the arbiter directly. It has no leases or floors.
+func forOperator(store arbiter.Store, cluster string) *Store {
+	return New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
+}
+
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones and accepts a rollback,
 // so that its keys run again. It reports whether there was any loss. It is idempotent.
 func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease string, now time.Time) (bool, error) {
-	s := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
+	s := forOperator(store, cluster)
 	var found atomic.Bool
 	accept := func(ctx context.Context) error {
 		found.Store(true)
@@ -181,17 +186,13 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 // AcceptLoss lets keys run again after the recovery in the given epoch, which may be 0 for none. Scheduled
 // times up to cutoff stay refused. It reports whether keys were blocked. It is idempotent.
 func AcceptLoss(
-	ctx context.Context,
-	store arbiter.Store,
-	cluster string,
-	epoch uint32,
-	cutoff time.Time,
+	ctx context.Context, store arbiter.Store, cluster string, epoch uint32, cutoff time.Time,
 ) (bool, error) {
 	version, pending, err := loadAcceptance(ctx, store, cluster, epoch)
 	if err != nil || epoch == 0 {
 		return false, err
 	}
-	r, _, err := New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }}).read(ctx, cutoffKey(cluster))
+	r, err := forOperator(store, cluster).read(ctx, cutoffKey(cluster))
 	if err != nil {
 		return false, err
 	}

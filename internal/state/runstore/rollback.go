@@ -13,7 +13,8 @@ import (
 
 // register is the result of a read, and what is needed to replace it.
 type register struct {
-	arbiter.Register // without data if it is damaged
+	arbiter.Register // without data if the arbiter reports damage
+	damaged          bool
 
 	key   string
 	store arbiter.Store
@@ -21,26 +22,28 @@ type register struct {
 	floor arbiter.Version // as known before the read
 }
 
-// read loads a register. If that is damaged, it returns its version, and damaged is true.
-func (s *Store) read(ctx context.Context, key string) (r register, damaged bool, err error) {
+// read loads a register. Damage is not an error.
+func (s *Store) read(ctx context.Context, key string) (r register, err error) {
 	if r.store, err = s.cfg.Arbiter(); err != nil {
-		return r, false, err
+		return r, err
 	}
 	if err := s.cfg.AwaitFloors(ctx); err != nil {
-		return r, false, err
+		return r, err
 	}
 	r.key, r.scope = key, s.cfg.Floors()
 	r.floor = r.scope.Get(key)
 	r.Register, err = r.store.Load(ctx, key)
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		r.Register = arbiter.Register{Version: d.Version}
-		return r, true, nil
+		r.Register, r.damaged = arbiter.Register{Version: d.Version}, true
+		return r, nil
 	} else if err != nil {
-		return r, false, unreachable(err)
+		return r, unreachable(err)
 	}
 	r.scope.Raise(key, r.Version)
-	return r, false, nil
+	return r, nil
 }
+
+func (r register) exists() bool { return r.Version > 0 || r.damaged }
 
 // rolledBack reports whether the register has lost a write.
 func (r register) rolledBack() bool { return r.Version < r.floor }

@@ -141,7 +141,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
 			return old, err
 		}
-		started, marked = true, mark.exists
+		started, marked = true, mark.exists()
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),
