@@ -135,14 +135,8 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 				}
 			}
 			wantStatus(true)
-			if got, err := runstore.AcceptLoss(
-				t.Context(),
-				c.arbiter,
-				"coordd",
-				root.RunsLost,
-				time.Now(),
-			); !got ||
-				err != nil {
+			got, err := runstore.AcceptLoss(t.Context(), c.arbiter, "coordd", root.RunsLost, time.Now())
+			if !got || err != nil {
 				t.Errorf("%s lost: accepting returned %v, %v", lost, got, err)
 			}
 			wantStatus(false)
