@@ -772,7 +772,8 @@ func TestViolationNamesTheEvents(t *testing.T) {
 }
 
 func TestCheckThatTimesOutFails(t *testing.T) {
-	h := simulate(1, 4000, 1)
+	// The checker chooses at random between its timer and a finished name, so the test needs many names.
+	h := simulate(1, 4000, 64)
 	if err := h.Check(time.Nanosecond); err == nil || !strings.Contains(err.Error(), "timed out after 1ns") {
 		t.Errorf("got %v, want a timeout", err)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -82,6 +83,7 @@ func TestGRPCInVirtualTime(t *testing.T) {
 
 		f.Crash("server")
 		stop()
+		synctest.Wait() // a call that is sent before the client sees the reset is not retried
 		if got := check(time.Second); got != codes.DeadlineExceeded {
 			t.Errorf("crashed server: got %v, want DeadlineExceeded", got)
 		}
