@@ -244,13 +244,9 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 
 // The program under test lacks three rules, and the checker must notice each.
 func TestCronCheckerNeedsEachRule(t *testing.T) {
-	tier.Require(t, tier.Soak)
 	const runstore = "../../internal/state/runstore/"
 	mutations := []struct{ problem, file, from, to string }{
-		{
-			"repeated", runstore + "store.go", "case started, old.Outcome == runs.Completed:",
-			"case started:\nreturn old, nil\ncase old.Outcome == runs.Completed:\ncase false:",
-		},
+		{"repeated", runstore + "store.go", "case old.Outcome == runs.Completed:", "case false:"},
 		{"repeated", runstore + "admit.go", "r.Outcome == runs.Completed || noRetry && r.Attempt > 0", "false"},
 		{
 			"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)",
@@ -263,6 +259,7 @@ func TestCronCheckerNeedsEachRule(t *testing.T) {
 		file, _ := filepath.Abs(m.file)
 		replace[file] = tempFile(t, mutate(t, readText(t, file), m.from, m.to))
 	}
+	tier.Require(t, tier.Soak) // every tier notices a mutation that no longer applies
 	overlay, _ := json.Marshal(map[string]any{"Replace": replace})
 	program := filepath.Join(t.TempDir(), "coordd")
 	if out, err := exec.Command("go", "build", "-overlay", tempFile(t, string(overlay)), "-o", program,

@@ -78,6 +78,24 @@ func TestOnlyRoutineRenewalsInBusyShardsArePaced(t *testing.T) {
 	}
 }
 
+// Otherwise a client could make every node write a shard back to back.
+func TestOnlyRepeatedReclaimsArePaced(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r, held := serveLeases(t, config(newTestStore(arbiterLatency), 1), busyLeases)
+		op := acquireOf(held[0].Name, alice)
+		op.Kind, op.Epoch, op.Token, op.TTL = table.KindReclaim, 2, held[0].Token, leases.DefaultTTL
+		for i, paced := range []bool{false, true, true} {
+			began := time.Now()
+			if res, err := do(r, op); err != nil || res.Outcome != table.Renewed {
+				t.Fatalf("got %v, %v", res.Outcome, err)
+			}
+			if took := time.Since(began); took > 3*arbiterLatency != paced {
+				t.Errorf("reclaim %d took %v, want paced = %v", i, took, paced)
+			}
+		}
+	})
+}
+
 func TestFloodOfRenewalsIsNotPaced(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r, held := serveLeases(t, config(newTestStore(arbiterLatency), 1), busyLeases)

@@ -48,11 +48,11 @@ func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
 	return min(s.wroteAt.Add(wait), s.nextExpiry)
 }
 
-// routine reports whether req renews a lease that has plenty of time left. That is unknown for the
-// first renewal after a grant or takeover.
+// routine reports whether req extends a lease that has plenty of time left. That is unknown for the
+// first renewal or reclaim after a grant or takeover.
 func (s *Shard) routine(req *request, now clock.Instant) bool {
 	seen := s.known[req.op.Name]
-	return req.op.Kind == table.KindRenew && seen.renewed && now.Sub(seen.first) < seen.lease.TTL/2
+	return extends(req.op) && seen.renewed && now.Sub(seen.first) < seen.lease.TTL/2
 }
 
 // readFirst reports whether the cache is probably stale. A read costs much less than the rejected
