@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -73,6 +74,15 @@ func (h *healthChecker) watchCertificate() {
 		}
 		last = now
 	}
+}
+
+// security describes the member's certificate and policy for status.
+func security(cfg *Config) *peerv1.Security {
+	s := &peerv1.Security{PolicyUnhealthy: !cfg.Policy.Healthy(), Revocations: cfg.Policy.Revocations()}
+	if cert := cfg.TLS.Status(); cert.Expiring {
+		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
+	}
+	return s
 }
 
 // ignoreGrace turns a check for grants into a check for renewals.

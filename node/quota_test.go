@@ -99,7 +99,7 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 	}
 }
 
-func TestFullRuleDoesNotHideAnAlmostFullTotal(t *testing.T) {
+func TestFullQuotasDoNotHideEachOther(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, `
   - {subjects: ["cert:tenant"], names: [tenant/*], verbs: [acquire, publish], max-percent: 1}
@@ -120,6 +120,13 @@ func TestFullRuleDoesNotHideAnAlmostFullTotal(t *testing.T) {
 	}))
 	if u := n.Status().FullestQuota; u.Limit != 100_000 || !strings.Contains(u.Flag, "--checkpoint-total-bytes") {
 		t.Errorf("got %+v, want the total of the checkpoints", u)
+	}
+	for subject, want := range map[string]string{"other": "[tenant/*]", "tenant": "some names"} {
+		api := coorddv1.NewCoorddClient(s.grpc(s.cert(subject), n))
+		verdict := must(api.Status(ctx, &coorddv1.StatusRequest{Verdict: true})).Verdict.String()
+		if !strings.Contains(verdict, "the cluster uses") || !strings.Contains(verdict, "rule for "+want+" uses 1 of") {
+			t.Errorf("%s: got %s, want warnings about the total and %s", subject, verdict, want)
+		}
 	}
 }
 

@@ -1,8 +1,10 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -98,7 +100,7 @@ func (rp *reporter) status() Status {
 		stats = le.Stats()
 	}
 	s.JobState, s.Waiters, s.Domains = rp.syncer.Status(), stats.Waiters, rp.domainStatus()
-	s.FullestQuota = rp.fullestQuota(le, s.Domains)
+	s.FullestQuota, s.OtherFullQuotas = rankQuotas(rp.quotaUse(le, s.Domains))
 	if g != nil {
 		s.Term = g.Raft.CurrentTerm()
 	}
@@ -133,8 +135,8 @@ func (rp *reporter) status() Status {
 	return s
 }
 
-// fullestQuota returns the use that is closest to its limit. le may be nil.
-func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leases.QuotaUse) {
+// quotaUse lists the use of shared resources. le may be nil.
+func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse {
 	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
 	all := rp.syncer.QuotaUse(quotas, rp.cfg.Policy.Quotas(auth.Publish))
 	if le != nil {
@@ -153,15 +155,33 @@ func (rp *reporter) fullestQuota(le *lessor.Lessor, held []Domain) (fullest leas
 			}
 		}
 	}
-	for _, u := range all {
-		if u.Flag != "" && health.AlmostFull(uint64(u.Used), uint64(u.Limit)) {
-			return u // it concerns every client, so a full rule must not hide it
+	return all
+}
+
+// maxOtherFullQuotas limits the warnings in a status.
+const maxOtherFullQuotas = 15
+
+// rankQuotas returns the use that is closest to its limit, and the others that are almost full.
+func rankQuotas(all []leases.QuotaUse) (fullest leases.QuotaUse, others []leases.QuotaUse) {
+	almostFull := func(u leases.QuotaUse) bool { return health.AlmostFull(uint64(u.Used), uint64(u.Limit)) }
+	rank := func(u leases.QuotaUse) float64 {
+		if u.Flag != "" && almostFull(u) {
+			return math.MaxFloat64 // it concerns every client
 		}
-		if u.Ratio() > fullest.Ratio() {
-			fullest = u
-		}
+		return u.Ratio()
 	}
-	return fullest
+	slices.SortStableFunc(all, func(a, b leases.QuotaUse) int { return cmp.Compare(rank(b), rank(a)) })
+	seen := map[[2]string]bool{} // a rule has one use per shard or member
+	for i, u := range all {
+		key := [2]string{u.Rule, u.Resource}
+		if i == 0 && u.Used > 0 {
+			fullest = u
+		} else if almostFull(u) && !seen[key] && len(others) < maxOtherFullQuotas {
+			others = append(others, u)
+		}
+		seen[key] = true
+	}
+	return fullest, others
 }
 
 // withExcluded appends the members that only the root register lists. It keeps those of earlier
@@ -210,12 +230,13 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
 		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
+		m.security = security(&rp.cfg)
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
 		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
-		m.Release, m.MaxFeatureLevel = e.Release, e.MaxLevel
+		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {
 			m.TLSError = cause.(string)
 		}

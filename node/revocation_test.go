@@ -11,7 +11,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -104,6 +106,31 @@ func TestRevocationEndsStreamsAndResumedSessions(t *testing.T) {
 }
 
 // The others dial a follower for Raft, and a leader dials them.
+func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, allowCerts)
+	follower, api := s.follower(), coorddv1.NewCoorddClient(s.grpc(s.member("admin"), serving(t, s.nodes)))
+	name := follower.Status().Node
+	await := func(want string, count int) {
+		t.Helper()
+		eventually(t, "status reports "+want, func() bool {
+			r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
+			return r.GetVerdict().GetHealth() == "HEALTHY" && len(r.Verdict.Problems) == count &&
+				strings.Contains(r.Verdict.String(), want)
+		})
+	}
+	await("HEALTHY", 0)
+	s.reload(follower, "", allowCerts+"\nrevoked: [cert:stolen]")
+	await("revokes other certificates", 1)
+	s.write(name+".yaml", "invalid")
+	if s.policies[follower].Reload() == nil {
+		t.Fatal("the policy is valid")
+	}
+	await(name+" cannot reload the policy", 2)
+	must(pki.Member(s.dir, name, time.Minute))
+	await("CA of "+name+" expires soon", 3)
+}
+
 func TestRevokedMemberIsCutOff(t *testing.T) {
 	t.Parallel()
 	for _, role := range []string{"leader", "follower"} {

@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/statesync"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -34,10 +35,11 @@ type Status struct {
 	Waiters           int // queued on this node
 	ElectionTimeout   time.Duration
 	Members           []Member
-	Domains           []Domain         // sorted by name
-	FullestQuota      leases.QuotaUse  // the one closest to its limit; zero if none is in use
-	Authority         *AuthorityStatus // nil without an arbiter
-	Drills            bool             // Config.Drills is set
+	Domains           []Domain          // sorted by name
+	FullestQuota      leases.QuotaUse   // the one closest to its limit; zero if none is in use
+	OtherFullQuotas   []leases.QuotaUse // up to 15 further ones that are almost full, fullest first
+	Authority         *AuthorityStatus  // nil without an arbiter
+	Drills            bool              // Config.Drills is set
 	JobState          JobStateStatus
 }
 
@@ -58,6 +60,8 @@ type Member struct {
 	Duplicates                    []string      // the addresses of its processes, if more than one is running
 	Release                       string        // as last reported; empty if it has not been in contact
 	MaxFeatureLevel               uint32        // the highest that Release supports
+
+	security *peerv1.Security // as reported by the member; nil if unknown
 }
 
 // JobStateStatus describes the replication of checkpoints and topics on one node.
@@ -94,10 +98,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	if s.RenewErr != nil {
 		p.RenewError, _ = errs.Split(s.RenewErr)
 	}
-	if u := s.FullestQuota; u.Used > 0 {
-		p.FullestQuota = &coorddv1.QuotaUse{
-			Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit), Flag: u.Flag,
-		}
+	if s.FullestQuota.Used > 0 {
+		p.FullestQuota = quotaProto(s.FullestQuota)
+	}
+	for _, u := range s.OtherFullQuotas {
+		p.OtherFullQuotas = append(p.OtherFullQuotas, quotaProto(u))
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
@@ -109,6 +114,8 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors, TlsError: m.TLSError,
 			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel,
+			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
+			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 		})
 	}
 	for _, d := range s.Domains {
@@ -119,6 +126,12 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			})
 	}
 	return p
+}
+
+func quotaProto(u leases.QuotaUse) *coorddv1.QuotaUse {
+	return &coorddv1.QuotaUse{
+		Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit), Flag: u.Flag,
+	}
 }
 
 // jobStateProto returns nil until the node is a member.

@@ -59,6 +59,7 @@ func (t *TLS) CheckMember(host string) error {
 type CertificateStatus struct {
 	Leaf      *x509.Certificate // the certificate in use
 	NotAfter  time.Time         // the earliest in the chain of the certificate in use, including the trusted CA
+	Expiring  bool              // less than a week remains, and less than a quarter of that certificate's lifetime
 	Err       error             // why that chain is invalid, or nil
 	ReloadErr error             // why its files could not replace it, or nil
 }
@@ -72,7 +73,10 @@ func (t *TLS) Status() CertificateStatus {
 	_, err := t.pair.current()
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
-	return CertificateStatus{t.pair.loaded.Leaf, t.pair.expiring.NotAfter, err, t.pair.readErr}
+	first := t.pair.expiring
+	// Short-lived certificates are usually renewed when a third of their lifetime remains.
+	expiring := time.Until(first.NotAfter) < min(7*24*time.Hour, first.NotAfter.Sub(first.NotBefore)/4)
+	return CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
 }
 
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.

@@ -301,6 +301,8 @@ type flooder struct {
 	dialer net.Dialer
 	tls    *tls.Config
 	held   []*coorddv1.AcquireResponse // of one session
+	// started is closed when all goroutines exist. Early ones would starve the one that starts the rest.
+	started chan struct{}
 }
 
 // TestFloodProcess is the attacker of TestFloodsDoNotEndLeases.
@@ -314,6 +316,7 @@ func TestFloodProcess(t *testing.T) {
 	f := &flooder{
 		t: t, ctx: ctx, dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}},
 		tls: certFiles{args[1], args[2], args[3]}.load(t).Client, held: make([]*coorddv1.AcquireResponse, 1024),
+		started: make(chan struct{}),
 	}
 	leader, session := coorddv1.NewCoorddClient(f.dial(args[4])), leases.NewID().String()
 	inParallel(t, len(f.held), func(i int) (err error) {
@@ -324,6 +327,7 @@ func TestFloodProcess(t *testing.T) {
 		floods[args[0]](f, addr)
 	}
 	fmt.Println("flooding")
+	close(f.started)
 	<-ctx.Done()
 }
 
@@ -331,7 +335,7 @@ func TestFloodProcess(t *testing.T) {
 func (f *flooder) repeat(n int, send func() (up bool)) {
 	for range n {
 		go func() {
-			for f.ctx.Err() == nil {
+			for <-f.started; f.ctx.Err() == nil; {
 				if !send() {
 					<-time.After(time.Second)
 				}

@@ -73,17 +73,7 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
 		(*coorddv1.ArbiterHealth).GetUnused)
 	verdict := v.verdict()
-	// Only a warning: other rules are unaffected, and raising a total takes a rolling restart, which waits for health.
-	if q := v.FullestQuota; AlmostFull(q.GetUsed(), q.GetLimit()) {
-		user := "the policy rule for " + cmp.Or(q.Rule, "some names")
-		if q.Flag != "" {
-			user = "the cluster"
-		}
-		verdict.Problems = append(verdict.Problems, &coorddv1.Problem{
-			Cause:    fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
-			NextStep: "stop the client that causes the load, or raise " + cmp.Or(q.Flag, "the rule's max-percent"),
-		})
-	}
+	verdict.Problems = append(verdict.Problems, v.warnings()...)
 	if v.granting {
 		verdict.Survival = v.survival()
 	}

@@ -55,6 +55,8 @@ type version struct {
 	replaced chan struct{}         // closed when a later version takes effect
 	merged   cache[string, grants] // by subject
 	revoked  revocations
+
+	revokedDigest string
 }
 
 type policyFile struct {
@@ -134,6 +136,7 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	if p.reloadErr = err; err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
+	next.revokedDigest = next.revoked.digest()
 	if p.current.Store(next); old != nil {
 		close(old.replaced)
 	}

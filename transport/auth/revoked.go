@@ -4,7 +4,9 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
+	"maps"
 	"regexp"
+	"slices"
 
 	"github.com/coordd/coordd/leases"
 )
@@ -43,6 +45,19 @@ func (p *Policy) CheckRevoked(cert *x509.Certificate) error {
 		return nil
 	}
 	return p.current.Load().revoked.check(cert)
+}
+
+// Revocations returns a digest of the revoked list, for comparing members. It is empty if p is nil.
+func (p *Policy) Revocations() string {
+	if p == nil {
+		return ""
+	}
+	return p.current.Load().revokedDigest
+}
+
+func (r revocations) digest() string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q", slices.Sorted(maps.Keys(r))))
+	return fmt.Sprintf("%x", sum[:4])
 }
 
 // Reloaded returns a channel that the next successful Reload closes. p must not be nil.

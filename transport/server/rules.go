@@ -160,6 +160,9 @@ func (c call) filter(resp any) (send bool) {
 			})
 			if cluster.FullestQuota != nil && hidden("") {
 				cluster.FullestQuota.Rule = ""
+				for _, q := range cluster.OtherFullQuotas {
+					q.Rule = ""
+				}
 			}
 			if r.Verdict != nil && hidden("") { // its text names blocked domains and rules
 				r.Verdict = verdict.Assess(cluster)

@@ -62,6 +62,7 @@ type Peer struct {
 	FailedStores                   []string         // likewise
 	StoreErrors                    []string         // likewise
 	Domains                        []*peerv1.Domain // likewise
+	Security                       *peerv1.Security // likewise
 	GrantingAt                     clock.Instant    // time of its last response if it was a serving leader, or 0
 }
 

@@ -4537,13 +4537,14 @@ type ClusterStatus struct {
 	Waiters           uint64                 `protobuf:"varint,12,opt,name=waiters,proto3" json:"waiters,omitempty"`   // known only to the leader
 	ElectionTimeoutMs uint32                 `protobuf:"varint,13,opt,name=election_timeout_ms,json=electionTimeoutMs,proto3" json:"election_timeout_ms,omitempty"`
 	Members           []*Member              `protobuf:"bytes,14,rep,name=members,proto3" json:"members,omitempty"`
-	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`                                 // absent if the cluster has no arbiter
-	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                                      // drills are enabled: coordd drill may restart or isolate this node
-	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`                   // absent until this node is a member
-	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"`             // why leases cannot be renewed through this node; empty if they can
-	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                     // sorted by name
-	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"` // absent while nothing is in use; an almost full total comes first
-	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`      // selects the protocols and formats that this node uses
+	Authority         *Authority             `protobuf:"bytes,15,opt,name=authority,proto3" json:"authority,omitempty"`                                      // absent if the cluster has no arbiter
+	Drills            bool                   `protobuf:"varint,16,opt,name=drills,proto3" json:"drills,omitempty"`                                           // drills are enabled: coordd drill may restart or isolate this node
+	JobState          *JobState              `protobuf:"bytes,17,opt,name=job_state,json=jobState,proto3" json:"job_state,omitempty"`                        // absent until this node is a member
+	RenewError        string                 `protobuf:"bytes,18,opt,name=renew_error,json=renewError,proto3" json:"renew_error,omitempty"`                  // why leases cannot be renewed through this node; empty if they can
+	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                          // sorted by name
+	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"`      // absent while nothing is in use; an almost full total comes first
+	OtherFullQuotas   []*QuotaUse            `protobuf:"bytes,21,rep,name=other_full_quotas,json=otherFullQuotas,proto3" json:"other_full_quotas,omitempty"` // up to 15 further ones that are almost full, fullest first
+	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`           // selects the protocols and formats that this node uses
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4714,6 +4715,13 @@ func (x *ClusterStatus) GetDomains() []*Domain {
 func (x *ClusterStatus) GetFullestQuota() *QuotaUse {
 	if x != nil {
 		return x.FullestQuota
+	}
+	return nil
+}
+
+func (x *ClusterStatus) GetOtherFullQuotas() []*QuotaUse {
+	if x != nil {
+		return x.OtherFullQuotas
 	}
 	return nil
 }
@@ -5504,28 +5512,31 @@ func (x *AuthorityChange) GetAtUnixMs() int64 {
 }
 
 type Member struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	ServerId        string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	Address         string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	Site            string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
-	Voter           bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
-	Leader          bool                   `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Reachable       bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                                       // this node had contact within two election timeouts
-	RoundTripUs     uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`              // last measured by this node; 0: never
-	Note            string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                                  // human-readable reason why it is not a voter
-	Unsynced        bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                        // the member reports that it has not caught up on job state
-	Excluded        bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                                        // listed in the root register, but not in the Raft group
-	CatchingUp      bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`                  // it will become a voter
-	NoArbiter       bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`                     // the member reports that it cannot reach the arbiter
-	Duplicates      []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                     // the addresses of its processes, if more than one is running
-	FailedStores    []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"`             // the stores of the arbiter that it reports it cannot use
-	StoreErrors     []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                // the error of each of failed_stores
-	Release         string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                           // as last reported, with the commit if known; empty if it has not been in contact
-	MaxFeatureLevel uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"` // the highest that its release supports; 0 if unknown
-	TlsError        string                 `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`                         // why the TLS handshake with an unreachable member fails, such as a revoked certificate
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state                    protoimpl.MessageState `protogen:"open.v1"`
+	Name                     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	ServerId                 string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	Address                  string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	Site                     string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
+	Voter                    bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
+	Leader                   bool                   `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	Reachable                bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                                                                    // this node had contact within two election timeouts
+	RoundTripUs              uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`                                           // last measured by this node; 0: never
+	Note                     string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                                                               // human-readable reason why it is not a voter
+	Unsynced                 bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                                                     // the member reports that it has not caught up on job state
+	Excluded                 bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                                                                     // listed in the root register, but not in the Raft group
+	CatchingUp               bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`                                               // it will become a voter
+	NoArbiter                bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`                                                  // the member reports that it cannot reach the arbiter
+	Duplicates               []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                                                  // the addresses of its processes, if more than one is running
+	FailedStores             []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"`                                          // the stores of the arbiter that it reports it cannot use
+	StoreErrors              []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                                             // the error of each of failed_stores
+	Release                  string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                                                        // as last reported, with the commit if known; empty if it has not been in contact
+	MaxFeatureLevel          uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"`                              // the highest that its release supports; 0 if unknown
+	TlsError                 string                 `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`                                                      // why the TLS handshake with an unreachable member fails, such as a revoked certificate
+	CertificateExpiresUnixMs int64                  `protobuf:"varint,20,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"` // set only if its certificate or one of its CAs expires soon
+	PolicyUnhealthy          bool                   `protobuf:"varint,21,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`                                // its policy file is invalid, or it cannot reach an issuer
+	Revocations              string                 `protobuf:"bytes,22,opt,name=revocations,proto3" json:"revocations,omitempty"`                                                                // identifies the revoked list of its policy; empty if it reports none
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
@@ -5687,6 +5698,27 @@ func (x *Member) GetMaxFeatureLevel() uint32 {
 func (x *Member) GetTlsError() string {
 	if x != nil {
 		return x.TlsError
+	}
+	return ""
+}
+
+func (x *Member) GetCertificateExpiresUnixMs() int64 {
+	if x != nil {
+		return x.CertificateExpiresUnixMs
+	}
+	return 0
+}
+
+func (x *Member) GetPolicyUnhealthy() bool {
+	if x != nil {
+		return x.PolicyUnhealthy
+	}
+	return false
+}
+
+func (x *Member) GetRevocations() string {
+	if x != nil {
+		return x.Revocations
 	}
 	return ""
 }
@@ -6123,7 +6155,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xdd\x05\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\x9e\x06\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6146,7 +6178,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\vrenew_error\x18\x12 \x01(\tR\n" +
 	"renewError\x12+\n" +
 	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\x12=\n" +
-	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12#\n" +
+	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12?\n" +
+	"\x11other_full_quotas\x18\x15 \x03(\v2\x13.coordd.v1.QuotaUseR\x0fotherFullQuotas\x12#\n" +
 	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevelB\x10\n" +
 	"\x0e_fullest_quota\"x\n" +
 	"\bQuotaUse\x12\x12\n" +
@@ -6229,7 +6262,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xae\x04\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xba\x05\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6254,7 +6287,10 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\fstore_errors\x18\x10 \x03(\tR\vstoreErrors\x12\x18\n" +
 	"\arelease\x18\x11 \x01(\tR\arelease\x12*\n" +
 	"\x11max_feature_level\x18\x12 \x01(\rR\x0fmaxFeatureLevel\x12\x1b\n" +
-	"\ttls_error\x18\x13 \x01(\tR\btlsError\"\xdd\x02\n" +
+	"\ttls_error\x18\x13 \x01(\tR\btlsError\x12=\n" +
+	"\x1bcertificate_expires_unix_ms\x18\x14 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
+	"\x10policy_unhealthy\x18\x15 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
+	"\vrevocations\x18\x16 \x01(\tR\vrevocations\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +
@@ -6497,43 +6533,44 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	70, // 64: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
 	69, // 65: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
 	68, // 66: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
-	72, // 67: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	73, // 68: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	74, // 69: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	72, // 70: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	34, // 71: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 72: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 73: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 74: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 75: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 76: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 77: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 78: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 79: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 80: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 81: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 82: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 83: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 84: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 85: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 86: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 87: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 88: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 89: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 90: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 91: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 92: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 93: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 94: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 95: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 96: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 97: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 98: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	86, // [86:99] is the sub-list for method output_type
-	73, // [73:86] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	68, // 67: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
+	72, // 68: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	73, // 69: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	74, // 70: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	72, // 71: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	34, // 72: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 73: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 74: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 75: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 76: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 77: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 78: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 79: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 80: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 81: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 82: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 83: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 84: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 85: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 86: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 87: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 88: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 89: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 90: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 91: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 92: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 93: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 94: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 95: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 96: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 97: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 98: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 99: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	87, // [87:100] is the sub-list for method output_type
+	74, // [74:87] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }

@@ -1514,6 +1514,7 @@ type HelloResponse struct {
 	Domains        []*Domain              `protobuf:"bytes,18,rep,name=domains,proto3" json:"domains,omitempty"`
 	FailedStores   []string               `protobuf:"bytes,19,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that the node cannot use
 	StoreErrors    []string               `protobuf:"bytes,20,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
+	Security       *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1674,6 +1675,74 @@ func (x *HelloResponse) GetStoreErrors() []string {
 	return nil
 }
 
+func (x *HelloResponse) GetSecurity() *Security {
+	if x != nil {
+		return x.Security
+	}
+	return nil
+}
+
+// Security has the fields of coordd.v1.Member with the same names.
+type Security struct {
+	state                    protoimpl.MessageState `protogen:"open.v1"`
+	CertificateExpiresUnixMs int64                  `protobuf:"varint,1,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
+	PolicyUnhealthy          bool                   `protobuf:"varint,2,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`
+	Revocations              string                 `protobuf:"bytes,3,opt,name=revocations,proto3" json:"revocations,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
+}
+
+func (x *Security) Reset() {
+	*x = Security{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Security) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Security) ProtoMessage() {}
+
+func (x *Security) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Security.ProtoReflect.Descriptor instead.
+func (*Security) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *Security) GetCertificateExpiresUnixMs() int64 {
+	if x != nil {
+		return x.CertificateExpiresUnixMs
+	}
+	return 0
+}
+
+func (x *Security) GetPolicyUnhealthy() bool {
+	if x != nil {
+		return x.PolicyUnhealthy
+	}
+	return false
+}
+
+func (x *Security) GetRevocations() string {
+	if x != nil {
+		return x.Revocations
+	}
+	return ""
+}
+
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
@@ -1685,7 +1754,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1697,7 +1766,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1710,7 +1779,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1744,7 +1813,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +1825,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +1838,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1798,7 +1867,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1810,7 +1879,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1823,7 +1892,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -1865,7 +1934,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1946,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1959,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -1924,7 +1993,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2005,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2163,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\x8b\x05\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xc1\x05\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2117,7 +2186,12 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"duplicates\x120\n" +
 	"\adomains\x18\x12 \x03(\v2\x16.coordd.peer.v1.DomainR\adomains\x12#\n" +
 	"\rfailed_stores\x18\x13 \x03(\tR\ffailedStores\x12!\n" +
-	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrorsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"m\n" +
+	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrors\x124\n" +
+	"\bsecurity\x18\x15 \x01(\v2\x18.coordd.peer.v1.SecurityR\bsecurityJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"\bSecurity\x12=\n" +
+	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
+	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
+	"\vrevocations\x18\x03 \x01(\tR\vrevocations\"m\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +
@@ -2160,7 +2234,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
 	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
@@ -2183,73 +2257,75 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*Node)(nil),                           // 18: coordd.peer.v1.Node
 	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
 	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-	(*JoinRequest)(nil),                    // 21: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 22: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 23: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 24: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 25: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	(*v1.RemoveRequest)(nil),               // 26: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 27: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 28: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 29: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 30: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 31: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 32: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 33: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 34: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 35: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 36: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 37: coordd.admin.v1.RaiseEpochResponse
+	(*Security)(nil),                       // 21: coordd.peer.v1.Security
+	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	(*v1.RemoveRequest)(nil),               // 27: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 28: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 29: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 30: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 31: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 32: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 33: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 34: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 35: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	25, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	26, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	27, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	28, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	29, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	30, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	31, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	32, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	33, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	34, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	35, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	36, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	37, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	26, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	27, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	28, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	29, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	30, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	31, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	32, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	33, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	34, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	35, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	36, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	37, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	38, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
 	18, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	18, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
 	18, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
 	18, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
 	8,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	18, // 20: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 21: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	21, // 22: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	23, // 23: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 24: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 25: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	14, // 26: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 27: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 28: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	16, // 29: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 30: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 31: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	20, // 32: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	22, // 33: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	24, // 34: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	13, // 35: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 36: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	15, // 37: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 38: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 39: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	17, // 40: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 41: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 42: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	32, // [32:43] is the sub-list for method output_type
-	21, // [21:32] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	21, // 20: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
+	18, // 21: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 22: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	22, // 23: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	24, // 24: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 25: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 26: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	14, // 27: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 28: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 29: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	16, // 30: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 31: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 32: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	20, // 33: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	23, // 34: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	25, // 35: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	13, // 36: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 37: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	15, // 38: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 39: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 40: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	17, // 41: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 42: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 43: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	33, // [33:44] is the sub-list for method output_type
+	22, // [22:33] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2268,7 +2344,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

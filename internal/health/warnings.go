@@ -1,0 +1,53 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// warnings lists the problems that leave a cluster healthy. Their remedy may be a rolling restart,
+// which waits for health.
+func (v view) warnings() (problems []*coorddv1.Problem) {
+	add := func(cause, next string) { problems = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}) }
+	for _, q := range slices.Concat([]*coorddv1.QuotaUse{v.FullestQuota}, v.OtherFullQuotas) {
+		if !AlmostFull(q.GetUsed(), q.GetLimit()) {
+			continue
+		}
+		user := "the policy rule for " + cmp.Or(q.Rule, "some names")
+		if q.Flag != "" {
+			user = "the cluster"
+		}
+		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
+			"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))
+	}
+
+	var expiries []int64
+	var lists []string
+	for _, m := range v.members {
+		if m.Reachable && m.CertificateExpiresUnixMs != 0 {
+			expiries = append(expiries, m.CertificateExpiresUnixMs)
+		}
+		if m.Reachable && m.Revocations != "" && !slices.Contains(lists, m.Revocations) {
+			lists = append(lists, m.Revocations)
+		}
+	}
+	if names := v.names(func(m member) bool { return m.Reachable && m.CertificateExpiresUnixMs != 0 }); names != "" {
+		add(fmt.Sprintf("a certificate or CA of %s expires soon, the first on %s", names,
+			time.UnixMilli(slices.Min(expiries)).UTC().Format(time.RFC3339)),
+			"replace it; a member with an expired one accepts no new connections")
+	}
+	if names := v.names(func(m member) bool { return m.Reachable && m.PolicyUnhealthy }); names != "" {
+		add(names+" cannot reload the policy, or cannot reach one of its issuers", "read the member's log")
+	}
+	if len(lists) > 1 {
+		add(fmt.Sprintf("the policy of %s revokes other certificates than that of %s",
+			v.names(func(m member) bool { return m.Reachable && m.Revocations == lists[0] }),
+			v.names(func(m member) bool { return m.Reachable && slices.Contains(lists[1:], m.Revocations) })),
+			"give every member the same revoked list, and send it SIGHUP")
+	}
+	return problems
+}
