@@ -90,7 +90,7 @@ func (ls *listeners) enforceRevocations() {
 	}
 }
 
-// gatedNetwork applies revocations to the connections that the node opens.
+// gatedNetwork applies revocations and the reconnect ticket to the connections that the node opens.
 type gatedNetwork struct {
 	transport.Network
 	gate *mux.Gate

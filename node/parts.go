@@ -68,7 +68,13 @@ func newParts(e *env) parts {
 		caller := e.cfg.Policy.Certified(chains)
 		return caller.OwnQuota(), caller.Known()
 	}
-	if e.cfg.Policy != nil {
+	e.gate.Secret = func() []byte {
+		if self := p.local.identity(); !self.Cluster.IsZero() {
+			return self.ProofKey[:]
+		}
+		return nil
+	}
+	if e.cfg.TLS != nil {
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
 	}
 	if e.cfg.Arbiter != nil {

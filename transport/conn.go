@@ -9,6 +9,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
@@ -41,7 +42,8 @@ type Conn struct {
 	flushLog func(context.Context)
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelCauseFunc
-	running  sync.WaitGroup // searches and session goroutines; Close waits for them
+	running  sync.WaitGroup         // searches and session goroutines; Close waits for them
+	ticket   atomic.Pointer[string] // the latest reconnect ticket, or nil
 
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet

@@ -82,7 +82,7 @@ func (c *Conn) rebalance(l *link) (ready bool) {
 		c.mu.Unlock()
 		return current && ready
 	}
-	next, err := newLink(l.addr, c.cfg.TLS, c.cfg.Network, idleTimeout)
+	next, err := newLink(l.addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket)
 	if err == nil {
 		next.cc.Connect()
 	}

@@ -41,7 +41,7 @@ const (
 // calls fail with leases.ErrUnavailable if the request was never sent, with the node's error if it
 // responded, and with leases.ErrUnknownOutcome otherwise. The caller must close it.
 func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
-	l, err := newLink(addr, t, n, 0)
+	l, err := newLink(addr, t, n, 0, new(atomic.Pointer[string]))
 	if err != nil {
 		return nil, err
 	}
@@ -69,7 +69,7 @@ type link struct {
 }
 
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
-func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) {
+func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.Pointer[string]) (*link, error) {
 	l := &link{addr: addr, created: time.Now()}
 	connect := func(ctx context.Context, addr string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
@@ -85,6 +85,9 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration) (*link, error) 
 		l.accepted.Store(false)
 		l.queuedAt.Store(nil)
 		l.unansweredSince.CompareAndSwap(nil, new(time.Now()))
+		if latest := ticket.Load(); latest != nil {
+			ctx = mux.WithTicket(ctx, *latest)
+		}
 		conn, err := mux.Dial(ctx, connect, addr, t.client(), mux.ProtoGRPC)
 		if err != nil {
 			l.lastErr.Store(&err)
@@ -246,7 +249,7 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	if next := l.takeReplacement(); next != nil || l == nil || l.refs >= maxLinkUsers || l.refs == 0 && l.stale() {
 		if next == nil {
 			var err error
-			if next, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout); err != nil {
+			if next, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket); err != nil {
 				return nil, errs.Errorf(leases.ErrUnavailable, "%v", err)
 			}
 			if l != nil {

@@ -10,6 +10,7 @@ import (
 	"log"
 	"log/slog"
 	"maps"
+	"net"
 	"net/http"
 	"runtime"
 	"strings"
@@ -249,20 +250,26 @@ func TestStandbyFollowsReplacedMembers(t *testing.T) {
 	}
 }
 
-func TestRaftSkipsQueuedHandshakes(t *testing.T) {
+func TestOnlyValidTicketsSkipQueuedHandshakes(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f, member := memnet.New(1), newTestCA(t).load("n1")
 		member.Client.ServerName = "127.0.0.1"
 		var computing atomic.Int32
+		var flooded atomic.Bool
 		finish, certificate := make(chan struct{}), member.Server.GetCertificate
 		member.Server.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			if hello.SupportedProtos[0] == mux.ProtoGRPC {
+			if flooded.Load() && len(hello.SupportedProtos) == 1 {
 				computing.Add(1)
 				<-finish
 			}
 			return certificate(hello)
 		}
-		gate := mux.NewGate(1024, func(*x509.Certificate) error { return nil }, slog.New(slog.DiscardHandler))
+		newGate := func(secret string) *mux.Gate {
+			g := mux.NewGate(1024, func(*x509.Certificate) error { return nil }, slog.New(slog.DiscardHandler))
+			g.Secret = func() []byte { return []byte(secret) }
+			return g
+		}
+		gate := newGate("cluster")
 		defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member),
 			func(cfg *server.Config) { cfg.Listener = gate.Listener(cfg.Listener) })()
 		second, err := f.Host("n1").Listen(t.Context(), "n1:7421")
@@ -274,12 +281,27 @@ func TestRaftSkipsQueuedHandshakes(t *testing.T) {
 		https := &http.Server{ErrorLog: log.New(io.Discard, "", 0)}
 		defer https.Close()
 		go https.Serve(mux.NewTLSListener(gate.Listener(second), config))
+		open := func(c *transport.Conn) error {
+			f.Break("client", "n1")
+			synctest.Wait()
+			_, err := c.Open(timeout(t, time.Second), leases.NewID(), "", nil)
+			return err
+		}
+		cfg := transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client"), TLS: member}
+		holder, newcomer := dial(t, cfg), dial(t, cfg)
+		defer holder.Close()
+		defer newcomer.Close()
+		if err := open(holder); err != nil {
+			t.Fatal(err)
+		}
+
+		flooded.Store(true)
 		var clients sync.WaitGroup
 		limit := max(1, runtime.GOMAXPROCS(0)/2)
 		for i := range limit + 3 {
 			clients.Go(func() {
 				addr := []string{"n1:7420", "n1:7421"}[i%2] // both ports share the queue
-				conn, err := mux.Dial(t.Context(), f.Host("client").Dial, addr, member.Client, mux.ProtoGRPC)
+				conn, err := mux.Dial(t.Context(), f.Host("stranger").Dial, addr, member.Client, mux.ProtoGRPC)
 				if err != nil {
 					t.Error(err)
 					return
@@ -291,57 +313,68 @@ func TestRaftSkipsQueuedHandshakes(t *testing.T) {
 		if got := int(computing.Load()); got != limit {
 			t.Errorf("got %d handshakes at once, want %d", got, limit)
 		}
-		conn, err := mux.DialRaft(t.Context(), f.Host("n2").Dial, "n1:7420", member.Client, mux.Hello{})
-		if err != nil {
-			t.Errorf("Raft: %v", err)
-		} else {
-			conn.Close()
+		if with, without := open(holder), open(newcomer); with != nil || without == nil {
+			t.Errorf("got %v with a ticket and %v without, want only the latter to fail", with, without)
+		}
+		for secret, valid := range map[string]bool{"cluster": true, "forged": false} {
+			conn, err := mux.DialRaft(t.Context(), func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := f.Host("n2").Dial(ctx, addr)
+				return newGate(secret).Dialed(conn), err
+			}, "n1:7420", member.Client, mux.Hello{})
+			if err == nil != valid {
+				t.Errorf("Raft with the %s key: got %v", secret, err)
+			} else if valid {
+				conn.Close()
+			}
 		}
 		close(finish)
 		clients.Wait()
 	})
 }
 
-// Any client can claim to speak Raft.
 func TestHandshakesTakeTurnsBySource(t *testing.T) {
-	for _, proto := range []string{mux.ProtoGRPC, mux.ProtoRaft} {
-		bubble.Test(t, func(t *testing.T) {
-			f, member := memnet.New(1), newTestCA(t).load("n1")
-			member.Client.ServerName = "127.0.0.1"
-			certificate := member.Server.GetCertificate
-			member.Server.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-				time.Sleep(time.Millisecond)
-				return certificate(hello)
-			}
-			defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member))()
-			handshake := func(host string) (took time.Duration) {
-				start := time.Now()
-				if conn, err := mux.Dial(t.Context(), f.Host(host).Dial, "n1:7420", member.Client, proto); err != nil {
-					t.Error(err)
-				} else {
-					conn.Close()
-				}
-				return time.Since(start)
-			}
-			var flood sync.WaitGroup
-			defer flood.Wait()
+	bubble.Test(t, func(t *testing.T) {
+		f, member := memnet.New(1), newTestCA(t).load("n1")
+		member.Client.ServerName = "127.0.0.1"
+		certificate := member.Server.GetCertificate
+		member.Server.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+			time.Sleep(time.Millisecond)
+			return certificate(hello)
+		}
+		defer serveOn(t, f.Host("n1"), &backend{}, withTLS(member))()
+		handshake := func(host string) (took time.Duration) {
 			start := time.Now()
-			for range 20 * max(1, runtime.GOMAXPROCS(0)/2) {
-				flood.Go(func() { handshake("attacker") })
+			if conn, err := mux.Dial(
+				t.Context(),
+				f.Host(host).Dial,
+				"n1:7420",
+				member.Client,
+				mux.ProtoGRPC,
+			); err != nil {
+				t.Error(err)
+			} else {
+				conn.Close()
 			}
-			synctest.Wait()
-			took := make(chan time.Duration, 3) // one source in 1,024 shares the attacker's queue
-			for _, host := range []string{"a", "b", "c"} {
-				flood.Go(func() { took <- handshake(host) })
-			}
-			if first := <-took; first > 3*time.Millisecond {
-				t.Errorf("%s: other sources waited for %v", proto, first)
-			}
-			if flood.Wait(); time.Since(start) < 20*time.Millisecond {
-				t.Errorf("%s: the flood took only %v, so it skipped the queue", proto, time.Since(start))
-			}
-		})
-	}
+			return time.Since(start)
+		}
+		var flood sync.WaitGroup
+		defer flood.Wait()
+		start := time.Now()
+		for range 20 * max(1, runtime.GOMAXPROCS(0)/2) {
+			flood.Go(func() { handshake("attacker") })
+		}
+		synctest.Wait()
+		took := make(chan time.Duration, 3) // one source in 1,024 shares the attacker's queue
+		for _, host := range []string{"a", "b", "c"} {
+			flood.Go(func() { took <- handshake(host) })
+		}
+		if first := <-took; first > 3*time.Millisecond {
+			t.Errorf("other sources waited for %v", first)
+		}
+		if flood.Wait(); time.Since(start) < 20*time.Millisecond {
+			t.Errorf("the flood took only %v, so it skipped the queue", time.Since(start))
+		}
+	})
 }
 
 func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {

@@ -104,6 +104,9 @@ func (c *Conn) open(
 		return nil, err
 	}
 	c.learnMembers(opened.Members)
+	if opened.ReconnectTicket != "" {
+		c.ticket.Store(&opened.ReconnectTicket)
+	}
 	if !c.startSession(s, token, opened.Standbys) {
 		cancel(nil)
 		return nil, errConnClosed

@@ -161,11 +161,7 @@ func testFlood(t *testing.T, flood string, site bool) {
 	}
 	worker := startHTTPHolder(t, d, victim.Client)
 
-	// A real attacker has its own CPUs.
-	attack := commandOf(t, "nice", "-n", "10", selfCommand(t).Path, "-test.run=^TestFloodProcess$")
-	attack.Env = append(attack.Env, "TEST_FLOOD="+strings.Join(
-		append([]string{flood, tenant.cert, tenant.key, tenant.ca, d.addrs[leader]}, d.addrs...), ","))
-	startProcess(t, attack).waitOutput("flooding", changeTimeout)
+	startFlood(d, leader, tenant, "127.0.0.9", flood)
 
 	least, leastHTTP := leases.DefaultTTL, leases.DefaultTTL
 	watch := func(period time.Duration) {
@@ -192,6 +188,16 @@ func testFlood(t *testing.T, flood string, site bool) {
 	if min(least, leastHTTP) < leases.DefaultTTL/3 { // the failover alone leaves about half of the TTL
 		t.Error("a lease was lost or nearly lost")
 	}
+}
+
+// startFlood floods every member from the source address, until the test ends.
+func startFlood(d *deployment, leader int, tenant certFiles, source string, floods ...string) {
+	// A real attacker has its own CPUs.
+	attack := commandOf(d.t, "nice", "-n", "10", selfCommand(d.t).Path, "-test.run=^TestFloodProcess$")
+	attack.Env = append(attack.Env, "TEST_FLOOD="+strings.Join(append([]string{
+		strings.Join(floods, "+"), tenant.cert, tenant.key, tenant.ca, source, d.addrs[leader],
+	}, d.addrs...), ","))
+	startProcess(d.t, attack).waitOutput("flooding", changeTimeout)
 }
 
 // checkMemory stops the test if p has ever had more than limit MiB of resident memory, besides its code.
@@ -294,7 +300,7 @@ func startHTTPHolder(t *testing.T, d *deployment, config *tls.Config) *httpHolde
 	return h
 }
 
-// flooder sends requests from another address than the victim's, and ignores their errors.
+// flooder sends requests and ignores their errors.
 type flooder struct {
 	t      *testing.T
 	ctx    context.Context
@@ -314,17 +320,19 @@ func TestFloodProcess(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	f := &flooder{
-		t: t, ctx: ctx, dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}},
+		t: t, ctx: ctx, dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(args[4])}},
 		tls: certFiles{args[1], args[2], args[3]}.load(t).Client, held: make([]*coorddv1.AcquireResponse, 1024),
 		started: make(chan struct{}),
 	}
-	leader, session := coorddv1.NewCoorddClient(f.dial(args[4])), leases.NewID().String()
+	leader, session := coorddv1.NewCoorddClient(f.dial(args[5])), leases.NewID().String()
 	inParallel(t, len(f.held), func(i int) (err error) {
 		f.held[i], err = leader.Acquire(ctx, &coorddv1.AcquireRequest{Name: fmt.Sprint("tenant/", i), Session: session})
 		return err
 	})
-	for _, addr := range args[5:] {
-		floods[args[0]](f, addr)
+	for _, addr := range args[6:] {
+		for name := range strings.SplitSeq(args[0], "+") {
+			floods[name](f, addr)
+		}
 	}
 	fmt.Println("flooding")
 	close(f.started)

@@ -97,6 +97,12 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	}
 	killLeader := func(d *deployment, leader int) { d.kill(leader) }
 	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
+	// Behind a load balancer, strangers share the holders' address.
+	flooded := func(d *deployment, leader int) {
+		startFlood(d, leader, d.client, "127.0.0.1", "certificate chains", "HTTPS certificate chains")
+		<-time.After(3 * time.Second)
+		killSite(d, leader)
+	}
 	plain, balanced, delegated := goClients{}.start, goClients{balanced: true}.start, goClients{prefix: "@jobs/"}.start
 	for name, tc := range map[string]struct {
 		start func(d *deployment, clients int) holders
@@ -108,13 +114,15 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"go/rolling restart":       {plain, restartInTurn(1, 0), []int{500, 2000}},
 		"go/leader restarts first": {plain, restartInTurn(0, 0), []int{2000}},
 		// Most clients replace their standby during each pause.
-		"go/slow restart":           {plain, restartInTurn(0, 20*time.Second), []int{500}},
-		"balancer/site killed":      {balanced, killSite, []int{500, 2000}},
-		"balancer/rolling restart":  {balanced, restartInTurn(1, 0), []int{2000}},
-		"delegated/rolling restart": {delegated, restartInTurn(1, 0), []int{500, 2000}},
-		"python/leader killed":      {startPythonHolders, killLeader, []int{500, 2000}},
-		"python/site killed":        {startPythonHolders, killSite, []int{500, 2000}},
-		"python/rolling restart":    {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
+		"go/slow restart":              {plain, restartInTurn(0, 20*time.Second), []int{500}},
+		"balancer/site killed":         {balanced, killSite, []int{500, 2000}},
+		"balancer/rolling restart":     {balanced, restartInTurn(1, 0), []int{2000}},
+		"balancer/flooded site killed": {balanced, flooded, []int{100}},
+		"python/flooded site killed":   {startPythonHolders, flooded, []int{100}},
+		"delegated/rolling restart":    {delegated, restartInTurn(1, 0), []int{500, 2000}},
+		"python/leader killed":         {startPythonHolders, killLeader, []int{500, 2000}},
+		"python/site killed":           {startPythonHolders, killSite, []int{500, 2000}},
+		"python/rolling restart":       {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(

@@ -47,6 +47,9 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	if _, ok := raw.(*queuedConn); ok {
 		t.NextProtos = append(t.NextProtos, protoQueued)
 	}
+	if ticket := ticketToPresent(ctx, raw); ticket != "" {
+		t.NextProtos = append(t.NextProtos, ticket)
+	}
 	if t.ServerName == "" {
 		if t.ServerName, _, err = net.SplitHostPort(addr); err != nil {
 			raw.Close()

@@ -27,16 +27,19 @@ const silentAfter = 250 * time.Millisecond
 // concurrent use.
 type Gate struct {
 	// Total is the number of connections that the rules' quotas divide. Certified returns the quota of a
-	// certificate, and whether it has any rights. They must not change after the first connection.
+	// certificate, and whether it has any rights. Secret returns the cluster's key for reconnect tickets,
+	// or nil. They must not change after the first connection.
 	Total     int
 	Certified func([][]*x509.Certificate) (_ *leases.Quota, known bool)
+	Secret    func() []byte
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
 	log          *slog.Logger    // throttled
 	handshakes   handshakeQueues // see throttleHandshakes
+	reconnects   handshakeQueues // likewise
 	anonymous    *fairQueue      // for all other reads and requests of connections that have shown no credentials
-	busyRules    *fairQueue      // for the reads of rules beyond freeBytes
+	busyRules    *fairQueue      // for rules: reads beyond freeBytes or before a token, and pages
 	memory       memoryGuard
 
 	mu      sync.Mutex // guards the fields below
@@ -53,14 +56,17 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		handshakes: newHandshakeQueues(), anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
+		Secret:     func() []byte { return nil },
+		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
+		anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
 	}
 }
 
 // Listener returns a listener whose connections count towards the limit until Authenticated is called.
 func (g *Gate) Listener(l net.Listener) net.Listener { return gatedListener{l, g} }
 
-// Dialed makes an outgoing connection subject to revocation, for use in a DialFunc.
+// Dialed makes an outgoing connection subject to revocation, for use in a DialFunc. The connection
+// presents the members' reconnect ticket.
 func (g *Gate) Dialed(conn net.Conn) net.Conn {
 	c := g.newConn(conn)
 	c.endAnonymous(nil)
@@ -181,13 +187,18 @@ func (g *Gate) add(c *gatedConn) (evict []*gatedConn) {
 }
 
 // evictionOrder puts silent connections first, and then the oldest of the sources that have the most.
-// A source thus keeps its handshakes, however slow, while it has no more than an equal share.
+// A source thus keeps its handshakes, however slow, while it has no more than an equal share. The
+// connections with one group's ticket go last, up to a quarter of the limit.
 func (g *Gate) evictionOrder() []*gatedConn {
 	conns := slices.SortedFunc(maps.Keys(g.pending), func(a, b *gatedConn) int { return b.opened.Compare(a.opened) })
 	count, rank := map[string]int{}, make(map[*gatedConn]int, len(conns))
 	for _, c := range conns {
-		count[c.source]++
-		if rank[c] = count[c.source]; c.silent() && time.Since(c.opened) > silentAfter {
+		source := cmp.Or(c.group, c.source)
+		count[source]++
+		switch rank[c] = count[source]; {
+		case c.group != "":
+			rank[c] -= g.limit / 4
+		case c.silent() && time.Since(c.opened) > silentAfter:
 			rank[c] += g.limit
 		}
 	}
@@ -230,6 +241,7 @@ type gatedConn struct {
 	net.Conn
 	gate   *Gate
 	source string
+	group  string // of its reconnect ticket, if any; the ClientHello sets it under Gate.mu
 	opened time.Time
 	quota  *leases.Quota // that counts it; guarded by Gate.mu
 
@@ -269,11 +281,11 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 		free, c.freeReads = true, c.freeReads-1
 	}
 	if n > 0 && !free && c.anonymous.Err() == nil {
-		if err := c.awaitTurn(&c.turn, newWork); err != nil {
+		if err := c.awaitTurn(&c.turn, c.source); err != nil {
 			return 0, err
 		}
 	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
-		leave, _ := c.gate.busyRules.enter(context.Background(), rule.Rule, newWork) // every turn ends soon
+		leave, _ := c.gate.busyRules.enter(context.Background(), rule.Rule, rule.Rule) // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}
 	return n, err

@@ -41,19 +41,20 @@ func newFairQueue(maxTurn time.Duration) *fairQueue {
 	return q
 }
 
-// A source finishes the work that it has started before it starts more.
-type priority bool
+// noBacklog is for work that a source has started, which it finishes before it starts more.
+const noBacklog = ""
 
-const newWork, startedWork priority = false, true
-
-// enter takes a slot until leave is first called. It fails if ctx ends first.
-func (q *fairQueue) enter(ctx context.Context, source string, p priority) (leave func(), err error) {
-	s := &q.sources[maphash.String(q.seed, source)%uint64(len(q.sources))]
-	if p == newWork {
-		if err := s.backlog.Acquire(ctx, 1); err != nil {
+// enter takes a slot until leave is first called. It fails if ctx ends first. The calls that name the same
+// backlog wait for the source's turn one at a time, so the backlogs of a source share its turns.
+func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave func(), err error) {
+	index := func(key string) uint64 { return maphash.String(q.seed, key) % uint64(len(q.sources)) }
+	s := &q.sources[index(source)]
+	if backlog != noBacklog {
+		first := q.sources[index(backlog)].backlog
+		if err := first.Acquire(ctx, 1); err != nil {
 			return nil, err
 		}
-		defer s.backlog.Release(1)
+		defer first.Release(1)
 	}
 	if err := s.turn.Acquire(ctx, 1); err != nil {
 		return nil, err

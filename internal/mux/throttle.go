@@ -93,20 +93,22 @@ type handshakeQueues struct{ hello, finish *fairQueue }
 func newHandshakeQueues() handshakeQueues { return handshakeQueues{newFairQueue(0), newFairQueue(0)} }
 
 // throttleHandshakes makes the handshakes of t wait in a fairQueue. Otherwise, when all clients
-// reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. Raft
-// connections have their own queue, and the listeners of one Gate share the other. Connections must be
-// of type *throttledConn.
+// reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. The
+// listeners of one Gate share one queue for handshakes with a reconnect ticket, and one for the rest.
+// Connections must be of type *throttledConn.
 func throttleHandshakes(t *tls.Config) {
-	own, raft, next := newHandshakeQueues(), newHandshakeQueues(), t.GetConfigForClient
+	own, next := sync.OnceValue(newHandshakeQueues), t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn := hello.Conn.(*throttledConn)
-		conn.queues, conn.handshake = own, hello.Context()
+		conn.handshake, conn.source = hello.Context(), sourceOf(conn.RemoteAddr())
 		if a, ok := conn.LocalAddr().(gatedAddr); ok {
-			conn.queues, a.conn.handshake, a.conn.freeReads = a.conn.gate.handshakes, conn.handshake, conn.freeReads
-			a.conn.turn.end()
-		}
-		if slices.Contains(hello.SupportedProtos, ProtoRaft) && !slices.Contains(t.NextProtos, "http/1.1") {
-			conn.queues = raft
+			c := a.conn
+			conn.queues, c.handshake, c.freeReads = c.gate.handshakes, conn.handshake, conn.freeReads
+			if c.turn.end(); c.acceptTicket(hello.SupportedProtos) {
+				conn.queues, conn.source, conn.backlog = c.gate.reconnects, c.group, c.group+c.source
+			}
+		} else {
+			conn.queues = own()
 		}
 		context.AfterFunc(conn.handshake, func() { conn.turn.end() })
 		stop := func() {}
@@ -134,9 +136,10 @@ type throttledConn struct {
 	net.Conn
 	freeReads int // after the handshake
 	// The handshake sets these at the ClientHello. Its context ends with it.
-	queues    handshakeQueues
-	handshake context.Context
-	turn      heldTurn
+	queues          handshakeQueues
+	source, backlog string // see fairQueue.enter
+	handshake       context.Context
+	turn            heldTurn
 }
 
 const (
@@ -172,7 +175,7 @@ func (c *throttledConn) Write(p []byte) (int, error) {
 }
 
 func (c *throttledConn) awaitTurn(q *fairQueue) error {
-	leave, err := q.enter(c.handshake, sourceOf(c.RemoteAddr()), startedWork)
+	leave, err := q.enter(c.handshake, c.source, c.backlog)
 	if err != nil {
 		return err
 	}
@@ -207,21 +210,40 @@ func AwaitTurn(ctx context.Context, local net.Addr) (_ context.Context, leave fu
 	}
 	a.conn.turn.end() // of the read that delivered the request
 	t := &requestTurn{conn: a.conn}
-	err = t.conn.awaitTurn(&t.heldTurn, startedWork)
+	err = t.conn.awaitTurn(&t.heldTurn, noBacklog)
 	return context.WithValue(ctx, (*requestTurn)(nil), t), func() { t.end() }, err
+}
+
+// AwaitRuleTurn delays a request that no quota counts, such as one for metrics, if its connection has shown
+// credentials. Rules share the time for such requests. The caller must call leave. It fails if ctx ends first.
+func AwaitRuleTurn(ctx context.Context, local net.Addr) (leave func(), err error) {
+	a, ok := local.(gatedAddr)
+	if !ok || a.conn.anonymous.Err() == nil {
+		return func() {}, nil
+	}
+	a.conn.turn.end()
+	source := "pages" // apart from the rule's reads, which may be renewals
+	if q := a.conn.rule.Load(); q != nil {
+		source += q.Rule
+	}
+	return a.conn.gate.busyRules.enter(ctx, source, source+a.conn.source)
 }
 
 // PauseTurn lets other requests run while one with a context from AwaitTurn waits for something else.
 func PauseTurn(ctx context.Context) (resume func() error) {
 	if t, ok := ctx.Value((*requestTurn)(nil)).(*requestTurn); ok && t.end() {
-		return func() error { return t.conn.awaitTurn(&t.heldTurn, startedWork) }
+		return func() error { return t.conn.awaitTurn(&t.heldTurn, noBacklog) }
 	}
 	return func() error { return nil }
 }
 
 // awaitTurn takes no turn once c has shown credentials.
-func (c *gatedConn) awaitTurn(t *heldTurn, p priority) error {
-	leave, err := c.gate.anonymous.enter(c.anonymous, c.source, p)
+func (c *gatedConn) awaitTurn(t *heldTurn, backlog string) error {
+	queue, source := c.gate.anonymous, c.source
+	if c.group != "" {
+		queue, source = c.gate.busyRules, c.group
+	}
+	leave, err := queue.enter(c.anonymous, source, backlog)
 	if err == nil {
 		t.leave.Store(&leave)
 	} else if errors.Is(context.Cause(c.anonymous), net.ErrClosed) {

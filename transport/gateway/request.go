@@ -59,6 +59,16 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if private && !s.cfg.MonitorOnly {
 		mux.Authenticated(local, server.CallerOf(ctx).OwnQuota())
 		leave()
+		if ticket := mux.TicketFor(local); ticket != "" && r.TLS != nil {
+			w.Header().Set("Coordd-Reconnect-Ticket", ticket)
+		}
+	}
+	if !known || route.page {
+		leave, err := mux.AwaitRuleTurn(ctx, local)
+		if err != nil {
+			return
+		}
+		defer leave()
 	}
 	resp := &response{w, control, cancel, ctx}
 	route, body, status, err := s.checkRequest(w, r)

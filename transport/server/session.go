@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
@@ -190,6 +191,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 // run serves the stream until it ends and returns the reason.
 func (ss *serverStream) run() error {
 	opened := wire.ToOpened(ss.session.Info())
+	opened.ReconnectTicket = mux.TicketFor(localAddr(ss.ctx))
 	if ss.members != nil {
 		opened.Members, opened.Standbys = ss.members()
 	}

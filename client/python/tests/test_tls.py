@@ -2,6 +2,7 @@
 
 import contextlib
 import ipaddress
+import re
 import socket
 import subprocess
 import traceback
@@ -18,6 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from harness import BINARY, PATIENCE, free_ports, server
 
 import coordd
+from coordd import _request
 
 PEM = serialization.Encoding.PEM
 MEMBER = Usage.SERVER_AUTH, Usage.CLIENT_AUTH
@@ -120,6 +122,20 @@ def member(running: Member) -> Member:
 @pytest.fixture
 def valid(tmp_path: Path) -> dict[str, Any]:
     return write(tmp_path, {"ca": ROOT.pem, "cert": JOB.pem, "key": JOB.key_pem})
+
+
+def test_reconnection_presents_the_ticket(member: Member, valid: dict[str, Any]) -> None:
+    client = coordd.Client(member.addr, **valid)
+    with client.lease("job"):
+        pass
+    transport = client._transport
+    assert transport._credentials
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        other.settimeout(PATIENCE)
+        address = _request.Member(f"https://127.0.0.1:{other.getsockname()[1]}", True)
+        _request.Request(address, transport._credentials).send("/healthz", None, 0.1)
+        with other.accept()[0] as conn:
+            assert re.search(rb"coordd-ticket/[0-9a-f]{40}", conn.recv(1 << 16))
 
 
 FILES: dict[str, tuple[Files, str]] = {

@@ -12,6 +12,7 @@ from pathlib import Path
 
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
+TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
 JWT = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]*")
 
 
@@ -30,6 +31,8 @@ class Credentials:
         self._token_file = Path(token_file).absolute() if token_file else None
         self._loaded = self._versions(), self._load_context()
         self._headers = self._load_headers()
+        self.ticket = ""  # the latest reconnect ticket, which lets a handshake skip a flood
+        self._ticketed = (self._loaded[1], ""), self._loaded[1]
 
     def context(self) -> ssl.SSLContext:
         """Return the same context until the certificate or key changes."""
@@ -37,6 +40,19 @@ class Credentials:
             if (versions := self._versions()) != self._loaded[0]:
                 self._loaded = versions, self._load_context()
         return self._loaded[1]
+
+    def with_ticket(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        """Return a context that also presents the ticket. Changing context could crash other threads."""
+        ticket, (made_for, ticketed) = self.ticket, self._ticketed
+        if made_for == (context, ticket):
+            return ticketed
+        if TICKET.fullmatch(ticket):
+            with contextlib.suppress(OSError, ValueError):
+                ticketed = self._load_context()
+                ticketed.set_alpn_protocols(["http/1.1", ticket])
+                self._ticketed = (context, ticket), ticketed
+                return ticketed
+        return context
 
     def headers(self) -> dict[str, str]:
         with contextlib.suppress(OSError, ValueError):

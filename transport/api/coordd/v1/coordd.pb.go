@@ -1972,6 +1972,7 @@ type Opened struct {
 	AuthorityLeaseMs  uint32                 `protobuf:"varint,6,opt,name=authority_lease_ms,json=authorityLeaseMs,proto3" json:"authority_lease_ms,omitempty"` // 0 without an arbiter
 	Members           []string               `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`                                              // advertised addresses, which the client may be unable to reach
 	Standbys          []string               `protobuf:"bytes,8,rep,name=standbys,proto3" json:"standbys,omitempty"`                                            // those best suited for a standby connection: at other sites, if there are any
+	ReconnectTicket   string                 `protobuf:"bytes,9,opt,name=reconnect_ticket,json=reconnectTicket,proto3" json:"reconnect_ticket,omitempty"`       // if set, offer it as a further ALPN protocol, so that handshakes skip floods
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2060,6 +2061,13 @@ func (x *Opened) GetStandbys() []string {
 		return x.Standbys
 	}
 	return nil
+}
+
+func (x *Opened) GetReconnectTicket() string {
+	if x != nil {
+		return x.ReconnectTicket
+	}
+	return ""
 }
 
 type Call struct {
@@ -5975,7 +5983,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\x90\x02\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xbb\x02\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -5985,7 +5993,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x13election_timeout_ms\x18\x05 \x01(\rR\x11electionTimeoutMs\x12,\n" +
 	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\x12\x18\n" +
 	"\amembers\x18\a \x03(\tR\amembers\x12\x1a\n" +
-	"\bstandbys\x18\b \x03(\tR\bstandbys\"\xbe\x02\n" +
+	"\bstandbys\x18\b \x03(\tR\bstandbys\x12)\n" +
+	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +

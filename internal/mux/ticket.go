@@ -1,0 +1,89 @@
+package mux
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"fmt"
+	"net"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// A reconnect ticket shows in a ClientHello that the client has authenticated before, at any member.
+// Such handshakes have their own queue, so a flood from strangers cannot keep a holder from replacing a
+// lost connection. A ticket is sent as an ALPN protocol that is never negotiated. It names a group, which
+// is a policy rule or the members, and grants no rights.
+const (
+	ticketPrefix = "coordd-ticket/"
+	memberGroup  = "members"
+)
+
+// ticketFormat captures the group's ID, which a MAC follows.
+var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{16})[0-9a-f]{24}$`)
+
+// TicketFor returns the reconnect ticket for the rule of an authenticated connection, given its LocalAddr.
+// It returns "" if the connection has no Gate, or the Gate has no key yet.
+func TicketFor(local net.Addr) string {
+	a, ok := local.(gatedAddr)
+	if !ok {
+		return ""
+	}
+	group := "rule"
+	if q := a.conn.rule.Load(); q != nil {
+		group += q.Rule
+	}
+	return a.conn.gate.ticket(group)
+}
+
+type ticketKey struct{}
+
+// WithTicket returns a context that makes Dial present a ticket from TicketFor. It ignores a malformed one.
+func WithTicket(ctx context.Context, ticket string) context.Context {
+	if !ticketFormat.MatchString(ticket) {
+		return ctx
+	}
+	return context.WithValue(ctx, ticketKey{}, ticket)
+}
+
+// ticketToPresent returns the ticket for a new outgoing connection, or "".
+func ticketToPresent(ctx context.Context, conn net.Conn) string {
+	if a, ok := conn.LocalAddr().(gatedAddr); ok {
+		return a.conn.gate.ticket(memberGroup)
+	}
+	ticket, _ := ctx.Value(ticketKey{}).(string)
+	return ticket
+}
+
+func (g *Gate) ticket(group string) string {
+	id := sha256.Sum256([]byte(group))
+	return g.sign(fmt.Sprintf("%x", id[:8]))
+}
+
+func (g *Gate) sign(groupID string) string {
+	secret := g.Secret()
+	if secret == nil {
+		return ""
+	}
+	key := sha256.Sum256(append([]byte(ticketPrefix), secret...)) // the secret also signs proofs
+	mac := hmac.New(sha256.New, key[:])
+	mac.Write([]byte(groupID))
+	return fmt.Sprintf("%s%s%x", ticketPrefix, groupID, mac.Sum(nil)[:12])
+}
+
+// acceptTicket reports whether the first ticket among the protocols of c's ClientHello is valid.
+func (c *gatedConn) acceptTicket(protos []string) bool {
+	i := slices.IndexFunc(protos, func(p string) bool { return strings.HasPrefix(p, ticketPrefix) })
+	if i < 0 {
+		return false
+	}
+	parts := ticketFormat.FindStringSubmatch(protos[i])
+	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]))) {
+		return false
+	}
+	c.gate.mu.Lock()
+	defer c.gate.mu.Unlock()
+	c.group = parts[1]
+	return true
+}
