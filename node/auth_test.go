@@ -465,6 +465,21 @@ func TestListsAndWatchesOmitOtherNames(t *testing.T) {
 	}
 }
 
+func TestMetricsOmitOtherJobs(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, `
+  - {subjects: ["cert:reader"], names: [own], verbs: [read]}`, func(c *node.Config) {
+		jobs := prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "job"}, []string{"lease"})
+		jobs.WithLabelValues("own")
+		jobs.WithLabelValues("secret")
+		c.Metrics.MustRegister(jobs)
+	})
+	text := string(must(io.ReadAll(s.http(s.cert("reader"), s.nodes[0], "GET", "/metrics", "").Body)))
+	if !strings.Contains(text, `job{lease="own"}`) || strings.Contains(text, "secret") {
+		t.Errorf("got %s, want only the reader's job", text)
+	}
+}
+
 func TestQuotasLeaveRoomForOtherRules(t *testing.T) {
 	t.Parallel()
 	store := arbiter.NewMemory()

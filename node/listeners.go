@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
@@ -266,7 +265,7 @@ func (ls *listeners) startGateway(ctx context.Context, address string, config ga
 	config.Listener, config.Log = ls.gate.Listener(listener), ls.log
 	config.Ready, config.Health = ls.health.ready, ls.health.checks()
 	if g, ok := ls.cfg.Metrics.(prometheus.Gatherer); ok {
-		config.Metrics = promhttp.HandlerFor(g, promhttp.HandlerOpts{})
+		config.Metrics = metricsHandler(g)
 	}
 	server, err := gateway.New(config)
 	if err != nil {

@@ -39,5 +39,9 @@ func TestMembersApplyTheLowestTotals(t *testing.T) {
 				leases.ErrExhausted)
 			c.expect("the second message", publish(at, 2), leases.ErrExhausted)
 		}
+		c.expect("a larger checkpoint", w.put(0, token, strings.Repeat("x", 500), peers.All, 5*time.Second), nil)
+		if u := c.Node(0).Status().FullestQuota; !strings.HasSuffix(u.Flag, "(lowest on n2)") {
+			c.t.Errorf("got %+v, want a total that names n2", u)
+		}
 	})
 }

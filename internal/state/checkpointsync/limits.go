@@ -108,13 +108,27 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 	case s.usage(p.Key.Lease).bytes+growth > s.limits.Lease:
 		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease,
 			leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease))
-	case s.bytes+growth > s.limits.Total:
+	case s.bytes+growth > s.limits.Total+s.excess(p.Quota):
 		u := s.TotalUse()
 		return exhausted(u.Resource, s.limits.Total, u.Flag)
 	case p.Quota.Partial():
 		return p.Quota.Check(leases.QuotaCheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
 	}
 	return nil
+}
+
+// excess returns the bytes by which rules exceed their quotas, as they can after the total was lowered.
+// They do not count against q, if that is a quota: its holders must still be able to save.
+func (s *Store) excess(q *leases.Quota) (bytes uint64) {
+	if !q.Partial() {
+		return 0
+	}
+	for _, r := range s.byRule {
+		if u := s.QuotaUse(r.quota); r.quota.Partial() && u.Used > u.Limit {
+			bytes += uint64(u.Used - u.Limit)
+		}
+	}
+	return bytes
 }
 
 // ruleUsage is the size of the checkpoints that count against a quota.
@@ -134,6 +148,7 @@ func (s *Store) QuotaUse(q *leases.Quota) leases.QuotaUse {
 			}
 		}
 	}
+	s.byRule[i].quota = q // a reload may have changed its share
 	return q.Use(leases.QuotaCheckpointBytes, int(s.byRule[i].bytes), int(s.limits.Total))
 }
 

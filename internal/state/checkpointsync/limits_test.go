@@ -170,6 +170,25 @@ func TestOneLeaseCannotExhaustTheStore(t *testing.T) {
 	m.agree(t, quiet.key, "5 "+strings.Repeat("after", 100))
 }
 
+func TestLoweredTotalStopsOnlyTheRuleAboveItsQuota(t *testing.T) {
+	s := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})[0]
+	save := func(rule string, i int) error {
+		p := newHandle(checkpoints.Key{Lease: rule, Name: fmt.Sprint(i)}, 5, 1).next(strings.Repeat("x", 1000))
+		p.Quota = &leases.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
+		_, err := s.Put(p, "node", site(0), 1)
+		return err
+	}
+	for i := 0; save("large", i) == nil; i++ {
+	}
+	s.SetTotal(10_000)
+	if large, small := save("large", -1), save("small", 0); large == nil || small != nil {
+		t.Errorf("got %v above the quota and %v within it, want only the former to fail", large, small)
+	}
+	if save("small", 1) == nil {
+		t.Error("a rule exceeded its quota")
+	}
+}
+
 // A replacement with a forged context must not bypass the limits.
 func TestContextsCountAgainstLimits(t *testing.T) {
 	m := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 80_000, Total: 400_000, Siblings: 4})

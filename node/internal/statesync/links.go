@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -225,6 +226,25 @@ func (l *linkSet) lowestTotals() server.Totals {
 		t.Topics = min(t.Topics, cmp.Or(p.totals.Topics, t.Topics))
 	}
 	return t
+}
+
+// lowerMembers names the members whose totals are the lowest, unless all are equal. The caller must hold mu.
+func (l *linkSet) lowerMembers() (names []string) {
+	lowest, all := l.lowestTotals(), map[string]server.Totals{l.self: l.cfg.totals}
+	for id, p := range l.remotes {
+		if p.totals != (server.Totals{}) {
+			all[id] = p.totals
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(all)) {
+		if all[id] == lowest {
+			names = append(names, identity.NameOf(id))
+		}
+	}
+	if len(names) == len(all) {
+		return nil
+	}
+	return names
 }
 
 func (l *linkSet) stats() linkCounts {

@@ -312,6 +312,11 @@ func (s *Syncer) Status() Status {
 func (s *Syncer) QuotaUse(acquire, publish []*leases.Quota) (all []leases.QuotaUse) {
 	s.links.locked(func() {
 		all = append(all, s.checkpoints.Store().TotalUse(), s.topics.TotalUse())
+		if names := s.links.lowerMembers(); names != nil {
+			for i := range all {
+				all[i].Flag += " (lowest on " + strings.Join(names, ", ") + ")"
+			}
+		}
 		for _, q := range acquire {
 			all = append(all, s.checkpoints.Store().QuotaUse(q))
 		}
