@@ -12,7 +12,8 @@ import (
 // Quota is the part of the shared resources that one policy rule may use. It is safe for concurrent
 // use, and its fields must not change. A nil *Quota has no limits.
 type Quota struct {
-	Rule    string    // the rule's names as text, which identifies it
+	Rule    string    // the rule's names as text, which identifies it in messages
+	ID      string    // its subjects and names, which tell it from another rule for the same names
 	Names   []Pattern // disjoint
 	Percent int       // of each resource, from 1 to 100
 	MaxTTL  time.Duration

@@ -58,7 +58,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
 		Secret:     func() []byte { return nil },
 		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
-		anonymous: newFairQueue(maxTurn), busyRules: newFairQueue(maxTurn),
+		anonymous: newFairQueue(maxTurn, quantum), busyRules: newFairQueue(maxTurn, shortQuantum),
 	}
 }
 
@@ -285,7 +285,7 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
-		leave, _ := c.gate.busyRules.enter(context.Background(), rule.Rule, rule.Rule) // every turn ends soon
+		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, "reads") // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}
 	return n, err

@@ -11,8 +11,12 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// quantum is the time that a source may use in one round of a fairQueue.
-const quantum = time.Millisecond
+// A quantum is the time that a source may use in one round of a fairQueue. A source gets at most one turn per
+// round, so shorter turns get less than an equal share. Longer ones cost a handover for each skipped round.
+const (
+	quantum      = time.Millisecond // about one key exchange
+	shortQuantum = quantum / 10     // about one token
+)
 
 // fairQueue hands out slots for half of the CPUs. Sources take turns, so a flood delays only its own.
 // They are hashed (McKenney, "Stochastic Fairness Queueing", 1990), and skip rounds after a long turn
@@ -22,21 +26,32 @@ type fairQueue struct {
 	// maxTurn, if positive, is for turns that may block or start other goroutines. They end after that
 	// time at the latest, and their slot then stays idle for as long as it was used.
 	maxTurn time.Duration
+	quantum time.Duration
 
 	slots   *semaphore.Weighted
 	idle    atomic.Int64 // nanoseconds that slots have yet to stay idle
 	seed    maphash.Seed
 	sources [1024]struct {
-		backlog, turn *semaphore.Weighted // each is held while its source waits for a slot
-		used          atomic.Int64        // nanoseconds for which it has yet to skip rounds
+		turn *semaphore.Weighted // held while the source waits for a slot
+		used atomic.Int64        // nanoseconds for which it has yet to skip rounds
 	}
+
+	mu       sync.Mutex             // guards backlogs and their calls
+	backlogs map[[2]string]*backlog // by source and name; not hashed, because one source could fill every bucket
 }
 
-func newFairQueue(maxTurn time.Duration) *fairQueue {
+type backlog struct {
+	first *semaphore.Weighted // held by the call that waits for the source's turn
+	calls int
+}
+
+func newFairQueue(maxTurn, quantum time.Duration) *fairQueue {
 	slots := semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2)))
-	q := &fairQueue{maxTurn: maxTurn, slots: slots, seed: maphash.MakeSeed()}
+	q := &fairQueue{
+		maxTurn: maxTurn, quantum: quantum, slots: slots, seed: maphash.MakeSeed(), backlogs: map[[2]string]*backlog{},
+	}
 	for i := range q.sources {
-		q.sources[i].backlog, q.sources[i].turn = semaphore.NewWeighted(1), semaphore.NewWeighted(1)
+		q.sources[i].turn = semaphore.NewWeighted(1)
 	}
 	return q
 }
@@ -44,13 +59,29 @@ func newFairQueue(maxTurn time.Duration) *fairQueue {
 // noBacklog is for work that a source has started, which it finishes before it starts more.
 const noBacklog = ""
 
+// countCalls adds n to the calls in a backlog, which exists only while it has some, and returns its semaphore.
+func (q *fairQueue) countCalls(source, name string, n int) *semaphore.Weighted {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	key := [2]string{source, name}
+	b := q.backlogs[key]
+	if b == nil {
+		b = &backlog{first: semaphore.NewWeighted(1)}
+		q.backlogs[key] = b
+	}
+	if b.calls += n; b.calls == 0 {
+		delete(q.backlogs, key)
+	}
+	return b.first
+}
+
 // enter takes a slot until leave is first called. It fails if ctx ends first. The calls that name the same
 // backlog wait for the source's turn one at a time, so the backlogs of a source share its turns.
 func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave func(), err error) {
-	index := func(key string) uint64 { return maphash.String(q.seed, key) % uint64(len(q.sources)) }
-	s := &q.sources[index(source)]
+	s := &q.sources[maphash.String(q.seed, source)%uint64(len(q.sources))]
 	if backlog != noBacklog {
-		first := q.sources[index(backlog)].backlog
+		first := q.countCalls(source, backlog, 1)
+		defer q.countCalls(source, backlog, -1)
 		if err := first.Acquire(ctx, 1); err != nil {
 			return nil, err
 		}
@@ -60,8 +91,8 @@ func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave fu
 		return nil, err
 	}
 	defer s.turn.Release(1)
-	for err = q.slots.Acquire(ctx, 1); err == nil && s.used.Load() > int64(quantum); err = q.slots.Acquire(ctx, 1) {
-		s.used.Add(-int64(quantum))
+	for err = q.slots.Acquire(ctx, 1); err == nil && s.used.Load() > int64(q.quantum); err = q.slots.Acquire(ctx, 1) {
+		s.used.Add(-int64(q.quantum))
 		q.slots.Release(1)
 	}
 	if err != nil {

@@ -90,7 +90,9 @@ func (l throttledListener) Accept() (net.Conn, error) {
 // than the work, so one queue for both would halve the rate of handshakes.
 type handshakeQueues struct{ hello, finish *fairQueue }
 
-func newHandshakeQueues() handshakeQueues { return handshakeQueues{newFairQueue(0), newFairQueue(0)} }
+func newHandshakeQueues() handshakeQueues {
+	return handshakeQueues{newFairQueue(0, quantum), newFairQueue(0, quantum)}
+}
 
 // throttleHandshakes makes the handshakes of t wait in a fairQueue. Otherwise, when all clients
 // reconnect at once, every heartbeat and arbiter call would wait behind a thousand key exchanges. The
@@ -105,7 +107,7 @@ func throttleHandshakes(t *tls.Config) {
 			c := a.conn
 			conn.queues, c.handshake, c.freeReads = c.gate.handshakes, conn.handshake, conn.freeReads
 			if c.turn.end(); c.acceptTicket(hello.SupportedProtos) {
-				conn.queues, conn.source, conn.backlog = c.gate.reconnects, c.group, c.group+c.source
+				conn.queues, conn.source, conn.backlog = c.gate.reconnects, c.group, c.source
 			}
 		} else {
 			conn.queues = own()
@@ -224,9 +226,9 @@ func AwaitRuleTurn(ctx context.Context, local net.Addr) (leave func(), err error
 	a.conn.turn.end()
 	source := "pages" // apart from the rule's reads, which may be renewals
 	if q := a.conn.rule.Load(); q != nil {
-		source += q.Rule
+		source += q.ID
 	}
-	return a.conn.gate.busyRules.enter(ctx, source, source+a.conn.source)
+	return a.conn.gate.busyRules.enter(ctx, source, a.conn.source)
 }
 
 // PauseTurn lets other requests run while one with a context from AwaitTurn waits for something else.

@@ -32,7 +32,7 @@ func TicketFor(local net.Addr) string {
 	}
 	group := "rule"
 	if q := a.conn.rule.Load(); q != nil {
-		group += q.Rule
+		group += q.ID
 	}
 	return a.conn.gate.ticket(group)
 }
@@ -57,8 +57,8 @@ func ticketToPresent(ctx context.Context, conn net.Conn) string {
 }
 
 func (g *Gate) ticket(group string) string {
-	id := sha256.Sum256([]byte(group))
-	return g.sign(fmt.Sprintf("%x", id[:8]))
+	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule.
+	return g.sign(fmt.Sprintf("%x", ticketMAC(g.Secret(), "group "+group)[:8]))
 }
 
 func (g *Gate) sign(groupID string) string {
@@ -66,10 +66,14 @@ func (g *Gate) sign(groupID string) string {
 	if secret == nil {
 		return ""
 	}
+	return fmt.Sprintf("%s%s%x", ticketPrefix, groupID, ticketMAC(secret, groupID)[:12])
+}
+
+func ticketMAC(secret []byte, text string) []byte {
 	key := sha256.Sum256(append([]byte(ticketPrefix), secret...)) // the secret also signs proofs
 	mac := hmac.New(sha256.New, key[:])
-	mac.Write([]byte(groupID))
-	return fmt.Sprintf("%s%s%x", ticketPrefix, groupID, mac.Sum(nil)[:12])
+	mac.Write([]byte(text))
+	return mac.Sum(nil)
 }
 
 // acceptTicket reports whether the first ticket among the protocols of c's ClientHello is valid.

@@ -72,7 +72,7 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 		return func(g *Gate, c *gatedConn) { c.acceptTicket([]string{g.ticket(rule)}) }
 	}
 	client := func(rule string) func(*Gate, *gatedConn) {
-		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &leases.Quota{Rule: rule}) }
+		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &leases.Quota{ID: rule}) }
 	}
 	for name, c := range map[string]struct {
 		await    func(context.Context, net.Addr) (func(), error)
@@ -110,5 +110,87 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 				t.Errorf("%s: the flood took only %v", name, time.Since(start))
 			}
 		})
+	}
+}
+
+// Each turn of the flood takes 1 ms.
+func TestGroupsShareNoBacklog(t *testing.T) {
+	for name, host := range map[string]func(int) int{
+		"the same address": func(int) int { return 0 }, "many addresses": func(i int) int { return i + 1 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+				g, connect := ticketGate(8192)
+				start, done := time.Now(), make(chan time.Duration, 3)
+				request := func(host int, rule string) time.Duration {
+					c := connect(host)
+					c.acceptTicket([]string{g.ticket(rule)})
+					c.awaitTurn(&c.turn, c.source) // as for a read
+					time.Sleep(time.Millisecond)
+					c.turn.end()
+					return time.Since(start)
+				}
+				var callers sync.WaitGroup
+				defer callers.Wait()
+				for i := range 5000 {
+					callers.Go(func() { request(host(i), "tenant") })
+				}
+				synctest.Wait()
+				for _, rule := range []string{"a", "b", "c"} { // one in 1,024 shares the attacker's queue
+					callers.Go(func() { done <- request(0, rule) })
+				}
+				if took := <-done; took > 10*time.Millisecond {
+					t.Errorf("another rule waited for %v", took)
+				}
+			})
+		})
+	}
+}
+
+// A token takes much less time than a page of metrics.
+func TestShortTurnsGetAnEqualShare(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+		g, connect := ticketGate(8192)
+		var flood, holders sync.WaitGroup
+		defer flood.Wait()
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		for range 4 {
+			flood.Go(func() {
+				c := connect(0)
+				for Authenticated(c.LocalAddr(), &leases.Quota{ID: "tenant"}); ctx.Err() == nil; {
+					if leave, err := AwaitRuleTurn(ctx, c.LocalAddr()); err == nil {
+						time.Sleep(5 * time.Millisecond)
+						leave()
+					}
+				}
+			})
+		}
+		start := time.Now()
+		for range 2000 {
+			holders.Go(func() {
+				c := connect(0)
+				c.acceptTicket([]string{g.ticket("holders")})
+				_, leave, _ := AwaitTurn(t.Context(), c.LocalAddr())
+				time.Sleep(100 * time.Microsecond)
+				leave()
+			})
+		}
+		if holders.Wait(); time.Since(start) > 1500*time.Millisecond {
+			t.Errorf("tokens that take 400ms alone took %v", time.Since(start))
+		}
+	})
+}
+
+// Anyone on the network path can read a ticket.
+func TestTicketDoesNotConfirmAGuessOfItsRule(t *testing.T) {
+	ours, _ := ticketGate(1)
+	theirs, _ := ticketGate(1)
+	theirs.Secret = func() []byte { return []byte("guess") }
+	group := func(g *Gate) string { return ticketFormat.FindStringSubmatch(g.ticket("rule"))[1] }
+	if group(ours) == group(theirs) {
+		t.Errorf("the group %s does not depend on the secret", group(ours))
 	}
 }

@@ -340,3 +340,24 @@ func TestWaitForKeysHoldsNoTurn(t *testing.T) {
 		}
 	})
 }
+
+// Otherwise a reader could keep the holders of its names from reconnecting.
+func TestRulesWithTheSameNamesHaveTheirOwnTickets(t *testing.T) {
+	p := run(t, `rules: [{subjects: ["cert:holder"], names: [a], verbs: [acquire]},
+  {subjects: ["cert:reader"], names: [a], verbs: [read]}]`)
+	bubble.Test(t, func(t *testing.T) {
+		f, gate := memnet.New(1), mux.NewGate(16, nil, slog.New(slog.DiscardHandler))
+		gate.Secret = func() []byte { return []byte("secret") }
+		l, _ := f.Host("n1").Listen(t.Context(), "n1:7420")
+		defer l.Close()
+		ticket := func(subject string) string {
+			f.Host("client").Dial(t.Context(), "n1:7420")
+			conn, _ := gate.Listener(l).Accept()
+			mux.Authenticated(conn.LocalAddr(), p.Assume(subject).OwnQuota())
+			return mux.TicketFor(conn.LocalAddr())
+		}
+		if got := ticket("cert:holder"); got == ticket("cert:reader") {
+			t.Errorf("both rules got %q", got)
+		}
+	})
+}

@@ -280,7 +280,7 @@ func (r *rule) setQuota() error {
 		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
 	r.quota = &leases.Quota{
-		Rule: fmt.Sprint(names), Names: names, Percent: percent, MaxTTL: ttl,
+		Rule: fmt.Sprint(names), ID: fmt.Sprint(r.Subjects, names), Names: names, Percent: percent, MaxTTL: ttl,
 		Releases:   make(chan struct{}, maxReleases*percent/100),
 		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
 		Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),

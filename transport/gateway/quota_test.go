@@ -1,18 +1,23 @@
 package gateway_test
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"runtime"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
@@ -54,4 +59,36 @@ func TestRejectionsAreDelayed(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A handler that writes nothing responds with 200, which a load balancer takes for ready.
+func TestHealthCheckFailsIfItGetsNoTurn(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+		network := memnet.New(1)
+		l, err := network.Host("n1").Listen(t.Context(), "n1:7421")
+		if err != nil {
+			t.Fatal(err)
+		}
+		l = mux.NewGate(16, nil, slog.New(slog.DiscardHandler)).Listener(l)
+		client, _ := network.Host("client").Dial(t.Context(), "n1:7421")
+		defer client.Close()
+		conn, _ := l.Accept()
+		defer conn.Close()
+		mux.Authenticated(conn.LocalAddr(), nil)
+		s := serveOn(t, l, &cluster{}, func(cfg *gateway.Config) {
+			cfg.Ready = func(context.Context) error { return leases.ErrNoQuorum }
+		})
+		defer s.stop()
+		s.Start()
+		mux.AwaitRuleTurn(t.Context(), conn.LocalAddr())
+		// net/http cancels a request at its read deadline, or when the client shuts down its side.
+		ctx, cancel := context.WithTimeout(
+			context.WithValue(t.Context(), http.LocalAddrContextKey, conn.LocalAddr()), time.Millisecond)
+		defer cancel()
+		w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "/readyz", nil)
+		if s.ServeHTTP(w, r); w.Code != http.StatusServiceUnavailable {
+			t.Errorf("got %d %q, want 503", w.Code, w.Body)
+		}
+	})
 }

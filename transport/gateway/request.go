@@ -66,6 +66,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if !known || route.page {
 		leave, err := mux.AwaitRuleTurn(ctx, local)
 		if err != nil {
+			reject(w, http.StatusServiceUnavailable,
+				&leases.UnavailableError{Reason: "too many requests for metrics or health checks"})
 			return
 		}
 		defer leave()
