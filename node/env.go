@@ -4,12 +4,14 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/transport"
 )
 
 // env holds what all parts of a node share.
@@ -22,6 +24,8 @@ type env struct {
 	fsm     *fsm.FSM
 	gate    *mux.Gate // for the connections of clients and members
 	started clock.Instant
+
+	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
 
 	ctx    context.Context // ends when the node stops
 	cancel context.CancelCauseFunc

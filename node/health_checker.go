@@ -56,9 +56,10 @@ func (h *healthChecker) checkGrants(probe bool) error {
 // certificatePoll is how often a member looks for a new certificate if it makes no connections.
 const certificatePoll = 5 * time.Second
 
-// watchCertificate logs reloads of the certificate, and each new problem with it.
+// watchCertificate logs reloads of the certificate, and each new problem with it. It sets certificate.
 func (h *healthChecker) watchCertificate() {
 	for last := h.cfg.TLS.Status(); !last.NotAfter.IsZero() && h.ctx.Err() == nil; {
+		h.certificate.Store(new(last))
 		h.pause(certificatePoll)
 		now := h.cfg.TLS.Status()
 		switch {
@@ -76,10 +77,14 @@ func (h *healthChecker) watchCertificate() {
 	}
 }
 
-// security describes the member's certificate and policy for status.
-func security(cfg *Config) *peerv1.Security {
-	s := &peerv1.Security{PolicyUnhealthy: !cfg.Policy.Healthy(), Revocations: cfg.Policy.Revocations()}
-	if cert := cfg.TLS.Status(); cert.Expiring {
+// security describes the member's certificate and policy for status, or is nil for plaintext. It reads
+// no files, because probes call it.
+func (e *env) security() *peerv1.Security {
+	if e.cfg.TLS == nil {
+		return nil
+	}
+	s := &peerv1.Security{PolicyUnhealthy: !e.cfg.Policy.Healthy(), Revocations: e.cfg.Policy.Revocations()}
+	if cert := e.certificate.Load(); cert != nil && cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}
 	return s

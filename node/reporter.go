@@ -230,7 +230,7 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
 		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
-		m.security = security(&rp.cfg)
+		m.security = rp.security()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced

@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"context"
 	"crypto/sha256"
 	"crypto/tls"
 	"errors"
@@ -8,8 +9,10 @@ import (
 	"io"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -17,6 +20,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
+	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -105,7 +109,6 @@ func TestRevocationEndsStreamsAndResumedSessions(t *testing.T) {
 	}
 }
 
-// The others dial a follower for Raft, and a leader dials them.
 func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 3, allowCerts)
@@ -131,6 +134,42 @@ func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	await("CA of "+name+" expires soon", 3)
 }
 
+// Otherwise a member without a policy would accept revoked certificates unnoticed.
+func TestStatusWarnsOfAMemberWithoutARevokedList(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, allowCerts+"\nrevoked: [cert:stolen]")
+	other := start(t, node.Config{
+		Name: "n2", InMemory: true, Listen: "127.0.0.1:0", TLS: s.member("n2"),
+		Join: []string{s.nodes[0].Status().Members[0].Address},
+	})
+	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), other))
+	eventually(t, "status warns", func() bool {
+		r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
+		return strings.Contains(r.GetVerdict().String(), "revokes other certificates")
+	})
+}
+
+// A member that does not respond to probes seems to have failed.
+func TestProbesDoNotWaitForCertificateFiles(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, allowCerts)
+	peer := peerv1.NewPeerClient(s.grpc(s.member("admin"), s.nodes[0]))
+	hello := &peerv1.HelloRequest{Self: &peerv1.Node{Name: "n2", ServerId: "n2.0123", Address: "127.0.0.1:1"}}
+	must(peer.Hello(timeout(t), hello))
+	file := filepath.Join(s.dir, "n1.pem")
+	if err := errors.Join(os.Rename(file, file+".old"), syscall.Mkfifo(file, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	defer must(os.OpenFile(file, os.O_RDWR, 0)).Close() // reads stall until then
+	defer os.Rename(file+".old", file)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	if _, err := peer.Hello(ctx, hello); err != nil {
+		t.Error(err)
+	}
+}
+
+// The others dial a follower for Raft, and a leader dials them.
 func TestRevokedMemberIsCutOff(t *testing.T) {
 	t.Parallel()
 	for _, role := range []string{"leader", "follower"} {

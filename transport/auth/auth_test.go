@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -360,4 +361,27 @@ func TestRulesWithTheSameNamesHaveTheirOwnTickets(t *testing.T) {
 			t.Errorf("both rules got %q", got)
 		}
 	})
+}
+
+// A member reports it in every probe, and seems to have failed if it does not respond.
+func TestHealthyDoesNotWaitForAReload(t *testing.T) {
+	p := run(t, anyRule)
+	if err := errors.Join(os.Remove(p.file), syscall.Mkfifo(p.file, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	running.Go(func() { p.Reload() })
+	stalled, err := os.OpenFile(p.file, os.O_WRONLY, 0) // returns when Reload has opened it
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer stalled.Close()
+	done := make(chan bool, 1)
+	running.Go(func() { done <- p.Healthy() })
+	select {
+	case <-done:
+	case <-time.After(10 * time.Second):
+		t.Error("Healthy waits for the file")
+	}
 }

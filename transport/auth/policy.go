@@ -44,8 +44,8 @@ type Policy struct {
 	file    string
 	current atomic.Pointer[version]
 
-	mu        sync.Mutex // serializes Reload and guards reloadErr
-	reloadErr error
+	mu           sync.Mutex // serializes Reload, which may block on the file
+	reloadFailed atomic.Bool
 }
 
 // version is the immutable content of the file at one time.
@@ -133,7 +133,7 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	if err == nil && slices.ContainsFunc(own, func(c *x509.Certificate) bool { return next.revoked.check(c) != nil }) {
 		err = errors.New("it revokes this member's own certificate: replace the certificate first")
 	}
-	if p.reloadErr = err; err != nil {
+	if p.reloadFailed.Store(err != nil); err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
 	next.revokedDigest = next.revoked.digest()
@@ -148,14 +148,12 @@ func (p *Policy) Healthy() bool {
 	if p == nil {
 		return true
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	for _, i := range p.current.Load().issuers {
 		if i.state.Load().err != nil {
 			return false
 		}
 	}
-	return p.reloadErr == nil
+	return !p.reloadFailed.Load()
 }
 
 // Run keeps the issuers' signing keys up to date until ctx is done. Tokens cannot be verified without

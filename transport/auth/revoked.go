@@ -47,10 +47,10 @@ func (p *Policy) CheckRevoked(cert *x509.Certificate) error {
 	return p.current.Load().revoked.check(cert)
 }
 
-// Revocations returns a digest of the revoked list, for comparing members. It is empty if p is nil.
+// Revocations returns a digest of the revoked list, for comparing members. A nil p has an empty list.
 func (p *Policy) Revocations() string {
 	if p == nil {
-		return ""
+		return revocations{}.digest()
 	}
 	return p.current.Load().revokedDigest
 }
