@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -339,4 +340,48 @@ func TestWaitForKeysHoldsNoTurn(t *testing.T) {
 			t.Errorf("the requests took %v, want %v", time.Since(start), keyWait)
 		}
 	})
+}
+
+// Otherwise a reader could keep the holders of its names from reconnecting.
+func TestRulesWithTheSameNamesHaveTheirOwnTickets(t *testing.T) {
+	p := run(t, `rules: [{subjects: ["cert:holder"], names: [a], verbs: [acquire]},
+  {subjects: ["cert:reader"], names: [a], verbs: [read]}]`)
+	bubble.Test(t, func(t *testing.T) {
+		f, gate := memnet.New(1), mux.NewGate(16, nil, slog.New(slog.DiscardHandler))
+		gate.Secret = func() []byte { return []byte("secret") }
+		l, _ := f.Host("n1").Listen(t.Context(), "n1:7420")
+		defer l.Close()
+		ticket := func(subject string) string {
+			f.Host("client").Dial(t.Context(), "n1:7420")
+			conn, _ := gate.Listener(l).Accept()
+			mux.Authenticated(conn.LocalAddr(), p.Assume(subject).OwnQuota())
+			return mux.TicketFor(conn.LocalAddr())
+		}
+		if got := ticket("cert:holder"); got == ticket("cert:reader") {
+			t.Errorf("both rules got %q", got)
+		}
+	})
+}
+
+// A member reports it in every probe, and seems to have failed if it does not respond.
+func TestHealthyDoesNotWaitForAReload(t *testing.T) {
+	p := run(t, anyRule)
+	if err := errors.Join(os.Remove(p.file), syscall.Mkfifo(p.file, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	running.Go(func() { p.Reload() })
+	stalled, err := os.OpenFile(p.file, os.O_WRONLY, 0) // returns when Reload has opened it
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer stalled.Close()
+	done := make(chan bool, 1)
+	running.Go(func() { done <- p.Healthy() })
+	select {
+	case <-done:
+	case <-time.After(10 * time.Second):
+		t.Error("Healthy waits for the file")
+	}
 }
