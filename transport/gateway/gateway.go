@@ -139,6 +139,7 @@ func New(cfg Config) (*Server, error) {
 		ReadHeaderTimeout:            readTimeout,
 		IdleTimeout:                  idleTimeout,
 		MaxHeaderBytes:               maxHeader,
+		ConnState:                    trackHeader,
 		ErrorLog:                     log.New(errorLog{logqueue.Throttle(cfg.Log, 1, time.Second, nil)}, "", 0),
 	}
 	if cfg.TLS != nil {
@@ -147,6 +148,7 @@ func New(cfg Config) (*Server, error) {
 		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
 		s.cfg.Listener = mux.NewTLSListener(cfg.Listener, t)
 	}
+	s.cfg.Listener = headerListener{s.cfg.Listener, s.http.ErrorLog}
 	return s, nil
 }
 

@@ -46,7 +46,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	defer leave()
 	route, known := s.routes[r.URL.Path]
 	private := known && !route.public
-	if private && r.TLS != nil {
+	if private && (r.TLS != nil || s.cfg.TLS != nil) { // never skipped because a wrapper hides the TLS state
 		authenticated, stop, err := s.cfg.Authorizer.AuthenticateHTTP(ctx, r.URL.Path, r.RemoteAddr,
 			r.Header.Get("Authorization"), r.TLS.VerifiedChains)
 		if err != nil {

@@ -173,3 +173,19 @@ func TestNoCallStartsDuringClose(t *testing.T) {
 		s.stop()
 	})
 }
+
+func TestHeaderLinesAreLimited(t *testing.T) {
+	const get = "GET /healthz HTTP/1.1\r\nHost: localhost\r\n"
+	virtual(t, &cluster{}, func(t *testing.T, _ *testServer, dial func() net.Conn) {
+		conn := dial()
+		defer conn.Close()
+		for _, lines := range []int{150, 150, 150, 5000} { // each request has its own limit
+			io.WriteString(conn, get+strings.Repeat("a: b\r\n", lines)+"\r\n")
+			synctest.Wait()
+		}
+		got, _ := readAll(t, conn)
+		if strings.Count(got, "HTTP/1.1 200 ") != 3 || !strings.Contains(got, "HTTP/1.1 400 ") {
+			t.Errorf("got %q, want three responses and a rejection", got)
+		}
+	})
+}
