@@ -108,7 +108,7 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 		return
 	}
 	c, g := a.conn, a.conn.gate
-	g.memory.track(c, quota)
+	c.rule.CompareAndSwap(nil, quota)
 	c.endAnonymous(nil) // even beyond its quota
 	c.turn.end()
 	g.mu.Lock()
@@ -207,6 +207,7 @@ func (l gatedListener) Accept() (net.Conn, error) {
 	}
 	c := l.gate.newConn(conn)
 	c.source = sourceOf(conn.RemoteAddr())
+	l.gate.memory.track(c)
 	if evict := l.gate.add(c); len(evict) > 0 {
 		l.gate.log.Warn("too many unauthenticated connections; closing some", "limit", l.gate.limit,
 			"source", evict[0].source)
@@ -239,10 +240,10 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	freeReads    int             // that are left outside a handshake; used only by the reader
 
-	rule     atomic.Pointer[leases.Quota] // set by memoryGuard, even beyond the rule's connections
-	received atomic.Int64                 // bytes since then
+	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
+	received atomic.Int64                 // bytes that memoryGuard has counted
 
-	heard, reading, answered, authenticated, closed atomic.Bool
+	heard, reading, answered, authenticated, unlimited, closed atomic.Bool
 }
 
 // silent reports whether c has yet to send a whole first message, such as a ClientHello.

@@ -1,10 +1,14 @@
 package mux
 
 import (
+	"context"
 	"net"
 	"runtime/metrics"
 	"sync"
 	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/coordd/coordd/leases"
 )
@@ -12,18 +16,26 @@ import (
 const (
 	memoryCheckEvery = 256 << 10 // bytes received on all connections
 	// A connection that has received less than lightConn holds little, so it is not closed.
-	lightConn = 16 << 10
+	lightConn     = 32 << 10
+	largeResponse = 64 << 10 // see AwaitResponse
+)
+
+// These stand for the connections that have shown no credentials, and for those passed to CountUnlimited.
+var (
+	anonymousRule = &leases.Quota{Rule: "(unauthenticated)"}
+	unlimitedRule = &leases.Quota{Rule: "(max-percent 100)"}
 )
 
 // memoryGuard finds the connections to close when memory runs out. gRPC and net/http buffer unread and
 // unfinished requests without reporting their size. So it counts what each rule sends while the heap is
 // above half of the limit. Above three quarters, the rule that has sent the most loses its connections,
-// unless that is too little to be the cause. Responses count as sent.
+// unless that is too little to be the cause. Responses count as sent, and so does the memory of unfinished calls.
 type memoryGuard struct {
 	limit    uint64        // in bytes; 0 disables it
 	live     func() uint64 // the size of the heap
 	total    atomic.Int64  // bytes received
 	counting atomic.Bool   // the heap was above half at the last check
+	turns    sync.Map      // a semaphore for each rule's large responses
 
 	mu     sync.Mutex // guards the fields below
 	conns  map[*gatedConn]struct{}
@@ -38,21 +50,37 @@ func (g *Gate) LimitMemory(limit uint64) {
 	m.limit, m.live, m.conns, m.sent = limit, liveHeap, map[*gatedConn]struct{}{}, map[*leases.Quota]int64{}
 }
 
+// liveHeap includes the stacks, which are most of the memory of a waiting call.
 func liveHeap() uint64 {
-	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/stacks:bytes"}}
 	metrics.Read(sample)
-	return sample[0].Value.Uint64()
+	return sample[0].Value.Uint64() + sample[1].Value.Uint64()
 }
 
-// track sets the rule of c, unless it has one.
-func (m *memoryGuard) track(c *gatedConn, rule *leases.Quota) {
-	if rule == nil || !c.rule.CompareAndSwap(nil, rule) || m.limit == 0 {
-		return
-	}
+func (m *memoryGuard) track(c *gatedConn) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !c.closed.Load() {
+	if m.limit > 0 {
 		m.conns[c] = struct{}{}
+	}
+}
+
+// countedAs returns the rule that c's memory counts against, or nil if there is none, as for a member.
+func (c *gatedConn) countedAs() *leases.Quota {
+	if c.anonymous.Err() == nil {
+		return anonymousRule
+	}
+	if rule := c.rule.Load(); rule != nil || !c.unlimited.Load() {
+		return rule
+	}
+	return unlimitedRule
+}
+
+// CountUnlimited counts the memory of the connection with the given LocalAddr, although it has no quota.
+// Otherwise it could exhaust the memory, and another rule would lose its connections for that.
+func CountUnlimited(local net.Addr) {
+	if a, ok := local.(gatedAddr); ok {
+		a.conn.unlimited.Store(true)
 	}
 }
 
@@ -64,7 +92,7 @@ func (m *memoryGuard) forget(c *gatedConn) {
 
 // count records that c has received n bytes. It returns the connections to close, and their rule.
 func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *leases.Quota) {
-	if rule = c.rule.Load(); rule == nil || m.limit == 0 {
+	if rule = c.countedAs(); rule == nil || m.limit == 0 {
 		return nil, nil
 	}
 	c.received.Add(n)
@@ -87,7 +115,7 @@ func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *le
 	}
 	delete(m.sent, rule)
 	for other := range m.conns {
-		if other.rule.Load() == rule && other.received.Load() >= lightConn {
+		if other.countedAs() == rule && other.received.Load() >= lightConn {
 			heavy = append(heavy, other)
 		}
 	}
@@ -112,6 +140,47 @@ func (m *memoryGuard) check(n int64) bool {
 func CountResponse(local net.Addr, n int) {
 	if a, ok := local.(gatedAddr); ok {
 		a.conn.limitMemory(n)
+	}
+}
+
+// AwaitResponse is CountResponse for a response that is yet to be encoded. It limits a rule's large ones to an
+// eighth of the memory per second, or hundreds would be encoded before the next collection shows their size.
+// It fails if ctx ends first.
+func AwaitResponse(ctx context.Context, local net.Addr, n int) error {
+	CountResponse(local, n)
+	a, ok := local.(gatedAddr)
+	if !ok || n < largeResponse || a.conn.gate.memory.limit == 0 {
+		return nil
+	}
+	m, rule := &a.conn.gate.memory, a.conn.countedAs()
+	if rule == nil {
+		return nil
+	}
+	stored, _ := m.turns.LoadOrStore(rule, semaphore.NewWeighted(1))
+	turn := stored.(*semaphore.Weighted)
+	if err := turn.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	time.AfterFunc(8*time.Second*time.Duration(n)/time.Duration(m.limit), func() { turn.Release(1) })
+	CountResponse(local, n) // the encoded copy
+	return nil
+}
+
+// CountHeld counts n bytes that the connection with the given LocalAddr keeps in memory until release is
+// called. It is for requests that take much more memory than their size.
+func CountHeld(local net.Addr, n int) (release func()) {
+	a, ok := local.(gatedAddr)
+	if !ok || a.conn.gate.memory.limit == 0 || a.conn.countedAs() == nil {
+		return func() {}
+	}
+	m, rule := &a.conn.gate.memory, a.conn.countedAs()
+	a.conn.limitMemory(n)
+	return func() {
+		if a.conn.received.Add(-int64(n)); m.counting.Load() {
+			m.mu.Lock()
+			defer m.mu.Unlock()
+			m.sent[rule] = max(0, m.sent[rule]-int64(n))
+		}
 	}
 }
 

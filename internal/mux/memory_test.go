@@ -29,6 +29,7 @@ func testGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 	g.memory.live = func() uint64 { return heap }
 	connect := func(rule *leases.Quota) *gatedConn {
 		c := g.newConn(endlessConn{})
+		g.memory.track(c)
 		Authenticated(c.LocalAddr(), rule)
 		return c
 	}
@@ -61,9 +62,28 @@ func testGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 			t.Errorf("%s: closed = %v", name, got)
 		}
 	}
-	if len(g.memory.conns) != 2 {
-		t.Errorf("%d connections are tracked, want the 2 open ones with a rule", len(g.memory.conns))
+	if len(g.memory.conns) != 3 {
+		t.Errorf("%d connections are tracked, want the 3 open ones", len(g.memory.conns))
 	}
+}
+
+func TestLargeResponsesOfARuleAreSpacedOut(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		g := NewGate(10, nil, slog.New(slog.DiscardHandler))
+		g.LimitMemory(8 << 20)
+		g.memory.live = func() uint64 { return 0 }
+		busy, other, start := g.newConn(endlessConn{}), g.newConn(endlessConn{}), time.Now()
+		Authenticated(busy.LocalAddr(), &leases.Quota{Percent: 25})
+		Authenticated(other.LocalAddr(), &leases.Quota{Percent: 25})
+		for range 3 {
+			AwaitResponse(t.Context(), busy.LocalAddr(), 1<<20)
+		}
+		AwaitResponse(t.Context(), busy.LocalAddr(), largeResponse-1)
+		AwaitResponse(t.Context(), other.LocalAddr(), 1<<20)
+		if took := time.Since(start); took != 2*time.Second {
+			t.Errorf("the responses took %v, want 2s", took)
+		}
+	})
 }
 
 func TestBusyRuleReadsInTurns(t *testing.T) {

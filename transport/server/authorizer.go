@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
 	"path"
 	"runtime"
 	"slices"
@@ -38,6 +39,9 @@ type Authorizer struct {
 	rejected atomic.Uint64
 	// Separate limits keep anonymous callers from hiding the denials of known ones.
 	failures, denials *slog.Logger
+	// httpConns maps the remote address of each HTTP request to its local one, which the gateway's
+	// in-memory connection cannot carry.
+	httpConns sync.Map
 }
 
 // NewAuthorizer returns an Authorizer for policy, which may be nil.
@@ -82,8 +86,9 @@ type call struct {
 	*auth.Caller
 	authorizer *Authorizer
 	method     string
-	remote     string // the client's address
-	forwarded  bool   // by another member
+	remote     string   // the client's address
+	local      net.Addr // identifies the connection to package mux; may be nil
+	forwarded  bool     // by another member
 }
 
 type callKey struct{}
@@ -180,7 +185,37 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 	if c.Known() {
 		mux.Authenticated(local, c.OwnQuota())
 	}
+	if c.local = local; trusted {
+		conn, _ := a.httpConns.Load(c.remote)
+		c.local, _ = conn.(net.Addr)
+	}
+	if !c.forwarded {
+		c.countIfUnlimited()
+		context.AfterFunc(ctx, mux.CountHeld(c.local, callMemory))
+	}
 	return c.context(ctx), c.requireKnown()
+}
+
+// callMemory is about the size in bytes of a call's stream and goroutine. A few bytes can start one.
+const callMemory = 16 << 10
+
+func (c call) countIfUnlimited() {
+	if c.authorizer.hasPolicy() && !c.IsMember() && c.OwnQuota() == nil {
+		mux.CountUnlimited(c.local)
+	}
+}
+
+// countResponse counts a response that gRPC keeps until the client reads it. After an error, it must not be sent.
+func (c call) countResponse(ctx context.Context, resp any) error {
+	switch msg := resp.(type) {
+	case *coorddv1.SessionResponse: // renewals must not wait
+		mux.CountResponse(c.local, proto.Size(msg))
+	case proto.Message:
+		if err := mux.AwaitResponse(ctx, c.local, proto.Size(msg)); err != nil {
+			return &leases.UnavailableError{Reason: "too many large responses under one policy rule"}
+		}
+	}
+	return nil
 }
 
 func (c call) requireKnown() error {
@@ -206,8 +241,11 @@ func (a *Authorizer) AuthenticateHTTP(
 	if err != nil {
 		return nil, nil, err
 	}
-	ctx, stop = c.Limit(c.context(ctx))
-	return ctx, stop, nil
+	c.local, _ = ctx.Value(http.LocalAddrContextKey).(net.Addr)
+	c.countIfUnlimited()
+	a.httpConns.Store(remote, c.local)
+	ctx, cancel := c.Limit(c.context(ctx))
+	return ctx, func() { cancel(); a.httpConns.Delete(remote) }, nil
 }
 
 // CallerMetadata returns the headers that identify the caller in a context from AuthenticateHTTP.
@@ -242,7 +280,9 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		case isPeerMethod(info.FullMethod):
 			return handle(ctx, req)
 		}
-		return callOf(ctx).serveUnary(ctx, info.FullMethod, req, handle)
+		c := callOf(ctx)
+		resp, err := c.serveUnary(ctx, info.FullMethod, req, handle)
+		return resp, cmp.Or(err, c.countResponse(ctx, resp))
 	}
 	stream := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 		ctx, err := a.admit(stream.Context(), info.FullMethod, trusted)
@@ -288,9 +328,6 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 				}
 			}
 			resp, err := m.Handler(srv, ctx, decode, next)
-			if msg, ok := resp.(proto.Message); ok { // gRPC keeps it until the client reads it
-				mux.CountResponse(localAddr(ctx), proto.Size(msg))
-			}
 			return resp, delayIfRejected(ctx, err) // here, the wait no longer holds the request
 		}
 	}
@@ -373,6 +410,9 @@ func (s authorizedStream) RecvMsg(msg any) error {
 func (s authorizedStream) SendMsg(msg any) error {
 	if !s.call.filter(msg) {
 		return nil
+	}
+	if err := s.call.countResponse(s.ctx, msg); err != nil {
+		return err
 	}
 	return s.ServerStream.SendMsg(msg)
 }

@@ -5,11 +5,43 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/internal/wire"
 )
+
+// A call or a lease in a batch takes as little as 2 bytes of a message, but up to entryMemory once decoded.
+// maxEntries is more than a message of valid ones has after wire.FullMessage and one more batch.
+const entryMemory, maxEntries = 256, 32768
+
+// countEntries returns the number of calls and of leases in batches in an encoded SessionRequest, or in
+// a part at the given depth. It stops at malformed input, which the decoder rejects.
+func countEntries(b []byte, depth int) (n int) {
+	const request, call, batch = 0, 1, 2
+	for len(b) > 0 {
+		field, kind, size := protowire.ConsumeField(b)
+		if size < 0 {
+			break
+		}
+		if kind == protowire.BytesType {
+			_, _, tag := protowire.ConsumeTag(b)
+			switch value, _ := protowire.ConsumeBytes(b[tag:]); {
+			case depth == request && field == 2: // calls
+				n += 1 + countEntries(value, call)
+			case depth == call && (field == 4 || field == 7): // renew, reclaim
+				n += countEntries(value, batch)
+			case depth == batch:
+				n++
+			}
+		}
+		b = b[size:]
+	}
+	return n
+}
 
 // dispatch starts the calls in msg. An error is a protocol violation and ends the stream.
 func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
@@ -22,6 +54,11 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 				wire.MaxCalls),
 		}
 	}
+	entries := len(msg.Calls)
+	for _, call := range msg.Calls {
+		entries += len(call.GetRenew().GetLeases()) + len(call.GetReclaim().GetLeases())
+	}
+	defer mux.CountHeld(ss.caller.local, entries*entryMemory)()
 	if msg.AuthToken != "" {
 		ss.caller.refresh(ss.ctx, msg.AuthToken)
 	}

@@ -279,13 +279,18 @@ func (c muxCredentials) Clone() credentials.TransportCredentials { return c }
 func (muxCredentials) OverrideServerName(string) error { return nil }
 
 // limitCodec applies a lower size limit to every request but PutCheckpoint. gRPC itself has only
-// one limit per server.
+// one limit per server. It also limits the size of a decoded SessionRequest.
 type limitCodec struct{ encoding.CodecV2 }
 
 // Unmarshal implements encoding.CodecV2.
 func (c limitCodec) Unmarshal(b mem.BufferSlice, v any) error {
 	if _, long := v.(*coorddv1.PutCheckpointRequest); !long && b.Len() > wire.MaxRequest {
 		return fmt.Errorf("message of %d bytes exceeds the limit of %d", b.Len(), wire.MaxRequest)
+	}
+	if _, session := v.(*coorddv1.SessionRequest); session && b.Len() > 2*maxEntries {
+		if n := countEntries(b.Materialize(), 0); n > maxEntries {
+			return fmt.Errorf("message with %d calls and leases exceeds the limit of %d", n, maxEntries)
+		}
 	}
 	return c.CodecV2.Unmarshal(b, v)
 }
