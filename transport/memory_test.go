@@ -115,7 +115,7 @@ func TestMemoryIsCountedAgainstItsRule(t *testing.T) {
 func serveWithoutMemory(t *testing.T, h *memnet.Host, member *transport.TLS, log *slog.Logger) {
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	os.WriteFile(file, []byte(`rules: [{subjects: ["cert:tenant"], names: ["job*"], verbs: [acquire]},
-  {subjects: ["cert:all"], names: ["*"], verbs: [read]}]`), 0o600)
+  {subjects: ["cert:all"], names: ["*"], verbs: [acquire]}]`), 0o600)
 	policy, err := auth.LoadPolicy(file)
 	if err != nil {
 		t.Fatal(err)

@@ -181,6 +181,23 @@ func TestLastMatchingRuleSetsTheQuota(t *testing.T) {
 	}
 }
 
+func TestReaderOfAllNamesHasAQuota(t *testing.T) {
+	p := run(t, `rules:
+  - {subjects: ["cert:viewer", "cert:all", "cert:job"], names: ["*"], verbs: [read]}
+  - {subjects: ["cert:trusted"], names: ["*"], verbs: [read], max-percent: 100}
+  - {subjects: ["cert:all"], names: ["*"], verbs: [acquire]}
+  - {subjects: ["cert:job"], names: [job], verbs: [acquire]}`)
+	for subject, want := range map[string]string{"viewer": "[*] 25", "job": "[job] 25", "all": "", "trusted": ""} {
+		got := ""
+		if q := p.Assume("cert:" + subject).OwnQuota(); q != nil {
+			got = fmt.Sprint(q.Rule, " ", q.Percent)
+		}
+		if got != want {
+			t.Errorf("%s: got %q, want %q", subject, got, want)
+		}
+	}
+}
+
 func TestOnlyValidTokensAreAccepted(t *testing.T) {
 	t.Parallel()
 	eks, aks, stranger := oidctest.Start(t), oidctest.Start(t), oidctest.Start(t)

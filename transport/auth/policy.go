@@ -73,6 +73,8 @@ type rule struct {
 	MaxTTL     *time.Duration   `yaml:"max-ttl"`
 
 	quota *leases.Quota
+	// readerQuota is for the subjects of a rule that reads all names, if they may do nothing else.
+	readerQuota *leases.Quota
 }
 
 // The limits of a rule that does not cover all names. The TTL is the default TTL ceiling, so it
@@ -277,12 +279,17 @@ func (r *rule) setQuota() error {
 	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
 		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
-	r.quota = &leases.Quota{
-		Rule: fmt.Sprint(names), ID: fmt.Sprint(r.Subjects, names), Names: names, Percent: percent, MaxTTL: ttl,
-		Releases:   make(chan struct{}, maxReleases*percent/100),
-		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
-		Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
-		Rejections: semaphore.NewWeighted(maxRejections),
+	newQuota := func(percent int) *leases.Quota {
+		return &leases.Quota{
+			Rule: fmt.Sprint(names), ID: fmt.Sprint(r.Subjects, names), Names: names, Percent: percent, MaxTTL: ttl,
+			Releases:   make(chan struct{}, maxReleases*percent/100),
+			Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
+			Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
+			Rejections: semaphore.NewWeighted(maxRejections),
+		}
+	}
+	if r.quota = newQuota(percent); r.MaxPercent == nil && percent == 100 {
+		r.readerQuota = newQuota(defaultMaxPercent)
 	}
 	return nil
 }
@@ -337,11 +344,12 @@ func (v *version) grants(subject string) grants {
 		return g
 	}
 	g := grants{names: verbNames{}, quotas: map[Verb][]*leases.Quota{}}
+	var reader *leases.Quota
 	for _, r := range v.rules {
 		if !r.matches(subject) {
 			continue
 		}
-		if g.own == nil && r.quota.Partial() {
+		if reader = cmp.Or(reader, r.readerQuota); g.own == nil && r.quota.Partial() {
 			g.own = r.quota
 		}
 		for _, verb := range r.Verbs {
@@ -354,6 +362,8 @@ func (v *version) grants(subject string) grants {
 	}
 	if len(g.names) == 0 {
 		g.own = unknownQuota
+	} else if g.own == nil && len(g.names) == 1 && g.names[Read] != nil {
+		g.own = reader
 	}
 	for verb, patterns := range g.names {
 		g.names[verb] = disjoint(patterns)

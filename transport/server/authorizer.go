@@ -200,7 +200,7 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 const callMemory = 16 << 10
 
 func (c call) countIfUnlimited() {
-	if c.authorizer.hasPolicy() && !c.IsMember() && c.OwnQuota() == nil {
+	if !c.IsMember() && c.OwnQuota() == nil {
 		mux.CountUnlimited(c.local)
 	}
 }
