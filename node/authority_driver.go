@@ -113,7 +113,7 @@ func (a *authorityDriver) init(seen *floors.Table) {
 func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
 		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
-		Rules: a.cfg.hooks.Rules, Build: a.build,
+		Rules: a.cfg.hooks.Rules, Build: a.build, IDPrefix: a.local.identity().IDPrefix(),
 		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: a.cfg.Authority.params(a.cfg.Authority.Shards),
 		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
@@ -233,7 +233,7 @@ func (a *authorityDriver) report() {
 	err := a.err()
 	root, known := a.root()
 	switch {
-	case errors.Is(err, ErrFeatureLevel):
+	case errors.Is(err, ErrFeatureLevel), errors.Is(err, ErrRemoved):
 		a.local.fail(err)
 		return
 	case err != nil:

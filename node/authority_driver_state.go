@@ -105,7 +105,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 			f.VoterNames = append(f.VoterNames, identity.NameOf(string(s.ID)))
 		}
 	}
-	f.Members = a.rootMembers(g, root)
+	f.Members, f.Removed = a.rootMembers(g, root)
 	f.Candidates = takeoverCandidates(g, f.Members)
 	if known {
 		f.Ceiling = a.ceilingFor(root, r)
@@ -115,10 +115,11 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	return f
 }
 
-// rootMembers returns the members that the root register should list. It keeps members of previous
-// groups until they are removed, because they may hold checkpoints and topic messages.
-func (a *authorityDriver) rootMembers(g *group, root authority.Root) []authority.Member {
-	members := []authority.Member{a.local.asMember()}
+// rootMembers returns the members that the root register should list, and the server IDs that it should
+// record as removed. It keeps members of previous groups until they are removed, because they may hold
+// checkpoints and topic messages.
+func (a *authorityDriver) rootMembers(g *group, root authority.Root) (members []authority.Member, removed []string) {
+	members = []authority.Member{a.local.asMember()}
 	for _, s := range g.Servers() {
 		if e, ok := a.dir.Get(string(s.ID)); ok && e.Address != "" {
 			members = append(members, authority.Member{
@@ -127,12 +128,14 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) []authority
 		}
 	}
 	for _, m := range root.Members {
-		if len(members) < MaxMembers && !a.removed.has(m.ServerID) {
+		if a.removed.has(m.ServerID) {
+			removed = append(removed, m.ServerID)
+		} else if len(members) < MaxMembers {
 			members = append(members, m)
 		}
 	}
 	slices.SortStableFunc(members, func(a, b authority.Member) int { return strings.Compare(a.Name, b.Name) })
-	return slices.CompactFunc(members, func(a, b authority.Member) bool { return a.Name == b.Name })
+	return slices.CompactFunc(members, func(a, b authority.Member) bool { return a.Name == b.Name }), removed
 }
 
 // notRaftError returns an error unless the root register is known and in Raft mode.

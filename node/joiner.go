@@ -192,7 +192,7 @@ func (j *joiner) rebootstrap(cluster, group leases.ID, form bool) error {
 	root, _ := j.driver.root()
 	key := j.lessors.proofKey()
 	err := j.local.updateIdentity(func(self *identity.Identity) {
-		next := identity.New(self.Name)
+		next := self.Next()
 		next.Cluster, next.Group, next.StartCount, next.Members = cluster, group, 1, self.Members
 		next.HasArbiter, next.Discard, next.ProofKey = true, true, key
 		next.Checkpoints = self.Checkpoints

@@ -74,18 +74,33 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 		return "", err
 	}
 	ms.removed.add(id)
-	return id, nil
+	if !ms.canRecordRemoval() {
+		return id, nil
+	}
+	return id, ms.awaitRemovalRecord(ctx, id)
 }
 
-// removeFormer removes a member of a previous Raft group. It waits for the leader's next write of
-// the root register, which is the only lasting record of the removal.
+func (ms *membership) canRecordRemoval() bool {
+	root, _ := ms.driver.root()
+	return root.Mode == authority.Raft && ms.driver.arbiterReachable()
+}
+
+// removeFormer removes a member of a previous Raft group. The root register is the only lasting
+// record of that.
 func (ms *membership) removeFormer(ctx context.Context, id string) error {
-	if root, _ := ms.driver.root(); root.Mode != authority.Raft || !ms.driver.arbiterReachable() {
+	if !ms.canRecordRemoval() {
 		return errs.Errorf(leases.ErrUnavailable,
 			"removing a member of a previous Raft group needs Raft mode and the arbiter; see coordd status")
 	}
 	ms.log.Info("removing member of a previous Raft group", "member", id)
 	ms.removed.add(id)
+	return ms.awaitRemovalRecord(ctx, id)
+}
+
+// awaitRemovalRecord waits until the root register no longer lists a removed member. The same write
+// tells that member to stop (H3).
+func (ms *membership) awaitRemovalRecord(ctx context.Context, id string) error {
+	ms.driver.notify()
 	ctx, cancel := context.WithTimeoutCause(ctx, 2*ms.driver.lease(),
 		errors.New("the arbiter has not recorded the removal; run the command again"))
 	defer cancel()

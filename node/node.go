@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -37,7 +38,7 @@ var (
 	// Start returns it too.
 	ErrFeatureLevel = version.ErrLevel
 	// ErrRemoved means that this member was permanently removed from the cluster.
-	ErrRemoved = errors.New("removed from the cluster")
+	ErrRemoved = authority.ErrRemoved
 )
 
 // Node is a cluster member. It is safe for concurrent use.

@@ -67,6 +67,22 @@ func New(name string) Identity {
 	return Identity{Name: name, Incarnation: hex.EncodeToString(b[:])}
 }
 
+// keptDigits is how many digits of an incarnation identify the data directory.
+const keptDigits = 8
+
+// Next returns an identity with no cluster for the same node's next Raft group. Its incarnation is
+// new, but it has the same IDPrefix.
+func (id Identity) Next() Identity {
+	next := New(id.Name)
+	next.Incarnation = id.Incarnation[:keptDigits] + next.Incarnation[keptDigits:]
+	return next
+}
+
+// IDPrefix returns the start of the server ID, which stays the same until the node loses its data.
+func (id Identity) IDPrefix() string {
+	return id.Name + "." + id.Incarnation[:min(keptDigits, len(id.Incarnation))]
+}
+
 // ServerID returns the node's Raft server ID, name.incarnation.
 func (id Identity) ServerID() string { return id.Name + "." + id.Incarnation }
 

@@ -252,9 +252,7 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 	if c := m.node.Ceiling; c > next.Ceiling() {
 		next.CeilingMs = c.Milliseconds()
 	}
-	if len(m.node.Members) > 0 {
-		next.Members = m.node.Members
-	}
+	m.recordMembers(&next)
 	next.recordTransition(m.cfg.Name, Imported, m.node.Now)
 	return m.writeAction(now, forImported, next)
 }

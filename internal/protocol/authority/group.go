@@ -94,6 +94,31 @@ func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
 	}
 }
 
+// recordMembers puts the leader's members and removals into its next write.
+func (m *Machine) recordMembers(next *Root) {
+	if len(m.node.Members) == 0 {
+		return
+	}
+	for _, id := range m.node.Removed {
+		if !slices.Contains(next.Removed, id) {
+			next.Removed = append(next.Removed, id)
+		}
+	}
+	// The node's list may be based on an older version of the register.
+	next.Members = slices.DeleteFunc(slices.Clone(m.node.Members), func(o Member) bool {
+		return slices.Contains(next.Removed, o.ServerID)
+	})
+	next.Removed = next.Removed[max(len(next.Removed)-maxRemoved, 0):]
+}
+
+// isRemoved reports whether root records the removal of this node (H3). Absence from the members is not
+// enough, because a new node is absent too. A listed node joined before its removal was recorded.
+func (m *Machine) isRemoved(root *Root) bool {
+	own := func(id string) bool { return m.cfg.IDPrefix != "" && strings.HasPrefix(id, m.cfg.IDPrefix) }
+	return slices.ContainsFunc(root.Removed, own) &&
+		!slices.ContainsFunc(root.Members, func(o Member) bool { return own(o.ServerID) })
+}
+
 // advertise records this node's address in the root register in fallback mode. No leader does so in
 // that mode, and nodes that lost their data need the addresses to find each other.
 func (m *Machine) advertise(now clock.Instant) Action {

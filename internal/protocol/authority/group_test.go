@@ -2,6 +2,8 @@ package authority
 
 import (
 	"errors"
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -266,6 +268,49 @@ func TestNodeKeepsGroupWhileFailbackIsPending(t *testing.T) {
 		if join := find[JoinGroup](t, b.run()); join.Group != someGroup {
 			t.Errorf("got %+v, want the root register's group", join)
 		}
+	}
+}
+
+func TestNodeStopsOnlyForItsOwnRemoval(t *testing.T) {
+	for _, tt := range []struct {
+		name    string
+		removed []string
+		members []Member
+		want    error
+	}{
+		{"not listed yet", nil, nil, nil},
+		{"removed", []string{"a.1100"}, nil, ErrRemoved},
+		{"removed and replaced", []string{"a.1100"}, []Member{{Name: "a", ServerID: "a.2200"}}, ErrRemoved},
+		{"the replacement", []string{"a.2200"}, nil, nil},
+		{"joined before the record", []string{"a.1100"}, []Member{{Name: "a", ServerID: "a.1101"}}, nil},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			w := newHarness(t)
+			w.reg = arbiter.Register{Version: 1, Data: Root{
+				Cluster: someCluster, Params: params, Epoch: 3, Mode: Fallback, Group: someGroup,
+				ProofKey: [32]byte{1}, CeilingMs: ceiling.Milliseconds(), Removed: tt.removed, Members: tt.members,
+			}.Encode()}
+			a := w.node("a")
+			a.cfg.IDPrefix = "a.11"
+			a.run()
+			if _, serves := a.FallbackEpoch(); !errors.Is(a.Err(), tt.want) || serves != (tt.want == nil) {
+				t.Errorf("got %v and serving %v, want %v", a.Err(), serves, tt.want)
+			}
+		})
+	}
+}
+
+func TestRemovalsAreBoundedAndSurviveARecovery(t *testing.T) {
+	var root Root
+	var all []string
+	for i := range maxRemoved + 1 {
+		id := fmt.Sprint("b.", i)
+		all = append(all, id)
+		m := Machine{node: NodeState{Members: []Member{{ServerID: "a.1"}, {ServerID: id}}, Removed: []string{id}}}
+		m.recordMembers(&root)
+	}
+	if root = root.Recovered(someGroup, time.Time{}); !slices.Equal(root.Removed, all[1:]) || len(root.Members) != 1 {
+		t.Errorf("got removals %q and members %v, want %q and only a.1", root.Removed, root.Members, all[1:])
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 // Config configures a Machine.
 type Config struct {
 	Name             string          // node name
+	IDPrefix         string          // starts every server ID that the node has had with its current data
 	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
 	Params           Params          // used if this node bootstraps the cluster
 	ProofKey         proof.Key       // stored if this node creates the root register
@@ -90,6 +91,7 @@ type NodeState struct {
 	VoterNames []string  // leader only: voters of the latest configuration, committed or not
 	Candidates []string  // leader only: members that are takeover candidates while alive; sorted
 	Members    []Member  // leader only: all known members, sorted by name
+	Removed    []string  // leader only: server IDs in the root register that an operator has removed
 	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
 	// no lease with a longer TTL is held, in flight or still being accepted (W5).
 	Ceiling  time.Duration
@@ -312,6 +314,9 @@ func (m *Machine) checkCluster(root Root) error {
 				"check the cluster name and arbiter table, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
+	if m.isRemoved(&root) {
+		return fmt.Errorf("%w, as the arbiter shows: to rejoin, empty the data directory first", ErrRemoved)
+	}
 	return m.cfg.Build.Check("the cluster in the arbiter", root.Level)
 }
 
@@ -495,7 +500,7 @@ func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
 // Version returns the root register's latest known version, or 0 if it is absent or unread.
 func (m *Machine) Version() arbiter.Version { return m.r.version }
 
-// Err returns an error matching ErrForeign, arbiter.ErrDamaged, leases.ErrUnreadable or
+// Err returns an error matching ErrForeign, ErrRemoved, arbiter.ErrDamaged, leases.ErrUnreadable or
 // version.ErrLevel while this node cannot use the root register. It then only reads.
 func (m *Machine) Err() error { return m.rootErr }
 

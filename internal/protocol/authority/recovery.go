@@ -25,7 +25,7 @@ func (r *Root) Recovered(group leases.ID, now time.Time) Root {
 		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group,
 		Owner: Owner{Node: "operator"},
 		Epoch: r.Epoch + RecoveryEpochs, RaftEpoch: r.Epoch + RecoveryEpochs,
-		Candidates: r.Candidates, Members: r.Members, CeilingMs: r.CeilingMs, Level: r.Level,
+		Candidates: r.Candidates, Members: r.Members, Removed: r.Removed, CeilingMs: r.CeilingMs, Level: r.Level,
 	}
 	next.recordTransition(next.Owner.Node, Recovery, now)
 	return next

@@ -52,6 +52,9 @@ type Root struct {
 	// Level is the feature level of the cluster. It never falls.
 	Level uint32 `json:"level,omitempty"`
 
+	// Removed holds the server IDs of the members that operators removed last, oldest first (H3).
+	Removed []string `json:"removed,omitempty"`
+
 	// ShortWrites is how many of the latest writes opened only a short window (W10). It is
 	// meaningless outside Raft mode.
 	ShortWrites arbiter.Version `json:"short_writes,omitempty"`
@@ -160,6 +163,7 @@ const (
 	rootFormat = 1
 	maxHistory = 32
 	maxMembers = 64
+	maxRemoved = 16 // the leader writes them with every renewal
 )
 
 // recordTransition appends the current epoch and mode to the history.
@@ -183,7 +187,7 @@ func (r *Root) followsTakeover() bool {
 
 // clone returns a deep copy.
 func (r Root) clone() Root {
-	r.Voters = slices.Clone(r.Voters)
+	r.Voters, r.Removed = slices.Clone(r.Voters), slices.Clone(r.Removed)
 	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
 	return r
 }
@@ -191,6 +195,9 @@ func (r Root) clone() Root {
 // ErrForeign means that the root register is invalid, was rolled back or belongs to another
 // cluster. Such a register is never overwritten.
 var ErrForeign = errors.New("the arbiter's root register does not belong to this cluster")
+
+// ErrRemoved means that an operator removed this member from the cluster.
+var ErrRemoved = errors.New("removed from the cluster")
 
 const foreignRootHint = "use a different cluster name or arbiter table"
 

@@ -125,8 +125,8 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 	if next.Voters = m.voterRecord(); !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
 		urgent = true
 	}
-	if len(m.node.Members) > 0 {
-		next.Members = m.node.Members
+	if m.recordMembers(&next); !slices.Equal(next.Removed, root.Removed) {
+		urgent = true
 	}
 	if c := m.node.Ceiling; c > root.Ceiling() {
 		next.CeilingMs, urgent = c.Milliseconds(), true
