@@ -11,10 +11,16 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
+func twoByTwoWithDisks() Config {
+	cfg := withArbiter(twoByTwo())
+	cfg.Disks = true
+	return cfg
+}
+
 // threeAtAzure has a fifth member, so that two are left after a removal and the loss of aws.
 func threeAtAzure() Config {
-	cfg := withArbiter(twoByTwo())
-	cfg.Nodes, cfg.Sites, cfg.Disks = 5, append(cfg.Sites, "azure"), true
+	cfg := twoByTwoWithDisks()
+	cfg.Nodes, cfg.Sites = 5, append(cfg.Sites, "azure")
 	return cfg
 }
 
@@ -63,6 +69,7 @@ func TestRemovedMemberStaysOutAfterSiteLoss(t *testing.T) {
 		c.Crash(4)
 		c.Wipe(4)
 		c.HealAll()
+		c.eventually("n3 and n4 are voters", func() bool { return len(c.Root().Voters) == 2 })
 		c.Crash(3)
 		c.WaitMode(authority.Fallback)
 		c.Restart(4)
@@ -98,5 +105,49 @@ func TestRemovalFollowsAMemberIntoANewGroup(t *testing.T) {
 			func() bool { return isVoter(c.Node(0)) && c.Node(0).Status().Leader != "" },
 		)
 		c.expect("n1", c.Node(0).Err(), nil)
+	}})
+}
+
+// The read covers the same members before and after the removal, so it must not start to wait for n2.
+func TestRemovalAtALostSiteKeepsCheckpointsReadable(t *testing.T) {
+	explore(t, scenario{config: twoByTwoWithDisks(), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h := c.acquireJob("holder", 20*time.Second)
+		c.expect("save", c.writer(1).put(0, h.Token(), "saved", peers.TwoSites, 5*time.Second), nil)
+		c.loseAWS()
+		for _, name := range c.nodes(0, 1) {
+			c.remove(name)
+			c.waitRemoved(name)
+			time.Sleep(10 * time.Second)
+			c.wantComplete("without "+name, 2, `"saved"`)
+			c.waitSynced()
+		}
+	}})
+}
+
+// After the removal of n1, only n2 has a write that their site confirmed alone.
+func TestRemovalAtALostSiteHidesNoWrite(t *testing.T) {
+	explore(t, scenario{config: twoByTwoWithDisks(), cost: 30, run: func(c *Cluster) {
+		c.waitSynced()
+		h, w := c.acquireJob("holder", 20*time.Second), c.writer(1)
+		c.expect("old", w.put(0, h.Token(), "old", peers.All, 5*time.Second), nil)
+		c.Partition(c.nodes(0, 1), c.nodes(2, 3))
+		c.WaitMode(authority.Fallback)
+		time.Sleep(5 * time.Second)
+		c.expect("at one site", w.put(0, h.Token(), "new", peers.Auto, 30*time.Second), nil)
+		c.Crash(0)
+		c.Pause(1) // a crash would lose its checkpoints
+		c.WaitMode(authority.Raft)
+		c.HealAll()
+		c.eventually("n1 is removed", func() bool { l := c.Leader(); return c.forwardRemove(l, 5-l, "n1") == nil })
+		time.Sleep(10 * time.Second)
+		if f, _ := c.get(2, true, 10*time.Second); f.Complete {
+			c.Violationf("%s is complete, although only n2 has the last save", formatView(f.View))
+		}
+		c.Resume(1)
+		c.eventually("the last save is restored", func() bool {
+			f, _ := c.get(2, true, time.Second)
+			return f.Complete && formatView(f.View) == `"new"`
+		})
 	}})
 }

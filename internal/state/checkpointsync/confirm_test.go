@@ -522,23 +522,32 @@ func TestIDChangeDoesNotConfirmPendingWrites(t *testing.T) {
 	}
 }
 
-// After one of two failed members is removed, the other may hold the only copy of a write.
+// A removal can leave a write at only one site. The members that stand in for the removed one must fetch it.
 func TestRemovalRequiresResync(t *testing.T) {
 	a, b, c, d := member("a", 0, "north"), member("b", 0, "north"), member("c", 0, "south"), member("d", 0, "south")
-	ra := replica("a", rules.Set{}, a, b, c, d)
-	for _, n := range []string{"b", "c", "d"} {
-		r := replica(n, rules.Set{}, a, b, c, d)
-		connect(ra, r)
-		exchange(t, ra, r)
-	}
-	ra.Disconnected(c.ID)
-	ra.Disconnected(d.ID)
-	if !ra.Synced() {
-		t.Fatal("not synced")
-	}
-	ra.SetMembers([]peers.Member{a, b, d})
-	if got := ra.Unsynced(); ra.Synced() || !slices.Equal(got, []string{"d"}) {
-		t.Errorf("Unsynced() = %v, want [d]", got)
+	e := member("e", 0, "west")
+	for _, tt := range []struct {
+		name      string
+		remaining []peers.Member
+		waitsFor  []string
+	}{
+		{"at the same site", []peers.Member{a, c, d, e}, []string{"c", "d", "e"}},
+		{"at another site", []peers.Member{a, b, d, e}, nil},
+		{"of a whole site", []peers.Member{a, b, c, d}, []string{"c", "d"}},
+	} {
+		ra := replica("a", rules.Set{}, a, b, c, d, e)
+		for _, n := range []string{"b", "c", "d", "e"} {
+			r := replica(n, rules.Set{}, a, b, c, d, e)
+			connect(ra, r)
+			exchange(t, ra, r)
+		}
+		if !ra.Synced() {
+			t.Fatal("not synced")
+		}
+		ra.SetMembers(tt.remaining)
+		if got := ra.Unsynced(); ra.Synced() != (tt.waitsFor == nil) || !slices.Equal(got, tt.waitsFor) {
+			t.Errorf("after a removal %s: Unsynced() = %v, want %v", tt.name, got, tt.waitsFor)
+		}
 	}
 }
 

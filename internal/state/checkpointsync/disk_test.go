@@ -295,6 +295,51 @@ func TestDisksCountAcrossMembershipChanges(t *testing.T) {
 	t.Error("no seed detected that the member list was not saved")
 }
 
+// removeAtLostSite stops a site and removes one of its members. The others return later, perhaps
+// without knowing of the removal, and clients continue under partitions.
+func (s *workload) removeAtLostSite() {
+	s.split(false)
+	s.runClients(30)
+	removed := s.randomProc().Member
+	remaining := slices.DeleteFunc(slices.Clone(s.members()), func(m peers.Member) bool { return m == removed })
+	lost := slices.DeleteFunc(slices.Clone(remaining), func(m peers.Member) bool { return m.Site != removed.Site })
+	for _, m := range append(lost, removed) {
+		s.stop(s.proc(m.ID))
+	}
+	s.configs = append(s.configs, remaining)
+	s.runClients(20)
+	s.split(false)
+	for _, m := range lost {
+		s.start(m, s.rand.IntN(2))
+	}
+	s.runClients(40)
+	s.split(false)
+	s.runClients(40)
+	s.finish()
+}
+
+func TestRemovalAtALostSiteLosesNoWrites(t *testing.T) {
+	skipUnderRace(t)
+	sites := [][]string{{"north", "north", "south", "south"}, {"north", "north", "south", "west"}}
+	run := func(seed uint64, without rules.Set) error {
+		s := newWorkloadWith(t, seed, func(w *cluster) { w.enableDisks(); w.without = without }, sites[seed%2]...)
+		s.removeAtLostSite()
+		return s.failed
+	}
+	for seed := range tier.Seeds(t, 60, 600) {
+		if err := run(seed, rules.Set{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for seed := range uint64(400) {
+		if err := run(seed, rules.Without(rules.MembersResync)); err != nil {
+			t.Log(err)
+			return
+		}
+	}
+	t.Error("no seed detected that no member synced again")
+}
+
 // An old directory lacks the writes that its replacement confirmed.
 func TestReplacedDiskMustSyncAgain(t *testing.T) {
 	a, b := member("a", 0, "north"), member("b", 0, "south")

@@ -14,30 +14,39 @@ import (
 // member that is down keeps later members new until it returns or is removed.
 
 // diffMembers handles the removals and additions since the previous configuration, if any.
-func (r *Replica) diffMembers(prev []string, names map[string]string) {
+func (r *Replica) diffMembers(prev []string, next map[string]peers.Member) {
 	removed := func(id string) bool { return !slices.Contains(r.ids, id) }
 	added := func(id string) bool { return !slices.Contains(prev, id) }
 	for _, id := range prev {
 		// A replacement with the same name is not a removal: it must sync before it counts.
-		sameName := func(other string) bool { return added(other) && names[other] == r.names[id] }
-		if r.cfg.rules.On(rules.MembersResync) && removed(id) && !slices.ContainsFunc(r.ids, sameName) {
-			r.synced = false // the removed member's writes may now have only one copy
+		sameName := func(other string) bool { return added(other) && next[other].Name == r.byID[id].Name }
+		if r.cfg.rules.On(rules.MembersResync) && removed(id) && !slices.ContainsFunc(r.ids, sameName) &&
+			r.mustResync(r.byID[id].Site, next) {
+			r.synced = false
 		}
 	}
 	for _, id := range r.ids {
 		// A replacement is not new. A lagging member still waits for the old ID, so it cannot
 		// complete a read while it is also missing the other confirming site.
-		sameName := func(other string) bool { return removed(other) && r.names[other] == names[id] }
+		sameName := func(other string) bool { return removed(other) && r.byID[other].Name == next[id].Name }
 		if len(prev) > 0 && added(id) && !slices.ContainsFunc(prev, sameName) {
 			r.newMembers[id] = true
 		}
 		// Another incarnation took this member's place, and may have confirmed writes.
-		if !r.member && added(id) && names[id] == r.cfg.Self.Name {
+		if !r.member && added(id) && next[id].Name == r.cfg.Self.Name {
 			r.synced = false
 		}
 	}
 	maps.DeleteFunc(r.durablePeers, func(id string, _ bool) bool { return removed(id) })
-	r.names = names
+	r.byID = next
+}
+
+// mustResync reports whether this member must sync again after a removal at site. The writes that the
+// removed member confirmed may now be at only one other site. A complete read that omits that one covers
+// all remaining members of site, so they must fetch the writes. If none remains, every member must.
+func (r *Replica) mustResync(site string, remaining map[string]peers.Member) bool {
+	return site == r.cfg.Self.Site ||
+		!slices.ContainsFunc(r.ids, func(id string) bool { return remaining[id].Site == site })
 }
 
 // memberList returns the member list to send to peers.

@@ -54,7 +54,7 @@ type Replica struct {
 
 	member      bool                    // this node is in the configuration
 	ids         []string                // sorted IDs of all members, including this one
-	names       map[string]string       // member names by ID
+	byID        map[string]peers.Member // the members in ids
 	peers       map[string]*peer        // other members by ID
 	sortedPeers []*peer                 // peers sorted by ID
 	streams     map[string]vclock.Actor // open streams, including those to non-members
@@ -153,11 +153,11 @@ func (r *Replica) SetMembers(all []peers.Member) {
 		}
 	}
 	r.sortedPeers = slices.SortedFunc(maps.Values(r.peers), func(a, b *peer) int { return strings.Compare(a.ID, b.ID) })
-	names := map[string]string{}
+	byID := map[string]peers.Member{}
 	for _, m := range all {
-		names[m.ID] = m.Name
+		byID[m.ID] = m
 	}
-	r.diffMembers(prev, names)
+	r.diffMembers(prev, byID)
 	r.updateGeneration()
 	r.compact()
 	r.progress()
@@ -349,8 +349,9 @@ func (r *Replica) updateSynced() {
 }
 
 // Synced reports whether this process has every write that was confirmed before it started or
-// before the last member removal. That requires an exchange with every member at the other sites,
-// or with every peer in a single-site cluster. A member that restores its disk stays synced.
+// before the last removal that concerns it (see mustResync). That requires an exchange with every
+// member at the other sites, or with every peer in a single-site cluster. A member that restores its
+// disk stays synced.
 func (r *Replica) Synced() bool { return r.synced }
 
 // Unsynced returns the names of the members that the replica must still sync with.

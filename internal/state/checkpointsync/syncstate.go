@@ -30,12 +30,12 @@ func ParseSyncState(text string) (s SyncState) {
 // Restore tells the replica that its store is on disk, and restores the state saved with it. For an
 // empty disk, s is zero. Call it before the first SetMembers.
 func (r *Replica) Restore(s SyncState) {
-	r.durable, r.synced, r.names = true, s.Synced, map[string]string{}
+	r.durable, r.synced, r.byID = true, s.Synced, map[string]peers.Member{}
 	if !r.cfg.rules.On(rules.MembersSaved) {
 		return
 	}
 	for _, m := range s.Members {
-		r.ids, r.names[m.ID] = append(r.ids, m.ID), m.Name
+		r.ids, r.byID[m.ID] = append(r.ids, m.ID), m
 	}
 	for _, id := range s.New {
 		r.newMembers[id] = true
@@ -53,7 +53,7 @@ func (r *Replica) saveSyncState() {
 	}
 	s := SyncState{Synced: r.synced}
 	for _, id := range r.ids {
-		m := peers.Member{ID: id, Name: r.names[id], Site: r.cfg.Self.Site}
+		m := peers.Member{ID: id, Name: r.byID[id].Name, Site: r.cfg.Self.Site}
 		if p := r.peers[id]; p != nil {
 			m = p.Member
 		} else if !r.member {
