@@ -41,7 +41,7 @@ var memberProblems = []struct {
 		"if this lasts, read the member's log",
 	},
 	{
-		func(m member) bool { return m.Reachable && (m.CatchingUp || m.Unsynced) },
+		func(m member) bool { return m.Reachable && (m.CatchingUp || m.Unsynced && !m.syncBlocked) },
 		"waiting for %s to catch up",
 		"do not restart or remove another member yet",
 	},
@@ -58,6 +58,7 @@ type view struct {
 type member struct {
 	*coorddv1.Member
 	partitioned bool // alive at the arbiter
+	syncBlocked bool // it cannot sync until an unreachable member returns or is removed
 }
 
 // Assess returns the verdict for one member's view. That member must be the serving one if any
@@ -67,7 +68,8 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	v.granting = v.GetServing() && v.RenewError == "" && !v.inGracePeriod()
 	for _, m := range v.GetMembers() {
 		partitioned := m.TlsError == "" && slices.Contains(v.Authority.GetPartitioned(), m.Name)
-		v.members = append(v.members, member{m, partitioned})
+		blocked := slices.ContainsFunc(v.Members, func(o *coorddv1.Member) bool { return v.blocksSync(o, m) })
+		v.members = append(v.members, member{m, partitioned, blocked})
 	}
 	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
@@ -110,12 +112,19 @@ func (v view) verdict() *coorddv1.Verdict {
 			"stop any retries of completed keys, then run coordd arbiter accept-lost-runs")
 	}
 	silent := func(m member) bool { return !m.Reachable && !m.partitioned && m.TlsError == "" }
+	orRemove := ""
+	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
+		orRemove = "; if one is permanently lost, run coordd remove NAME"
+	}
 	if names := v.names(silent); names != "" {
-		next := "restart each member or repair the network"
-		if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
-			next += "; if one is permanently lost, run coordd remove NAME"
-		}
-		add("cannot reach "+names, next)
+		add("cannot reach "+names, "restart each member or repair the network"+orRemove)
+	}
+	if names := v.names(func(m member) bool { return m.syncBlocked }); names != "" {
+		awaited := v.names(func(o member) bool {
+			return slices.ContainsFunc(v.Members, func(m *coorddv1.Member) bool { return v.blocksSync(o.Member, m) })
+		})
+		add(fmt.Sprintf("%s cannot sync without %s, so checkpoint restores may fail", names, awaited),
+			"bring back "+awaited+orRemove+"; do not restart or remove a running member yet")
 	}
 	if blocked := v.blockedDomains(); len(blocked) > 0 && v.granting {
 		add("no delegate serves "+strings.Join(blocked, ", "),
@@ -144,6 +153,13 @@ func (v view) verdict() *coorddv1.Verdict {
 		return &coorddv1.Verdict{Health: Healthy, Problems: problems}
 	}
 	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
+}
+
+// blocksSync reports whether m is not synced and needs the unreachable member o for that. A member syncs
+// with all members at other sites, or with all peers if there is only one site.
+func (v view) blocksSync(o, m *coorddv1.Member) bool {
+	remote := func(p *coorddv1.Member) bool { return p.Site != m.Site }
+	return m.Reachable && m.Unsynced && !o.Reachable && (remote(o) || !slices.ContainsFunc(v.Members, remote))
 }
 
 // AlmostFull has the threshold of the alerts in deploy/prometheus, 80%.

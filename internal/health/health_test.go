@@ -240,6 +240,21 @@ func TestTLSFailureIsNoPartition(t *testing.T) {
 	}
 }
 
+func TestUnsyncedMemberNamesThoseItWaitsFor(t *testing.T) {
+	for _, tt := range []struct{ members, cause, next string }{
+		{"azure azure! aws! aws", "n1 cannot sync without n3,", "bring back n3; if one is permanently lost, run"},
+		{"aws aws aws!", "n1 cannot sync without n3,", "bring back n3;"},
+		{"azure azure! aws aws", "waiting for n1 to catch up", "do not restart"},
+	} {
+		c := cluster(tt.members, threeStores)
+		c.Members[0].Unsynced = true
+		if p := Assess(c).Problems; len(p) != 2 || !strings.HasPrefix(p[1].Cause, tt.cause) ||
+			!strings.HasPrefix(p[1].NextStep, tt.next) {
+			t.Errorf("%s: got %v, want %q and %q", tt.members, p, tt.cause, tt.next)
+		}
+	}
+}
+
 func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.FullestQuota = &coorddv1.QuotaUse{Resource: "bytes", Used: 81, Limit: 100, Flag: "--total"}
