@@ -292,7 +292,8 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		c.avoid, c.first = s.link.addr, ""
 		if closed {
 			c.reconnect.abandoned = s.link.addr
-		} else if errors.Is(err, leases.ErrUnavailable) {
+		} else if errors.Is(err, leases.ErrUnavailable) ||
+			errors.Is(err, leases.ErrNotLeader) && !c.isBalancer(s.link.addr) { // a leader hands over before it stops
 			c.reconnect.stopped = s.link.addr
 		}
 		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {

@@ -250,6 +250,47 @@ func TestStandbyFollowsReplacedMembers(t *testing.T) {
 	}
 }
 
+// A rolling restart has passed that member, but will still close a connection to the other.
+func TestLeaderThatHandsOverAndRestartsBecomesTheStandby(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, addrs, first := memnet.New(1), []string{"n1:7420", "n2:7420", "n3:7420"}, &backend{}
+		offer := func(standbys []string) func(*server.Config) {
+			return func(cfg *server.Config) { cfg.Members = func() (_, _ []string) { return addrs, standbys } }
+		}
+		stop := serveOn(t, f.Host("n1"), first, offer(addrs[2:]))
+		defer serveOn(t, f.Host("n2"), follower("n3:7420"))()
+		defer serveOn(t, f.Host("n3"), &backend{}, offer(addrs[:2]))()
+		n := &network{Network: f.Host("client")}
+		var conns []*transport.Conn
+		for range 20 {
+			c := dial(t, transport.DialConfig{Addrs: addrs[:1], Network: n})
+			defer c.Close()
+			conns = append(conns, c)
+		}
+		openAll := func() {
+			for _, c := range conns {
+				if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		openAll()
+		time.Sleep(2 * time.Second)
+		for _, s := range first.opened() {
+			s.lose(&leases.NotLeaderError{Node: "n1", Leader: "n3:7420"})
+		}
+		synctest.Wait()
+		stop()
+		synctest.Wait()
+		openAll()
+		defer serveOn(t, f.Host("n1"), follower("n3:7420"))()
+		time.Sleep(30 * time.Second)
+		if got := strings.Count(n.dialed(), "n2"); got > 0 {
+			t.Errorf("%d clients dialed n2, want all to return to n1", got)
+		}
+	})
+}
+
 func TestOnlyValidTicketsSkipQueuedHandshakes(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f, member := memnet.New(1), newTestCA(t).load("n1")

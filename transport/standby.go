@@ -42,7 +42,7 @@ const (
 type reconnectState struct {
 	standbys       []string  // the members that may be the standby, which is the first; nil before any session
 	abandoned      string    // where the client itself closed its last session
-	stopped        string    // where a session last broke; later sessions keep it
+	stopped        string    // where a session last broke or lost its leader; later sessions keep it
 	redialed       time.Time // when the client replaced a broken connection to a balancer; kept too
 	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
 
