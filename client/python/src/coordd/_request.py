@@ -216,8 +216,8 @@ class Request:
     def _open(self, conn: Connection, timeout: float) -> None:
         conn.sock = self.member.connect(timeout)
         self.connected = True
-        if conn.context and self._credentials:
-            conn.sock = handshake(self._credentials.with_ticket(conn.context), conn.sock, self.member.host)
+        if conn.context:
+            conn.sock = handshake(conn.context, conn.sock, self.member.host)
         if self.member.cluster:
             status, text = self._round_trip(conn, "/v1/status", None)
             if status != 200 or json.loads(text)["cluster"]["cluster"] != self.member.cluster:
@@ -227,8 +227,8 @@ class Request:
         if conn is not self._begun:
             self._write(conn, path, body)
         with conn.getresponse() as response:
-            if self._credentials and (ticket := response.getheader("Coordd-Reconnect-Ticket")):
-                self._credentials.ticket = ticket
+            if self._credentials:
+                self._credentials.use_ticket(response.getheader("Coordd-Reconnect-Ticket", ""))
             return response.status, response.read(MAX_RESPONSE_BYTES)
 
     def _write(self, conn: Connection, path: str, body: bytes | None) -> None:

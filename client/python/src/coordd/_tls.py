@@ -7,6 +7,7 @@ import os
 import re
 import socket
 import ssl
+import threading
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -29,10 +30,9 @@ class Credentials:
         self._ca = read_ca(Path(ca))
         self._pair = [Path(cert).absolute(), Path(key).absolute()] if cert else []
         self._token_file = Path(token_file).absolute() if token_file else None
+        self._ticket, self._first_ticket = "", threading.Lock()
         self._loaded = self._versions(), self._load_context()
         self._headers = self._load_headers()
-        self.ticket = ""  # the latest reconnect ticket, which lets a handshake skip a flood
-        self._ticketed = (self._loaded[1], ""), self._loaded[1]
 
     def context(self) -> ssl.SSLContext:
         """Return the same context until the certificate or key changes."""
@@ -41,18 +41,14 @@ class Credentials:
                 self._loaded = versions, self._load_context()
         return self._loaded[1]
 
-    def with_ticket(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        """Return a context that also presents the ticket. Changing context could crash other threads."""
-        ticket, (made_for, ticketed) = self.ticket, self._ticketed
-        if made_for == (context, ticket):
-            return ticketed
-        if TICKET.fullmatch(ticket):
-            with contextlib.suppress(OSError, ValueError):
-                ticketed = self._load_context()
-                ticketed.set_alpn_protocols(["http/1.1", ticket])
-                self._ticketed = (context, ticket), ticketed
-                return ticketed
-        return context
+    def use_ticket(self, ticket: str) -> None:
+        """Present a reconnect ticket in later handshakes, so that they skip a flood.
+
+        Only the first counts. It stays valid, and OpenSSL would free it while other threads copy it.
+        """
+        if not self._ticket and TICKET.fullmatch(ticket) and self._first_ticket.acquire(blocking=False):
+            self._loaded[1].set_alpn_protocols(["http/1.1", ticket])
+            self._ticket = ticket
 
     def headers(self) -> dict[str, str]:
         with contextlib.suppress(OSError, ValueError):
@@ -71,6 +67,8 @@ class Credentials:
         context.check_hostname = False  # handshake does it, because OpenSSL rejects *.coordd
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root
         context.set_ciphers("DEFAULT:@SECLEVEL=1")  # Go's key sizes; TLS 1.3 has its own ciphers
+        if self._ticket:
+            context.set_alpn_protocols(["http/1.1", self._ticket])
         context.load_verify_locations(cadata=self._ca)
         if self._pair:
             if problem := validity_problem(read_certificates(self._pair[0])[0]):
