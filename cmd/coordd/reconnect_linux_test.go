@@ -99,7 +99,15 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
 	// Behind a load balancer, strangers share the holders' address.
 	flooded := func(d *deployment, leader int) {
-		startFlood(d, leader, d.client, "127.0.0.1", "certificate chains", "HTTPS certificate chains", "HTTPS handshakes")
+		startFlood(
+			d,
+			leader,
+			d.client,
+			"127.0.0.1",
+			"certificate chains",
+			"HTTPS certificate chains",
+			"HTTPS handshakes",
+		)
 		<-time.After(3 * time.Second)
 		killSite(d, leader)
 	}
