@@ -286,6 +286,7 @@ func TestPutBelowACompactedDeleteIsRejected(t *testing.T) {
 func TestPutThatAMemberLacksWaitsForTheArbiter(t *testing.T) {
 	explore(t, scenario{config: withArbiter(twoByTwo()), cost: 30, run: func(c *Cluster) {
 		c.waitSynced()
+		time.Sleep(2 * time.Second) // a new member confirms writes only once all others know of it
 		h, ctx := c.acquireJob("first", 20*time.Second), c.within(5*time.Minute)
 		direct := client.New(c.Client("w", ClientConfig{}).conn.(*transport.Conn))
 		defer direct.Close(ctx)
