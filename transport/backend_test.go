@@ -199,7 +199,7 @@ func (peers) Hello(context.Context, *peerv1.HelloRequest) (*peerv1.HelloResponse
 type node struct {
 	*server.Server
 	addr string
-	log  *bytes.Buffer
+	log  *lockedBuffer
 	stop func()
 }
 
@@ -230,29 +230,33 @@ func launch(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	for _, change := range changes {
 		change(&cfg)
 	}
-	n := &node{Server: server.New(cfg), addr: l.Addr().String(), log: &log.Buffer}
+	n := &node{Server: server.New(cfg), addr: l.Addr().String(), log: log}
 	n.stop = sync.OnceFunc(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
 		if err := n.Close(ctx); err != nil {
 			t.Errorf("closing the server: %v", err)
 		}
-		log.mu.Lock()
-		defer log.mu.Unlock()
 	})
 	t.Cleanup(n.stop)
 	return n
 }
 
 type lockedBuffer struct {
-	mu sync.Mutex
-	bytes.Buffer
+	mu  sync.Mutex
+	buf bytes.Buffer
 }
 
 func (b *lockedBuffer) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.Buffer.Write(p)
+	return b.buf.Write(p)
+}
+
+func (b *lockedBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.String()
 }
 
 func dial(t testing.TB, cfg transport.DialConfig) *transport.Conn {
