@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"crypto/x509"
 	"time"
 
 	"github.com/coordd/coordd/fsm"
@@ -64,10 +63,6 @@ func newParts(e *env) parts {
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
-	e.gate.Certified = func(chains [][]*x509.Certificate) (*leases.Quota, bool) {
-		caller := e.cfg.Policy.Certified(chains)
-		return caller.OwnQuota(), caller.Known()
-	}
 	e.gate.Secret = func() []byte {
 		if self := p.local.identity(); !self.Cluster.IsZero() {
 			return self.ProofKey[:]
@@ -75,13 +70,11 @@ func newParts(e *env) parts {
 		return nil
 	}
 	if e.cfg.TLS != nil {
-		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
+		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
+		e.cfg.Network, e.gate.Certified = gatedNetwork{e.cfg.Network, e.gate}, p.authorizer.Certified
 	}
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)
-	}
-	if e.cfg.TLS != nil {
-		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
 	}
 	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.sharedStatus)
 	p.dir = directory.New(directory.Config{

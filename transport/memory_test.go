@@ -134,9 +134,7 @@ func serveWithoutMemory(t *testing.T, h *memnet.Host, member *transport.TLS, log
 	gate, authorizer := mux.NewGate(64, policy.CheckRevoked, log), server.NewAuthorizer(policy, log)
 	gate.Total = 256
 	gate.LimitMemory(1 << 20)
-	gate.Certified = func(chains [][]*x509.Certificate) (*leases.Quota, bool) {
-		return policy.Certified(chains).OwnQuota(), true
-	}
+	gate.Certified = authorizer.Certified
 	t.Cleanup(serveOn(t, h, b, withTLS(member), func(cfg *server.Config) {
 		cfg.Listener, cfg.Authorizer = gate.Listener(cfg.Listener), authorizer
 	}))

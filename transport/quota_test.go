@@ -37,14 +37,18 @@ var tenantLease = leases.Ref{Name: "job", Token: tokens.New(1, 7)}
 // testQuota calls test with a client whose rule has 1% of each resource, which is 2 sessions, 10 requests
 // and 40 releases. The member forwards to itself, like two members that forward to each other.
 func testQuota(t *testing.T, b *backend, test func(*testing.T, transport.DialConfig)) {
+	testRules(t, `rules: [{subjects: ["cert:tenant"], names: [job], verbs: [acquire], max-percent: 1}]`, b, test)
+}
+
+// testRules is testQuota for any policy, or none if rules is empty.
+func testRules(t *testing.T, rules string, b *backend, test func(*testing.T, transport.DialConfig)) {
 	bubble.Test(t, func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "policy.yaml")
-		rules := `rules: [{subjects: ["cert:tenant"], names: [job], verbs: [acquire], max-percent: 1}]`
 		if err := os.WriteFile(file, []byte(rules), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		policy, err := auth.LoadPolicy(file)
-		if err != nil {
+		if err != nil && rules != "" {
 			t.Fatal(err)
 		}
 		f, ca, addrs := memnet.New(1), newTestCA(t), []string{"n1:7420"}
@@ -150,6 +154,38 @@ func TestRenewalsTakePlacesOfTheirRule(t *testing.T) {
 				if got, want := started.Load(), (round+1)*c.atOnce; got != want {
 					t.Errorf("%s: got %d calls in round %d, want %d", name, got, round, want)
 				}
+			}
+		})
+	}
+}
+
+func TestClientsWithoutAQuotaShareTheirPlaces(t *testing.T) {
+	const places = 16384 / 8
+	for _, rules := range []string{"", `rules: [{subjects: ["cert:*"], names: ["*"], verbs: [acquire]}]`} {
+		var started atomic.Int32
+		stuck := &backend{renew: func(ctx context.Context, _ []leases.Ref) ([]error, error) {
+			started.Add(1)
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}}
+		testRules(t, rules, stuck, func(t *testing.T, cfg transport.DialConfig) {
+			renewal := &coorddv1.RenewRequest{
+				Name:    "job",
+				Session: leases.NewID().String(),
+				Token:   uint64(tenantLease.Token),
+			}
+			for range 3 {
+				cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer cc.Close()
+				for range places / 2 {
+					go coorddv1.NewCoorddClient(cc).Renew(t.Context(), renewal)
+				}
+			}
+			if time.Sleep(200 * time.Millisecond); started.Load() > places || started.Load() == 0 {
+				t.Errorf("rules %q: got %d calls at once, want up to %d", rules, started.Load(), places)
 			}
 		})
 	}

@@ -15,6 +15,8 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -29,6 +31,18 @@ func httpAddress(addr string) string { return strings.TrimPrefix(httpURL(addr), 
 // anonymous returns a flooder without a certificate.
 func (f flooder) anonymous() *flooder {
 	f.tls = &tls.Config{RootCAs: f.tls.RootCAs}
+	return &f
+}
+
+// distributed returns a flooder that connects from up to 65,536 addresses.
+func (f flooder) distributed() *flooder {
+	var next atomic.Uint32
+	f.dialer = net.Dialer{Control: func(_, _ string, conn syscall.RawConn) (err error) {
+		n := next.Add(1)
+		from := &syscall.SockaddrInet4{Addr: [4]byte{127, 9, byte(n >> 8), byte(n)}}
+		conn.Control(func(fd uintptr) { err = syscall.Bind(int(fd), from) })
+		return err
+	}}
 	return &f
 }
 

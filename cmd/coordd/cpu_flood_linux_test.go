@@ -54,7 +54,10 @@ var floods = map[string]func(f *flooder, addr string){
 	"certificate chains":       func(f *flooder, addr string) { f.chains(addr, mux.ProtoGRPC) },
 	"Raft certificate chains":  func(f *flooder, addr string) { f.chains(addr, mux.ProtoRaft) },
 	"HTTPS certificate chains": func(f *flooder, addr string) { f.chains(httpAddress(addr), "http/1.1") },
-	"retried key exchanges":    (*flooder).retriedKeyExchanges,
+	"HTTPS certificate chains from many addresses": func(f *flooder, addr string) {
+		f.distributed().chains(httpAddress(addr), "http/1.1")
+	},
+	"retried key exchanges": (*flooder).retriedKeyExchanges,
 	"anonymous HTTPS": func(f *flooder, addr string) {
 		f.anonymous().https(addr, "/v1/renew", "{}")
 		f.anonymous().https(addr, "/readyz", "")
@@ -120,20 +123,30 @@ func TestFloodsDoNotEndLeases(t *testing.T) {
 		t.Skip("the race detector multiplies the cost of a request")
 	}
 	for flood := range floods {
-		t.Run("leader killed/"+flood, func(t *testing.T) { testFlood(t, flood, false) })
+		t.Run("leader killed/"+flood, func(t *testing.T) { testFlood(t, flood, floodPolicy, false) })
 	}
 	for _, flood := range []string{"renewals", "renewals in one shard", "reclaims", "HTTP renewals"} {
-		t.Run("site killed/"+flood, func(t *testing.T) { testFlood(t, flood, true) })
+		t.Run("site killed/"+flood, func(t *testing.T) { testFlood(t, flood, floodPolicy, true) })
+	}
+	// Nothing separates the holders from the flood here, as for the clients of one rule.
+	for _, flood := range []string{
+		"renewals", "reclaims", "unary renewals", "HTTP renewals", "status", "metrics", "health",
+		"tenant frames", "malformed calls", "canceled calls", unfinishedRequests,
+	} {
+		t.Run("no policy/"+flood, func(t *testing.T) { testFlood(t, flood, "", false) })
 	}
 }
 
-func testFlood(t *testing.T, flood string, site bool) {
+func testFlood(t *testing.T, flood, policy string, site bool) {
 	at, _ := emptyTable(t)
 	d, ca := newDeployment(t, at), newCertAuthority(t)
 	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{at.endpoint}, len(d.nodes))
-	policy := filepath.Join(t.TempDir(), "policy.yaml")
-	noError(t, os.WriteFile(policy, []byte(floodPolicy), 0o600))
-	d.settings = func(i int) []string { return append(ca.issue(d.nodes[i]).flags(), "--policy", policy) }
+	var policyFlags []string
+	if policy != "" {
+		policyFlags = []string{"--policy", filepath.Join(t.TempDir(), "policy.yaml")}
+		noError(t, os.WriteFile(policyFlags[1], []byte(policy), 0o600))
+	}
+	d.settings = func(i int) []string { return append(ca.issue(d.nodes[i]).flags(), policyFlags...) }
 	issue := func(name string) certFiles {
 		f, err := pki.Client(ca.dir, name, time.Hour)
 		noError(t, err)

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"maps"
 	"net"
-	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -45,6 +44,7 @@ type Gate struct {
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
 	certs   map[*gatedConn]*x509.Certificate // of the other side
+	sources map[string]struct{}              // that have authenticated; at most maxKnownSources
 	evicted uint64
 
 	trusted atomic.Int64 // open connections that are authenticated
@@ -56,6 +56,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
+		sources:    map[string]struct{}{},
 		Secret:     func() []byte { return nil },
 		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
 		anonymous: newFairQueue(maxTurn, quantum), busyRules: newFairQueue(maxTurn, shortQuantum),
@@ -119,6 +120,7 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	c.turn.end()
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	g.rememberSource(c.source)
 	if _, pending := g.pending[c]; pending && quota.CheckRoom(leases.CountConnections, g.Total) == nil {
 		c.quota = quota
 		quota.Add(leases.CountConnections, 1)
@@ -183,6 +185,7 @@ func (g *Gate) add(c *gatedConn) (evict []*gatedConn) {
 		g.evicted += uint64(len(evict))
 	}
 	g.pending[c] = struct{}{}
+	_, c.known = g.sources[c.source]
 	return evict
 }
 
@@ -200,6 +203,8 @@ func (g *Gate) evictionOrder() []*gatedConn {
 			rank[c] -= g.limit / 4
 		case c.silent() && time.Since(c.opened) > silentAfter:
 			rank[c] += g.limit
+		case c.known:
+			rank[c] -= knownConns
 		}
 	}
 	slices.SortFunc(conns, func(a, b *gatedConn) int { return cmp.Or(rank[b]-rank[a], a.opened.Compare(b.opened)) })
@@ -229,19 +234,11 @@ func (l gatedListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// sourceOf returns the host of addr. For IPv6 it returns the /64 network, which one host often owns.
-func sourceOf(addr net.Addr) string {
-	host, _, _ := net.SplitHostPort(addr.String())
-	if ip, err := netip.ParseAddr(host); err == nil && ip.Is6() {
-		return netip.PrefixFrom(ip, 64).Masked().String()
-	}
-	return host
-}
-
 type gatedConn struct {
 	net.Conn
 	gate   *Gate
 	source string
+	known  bool   // its source had authenticated before; set by Gate.add
 	group  string // of its reconnect ticket, if any; the ClientHello sets it under Gate.mu
 	opened time.Time
 	quota  *leases.Quota // that counts it; guarded by Gate.mu
@@ -255,7 +252,7 @@ type gatedConn struct {
 	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
 	received atomic.Int64                 // bytes that memoryGuard has counted
 
-	heard, reading, answered, authenticated, unlimited, closed atomic.Bool
+	heard, reading, answered, authenticated, closed atomic.Bool
 }
 
 // silent reports whether c has yet to send a whole first message, such as a ClientHello.

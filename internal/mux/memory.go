@@ -20,11 +20,8 @@ const (
 	largeResponse = 64 << 10 // see AwaitResponse
 )
 
-// These stand for the connections that have shown no credentials, and for those passed to CountUnlimited.
-var (
-	anonymousRule = &leases.Quota{Rule: "(unauthenticated)"}
-	unlimitedRule = &leases.Quota{Rule: "(max-percent 100)"}
-)
+// anonymousRule stands for the connections that have shown no credentials.
+var anonymousRule = &leases.Quota{Rule: "(unauthenticated)"}
 
 // memoryGuard finds the connections to close when memory runs out. gRPC and net/http buffer unread and
 // unfinished requests without reporting their size. So it counts what each rule sends while the heap is
@@ -70,18 +67,7 @@ func (c *gatedConn) countedAs() *leases.Quota {
 	if c.anonymous.Err() == nil {
 		return anonymousRule
 	}
-	if rule := c.rule.Load(); rule != nil || !c.unlimited.Load() {
-		return rule
-	}
-	return unlimitedRule
-}
-
-// CountUnlimited counts the memory of the connection with the given LocalAddr, although it has no quota.
-// Otherwise it could exhaust the memory, and another rule would lose its connections for that.
-func CountUnlimited(local net.Addr) {
-	if a, ok := local.(gatedAddr); ok {
-		a.conn.unlimited.Store(true)
-	}
+	return c.rule.Load()
 }
 
 func (m *memoryGuard) forget(c *gatedConn) {

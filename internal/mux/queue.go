@@ -35,6 +35,7 @@ type fairQueue struct {
 		turn *semaphore.Weighted // held while the source waits for a slot
 		used atomic.Int64        // nanoseconds for which it has yet to skip rounds
 	}
+	backlogUsed [1024]atomic.Int64 // like used, for the rounds among the backlogs of a source
 
 	mu       sync.Mutex             // guards backlogs and their calls
 	backlogs map[[2]string]*backlog // by source and name; not hashed, because one source could fill every bucket
@@ -76,10 +77,12 @@ func (q *fairQueue) countCalls(source, name string, n int) *semaphore.Weighted {
 }
 
 // enter takes a slot until leave is first called. It fails if ctx ends first. The calls that name the same
-// backlog wait for the source's turn one at a time, so the backlogs of a source share its turns.
+// backlog wait for the source's turn one at a time, so the backlogs of a source share its time.
 func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave func(), err error) {
 	s := &q.sources[maphash.String(q.seed, source)%uint64(len(q.sources))]
+	backlogUsed := new(atomic.Int64)
 	if backlog != noBacklog {
+		backlogUsed = &q.backlogUsed[maphash.Comparable(q.seed, [2]string{source, backlog})%uint64(len(q.backlogUsed))]
 		first := q.countCalls(source, backlog, 1)
 		defer q.countCalls(source, backlog, -1)
 		if err := first.Acquire(ctx, 1); err != nil {
@@ -87,21 +90,18 @@ func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave fu
 		}
 		defer first.Release(1)
 	}
-	if err := s.turn.Acquire(ctx, 1); err != nil {
+	if err := q.acquire(ctx, s.turn, backlogUsed); err != nil {
 		return nil, err
 	}
 	defer s.turn.Release(1)
-	for err = q.slots.Acquire(ctx, 1); err == nil && s.used.Load() > int64(q.quantum); err = q.slots.Acquire(ctx, 1) {
-		s.used.Add(-int64(q.quantum))
-		q.slots.Release(1)
-	}
-	if err != nil {
+	if err := q.acquire(ctx, q.slots, &s.used); err != nil {
 		return nil, err
 	}
 	start := time.Now()
 	leave = sync.OnceFunc(func() {
 		used := time.Since(start)
 		s.used.Add(int64(used))
+		backlogUsed.Add(int64(used))
 		if q.idle.Add(int64(min(used, q.maxTurn))) < int64(quantum) { // timers are not more precise
 			q.slots.Release(1)
 		} else {
@@ -112,6 +112,19 @@ func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave fu
 		time.AfterFunc(q.maxTurn, leave)
 	}
 	return leave, nil
+}
+
+// acquire takes sem in the round that pays off used. Each round pays one quantum.
+func (q *fairQueue) acquire(ctx context.Context, sem *semaphore.Weighted, used *atomic.Int64) error {
+	for {
+		if err := sem.Acquire(ctx, 1); err != nil {
+			return err
+		}
+		if used.Add(-max(0, min(used.Load(), int64(q.quantum)))) <= 0 {
+			return nil
+		}
+		sem.Release(1)
+	}
 }
 
 // heldTurn holds the leave function of a connection's current turn, if any. It is safe for concurrent use.

@@ -108,6 +108,8 @@ func throttleHandshakes(t *tls.Config) {
 			conn.queues, c.handshake, c.freeReads = c.gate.handshakes, conn.handshake, conn.freeReads
 			if c.turn.end(); c.acceptTicket(hello.SupportedProtos) {
 				conn.queues, conn.source, conn.backlog = c.gate.reconnects, c.group, c.source
+			} else {
+				conn.source, conn.backlog = c.place(noBacklog)
 			}
 		} else {
 			conn.queues = own()
@@ -241,9 +243,10 @@ func PauseTurn(ctx context.Context) (resume func() error) {
 
 // awaitTurn takes no turn once c has shown credentials.
 func (c *gatedConn) awaitTurn(t *heldTurn, backlog string) error {
-	queue, source := c.gate.anonymous, c.source
-	if c.group != "" {
-		queue, source = c.gate.busyRules, c.group
+	queue, source := c.gate.busyRules, c.group
+	if c.group == "" {
+		queue = c.gate.anonymous
+		source, backlog = c.place(backlog)
 	}
 	leave, err := queue.enter(c.anonymous, source, backlog)
 	if err == nil {

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"runtime"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -64,24 +65,34 @@ func TestOnlyAnonymousReadsAreLimited(t *testing.T) {
 }
 
 func TestSourcesShareTimeRatherThanTurns(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
-		connect, end := stubGate(), time.Now().Add(time.Second)
-		var used [4]time.Duration // two sources in 1,024 share a queue, so the test has spares
-		var callers sync.WaitGroup
-		for host, cost := range []time.Duration{9, 1, 1, 1} {
-			callers.Go(func() {
-				for conn := connect(byte(host)); time.Now().Before(end); used[host] += cost * time.Millisecond {
-					_, leave, _ := mux.AwaitTurn(t.Context(), conn.LocalAddr())
-					time.Sleep(cost * time.Millisecond)
-					leave()
+	// Two sources in 1,024 share a queue, so the test has spares.
+	const sources = 4
+	for _, known := range []bool{true, false} {
+		bubble.Test(t, func(t *testing.T) {
+			defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+			connect, end, used := stubGate(), time.Now().Add(time.Second), make([]time.Duration, sources)
+			var callers sync.WaitGroup
+			for host := range sources {
+				cost := time.Millisecond
+				if host == 0 {
+					cost *= 9
 				}
-			})
-		}
-		if callers.Wait(); used[0] > 2*max(used[1], used[2], used[3]) {
-			t.Errorf("got the times %v, want them about equal", used)
-		}
-	})
+				if known {
+					mux.Authenticated(connect(byte(host)).LocalAddr(), nil)
+				}
+				callers.Go(func() {
+					for conn := connect(byte(host)); time.Now().Before(end); used[host] += cost {
+						_, leave, _ := mux.AwaitTurn(t.Context(), conn.LocalAddr())
+						time.Sleep(cost)
+						leave()
+					}
+				})
+			}
+			if callers.Wait(); used[0] > 2*slices.Max(used[1:]) {
+				t.Errorf("got the times %v, want them about equal", used)
+			}
+		})
+	}
 }
 
 func TestWaitForATurnEnds(t *testing.T) {

@@ -61,6 +61,19 @@ func TestFloodsEvictNoConnectionWithATicket(t *testing.T) {
 	}
 }
 
+func TestFloodFromManyAddressesEvictsNoKnownSource(t *testing.T) {
+	const limit = 256
+	_, connect := ticketGate(limit)
+	Authenticated(connect(0).LocalAddr(), nil)
+	holder := connect(0)
+	for i := range 10 * limit {
+		connect(i + 1)
+	}
+	if holder.closed.Load() {
+		t.Error("the holder was evicted")
+	}
+}
+
 // Each flood has 200 addresses and takes 1 ms per request.
 func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 	token := func(ctx context.Context, local net.Addr) (func(), error) {
@@ -74,12 +87,14 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 	client := func(rule string) func(*Gate, *gatedConn) {
 		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &leases.Quota{ID: rule}) }
 	}
+	known := func(string) func(*Gate, *gatedConn) { return func(_ *Gate, c *gatedConn) { c.known = true } }
 	for name, c := range map[string]struct {
 		await    func(context.Context, net.Addr) (func(), error)
 		attacker func(*Gate, *gatedConn)
 		victim   func(rule string) func(*Gate, *gatedConn)
 	}{
 		"tokens of strangers": {token, nothing, ticket},
+		"a known source":      {token, nothing, known},
 		"tokens of a rule":    {token, ticket("tenant"), ticket},
 		"metrics":             {AwaitRuleTurn, client("tenant"), client},
 	} {
@@ -100,8 +115,8 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 				callers.Go(func() { request(host, c.attacker) })
 			}
 			synctest.Wait()
-			for _, rule := range []string{"a", "b", "c"} { // one in 1,024 shares the attacker's queue
-				callers.Go(func() { done <- request(0, c.victim(rule)) })
+			for host, rule := range []string{"a", "b", "c"} { // one in 1,024 shares the attacker's queue
+				callers.Go(func() { done <- request(host, c.victim(rule)) })
 			}
 			if took := <-done; took > 10*time.Millisecond {
 				t.Errorf("%s: another rule waited for %v", name, took)

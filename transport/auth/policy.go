@@ -279,19 +279,33 @@ func (r *rule) setQuota() error {
 	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
 		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
-	newQuota := func(percent int) *leases.Quota {
-		return &leases.Quota{
-			Rule: fmt.Sprint(names), ID: fmt.Sprint(r.Subjects, names), Names: names, Percent: percent, MaxTTL: ttl,
-			Releases:   make(chan struct{}, maxReleases*percent/100),
-			Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
-			Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
-			Rejections: semaphore.NewWeighted(maxRejections),
-		}
+	quota := func(percent int) *leases.Quota {
+		q := newQuota(percent)
+		q.Rule, q.ID, q.Names, q.MaxTTL = fmt.Sprint(names), fmt.Sprint(r.Subjects, names), names, ttl
+		return q
 	}
-	if r.quota = newQuota(percent); r.MaxPercent == nil && percent == 100 {
-		r.readerQuota = newQuota(defaultMaxPercent)
+	if r.quota = quota(percent); r.MaxPercent == nil && percent == 100 {
+		r.readerQuota = quota(defaultMaxPercent)
 	}
 	return nil
+}
+
+func newQuota(percent int) *leases.Quota {
+	return &leases.Quota{
+		Percent:    percent,
+		Releases:   make(chan struct{}, maxReleases*percent/100),
+		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
+		Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
+		Rejections: semaphore.NewWeighted(maxRejections),
+	}
+}
+
+// NewSharedQuota returns a quota for all clients whose OwnQuota is nil. It refuses nothing, but limits
+// their calls in progress, so that they cannot starve Raft and the arbiter's calls.
+func NewSharedQuota() *leases.Quota {
+	q := newQuota(100)
+	q.Rule = "(max-percent 100)"
+	return q
 }
 
 // Quotas returns the quotas below 100% of the rules that list verb. Read selects all rules.

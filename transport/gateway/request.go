@@ -57,7 +57,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		ctx = authenticated
 	}
 	if private && !s.cfg.MonitorOnly {
-		mux.Authenticated(local, server.CallerOf(ctx).OwnQuota())
+		mux.Authenticated(local, server.QuotaOf(ctx))
 		leave()
 		if ticket := mux.TicketFor(local); ticket != "" && r.TLS != nil {
 			w.Header().Set("Coordd-Reconnect-Ticket", ticket)

@@ -35,6 +35,7 @@ import (
 // is safe for concurrent use. A nil *Authorizer, for plaintext, allows everything.
 type Authorizer struct {
 	policy   *auth.Policy
+	shared   *leases.Quota // for clients without their own
 	log      *slog.Logger
 	rejected atomic.Uint64
 	// Separate limits keep anonymous callers from hiding the denials of known ones.
@@ -47,13 +48,19 @@ type Authorizer struct {
 // NewAuthorizer returns an Authorizer for policy, which may be nil.
 func NewAuthorizer(policy *auth.Policy, log *slog.Logger) *Authorizer {
 	return &Authorizer{
-		policy: policy, log: log,
+		policy: policy, shared: auth.NewSharedQuota(), log: log,
 		failures: logqueue.Throttle(log, 5, time.Second, nil),
 		denials:  logqueue.Throttle(log, 50, time.Second, nil),
 	}
 }
 
 func (a *Authorizer) hasPolicy() bool { return a != nil && a.policy != nil }
+
+// Certified is for mux.Gate.Certified.
+func (a *Authorizer) Certified(chains [][]*x509.Certificate) (_ *leases.Quota, known bool) {
+	c := call{Caller: a.policy.Certified(chains), authorizer: a}
+	return c.quota(), c.Known()
+}
 
 // Rejected returns the number of requests that failed authentication or were denied.
 func (a *Authorizer) Rejected() uint64 {
@@ -102,6 +109,16 @@ func callOf(ctx context.Context) call {
 // CallerOf returns the caller whose request ctx belongs to. It is nil without TLS, and for a client in
 // this process.
 func CallerOf(ctx context.Context) *auth.Caller { return callOf(ctx).Caller }
+
+// QuotaOf returns the quota that paces the caller of ctx. It is nil for a member, and if CallerOf is.
+func QuotaOf(ctx context.Context) *leases.Quota { return callOf(ctx).quota() }
+
+func (c call) quota() *leases.Quota {
+	if c.IsMember() {
+		return nil
+	}
+	return cmp.Or(c.OwnQuota(), c.authorizer.shared)
+}
 
 // deny logs and returns a denial.
 func (c call) deny(format string, args ...any) error {
@@ -183,14 +200,13 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		c.Caller, c.remote, c.forwarded = a.policy.Assume(onBehalf[0]), onBehalf[1], !trusted
 	}
 	if c.Known() {
-		mux.Authenticated(local, c.OwnQuota())
+		mux.Authenticated(local, c.quota())
 	}
 	if c.local = local; trusted {
 		conn, _ := a.httpConns.Load(c.remote)
 		c.local, _ = conn.(net.Addr)
 	}
 	if !c.forwarded {
-		c.countIfUnlimited()
 		context.AfterFunc(ctx, mux.CountHeld(c.local, callMemory))
 	}
 	return c.context(ctx), c.requireKnown()
@@ -198,12 +214,6 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 
 // callMemory is about the size in bytes of a call's stream and goroutine. A few bytes can start one.
 const callMemory = 16 << 10
-
-func (c call) countIfUnlimited() {
-	if !c.IsMember() && c.OwnQuota() == nil {
-		mux.CountUnlimited(c.local)
-	}
-}
 
 // countResponse counts a response that gRPC keeps until the client reads it. After an error, it must not be sent.
 func (c call) countResponse(ctx context.Context, resp any) error {
@@ -242,7 +252,6 @@ func (a *Authorizer) AuthenticateHTTP(
 		return nil, nil, err
 	}
 	c.local, _ = ctx.Value(http.LocalAddrContextKey).(net.Addr)
-	c.countIfUnlimited()
 	a.httpConns.Store(remote, c.local)
 	ctx, cancel := c.Limit(c.context(ctx))
 	return ctx, func() { cancel(); a.httpConns.Delete(remote) }, nil
@@ -344,7 +353,7 @@ func (c call) serveUnary(ctx context.Context, method string, req any, handle grp
 		defer stop()
 	}
 	// A forwarded request has a slot at the other member, and two members could wait for each other.
-	if q := c.OwnQuota(); q != nil && takesSlot(req) && !c.forwarded {
+	if q := c.quota(); q != nil && takesSlot(req) && !c.forwarded {
 		if q.Requests.Acquire(ctx, 1) != nil {
 			return nil, &leases.UnavailableError{Reason: "too many requests under the policy rule for " + q.Rule}
 		}
@@ -372,7 +381,7 @@ const (
 
 // awaitPlaces waits for n places in the Renewals of c's rule. It returns false if ctx ends first.
 func (c call) awaitPlaces(ctx context.Context, n int) (leave func(), ok bool) {
-	q, places := c.OwnQuota(), int64(min(max(n, 1), wire.MaxRenewLeases))
+	q, places := c.quota(), int64(min(max(n, 1), wire.MaxRenewLeases))
 	if q == nil || c.forwarded {
 		return func() {}, true
 	}

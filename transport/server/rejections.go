@@ -26,8 +26,8 @@ const (
 // awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
 // waits at the member that forwarded it.
 func awaitRejections(ctx context.Context, n int64) {
-	if c := callOf(ctx); c.OwnQuota() != nil && c.Known() && !c.forwarded {
-		takeRejections(ctx, c.OwnQuota(), n)
+	if c := callOf(ctx); c.quota() != nil && c.Known() && !c.forwarded {
+		takeRejections(ctx, c.quota(), n)
 	}
 }
 
@@ -63,7 +63,7 @@ func localAddr(ctx context.Context) net.Addr {
 }
 
 // DelayRejection waits until the rule of ctx's caller may get another response that says denied, invalid
-// or exhausted, or until ctx ends. It does not wait for a caller without a quota.
+// or exhausted, or until ctx ends. It does not wait for a member, or without TLS.
 func DelayRejection(ctx context.Context) { awaitRejections(ctx, unaryRejection) }
 
 // delayIfRejected returns err, after DelayRejection if it is a rejection. It counts other results as answers.

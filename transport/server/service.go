@@ -162,7 +162,7 @@ func (s *Service) backendFor(ctx context.Context) leases.Backend {
 // reserve takes a slot within the caller's quota, without waiting. After success, the caller must call
 // release.
 func reserve(ctx context.Context, c leases.Counter, resource string, slots chan struct{}) (release func(), _ error) {
-	quota := CallerOf(ctx).OwnQuota()
+	quota := QuotaOf(ctx)
 	if err := quota.CheckRoom(c, cap(slots)); err != nil {
 		return nil, err
 	}

@@ -46,7 +46,7 @@ func (s *Service) serveSession(
 		idle:   make(chan struct{}),
 	}
 	defer end(nil)
-	c.quota = c.caller.OwnQuota()
+	c.quota = c.caller.quota()
 	if c.overQuota = c.quota.CheckRoom(leases.CountSessions, s.maxSessions); c.overQuota == nil {
 		c.quota.Add(leases.CountSessions, 1)
 		defer c.quota.Add(leases.CountSessions, -1)
@@ -323,7 +323,8 @@ func (ss *serverStream) dispatchFirst(msg *coorddv1.SessionRequest) error {
 func (ss *serverStream) flush() {
 	switch {
 	case !ss.out.hold(false):
-	case !ss.throttled() && ss.sendMu.TryLock(): // a reader that blocks here would escape throttle
+	// A reader that blocks here would not count against its rule's throttled sessions.
+	case !(ss.throttled() && ss.quota.Partial()) && ss.sendMu.TryLock():
 		defer ss.sendMu.Unlock()
 		ss.sendQueued()
 	default:
