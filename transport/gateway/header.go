@@ -16,8 +16,6 @@ import (
 // of short lines, before the client is authenticated.
 const maxHeaderLines = 200
 
-var errHeaderLines = errors.New("too many header lines")
-
 // headerListener yields connections that enforce maxHeaderLines. The server must call trackHeader.
 type headerListener struct {
 	net.Listener
@@ -53,7 +51,8 @@ func (c *headerConn) setState(state http.ConnState) {
 // Read checks the lines of earlier reads, because the last read of a header may include a body.
 func (c *headerConn) Read(p []byte) (int, error) {
 	if !c.active.Load() && c.lines.Load() > maxHeaderLines {
-		return 0, errHeaderLines
+		clear(p) // an endless line gets the status 431 from net/http, where an error would get 400
+		return len(p), nil
 	}
 	n, err := c.Conn.Read(p)
 	c.lines.Add(int64(bytes.Count(p[:n], []byte("\n"))))

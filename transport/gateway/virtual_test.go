@@ -184,7 +184,7 @@ func TestHeaderLinesAreLimited(t *testing.T) {
 			synctest.Wait()
 		}
 		got, _ := readAll(t, conn)
-		if strings.Count(got, "HTTP/1.1 200 ") != 3 || !strings.Contains(got, "HTTP/1.1 400 ") {
+		if strings.Count(got, "HTTP/1.1 200 ") != 3 || !strings.Contains(got, "HTTP/1.1 431 ") {
 			t.Errorf("got %q, want three responses and a rejection", got)
 		}
 	})
