@@ -86,6 +86,41 @@ func TestForwardedReleasesTakeOneSlot(t *testing.T) {
 	})
 }
 
+func TestSlowReleasesBlockNoRenewal(t *testing.T) {
+	var started atomic.Int32
+	slow := &backend{release: func(context.Context, leases.Ref) error {
+		started.Add(1)
+		time.Sleep(10 * time.Second)
+		return nil
+	}}
+	testQuota(t, slow, func(t *testing.T, cfg transport.DialConfig) {
+		c := dial(t, cfg)
+		defer c.Close()
+		var releases sync.WaitGroup
+		defer releases.Wait()
+		for range 2 { // the first session takes all slots
+			s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for range 50 {
+				releases.Go(func() {
+					if err := s.Release(timeout(t, time.Minute), tenantLease); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			time.Sleep(time.Second)
+			if _, err := s.Renew(timeout(t, time.Second), []leases.Ref{tenantLease}); err != nil {
+				t.Errorf("the renewal behind the releases: %v", err)
+			}
+		}
+		if n := started.Load(); n != 40 {
+			t.Errorf("%d releases are in progress, want the rule's 40", n)
+		}
+	})
+}
+
 func TestSessionBeyondItsQuotaOutlastsASlowRenewal(t *testing.T) {
 	slow := &backend{renew: func(ctx context.Context, held []leases.Ref) ([]error, error) {
 		select {
@@ -339,6 +374,34 @@ func TestRejectionsAreDelayed(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The unary calls need the rule's places for 2 s.
+func TestRejectionsOfOthersHardlyPauseASession(t *testing.T) {
+	other := leases.Ref{Name: "other", Token: tenantLease.Token}
+	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
+		conn := dial(t, cfg)
+		defer conn.Close()
+		s, err := conn.Open(t.Context(), leases.NewID(), "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.Renew(t.Context(), slices.Repeat([]leases.Ref{other}, 128))
+		for range 5 {
+			cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer cc.Close()
+			for range 400 {
+				go coorddv1.NewCoorddClient(cc).Renew(t.Context(), &coorddv1.RenewRequest{Name: "job"})
+			}
+		}
+		synctest.Wait()
+		if _, err := s.Renew(timeout(t, 600*time.Millisecond), []leases.Ref{tenantLease}); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // The rule may have one session that waits for its client.

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
@@ -148,22 +149,71 @@ func (ss *serverStream) start(call *coorddv1.Call) {
 	case *coorddv1.Call_Reclaim:
 		ss.serveBatch("Reclaim", call.Id, len(x.Reclaim.GetLeases()),
 			func(r *coorddv1.Reply) { ss.reclaim(x.Reclaim, r) })
-	case *coorddv1.Call_Withdraw:
-		if ss.acquireSlot(ss.others) {
-			ss.serve("Withdraw", call.Id, ss.others, func(r *coorddv1.Reply) { ss.withdraw(x.Withdraw, r) })
-		}
-	case *coorddv1.Call_Release:
-		if ss.acquireSlot(ss.others) && !ss.startRelease(call.Id, x.Release) {
-			ss.serve("Release", call.Id, ss.others, func(r *coorddv1.Reply) { ss.release(x.Release, r) })
-		}
-	case *coorddv1.Call_Transfer:
-		if ss.acquireSlot(ss.others) {
-			ss.serve("Transfer", call.Id, ss.others, func(r *coorddv1.Reply) { ss.transfer(x.Transfer, r) })
+	case *coorddv1.Call_Withdraw, *coorddv1.Call_Release, *coorddv1.Call_Transfer:
+		if ss.acquireSlot(ss.others) && (!ss.throttled() || ss.takeSharedSlot(call)) {
+			ss.startOther(call)
 		}
 	default:
 		ss.reject(call.Id, &leases.InvalidError{
 			Field: "call", Value: "unknown type", Want: "Acquire, Withdraw, Renew, Reclaim, Release or Transfer",
 		})
+	}
+}
+
+// startOther starts a withdrawal, release or transfer that has its slots.
+func (ss *serverStream) startOther(call *coorddv1.Call) {
+	switch x := call.Call.(type) {
+	case *coorddv1.Call_Withdraw:
+		ss.serve("Withdraw", call.Id, ss.others, func(r *coorddv1.Reply) { ss.withdraw(x.Withdraw, r) })
+	case *coorddv1.Call_Release:
+		if !ss.startRelease(call.Id, x.Release) {
+			ss.serve("Release", call.Id, ss.others, func(r *coorddv1.Reply) { ss.release(x.Release, r) })
+		}
+	case *coorddv1.Call_Transfer:
+		ss.serve("Transfer", call.Id, ss.others, func(r *coorddv1.Reply) { ss.transfer(x.Transfer, r) })
+	}
+}
+
+type queuedCall struct {
+	call    *coorddv1.Call
+	uncount func() // its memory
+}
+
+// takeSharedSlot reports whether call has a slot of its rule. Otherwise it queues the call, so that the
+// slow releases of another client do not keep the reader from this session's renewals.
+func (ss *serverStream) takeSharedSlot(call *coorddv1.Call) bool {
+	select {
+	case ss.quota.Releases <- struct{}{}:
+		return true
+	default:
+	}
+	size := proto.Size(call)
+	if size > 2*leases.MaxName { // no valid call is that large
+		return ss.acquireSlot(ss.quota.Releases)
+	}
+	queued := queuedCall{call, mux.CountHeld(ss.caller.local, entryMemory+size)}
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if ss.queued = append(ss.queued, queued); len(ss.queued) == 1 {
+		ss.running.Go(func() { ss.startQueued(queued) })
+	}
+	return false
+}
+
+// startQueued starts the queued calls, of which next is the first. It drops them once the stream has ended.
+func (ss *serverStream) startQueued(next queuedCall) {
+	for next.call != nil {
+		if ss.ctx.Err() == nil && ss.acquireSlot(ss.quota.Releases) {
+			ss.startOther(next.call)
+		}
+		next.uncount()
+		ss.mu.Lock()
+		if ss.queued = ss.queued[1:]; len(ss.queued) > 0 {
+			next = ss.queued[0]
+		} else {
+			next, ss.queued = queuedCall{}, nil
+		}
+		ss.mu.Unlock()
 	}
 }
 
@@ -203,11 +253,13 @@ func (ss *serverStream) serveBatch(method string, id uint64, n int, f func(*coor
 
 // serve runs f in a new goroutine and sends the reply that f fills in.
 func (ss *serverStream) serve(method string, id uint64, slot chan struct{}, f func(*coorddv1.Reply)) {
-	if !ss.beginCall(slot) {
+	if !ss.beginCall() {
+		ss.freeSharedSlot(slot)
 		return
 	}
 	ss.running.Go(func() {
-		defer ss.endCall(slot)
+		defer ss.endCall()
+		defer ss.freeSharedSlot(slot)
 		r := &coorddv1.Reply{Id: id}
 		defer func() {
 			if p := recover(); p != nil {
@@ -275,7 +327,7 @@ type asyncCall struct {
 func (ss *serverStream) startAsync(
 	method string, id uint64, slot chan struct{}, start func(*asyncCall) bool,
 ) (started bool) {
-	if !ss.beginCall(slot) {
+	if !ss.beginCall() {
 		return false
 	}
 	s := &asyncCall{serverStream: ss, slot: slot}
@@ -287,7 +339,7 @@ func (ss *serverStream) startAsync(
 		}
 	}()
 	if started = start(s); !started {
-		ss.endCall(slot)
+		ss.endCall()
 	}
 	return started
 }
@@ -296,7 +348,8 @@ func (c *asyncCall) reply(granted *coorddv1.Granted, err error) {
 	if !c.replied.Swap(true) {
 		c.msg.Granted, c.msg.Status = granted, callStatus(err)
 		c.out.reply(&c.msg, c.slot)
-		c.endCall(c.slot)
+		c.freeSharedSlot(c.slot)
+		c.endCall()
 	}
 }
 

@@ -21,6 +21,8 @@ const (
 	unaryRejection = 16   // places for a rejection outside a session
 	rejectionBatch = 128  // places that a session takes at once
 	maxUnanswered  = 2048 // calls per second that may be canceled or rejected before new ones wait
+
+	maxRejectionPause = 2 * placeTimeout // of a session, for each batch
 )
 
 // awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
@@ -109,7 +111,10 @@ func (ss *serverStream) throttle() error {
 	ss.out.hold(false)
 	ss.out.signal()
 	for ; ss.out.rejections.Load() >= rejectionBatch; ss.out.rejections.Add(-rejectionBatch) {
-		awaitRejections(ss.ctx, rejectionBatch)
+		// Any number of unary calls may be ahead in the queue, and this session may have renewals.
+		ctx, cancel := context.WithTimeout(ss.ctx, maxRejectionPause)
+		awaitRejections(ctx, rejectionBatch)
+		cancel()
 	}
 	for ss.out.size.Load() >= wire.FullMessage && ss.ctx.Err() == nil {
 		select {

@@ -97,6 +97,7 @@ type serverStream struct {
 	calls    int           // calls in progress
 	draining bool          // no new calls may start
 	idle     chan struct{} // closed when draining and calls is 0
+	queued   []queuedCall  // calls that hold a slot in others, and wait for one of their rule
 }
 
 // open waits for the first message and opens the backend session.
@@ -235,32 +236,25 @@ func (ss *serverStream) run() error {
 	return err
 }
 
-// sharesSlot reports whether a call that holds slot also needs one of its rule's. A forwarded call has
-// one at the other member, and two members could wait for each other.
-func (ss *serverStream) sharesSlot(slot chan struct{}) bool {
-	return slot == ss.others && ss.throttled()
+// freeSharedSlot frees the slot of its rule that a call holds together with slot, if any. A forwarded
+// call has one at the other member, and two members could wait for each other.
+func (ss *serverStream) freeSharedSlot(slot chan struct{}) {
+	if slot == ss.others && ss.throttled() {
+		<-ss.quota.Releases
+	}
 }
 
-// beginCall reports whether a call that holds slot may start. If so, the caller must call endCall.
-func (ss *serverStream) beginCall(slot chan struct{}) bool {
-	shared := ss.sharesSlot(slot)
-	if shared && !ss.acquireSlot(ss.quota.Releases) {
-		return false
-	}
+// beginCall reports whether a call may start. If so, the caller must call endCall.
+func (ss *serverStream) beginCall() bool {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	if !ss.draining {
 		ss.calls++
-	} else if shared {
-		<-ss.quota.Releases
 	}
 	return !ss.draining
 }
 
-func (ss *serverStream) endCall(slot chan struct{}) {
-	if ss.sharesSlot(slot) {
-		<-ss.quota.Releases
-	}
+func (ss *serverStream) endCall() {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	if ss.calls--; ss.draining && ss.calls == 0 {
