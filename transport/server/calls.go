@@ -203,6 +203,9 @@ func (ss *serverStream) takeSharedSlot(call *coorddv1.Call) bool {
 // startQueued starts the queued calls, of which next is the first. It drops them once the stream has ended.
 func (ss *serverStream) startQueued(next queuedCall) {
 	for next.call != nil {
+		if err := ss.throttle(); err != nil {
+			ss.end(err)
+		}
 		if ss.ctx.Err() == nil && ss.acquireSlot(ss.quota.Releases) {
 			ss.startOther(next.call)
 		}

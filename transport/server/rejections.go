@@ -96,11 +96,22 @@ func rejectionPlaces(results ...*coorddv1.Status) (n int64) {
 // a session applies them itself, and always reads.
 func (ss *serverStream) throttled() bool { return ss.quota != nil && !ss.caller.forwarded }
 
-// throttle blocks the reader until the rule can afford the session's rejections, and the client has read
+func (ss *serverStream) mustPause() bool {
+	return ss.throttled() && (ss.out.rejections.Load() >= rejectionBatch || ss.out.size.Load() >= wire.FullMessage)
+}
+
+// throttle delays the next call until the rule can afford the session's rejections, and the client has read
 // most replies. gRPC meanwhile buffers up to wire.StreamWindow, so only a few sessions may wait. An
 // error ends the stream.
 func (ss *serverStream) throttle() error {
-	if !ss.throttled() || ss.out.rejections.Load() < rejectionBatch && ss.out.size.Load() < wire.FullMessage {
+	if !ss.mustPause() {
+		return nil
+	}
+	if !ss.acquireSlot(ss.pausing) {
+		return context.Cause(ss.ctx)
+	}
+	defer func() { <-ss.pausing }()
+	if !ss.mustPause() {
 		return nil
 	}
 	if err := ss.checkThrottledRoom(); err != nil {

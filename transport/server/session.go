@@ -42,8 +42,8 @@ func (s *Service) serveSession(
 		first: make(chan *coorddv1.SessionRequest, 1), opened: make(chan struct{}),
 		out:      newOutbox(),
 		acquires: make(chan struct{}, s.maxAcquires), renews: make(chan struct{}, wire.MaxRenews),
-		others: make(chan struct{}, maxOtherCalls),
-		idle:   make(chan struct{}),
+		others: make(chan struct{}, maxOtherCalls), pausing: make(chan struct{}, 1),
+		idle: make(chan struct{}),
 	}
 	defer end(nil)
 	c.quota = c.caller.quota()
@@ -91,6 +91,7 @@ type serverStream struct {
 	sendMu                   sync.Mutex
 	out                      *outbox
 	acquires, renews, others chan struct{} // semaphores, held until the reply leaves the outbox
+	pausing                  chan struct{} // lets either the reader or startQueued wait in throttle
 	lastID                   uint64        // used only by the reader
 
 	mu       sync.Mutex    // guards the fields below
