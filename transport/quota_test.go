@@ -377,7 +377,7 @@ func TestRejectionsAreDelayed(t *testing.T) {
 }
 
 // The unary calls need the rule's places for 2 s.
-func TestRejectionsOfOthersHardlyPauseASession(t *testing.T) {
+func TestRejectionsOfOthersPauseNoSession(t *testing.T) {
 	other := leases.Ref{Name: "other", Token: tenantLease.Token}
 	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
 		conn := dial(t, cfg)
@@ -398,8 +398,36 @@ func TestRejectionsOfOthersHardlyPauseASession(t *testing.T) {
 			}
 		}
 		synctest.Wait()
-		if _, err := s.Renew(timeout(t, 600*time.Millisecond), []leases.Ref{tenantLease}); err != nil {
+		if _, err := s.Renew(timeout(t, time.Millisecond), []leases.Ref{tenantLease}); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestManySessionsShareTheLimitOnRejections(t *testing.T) {
+	invalid := slices.Repeat([]leases.Ref{{Name: "other", Token: tenantLease.Token}}, 128)
+	rule := `rules: [{subjects: ["cert:tenant"], names: [job], verbs: [acquire], max-percent: 100}]`
+	testRules(t, rule, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
+		var rejected atomic.Int64
+		c := dial(t, cfg)
+		defer c.Close()
+		for range 400 {
+			s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			go func() {
+				for s.Err() == nil {
+					results, _ := s.Renew(t.Context(), invalid)
+					rejected.Add(int64(len(results)))
+				}
+			}()
+		}
+		time.Sleep(1100 * time.Millisecond)
+		rejected.Store(0)
+		time.Sleep(time.Second)
+		if got := rejected.Load(); got < 30000 || got > 32768 {
+			t.Errorf("%d rejections in a second, want about 32,000", got)
 		}
 	})
 }

@@ -130,12 +130,16 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	}
 }
 
-// QuotaOf returns the first quota that Authenticated was given for a connection, or nil.
-func QuotaOf(local net.Addr) *leases.Quota {
+// AddUnanswered adds n to the Unanswered count of a connection, and of the first quota that Authenticated was
+// given for it. It returns that quota, or nil, and both sums.
+func AddUnanswered(local net.Addr, n int64) (q *leases.Quota, ofRule, ofConn int64) {
 	if a, ok := local.(gatedAddr); ok {
-		return a.conn.rule.Load()
+		if q = a.conn.rule.Load(); q != nil {
+			now := time.Now()
+			return q, q.Unanswered.Add(now, n), a.conn.unanswered.Add(now, n)
+		}
 	}
-	return nil
+	return nil, 0, 0
 }
 
 // Verified records the verified chains, if any, of the connection with the given LocalAddr, which makes it
@@ -249,8 +253,9 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	freeReads    int             // that are left outside a handshake; used only by the reader
 
-	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
-	received atomic.Int64                 // bytes that memoryGuard has counted
+	rule       atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
+	received   atomic.Int64                 // bytes that memoryGuard has counted
+	unanswered leases.PerSecond             // its part of the rule's
 
 	heard, reading, answered, authenticated, closed atomic.Bool
 }

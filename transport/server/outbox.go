@@ -17,7 +17,7 @@ type outbox struct {
 	wake chan struct{} // wakes the writer
 
 	// For serverStream.throttle.
-	taken      chan struct{} // signaled when replies leave
+	reduced    chan struct{} // signaled when size or rejections has decreased
 	size       atomic.Int64  // of the queued replies, in bytes
 	rejections atomic.Int64  // places that the session has yet to take
 
@@ -39,7 +39,7 @@ type reply struct {
 
 func newOutbox() *outbox {
 	return &outbox{
-		wake: make(chan struct{}, 1), taken: make(chan struct{}, 1), positions: make(map[leases.ID]*coorddv1.Queued),
+		wake: make(chan struct{}, 1), reduced: make(chan struct{}, 1), positions: make(map[leases.ID]*coorddv1.Queued),
 	}
 }
 
@@ -134,7 +134,7 @@ func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 		msg.Replies = append(msg.Replies, r.Reply)
 	}
 	o.replies = wire.Dequeue(o.replies, len(msg.Replies))
-	notify(o.taken)
+	notify(o.reduced)
 	return msg, nil
 }
 

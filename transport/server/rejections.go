@@ -21,8 +21,7 @@ const (
 	unaryRejection = 16   // places for a rejection outside a session
 	rejectionBatch = 128  // places that a session takes at once
 	maxUnanswered  = 2048 // calls per second that may be canceled or rejected before new ones wait
-
-	maxRejectionPause = 2 * placeTimeout // of a session, for each batch
+	ownUnanswered  = 32   // such calls that one connection may have regardless
 )
 
 // awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
@@ -41,10 +40,11 @@ func takeRejections(ctx context.Context, q *leases.Quota, n int64) (ok bool) {
 }
 
 // delayNewCall stops the reader of a connection while its rule has too many calls without a useful
-// response. A client could otherwise cancel each call to avoid the delay of its rejection.
+// response. A client could otherwise cancel each call to avoid the delay of its rejection. A connection
+// with few such calls is never stopped, because its renewals must not wait for the rule's other clients.
 func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
-	q := mux.QuotaOf(localAddr(ctx))
-	if q == nil || q.Unanswered.Add(time.Now(), 1) <= maxUnanswered {
+	q, ofRule, ofConn := mux.AddUnanswered(localAddr(ctx), 1)
+	if ofRule <= maxUnanswered || ofConn <= ownUnanswered {
 		return ctx, nil
 	}
 	// The call's own deadline must not shorten the wait. gRPC holds a lock that Stop needs.
@@ -74,8 +74,8 @@ func delayIfRejected(ctx context.Context, err error) error {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
 		DelayRejection(ctx)
 	default:
-		if q := mux.QuotaOf(localAddr(ctx)); q != nil && ctx.Err() == nil { // the caller's changes with the policy
-			q.Unanswered.Add(time.Now(), -1)
+		if ctx.Err() == nil {
+			mux.AddUnanswered(localAddr(ctx), -1)
 		}
 	}
 	return err
@@ -96,8 +96,22 @@ func rejectionPlaces(results ...*coorddv1.Status) (n int64) {
 // a session applies them itself, and always reads.
 func (ss *serverStream) throttled() bool { return ss.quota != nil && !ss.caller.forwarded }
 
+// mustPause reports whether the next call must wait. It starts to take places for the session's rejections
+// one batch earlier, so that a session with few of them never waits behind the rule's other clients.
 func (ss *serverStream) mustPause() bool {
-	return ss.throttled() && (ss.out.rejections.Load() >= rejectionBatch || ss.out.size.Load() >= wire.FullMessage)
+	if !ss.throttled() {
+		return false
+	}
+	rejections := ss.out.rejections.Load()
+	if rejections >= rejectionBatch && ss.takingPlaces.CompareAndSwap(false, true) {
+		ss.running.Go(func() {
+			awaitRejections(ss.ctx, rejectionBatch)
+			ss.out.rejections.Add(-rejectionBatch)
+			ss.takingPlaces.Store(false)
+			notify(ss.out.reduced)
+		})
+	}
+	return rejections >= 2*rejectionBatch || ss.out.size.Load() >= wire.FullMessage
 }
 
 // throttle delays the next call until the rule can afford the session's rejections, and the client has read
@@ -121,15 +135,9 @@ func (ss *serverStream) throttle() error {
 	defer ss.quota.Add(leases.CountThrottled, -1)
 	ss.out.hold(false)
 	ss.out.signal()
-	for ; ss.out.rejections.Load() >= rejectionBatch; ss.out.rejections.Add(-rejectionBatch) {
-		// Any number of unary calls may be ahead in the queue, and this session may have renewals.
-		ctx, cancel := context.WithTimeout(ss.ctx, maxRejectionPause)
-		awaitRejections(ctx, rejectionBatch)
-		cancel()
-	}
-	for ss.out.size.Load() >= wire.FullMessage && ss.ctx.Err() == nil {
+	for ss.ctx.Err() == nil && ss.mustPause() {
 		select {
-		case <-ss.out.taken:
+		case <-ss.out.reduced:
 		case <-ss.ctx.Done():
 		}
 	}

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"log/slog"
 	"net"
 	"testing"
@@ -23,16 +24,22 @@ func (l oneConnListener) Accept() (net.Conn, error) { return l.conn, nil }
 
 func TestUnansweredCallsDelayNewOnes(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		near, _ := net.Pipe()
-		conn, _ := mux.NewGate(1, nil, slog.New(slog.DiscardHandler)).Listener(oneConnListener{conn: near}).Accept()
-		defer conn.Close()
-		mux.Authenticated(
-			conn.LocalAddr(),
-			&leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(unaryRejection)},
-		)
-		ctx, start := peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()}), time.Now()
+		quota := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(unaryRejection)}
+		connect := func() context.Context {
+			near, _ := net.Pipe()
+			conn, _ := mux.NewGate(1, nil, slog.New(slog.DiscardHandler)).Listener(oneConnListener{conn: near}).Accept()
+			t.Cleanup(func() { conn.Close() })
+			mux.Authenticated(conn.LocalAddr(), quota)
+			return peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()})
+		}
+		ctx, other, start := connect(), connect(), time.Now()
 		for range maxUnanswered + 3 {
 			if _, err := delayNewCall(ctx, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for range 10 * ownUnanswered { // another client of the rule, whose calls are answered
+			if _, err := delayNewCall(other, nil); delayIfRejected(other, err) != nil {
 				t.Fatal(err)
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -92,6 +93,7 @@ type serverStream struct {
 	out                      *outbox
 	acquires, renews, others chan struct{} // semaphores, held until the reply leaves the outbox
 	pausing                  chan struct{} // lets either the reader or startQueued wait in throttle
+	takingPlaces             atomic.Bool   // for one batch of rejections
 	lastID                   uint64        // used only by the reader
 
 	mu       sync.Mutex    // guards the fields below
