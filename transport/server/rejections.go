@@ -1,14 +1,16 @@
 package server
 
 import (
+	"bufio"
 	"context"
+	"encoding/binary"
 	"net"
 	"time"
 
+	"golang.org/x/net/http2"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/tap"
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
@@ -32,28 +34,61 @@ func awaitRejections(ctx context.Context, n int64) {
 	}
 }
 
-func takeRejections(ctx context.Context, q *leases.Quota, n int64) (ok bool) {
-	if ok = q.Rejections.Acquire(ctx, n) == nil; ok {
+func takeRejections(ctx context.Context, q *leases.Quota, n int64) {
+	if q.Rejections.Acquire(ctx, n) == nil {
 		time.AfterFunc(placeTimeout, func() { q.Rejections.Release(n) })
 	}
-	return ok
 }
 
-// delayNewCall stops the reader of a connection while its rule has too many calls without a useful
-// response. A client could otherwise cancel each call to avoid the delay of its rejection. A connection
-// with few such calls is never stopped, because its renewals must not wait for the rule's other clients.
-func delayNewCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
-	q, ofRule, ofConn := mux.AddUnanswered(localAddr(ctx), 1)
-	if ofRule <= maxUnanswered || ofConn <= ownUnanswered {
-		return ctx, nil
+// pacedConn delays the calls on an HTTP/2 connection. It finds them in the frames (RFC 9113, section 4.1),
+// because gRPC rejects malformed ones before any of its hooks.
+type pacedConn struct {
+	net.Conn
+	ctx    context.Context // ends when the connection is closed
+	cancel context.CancelFunc
+	in     *bufio.Reader
+	left   int // bytes until the next frame
+}
+
+const frameHeaderSize = 9
+
+func newPacedConn(conn net.Conn) *pacedConn {
+	c := &pacedConn{Conn: conn, in: bufio.NewReaderSize(conn, 256), left: len(http2.ClientPreface)}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	return c
+}
+
+// Read returns at most one frame.
+func (c *pacedConn) Read(p []byte) (int, error) {
+	if c.left == 0 {
+		header, err := c.in.Peek(frameHeaderSize)
+		if err != nil {
+			return 0, err
+		}
+		c.left = frameHeaderSize + int(binary.BigEndian.Uint32(header)>>8)
+		if http2.FrameType(header[3]) == http2.FrameHeaders {
+			c.delayCall()
+		}
 	}
-	// The call's own deadline must not shorten the wait. gRPC holds a lock that Stop needs.
-	waiting, cancel := context.WithTimeout(context.Background(), gracefulTimeout)
-	defer cancel()
-	if !takeRejections(waiting, q, unaryRejection) {
-		return ctx, wire.ToGRPC(&leases.UnavailableError{Reason: "too many failed calls under one policy rule"})
+	n, err := c.in.Read(p[:min(len(p), c.left)])
+	c.left -= n
+	return n, err
+}
+
+// delayCall waits while the connection's rule has too many calls without a useful response. A client could
+// otherwise cancel each call to avoid the delay of its rejection. A connection with few such calls never
+// waits, because its renewals must not depend on the rule's other clients.
+func (c *pacedConn) delayCall() {
+	if q, ofRule, ofConn := mux.AddUnanswered(c.LocalAddr(), 1); ofRule > maxUnanswered && ofConn > ownUnanswered {
+		ctx, cancel := context.WithTimeout(c.ctx, time.Second) // the counts are zero again by then
+		defer cancel()
+		takeRejections(ctx, q, unaryRejection)
 	}
-	return ctx, nil
+}
+
+func (c *pacedConn) Close() error {
+	c.cancel()
+	return c.Conn.Close()
 }
 
 // localAddr returns the address that identifies a gRPC call's connection to package mux, or nil.

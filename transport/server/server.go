@@ -113,7 +113,6 @@ func New(cfg Config) *Server {
 			grpc.Creds(creds),
 			grpc.ChainUnaryInterceptor(peers.unary),
 			grpc.ChainStreamInterceptor(peers.stream),
-			grpc.InTapHandle(delayNewCall),
 			grpc.ConnectionTimeout(wire.ConnectTimeout),
 			grpc.MaxConcurrentStreams(maxStreams),
 			grpc.MaxRecvMsgSize(wire.MaxPutRequest),
@@ -260,7 +259,7 @@ func (muxCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.Auth
 	if !ok {
 		return nil, nil, errors.New("not a TLS connection")
 	}
-	return conn, credentials.TLSInfo{
+	return newPacedConn(conn), credentials.TLSInfo{
 		State:          c.ConnectionState(),
 		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
 	}, nil
