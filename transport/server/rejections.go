@@ -7,7 +7,6 @@ import (
 	"net"
 	"time"
 
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -50,10 +49,10 @@ type pacedConn struct {
 	left   int // bytes until the next frame
 }
 
-const frameHeaderSize = 9
+const prefaceSize, frameHeaderSize, headersFrame = 24, 9, 0x1
 
 func newPacedConn(conn net.Conn) *pacedConn {
-	c := &pacedConn{Conn: conn, in: bufio.NewReaderSize(conn, 256), left: len(http2.ClientPreface)}
+	c := &pacedConn{Conn: conn, in: bufio.NewReaderSize(conn, 256), left: prefaceSize}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c
 }
@@ -66,7 +65,7 @@ func (c *pacedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 		c.left = frameHeaderSize + int(binary.BigEndian.Uint32(header)>>8)
-		if http2.FrameType(header[3]) == http2.FrameHeaders {
+		if header[3] == headersFrame {
 			c.delayCall()
 		}
 	}
