@@ -246,7 +246,10 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 func TestCronCheckerNeedsEachRule(t *testing.T) {
 	const runstore = "../../internal/state/runstore/"
 	mutations := []struct{ problem, file, from, to string }{
-		{"repeated", runstore + "store.go", "case old.Outcome == runs.Completed:", "case false:"},
+		{ // an empty case also skips the check of noRetry, which a scheduler sets at first
+			"repeated", runstore + "store.go", "case old.Outcome == runs.Completed:",
+			"case old.Outcome == runs.Completed: case false:",
+		},
 		{"repeated", runstore + "admit.go", "r.Outcome == runs.Completed || noRetry && r.Attempt > 0", "false"},
 		{
 			"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)",
