@@ -75,6 +75,11 @@ var floods = map[string]func(f *flooder, addr string){
 		f.frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
 	},
 	"malformed calls": func(f *flooder, addr string) { f.frames(addr, f.requestFrames(true)) },
+	"invalid frames": func(f *flooder, addr string) {
+		f.frames(addr, func(w *http2.Framer, stream uint32) {
+			w.WriteRawFrame(http2.FrameWindowUpdate, 0, stream, make([]byte, 4)) // the member resets the stream
+		})
+	},
 	"canceled calls": func(f *flooder, addr string) {
 		begin := f.requestFrames(false, validCall...)
 		f.frames(addr, func(w *http2.Framer, stream uint32) {

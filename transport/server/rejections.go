@@ -130,14 +130,10 @@ func rejectionPlaces(results ...*coorddv1.Status) (n int64) {
 // a session applies them itself, and always reads.
 func (ss *serverStream) throttled() bool { return ss.quota != nil && !ss.caller.forwarded }
 
-// mustPause reports whether the next call must wait. It starts to take places for the session's rejections
-// one batch earlier, so that a session with few of them never waits behind the rule's other clients.
-func (ss *serverStream) mustPause() bool {
-	if !ss.throttled() {
-		return false
-	}
-	rejections := ss.out.rejections.Load()
-	if rejections >= rejectionBatch && ss.takingPlaces.CompareAndSwap(false, true) {
+// takePlaces starts to take the places for one batch of the session's rejections, if it has that many. The
+// session pauses only a batch later, so one with few rejections never waits behind the rule's other clients.
+func (ss *serverStream) takePlaces() {
+	if ss.out.rejections.Load() >= rejectionBatch && ss.takingPlaces.CompareAndSwap(false, true) {
 		ss.running.Go(func() {
 			awaitRejections(ss.ctx, rejectionBatch)
 			ss.out.rejections.Add(-rejectionBatch)
@@ -145,14 +141,21 @@ func (ss *serverStream) mustPause() bool {
 			notify(ss.out.reduced)
 		})
 	}
-	return rejections >= 2*rejectionBatch || ss.out.size.Load() >= wire.FullMessage
+}
+
+// mustPause reports whether the next call of a throttled session must wait.
+func (ss *serverStream) mustPause() bool {
+	return ss.out.rejections.Load() >= 2*rejectionBatch || ss.out.size.Load() >= wire.FullMessage
 }
 
 // throttle delays the next call until the rule can afford the session's rejections, and the client has read
 // most replies. gRPC meanwhile buffers up to wire.StreamWindow, so only a few sessions may wait. An
 // error ends the stream.
 func (ss *serverStream) throttle() error {
-	if !ss.mustPause() {
+	if !ss.throttled() {
+		return nil
+	}
+	if ss.takePlaces(); !ss.mustPause() {
 		return nil
 	}
 	if !ss.acquireSlot(ss.pausing) {
@@ -170,6 +173,7 @@ func (ss *serverStream) throttle() error {
 	ss.out.hold(false)
 	ss.out.signal()
 	for ss.ctx.Err() == nil && ss.mustPause() {
+		ss.takePlaces()
 		select {
 		case <-ss.out.reduced:
 		case <-ss.ctx.Done():
