@@ -211,7 +211,8 @@ func (ss *serverStream) startQueued(next queuedCall) {
 		}
 		next.uncount()
 		ss.mu.Lock()
-		if ss.queued = wire.Dequeue(ss.queued, 1); len(ss.queued) > 0 {
+		ss.queued[0] = queuedCall{}
+		if ss.queued = ss.queued[1:]; len(ss.queued) > 0 {
 			next = ss.queued[0]
 		} else {
 			next, ss.queued = queuedCall{}, nil

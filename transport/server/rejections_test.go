@@ -2,6 +2,7 @@ package server
 
 import (
 	"bytes"
+	"crypto/tls"
 	"io"
 	"log/slog"
 	"net"
@@ -24,12 +25,19 @@ type oneConnListener struct {
 
 func (l oneConnListener) Accept() (net.Conn, error) { return l.conn, nil }
 
+type secureConn struct{ net.Conn }
+
+func (secureConn) ConnectionState() tls.ConnectionState { return tls.ConnectionState{} }
+
 // pacedPipe returns a connection of quota's rule, and a function that passes one call through it.
 func pacedPipe(t *testing.T, quota *leases.Quota) (_ net.Conn, call func()) {
 	near, far := net.Pipe()
 	gated, _ := mux.NewGate(1, nil, slog.New(slog.DiscardHandler)).Listener(oneConnListener{conn: near}).Accept()
 	mux.Authenticated(gated.LocalAddr(), quota)
-	conn := newPacedConn(gated)
+	conn, _, err := muxCredentials{}.ServerHandshake(secureConn{gated})
+	if err != nil {
+		t.Fatal(err)
+	}
 	t.Cleanup(func() { conn.Close() })
 	pass := func(sent []byte) {
 		go func() {
