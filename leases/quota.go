@@ -22,12 +22,14 @@ type Quota struct {
 	// releases in sessions have their own, so that slow unary requests cannot hold up a session.
 	Releases           chan struct{}
 	Requests, Renewals *semaphore.Weighted // Renewals counts leases, and must fit the largest batch
-	Rejections         *semaphore.Weighted // recent calls that were denied, invalid or exhausted
+	// Recent calls that were denied, invalid or exhausted. Those in sessions are apart for the same reason.
+	Rejections, SessionRejections *semaphore.Weighted
 
 	counts [len(counterNames)]struct{ used, total atomic.Int64 }
 
-	// Received counts bytes. Unanswered counts the calls that have begun, minus those with a useful response.
-	Received, Unanswered PerSecond
+	// Received counts bytes. Failures counts the malformed, canceled and rejected calls that took no Rejections.
+	Received, Failures PerSecond
+	Calls              atomic.Int64 // gRPC calls in progress, beyond the few that each connection may have
 }
 
 // PerSecond is an approximate counter that returns to zero every second. It is safe for concurrent use.

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
@@ -57,7 +58,10 @@ func testRules(t *testing.T, rules string, b *backend, test func(*testing.T, tra
 		forward := dial(t, transport.DialConfig{Addrs: addrs, TLS: member, Network: f.Host("n2"), Direct: true})
 		defer forward.Close()
 		defer serveOn(t, f.Host("n1"), b, withTLS(member), func(cfg *server.Config) {
-			cfg.Authorizer = server.NewAuthorizer(policy, slog.New(slog.DiscardHandler))
+			log := slog.New(slog.DiscardHandler)
+			gate := mux.NewGate(8192, policy.CheckRevoked, log)
+			cfg.Authorizer, cfg.Listener = server.NewAuthorizer(policy, log), gate.Listener(cfg.Listener)
+			gate.Total, gate.Certified = 65536, cfg.Authorizer.Certified
 			cfg.Cluster, cfg.Limits.Sessions = forward, 200
 		})()
 		f.Delay("n2", "n1", 10*time.Millisecond, 0)
@@ -386,7 +390,6 @@ func TestRejectionsOfOthersPauseNoSession(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.Renew(t.Context(), slices.Repeat([]leases.Ref{other}, 128))
 		for range 5 {
 			cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
 			if err != nil {
@@ -398,6 +401,7 @@ func TestRejectionsOfOthersPauseNoSession(t *testing.T) {
 			}
 		}
 		synctest.Wait()
+		s.Renew(t.Context(), slices.Repeat([]leases.Ref{other}, 300))
 		if _, err := s.Renew(timeout(t, time.Millisecond), []leases.Ref{tenantLease}); err != nil {
 			t.Error(err)
 		}
@@ -428,6 +432,77 @@ func TestManySessionsShareTheLimitOnRejections(t *testing.T) {
 		time.Sleep(time.Second)
 		if got := rejected.Load(); got < 30000 || got > 32768 {
 			t.Errorf("%d rejections in a second, want about 32,000", got)
+		}
+	})
+}
+
+// No session has enough rejections to pause. They are worth 3,000 calls outside a session.
+func TestShortSessionsAreDelayed(t *testing.T) {
+	long := &coorddv1.LeaseRef{Name: strings.Repeat("n", leases.MaxName), Token: uint64(tenantLease.Token)}
+	denied := &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: slices.Repeat([]*coorddv1.LeaseRef{long}, 42)}}
+	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
+		cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer cc.Close()
+		start, id := time.Now(), leases.NewID()
+		for range 430 {
+			stream, err := coorddv1.NewCoorddClient(cc).Session(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			stream.Send(&coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:]}})
+			stream.Send(&coorddv1.SessionRequest{Calls: []*coorddv1.Call{{Id: 1, Call: denied}}})
+			stream.Recv()
+			stream.Recv()
+			stream.CloseSend()
+			for err == nil {
+				_, err = stream.Recv()
+			}
+		}
+		if time.Since(start) == 0 {
+			t.Error("no session was delayed")
+		}
+	})
+}
+
+func TestCallsInProgressAreLimited(t *testing.T) {
+	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
+		connect := func() *grpc.ClientConn {
+			cc, err := transport.NewClientConn(cfg.Addrs[0], cfg.TLS, cfg.Network)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(func() { cc.Close() })
+			return cc
+		}
+		begin := func(cc *grpc.ClientConn, n int) (cancel func()) { // the requests never arrive
+			ctx, cancel := context.WithCancel(t.Context())
+			for range n {
+				cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, coorddv1.Coordd_Renew_FullMethodName)
+			}
+			synctest.Wait()
+			return cancel
+		}
+		call := func(cc *grpc.ClientConn) error {
+			_, err := coorddv1.NewCoorddClient(cc).Status(t.Context(), &coorddv1.StatusRequest{})
+			return transport.FromGRPC(err)
+		}
+		cancel, holder := begin(connect(), 1000), connect()
+		defer begin(connect(), 100)()
+		if err := call(holder); err != nil {
+			t.Errorf("a connection's own call: %v", err)
+		}
+		defer begin(holder, 8)()
+		if err := call(holder); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("a further call: got %v, want %v", err, leases.ErrUnavailable)
+		}
+		flood(t, holder, &coorddv1.Call{}) // it fails unless the session opens
+		cancel()
+		synctest.Wait()
+		if err := call(holder); err != nil {
+			t.Errorf("after other calls have ended: %v", err)
 		}
 	})
 }

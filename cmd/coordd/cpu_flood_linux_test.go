@@ -43,8 +43,8 @@ const floodPolicy = `rules:
 - {subjects: ["cert:victim"], names: [victim/*], verbs: [acquire]}
 - {subjects: ["cert:tenant"], names: [tenant/*], verbs: [acquire]}`
 
-// unfinishedRequests is the flood that fills the memory. Its members have a limit of floodMemory MiB.
-const unfinishedRequests, floodMemory = "unfinished requests", 256
+// These floods fill the memory. Their members have a limit of floodMemory MiB.
+const unfinishedRequests, lateCancellations, floodMemory = "unfinished requests", "late cancellations", 256
 
 // floods start the load on one member.
 var floods = map[string]func(f *flooder, addr string){
@@ -75,6 +75,21 @@ var floods = map[string]func(f *flooder, addr string){
 		f.frames(addr, func(w *http2.Framer, _ uint32) { w.WriteSettings() })
 	},
 	"malformed calls": func(f *flooder, addr string) { f.frames(addr, f.requestFrames(true)) },
+	"malformed calls on many connections": func(f *flooder, addr string) {
+		for range 5 {
+			f.frames(addr, f.requestFrames(true))
+		}
+	},
+	lateCancellations: func(f *flooder, addr string) {
+		begin := f.requestFrames(false, validCall...)
+		f.frames(addr, func(w *http2.Framer, stream uint32) {
+			if begin(w, stream); stream%2000 == 1999 {
+				for open := stream - 1998; open <= stream; open += 2 {
+					w.WriteRSTStream(open, http2.ErrCodeCancel)
+				}
+			}
+		})
+	},
 	"invalid frames": func(f *flooder, addr string) {
 		f.frames(addr, func(w *http2.Framer, stream uint32) {
 			w.WriteRawFrame(http2.FrameWindowUpdate, 0, stream, make([]byte, 4)) // the member resets the stream
@@ -136,7 +151,7 @@ func TestFloodsDoNotEndLeases(t *testing.T) {
 	// Nothing separates the holders from the flood here, as for the clients of one rule.
 	for _, flood := range []string{
 		"renewals", "reclaims", "unary renewals", "HTTP renewals", "status", "metrics", "health",
-		"tenant frames", "malformed calls", "canceled calls", unfinishedRequests,
+		"tenant frames", "malformed calls", "canceled calls", unfinishedRequests, lateCancellations,
 	} {
 		t.Run("no policy/"+flood, func(t *testing.T) { testFlood(t, flood, "", false) })
 	}
@@ -159,7 +174,8 @@ func testFlood(t *testing.T, flood, policy string, site bool) {
 	}
 	victim, tenant := issue("victim").load(t), issue("tenant")
 	d.http.Transport = &http.Transport{DisableKeepAlives: true, TLSClientConfig: victim.Client}
-	if flood == unfinishedRequests {
+	fillsMemory := flood == unfinishedRequests || flood == lateCancellations
+	if fillsMemory {
 		setenv(t, "GOMEMLIMIT", fmt.Sprint(floodMemory*9/10, "MiB"))
 	}
 	d.startAll()
@@ -188,7 +204,7 @@ func testFlood(t *testing.T, flood, policy string, site bool) {
 				least = min(least, l.Deadline().Sub(clock.System().Now()))
 			}
 			leastHTTP = min(leastHTTP, worker.validity())
-			if flood == unfinishedRequests {
+			if fillsMemory {
 				checkMemory(t, d.members[leader^1], floodMemory)
 			}
 		}
@@ -198,6 +214,9 @@ func testFlood(t *testing.T, flood, policy string, site bool) {
 		d.kill(leader ^ 1)
 	}
 	watch(leases.DefaultTTL)
+	if fillsMemory {
+		t.Logf("a member used %d MiB", checkMemory(t, d.members[leader^1], floodMemory))
+	}
 	lost := slices.DeleteFunc(held, func(l *client.Lease) bool { return l.Err() == nil })
 	t.Logf("%d leases lost; least validity %v, and %v over HTTP", len(lost), least, leastHTTP)
 	if len(lost) > 0 {
@@ -219,7 +238,8 @@ func startFlood(d *deployment, leader int, tenant certFiles, source string, floo
 }
 
 // checkMemory stops the test if p has ever had more than limit MiB of resident memory, besides its code.
-func checkMemory(t *testing.T, p *process, limit int) {
+// It returns the peak.
+func checkMemory(t *testing.T, p *process, limit int) int {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid))
 	noError(t, err)
 	kib := func(field string) (n int) {
@@ -228,9 +248,11 @@ func checkMemory(t *testing.T, p *process, limit int) {
 		noError(t, err)
 		return n
 	}
-	if peak := (kib("VmHWM:") - kib("RssFile:")) >> 10; peak > limit {
+	peak := (kib("VmHWM:") - kib("RssFile:")) >> 10
+	if peak > limit {
 		t.Fatalf("a member used %d MiB, want at most %d", peak, limit)
 	}
+	return peak
 }
 
 func noError(t *testing.T, err error) {

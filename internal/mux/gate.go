@@ -130,18 +130,6 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	}
 }
 
-// AddUnanswered adds n to the Unanswered count of a connection, and of the first quota that Authenticated was
-// given for it. It returns that quota, or nil, and both sums.
-func AddUnanswered(local net.Addr, n int64) (q *leases.Quota, ofRule, ofConn int64) {
-	if a, ok := local.(gatedAddr); ok {
-		if q = a.conn.rule.Load(); q != nil {
-			now := time.Now()
-			return q, q.Unanswered.Add(now, n), a.conn.unanswered.Add(now, n)
-		}
-	}
-	return nil, 0, 0
-}
-
 // Verified records the verified chains, if any, of the connection with the given LocalAddr, which makes it
 // authenticated if they have rights. If the certificate is revoked, it closes the connection and returns the reason.
 func Verified(local net.Addr, chains [][]*x509.Certificate) error {
@@ -253,9 +241,10 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	freeReads    int             // that are left outside a handshake; used only by the reader
 
-	rule       atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
-	received   atomic.Int64                 // bytes that memoryGuard has counted
-	unanswered leases.PerSecond             // its part of the rule's
+	rule            atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
+	received        atomic.Int64                 // bytes that memoryGuard has counted
+	failures        failureCount
+	calls, sessions atomic.Int64 // in progress, up to ownCalls
 
 	heard, reading, answered, authenticated, closed atomic.Bool
 }

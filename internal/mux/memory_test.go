@@ -97,6 +97,11 @@ func TestBusyRuleReadsInTurns(t *testing.T) {
 		if c.Read(make([]byte, 1)); !c.turn.end() {
 			t.Error("a read beyond the free bytes took no turn")
 		}
+		c.Read(make([]byte, 1))
+		_, resume := PauseReader(t.Context(), c.LocalAddr())
+		if resume(); c.turn.end() {
+			t.Error("a paused reader kept its turn")
+		}
 		time.Sleep(time.Second)
 		if c.Read(make([]byte, 1)); c.turn.end() {
 			t.Error("the next second has no free bytes")

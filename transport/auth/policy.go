@@ -296,7 +296,7 @@ func newQuota(percent int) *leases.Quota {
 		Releases:   make(chan struct{}, maxReleases*percent/100),
 		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
 		Renewals:   semaphore.NewWeighted(int64(max(maxRenewedLeases*percent/100, 1024))),
-		Rejections: semaphore.NewWeighted(maxRejections),
+		Rejections: semaphore.NewWeighted(maxRejections), SessionRejections: semaphore.NewWeighted(maxRejections),
 	}
 }
 

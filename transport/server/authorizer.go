@@ -304,14 +304,17 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		c := callOf(ctx)
 		ctx, stop := c.Limit(ctx)
 		defer stop()
-		err = handle(srv, authorizedStream{stream, ctx, c})
-		if stream.Context().Err() == nil && ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		if trusted { // the gateway delays its own responses
+		serve := func() error {
+			err := handle(srv, authorizedStream{stream, ctx, c})
+			if stream.Context().Err() == nil && ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
 			return err
 		}
-		return delayIfRejected(ctx, err)
+		if trusted { // the gateway delays its own responses
+			return serve()
+		}
+		return serveAdmitted(ctx, info.FullMethod, serve)
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
@@ -330,14 +333,17 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		method := "/" + desc.ServiceName + "/" + m.MethodName
 		wrapped.Methods[i].Handler = func(
 			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
-		) (_ any, err error) {
+		) (resp any, err error) {
 			if r.authorizer != nil {
 				if ctx, err = r.authorizer.admit(ctx, method, false); err != nil {
 					return nil, wire.ToGRPC(err)
 				}
 			}
-			resp, err := m.Handler(srv, ctx, decode, next)
-			return resp, delayIfRejected(ctx, err) // here, the wait no longer holds the request
+			err = serveAdmitted(ctx, method, func() error { // here, its wait no longer holds the request
+				resp, err = m.Handler(srv, ctx, decode, next)
+				return err
+			})
+			return resp, err
 		}
 	}
 	r.Server.RegisterService(&wrapped, impl)

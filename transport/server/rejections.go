@@ -7,6 +7,7 @@ import (
 	"net"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -17,26 +18,20 @@ import (
 	"github.com/coordd/coordd/transport/internal/wire"
 )
 
-// A rejection takes places in the Rejections of its rule for placeTimeout, which limits their rate.
+// A rejection takes places of its rule for placeTimeout, which limits their rate.
 const (
 	unaryRejection = 16   // places for a rejection outside a session
 	rejectionBatch = 128  // places that a session takes at once
-	maxUnanswered  = 2048 // calls per second that may be canceled or rejected before new ones wait
-	ownUnanswered  = 32   // such calls that one connection may have regardless
+	maxFailures    = 2048 // per rule and second, before the connections that have many wait
 )
 
-// awaitRejections waits until the caller's rule can afford n places, or ctx ends. A forwarded call
-// waits at the member that forwarded it.
-func awaitRejections(ctx context.Context, n int64) {
-	if c := callOf(ctx); c.quota() != nil && c.Known() && !c.forwarded {
-		takeRejections(ctx, c.quota(), n)
+// takeRejections waits for n of the places, and returns false if ctx ends first.
+func takeRejections(ctx context.Context, places *semaphore.Weighted, n int64) bool {
+	if places.Acquire(ctx, n) != nil {
+		return false
 	}
-}
-
-func takeRejections(ctx context.Context, q *leases.Quota, n int64) {
-	if q.Rejections.Acquire(ctx, n) == nil {
-		time.AfterFunc(placeTimeout, func() { q.Rejections.Release(n) })
-	}
+	time.AfterFunc(placeTimeout, func() { places.Release(n) })
+	return true
 }
 
 // pacedConn delays the calls on an HTTP/2 connection. It finds them in the frames (RFC 9113, section 4.1),
@@ -74,14 +69,17 @@ func (c *pacedConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// delayCall waits while the connection's rule has too many calls without a useful response. A client could
-// otherwise cancel each call to avoid the delay of its rejection. A connection with few such calls never
-// waits, because its renewals must not depend on the rule's other clients.
+// delayCall counts a call as failed until it is admitted. If both the connection and its rule have too many
+// failures, it waits for their places. A client could otherwise cancel each call to avoid the delay of its
+// rejection. Other connections never wait, because their renewals must not depend on the rule's other clients.
 func (c *pacedConn) delayCall() {
-	if q, ofRule, ofConn := mux.AddUnanswered(c.LocalAddr(), 1); ofRule > maxUnanswered && ofConn > ownUnanswered {
-		ctx, cancel := context.WithTimeout(c.ctx, time.Second) // the counts are zero again by then
+	local := c.LocalAddr()
+	if q, excess := mux.AddFailures(local, 1); excess > 0 && q.Failures.Add(time.Now(), 0) > maxFailures {
+		ctx, cancel := mux.PauseReader(c.ctx, local)
 		defer cancel()
-		takeRejections(ctx, q, unaryRejection)
+		if n := min(excess, 2*rejectionBatch/unaryRejection); takeRejections(ctx, q.Rejections, n*unaryRejection) {
+			mux.AddFailures(local, -n)
+		}
 	}
 }
 
@@ -99,17 +97,32 @@ func localAddr(ctx context.Context) net.Addr {
 }
 
 // DelayRejection waits until the rule of ctx's caller may get another response that says denied, invalid
-// or exhausted, or until ctx ends. It does not wait for a member, or without TLS.
-func DelayRejection(ctx context.Context) { awaitRejections(ctx, unaryRejection) }
+// or exhausted. It returns false if ctx ends first. It does not wait without TLS, or for a member. A forwarded
+// call waits at the member that forwarded it.
+func DelayRejection(ctx context.Context) bool {
+	c := callOf(ctx)
+	return c.quota() == nil || !c.Known() || c.forwarded || takeRejections(ctx, c.quota().Rejections, unaryRejection)
+}
 
-// delayIfRejected returns err, after DelayRejection if it is a rejection. It counts other results as answers.
-func delayIfRejected(ctx context.Context, err error) error {
+// serveAdmitted returns the result of serve, after DelayRejection if that is a rejection. The call does not
+// count as failed while it runs, however slow it is. It does if its rule has no room for it.
+func serveAdmitted(ctx context.Context, method string, serve func() error) error {
+	local := localAddr(ctx)
+	end, err := mux.BeginCall(local, method == coorddv1.Coordd_Session_FullMethodName)
+	if err != nil {
+		return wire.ToGRPC(err)
+	}
+	mux.AddFailures(local, -1)
+	err = serve()
+	end()
 	switch status.Code(wire.ToGRPC(err)) {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
-		DelayRejection(ctx)
+		if mux.AddFailures(local, 1); DelayRejection(ctx) {
+			mux.AddFailures(local, -1)
+		}
 	default:
-		if ctx.Err() == nil {
-			mux.AddUnanswered(localAddr(ctx), -1)
+		if ctx.Err() != nil {
+			mux.AddFailures(local, 1)
 		}
 	}
 	return err
@@ -135,8 +148,9 @@ func (ss *serverStream) throttled() bool { return ss.quota != nil && !ss.caller.
 func (ss *serverStream) takePlaces() {
 	if ss.out.rejections.Load() >= rejectionBatch && ss.takingPlaces.CompareAndSwap(false, true) {
 		ss.running.Go(func() {
-			awaitRejections(ss.ctx, rejectionBatch)
-			ss.out.rejections.Add(-rejectionBatch)
+			if takeRejections(ss.ctx, ss.quota.SessionRejections, rejectionBatch) {
+				ss.out.rejections.Add(-rejectionBatch)
+			}
 			ss.takingPlaces.Store(false)
 			notify(ss.out.reduced)
 		})

@@ -2,11 +2,13 @@ package server
 
 import (
 	"bytes"
+	"context"
 	"crypto/tls"
 	"io"
 	"log/slog"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -57,20 +59,58 @@ func pacedPipe(t *testing.T, quota *leases.Quota) (_ net.Conn, call func()) {
 	return conn, func() { pass(frames.Bytes()) }
 }
 
-func TestUnansweredCallsDelayNewOnes(t *testing.T) {
+// testDuringFlood calls test with a connection whose rule has too many failures, and no places left.
+func testDuringFlood(t *testing.T, want time.Duration, test func(ctx context.Context, call func())) {
+	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
-		quota, start := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(unaryRejection)}, time.Now()
+		quota := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(0)}
+		conn, call := pacedPipe(t, quota)
+		start := time.Now()
+		test(peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()}), func() {
+			quota.Failures.Add(time.Now(), maxFailures)
+			call()
+		})
+		if took := time.Since(start); took != want {
+			t.Errorf("the calls began within %v, want %v", took, want)
+		}
+	})
+}
+
+func TestMalformedCallsTakePlaces(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		quota, start := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(2 * rejectionBatch)}, time.Now()
 		_, call := pacedPipe(t, quota)
-		for range maxUnanswered + 3 {
+		for range maxFailures + 100 {
 			call()
 		}
-		other, call := pacedPipe(t, quota)
-		for range 10 * ownUnanswered { // these are answered, so they never wait
-			call()
-			delayIfRejected(peer.NewContext(t.Context(), &peer.Peer{LocalAddr: other.LocalAddr()}), nil)
+		if took := time.Since(start); took == 0 || took > time.Second {
+			t.Errorf("the calls began within %v, want a delay of less than a second", took)
 		}
-		if took := time.Since(start); took != 2*placeTimeout {
-			t.Errorf("the calls began within %v, want %v", took, 2*placeTimeout)
+	})
+}
+
+func TestValidCallsAreNotDelayed(t *testing.T) {
+	const admission = time.Millisecond
+	testDuringFlood(t, 3*admission, func(ctx context.Context, call func()) {
+		for range 100 { // every 33rd waits for the earlier ones to be admitted, but not to end
+			call()
+			time.AfterFunc(admission, func() { serveAdmitted(ctx, "", func() error { <-ctx.Done(); return nil }) })
+		}
+	})
+}
+
+func TestCanceledCallsDelayLaterOnes(t *testing.T) {
+	testDuringFlood(t, 2*time.Second, func(ctx context.Context, call func()) {
+		ctx, cancel := context.WithCancel(ctx)
+		for range 90 { // the last 32 are allowed, and each second forgives as many
+			call()
+			go serveAdmitted(ctx, "", func() error { <-ctx.Done(); return ctx.Err() })
+			synctest.Wait()
+		}
+		cancel()
+		synctest.Wait()
+		for range 3 {
+			call()
 		}
 	})
 }

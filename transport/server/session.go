@@ -56,7 +56,7 @@ func (s *Service) serveSession(
 		defer time.AfterFunc(overQuotaLifetime, func() { end(reason) }).Stop()
 	}
 	if c.throttled() && c.checkThrottledRoom() != nil { // or clients would replace the ended sessions at once
-		awaitRejections(ctx, rejectionBatch)
+		takeRejections(ctx, c.quota.SessionRejections, rejectionBatch)
 	}
 	s.running.Go(c.read)
 	err := c.open()
@@ -65,6 +65,8 @@ func (s *Service) serveSession(
 	} else {
 		stream.Send(&coorddv1.SessionResponse{Status: wire.ToStatus(err)})
 	}
+	// Otherwise a client could replace each session before it must pause.
+	mux.AddFailures(localAddr(ctx), c.out.rejections.Load()/unaryRejection)
 	if err == errClientClosed {
 		return nil
 	}
