@@ -29,8 +29,18 @@ type Quota struct {
 
 	// Received counts bytes. Failures counts the malformed, canceled and rejected calls that took no Rejections.
 	Received, Failures PerSecond
-	Calls              atomic.Int64 // gRPC calls in progress, beyond the few that each connection may have
+	Calls              [CallKinds]atomic.Int64 // gRPC calls in progress, beyond the few that each connection may have
 }
+
+// CallKind keeps the calls that holders need apart from new work.
+type CallKind int
+
+// The kinds of calls, and their number.
+const (
+	HolderCall CallKind = iota // a session, renewal, reclaim or release
+	OtherCall
+	CallKinds
+)
 
 // PerSecond is an approximate counter that returns to zero every second. It is safe for concurrent use.
 type PerSecond struct{ second, n atomic.Int64 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -47,7 +48,7 @@ type Conn struct {
 
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
-	links        map[string]*link       // active and idle links by address
+	links        map[string]*link       // active and idle links by key
 	active       map[*link]bool         // links in use, including replaced ones
 	members      []string               // discovered addresses; replaced, never modified
 	start        int                    // index in Addrs where the next search starts
@@ -257,6 +258,10 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
+	// Under overload, a member guarantees only a few sessions to each connection of a client.
+	if s.link.sessions++; !c.cfg.Direct && s.link.sessions >= mux.OwnCalls && c.links[s.link.key] == s.link {
+		delete(c.links, s.link.key)
+	}
 	c.running.Go(s.send)
 	c.running.Go(s.receive)
 	if token != "" {
@@ -279,6 +284,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		s.link.lastRead.Store(int64(-redialAfter))
 	}
 	c.mu.Lock()
+	s.link.sessions--
 	redial := closed && c.mayBalance(s.link.addr)
 	switch {
 	case policyChanged(err):

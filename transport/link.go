@@ -50,7 +50,7 @@ func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
 
 // link is a gRPC connection that records its last connect error, which gRPC's messages obscure.
 type link struct {
-	addr         string
+	addr, key    string // key is addr, unless the link is only for sessions
 	cc           *grpc.ClientConn
 	conn         atomic.Pointer[net.Conn] // from the latest dial
 	lastErr      atomic.Pointer[error]
@@ -65,12 +65,12 @@ type link struct {
 	unansweredSince atomic.Pointer[time.Time]
 	replacement     atomic.Pointer[link] // see Conn.rebalance
 
-	refs int // guarded by Conn.mu
+	refs, sessions int // its users, and the sessions among them; guarded by Conn.mu
 }
 
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
 func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.Pointer[string]) (*link, error) {
-	l := &link{addr: addr, created: time.Now()}
+	l := &link{addr: addr, key: addr, created: time.Now()}
 	connect := func(ctx context.Context, addr string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
 		defer cancel()
@@ -236,7 +236,22 @@ func (c *linkConn) Read(p []byte) (int, error) {
 }
 
 // acquireLink returns the link to addr. The caller must call releaseLink.
-func (c *Conn) acquireLink(addr string) (*link, error) {
+func (c *Conn) acquireLink(addr string) (*link, error) { return c.acquireLinkAt(addr, addr) }
+
+// acquireSessionLink returns a second link to l's address if l has many other calls, or else nil. A member
+// pauses a connection whose calls it must refuse, which would stall renewals. The caller must call releaseLink.
+func (c *Conn) acquireSessionLink(l *link) *link {
+	c.mu.Lock()
+	crowded := !c.cfg.Direct && l.refs-l.sessions > 2*mux.OwnCalls // half may be sessions that are opening
+	c.mu.Unlock()
+	if !crowded {
+		return nil
+	}
+	second, _ := c.acquireLinkAt(l.addr, "sessions at "+l.addr)
+	return second
+}
+
+func (c *Conn) acquireLinkAt(addr, key string) (*link, error) {
 	var stale *link
 	defer func() { // after unlocking
 		if stale != nil {
@@ -245,7 +260,7 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 	}()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	l := c.links[addr]
+	l := c.links[key]
 	if next := l.takeReplacement(); next != nil || l == nil || l.refs >= maxLinkUsers || l.refs == 0 && l.stale() {
 		if next == nil {
 			var err error
@@ -259,7 +274,7 @@ func (c *Conn) acquireLink(addr string) (*link, error) {
 		if l != nil && l.refs == 0 {
 			stale = l
 		}
-		l, c.links[addr] = next, next
+		l, c.links[key], next.key = next, next, key
 	}
 	l.refs++
 	c.active[l] = true
@@ -299,9 +314,9 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	if unused {
 		delete(c.active, l)
 	}
-	current := c.links[l.addr] == l
+	current := c.links[l.key] == l
 	if current && (discard || unused && !c.knows(l.addr)) {
-		delete(c.links, l.addr)
+		delete(c.links, l.key)
 		current = false
 	}
 	c.mu.Unlock()

@@ -480,7 +480,7 @@ func TestCallsInProgressAreLimited(t *testing.T) {
 		begin := func(cc *grpc.ClientConn, n int) (cancel func()) { // the requests never arrive
 			ctx, cancel := context.WithCancel(t.Context())
 			for range n {
-				cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, coorddv1.Coordd_Renew_FullMethodName)
+				cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, coorddv1.Coordd_Get_FullMethodName)
 			}
 			synctest.Wait()
 			return cancel
@@ -499,6 +499,12 @@ func TestCallsInProgressAreLimited(t *testing.T) {
 			t.Errorf("a further call: got %v, want %v", err, leases.ErrUnavailable)
 		}
 		flood(t, holder, &coorddv1.Call{}) // it fails unless the session opens
+		_, err := coorddv1.NewCoorddClient(holder).Renew(t.Context(), &coorddv1.RenewRequest{
+			Name: tenantLease.Name, Token: uint64(tenantLease.Token), Session: leases.NewID().String(),
+		})
+		if err != nil {
+			t.Errorf("a renewal: %v", err)
+		}
 		cancel()
 		synctest.Wait()
 		if err := call(holder); err != nil {

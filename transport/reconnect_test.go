@@ -64,6 +64,43 @@ func TestOnlyAQuietConnectionIsReplaced(t *testing.T) {
 	})
 }
 
+func TestSessionsLeaveACrowdedConnection(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), &backend{})()
+		n := &network{Network: f.Host("client")}
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: n})
+		defer c.Close()
+		expect := func(step string, wantDials int) {
+			t.Helper()
+			synctest.Wait()
+			if got := len(strings.Fields(n.dialed())); got != wantDials {
+				t.Errorf("%s: got %d dials, want %d", step, got, wantDials)
+			}
+		}
+		open := func() leases.Session {
+			s, err := c.Open(t.Context(), leases.NewID(), "", nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return s
+		}
+		for range mux.OwnCalls {
+			open()
+		}
+		expect("a connection's own sessions", 1)
+		open()
+		expect("one more session", 1)
+		f.Delay("client", "n1", 100*time.Millisecond, 0)
+		for range 100 {
+			go c.Get(t.Context(), "job")
+		}
+		expect("many other calls", 0)
+		open()
+		expect("a session among them", 1)
+	})
+}
+
 // testStandby calls test with a client whose session at n1 has just ended. Its standby n2 redirects to
 // n3, and can forward a session while forwards is set.
 func testStandby(

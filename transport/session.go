@@ -79,7 +79,11 @@ type callResult struct {
 
 func (c *Conn) open(
 	ctx context.Context, l *link, id leases.ID, domain string, on func(leases.Event),
-) (*session, error) {
+) (_ *session, err error) {
+	if second := c.acquireSessionLink(l); second != nil {
+		l = second
+		defer func() { c.releaseLink(l, err != nil && l.needsRedial(c.suspect(l))) }()
+	}
 	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })

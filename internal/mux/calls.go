@@ -10,32 +10,30 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// ownCalls is how many sessions, and how many other calls, a connection may run regardless of its rule.
-const ownCalls = 8
+// OwnCalls is how many calls of each leases.CallKind a connection may run regardless of its rule.
+const OwnCalls = 8
 
 // BeginCall counts a call in progress on the connection with the given LocalAddr, until end is called. Beyond
-// their own, a rule's connections share as many calls as it may have connections, and at least 1,024. Further
-// ones get a *leases.UnavailableError. Sessions count apart, so that a holder can always open one.
-func BeginCall(local net.Addr, session bool) (end func(), err error) {
+// their own, a rule's connections share as many calls of each kind as it may have connections, and at least
+// 1,024. Further ones get a *leases.UnavailableError.
+func BeginCall(local net.Addr, kind leases.CallKind) (end func(), err error) {
 	a, ok := local.(gatedAddr)
 	if !ok || a.conn.rule.Load() == nil {
 		return func() {}, nil
 	}
-	q, own := a.conn.rule.Load(), &a.conn.calls
-	if session {
-		own = &a.conn.sessions
-	}
-	if own.Add(1) <= ownCalls {
+	q, own := a.conn.rule.Load(), &a.conn.calls[kind]
+	if own.Add(1) <= OwnCalls {
 		return func() { own.Add(-1) }, nil
 	}
 	own.Add(-1)
-	if limit := max(1024, a.conn.gate.Total*q.Percent/100); q.Calls.Add(1) > int64(limit) {
-		q.Calls.Add(-1)
+	shared := &q.Calls[kind]
+	if limit := max(1024, a.conn.gate.Total*q.Percent/100); shared.Add(1) > int64(limit) {
+		shared.Add(-1)
 		return nil, &leases.UnavailableError{
 			Reason: fmt.Sprintf("more than %d calls are in progress under the policy rule for %s", limit, q.Rule),
 		}
 	}
-	return func() { q.Calls.Add(-1) }, nil
+	return func() { shared.Add(-1) }, nil
 }
 
 const (

@@ -241,10 +241,10 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	freeReads    int             // that are left outside a handshake; used only by the reader
 
-	rule            atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
-	received        atomic.Int64                 // bytes that memoryGuard has counted
-	failures        failureCount
-	calls, sessions atomic.Int64 // in progress, up to ownCalls
+	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
+	received atomic.Int64                 // bytes that memoryGuard has counted
+	failures failureCount
+	calls    [leases.CallKinds]atomic.Int64 // in progress, up to OwnCalls
 
 	heard, reading, answered, authenticated, closed atomic.Bool
 }

@@ -108,7 +108,7 @@ func DelayRejection(ctx context.Context) bool {
 // count as failed while it runs, however slow it is. It does if its rule has no room for it.
 func serveAdmitted(ctx context.Context, method string, serve func() error) error {
 	local := localAddr(ctx)
-	end, err := mux.BeginCall(local, method == coorddv1.Coordd_Session_FullMethodName)
+	end, err := mux.BeginCall(local, callKind(method))
 	if err != nil {
 		return wire.ToGRPC(err)
 	}
@@ -126,6 +126,15 @@ func serveAdmitted(ctx context.Context, method string, serve func() error) error
 		}
 	}
 	return err
+}
+
+func callKind(method string) leases.CallKind {
+	switch method {
+	case coorddv1.Coordd_Session_FullMethodName, coorddv1.Coordd_Renew_FullMethodName,
+		coorddv1.Coordd_Reclaim_FullMethodName, coorddv1.Coordd_Release_FullMethodName:
+		return leases.HolderCall
+	}
+	return leases.OtherCall
 }
 
 // rejectionPlaces returns the places for the rejections among results. Quoting a long name costs more.
