@@ -103,7 +103,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
-		"internal/state/runstore internal/mux leases node transport/auth cmd/...",
+		"internal/state/runstore internal/mux leases node transport/auth transport/server cmd/...",
 	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }
