@@ -76,6 +76,9 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		Total:   cfg.MaxTopicBytes,
 		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
+	// A request can precede tickLoop. At time zero, its message would be as old as the machine's uptime.
+	s.checkpoints.Tick(cfg.Clock.Now())
+	s.topics.Tick(cfg.Clock.Now())
 	s.actor, s.flusher.topic = actor, s.topics.TakeUnsaved
 	if cfg.Gossip != nil {
 		s.gossip = &gossiper{syncer: s}

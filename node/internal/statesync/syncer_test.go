@@ -151,3 +151,20 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 
 func (*fakeNode) Arbiter() (arbiter.Store, string)                          { return nil, "" }
 func (*fakeNode) VerifyCurrent(context.Context, string, tokens.Token) error { return nil }
+
+// longUptime is the clock of a machine that started long ago.
+type longUptime struct{ clock.Clock }
+
+func (c longUptime) Now() clock.Instant { return c.Clock.Now().Add(1000 * time.Hour) }
+
+func TestMessageBeforeTheFirstTickDoesNotExpire(t *testing.T) {
+	cfg := testConfig(t, &fakeNode{name: "n1"})
+	cfg.Clock, cfg.MaxTopics, cfg.MaxTopicBytes = longUptime{cfg.Clock}, 1, 1<<30
+	s := New(t.Context(), cfg)
+	_, err := s.Topics().Publish(t.Context(), topics.Publish{Topic: "t"}, peers.Local)
+	must(t, err)
+	s.links.locked(func() { s.topics.Tick(cfg.Clock.Now()) })
+	if got := s.Status().Messages; got != 1 {
+		t.Errorf("got %d messages, want 1", got)
+	}
+}
