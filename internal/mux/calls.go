@@ -39,8 +39,8 @@ func BeginCall(local net.Addr, kind leases.CallKind) (end func(), err error) {
 const (
 	// ownFailures is how many failed calls a connection may have without delay, and how many are forgiven
 	// each second.
-	ownFailures = 32
-	maxFailures = 1024 // that a connection is charged for at any time
+	ownFailures        = 32
+	maxCarriedFailures = 1024 // that a connection is charged for at any time
 )
 
 // failureCount counts the failed calls of a connection. They carry over to later seconds, or a client
@@ -57,7 +57,7 @@ func (f *failureCount) add(n int64, resume func()) (excess int64) {
 	defer f.mu.Unlock()
 	now := time.Now().Unix()
 	left := max(0, f.n-ownFailures*max(0, now-f.second))
-	if f.n, f.second = min(max(0, left+n), maxFailures), now; resume != nil {
+	if f.n, f.second = min(max(0, left+n), maxCarriedFailures), now; resume != nil {
 		f.resume = resume
 	}
 	if f.n <= ownFailures && f.resume != nil {

@@ -113,8 +113,10 @@ func serveAdmitted(ctx context.Context, method string, serve func() error) error
 		return wire.ToGRPC(err)
 	}
 	mux.AddFailures(local, -1)
-	err = serve()
-	end()
+	err = func() error {
+		defer end() // an outer interceptor recovers from panics
+		return serve()
+	}()
 	switch status.Code(wire.ToGRPC(err)) {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
 		if mux.AddFailures(local, 1); DelayRejection(ctx) {

@@ -80,11 +80,11 @@ func TestMalformedCallsTakePlaces(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		quota, start := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(2 * rejectionBatch)}, time.Now()
 		_, call := pacedPipe(t, quota)
-		for range maxFailures + 100 {
+		for range maxFailures + 33 { // each wait pays for 16 calls, and the first finds its places
 			call()
 		}
-		if took := time.Since(start); took == 0 || took > time.Second {
-			t.Errorf("the calls began within %v, want a delay of less than a second", took)
+		if took := time.Since(start); took != 2*placeTimeout {
+			t.Errorf("the calls began within %v, want %v", took, 2*placeTimeout)
 		}
 	})
 }
@@ -113,4 +113,28 @@ func TestCanceledCallsDelayLaterOnes(t *testing.T) {
 			call()
 		}
 	})
+}
+
+func TestSessionPausesOnlyForItsSecondBatch(t *testing.T) {
+	ss := &serverStream{out: newOutbox()}
+	for rejections, want := range map[int64]bool{128: false, 255: false, 256: true} {
+		if ss.out.rejections.Store(rejections); ss.mustPause() != want {
+			t.Errorf("%d rejections: got pause %v, want %v", rejections, !want, want)
+		}
+	}
+}
+
+func TestPanicEndsACall(t *testing.T) {
+	quota := &leases.Quota{Percent: 25}
+	conn, _ := pacedPipe(t, quota)
+	ctx := peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()})
+	for range mux.OwnCalls + 1 {
+		func() {
+			defer func() { _ = recover() }() // as streamInterceptor does
+			serveAdmitted(ctx, "", func() error { panic("handler") })
+		}()
+	}
+	if got := quota.Calls[leases.OtherCall].Load(); got != 0 {
+		t.Errorf("got %d calls in progress, want 0", got)
+	}
 }
