@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -16,7 +15,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -282,28 +280,7 @@ func startPythonHolders(d *deployment, clients int) holders {
 	for _, p := range h {
 		p.waitOutput("holding", 4*changeTimeout)
 	}
-	if clients > 500 { // see "Many clients" in docs/reference/limits.md
-		if busy := busyCPU(d.t); busy > 0.5 {
-			d.t.Skipf("%.0f%% of the CPU is busy before any fault; use a machine with more cores", 100*busy)
-		}
-	}
 	return h
-}
-
-// busyCPU returns the share of the machine's CPU time that is in use during one round of renewals.
-func busyCPU(t *testing.T) float64 {
-	sample := func() (busy, idle float64) {
-		stat, err := os.ReadFile("/proc/stat")
-		noError(t, err)
-		var user, nice, system float64
-		_, err = fmt.Sscanf(string(stat), "cpu %f %f %f %f", &user, &nice, &system, &idle)
-		noError(t, err)
-		return user + nice + system, idle
-	}
-	busyBefore, idleBefore := sample()
-	<-time.After(timing.RenewInterval(leases.DefaultTTL))
-	busy, idle := sample()
-	return (busy - busyBefore) / (busy - busyBefore + idle - idleBefore)
 }
 
 func (h pythonHolders) begin() {
