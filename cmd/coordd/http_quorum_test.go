@@ -301,8 +301,11 @@ func testHTTPClosing(t *testing.T, s *testCluster) {
 	if code := s.members[ending].wait(20 * time.Second); code != 0 {
 		t.Errorf("got code %d, want 0", code)
 	}
-	if logs := s.members[ending].out.String(); strings.Contains(logs, "cannot withdraw") {
-		t.Errorf("got %s, want no failed withdrawal", logs)
+	for line := range strings.Lines(s.members[ending].out.String()) {
+		// The member may have given up on another name earlier, while it had no majority.
+		if strings.Contains(line, "cannot withdraw") && strings.Contains(line, "name=closing") {
+			t.Errorf("got %s, want no failed withdrawal", line)
+		}
 	}
 	eventually(t, 20*time.Second, "the queue is empty", func() bool {
 		return len(queueAt(t, s.url(leader), "closing")) == 0
