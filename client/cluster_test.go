@@ -22,6 +22,8 @@ type cluster struct {
 	network sync.WaitGroup // requests in flight
 	async   bool           // sessions implement asyncSession
 
+	reconnectTime time.Duration // reported by sessions
+
 	mu        sync.Mutex // guards the fields below
 	held      map[string]*grant
 	queues    map[string][]*waiter
@@ -190,7 +192,7 @@ func (l fakeAsyncSession) StartRelease(h leases.Ref, done func(error)) bool {
 func (l *fakeSession) Info() leases.Info {
 	return leases.Info{
 		Cluster: leases.ID{1}, Node: fmt.Sprintf("node%d", l.number), MaxClockDrift: leases.MaxClockDrift,
-		MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second,
+		MaxTTL: leases.MaxTTL, ElectionTimeout: time.Second, ReconnectTime: l.cluster.reconnectTime,
 	}
 }
 

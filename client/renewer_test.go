@@ -212,6 +212,23 @@ func TestShortLeaseSurvivesSlowNetwork(t *testing.T) {
 	})
 }
 
+// The first timeout is as short as ever, because the node may be hung. The next session is kept.
+func TestLeaseSurvivesABusyNodeWithManyClients(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		c.reconnectTime = time.Minute
+		a := c.client()
+		defer closeClient(t, a)
+		l := acquire(t, a, "x")
+		c.setFault(everything(fault{responseDelay: 5 * time.Second}))
+		time.Sleep(time.Minute)
+		if l.Err() != nil || c.opened != 2 {
+			t.Errorf("got %v after %d sessions, want the lease kept with 2", l.Err(), c.opened)
+		}
+		c.setFault(everything(fault{}))
+		release(t, l)
+	})
+}
+
 func TestDeadlineNeedsNoNetwork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()

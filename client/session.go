@@ -21,6 +21,8 @@ const (
 	// maxRaisedTimeout applies after a timeout. In fallback mode, a node's first renewal must both read
 	// and write a shard, which a slow arbiter would otherwise never finish in time.
 	maxRaisedTimeout = 3 * time.Second
+	// busyPeriod is how long a node may be busy after a failover or a slow response.
+	busyPeriod = 10 * time.Second
 	// minOpenTimeout leaves time for the several round trips needed to open a session.
 	minOpenTimeout = 250 * time.Millisecond
 
@@ -94,6 +96,8 @@ type sessionKeeper struct {
 	closed          bool           // the last open found the backend closed, misconfigured or full
 	transientErrors int            // consecutive transient errors
 	timeouts        int            // consecutive sessions that timed out
+	replacing       bool           // a session has ended
+	busyUntil       time.Time      // the end of the last busyPeriod
 }
 
 func newSessionKeeper(c *Client, domain string) *sessionKeeper {
@@ -212,6 +216,9 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		return
 	}
 	k.session, k.failed, k.outage, k.closed = s, 0, outage{}, false
+	if k.replacing {
+		k.busyUntil = time.Now().Add(busyPeriod)
+	}
 	k.setDirect(s)
 	k.client.log.Info("connected", "node", s.Info().Node)
 }
@@ -231,6 +238,9 @@ func (k *sessionKeeper) call(ctx context.Context, d time.Duration, r request) er
 	took := time.Since(start)
 	switch {
 	case err == nil || ctx.Err() == nil && limited.Err() == nil:
+		if took > d/4 {
+			k.markBusy()
+		}
 		k.onResponse(s, err, took <= d)
 	case ctx.Err() == nil:
 		k.onTimeout(s, took)
@@ -265,11 +275,22 @@ func (k *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r r
 }
 
 // adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a
-// hung node forever.
+// hung node forever. It allows up to 3*d while a node with many clients may be busy. If they all gave up,
+// their new sessions would keep it too busy to renew any lease.
 func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return min(maxRaisedTimeout, d<<min(k.timeouts, 4))
+	timeout := min(maxRaisedTimeout, d<<min(k.timeouts, 4))
+	if k.session != nil && time.Now().Before(k.busyUntil) {
+		return max(timeout, d+min(2*d, k.session.Info().ReconnectTime))
+	}
+	return timeout
+}
+
+func (k *sessionKeeper) markBusy() {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.busyUntil = time.Now().Add(busyPeriod)
 }
 
 // onResponse records a response from s, and discards s if another node should be tried.
@@ -310,7 +331,7 @@ func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.mu.Lock()
 	isCurrent := k.session == s
 	if isCurrent {
-		k.session, k.transientErrors, k.err = nil, 0, reason
+		k.session, k.transientErrors, k.err, k.replacing = nil, 0, reason, true
 		k.timeouts += timeouts
 	}
 	k.mu.Unlock()

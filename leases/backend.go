@@ -91,6 +91,9 @@ type Info struct {
 	MaxTTL          time.Duration
 	ElectionTimeout time.Duration
 	AuthorityLease  time.Duration // 0 without an arbiter
+	// ReconnectTime estimates how long the node's clients need to connect again, and so how slow responses
+	// may be after a failover. It is 0 if there are few clients.
+	ReconnectTime time.Duration
 }
 
 // Event is a notification from the serving node: Queued, Ended or Breaking.

@@ -103,14 +103,22 @@ func (n gatedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.gate.Dialed(conn), nil
 }
 
-// maxStopDelay is half of the time that coordd serve has to stop.
-const maxStopDelay = 4 * time.Second
+// maxStopDelay covers the time in which clients replace a standby. It leaves time for the handover where
+// SIGKILL follows SIGTERM after 10 s.
+const maxStopDelay = 8 * time.Second
+
+func (ls *listeners) stopDelay() time.Duration {
+	if ls.cfg.TLS == nil {
+		return 0
+	}
+	return min(ls.gate.ReconnectTime(), maxStopDelay)
+}
 
 // delayStop keeps a node with many TLS clients serving for a moment. In a rolling restart, the previous member's
 // clients can then reconnect and renew before this one adds its own to the queues.
 func (ls *listeners) delayStop(ctx context.Context) {
-	delay := min(ls.gate.ReconnectTime(), maxStopDelay)
-	if ls.cfg.TLS == nil || delay == 0 {
+	delay := ls.stopDelay()
+	if delay == 0 {
 		return
 	}
 	ls.log.Info("waiting before many clients are disconnected", "delay", delay)

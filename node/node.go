@@ -162,7 +162,7 @@ func (n *Node) Err() error { return n.fatalErr() }
 
 // Close hands over its domains and leadership if possible, and releases all resources. It returns no
 // later than the end of ctx, even if a disk write hangs. The node remains a cluster member. Close is
-// idempotent. With more than 100 TLS connections, it first keeps serving for up to 4 s.
+// idempotent. It first keeps serving for CloseDelay, or for half of the time that ctx has left if that is less.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if n.Err() == nil {
@@ -181,6 +181,10 @@ func (n *Node) Close(ctx context.Context) (err error) {
 	})
 	return err
 }
+
+// CloseDelay returns how long Close would wait now, so that a rolling restart does not disconnect all clients
+// at once. It is 0 with up to 100 TLS connections, and at most 8 s. Add it to the timeout of Close.
+func (n *Node) CloseDelay() time.Duration { return n.listeners.stopDelay() }
 
 func (n *Node) abortStart(reason error) {
 	n.closed.Do(func() {

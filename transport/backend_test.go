@@ -38,6 +38,8 @@ type backend struct {
 	check func(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error)
 	watch func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error
 
+	reconnectTime time.Duration
+
 	mu       sync.Mutex // guards sessions
 	sessions []*backendSession
 }
@@ -127,7 +129,7 @@ func (s *backendSession) Info() leases.Info {
 	}
 	return leases.Info{
 		Cluster: c, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
-		ElectionTimeout: time.Second,
+		ElectionTimeout: time.Second, ReconnectTime: s.reconnectTime,
 	}
 }
 

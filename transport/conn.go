@@ -89,6 +89,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	c := &Conn{
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
 		delegates: map[string]string{}, unreachable: map[string]unreachable{},
+		reconnect: reconnectState{pending: map[pendingKey]*pendingOpen{}},
 	}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
@@ -252,6 +253,8 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 		c.avoid, c.reconnect.abandoned = "", ""
 	}
 	delete(c.reconnect.outages, s.domain)
+	c.reconnect.cancelPending(s.domain)
+	c.reconnect.estimate = s.info.ReconnectTime
 	if !c.cfg.Direct && len(standbys) > 0 {
 		first := c.reconnect.standbys == nil
 		c.chooseStandby(s.domain, standbys)

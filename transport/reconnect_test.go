@@ -192,6 +192,62 @@ func TestClientsLeaveTheQueueOfACutOffStandby(t *testing.T) {
 	})
 }
 
+// testManyClients checks that a client replaces its session at n1 without a new connection. n1 reports
+// many clients, and n2 is the standby. Each node first calls its function for a new session.
+func testManyClients(t *testing.T, n1, n2 func() error, tries int) {
+	bubble.Test(t, func(t *testing.T) {
+		f, addrs := memnet.New(1), []string{"n1:7420", "n3:7420", "n2:7420"}
+		serve := func(host string, b *backend) func() {
+			return serveOn(t, f.Host(host), b, func(cfg *server.Config) {
+				cfg.Members = func() (all, standbys []string) { return addrs, addrs[2:] }
+			})
+		}
+		var ended atomic.Bool
+		leader := &backend{reconnectTime: time.Minute, open: func(context.Context) error {
+			if ended.Load() {
+				return n1()
+			}
+			return nil
+		}}
+		defer serve("n1", leader)()
+		defer serve("n2", &backend{open: func(context.Context) error { return n2() }})()
+		n, id := &network{Network: f.Host("client")}, leases.NewID()
+		c := dial(t, transport.DialConfig{Addrs: addrs, Network: n})
+		defer c.Close()
+		s, err := c.Open(t.Context(), id, "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * time.Second) // the standby connects
+		n.dialed()
+		ended.Store(true)
+		leader.last().Close()
+		<-s.Done()
+		for range tries {
+			if _, err = c.Open(timeout(t, 2*time.Second), id, "", nil); err == nil {
+				break
+			}
+		}
+		if err != nil {
+			t.Errorf("no session after %d tries: %v", tries, err)
+		}
+		if got := n.dialed(); got != "" {
+			t.Errorf("dialed %q, want no new connection", got)
+		}
+		time.Sleep(time.Minute) // the nodes' functions return
+	})
+}
+
+func TestSlowRequestForASessionOutlastsItsTry(t *testing.T) {
+	slow := func() error { time.Sleep(3 * time.Second); return nil }
+	testManyClients(t, slow, slow, 3)
+}
+
+func TestClientsOfAStoppingLeaderAskTheStandby(t *testing.T) {
+	stopping, serving := func() error { return server.ErrClosing }, func() error { return nil }
+	testManyClients(t, stopping, serving, 2)
+}
+
 func TestUnaryCallsAreHeldWhenManyFail(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		start := time.Now()

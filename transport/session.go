@@ -79,6 +79,14 @@ type callResult struct {
 
 func (c *Conn) open(
 	ctx context.Context, l *link, id leases.ID, domain string, on func(leases.Event),
+) (*session, error) {
+	return c.openFor(ctx, l, id, domain, func() func(leases.Event) { return on })
+}
+
+// openFor opens a session. Once the node has responded, it calls claim for the event handler. claim may
+// block until ctx ends.
+func (c *Conn) openFor(
+	ctx context.Context, l *link, id leases.ID, domain string, claim func() func(leases.Event),
 ) (_ *session, err error) {
 	if second := c.acquireSessionLink(l); second != nil {
 		l = second
@@ -89,7 +97,11 @@ func (c *Conn) open(
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
 	token := c.cfg.TLS.token() // at most as new as the one that opens the stream
 	stream, opened, err := c.openStream(withHeaders(streamCtx, ctx), l, id, domain)
-	if !stop() || err != nil {
+	var on func(leases.Event)
+	if err == nil {
+		on = claim()
+	}
+	if !stop() || err != nil || ctx.Err() != nil {
 		cancel(nil)
 		return nil, l.openError(ctx, err)
 	}

@@ -3,6 +3,7 @@ package transport
 import (
 	"cmp"
 	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -25,8 +26,9 @@ const (
 	// spreads the handshakes after a failure, and keeps the link from reaching idleTimeout.
 	minStandbyCheck = 5 * time.Second
 	maxStandbyCheck = 25 * time.Second
-	// A standby whose connection was closed is replaced between these limits. In a rolling restart, that is
-	// before the next member stops, so the leader's clients need no handshakes when it stops last.
+	// A standby whose connection was closed is replaced between these limits, or within twice the upper one if
+	// there are many clients. In a rolling restart, that is before the next member stops, so the leader's clients
+	// need no handshakes when it stops last.
 	minStandbyRedial = 500 * time.Millisecond
 	maxStandbyRedial = 4 * time.Second
 	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
@@ -41,12 +43,15 @@ const (
 // reconnectState is what a Conn needs to replace its session. Conn.mu guards it.
 type reconnectState struct {
 	standbys       []string  // the members that may be the standby, which is the first; nil before any session
-	abandoned      string    // where the client itself closed its last session
+	abandoned      string    // where the client itself closed its last session, or was refused the next
 	stopped        string    // where a session last broke or lost its leader; later sessions keep it
 	redialed       time.Time // when the client replaced a broken connection to a balancer; kept too
 	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
 
-	outages map[string]outage // by domain, or "" for the serving node
+	estimate time.Duration // the latest leases.Info.ReconnectTime
+
+	outages map[string]outage           // by domain, or "" for the serving node
+	pending map[pendingKey]*pendingOpen // those that no try waits for
 }
 
 // outage lasts from the end of a session until it is replaced.
@@ -98,7 +103,8 @@ func (s *session) keepStandby(first bool) {
 		}
 		due := time.Now().Add(delay)
 		if s.conn.awaitStandbyLoss(s.stream.Context(), delay) {
-			due = time.Now().Add(minStandbyRedial + rand.N(maxStandbyRedial-minStandbyRedial))
+			limit := min(max(maxStandbyRedial, s.info.ReconnectTime), 2*maxStandbyRedial)
+			due = time.Now().Add(minStandbyRedial + rand.N(limit-minStandbyRedial))
 		}
 		select {
 		case <-time.After(time.Until(due)):
@@ -137,6 +143,7 @@ func (s *session) refreshMembers() {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
 	s.conn.chooseStandby(s.domain, opened.Standbys)
+	s.conn.reconnect.estimate = time.Duration(opened.ReconnectTimeMs) * time.Millisecond
 }
 
 // checkStandbys reports whether a member responds. The first that does becomes the standby.
@@ -173,14 +180,19 @@ func (c *Conn) checkStandby(session context.Context, addr string) bool {
 }
 
 // reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
-// is a connected member, in turn, or else the standby or a load balancer.
-func (c *Conn) reopenAddr(domain string) string {
+// is one that has already opened it, a connected member, in turn, or else the standby or a load balancer.
+func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := &c.reconnect
 	o := r.outages[domain]
 	if domain != "" && time.Since(o.began) > leases.DefaultTTL {
 		return "" // no lease is at risk, and the search decides which member takes a free domain
+	}
+	for key, p := range r.pending {
+		if key.domain == domain && key.id == id && p.opened.Load() && c.links[key.link.addr] == key.link {
+			return key.link.addr
+		}
 	}
 	if len(r.standbys) == 0 || !o.queuedSince.IsZero() && time.Since(o.queuedSince) >= maxQueueTime {
 		o.queuedSince = time.Time{}
@@ -227,7 +239,7 @@ func (c *Conn) mayBeSlow(l *link) bool {
 // reopen asks one member for a session. If many clients do so, the member holds the request until a node
 // serves, and forwards the session. reopen returns nil and no error if the caller should search instead.
 func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (*session, error) {
-	addr := c.reopenAddr(domain)
+	addr := c.reopenAddr(id, domain)
 	if addr == "" || !c.enter() {
 		return nil, nil
 	}
@@ -237,10 +249,11 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		return nil, nil
 	}
 	start, lastRead := time.Now(), l.lastRead.Load()
-	s, err := c.open(metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy), l, id, domain, on)
+	ctx = metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy)
+	s, pending, err := c.openOrResume(ctx, pendingKey{l, id, domain}, on)
 	timedOut := err != nil && contextDone(ctx)
 	// A member that queues the request or the handshake says so at once.
-	alive := l.lastRead.Load() != lastRead || l.queued() || c.mayBeSlow(l)
+	alive := pending || l.lastRead.Load() != lastRead || l.queued() || c.mayBeSlow(l)
 	silent := timedOut && !alive && ctx.Err() != context.Canceled
 	c.releaseLink(l, err != nil && l.needsRedial(silent))
 
@@ -259,6 +272,10 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		r.setOutage(domain, o)
 	case !alive: // the connection failed, and the next try uses another standby
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
+	case r.estimate > 0 && domain == "" && addr == r.stopped && addr != r.abandoned && !c.isBalancer(addr) &&
+		errors.Is(err, leases.ErrUnavailable):
+		r.abandoned = addr // it is still stopping, and the next try asks the standby instead of dialing the others
+		return nil, err
 	default:
 		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others
 	}

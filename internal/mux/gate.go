@@ -107,6 +107,14 @@ func (g *Gate) ReconnectTime() time.Duration {
 	return time.Duration(max(0, g.trusted.Load()-100)) * 10 * time.Millisecond
 }
 
+// ReconnectTime returns the ReconnectTime of a connection's Gate, or 0 if it has none.
+func ReconnectTime(local net.Addr) time.Duration {
+	if a, ok := local.(gatedAddr); ok {
+		return a.conn.gate.ReconnectTime()
+	}
+	return 0
+}
+
 // Authenticated exempts a connection from the limit of its Gate, if it has one and quota has room. It
 // takes the connection's LocalAddr, because TLS, gRPC and net/http all pass that on.
 func Authenticated(local net.Addr, quota *leases.Quota) {

@@ -196,7 +196,9 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 
 // run serves the stream until it ends and returns the reason.
 func (ss *serverStream) run() error {
-	opened := wire.ToOpened(ss.session.Info())
+	info := ss.session.Info() // the leader's, if the session is forwarded
+	info.ReconnectTime = max(info.ReconnectTime, mux.ReconnectTime(localAddr(ss.ctx)))
+	opened := wire.ToOpened(info)
 	opened.ReconnectTicket = mux.TicketFor(localAddr(ss.ctx))
 	if ss.members != nil {
 		opened.Members, opened.Standbys = ss.members()

@@ -223,7 +223,7 @@ func ToOpened(i leases.Info) *coorddv1.Opened {
 	return &coorddv1.Opened{
 		Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift,
 		MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout),
-		AuthorityLeaseMs: MillisUp(i.AuthorityLease),
+		AuthorityLeaseMs: MillisUp(i.AuthorityLease), ReconnectTimeMs: MillisUp(i.ReconnectTime),
 	}
 }
 
@@ -238,6 +238,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 	return leases.Info{
 		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
 		ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs),
+		ReconnectTime: fromMillis(o.ReconnectTimeMs),
 	}, nil
 }
 

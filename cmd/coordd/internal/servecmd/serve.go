@@ -29,7 +29,8 @@ import (
 	"github.com/coordd/coordd/transport/auth"
 )
 
-// stopTimeout limits graceful shutdown, so that the process exits within 10s of SIGTERM.
+// stopTimeout limits graceful shutdown, so that the process exits within 10s of SIGTERM, plus the
+// node's CloseDelay.
 const stopTimeout = 8 * time.Second
 
 // NewServe returns the serve command.
@@ -273,6 +274,7 @@ type service interface {
 	Start(context.Context) error
 	Done() <-chan struct{}
 	Err() error
+	CloseDelay() time.Duration
 	Close(context.Context) error
 }
 
@@ -330,8 +332,9 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err = n.Err(); err == nil {
 		config.Log.Info("stopping; signal again to exit immediately", "reason", context.Cause(ctx))
 	}
-	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), stopTimeout,
-		fmt.Errorf("timed out after %v", stopTimeout))
+	timeout := stopTimeout + n.CloseDelay()
+	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), timeout,
+		fmt.Errorf("timed out after %v", timeout))
 	defer cancel()
 	if closed := n.Close(closing); err == nil && closed != nil {
 		err = fmt.Errorf("graceful shutdown failed: %w", closed)

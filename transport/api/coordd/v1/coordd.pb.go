@@ -1973,6 +1973,7 @@ type Opened struct {
 	Members           []string               `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`                                              // advertised addresses, which the client may be unable to reach
 	Standbys          []string               `protobuf:"bytes,8,rep,name=standbys,proto3" json:"standbys,omitempty"`                                            // those best suited for a standby connection: at other sites, if there are any
 	ReconnectTicket   string                 `protobuf:"bytes,9,opt,name=reconnect_ticket,json=reconnectTicket,proto3" json:"reconnect_ticket,omitempty"`       // if set, offer it as a further ALPN protocol, so that handshakes skip floods
+	ReconnectTimeMs   uint32                 `protobuf:"varint,10,opt,name=reconnect_time_ms,json=reconnectTimeMs,proto3" json:"reconnect_time_ms,omitempty"`   // how long the node's clients need to connect again; 0 if there are few
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2068,6 +2069,13 @@ func (x *Opened) GetReconnectTicket() string {
 		return x.ReconnectTicket
 	}
 	return ""
+}
+
+func (x *Opened) GetReconnectTimeMs() uint32 {
+	if x != nil {
+		return x.ReconnectTimeMs
+	}
+	return 0
 }
 
 type Call struct {
@@ -5983,7 +5991,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xbb\x02\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xe7\x02\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -5994,7 +6002,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x12authority_lease_ms\x18\x06 \x01(\rR\x10authorityLeaseMs\x12\x18\n" +
 	"\amembers\x18\a \x03(\tR\amembers\x12\x1a\n" +
 	"\bstandbys\x18\b \x03(\tR\bstandbys\x12)\n" +
-	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\"\xbe\x02\n" +
+	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\x12*\n" +
+	"\x11reconnect_time_ms\x18\n" +
+	" \x01(\rR\x0freconnectTimeMs\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +

@@ -111,6 +111,14 @@ func (s *Service) Err() error {
 	return s.err
 }
 
+// CloseDelay returns the node's CloseDelay, or 0 during a restart.
+func (s *Service) CloseDelay() time.Duration {
+	if n := s.subject.Node(); n != nil {
+		return n.CloseDelay()
+	}
+	return 0
+}
+
 // Close removes all faults and closes the node.
 func (s *Service) Close(ctx context.Context) error {
 	s.cancel()
