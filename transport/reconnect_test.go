@@ -221,8 +221,9 @@ func testManyClients(t *testing.T, n1, n2 func() error, tries int) {
 		time.Sleep(2 * time.Second) // the standby connects
 		n.dialed()
 		ended.Store(true)
-		leader.last().Close()
+		leader.last().lose(server.ErrClosing)
 		<-s.Done()
+		time.Sleep(time.Second) // until the next renewal; a link tells responses apart by their times
 		for range tries {
 			if _, err = c.Open(timeout(t, 2*time.Second), id, "", nil); err == nil {
 				break
