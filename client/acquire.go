@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -200,7 +201,11 @@ func (a *attempt) run() error {
 			a.lastErr = err
 		}
 		tries++
-		sleep(a.blockingContext(), c.clock, backoff(tries, maxDelay))
+		delay := backoff(tries, maxDelay)
+		if errors.Is(err, leases.ErrExhausted) {
+			delay = retry.Exhausted(tries-1, timeLeft(a.ctx))
+		}
+		sleep(a.blockingContext(), c.clock, delay)
 	}
 	return a.quit(a.failure())
 }

@@ -93,7 +93,9 @@ type Client struct {
 // It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(append([]Option{WithLogger(slog.New(warnings{slog.Default().Handler()}))}, opts...))
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.logger})
+	conn, err := transport.Dial(transport.DialConfig{
+		Addrs: addrs, TLS: o.tls, Network: o.network, Log: o.logger, NewClient: true,
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -204,7 +204,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		}
 		k.failed++
 		k.err, k.closed = err, errs.IsAny(err, leases.ErrClosed, leases.ErrInvalid) ||
-			k.domain != "" && errors.Is(err, leases.ErrExhausted)
+			(k.domain != "" || !k.replacing) && errors.Is(err, leases.ErrExhausted)
 		level := slog.LevelDebug
 		if k.failed == 1 {
 			level = slog.LevelInfo

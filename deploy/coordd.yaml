@@ -129,6 +129,9 @@ ca: /etc/coordd/ca.pem
 #max-waiters: 100000
 #max-waiters-per-name: 1000
 
+# TLS clients in the cluster at which new ones are refused. 0 selects 2000 per CPU.
+#max-clients: 0
+
 # Checkpoint limits: one value (at most 1048576), one lease, all leases, and conflicting versions
 # (at most 64). A memory limit lowers the default sizes here and for topics.
 #checkpoint-value-bytes: 1048576

@@ -54,6 +54,10 @@ const (
 	maxJoin    = 64
 )
 
+// ClientsPerCPU is how many clients, for each CPU of one member, can reconnect within the default TTL after
+// the loss of a site. See "CPU" in docs/reference/limits.md.
+const ClientsPerCPU = 2000
+
 // Config configures a node. Name and Listen are required, as is either DataDir or InMemory.
 type Config struct {
 	// Name identifies the member: 1 to 63 letters, digits, - and _. Two processes must never run
@@ -105,6 +109,12 @@ type Config struct {
 	// MemoryLimit is the size in bytes that the process's heap may reach. Near it, the node closes the
 	// connections of the policy rule that sends the most. Zero means no limit.
 	MemoryLimit uint64
+	// CPUs is how many CPUs the process may use, such as 0.5. While it uses most of them, the node accepts new
+	// clients more slowly. Zero means no limit.
+	CPUs float64
+	// MaxClients is the number of TLS clients in the cluster at which the node refuses new ones; allow
+	// ClientsPerCPU. Zero means no limit.
+	MaxClients int
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.
 	MaxTTL time.Duration
@@ -244,6 +254,7 @@ func (c *Config) Validate() error {
 	checkRange(reject, "--max-inflight-acquires", c.MaxInflightAcquires, 1, maxAcquires)
 	checkRange(reject, "--max-waiters", c.MaxWaiters, 1, maxAcquires)
 	checkRange(reject, "--max-waiters-per-name", c.MaxWaitersPerName, 1, maxAcquires)
+	checkRange(reject, "--max-clients", c.MaxClients, 0, maxAcquires)
 	if c.Policy != nil && c.TLS == nil {
 		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
 	}

@@ -63,6 +63,9 @@ func newParts(e *env) parts {
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
+	if e.cfg.CPUs > 0 {
+		e.gate.LimitCPU(e.cfg.CPUs, cpuTime)
+	}
 	e.gate.Secret = func() []byte {
 		if self := p.local.identity(); !self.Cluster.IsZero() {
 			return self.ProofKey[:]
@@ -80,6 +83,7 @@ func newParts(e *env) parts {
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
+	e.gate.Clients.Max, e.gate.Clients.Elsewhere = e.cfg.MaxClients, p.dir.Clients
 	p.syncMembers.local = p.local // statesync.New reads the identity
 	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)
 	e.metrics.all = append(e.metrics.all, p.runs.Collector())

@@ -182,7 +182,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.RoundTrip, e.Applied, e.Unsynced = roundTrip, resp.GetApplied(), resp.GetUnsynced()
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
-		e.Security = resp.GetSecurity()
+		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

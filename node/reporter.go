@@ -139,6 +139,7 @@ func (rp *reporter) status() Status {
 func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse {
 	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
 	all := rp.syncer.QuotaUse(quotas, rp.cfg.Policy.Quotas(auth.Publish))
+	all = append(all, rp.gate.Clients.Use(quotas)...)
 	if le != nil {
 		all = append(all, le.QuotaUse(quotas)...)
 	}

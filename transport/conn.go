@@ -33,6 +33,9 @@ type DialConfig struct {
 	// Direct uses only Addrs and redirects, and never asks a member to forward a call. Members set
 	// it when they forward, so that a call cannot travel in a loop.
 	Direct bool
+	// NewClient says that the caller holds no lease before its first session on this Conn. Until then, a busy
+	// member may delay it, and a cluster with too many clients refuses the session with leases.ErrExhausted.
+	NewClient bool
 }
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
@@ -44,7 +47,7 @@ type Conn struct {
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelCauseFunc
 	running  sync.WaitGroup         // searches and session goroutines; Close waits for them
-	ticket   atomic.Pointer[string] // the latest reconnect ticket, or nil
+	ticket   atomic.Pointer[string] // the latest reconnect ticket, mux.NoTicket or nil
 
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
@@ -60,6 +63,7 @@ type Conn struct {
 	delegates    map[string]string      // by domain, the address that served it last
 	unreachable  map[string]unreachable // by address
 	reconnect    reconnectState
+	admission    admission
 }
 
 var _ leases.Backend = (*Conn)(nil)
@@ -90,6 +94,9 @@ func Dial(cfg DialConfig) (*Conn, error) {
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
 		delegates: map[string]string{}, unreachable: map[string]unreachable{},
 		reconnect: reconnectState{pending: map[pendingKey]*pendingOpen{}},
+	}
+	if cfg.NewClient {
+		c.ticket.Store(new(mux.NoTicket))
 	}
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil

@@ -55,7 +55,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		pending := state == connectivity.Idle || state == connectivity.Connecting
 		silent := l.silence() >= tryTimeout
 		switch {
-		case !pending || ctx.Err() != nil:
+		case !pending || ctx.Err() != nil || c.isNew() && l.queued():
 			return "", 0
 		case spare && s.responded && len(s.queue) == 0:
 			return "", connectPoll // the dial continues, for the next search

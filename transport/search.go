@@ -258,11 +258,11 @@ func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) erro
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case domain == "" && err == nil:
+	case domain == "" && addr != "":
 		c.first = addr
 	case domain == "":
 		c.start = (c.start + 1) % len(c.cfg.Addrs)
-	case err == nil:
+	case addr != "":
 		if len(c.delegates) == maxDelegates {
 			clear(c.delegates)
 		}
@@ -271,7 +271,8 @@ func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) erro
 	return err
 }
 
-// walk calls visit on each address of s until it returns nil, and returns that address.
+// walk calls visit on each address of s until it returns nil, and returns that address. It returns
+// an address with an error if the next search should start there.
 func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string, err error) {
 	if !c.enter() {
 		return "", errConnClosed
@@ -280,6 +281,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
+	if err := c.awaitBackoff(ctx); err != nil {
+		return "", err
+	}
 	s.discovered = c.discovered()
 	s.spare = slices.Clone(s.discovered)
 	for !contextDone(ctx) {
@@ -303,6 +307,13 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))
 		faster, skip := c.awaitConnection(try, s, l)
 		switch {
+		case c.isNew() && (l.queued() || l.refused()):
+			done()
+			if err := c.awaitAdmission(ctx, l); err != nil {
+				return addr, err
+			}
+			s.postpone(addr, addr)
+			continue
 		case faster != "":
 			s.postpone(addr, faster)
 			c.releaseLink(l, false)
@@ -328,7 +339,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if err == nil || isAccessError(err) {
+		if err == nil || isAccessError(err) || tooManyClients(err) {
 			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {

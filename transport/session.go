@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -117,7 +118,7 @@ func (c *Conn) openFor(
 		return nil, err
 	}
 	c.learnMembers(opened.Members)
-	if opened.ReconnectTicket != "" {
+	if opened.ReconnectTicket != "" || c.isNew() {
 		c.ticket.Store(&opened.ReconnectTicket)
 	}
 	if !c.startSession(s, token, opened.Standbys) {
@@ -131,6 +132,9 @@ func (c *Conn) openFor(
 func (c *Conn) openStream(
 	ctx context.Context, l *link, id leases.ID, domain string,
 ) (grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.SessionResponse], *coorddv1.Opened, error) {
+	if c.isNew() {
+		ctx = metadata.AppendToOutgoingContext(ctx, wire.NewClientHeader, "true")
+	}
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err

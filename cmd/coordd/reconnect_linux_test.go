@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -15,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -68,9 +70,9 @@ type holders interface {
 }
 
 type holdersReport struct {
-	lost, opened int
-	least        time.Duration // of any lease's validity
-	cause        string        // of one loss
+	held, lost, opened int
+	least              time.Duration // of any lease's validity
+	cause              string        // of one loss
 }
 
 // restartInTurn restarts every member, beginning at the given offset from the leader. The site of the standbys
@@ -126,11 +128,11 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"balancer/site killed":         {balanced, killSite, []int{500, 2000}},
 		"balancer/rolling restart":     {balanced, restartInTurn(1, 0), []int{2000}},
 		"balancer/flooded site killed": {balanced, flooded, []int{100}},
-		"python/flooded site killed":   {startPythonHolders, flooded, []int{100}},
+		"python/flooded site killed":   {pythonClients{}.start, flooded, []int{100}},
 		"delegated/rolling restart":    {delegated, restartInTurn(1, 0), []int{500, 2000}},
-		"python/leader killed":         {startPythonHolders, killLeader, []int{500, 2000}},
-		"python/site killed":           {startPythonHolders, killSite, []int{500, 2000}},
-		"python/rolling restart":       {startPythonHolders, restartInTurn(1, 0), []int{500, 2000}},
+		"python/leader killed":         {pythonClients{}.start, killLeader, []int{500, 2000}},
+		"python/site killed":           {pythonClients{}.start, killSite, []int{500, 2000}},
+		"python/rolling restart":       {pythonClients{}.start, restartInTurn(1, 0), []int{500, 2000}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(
@@ -141,10 +143,19 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	}
 }
 
-func testManyClients(t *testing.T, clients int, start func(*deployment, int) holders, fault func(*deployment, int)) {
+// newLoadDeployment returns a deployment for many clients, whose nodes are not started yet.
+func newLoadDeployment(t *testing.T) *deployment {
 	d := newDeployment(t, arbiterTable(t))
 	// The proxies run in this process, where the clients would delay them.
 	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
+	f, err := pki.Client(filepath.Dir(d.client.ca), "holder", time.Hour) // no limit applies to a member's certificate
+	noError(t, err)
+	d.client = certFiles{f.Cert, f.Key, f.CA}
+	return d
+}
+
+func testManyClients(t *testing.T, clients int, start func(*deployment, int) holders, fault func(*deployment, int)) {
+	d := newLoadDeployment(t)
 	d.startAll()
 	h := start(d, clients)
 	leader, _ := d.waitLeader("all clients hold a lease")
@@ -162,13 +173,14 @@ func testManyClients(t *testing.T, clients int, start func(*deployment, int) hol
 
 // goClients describes clients in this process.
 type goClients struct {
-	balanced bool   // they reach only a load balancer
-	prefix   string // of the lease names
+	balanced bool          // they reach only a load balancer
+	prefix   string        // of the lease names
+	interval time.Duration // if set, one starts after each, without waiting for a lease
 }
 
 type goHolders struct {
 	network *countingNetwork
-	held    []*client.Lease
+	held    []atomic.Pointer[client.Lease]
 }
 
 func (g goClients) start(d *deployment, clients int) holders {
@@ -178,7 +190,8 @@ func (g goClients) start(d *deployment, clients int) holders {
 	}
 	tls, h := d.client.load(t), &goHolders{network: &countingNetwork{Network: network}}
 	leader, _ := d.waitLeader("the cluster serves")
-	hold := func(i int) (*client.Lease, error) {
+	h.held = make([]atomic.Pointer[client.Lease], clients)
+	hold := func(i int, wait time.Duration) error {
 		first := (leader + 2 + i) % len(d.addrs) // a delegate is not at the leader's site
 		addrs := slices.Concat(d.addrs[first:], d.addrs[:first])
 		if g.balanced {
@@ -186,12 +199,14 @@ func (g goClients) start(d *deployment, clients int) holders {
 		}
 		c, err := client.Dial(addrs, client.WithTLS(tls), client.WithNetwork(h.network), client.WithLogger(nil))
 		if err != nil {
-			return nil, err
+			return err
 		}
 		t.Cleanup(func() { _ = c.Close(t.Context()) }) // the context has ended, so it does not wait
-		ctx, cancel := context.WithTimeout(t.Context(), changeTimeout)
+		ctx, cancel := context.WithTimeout(t.Context(), wait)
 		defer cancel()
-		return c.Acquire(ctx, fmt.Sprint(g.prefix, "job", i))
+		l, err := c.Acquire(ctx, fmt.Sprint(g.prefix, "job", i))
+		h.held[i].Store(l)
+		return err
 	}
 	// Behind a balancer, a client first waits for the leader's address, so several start at once.
 	var starting errgroup.Group
@@ -199,12 +214,13 @@ func (g goClients) start(d *deployment, clients int) holders {
 	if g.balanced {
 		starting.SetLimit(100)
 	}
-	h.held = make([]*client.Lease, clients)
 	for i := range clients {
-		starting.Go(func() (err error) {
-			h.held[i], err = hold(i)
-			return err
-		})
+		if g.interval > 0 {
+			go hold(i, time.Hour)
+			<-time.After(g.interval)
+		} else {
+			starting.Go(func() error { return hold(i, changeTimeout) })
+		}
 	}
 	if err := starting.Wait(); err != nil {
 		t.Fatal(err)
@@ -212,27 +228,37 @@ func (g goClients) start(d *deployment, clients int) holders {
 	return h
 }
 
+func (h *goHolders) granted() (all []*client.Lease) {
+	for i := range h.held {
+		if l := h.held[i].Load(); l != nil {
+			all = append(all, l)
+		}
+	}
+	return all
+}
+
 func (h *goHolders) begin() { h.network.opened.Store(0) }
 
 func (h *goHolders) observe() holdersReport {
 	r := holdersReport{least: leases.DefaultTTL}
 	for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
-		for _, l := range h.held {
+		for _, l := range h.granted() {
 			r.least = min(r.least, l.Deadline().Sub(clock.System().Now()))
 		}
 	}
-	for _, l := range h.held {
+	for _, l := range h.granted() {
 		if err := l.Err(); err != nil {
 			r.lost, r.cause = r.lost+1, err.Error()
 		}
 	}
-	r.opened = int(h.network.opened.Load())
+	r.held, r.opened = len(h.granted()), int(h.network.opened.Load())
 	return r
 }
 
-// pythonHolder runs argv[2] clients. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
+// pythonHolder runs argv[2] clients. If argv[3] is not 0, one starts after each such interval, without waiting
+// for a lease. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
 const pythonHolder = `
-import os, signal, socket, sys
+import logging, os, signal, socket, sys, threading, time
 import coordd
 
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
@@ -248,30 +274,45 @@ def counted(*args):
 
 socket.create_connection = counted
 addrs, held = sys.argv[1].split(","), []
-for i in range(int(sys.argv[2])):
+logging.disable(logging.WARNING)
+
+def hold(i):
     first = i % len(addrs)
-    held.append(coordd.Client(addrs[first:] + addrs[:first]).lease(f"job{os.getpid()}-{i}").__enter__())
+    held.append(coordd.Client(addrs[first:] + addrs[:first]).lease(f"job{os.getpid()}-{i}", wait=600).__enter__())
+
+for i in range(int(sys.argv[2])):
+    if interval := float(sys.argv[3]):
+        threading.Thread(target=hold, args=[i]).start()
+        time.sleep(interval)
+    else:
+        hold(i)
 print("holding", flush=True)
 signal.sigwait([signal.SIGUSR1])
 opened.clear()
 least = 20.0
 while not signal.sigtimedwait([signal.SIGUSR2], 0.25):
-    least = min(least, *(lease.remaining() for lease in held))
+    least = min([least, *(lease.remaining() for lease in held)])
 lost = [lease for lease in held if lease.lost.is_set()]
-print("report", len(lost), len(opened), int(least * 1e9), flush=True)
-if lost:
-    lost[0].check()
+print("report", len(held), len(lost), len(opened), int(least * 1e9), flush=True)
+try:
+    lost and lost[0].check()
+except coordd.LeaseLost as err:
+    print(err, flush=True)
 os._exit(0)
 `
 
 // pythonHolders are several processes, so that no interpreter lock limits the clients.
 type pythonHolders []*process
 
-func startPythonHolders(d *deployment, clients int) holders {
+// pythonClients describes clients in other processes.
+type pythonClients struct{ interval time.Duration } // as in goClients
+
+func (c pythonClients) start(d *deployment, clients int) holders {
 	const processes = 10
 	var h pythonHolders
 	for range processes {
-		cmd := exec.Command("../../scripts/python", "-", strings.Join(d.addrs, ","), fmt.Sprint(clients/processes))
+		cmd := exec.Command("../../scripts/python", "-", strings.Join(d.addrs, ","), fmt.Sprint(clients/processes),
+			fmt.Sprint(c.interval.Seconds()*processes))
 		cmd.Stdin = strings.NewReader(pythonHolder)
 		cmd.Env = append(environ(d.t), "COORDD_CA="+d.client.ca, "COORDD_CERT="+d.client.cert,
 			"COORDD_KEY="+d.client.key)
@@ -299,9 +340,10 @@ func (h pythonHolders) observe() holdersReport {
 		p.wait(changeTimeout)
 		var r holdersReport
 		_, report, _ := strings.Cut(p.out.String(), "report ")
-		if _, err := fmt.Sscan(report, &r.lost, &r.opened, &r.least); err != nil {
+		if _, err := fmt.Sscan(report, &r.held, &r.lost, &r.opened, &r.least); err != nil {
 			p.t.Fatalf("no report: %v", err)
 		}
+		total.held += r.held
 		total.lost, total.opened, total.least = total.lost+r.lost, total.opened+r.opened, min(total.least, r.least)
 		if r.lost > 0 {
 			total.cause = report

@@ -25,6 +25,9 @@ var (
 	ErrPlaintext   = errs.Errorf(ErrTLS, "the server uses plaintext, but the client requires TLS")
 )
 
+// ErrBusy means that a server had no time for a handshake with NoTicket.
+var ErrBusy = errors.New("the server is too busy for new clients")
+
 const sameRelease = "run the same release on all members"
 
 // DialFunc connects to an address.
@@ -169,6 +172,9 @@ func explain(err error) error {
 		if reason, ok := certificateAlerts[alert]; ok {
 			return errs.Errorf(ErrTLS, "the server %s", reason)
 		}
+		if alert == userCanceled {
+			return ErrBusy
+		}
 		if alert == noApplicationProtocol {
 			return errs.Errorf(err, "the server does not support this release's protocols; "+
 				"use its --listen port, not its HTTPS port, and "+sameRelease)
@@ -179,7 +185,7 @@ func explain(err error) error {
 }
 
 // TLS alerts, from RFC 8446, section 6.
-const noApplicationProtocol = 120
+const userCanceled, noApplicationProtocol = 90, 120
 
 var certificateAlerts = map[uint64]string{
 	42:  "rejected the client certificate, which may be revoked",

@@ -31,6 +31,7 @@ type Gate struct {
 	Total     int
 	Certified func([][]*x509.Certificate) (_ *leases.Quota, known bool)
 	Secret    func() []byte
+	Clients   ClientLimit
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
@@ -56,7 +57,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		sources:    map[string]struct{}{},
+		sources: map[string]struct{}{}, Clients: ClientLimit{byRule: map[string]int{}},
 		Secret:     func() []byte { return nil },
 		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
 		anonymous: newFairQueue(maxTurn, quantum), busyRules: newFairQueue(maxTurn, shortQuantum),
@@ -242,6 +243,7 @@ type gatedConn struct {
 	group  string // of its reconnect ticket, if any; the ClientHello sets it under Gate.mu
 	opened time.Time
 	quota  *leases.Quota // that counts it; guarded by Gate.mu
+	client clientState
 
 	anonymous    context.Context // ends when it shows credentials, or with net.ErrClosed
 	endAnonymous context.CancelCauseFunc
@@ -309,6 +311,7 @@ func (c *gatedConn) Close() error {
 	c.endAnonymous(net.ErrClosed)
 	c.turn.end()
 	c.gate.remove(c)
+	_ = CountClient(c.LocalAddr(), false) // which now ends its count
 	c.gate.memory.forget(c)
 	return c.Conn.Close()
 }

@@ -224,6 +224,8 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 			conn.Write(tlsAlert)
 		case errors.Is(err, io.EOF), errors.Is(err, net.ErrClosed):
 			m.log.Debug("connection ended before its TLS handshake", "remote", conn.RemoteAddr())
+		case errors.Is(err, ErrBusy):
+			m.log.Warn("too busy for new clients; if this lasts, give the member more CPU", "remote", conn.RemoteAddr())
 		default:
 			m.log.Warn("TLS handshake failed", "remote", conn.RemoteAddr(), "err", err)
 		}

@@ -27,6 +27,7 @@ type fairQueue struct {
 	// time at the latest, and their slot then stays idle for as long as it was used.
 	maxTurn time.Duration
 	quantum time.Duration
+	pause   func(turn time.Duration) time.Duration // if set, a slot stays idle at least that long after a turn
 
 	slots   *semaphore.Weighted
 	idle    atomic.Int64 // nanoseconds that slots have yet to stay idle
@@ -46,8 +47,10 @@ type backlog struct {
 	calls int
 }
 
+func queueSlots() int64 { return int64(max(1, runtime.GOMAXPROCS(0)/2)) }
+
 func newFairQueue(maxTurn, quantum time.Duration) *fairQueue {
-	slots := semaphore.NewWeighted(int64(max(1, runtime.GOMAXPROCS(0)/2)))
+	slots := semaphore.NewWeighted(queueSlots())
 	q := &fairQueue{
 		maxTurn: maxTurn, quantum: quantum, slots: slots, seed: maphash.MakeSeed(), backlogs: map[[2]string]*backlog{},
 	}
@@ -102,7 +105,11 @@ func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave fu
 		used := time.Since(start)
 		s.used.Add(int64(used))
 		backlogUsed.Add(int64(used))
-		if q.idle.Add(int64(min(used, q.maxTurn))) < int64(quantum) { // timers are not more precise
+		idle := min(used, q.maxTurn)
+		if q.pause != nil {
+			idle = max(idle, q.pause(used))
+		}
+		if q.idle.Add(int64(idle)) < int64(quantum) { // timers are not more precise
 			q.slots.Release(1)
 		} else {
 			time.AfterFunc(time.Duration(q.idle.Swap(0)), func() { q.slots.Release(1) })

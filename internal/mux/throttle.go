@@ -19,6 +19,9 @@ const protoQueued = "coordd-queued"
 // client tell a busy member from a load balancer whose backend is lost.
 var queuedAlert = []byte{21, 3, 3, 0, 2, 1, 112}
 
+// busyAlert is the fatal alert that stands for ErrBusy.
+var busyAlert = []byte{21, 3, 3, 0, 2, 2, userCanceled}
+
 const (
 	// QueuedInterval is how often a server repeats that a handshake is queued.
 	QueuedInterval = 2 * time.Second
@@ -26,6 +29,8 @@ const (
 	firstQueuedAlert = 20 * time.Millisecond
 	// maxQueuedAlerts is below the 16 records that crypto/tls ignores.
 	maxQueuedAlerts = 8
+	// maxNewWait limits the wait of a handshake with NoTicket.
+	maxNewWait = time.Second
 )
 
 // reportQueued sends queuedAlert until stop is called. No alert follows the return of stop.
@@ -119,8 +124,11 @@ func throttleHandshakes(t *tls.Config) {
 		if slices.Contains(hello.SupportedProtos, protoQueued) {
 			stop = reportQueued(conn.Conn)
 		}
-		err := conn.awaitTurn(conn.queues.hello)
+		err := conn.awaitFirstTurn(slices.Contains(hello.SupportedProtos, NoTicket))
 		if stop(); err != nil {
+			if errors.Is(err, ErrBusy) {
+				conn.Conn.Write(busyAlert) // crypto/tls would only report an internal error
+			}
 			return nil, err
 		}
 		if _, err := conn.Conn.Write(nil); err != nil { // it was closed meanwhile
@@ -178,8 +186,25 @@ func (c *throttledConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
+// awaitFirstTurn waits for the key exchange. New clients have their own backlog, because others without a ticket
+// may be holders. Their wait is short, because a queued connection costs CPU too.
+func (c *throttledConn) awaitFirstTurn(isNew bool) error {
+	if !isNew {
+		return c.awaitTurn(c.queues.hello)
+	}
+	ctx, cancel := context.WithTimeout(c.handshake, maxNewWait)
+	defer cancel()
+	if c.holdTurn(c.queues.hello.enter(ctx, c.source, c.backlog+NoTicket)) != nil {
+		return ErrBusy
+	}
+	return nil
+}
+
 func (c *throttledConn) awaitTurn(q *fairQueue) error {
-	leave, err := q.enter(c.handshake, c.source, c.backlog)
+	return c.holdTurn(q.enter(c.handshake, c.source, c.backlog))
+}
+
+func (c *throttledConn) holdTurn(leave func(), err error) error {
 	if err != nil {
 		return err
 	}

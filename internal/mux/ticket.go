@@ -20,6 +20,10 @@ const (
 	memberGroup  = "members"
 )
 
+// NoTicket takes the place of a ticket for a client that holds no lease. A busy member fails its handshake with
+// ErrBusy instead of keeping it queued.
+const NoTicket = "coordd-new"
+
 // ticketFormat captures the group's ID, which a MAC follows.
 var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{16})[0-9a-f]{24}$`)
 
@@ -41,7 +45,7 @@ type ticketKey struct{}
 
 // WithTicket returns a context that makes Dial present a ticket from TicketFor. It ignores a malformed one.
 func WithTicket(ctx context.Context, ticket string) context.Context {
-	if !ticketFormat.MatchString(ticket) {
+	if ticket != NoTicket && !ticketFormat.MatchString(ticket) {
 		return ctx
 	}
 	return context.WithValue(ctx, ticketKey{}, ticket)

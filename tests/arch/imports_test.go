@@ -99,6 +99,7 @@ var libraries = map[patterns]patterns{
 	"github.com/netresearch/go-cron":               "leases/runs",
 	"github.com/prometheus/...":                    "node/... cmd/... internal/state/runstore",
 	"github.com/KimMachineGun/automemlimit/...":    "cmd/coordd/internal/servecmd",
+	"go.uber.org/automaxprocs/...":                 "cmd/coordd/internal/servecmd",
 	"github.com/spf13/...":                         "cmd/...",
 	"go.yaml.in/...":                               "cmd/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",

@@ -58,8 +58,15 @@ func (s *Service) serveSession(
 	if c.throttled() && c.checkThrottledRoom() != nil { // or clients would replace the ended sessions at once
 		takeRejections(ctx, c.quota.SessionRejections, rejectionBatch)
 	}
-	s.running.Go(c.read)
-	err := c.open()
+	endClient, err := mux.BeginSession(
+		localAddr(ctx),
+		metadata.ValueFromIncomingContext(ctx, wire.NewClientHeader) != nil,
+	)
+	if err == nil {
+		defer endClient()
+		s.running.Go(c.read)
+		err = c.open()
+	}
 	if err == nil {
 		err = c.run()
 	} else {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
@@ -54,6 +55,7 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 
 // Renew restarts a lease's TTL.
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
+	_ = mux.CountClient(callOf(ctx).local, false) // a holder is never refused
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
 	if err == nil && s.tryRenew != nil {
 		if decided, err := s.tryRenew(ctx, session, ref); decided {

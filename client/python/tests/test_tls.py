@@ -4,7 +4,9 @@ import contextlib
 import ipaddress
 import re
 import socket
+import socketserver
 import subprocess
+import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
@@ -136,6 +138,26 @@ def test_reconnection_presents_the_ticket(member: Member, valid: dict[str, Any])
         _request.Request(address, transport._credentials).send("/healthz", None, 0.1)
         with other.accept()[0] as conn:
             assert re.search(rb"coordd-ticket/[0-9a-f]{40}", conn.recv(1 << 16))
+
+
+def test_new_client_backs_off_from_a_busy_member(valid: dict[str, Any]) -> None:
+    hellos = []
+
+    class Busy(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            hellos.append(self.request.recv(1 << 16))
+            self.request.sendall(bytes([21, 3, 3, 0, 2, 2, 90]))  # as in internal/mux/throttle.go
+
+    with socketserver.TCPServer(("127.0.0.1", 0), Busy) as busy:
+        threading.Thread(target=busy.serve_forever, args=[0.01]).start()
+        try:
+            client = coordd.Client(f"https://127.0.0.1:{busy.server_address[1]}", timeout=1.4, **valid)
+            with pytest.raises(coordd.Unavailable, match="too busy for new clients"):
+                client._transport.call("/v1/acquire", {})
+        finally:
+            busy.shutdown()
+    assert len(hellos) <= 6  # including the discovery
+    assert all(b"coordd-new" in hello for hello in hellos)
 
 
 FILES: dict[str, tuple[Files, str]] = {

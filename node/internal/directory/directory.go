@@ -58,6 +58,7 @@ type Peer struct {
 	HasLeader                      bool             // it knows a leader of that group
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
+	Clients                        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only
 	FailedStores                   []string         // likewise
 	StoreErrors                    []string         // likewise
@@ -161,6 +162,14 @@ func (d *Directory) Alive(id string) (Peer, bool) {
 // Reachable returns the servers that were in contact recently, sorted by name.
 func (d *Directory) Reachable() []Peer {
 	return slices.DeleteFunc(d.contacted(), func(e Peer) bool { return !d.Recent(e.LastContact) })
+}
+
+// Clients returns the number of clients that the reachable servers report.
+func (d *Directory) Clients() (n int) {
+	for _, e := range d.Reachable() {
+		n += e.Clients
+	}
+	return n
 }
 
 // contacted returns the servers that have ever been in contact, sorted by name.

@@ -30,6 +30,9 @@ const ForwardHeader = "coordd-forward"
 // clients are reconnecting. The value "true" always forwards.
 const ForwardIfBusy = "if-busy"
 
+// NewClientHeader is the gRPC header of a session that has no lease yet, so that a full member may refuse it.
+const NewClientHeader = "coordd-new-client"
+
 // CallerHeader is the gRPC header in which a member names the client that it calls for. Its two values
 // are the client's subject and address.
 const CallerHeader = "coordd-caller-bin"

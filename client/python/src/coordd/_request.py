@@ -109,7 +109,7 @@ class Request:
     ) -> None:
         self.member, self._credentials, self._idle = member, credentials, idle
         self.sent = now()
-        self.connected = self.tls_failed = False
+        self.connected = self.tls_failed = self.too_busy = False
         self._socket: socket.socket | None = None
         self._canceled = False
         self._begun: Connection | None = None  # send reads its response
@@ -148,6 +148,9 @@ class Request:
         try:
             status, text = self._exchange(path, body, timeout, wait)
         except Exception as err:  # also MemoryError, or a failed import without free descriptors
+            if isinstance(err, ssl.SSLError) and getattr(err, "reason", "") == "TLSV1_ALERT_USER_CANCELLED":
+                self.too_busy = True
+                return Unavailable(f"{self.member.describe()} is too busy for new clients", "EXHAUSTED")
             closed = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
             self.tls_failed = isinstance(err, ssl.SSLError) and not isinstance(err, closed)
             return Unavailable(f"{self.member.describe()}: {str(err) or repr(err)}")
@@ -216,8 +219,8 @@ class Request:
     def _open(self, conn: Connection, timeout: float) -> None:
         conn.sock = self.member.connect(timeout)
         self.connected = True
-        if conn.context:
-            conn.sock = handshake(conn.context, conn.sock, self.member.host)
+        if conn.context and self._credentials:
+            conn.sock = handshake(self._credentials.for_handshake(conn.context), conn.sock, self.member.host)
         if self.member.cluster:
             status, text = self._round_trip(conn, "/v1/status", None)
             if status != 200 or json.loads(text)["cluster"]["cluster"] != self.member.cluster:
@@ -227,7 +230,7 @@ class Request:
         if conn is not self._begun:
             self._write(conn, path, body)
         with conn.getresponse() as response:
-            if self._credentials:
+            if self._credentials and path in ("/v1/acquire", "/v1/renew") and response.status == 200:
                 self._credentials.use_ticket(response.getheader("Coordd-Reconnect-Ticket", ""))
             return response.status, response.read(MAX_RESPONSE_BYTES)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
+NO_TICKET = "coordd-new"  # in its place, it lets a busy member refuse a client that holds no lease
 JWT = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]*")
 
 
@@ -32,6 +33,8 @@ class Credentials:
         self._token_file = Path(token_file).absolute() if token_file else None
         self._ticket, self._first_ticket = "", threading.Lock()
         self._loaded = self._versions(), self._load_context()
+        self._while_new: tuple[ssl.SSLContext, ssl.SSLContext] | None = self._loaded[1], self._load_context()
+        self._while_new[1].set_alpn_protocols(["http/1.1", NO_TICKET])
         self._headers = self._load_headers()
 
     def context(self) -> ssl.SSLContext:
@@ -41,11 +44,17 @@ class Credentials:
                 self._loaded = versions, self._load_context()
         return self._loaded[1]
 
+    def for_handshake(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        """Return context or, until use_ticket is called, its copy that presents NO_TICKET."""
+        pair = self._while_new
+        return pair[1] if pair and pair[0] is context else context
+
     def use_ticket(self, ticket: str) -> None:
-        """Present a reconnect ticket in later handshakes, so that they skip a flood.
+        """Present a holder's reconnect ticket in later handshakes, so that they skip a flood.
 
         Only the first counts. It stays valid, and OpenSSL would free it while other threads copy it.
         """
+        self._while_new = None
         if not self._ticket and TICKET.fullmatch(ticket) and self._first_ticket.acquire(blocking=False):
             self._loaded[1].set_alpn_protocols(["http/1.1", ticket])
             self._ticket = ticket

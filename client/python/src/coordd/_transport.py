@@ -26,6 +26,7 @@ MAX_OPEN_REQUESTS = 8  # per call
 # A request gets at least this long. In fallback mode, a renewal may both read and write a slow arbiter.
 SLOW_RESPONSE = 3.0
 BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
+MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
@@ -102,7 +103,7 @@ class Transport:
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
         pending: list[Request] = []  # oldest first
         tls_failures: set[Member] = set()
-        member, send_at, failures = self._preferred, now(), 0
+        member, send_at, failures, refusals = self._preferred, now(), 0, 0
         warn_at = now() + WARN_AFTER if purpose else math.inf
         newest: Request | None = None
         last: Error | None = None
@@ -129,7 +130,7 @@ class Transport:
                     if member in busy:
                         send_at = now() + resend_after
                         continue
-                    if patient_until is None:
+                    if patient_until is None and not refusals:
                         self.start_discovery()
                     if len(pending) == MAX_OPEN_REQUESTS:
                         slow = now() - pending[0].sent < SLOW_RESPONSE
@@ -149,6 +150,8 @@ class Transport:
                 pending.remove(request)
                 if not isinstance(result, Error):
                     self._preferred, self._has_worked = request.member, True
+                    if refusals:
+                        self.start_discovery()
                     return Response(result, request.sent)
                 if not self._is_transient(result) or final(result):
                     self._preferred = request.member
@@ -160,6 +163,11 @@ class Transport:
                         raise AccessDenied(f"{result}; check the TLS settings")
                 if result.code or not (last and last.code):  # a member's own error says more
                     last = result
+                if request.too_busy or result.code == "EXHAUSTED" and path == "/v1/acquire":
+                    limit = min(2 ** min(refusals, 5), MAX_REFUSED_BACKOFF, max((deadline - now()) / 2, 1))
+                    send_at, refusals = now() + limit * random.uniform(0.5, 1), refusals + 1
+                    member = member if request.too_busy else request.member  # which needs no handshake
+                    continue
                 # An older request may fail because this one replaced it. While a member is busy with
                 # one, the others are asked only once per interval.
                 if request is newest and not busy_members(pending, resend_after):

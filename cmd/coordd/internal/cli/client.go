@@ -49,7 +49,12 @@ func (c *ClientFlags) Env() []string {
 }
 
 // Dial returns a connection to the cluster. It connects on first use.
-func (c *ClientFlags) Dial() (*transport.Conn, error) {
+func (c *ClientFlags) Dial() (*transport.Conn, error) { return c.dial(false) }
+
+// DialToAcquire is Dial for a command that holds no lease yet, which a busy cluster may turn away.
+func (c *ClientFlags) DialToAcquire() (*transport.Conn, error) { return c.dial(true) }
+
+func (c *ClientFlags) dial(isNew bool) (*transport.Conn, error) {
 	if c.Timeout <= 0 {
 		return nil, Usagef("invalid --timeout %v: want more than 0s", c.Timeout)
 	}
@@ -57,7 +62,7 @@ func (c *ClientFlags) Dial() (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls, FailOnTLSError: true})
+	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls, FailOnTLSError: true, NewClient: isNew})
 }
 
 // WithClient calls fn with a new client and a context limited by --timeout.

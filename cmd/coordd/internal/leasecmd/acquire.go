@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -64,7 +65,7 @@ holds it, the exit code is 75.`,
 			if err := c.validate(); err != nil {
 				return err
 			}
-			backend, err := conn.Dial()
+			backend, err := conn.DialToAcquire()
 			if err != nil {
 				return err
 			}
@@ -183,12 +184,16 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		limit, flag, end = a.wait, "--wait", end.Add(a.wait)
 		limit = max(limit, limit+responseMargin) // Forever would overflow
 	}
+	refusals := 0
 	err = cli.Retry(ctx, limit, flag, func(ctx context.Context) error {
 		s, err := a.connect(ctx)
 		if err == nil {
 			grant, err = a.send(ctx, s, end)
 		}
 		if a.waitsForCapacity(err) {
+			deadline, _ := ctx.Deadline()
+			cli.Sleep(ctx, retry.Exhausted(refusals, time.Until(deadline)))
+			refusals++
 			err = errs.Recast(err, leases.ErrExhausted, leases.ErrUnavailable)
 		} else if cli.Retryable(err) {
 			a.disconnect() // the next try may pick another node

@@ -87,7 +87,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 	j.signals = catchSignals()
 	defer signal.Stop(j.signals)
 
-	conn, err := j.conn.Dial()
+	conn, err := j.conn.DialToAcquire()
 	if err != nil {
 		return err
 	}
@@ -274,7 +274,9 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 		return nil
 	}
 	info, err := c.Info(ctx)
-	if err != nil {
+	if errors.Is(err, leases.ErrExhausted) {
+		return nil // the acquire waits for capacity
+	} else if err != nil {
 		return err
 	}
 	j.connected = true

@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"log/slog"
+	"os"
+	"runtime"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/spf13/pflag"
+	"go.uber.org/automaxprocs/maxprocs"
 
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -43,6 +46,25 @@ func limitMemory(log *slog.Logger) uint64 {
 		return min(uint64(soft), hard)
 	}
 	return uint64(soft)
+}
+
+// availableCPUs returns GOMAXPROCS, or the cgroup's CPU limit if that is lower. The runtime rounds the latter up
+// to at least 2.
+func availableCPUs(log *slog.Logger) float64 {
+	procs := runtime.GOMAXPROCS(0)
+	cpus := float64(procs)
+	if value, set := os.LookupEnv("GOMAXPROCS"); set { // maxprocs would not read the limit
+		os.Unsetenv("GOMAXPROCS")
+		defer os.Setenv("GOMAXPROCS", value)
+	}
+	_, err := maxprocs.Set(maxprocs.RoundQuotaFunc(func(limit float64) int {
+		cpus = min(cpus, limit)
+		return procs
+	}))
+	if err != nil {
+		log.Warn("cannot read the CPU limit; set --max-clients if there is one", "err", err)
+	}
+	return cpus
 }
 
 // fitLimits lowers the limits that no flag has set, so that the data fits into memory bytes.

@@ -196,6 +196,15 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName,
 		"maximum queued acquires per lease")
+	fs.IntVar(
+		&c.MaxClients,
+		"max-clients",
+		0,
+		fmt.Sprintf(
+			"TLS clients in the cluster at which new ones are refused (default %d per CPU)",
+			node.ClientsPerCPU,
+		),
+	)
 	registerLimits(fs, c)
 	cli.EndFlagSection(fs, "Limits")
 }
@@ -229,6 +238,9 @@ func (o *serveOptions) config(
 	enableMetrics(&c)
 	c.Log = stderr.Logger(o.log.handler)
 	fitLimits(fs, &c, limitMemory(c.Log))
+	if c.CPUs = availableCPUs(c.Log); c.MaxClients == 0 {
+		c.MaxClients = int(c.CPUs * node.ClientsPerCPU)
+	}
 	if err := o.openArbiter(ctx, fs, &c); err != nil {
 		return c, err
 	}

@@ -110,16 +110,30 @@ func (g *Watchdog) work() {
 // steps, however long it was stopped.
 const ticks = 8
 
-// Await waits for a write's result on done, and returns false after limit. It uses runtime timers
-// because they stop during suspend.
+// starvedFactor extends the limit while goroutines wait for a CPU. A write waits again after each system
+// call, so overload would look like a hung disk, and would stop the node when it is needed most.
+const starvedFactor = 4
+
+// Await waits for a write's result on done, and returns false after limit, or later if the process is short
+// of CPU. It uses runtime timers because they stop during suspend.
 func Await(done <-chan error, limit time.Duration) (completed bool, err error) {
-	tick := time.NewTicker(max(limit/ticks, 1))
+	return await(done, limit, runtime.Gosched)
+}
+
+func await(done <-chan error, limit time.Duration, yield func()) (completed bool, err error) {
+	step := max(limit/ticks, 1)
+	tick := time.NewTicker(step)
 	defer tick.Stop()
-	for range ticks {
+	for left := ticks * starvedFactor; left > 0; {
 		select {
 		case err := <-done:
 			return true, err
-		case <-tick.C:
+		case due := <-tick.C:
+			if yield(); time.Since(due) > step/4 {
+				left--
+			} else {
+				left -= starvedFactor
+			}
 		}
 	}
 	select {

@@ -376,3 +376,18 @@ func BenchmarkStoreLog(b *testing.B) {
 		})
 	}
 }
+
+func TestLackOfCPUIsNotAStall(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const limit = 2 * time.Second
+		done, starved := make(chan error, 1), func() { time.Sleep(200 * time.Millisecond) }
+		time.AfterFunc(2*limit, func() { done <- nil })
+		if completed, _ := await(done, limit, starved); !completed {
+			t.Error("a write that waited for the CPU counted as hung")
+		}
+		start := time.Now()
+		if completed, _ := await(done, limit, starved); completed || time.Since(start) > 5*limit {
+			t.Errorf("a hung write: got %v after %v", completed, time.Since(start))
+		}
+	})
+}

@@ -1,0 +1,68 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/node"
+)
+
+// limitCPU returns a program that runs coordd in a new cgroup with a CPU limit.
+func limitCPU(t *testing.T, cpus float64) string {
+	root, file := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
+	if _, err := os.Stat(filepath.Join(root, file)); err != nil {
+		root, file = "/sys/fs/cgroup", "cpu.max"
+	}
+	group, err := os.MkdirTemp(root, "coordd-test-")
+	if err != nil {
+		t.Skipf("cannot create a cgroup: %v", err)
+	}
+	t.Cleanup(func() { _ = os.Remove(group) })
+	const period = 100_000 // microseconds
+	noError(t, os.WriteFile(filepath.Join(group, file), fmt.Append(nil, int(cpus*period)), 0))
+	path := filepath.Join(t.TempDir(), "coordd")
+	script := fmt.Sprintf("#!/bin/sh -e\necho $$ >%s/cgroup.procs\nexec '%s' \"$@\"\n", group, binary(t))
+	noError(t, os.WriteFile(path, []byte(script), 0o700))
+	return path
+}
+
+// Small members let this machine run far more clients than they can serve.
+func TestNewClientsDoNotEndLeases(t *testing.T) {
+	tier.Require(t, tier.Soak)
+	if race.Enabled {
+		t.Skip("the race detector multiplies the cost of a handshake")
+	}
+	const cpus, interval = 0.1, time.Second / 30
+	const limit = int(cpus * node.ClientsPerCPU)
+	for name, start := range map[string]func(*deployment, int) holders{
+		"go":       goClients{interval: interval}.start,
+		"balancer": goClients{interval: interval, balanced: true}.start,
+		"python":   pythonClients{interval}.start,
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := newLoadDeployment(t)
+			d.binaries = map[int]string{}
+			for i := range d.nodes {
+				d.binaries[i] = limitCPU(t, cpus)
+			}
+			d.startAll()
+			leader, _ := d.waitLeader("before the clients")
+			h := start(d, 1500)
+			h.begin()
+			d.kill(leader, leader^1)
+			got := h.observe()
+			t.Logf("%d leases granted, %d lost, least validity %v", got.held, got.lost, got.least)
+			if got.lost > 0 {
+				t.Errorf("a lease was lost with: %s", got.cause)
+			}
+			if got.held < limit/2 || got.held > limit*5/4 {
+				t.Errorf("want about %d leases", limit)
+			}
+		})
+	}
+}

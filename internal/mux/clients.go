@@ -1,0 +1,128 @@
+package mux
+
+import (
+	"net"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+)
+
+const (
+	// fullPeriod is how long the cluster counts as full after it last was. In a failover, the count drops
+	// until the holders have reconnected, and new clients must not take their places.
+	fullPeriod = 15 * time.Second
+	// A rule may always have one in reservedPart of the limit on each member, so that others cannot lock it out.
+	reservedPart = 32
+)
+
+// ClientLimit refuses new clients before there are too many to reconnect within their leases. A client is
+// a connection under a policy rule that has a session, or has made a call about a lease outside one. It is
+// safe for concurrent use.
+type ClientLimit struct {
+	// Max is the limit for the cluster, or 0 for none. Elsewhere returns the clients of the other members.
+	// They must not change after the first connection.
+	Max       int
+	Elsewhere func() int
+
+	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of Elsewhere
+	here      int
+	byRule    map[string]int // by Quota.ID, which outlasts a reload
+	fullUntil time.Time
+}
+
+// clientState is what makes a connection a client.
+type clientState struct {
+	sessions int
+	unary    bool // until it closes
+}
+
+func (s clientState) counts() bool { return s.sessions > 0 || s.unary }
+
+// BeginSession counts the connection with the given LocalAddr as a client until end is called. If isNew
+// is set, the caller holds no lease, and may be refused with an error that matches leases.ErrExhausted.
+func BeginSession(local net.Addr, isNew bool) (end func(), err error) {
+	err = updateClient(local, isNew, func(c *gatedConn) { c.client.sessions++ })
+	return func() { _ = updateClient(local, false, func(c *gatedConn) { c.client.sessions-- }) }, err
+}
+
+// CountClient is like BeginSession for a call outside a session. The connection counts until it closes.
+func CountClient(local net.Addr, isNew bool) error {
+	return updateClient(local, isNew, func(c *gatedConn) { c.client.unary = !c.closed.Load() })
+}
+
+func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
+	a, ok := local.(gatedAddr)
+	if !ok || a.conn.rule.Load() == nil {
+		return nil
+	}
+	c, l, rule := a.conn, &a.conn.gate.Clients, a.conn.rule.Load()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	counted := c.client.counts()
+	if isNew && !counted && l.Max > 0 {
+		if err := l.checkRoom(rule); err != nil {
+			return err
+		}
+	}
+	switch update(c); {
+	case c.client.counts() == counted:
+	case counted:
+		l.here--
+		if l.byRule[rule.ID]--; l.byRule[rule.ID] == 0 {
+			delete(l.byRule, rule.ID)
+		}
+	default:
+		l.here++
+		l.byRule[rule.ID]++
+	}
+	return nil
+}
+
+// checkRoom must be called with mu held.
+func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
+	own := l.byRule[rule.ID]
+	if all := l.clusterUse(); all.Used >= l.Max && own >= l.Max/reservedPart {
+		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(l.Max), Flag: all.Flag}
+	}
+	if u := rule.Use(leases.QuotaClients, own, l.Max); own >= u.Limit { // clients recognize the resource
+		return &leases.ExhaustedError{
+			Resource: u.Resource, Limit: uint64(u.Limit), Flag: "the max-percent of the policy rule for " + rule.Rule,
+		}
+	}
+	return nil
+}
+
+// clusterUse must be called with mu held.
+func (l *ClientLimit) clusterUse() leases.QuotaUse {
+	used := l.here + l.Elsewhere()
+	if used >= l.Max {
+		l.fullUntil = time.Now().Add(fullPeriod)
+	} else if time.Now().Before(l.fullUntil) {
+		used = l.Max
+	}
+	return leases.QuotaUse{
+		Resource: leases.QuotaClients, Used: used, Limit: l.Max, Flag: "the members' CPUs, or --max-clients",
+	}
+}
+
+// Here returns the number of this member's clients.
+func (l *ClientLimit) Here() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.here
+}
+
+// Use returns the cluster's use of the limit, and that of each rule on this member.
+func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
+	if l.Max == 0 {
+		return nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	all := []leases.QuotaUse{l.clusterUse()}
+	for _, q := range rules {
+		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], l.Max))
+	}
+	return all
+}

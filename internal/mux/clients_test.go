@@ -1,0 +1,90 @@
+package mux
+
+import (
+	"errors"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
+)
+
+func TestClientLimit(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		g, connect := ticketGate(1024)
+		elsewhere := 0
+		g.Total, g.Clients.Max, g.Clients.Elsewhere = 1024, 64, func() int { return elsewhere }
+		client := func(rule string, percent int) *gatedConn {
+			c := connect(0)
+			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
+			return c
+		}
+		var admitted []*gatedConn
+		fill := func(what, rule string, percent, want int) {
+			t.Helper()
+			for n := 0; ; n++ {
+				c := client(rule, percent)
+				if err := CountClient(c.LocalAddr(), true); err != nil || n == want {
+					if n != want || !errors.Is(err, leases.ErrExhausted) {
+						t.Fatalf("%s: got %v after %d clients, want a refusal after %d", what, err, n, want)
+					}
+					return
+				}
+				admitted = append(admitted, c)
+			}
+		}
+		fill("a rule's quota", "tenant", 25, 16)
+		elsewhere = 40
+		fill("the cluster's limit", "all", 100, 8)
+		fill("another rule's reserve", "billing", 25, 2)
+
+		if err := CountClient(admitted[0].LocalAddr(), true); err != nil {
+			t.Errorf("a client's second acquire: %v", err)
+		}
+		end, err := BeginSession(client("tenant", 25).LocalAddr(), false)
+		if err != nil || g.Clients.Here() != 27 {
+			t.Fatalf("a holder that reconnects: got %v and %d clients, want 27", err, g.Clients.Here())
+		}
+		end()
+
+		elsewhere = 0
+		fill("while a lost member's clients reconnect", "all", 100, 0)
+		time.Sleep(fullPeriod)
+		for _, c := range admitted {
+			c.Close()
+		}
+		fill("after all have left", "all", 100, 64)
+	})
+}
+
+func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
+		g, _ := ticketGate(1024)
+		var load float64 // in CPUs
+		var used time.Duration
+		last := time.Now()
+		g.LimitCPU(0.5, func() time.Duration {
+			used, last = used+time.Duration(float64(time.Since(last))*load), time.Now()
+			return used
+		})
+		for _, c := range []struct {
+			load  float64
+			queue *fairQueue
+			want  int // turns of 1 ms per second
+		}{{0.25, g.handshakes.hello, 1000}, {0.5, g.handshakes.hello, 16}, {0.5, g.reconnects.hello, 1000}, {0.1, g.handshakes.hello, 1000}} {
+			load = c.load
+			time.Sleep(5 * time.Second)
+			turns := 0
+			for start := time.Now(); time.Since(start) < time.Second; turns++ {
+				leave, _ := c.queue.enter(t.Context(), "", noBacklog)
+				time.Sleep(time.Millisecond)
+				leave()
+			}
+			if turns < c.want || turns > c.want+1 {
+				t.Errorf("with %v CPUs in use: got %d turns, want %d", c.load, turns, c.want)
+			}
+		}
+	})
+}

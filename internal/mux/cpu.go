@@ -1,0 +1,49 @@
+package mux
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// busyLevel is the part of its CPUs beyond which a process delays new connections.
+	busyLevel = 0.6
+	// cpuWindow limits the time for which a process can save or owe CPU, and so the pause after one turn.
+	cpuWindow = 500 * time.Millisecond
+)
+
+// LimitCPU slows down connections without a reconnect ticket while the process uses most of its cpus, which
+// may be a fraction. used returns its CPU time so far. Call LimitCPU before the first connection.
+//
+// A key exchange is a small part of what a new client costs. If they ran at full speed, the work that
+// follows them would delay the heartbeats, and the election would not end before the leases.
+func (g *Gate) LimitCPU(cpus float64, used func() time.Duration) {
+	b := &cpuBudget{rate: busyLevel * cpus, used: used, lastAt: time.Now(), lastUsed: used()}
+	share := func(part float64) func(time.Duration) time.Duration {
+		factor := float64(queueSlots()) / (part * cpus)
+		return func(turn time.Duration) time.Duration { return min(b.owed(), time.Duration(float64(turn)*factor)) }
+	}
+	g.handshakes.hello.pause, g.handshakes.finish.pause, g.anonymous.pause = share(1./32), share(1./8), share(1./8)
+}
+
+// cpuBudget is a token bucket of CPU time. It is safe for concurrent use.
+type cpuBudget struct {
+	rate float64 // in CPUs
+	used func() time.Duration
+
+	mu             sync.Mutex // guards the fields below
+	lastAt         time.Time
+	lastUsed, debt time.Duration
+}
+
+// owed returns how long the process would have to be idle to be within its rate.
+func (b *cpuBudget) owed() time.Duration {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if elapsed := time.Since(b.lastAt); elapsed >= quantum { // used is a system call
+		used := b.used()
+		b.debt = min(max(b.debt+time.Duration(float64(used-b.lastUsed)/b.rate)-elapsed, -cpuWindow), cpuWindow)
+		b.lastAt, b.lastUsed = b.lastAt.Add(elapsed), used
+	}
+	return max(b.debt, 0)
+}

@@ -1,0 +1,88 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
+)
+
+const unlimitedRule = `
+  - {subjects: ["cert:job"], names: ["*"], verbs: [acquire], max-percent: 100}`
+
+func TestFullClusterRefusesOnlyNewClients(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, unlimitedRule, func(c *node.Config) { c.MaxClients = 1 })
+	creds, follower, ctx := s.cert("job"), s.follower(), timeout(t)
+	holder := s.dial(creds, follower)
+	must(holder.Acquire(ctx, "first"))
+	eventually(t, "the follower counts the leader's client", func() bool {
+		u := follower.Status().FullestQuota
+		return u.Resource == leases.QuotaClients && u.Used == 1
+	})
+	_, err := s.dial(creds, follower).TryAcquire(ctx, "second")
+	if !errors.Is(err, leases.ErrExhausted) || !strings.Contains(err.Error(), "--max-clients") {
+		t.Errorf("a new client got %v", err)
+	}
+	resp := s.http(creds, follower, "POST", "/v1/acquire", `{"name": "second", "ttl_ms": 20000}`)
+	if resp.StatusCode != http.StatusTooManyRequests {
+		t.Errorf("a new HTTP client got %s", resp.Status)
+	}
+	must(s.dial(creds, follower).Get(ctx, "first"))
+	serving(t, s.nodes).Close(ctx)
+	must(holder.TryAcquire(ctx, "after a failover"))
+}
+
+type dialCounter struct {
+	transport.Network
+	dials atomic.Int64
+}
+
+func (n *dialCounter) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	n.dials.Add(1)
+	return n.Network.Dial(ctx, addr)
+}
+
+func TestBusyMemberServesHoldersBeforeNewClients(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, unlimitedRule, func(c *node.Config) { c.CPUs = 1e-6 }) // two handshakes per second and slot
+	creds, n, network := s.cert("job"), s.nodes[0], &dialCounter{Network: transport.TCP()}
+	clients := 20 * runtime.GOMAXPROCS(0)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	defer cancel()
+	var waiting sync.WaitGroup
+	var told atomic.Bool
+	for i := range clients {
+		c := s.dial(creds, n, client.WithNetwork(network), client.WithLogger(nil))
+		waiting.Go(func() {
+			if _, err := c.Acquire(ctx, fmt.Sprint(i)); strings.Contains(fmt.Sprint(err), "too busy for new clients") {
+				told.Store(true)
+			}
+		})
+	}
+	s.awaitLog(n, "too busy for new clients")
+	if resp := s.http(creds, n, "GET", "/v1/status", ""); resp.StatusCode != http.StatusOK {
+		t.Errorf("a client without a ticket got %s", resp.Status)
+	}
+	waiting.Wait()
+	if dials := int(network.dials.Load()); dials > 3*clients || !told.Load() {
+		t.Errorf(
+			"%d clients dialed %d times, want at most 3 each; the error named the cause: %v",
+			clients,
+			dials,
+			told.Load(),
+		)
+	}
+}
