@@ -229,6 +229,27 @@ func TestLeaseSurvivesABusyNodeWithManyClients(t *testing.T) {
 	})
 }
 
+// coordd run stops a job with this TTL when 3 s remain, and the next session may take more than a second.
+func TestShortLeaseLeavesAHungNodeWithManyClients(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		c.reconnectTime = time.Minute
+		a := c.client()
+		defer closeClient(t, a)
+		l := acquire(t, a, "x", WithTTL(10*time.Second))
+		c.setFault(everything(fault{responseDelay: 500 * time.Millisecond}))
+		time.Sleep(3 * time.Second)
+		c.setFault(everything(fault{dropRequest: true}))
+		time.Sleep(3 * time.Second) // the next renewal is lost
+		c.setFault(everything(fault{}))
+		deadline := l.Deadline()
+		time.Sleep(deadline.Sub(a.clock.Now()) - 4500*time.Millisecond)
+		if l.Deadline() == deadline {
+			t.Error("the lease was not renewed while 4.5s remained")
+		}
+		release(t, l)
+	})
+}
+
 func TestDeadlineNeedsNoNetwork(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a := c.client()

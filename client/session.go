@@ -282,7 +282,11 @@ func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 	defer k.mu.Unlock()
 	timeout := min(maxRaisedTimeout, d<<min(k.timeouts, 4))
 	if k.session != nil && time.Now().Before(k.busyUntil) {
-		return max(timeout, d+min(2*d, k.session.Info().ReconnectTime))
+		extra := 2 * d
+		if d < maxRequestTimeout && k.timeouts == 0 {
+			extra = d // a short lease needs the rest of its time to leave a hung node
+		}
+		return max(timeout, d+min(extra, k.session.Info().ReconnectTime))
 	}
 	return timeout
 }
