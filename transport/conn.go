@@ -256,16 +256,22 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
+	// A balancer may lead to a silent site several times in a row, so its clients have no time for a long wait.
+	// They wait only after a timeout, which a busy member would otherwise cause again.
+	estimate := s.info.ReconnectTime
+	if c.isBalancer(s.link.addr) && c.reconnect.abandoned == "" && c.reconnect.outages[s.domain].abandoned == "" {
+		s.info.ReconnectTime = 0
+	}
 	if s.domain == "" {
 		c.avoid, c.reconnect.abandoned = "", ""
 	}
 	delete(c.reconnect.outages, s.domain)
 	c.reconnect.cancelPending(s.domain)
-	c.reconnect.estimate = s.info.ReconnectTime
+	c.reconnect.estimate = estimate
 	if !c.cfg.Direct && len(standbys) > 0 {
 		first := c.reconnect.standbys == nil
 		c.chooseStandby(s.domain, standbys)
-		c.running.Go(func() { s.keepStandby(first) })
+		c.running.Go(func() { s.keepStandby(first, estimate) })
 	}
 	s.link.refs++
 	// Under overload, a member guarantees only a few sessions to each connection of a client.
@@ -303,7 +309,11 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		}
 	case s.domain != "":
 		delete(c.delegates, s.domain)
-		c.reconnect.setOutage(s.domain, outage{began: time.Now()})
+		o := outage{began: time.Now()}
+		if closed {
+			o.abandoned = s.link.addr
+		}
+		c.reconnect.setOutage(s.domain, o)
 	default:
 		c.avoid, c.first = s.link.addr, ""
 		if closed {

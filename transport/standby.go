@@ -57,6 +57,7 @@ type reconnectState struct {
 // outage lasts from the end of a session until it is replaced.
 type outage struct {
 	began       time.Time
+	abandoned   string    // where the client itself closed the session, if it did
 	waits       int       // tries that ended in a member's queue
 	queuedSince time.Time // the start of the first such try since the last search, or zero
 }
@@ -95,7 +96,7 @@ func (c *Conn) connected(addr string) bool {
 }
 
 // keepStandby keeps the standby connected until the session ends.
-func (s *session) keepStandby(first bool) {
+func (s *session) keepStandby(first bool, reconnectTime time.Duration) {
 	for checks := 1; ; checks++ {
 		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
 		if first && checks == 1 {
@@ -103,7 +104,7 @@ func (s *session) keepStandby(first bool) {
 		}
 		due := time.Now().Add(delay)
 		if s.conn.awaitStandbyLoss(s.stream.Context(), delay) {
-			limit := min(max(maxStandbyRedial, s.info.ReconnectTime), 2*maxStandbyRedial)
+			limit := min(max(maxStandbyRedial, reconnectTime), 2*maxStandbyRedial)
 			due = time.Now().Add(minStandbyRedial + rand.N(limit-minStandbyRedial))
 		}
 		select {
@@ -201,7 +202,7 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 	}
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
-		usable := addr != r.abandoned && c.connected(addr) && c.unreachableError(addr) == nil
+		usable := addr != r.abandoned && addr != o.abandoned && c.connected(addr) && c.unreachableError(addr) == nil
 		if usable && !slices.Contains(ready, addr) {
 			ready = append(ready, addr)
 		}

@@ -1,0 +1,60 @@
+package transport_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+	"github.com/coordd/coordd/transport/server"
+)
+
+// serveManyClients runs a member of the cluster of n1 and n2, which reports many clients.
+func serveManyClients(t *testing.T, f *memnet.Fabric, host string) (stop func()) {
+	return serveOn(t, f.Host(host), &backend{reconnectTime: time.Minute}, func(cfg *server.Config) {
+		addrs := []string{"n1:7420", "n2:7420"}
+		cfg.Members = func() (all, standbys []string) { return addrs, addrs[1:] }
+	})
+}
+
+func TestDomainLeavesTheMemberAtWhichItTimedOut(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, id := memnet.New(1), leases.NewID()
+		defer serveManyClients(t, f, "n1")()
+		defer serveManyClients(t, f, "n2")()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		s, err := c.Open(t.Context(), id, "@d", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.Partition([]string{"client"}, []string{"n1"})
+		s.Close()
+		if _, err := c.Open(timeout(t, 2*time.Second), id, "@d", nil); err != nil {
+			t.Errorf("got %v, want a session at n2", err)
+		}
+	})
+}
+
+func TestClientBehindABalancerWaitsLongerOnlyAfterATimeout(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveManyClients(t, f, "lb")()
+		c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		for _, domain := range []string{"@d", ""} {
+			for _, want := range []time.Duration{0, time.Minute} {
+				s, err := c.Open(t.Context(), leases.NewID(), domain, nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				if got := s.Info().ReconnectTime; got != want {
+					t.Errorf("domain %q: got a ReconnectTime of %v, want %v", domain, got, want)
+				}
+				s.Close()
+			}
+		}
+	})
+}
