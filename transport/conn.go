@@ -263,7 +263,7 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 		s.info.ReconnectTime = 0
 	}
 	if s.domain == "" {
-		c.avoid, c.reconnect.abandoned = "", ""
+		c.avoid, c.reconnect.abandoned, c.reconnect.refused = "", "", false
 	}
 	delete(c.reconnect.outages, s.domain)
 	c.reconnect.cancelPending(s.domain)

@@ -1,6 +1,8 @@
 package transport_test
 
 import (
+	"context"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,10 +15,12 @@ import (
 
 // serveManyClients runs a member of the cluster of n1 and n2, which reports many clients.
 func serveManyClients(t *testing.T, f *memnet.Fabric, host string) (stop func()) {
-	return serveOn(t, f.Host(host), &backend{reconnectTime: time.Minute}, func(cfg *server.Config) {
-		addrs := []string{"n1:7420", "n2:7420"}
-		cfg.Members = func() (all, standbys []string) { return addrs, addrs[1:] }
-	})
+	return serveOn(t, f.Host(host), &backend{reconnectTime: time.Minute}, twoMembers)
+}
+
+func twoMembers(cfg *server.Config) {
+	addrs := []string{"n1:7420", "n2:7420"}
+	cfg.Members = func() (all, standbys []string) { return addrs, addrs[1:] }
 }
 
 func TestDomainLeavesTheMemberAtWhichItTimedOut(t *testing.T) {
@@ -56,5 +60,39 @@ func TestClientBehindABalancerWaitsLongerOnlyAfterATimeout(t *testing.T) {
 				s.Close()
 			}
 		}
+	})
+}
+
+// A member that is about to lead refuses a session just as one that is stopping does.
+func TestClientReturnsFromASilentStandby(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, id, addrs := memnet.New(1), leases.NewID(), []string{"n1:7420", "n2:7420"}
+		var refuse atomic.Bool
+		n1 := &backend{reconnectTime: time.Minute, open: func(context.Context) error {
+			if refuse.Swap(false) {
+				return &leases.UnavailableError{Reason: "not serving yet"}
+			}
+			return nil
+		}}
+		defer serveOn(t, f.Host("n1"), n1, twoMembers)()
+		defer serveManyClients(t, f, "n2")()
+		c := dial(t, transport.DialConfig{Addrs: addrs, Network: f.Host("client")})
+		defer c.Close()
+		s, err := c.Open(t.Context(), id, "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * time.Second) // the standby connects
+		f.Partition([]string{"client"}, []string{"n2"})
+		refuse.Store(true)
+		n1.last().lose(server.ErrClosing)
+		<-s.Done()
+		time.Sleep(time.Second) // a link tells responses apart by their times
+		for range 3 {
+			if _, err = c.Open(timeout(t, 2*time.Second), id, "", nil); err == nil {
+				return
+			}
+		}
+		t.Errorf("got %v, want a session at n1", err)
 	})
 }

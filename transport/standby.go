@@ -44,6 +44,7 @@ const (
 type reconnectState struct {
 	standbys       []string  // the members that may be the standby, which is the first; nil before any session
 	abandoned      string    // where the client itself closed its last session, or was refused the next
+	refused        bool      // it was refused there
 	stopped        string    // where a session last broke or lost its leader; later sessions keep it
 	redialed       time.Time // when the client replaced a broken connection to a balancer; kept too
 	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
@@ -270,12 +271,16 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	case timedOut:
 		o := r.outages[domain]
 		o.waits, o.queuedSince = o.waits+1, cmp.Or(o.queuedSince, start)
+		if domain == "" && r.refused && l.lastRead.Load() == lastRead {
+			r.abandoned, r.refused, o.waits = "", false, 0 // that member may have been about to lead
+		}
 		r.setOutage(domain, o)
 	case !alive: // the connection failed, and the next try uses another standby
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
 	case r.estimate > 0 && domain == "" && addr == r.stopped && addr != r.abandoned && !c.isBalancer(addr) &&
 		errors.Is(err, leases.ErrUnavailable):
-		r.abandoned = addr // it is still stopping, and the next try asks the standby instead of dialing the others
+		// It is probably still stopping, so the next try asks the standby instead of dialing the others.
+		r.abandoned, r.refused = addr, true
 		return nil, err
 	default:
 		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others
