@@ -169,7 +169,7 @@ func (a *attempt) run() error {
 			a.release()
 		}
 	}()
-	for tries := 0; !a.stopped(); {
+	for tries, refusals := 0, 0; !a.stopped(); {
 		maxDelay := requestTimeout(a.lease.req.TTL)
 		s, _, err := a.lease.sessions.current()
 		if s == nil {
@@ -202,8 +202,9 @@ func (a *attempt) run() error {
 		}
 		tries++
 		delay := backoff(tries, maxDelay)
-		if errors.Is(err, leases.ErrExhausted) {
-			delay = retry.Exhausted(tries-1, timeLeft(a.ctx))
+		if leases.IsClientLimit(err) {
+			delay = retry.Refused(refusals, timeLeft(a.ctx))
+			refusals++
 		}
 		sleep(a.blockingContext(), c.clock, delay)
 	}

@@ -222,10 +222,10 @@ func TestElectionRetriesExhausted(t *testing.T) {
 		for range a.Elect(t.Context(), "x").Terms() {
 			break
 		}
-		if d := time.Since(bubbleStart); d < time.Minute || d > time.Minute+30*time.Second {
-			t.Errorf("it was elected after %v, want within 30 s of the minute", d)
+		if d := time.Since(bubbleStart); d < time.Minute || d > time.Minute+backoffCap {
+			t.Errorf("it was elected after %v, want within a second of the minute", d)
 		}
-		if n := len(c.callsOf("acquire")); n < 6 || n > 12 {
+		if n := len(c.callsOf("acquire")); n < 30 || n > 200 {
 			t.Errorf("%d tries in a minute, want retries with backoff", n)
 		}
 	})

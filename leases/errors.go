@@ -250,6 +250,13 @@ func (e *ExhaustedError) NextStep() string {
 // Is matches ErrExhausted.
 func (e *ExhaustedError) Is(target error) bool { return target == ErrExhausted }
 
+// IsClientLimit reports whether err refuses a new client because the cluster, or the client's policy rule, has
+// too many. Such a client should retry less often than a holder renews.
+func IsClientLimit(err error) bool {
+	e, ok := errors.AsType[*ExhaustedError](err)
+	return ok && e.Resource == QuotaClients
+}
+
 // MemoryFlag returns ExhaustedError.Flag for a flag whose default a memory limit may have lowered to limit.
 func MemoryFlag(flag string, limit, defaultLimit uint64) string {
 	if limit >= defaultLimit {

@@ -76,7 +76,7 @@ var counterNames = [...]string{
 const (
 	QuotaShardBytes      = "bytes of leases in one shard"
 	QuotaLeases          = "leases without an arbiter"
-	QuotaClients         = "connected clients"
+	QuotaClients         = "connected clients" // part of the gRPC and HTTP APIs
 	QuotaDomains         = "domains on one member"
 	QuotaJobs            = "scheduled jobs in one shard of the list"
 	QuotaCheckpointBytes = "bytes of checkpoints"

@@ -55,7 +55,7 @@ func (n *dialCounter) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.Network.Dial(ctx, addr)
 }
 
-func TestBusyMemberServesHoldersBeforeNewClients(t *testing.T) {
+func TestBusyMemberRefusesOnlyNewClients(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, unlimitedRule, func(c *node.Config) { c.CPUs = 1e-6 }) // two handshakes per second and slot
 	creds, n, network := s.cert("job"), s.nodes[0], &dialCounter{Network: transport.TCP()}
@@ -77,12 +77,10 @@ func TestBusyMemberServesHoldersBeforeNewClients(t *testing.T) {
 		t.Errorf("a client without a ticket got %s", resp.Status)
 	}
 	waiting.Wait()
-	if dials := int(network.dials.Load()); dials > 3*clients || !told.Load() {
-		t.Errorf(
-			"%d clients dialed %d times, want at most 3 each; the error named the cause: %v",
-			clients,
-			dials,
-			told.Load(),
-		)
+	if dials := int(network.dials.Load()); dials > 3*clients {
+		t.Errorf("%d clients dialed %d times, want at most 3 each", clients, dials)
+	}
+	if !told.Load() {
+		t.Error("no client's error named the cause")
 	}
 }

@@ -71,7 +71,7 @@ func (c *Conn) backOff(addr string) (idle []*link) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if n := c.admission.refusals; !time.Now().Before(c.admission.retryAt) { // concurrent calls count once
-		c.admission = admission{n + 1, time.Now().Add(retry.Exhausted(n, leases.Forever)), addr}
+		c.admission = admission{n + 1, time.Now().Add(retry.Refused(n, leases.Forever)), addr}
 	}
 	for key, l := range c.links {
 		if l.refs == 0 && l.cc.GetState() != connectivity.Ready {
@@ -86,10 +86,4 @@ func (c *Conn) backOff(addr string) (idle []*link) {
 func (l *link) refused() bool {
 	err := l.lastErr.Load()
 	return err != nil && errors.Is(*err, mux.ErrBusy)
-}
-
-// tooManyClients reports whether the cluster has refused a new client. Asking other members would cost handshakes.
-func tooManyClients(err error) bool {
-	full, ok := errors.AsType[*leases.ExhaustedError](err)
-	return ok && full.Resource == leases.QuotaClients
 }

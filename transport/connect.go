@@ -19,6 +19,9 @@ const (
 	// headStart is the number of polls before the next address is dialed. Counting polls keeps a
 	// pause of this process from using it up.
 	headStart = 10
+	// silentHeadStart applies to a load balancer that has been silent for a whole try. It leaves time for two
+	// more dials in each try, and each may have only an even chance to reach a live site.
+	silentHeadStart = 4
 	// directTimeout is how long a call waits to connect to an address that is not configured.
 	// Behind a load balancer, such addresses may never respond.
 	directTimeout = 500 * time.Millisecond
@@ -67,7 +70,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		case silent && s.responded && polls > 0:
 			// A node that responds will soon serve or name the leader, so ask it again instead.
 			return "", tryTimeout
-		case polls >= headStart && c.rebalance(l):
+		case (polls >= headStart || silent && polls >= silentHeadStart) && c.rebalance(l):
 			return l.addr, 0
 		case (silent || polls >= headStart || spare && len(s.queue) == 0) && len(others) < len(rest):
 			o, err := c.acquireLink(rest[len(others)])

@@ -77,8 +77,12 @@ func (c *Conn) rebalance(l *link) (ready bool) {
 	c.mu.Lock()
 	old := l.replacement.Load()
 	ready = old != nil && old.cc.GetState() == connectivity.Ready
+	limit := directTimeout
+	if old != nil && c.cfg.TLS != nil && old.conn.Load() != nil {
+		limit = redialAfter // its handshake has reached a member
+	}
 	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) || l.queued() ||
-		old != nil && (time.Since(old.created) < directTimeout || old.queued()) {
+		old != nil && (time.Since(old.created) < limit || old.queued()) {
 		c.mu.Unlock()
 		return current && ready
 	}

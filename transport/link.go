@@ -59,6 +59,7 @@ type link struct {
 	created      time.Time
 	accepted     atomic.Bool  // the latest dial has reached its handshake
 	lastRead     atomic.Int64 // the link's age when the node last sent data
+	reads        atomic.Int64 // how often it has done so
 	// queuedAt is when the member last reported that the latest dial's handshake is queued, or nil.
 	queuedAt atomic.Pointer[time.Time]
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
@@ -216,6 +217,7 @@ func (c *linkConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if n > 0 {
 		c.link.lastRead.Store(int64(time.Since(c.link.created)))
+		c.link.reads.Add(1)
 	}
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
@@ -326,11 +328,12 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 }
 
 // suspect reports whether a timeout may be the fault of l, because it has been quiet or may lead
-// through a load balancer. Otherwise the node is just busy, and a new handshake would add to that.
+// through a load balancer with few clients. Otherwise the node is just busy, and a new handshake would add to that.
 func (c *Conn) suspect(l *link) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.mayBalance(l.addr) || time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
+	quiet := time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
+	return quiet || c.reconnect.estimate == 0 && c.mayBalance(l.addr)
 }
 
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and

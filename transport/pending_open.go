@@ -16,11 +16,11 @@ const maxUnacknowledged = 3 * time.Second
 // pendingOpen is a request for a session that outlasts the try that sent it, for up to maxQueueTime. When
 // many clients reconnect, every request can be slower than a try. If each try started again, none would finish.
 type pendingOpen struct {
-	sent     time.Time
-	lastRead int64       // of the link, at that time
-	opened   atomic.Bool // the member has responded
-	cancel   context.CancelFunc
-	claim    chan func(leases.Event) // unbuffered, so that a session starts only for a try that waits
+	sent   time.Time
+	reads  int64       // of the link, at that time
+	opened atomic.Bool // the member has responded
+	cancel context.CancelFunc
+	claim  chan func(leases.Event) // unbuffered, so that a session starts only for a try that waits
 
 	done    chan struct{} // closed when the fields below are set
 	session *session
@@ -69,7 +69,7 @@ func (c *Conn) openOrResume(
 func (c *Conn) beginOpen(try context.Context, key pendingKey) *pendingOpen {
 	ctx, cancel := context.WithTimeout(withHeaders(c.ctx, try), maxQueueTime)
 	p := &pendingOpen{
-		sent: time.Now(), lastRead: key.link.lastRead.Load(), cancel: cancel,
+		sent: time.Now(), reads: key.link.reads.Load(), cancel: cancel,
 		claim: make(chan func(leases.Event)), done: make(chan struct{}),
 	}
 	key.link.refs++
@@ -103,7 +103,7 @@ func (c *Conn) keepPending(key pendingKey, p *pendingOpen) bool {
 		return false
 	default:
 	}
-	silent := key.link.lastRead.Load() == p.lastRead &&
+	silent := key.link.reads.Load() == p.reads &&
 		time.Since(p.sent) > min(c.reconnect.estimate, maxUnacknowledged)
 	if silent || key.link.cc.GetState() != connectivity.Ready {
 		return false

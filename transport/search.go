@@ -328,7 +328,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			try, err = c.visitWithProbe(try, l, s, visit)
 		}
 		connected := l.cc.GetState() == connectivity.Ready
-		if err != nil && connected && !contextDone(try) && time.Since(l.created) > rebalanceAfter {
+		if err != nil && connected && !contextDone(try) && s.referrer != addr &&
+			time.Since(l.created) > rebalanceAfter {
 			c.rebalance(l) // this member may be cut off from the others
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try) && c.suspect(l)))
@@ -339,7 +340,10 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if err == nil || isAccessError(err) || tooManyClients(err) {
+		if isAccessError(err) {
+			return "", err // the next search starts elsewhere, in case only this member's policy differs
+		}
+		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
 			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {

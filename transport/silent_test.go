@@ -2,6 +2,7 @@ package transport_test
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -87,12 +88,27 @@ func TestClientReturnsFromASilentStandby(t *testing.T) {
 		refuse.Store(true)
 		n1.last().lose(server.ErrClosing)
 		<-s.Done()
-		time.Sleep(time.Second) // a link tells responses apart by their times
 		for range 3 {
 			if _, err = c.Open(timeout(t, 2*time.Second), id, "", nil); err == nil {
 				return
 			}
 		}
 		t.Errorf("got %v, want a session at n1", err)
+	})
+}
+
+// Policies differ while a new one is rolled out.
+func TestSearchMovesOnAfterAnAccessError(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("n1"), &backend{open: func(context.Context) error { return leases.ErrDenied }})()
+		defer serveOn(t, f.Host("n2"), &backend{})()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		for _, want := range []error{leases.ErrDenied, nil} {
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); !errors.Is(err, want) {
+				t.Errorf("got %v, want %v", err, want)
+			}
+		}
 	})
 }

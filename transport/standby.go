@@ -203,8 +203,12 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 	}
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
-		usable := addr != r.abandoned && addr != o.abandoned && c.connected(addr) && c.unreachableError(addr) == nil
-		if usable && !slices.Contains(ready, addr) {
+		if !c.connected(addr) || c.unreachableError(addr) != nil || slices.Contains(ready, addr) {
+			continue
+		}
+		// Behind a balancer, the client abandoned only one connection, and only until that receives data.
+		responsive := r.estimate > 0 && c.isBalancer(addr) && c.links[addr].lastRead.Load() >= 0
+		if responsive || addr != r.abandoned && addr != o.abandoned {
 			ready = append(ready, addr)
 		}
 	}
@@ -215,6 +219,9 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		if !c.isAdvertised(addr) && c.unreachableError(addr) == nil {
 			return addr
 		}
+	}
+	if l := c.links[c.avoid]; l != nil && l.cc.GetState() == connectivity.Idle {
+		r.stopped = c.avoid // the connection has closed since the session ended
 	}
 	// After a timeout, a balancer may lead to a silent site again, which only a search leaves quickly.
 	if addr := r.stopped; addr != r.abandoned && c.isBalancer(addr) && c.unreachableError(addr) == nil {
@@ -250,17 +257,20 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	if err != nil {
 		return nil, nil
 	}
-	start, lastRead := time.Now(), l.lastRead.Load()
+	start, reads := time.Now(), l.reads.Load()
 	ctx = metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy)
 	s, pending, err := c.openOrResume(ctx, pendingKey{l, id, domain}, on)
 	timedOut := err != nil && contextDone(ctx)
 	// A member that queues the request or the handshake says so at once.
-	alive := pending || l.lastRead.Load() != lastRead || l.queued() || c.mayBeSlow(l)
+	alive := pending || l.reads.Load() != reads || l.queued() || c.mayBeSlow(l)
 	silent := timedOut && !alive && ctx.Err() != context.Canceled
 	c.releaseLink(l, err != nil && l.needsRedial(silent))
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if pending || err == nil {
+		delete(c.unreachable, addr) // an earlier failure would count again while the link is in use
+	}
 	switch r := &c.reconnect; {
 	case err == nil && domain == "":
 		c.first = addr
@@ -271,7 +281,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	case timedOut:
 		o := r.outages[domain]
 		o.waits, o.queuedSince = o.waits+1, cmp.Or(o.queuedSince, start)
-		if domain == "" && r.refused && l.lastRead.Load() == lastRead {
+		if domain == "" && r.refused && l.reads.Load() == reads {
 			r.abandoned, r.refused, o.waits = "", false, 0 // that member may have been about to lead
 		}
 		r.setOutage(domain, o)

@@ -20,7 +20,7 @@ func limitCPU(t *testing.T, cpus float64) string {
 	}
 	group, err := os.MkdirTemp(root, "coordd-test-")
 	if err != nil {
-		t.Skipf("cannot create a cgroup: %v", err)
+		t.Fatalf("cannot create a cgroup: %v; run the test as root", err)
 	}
 	t.Cleanup(func() { _ = os.Remove(group) })
 	const period = 100_000 // microseconds

@@ -73,7 +73,12 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 			load  float64
 			queue *fairQueue
 			want  int // turns of 1 ms per second
-		}{{0.25, g.handshakes.hello, 1000}, {0.5, g.handshakes.hello, 16}, {0.5, g.reconnects.hello, 1000}, {0.1, g.handshakes.hello, 1000}} {
+		}{
+			{0.25, g.handshakes.hello, 1000},
+			{0.5, g.handshakes.hello, 16},
+			{0.5, g.reconnects.hello, 1000},
+			{0.1, g.handshakes.hello, 1000},
+		} {
 			load = c.load
 			time.Sleep(5 * time.Second)
 			turns := 0

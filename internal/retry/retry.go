@@ -20,10 +20,10 @@ func FullJitter(n int, base, limit time.Duration) time.Duration {
 	return rand.N(max(Exponential(n, base, limit), 1))
 }
 
-// Exhausted returns the delay before retry n, from 0, of a request that a limit has refused. It soon exceeds
+// Refused returns the delay before retry n, from 0, of a client that was not admitted. It soon exceeds
 // the interval of renewals, or refused clients would cost more than admitted ones. It leaves time for another
 // try if the caller waits only for the time left.
-func Exhausted(n int, left time.Duration) time.Duration {
+func Refused(n int, left time.Duration) time.Duration {
 	limit := Exponential(n, time.Second, min(30*time.Second, max(left/2, time.Second)))
 	return limit/2 + rand.N(limit/2)
 }

@@ -58,10 +58,8 @@ func (s *Service) serveSession(
 	if c.throttled() && c.checkThrottledRoom() != nil { // or clients would replace the ended sessions at once
 		takeRejections(ctx, c.quota.SessionRejections, rejectionBatch)
 	}
-	endClient, err := mux.BeginSession(
-		localAddr(ctx),
-		metadata.ValueFromIncomingContext(ctx, wire.NewClientHeader) != nil,
-	)
+	isNew := metadata.ValueFromIncomingContext(ctx, wire.NewClientHeader) != nil
+	endClient, err := mux.BeginSession(localAddr(ctx), isNew)
 	if err == nil {
 		defer endClient()
 		s.running.Go(c.read)

@@ -26,6 +26,7 @@ MAX_OPEN_REQUESTS = 8  # per call
 # A request gets at least this long. In fallback mode, a renewal may both read and write a slow arbiter.
 SLOW_RESPONSE = 3.0
 BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
+CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
@@ -163,7 +164,7 @@ class Transport:
                         raise AccessDenied(f"{result}; check the TLS settings")
                 if result.code or not (last and last.code):  # a member's own error says more
                     last = result
-                if request.too_busy or result.code == "EXHAUSTED" and path == "/v1/acquire":
+                if request.too_busy or result.details.get("resource") == CLIENT_LIMIT:
                     limit = min(2 ** min(refusals, 5), MAX_REFUSED_BACKOFF, max((deadline - now()) / 2, 1))
                     send_at, refusals = now() + limit * random.uniform(0.5, 1), refusals + 1
                     member = member if request.too_busy else request.member  # which needs no handshake

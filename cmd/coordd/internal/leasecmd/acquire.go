@@ -191,9 +191,10 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 			grant, err = a.send(ctx, s, end)
 		}
 		if a.waitsForCapacity(err) {
-			deadline, _ := ctx.Deadline()
-			cli.Sleep(ctx, retry.Exhausted(refusals, time.Until(deadline)))
-			refusals++
+			if deadline, _ := ctx.Deadline(); leases.IsClientLimit(err) {
+				cli.Sleep(ctx, retry.Refused(refusals, time.Until(deadline)))
+				refusals++
+			}
 			err = errs.Recast(err, leases.ErrExhausted, leases.ErrUnavailable)
 		} else if cli.Retryable(err) {
 			a.disconnect() // the next try may pick another node

@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -274,9 +275,13 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 		return nil
 	}
 	info, err := c.Info(ctx)
-	if errors.Is(err, leases.ErrExhausted) {
-		return nil // the acquire waits for capacity
-	} else if err != nil {
+	for n := 0; errors.Is(err, leases.ErrExhausted) && time.Now().Before(j.waitEnd); n++ {
+		if !cli.Sleep(ctx, retry.Refused(n, time.Until(j.waitEnd))) {
+			return fmt.Errorf("%w: %w", err, context.Cause(ctx))
+		}
+		info, err = c.Info(ctx)
+	}
+	if err != nil {
 		return err
 	}
 	j.connected = true

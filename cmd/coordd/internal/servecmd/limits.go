@@ -56,6 +56,8 @@ func availableCPUs(log *slog.Logger) float64 {
 	if value, set := os.LookupEnv("GOMAXPROCS"); set { // maxprocs would not read the limit
 		os.Unsetenv("GOMAXPROCS")
 		defer os.Setenv("GOMAXPROCS", value)
+	} else {
+		defer runtime.SetDefaultGOMAXPROCS() // maxprocs ends the runtime's own updates
 	}
 	_, err := maxprocs.Set(maxprocs.RoundQuotaFunc(func(limit float64) int {
 		cpus = min(cpus, limit)

@@ -196,15 +196,8 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.IntVar(&c.MaxWaiters, "max-waiters", node.DefaultMaxWaiters, "maximum queued acquires")
 	fs.IntVar(&c.MaxWaitersPerName, "max-waiters-per-name", node.DefaultMaxWaitersPerName,
 		"maximum queued acquires per lease")
-	fs.IntVar(
-		&c.MaxClients,
-		"max-clients",
-		0,
-		fmt.Sprintf(
-			"TLS clients in the cluster at which new ones are refused (default %d per CPU)",
-			node.ClientsPerCPU,
-		),
-	)
+	fs.IntVar(&c.MaxClients, "max-clients", 0,
+		fmt.Sprintf("maximum TLS clients in the cluster (default %d per CPU)", node.ClientsPerCPU))
 	registerLimits(fs, c)
 	cli.EndFlagSection(fs, "Limits")
 }

@@ -1,0 +1,95 @@
+package transport_test
+
+import (
+	"context"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
+)
+
+// balancedClient has a session through the load balancer "lb", and cannot reach the members directly.
+type balancedClient struct {
+	t       *testing.T
+	id      leases.ID
+	conn    *transport.Conn
+	network *network
+	session leases.Session
+}
+
+func newBalancedClient(t *testing.T, f *memnet.Fabric) *balancedClient {
+	c := &balancedClient{t: t, id: leases.NewID(), network: &network{Network: f.Host("client")}}
+	f.Host("n1")
+	f.Host("n2")
+	f.Partition([]string{"client"}, []string{"n1", "n2"})
+	c.conn = dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: c.network})
+	if _, err := c.open(1); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+// open tries to open a session, and returns how often it dialed the balancer.
+func (c *balancedClient) open(tries int) (dials int, err error) {
+	for range tries {
+		if c.session, err = c.conn.Open(timeout(c.t, 2*time.Second), c.id, "", nil); err == nil {
+			break
+		}
+	}
+	return strings.Count(c.network.dialed(), "lb"), err
+}
+
+func TestSilentBalancerIsDialedTwiceInEachTry(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		stop := serveManyClients(t, f, "lb")
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		c.session.Close()
+		stop()
+		silent, err := f.Host("lb").Listen(t.Context(), "lb:7420")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer silent.Close()
+		if dials, _ := c.open(6); dials < 12 {
+			t.Errorf("got %d dials in 6 tries, want at least 12", dials)
+		}
+	})
+}
+
+func TestBusyMemberBehindABalancerCostsOneHandshake(t *testing.T) {
+	for _, name := range []string{"timeout", "handover and restart"} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				f, tries := memnet.New(1), 3
+				var delay atomic.Int64
+				b := &backend{reconnectTime: time.Minute, open: func(context.Context) error {
+					time.Sleep(time.Duration(delay.Load()))
+					return nil
+				}}
+				stop := serveOn(t, f.Host("lb"), b, twoMembers)
+				c := newBalancedClient(t, f)
+				defer c.conn.Close()
+				if delay.Store(int64(2500 * time.Millisecond)); name == "timeout" {
+					c.session.Close()
+				} else {
+					b.last().lose(&leases.NotLeaderError{Node: "n1"})
+					<-c.session.Done()
+					stop()
+					stop, tries = serveOn(t, f.Host("lb"), b, twoMembers), 2 // no search comes first
+				}
+				defer stop()
+				time.Sleep(time.Second)
+				if dials, err := c.open(tries); err != nil || dials != 1 {
+					t.Errorf("got %v after %d dials, want a session after 1", err, dials)
+				}
+			})
+		})
+	}
+}
