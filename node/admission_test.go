@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"runtime"
@@ -36,12 +37,18 @@ func TestFullClusterRefusesOnlyNewClients(t *testing.T) {
 	if !errors.Is(err, leases.ErrExhausted) || !strings.Contains(err.Error(), "--max-clients") {
 		t.Errorf("a new client got %v", err)
 	}
-	resp := s.http(creds, follower, "POST", "/v1/acquire", `{"name": "second", "ttl_ms": 20000}`)
+	leader := serving(t, s.nodes) // the follower still has the rule's reserve
+	resp := s.http(creds, leader, "POST", "/v1/acquire", `{"name": "second", "ttl_ms": 20000}`)
 	if resp.StatusCode != http.StatusTooManyRequests {
 		t.Errorf("a new HTTP client got %s", resp.Status)
 	}
 	must(s.dial(creds, follower).Get(ctx, "first"))
-	serving(t, s.nodes).Close(ctx)
+	s.awaitLog(leader, "refusing new clients")
+	const counted = `coordd_acquire_failures_total{reason="exhausted"} 2`
+	if !strings.Contains(string(must(io.ReadAll(s.http(creds, leader, "GET", "/metrics", "").Body))), counted) {
+		t.Errorf("the metrics lack %s", counted)
+	}
+	leader.Close(ctx)
 	must(holder.TryAcquire(ctx, "after a failover"))
 }
 

@@ -84,6 +84,7 @@ func newParts(e *env) parts {
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
 	e.gate.Clients.Max, e.gate.Clients.Elsewhere = e.cfg.MaxClients, p.dir.Clients
+	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
 	p.syncMembers.local = p.local // statesync.New reads the identity
 	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)
 	e.metrics.all = append(e.metrics.all, p.runs.Collector())

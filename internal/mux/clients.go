@@ -21,9 +21,11 @@ const (
 // safe for concurrent use.
 type ClientLimit struct {
 	// Max is the limit for the cluster, or 0 for none. Elsewhere returns the clients of the other members.
-	// They must not change after the first connection.
+	// OnRefusal is called for each refusal here or in a handshake, and must not block. They must not change after
+	// the first connection.
 	Max       int
 	Elsewhere func() int
+	OnRefusal func()
 
 	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of Elsewhere
 	here      int
@@ -62,6 +64,8 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 	counted := c.client.counts()
 	if isNew && !counted && l.Max > 0 {
 		if err := l.checkRoom(rule); err != nil {
+			l.OnRefusal()
+			c.gate.log.Warn("refusing new clients", "err", err)
 			return err
 		}
 	}
@@ -82,7 +86,7 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 // checkRoom must be called with mu held.
 func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 	own := l.byRule[rule.ID]
-	if all := l.clusterUse(); all.Used >= l.Max && own >= l.Max/reservedPart {
+	if all := l.clusterUse(); all.Used >= l.Max && own*reservedPart >= l.Max {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(l.Max), Flag: all.Flag}
 	}
 	if u := rule.Use(leases.QuotaClients, own, l.Max); own >= u.Limit { // clients recognize the resource

@@ -57,7 +57,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
 		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		sources: map[string]struct{}{}, Clients: ClientLimit{byRule: map[string]int{}},
+		sources: map[string]struct{}{}, Clients: ClientLimit{byRule: map[string]int{}, OnRefusal: func() {}},
 		Secret:     func() []byte { return nil },
 		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
 		anonymous: newFairQueue(maxTurn, quantum), busyRules: newFairQueue(maxTurn, shortQuantum),

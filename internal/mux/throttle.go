@@ -195,6 +195,9 @@ func (c *throttledConn) awaitFirstTurn(isNew bool) error {
 	ctx, cancel := context.WithTimeout(c.handshake, maxNewWait)
 	defer cancel()
 	if c.holdTurn(c.queues.hello.enter(ctx, c.source, c.backlog+NoTicket)) != nil {
+		if a, ok := c.LocalAddr().(gatedAddr); ok {
+			a.conn.gate.Clients.OnRefusal()
+		}
 		return ErrBusy
 	}
 	return nil

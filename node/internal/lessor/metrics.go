@@ -67,7 +67,8 @@ func (m *Metrics) sum(counter func(*leaseCounts) uint64) func() float64 {
 	}
 }
 
-func (m *Metrics) countAcquire(err error) {
+// CountAcquire counts a failed acquire, unless err is nil.
+func (m *Metrics) CountAcquire(err error) {
 	if err != nil {
 		m.failures.WithLabelValues(failureReason(err)).Inc()
 	}

@@ -67,7 +67,7 @@ func (s *session) Acquire(ctx context.Context, c leases.AcquireRequest) (leases.
 		return leases.Grant{}, s.Err()
 	}
 	g, err := s.lessor.acquire(ctx, s, c)
-	s.lessor.cfg.Metrics.countAcquire(err)
+	s.lessor.cfg.Metrics.CountAcquire(err)
 	return g, err
 }
 
@@ -81,7 +81,7 @@ func (s *session) StartAcquire(c leases.AcquireRequest, done func(leases.Grant, 
 	}
 	le := s.lessor
 	pending := s.newAcquire(c, func(g leases.Grant, err error) {
-		le.cfg.Metrics.countAcquire(err)
+		le.cfg.Metrics.CountAcquire(err)
 		done(g, err)
 	})
 	if le.authority != nil && !le.authority.TTLAllowed(c.TTL) || c.Wait == 0 && le.takenNow(pending) {

@@ -88,14 +88,24 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 	if err != nil {
 		return err
 	}
+	return f.retry(ctx, conns, call)
+}
+
+func (f *AdminFlags) retry(
+	ctx context.Context, conns []*grpc.ClientConn, call func(context.Context, adminv1.AdminClient) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	var mismatch error // it says more than a member that is down
+	onlyTLS := true
 	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
 		err := call(ctx, adminv1.NewAdminClient(firstReady(ctx, conns)))
 		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
 		if errors.Is(err, transport.ErrTLS) {
 			mismatch = errs.Advise(err, "check the certificate, key and CA on both sides")
+		}
+		if onlyTLS = onlyTLS && errors.Is(err, transport.ErrTLS); onlyTLS && tries == len(conns) {
+			return Exit(ExitUsage, mismatch)
 		}
 		if mismatch != nil && errors.Is(err, leases.ErrUnavailable) {
 			err = mismatch

@@ -192,6 +192,9 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		}
 		if a.waitsForCapacity(err) {
 			if deadline, _ := ctx.Deadline(); leases.IsClientLimit(err) {
+				if refusals == 0 {
+					a.infof("%v; retrying", err)
+				}
 				cli.Sleep(ctx, retry.Refused(refusals, time.Until(deadline)))
 				refusals++
 			}
@@ -199,7 +202,7 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 		} else if cli.Retryable(err) {
 			a.disconnect() // the next try may pick another node
 		}
-		if a.outage.ShouldWarn(err) {
+		if a.outage.ShouldWarn(err) && refusals == 0 {
 			a.infof("%v; retrying", err)
 		}
 		return err
