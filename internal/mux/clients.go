@@ -110,10 +110,14 @@ func (l *ClientLimit) clusterUse() leases.QuotaUse {
 	}
 }
 
-// Here returns the number of this member's clients.
+// Here returns the number of this member's clients. The probes of other members call it, so it also notes
+// whether the cluster is full: no new client may have asked before a failover.
 func (l *ClientLimit) Here() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.Max > 0 {
+		l.clusterUse()
+	}
 	return l.here
 }
 

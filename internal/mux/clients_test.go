@@ -93,3 +93,18 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 		}
 	})
 }
+
+func TestClusterStaysFullInAFailoverWithoutAnEarlierRefusal(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		g, connect := ticketGate(1024)
+		elsewhere := 16
+		g.Total, g.Clients.Max, g.Clients.Elsewhere = 1024, 16, func() int { return elsewhere }
+		g.Clients.Here() // another member's probe
+		elsewhere = 0
+		c := connect(0)
+		Authenticated(c.LocalAddr(), &leases.Quota{ID: "all", Percent: 100})
+		if err := CountClient(c.LocalAddr(), true); !leases.IsClientLimit(err) {
+			t.Errorf("got %v, want a refusal", err)
+		}
+	})
+}
