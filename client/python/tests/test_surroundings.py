@@ -132,6 +132,18 @@ def test_renewal_leaves_a_failing_member_behind_a_balancer(proxy: Proxy, monkeyp
     _request.close_all(idle)
 
 
+def test_reclaim_needs_no_new_connection_to_a_balancer(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened = count_connections(monkeypatch)
+    replies = {"/v1/renew": (503, json.dumps(error(503, "GRACE")[1]).encode()), "/v1/reclaim": (200, b"{}")}
+    monkeypatch.setattr(_request.Request, "_round_trip", lambda _, conn, path, body: replies[path])
+    member = _request.Member(proxy.url, False)
+    idle: list[_request.Connection] = []
+    for path in replies:
+        _request.Request(member, None, idle).send(path, b"{}", PATIENCE)
+    _request.close_all(idle)
+    assert len(opened) == 1  # another might lead to the lost site
+
+
 @pytest.mark.parametrize("listed", [True, False])
 def test_busy_member_gets_one_request(proxy: Proxy, listed: bool) -> None:
     proxy.rules["renew"] = proxy.freeze

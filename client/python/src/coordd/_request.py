@@ -195,8 +195,9 @@ class Request:
             conn.close()
             raise
         self._socket = None
-        # Behind a load balancer, only a new connection can reach a member that serves.
-        if self._idle is None or not conn.sock or response[0] >= 500 and not self.member.listed:
+        # Behind a load balancer, only a new connection can reach a member that serves. GRACE comes from one.
+        failed = response[0] >= 500 and b'"GRACE"' not in response[1]
+        if self._idle is None or not conn.sock or failed and not self.member.listed:
             conn.close()
         else:
             for other in list(self._idle):
