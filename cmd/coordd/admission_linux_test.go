@@ -4,9 +4,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/node"
@@ -65,4 +67,24 @@ func TestNewClientsDoNotEndLeases(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestLaterClientsDoNotDisplaceAScheduler(t *testing.T) {
+	integration(t, light)
+	ca := newCertAuthority(t)
+	at, _ := emptyTable(t)
+	_, addr := serveTLS(t, ca.issue("n1"), "--max-clients", "2",
+		"--bootstrap=false", "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint)
+	f, err := pki.Client(ca.dir, "job", time.Hour)
+	noError(t, err)
+	start := func(script string, args ...string) *process {
+		flags := certFiles{f.Cert, f.Key, f.CA}.flags()
+		return launch(t, slices.Concat(args, flags, []string{"--addr", addr, "--", "sh", "-c", script})...)
+	}
+	const hold = "echo holding; exec sleep 100"
+	start(hold, "run", "earlier", "--wait", "1m").waitOutput("holding", time.Minute)
+	scheduler := start("true", "cron", "job", "* * * * * *", "--start-delay", "3s")
+	scheduler.waitOutput("next is key", time.Minute)
+	start(hold, "run", "later")
+	scheduler.waitOutput("completed key", 30*time.Second)
 }

@@ -83,6 +83,9 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	var announced time.Time
 	for lastWarning := ""; !s.stopping; {
 		listed, err := s.setSchedule(ctx, c)
+		if err == nil {
+			s.connectEarly(ctx, c)
+		}
 		if s.stopping {
 			break
 		} else if err != nil {
@@ -109,6 +112,15 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	}
 	s.infof("cron %s: stopped by a signal", s.name)
 	return s.routineExit(0, nil)
+}
+
+// connectEarly opens the first session, or a cluster that fills up later would refuse the first run as a new
+// client. After a failure, that run tries again and reports the cause.
+func (s *scheduler) connectEarly(ctx context.Context, c *client.Client) {
+	ctx, cancel := context.WithTimeout(ctx, s.conn.Timeout)
+	defer cancel()
+	sig, _ := s.interruptible(ctx, func(ctx context.Context) error { return s.connect(ctx, c) })
+	s.stopOn(sig)
 }
 
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.
