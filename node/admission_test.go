@@ -28,7 +28,11 @@ func TestFullClusterRefusesOnlyNewClients(t *testing.T) {
 	s := startSecured(t, 3, unlimitedRule, func(c *node.Config) { c.MaxClients = 1 })
 	creds, follower, ctx := s.cert("job"), s.follower(), timeout(t)
 	holder := s.dial(creds, follower)
-	must(holder.Acquire(ctx, "first"))
+	stale := fmt.Sprintf(`{"name": "first", "session": "%v", "token": "4294967297"}`, leases.NewID())
+	if resp := s.http(creds, serving(t, s.nodes), "POST", "/v1/renew", stale); resp.StatusCode != http.StatusNotFound {
+		t.Errorf("a stale renewal, which must take no place, got %s", resp.Status)
+	}
+	must(holder.TryAcquire(ctx, "first"))
 	eventually(t, "the follower counts the leader's client", func() bool {
 		u := follower.Status().FullestQuota
 		return u.Resource == leases.QuotaClients && u.Used == 1

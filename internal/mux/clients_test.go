@@ -48,6 +48,8 @@ func TestClientLimit(t *testing.T) {
 		}
 		end()
 
+		time.Sleep(fullPeriod)
+		g.Clients.Here() // only another member's probe precedes the failover
 		elsewhere = 0
 		fill("while a lost member's clients reconnect", "all", 100, 0)
 		time.Sleep(fullPeriod)
@@ -90,21 +92,6 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 			if turns < c.want || turns > c.want+1 {
 				t.Errorf("with %v CPUs in use: got %d turns, want %d", c.load, turns, c.want)
 			}
-		}
-	})
-}
-
-func TestClusterStaysFullInAFailoverWithoutAnEarlierRefusal(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		g, connect := ticketGate(1024)
-		elsewhere := 16
-		g.Total, g.Clients.Max, g.Clients.Elsewhere = 1024, 16, func() int { return elsewhere }
-		g.Clients.Here() // another member's probe
-		elsewhere = 0
-		c := connect(0)
-		Authenticated(c.LocalAddr(), &leases.Quota{ID: "all", Percent: 100})
-		if err := CountClient(c.LocalAddr(), true); !leases.IsClientLimit(err) {
-			t.Errorf("got %v, want a refusal", err)
 		}
 	})
 }

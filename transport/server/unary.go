@@ -55,19 +55,25 @@ func (s *Service) Withdraw(ctx context.Context, r *coorddv1.WithdrawRequest) (*c
 
 // Renew restarts a lease's TTL.
 func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
-	_ = mux.CountClient(callOf(ctx).local, false) // a holder is never refused
 	session, ref, err := parseHolder(r.Session, r.Name, r.Token)
-	if err == nil && s.tryRenew != nil {
-		if decided, err := s.tryRenew(ctx, session, ref); decided {
-			return respond(&coorddv1.RenewResponse{}, err)
-		}
+	if err == nil {
+		err = s.renew(ctx, session, ref)
 	}
 	if err == nil {
-		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) error {
-			return singleResult(b.Renew(ctx, []leases.Ref{ref}))
-		})
+		_ = mux.CountClient(callOf(ctx).local, false) // a holder is never refused
 	}
 	return respond(&coorddv1.RenewResponse{}, err)
+}
+
+func (s *Service) renew(ctx context.Context, session leases.ID, ref leases.Ref) error {
+	if s.tryRenew != nil {
+		if decided, err := s.tryRenew(ctx, session, ref); decided {
+			return err
+		}
+	}
+	return s.sessionCall(ctx, session, ref.Name, func(ctx context.Context, b leases.Session) error {
+		return singleResult(b.Renew(ctx, []leases.Ref{ref}))
+	})
 }
 
 // Reclaim keeps a lease after a takeover.

@@ -132,6 +132,25 @@ def test_renewal_leaves_a_failing_member_behind_a_balancer(proxy: Proxy, monkeyp
     _request.close_all(idle)
 
 
+def test_renewal_returns_to_a_failing_member_if_the_balancer_is_silent(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used: list[_request.Connection] = []
+
+    def round_trip(_: object, conn: _request.Connection, *request: object) -> tuple[int, bytes]:
+        used.append(conn)
+        if conn is not used[0]:
+            raise TimeoutError
+        return 503 if len(used) == 1 else 200, b"{}"
+
+    monkeypatch.setattr(_request.Request, "_round_trip", round_trip)
+    idle: list[_request.Connection] = []
+    transport = _transport.Transport([proxy.url], None, 5)
+    transport.call("/v1/renew", {}, resend_after=PATIENCE, idle=idle, patient_until=0)
+    _request.close_all(idle)
+    assert len(used) == 3
+
+
 def test_reclaim_needs_no_new_connection_to_a_balancer(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = count_connections(monkeypatch)
     replies = {"/v1/renew": (503, json.dumps(error(503, "GRACE")[1]).encode()), "/v1/reclaim": (200, b"{}")}

@@ -92,6 +92,7 @@ class Connection(http.client.HTTPConnection):
         super().__init__(member.host, member.port)
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
+        self.skip_once = False  # it is idle only in case the next connection leads to a silent site
 
     def __del__(self) -> None:
         self.close()  # a late request may have left it in the list of a lease that has ended
@@ -195,9 +196,10 @@ class Request:
             conn.close()
             raise
         self._socket = None
-        # Behind a load balancer, only a new connection can reach a member that serves. GRACE comes from one.
-        failed = response[0] >= 500 and b'"GRACE"' not in response[1]
-        if self._idle is None or not conn.sock or failed and not self.member.listed:
+        # Behind a load balancer, a new connection may reach a member that serves. GRACE comes from one.
+        if response[0] >= 500 and not self.member.listed:
+            conn.skip_once = getattr(self._decode(*response), "code", "") != "GRACE"
+        if self._idle is None or not conn.sock:
             conn.close()
         else:
             for other in list(self._idle):
@@ -212,6 +214,9 @@ class Request:
         idle = self._idle or []
         for conn in list(idle):
             if conn.member is self.member and conn.context is context:
+                if conn.skip_once:
+                    conn.skip_once = False
+                    continue
                 with contextlib.suppress(ValueError):  # another request has taken it
                     idle.remove(conn)
                     return conn
