@@ -92,8 +92,8 @@ type Info struct {
 	ElectionTimeout time.Duration
 	AuthorityLease  time.Duration // 0 without an arbiter
 	// ReconnectTime estimates how long the node's clients need to connect again, and so how slow responses
-	// may be after a failover. It is 0 if there are few clients, and behind a load balancer unless the client
-	// closed its previous session.
+	// may be after a failover. It is 0 if there are few clients, and behind a load balancer once the
+	// session has promptly renewed a lease.
 	ReconnectTime time.Duration
 }
 

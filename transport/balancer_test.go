@@ -93,3 +93,27 @@ func TestBusyMemberBehindABalancerCostsOneHandshake(t *testing.T) {
 		})
 	}
 }
+
+func TestLongWaitBehindABalancerEndsWithAPromptRenewal(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		b := &backend{reconnectTime: time.Minute, renew: func(_ context.Context, held []leases.Ref) ([]error, error) {
+			switch held[0].Name {
+			case "grace":
+				return []error{&leases.GraceError{Epoch: 2}}, nil
+			case "slow":
+				time.Sleep(time.Second)
+			}
+			return []error{nil}, nil
+		}}
+		defer serveOn(t, f.Host("lb"), b, twoMembers)()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		for _, name := range []string{"grace", "slow", "prompt"} {
+			_, err := c.session.Renew(t.Context(), []leases.Ref{{Name: name, Token: 1<<32 + 1}})
+			if got := c.session.Info().ReconnectTime; err != nil || (got == 0) != (name == "prompt") {
+				t.Errorf("%s: got %v and a ReconnectTime of %v", name, err, got)
+			}
+		}
+	})
+}

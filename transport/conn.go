@@ -256,22 +256,17 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
-	// A balancer may lead to a silent site several times in a row, so its clients have no time for a long wait.
-	// They wait only after a timeout, which a busy member would otherwise cause again.
-	estimate := s.info.ReconnectTime
-	if c.isBalancer(s.link.addr) && c.reconnect.abandoned == "" && c.reconnect.outages[s.domain].abandoned == "" {
-		s.info.ReconnectTime = 0
-	}
+	s.balanced = c.isBalancer(s.link.addr)
 	if s.domain == "" {
 		c.avoid, c.reconnect.abandoned, c.reconnect.refused = "", "", false
 	}
 	delete(c.reconnect.outages, s.domain)
 	c.reconnect.cancelPending(s.domain)
-	c.reconnect.estimate = estimate
+	c.reconnect.estimate = s.info.ReconnectTime
 	if !c.cfg.Direct && len(standbys) > 0 {
 		first := c.reconnect.standbys == nil
 		c.chooseStandby(s.domain, standbys)
-		c.running.Go(func() { s.keepStandby(first, estimate) })
+		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
 	// Under overload, a member guarantees only a few sessions to each connection of a client.

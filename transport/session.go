@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -20,6 +22,9 @@ import (
 // maxUnsent limits the send queue of a session.
 const maxUnsent = 131072
 
+// promptRenewal is a response time that shows that a member has no backlog.
+const promptRenewal = 500 * time.Millisecond
+
 // session is the client side of a Session stream. One goroutine sends the queued calls in batches,
 // and another receives. On an idle session the caller sends, which saves a change of goroutine.
 type session struct {
@@ -32,6 +37,9 @@ type session struct {
 	on     func(leases.Event)
 	wake   chan struct{} // wakes the sender
 	done   chan struct{} // closed when err is set
+
+	balanced bool        // it leads through a load balancer
+	settled  atomic.Bool // it has renewed or reclaimed a lease within promptRenewal
 
 	delivering []*call // buffer for deliver
 
@@ -168,7 +176,14 @@ func (l *link) openError(ctx context.Context, err error) error {
 }
 
 // Info implements leases.Session.
-func (s *session) Info() leases.Info { return s.info }
+func (s *session) Info() leases.Info {
+	info := s.info
+	if s.balanced && s.settled.Load() {
+		// A balancer may lead to a silent site several times in a row, so its clients have no time for a long wait.
+		info.ReconnectTime = 0
+	}
+	return info
+}
 
 // Done implements leases.Session.
 func (s *session) Done() <-chan struct{} { return s.done }
@@ -276,7 +291,17 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: renew}})
 	}
-	return s.doBatch(ctx, msgs)
+	return s.extend(ctx, msgs)
+}
+
+// extend sends renewals or reclaims.
+func (s *session) extend(ctx context.Context, msgs []*coorddv1.Call) ([]error, error) {
+	start := time.Now()
+	results, err := s.doBatch(ctx, msgs)
+	if err == nil && slices.Contains(results, nil) && time.Since(start) < promptRenewal {
+		s.settled.Store(true)
+	}
+	return results, err
 }
 
 // Reclaim implements leases.Session. It splits batches as Renew does.
@@ -295,7 +320,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Reclaim{Reclaim: reclaim}})
 	}
-	return s.doBatch(ctx, msgs)
+	return s.extend(ctx, msgs)
 }
 
 // doBatch makes the calls and returns their per-lease results in order, or the first call error.

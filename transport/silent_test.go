@@ -43,27 +43,6 @@ func TestDomainLeavesTheMemberAtWhichItTimedOut(t *testing.T) {
 	})
 }
 
-func TestClientBehindABalancerWaitsLongerOnlyAfterATimeout(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		f := memnet.New(1)
-		defer serveManyClients(t, f, "lb")()
-		c := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: f.Host("client")})
-		defer c.Close()
-		for _, domain := range []string{"@d", ""} {
-			for _, want := range []time.Duration{0, time.Minute} {
-				s, err := c.Open(t.Context(), leases.NewID(), domain, nil)
-				if err != nil {
-					t.Fatal(err)
-				}
-				if got := s.Info().ReconnectTime; got != want {
-					t.Errorf("domain %q: got a ReconnectTime of %v, want %v", domain, got, want)
-				}
-				s.Close()
-			}
-		}
-	})
-}
-
 // A member that is about to lead refuses a session just as one that is stopping does.
 func TestClientReturnsFromASilentStandby(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {

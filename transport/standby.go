@@ -97,7 +97,7 @@ func (c *Conn) connected(addr string) bool {
 }
 
 // keepStandby keeps the standby connected until the session ends.
-func (s *session) keepStandby(first bool, reconnectTime time.Duration) {
+func (s *session) keepStandby(first bool) {
 	for checks := 1; ; checks++ {
 		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
 		if first && checks == 1 {
@@ -105,7 +105,7 @@ func (s *session) keepStandby(first bool, reconnectTime time.Duration) {
 		}
 		due := time.Now().Add(delay)
 		if s.conn.awaitStandbyLoss(s.stream.Context(), delay) {
-			limit := min(max(maxStandbyRedial, reconnectTime), 2*maxStandbyRedial)
+			limit := min(max(maxStandbyRedial, s.info.ReconnectTime), 2*maxStandbyRedial)
 			due = time.Now().Add(minStandbyRedial + rand.N(limit-minStandbyRedial))
 		}
 		select {
