@@ -209,6 +209,9 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
 		e.Applied = resp.GetApplied()
 		e.Group, e.HasLeader = group, err == nil && resp.GetLeaderId() != ""
+		if e.HasLeader {
+			e.HasLeaderAt = e.LastContact
+		}
 	})
 	for _, p := range resp.GetPeers() {
 		p.Name = identity.NameOf(p.GetServerId())

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -73,6 +74,9 @@ func (r *router) recovery() server.Recovery {
 	}
 	alone, margin := time.Since(g.Raft.LastContact()), r.voterMargin(g.Servers())
 	_, leader := g.Raft.LeaderWithID()
+	if leader == "" && margin > 0 && !g.Raft.LastContact().IsZero() && r.othersHaveLeader(alone) {
+		return server.RecoveryElsewhere
+	}
 	stalemate := margin == 0 && !driver.inUse() // neither half can serve
 	if leader != "" || alone > leases.DefaultTTL || margin > 0 || stalemate {
 		return server.RecoveryUnknown
@@ -87,6 +91,15 @@ func (r *router) recovery() server.Recovery {
 		})
 	}
 	return recovery
+}
+
+// othersHaveLeader reports whether a peer still has a leader, although this node has had none for the time alone.
+// A follower needs up to three election timeouts to notice a crash, and its response may take another.
+func (r *router) othersHaveLeader(alone time.Duration) bool {
+	noticed := r.clock.Now().Add(4*r.cfg.ElectionTimeout - alone)
+	return slices.ContainsFunc(r.dir.Reachable(), func(p directory.Peer) bool {
+		return p.HasLeader && noticed.Before(p.HasLeaderAt)
+	})
 }
 
 // voterMargin returns the number of voters that this node reaches, minus the number of the others.

@@ -117,3 +117,24 @@ func TestLongWaitBehindABalancerEndsWithAPromptRenewal(t *testing.T) {
 		}
 	})
 }
+
+func TestClientLeavesAMemberBehindABalancerThatNeverOpensASession(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		var cutOff atomic.Bool
+		defer serveOn(t, f.Host("lb"), &backend{reconnectTime: time.Minute, open: func(ctx context.Context) error {
+			if cutOff.Load() {
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		}}, twoMembers)()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		cutOff.Store(true)
+		c.session.Close()
+		time.Sleep(time.Second)
+		if dials, _ := c.open(7); dials < 3 {
+			t.Errorf("got %d dials in 7 tries, want at least 3", dials)
+		}
+	})
+}

@@ -256,6 +256,7 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
+	s.link.timeouts.Store(0)
 	s.balanced = c.isBalancer(s.link.addr)
 	if s.domain == "" {
 		c.avoid, c.reconnect.abandoned, c.reconnect.refused = "", "", false

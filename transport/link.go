@@ -60,6 +60,7 @@ type link struct {
 	accepted     atomic.Bool  // the latest dial has reached its handshake
 	lastRead     atomic.Int64 // the link's age when the node last sent data
 	reads        atomic.Int64 // how often it has done so
+	timeouts     atomic.Int64 // consecutive visits of searches that timed out while it was connected
 	// queuedAt is when the member last reported that the latest dial's handshake is queued, or nil.
 	queuedAt atomic.Pointer[time.Time]
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
@@ -328,12 +329,13 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 }
 
 // suspect reports whether a timeout may be the fault of l, because it has been quiet or may lead
-// through a load balancer with few clients. Otherwise the node is just busy, and a new handshake would add to that.
+// through a load balancer. Otherwise the node is just busy, and a new handshake would add to that. With many
+// clients, that is also the likely cause of the first timeout behind a balancer.
 func (c *Conn) suspect(l *link) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	quiet := time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
-	return quiet || c.reconnect.estimate == 0 && c.mayBalance(l.addr)
+	return quiet || c.mayBalance(l.addr) && (c.reconnect.estimate == 0 || l.timeouts.Load() != 1)
 }
 
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and

@@ -328,6 +328,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			try, err = c.visitWithProbe(try, l, s, visit)
 		}
 		connected := l.cc.GetState() == connectivity.Ready
+		if err != nil && connected && contextDone(try) {
+			l.timeouts.Add(1)
+		} else if s.referrer != addr {
+			l.timeouts.Store(0)
+		}
 		if err != nil && connected && !contextDone(try) && s.referrer != addr &&
 			time.Since(l.created) > rebalanceAfter {
 			c.rebalance(l) // this member may be cut off from the others

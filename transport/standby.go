@@ -36,7 +36,9 @@ const (
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
 	// members are cut off. With the last wait, it covers a takeover at the defaults.
 	maxQueueTime = 8 * time.Second
-	// maxHandshakeWait is the same for a member that has only accepted the connection, and may be frozen.
+	// maxSlowWaits limits those waits behind a load balancer, if a timeout has already used part of the lease.
+	maxSlowWaits = 2
+	// maxHandshakeWait is like maxQueueTime for a member that has only accepted the connection, and may be frozen.
 	maxHandshakeWait = 5 * time.Second
 )
 
@@ -206,9 +208,9 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		if !c.connected(addr) || c.unreachableError(addr) != nil || slices.Contains(ready, addr) {
 			continue
 		}
-		// Behind a balancer, the client abandoned only one connection, and only until that receives data.
-		responsive := r.estimate > 0 && c.isBalancer(addr) && c.links[addr].lastRead.Load() >= 0
-		if responsive || addr != r.abandoned && addr != o.abandoned {
+		// Behind a balancer, the client abandoned only one connection. The next may be too slow for a search.
+		slow := r.estimate > 0 && c.isBalancer(addr) && c.links[addr].timeouts.Load() > 0 && o.waits < maxSlowWaits
+		if slow || addr != r.abandoned && addr != o.abandoned {
 			ready = append(ready, addr)
 		}
 	}

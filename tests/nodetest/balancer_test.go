@@ -125,18 +125,7 @@ func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: config, cost: 10, oneStore: true, run: func(c *Cluster) {
 				lost, other := c.LeaderSite()
-				var names []string
-				for i := range 300 {
-					names = append(names, fmt.Sprint("job", i))
-				}
-				addrs := c.balancer(other, names...)
-				jobs := make([]*Job, len(names))
-				var starting sync.WaitGroup
-				for i, name := range names { // at every phase of the renewal interval
-					starting.Go(func() { jobs[i] = c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}) })
-					time.Sleep(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
-				}
-				starting.Wait()
+				jobs := c.startBalancedJobs(other, 300)
 				var rest []int
 				for i, site := range config.Sites {
 					if site != lost {
@@ -153,6 +142,36 @@ func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
 			}})
 		})
 	}
+}
+
+// The follower still reaches a majority, so it could expect an election and queue its clients.
+func TestJobsLeaveAFollowerThatHasLostOnlyTheLeader(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{cost: 30, oneStore: true, run: func(c *Cluster) {
+		jobs, leader := c.startBalancedJobs("", 300), c.Leader()
+		c.Partition(c.nodes(leader), c.nodes((leader+1)%c.Size()))
+		time.Sleep(leases.DefaultTTL)
+		if least := c.checkJobsRun(jobs); least < 3*time.Second {
+			c.Violationf("a job had only %v to spare", least)
+		}
+	}})
+}
+
+// startBalancedJobs starts n jobs that reach only a load balancer at their site.
+func (c *Cluster) startBalancedJobs(site string, n int) []*Job {
+	var names []string
+	for i := range n {
+		names = append(names, fmt.Sprint("job", i))
+	}
+	addrs := c.balancer(site, names...)
+	jobs := make([]*Job, len(names))
+	var starting sync.WaitGroup
+	for i, name := range names { // at every phase of the renewal interval
+		starting.Go(func() { jobs[i] = c.StartJob(name, ClientConfig{Addrs: addrs, Site: site}) })
+		time.Sleep(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
+	}
+	starting.Wait()
+	return jobs
 }
 
 func TestClientLeavesIsolatedMemberBehindBalancer(t *testing.T) {

@@ -56,6 +56,7 @@ type Peer struct {
 	Applied                        uint64           // Raft index
 	Group                          leases.ID        // its Raft group
 	HasLeader                      bool             // it knows a leader of that group
+	HasLeaderAt                    clock.Instant    // when it last said so, or 0
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
 	Clients                        int              // as reported by the peer

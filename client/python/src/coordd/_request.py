@@ -182,6 +182,8 @@ class Request:
                 if self._canceled:
                     raise
                 self.connected = False
+        for skipped in list(self._idle or []):
+            skipped.skip_once &= skipped.member is not self.member
         return self._exchange_on(Connection(self.member, context), path, body, timeout, wait)
 
     def _exchange_on(
@@ -215,7 +217,6 @@ class Request:
         for conn in list(idle):
             if conn.member is self.member and conn.context is context:
                 if conn.skip_once:
-                    conn.skip_once = False
                     continue
                 with contextlib.suppress(ValueError):  # another request has taken it
                     idle.remove(conn)

@@ -104,7 +104,9 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 			s.infof("cron %s: next is key %q, in %v",
 				s.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
 		}
-		if at.After(now) {
+		if retryAt := now.Add(connectInterval); !s.connected && at.After(retryAt) {
+			s.sleepUntil(retryAt)
+		} else if at.After(now) {
 			s.sleepUntil(at)
 		} else if err := s.runDue(ctx, c, due, listed.Due(s.schedule.Schedule, due)); err != nil {
 			return err
@@ -114,8 +116,11 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	return s.routineExit(0, nil)
 }
 
+// connectInterval is how often an idle scheduler calls connectEarly until that succeeds.
+const connectInterval = time.Minute
+
 // connectEarly opens the first session, or a cluster that fills up later would refuse the first run as a new
-// client. After a failure, that run tries again and reports the cause.
+// client. Only that run reports a failure.
 func (s *scheduler) connectEarly(ctx context.Context, c *client.Client) {
 	ctx, cancel := context.WithTimeout(ctx, s.conn.Timeout)
 	defer cancel()
