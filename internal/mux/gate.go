@@ -287,7 +287,11 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
-		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, "reads") // every turn ends soon
+		backlog := c.source // or each read of a holder would wait for one on every busy connection of its rule
+		if n <= smallRead {
+			backlog += " small"
+		}
+		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, backlog) // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}
 	return n, err

@@ -224,6 +224,8 @@ const (
 	freeReads = 4
 	// freeBytes per rule and second are enough for the renewals of thousands of HTTP clients with tokens.
 	freeBytes = 1 << 20
+	// smallRead is enough for one renewal with a token.
+	smallRead = 2 << 10
 )
 
 // requestTurn is the turn of one request. A nil *requestTurn is its context key.
