@@ -36,10 +36,13 @@ func busyError(addr string) error {
 
 // awaitBackoff returns the latest refusal if ctx ends before c may dial again.
 func (c *Conn) awaitBackoff(ctx context.Context) error {
+	if !c.isNew() {
+		return nil
+	}
 	c.mu.Lock()
 	a := c.admission
 	c.mu.Unlock()
-	if wait := time.Until(a.retryAt); wait > 0 && c.isNew() {
+	if wait := time.Until(a.retryAt); wait > 0 {
 		select {
 		case <-time.After(wait):
 		case <-ctx.Done():

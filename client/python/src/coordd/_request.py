@@ -215,9 +215,7 @@ class Request:
     def _take_idle(self, context: ssl.SSLContext | None) -> Connection | None:
         idle = self._idle or []
         for conn in list(idle):
-            if conn.member is self.member and conn.context is context:
-                if conn.skip_once:
-                    continue
+            if conn.member is self.member and conn.context is context and not conn.skip_once:
                 with contextlib.suppress(ValueError):  # another request has taken it
                     idle.remove(conn)
                     return conn
