@@ -93,7 +93,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	c := &Conn{
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
 		delegates: map[string]string{}, unreachable: map[string]unreachable{},
-		reconnect: reconnectState{pending: map[pendingKey]*pendingOpen{}},
+		reconnect: reconnectState{backends: map[string]string{}, pending: map[pendingKey]*pendingOpen{}},
 	}
 	if cfg.NewClient {
 		c.ticket.Store(new(mux.NoTicket))
@@ -266,7 +266,7 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	c.reconnect.estimate = s.info.ReconnectTime
 	if !c.cfg.Direct && len(standbys) > 0 {
 		first := c.reconnect.standbys == nil
-		c.chooseStandby(s.domain, standbys)
+		c.chooseStandby(s, standbys)
 		c.running.Go(func() { s.keepStandby(first) })
 	}
 	s.link.refs++
@@ -297,7 +297,8 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Lock()
 	s.link.sessions--
-	redial := closed && c.mayBalance(s.link.addr)
+	balanced := c.dependsOnBalancer(s.link.addr)
+	redial := closed && balanced && c.mayBalance(s.link.addr)
 	switch {
 	case policyChanged(err):
 		if s.domain == "" {
@@ -315,7 +316,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		if closed {
 			c.reconnect.abandoned = s.link.addr
 		} else if errors.Is(err, leases.ErrUnavailable) ||
-			errors.Is(err, leases.ErrNotLeader) && !c.isBalancer(s.link.addr) { // a leader hands over before it stops
+			errors.Is(err, leases.ErrNotLeader) && !balanced { // a leader hands over before it stops
 			c.reconnect.stopped = s.link.addr
 		}
 		if other, ok := errors.AsType[*leases.NotLeaderError](err); ok {

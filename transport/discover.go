@@ -32,6 +32,15 @@ func (c *Conn) learnMembers(addrs []string) {
 	}
 }
 
+// learnBackend records which member a connection to addr has reached.
+func (c *Conn) learnBackend(addr, member string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if slices.Contains(c.cfg.Addrs, addr) {
+		c.reconnect.backends[addr] = member
+	}
+}
+
 // knows reports whether addr is configured or discovered. The caller must hold mu.
 func (c *Conn) knows(addr string) bool {
 	return slices.Contains(c.cfg.Addrs, addr) || slices.Contains(c.members, addr)

@@ -114,6 +114,9 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	var members []string
 	for _, m := range r.GetCluster().GetMembers() {
 		members = append(members, m.GetAddress())
+		if m.GetName() == r.GetCluster().GetNode() {
+			c.learnBackend(l.addr, m.GetAddress())
+		}
 	}
 	c.learnMembers(members)
 	return nil

@@ -178,7 +178,12 @@ func (l *link) openError(ctx context.Context, err error) error {
 // Info implements leases.Session.
 func (s *session) Info() leases.Info {
 	info := s.info
-	if s.balanced && s.settled.Load() {
+	if info.ReconnectTime == 0 || !s.balanced || !s.settled.Load() {
+		return info
+	}
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	if s.conn.dependsOnBalancer(s.link.addr) {
 		// A balancer may lead to a silent site several times in a row, so its clients have no time for a long wait.
 		info.ReconnectTime = 0
 	}

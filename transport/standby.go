@@ -18,7 +18,7 @@ import (
 )
 
 // When a leader or site fails, all clients need a new session at once. To need no handshake then, each
-// keeps a standby connection to a member at another site.
+// keeps a standby connection to a member at another site, at its own address or at a configured one.
 const (
 	// standbyDelay spares short commands the second connection.
 	standbyDelay = time.Second
@@ -44,7 +44,8 @@ const (
 
 // reconnectState is what a Conn needs to replace its session. Conn.mu guards it.
 type reconnectState struct {
-	standbys       []string  // the members that may be the standby, which is the first; nil before any session
+	standbys       []string  // the addresses that may be the standby, which is the first; nil before any session
+	offered        []string  // the members that suit a standby, by their own addresses
 	abandoned      string    // where the client itself closed its last session, or was refused the next
 	refused        bool      // it was refused there
 	stopped        string    // where a session last broke or lost its leader; later sessions keep it
@@ -53,8 +54,9 @@ type reconnectState struct {
 
 	estimate time.Duration // the latest leases.Info.ReconnectTime
 
-	outages map[string]outage           // by domain, or "" for the serving node
-	pending map[pendingKey]*pendingOpen // those that no try waits for
+	backends map[string]string           // by balancer, the address of the member that its latest check reached
+	outages  map[string]outage           // by domain, or "" for the serving node
+	pending  map[pendingKey]*pendingOpen // those that no try waits for
 }
 
 // outage lasts from the end of a session until it is replaced.
@@ -73,23 +75,51 @@ func (r *reconnectState) setOutage(domain string, o outage) {
 	r.outages[domain] = o
 }
 
-// chooseStandby prefers a member that is connected, and then one that a rolling restart has already
-// passed. The caller must hold mu.
-func (c *Conn) chooseStandby(domain string, offered []string) {
-	if domain != "" && c.reconnect.forServingNode {
+// chooseStandby orders the offered members, and the balancers that s does not use. It prefers an address that is
+// connected, then one that a rolling restart has already passed, and then one of the kind that s could reach.
+// The caller must hold mu.
+func (c *Conn) chooseStandby(s *session, offered []string) {
+	r := &c.reconnect
+	if s.domain != "" && r.forServingNode {
 		return
 	}
-	c.reconnect.forServingNode = domain == ""
-	addrs := slices.Clone(offered[:min(len(offered), maxMembers)])
+	r.forServingNode, r.offered = s.domain == "", offered[:min(len(offered), maxMembers)]
+	addrs := slices.Clone(r.offered)
+	for _, addr := range c.cfg.Addrs {
+		if addr != s.link.addr && c.isBalancer(addr) {
+			addrs = append(addrs, addr)
+		}
+	}
+	rank := func(addr string) int {
+		switch {
+		case !r.suits(addr):
+			return 4
+		case c.connected(addr):
+			return 0
+		case addr == r.stopped:
+			return 1
+		case c.isBalancer(addr) == s.balanced:
+			return 2
+		}
+		return 3
+	}
 	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
-	i := slices.IndexFunc(addrs, c.connected)
-	if i < 0 {
-		i = slices.Index(addrs, c.reconnect.stopped)
-	}
-	if i > 0 {
-		addrs[0], addrs[i] = addrs[i], addrs[0]
-	}
-	c.reconnect.standbys = addrs
+	slices.SortStableFunc(addrs, func(a, b string) int { return rank(a) - rank(b) })
+	r.standbys = addrs
+}
+
+// suits reports false for a balancer that has led to a member that was not offered.
+func (r *reconnectState) suits(addr string) bool {
+	member, checked := r.backends[addr]
+	return !checked || slices.Contains(r.offered, member)
+}
+
+// dependsOnBalancer reports whether the client has no quicker way to leave the member at addr than to dial addr
+// again. The caller must hold mu.
+func (c *Conn) dependsOnBalancer(addr string) bool {
+	r := &c.reconnect
+	hasStandby := len(r.standbys) > 0 && r.standbys[0] != addr && r.suits(r.standbys[0]) && c.connected(r.standbys[0])
+	return c.isBalancer(addr) && !hasStandby
 }
 
 // connected reports whether a call to addr needs no handshake. The caller must hold mu.
@@ -146,11 +176,11 @@ func (s *session) refreshMembers() {
 	s.conn.learnMembers(opened.Members)
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
-	s.conn.chooseStandby(s.domain, opened.Standbys)
+	s.conn.chooseStandby(s, opened.Standbys)
 	s.conn.reconnect.estimate = time.Duration(opened.ReconnectTimeMs) * time.Millisecond
 }
 
-// checkStandbys reports whether a member responds. The first that does becomes the standby.
+// checkStandbys reports whether a suitable member responds. The first that does becomes the standby.
 func (c *Conn) checkStandbys(session context.Context) bool {
 	c.mu.Lock()
 	addrs := c.reconnect.standbys
@@ -176,11 +206,17 @@ func (c *Conn) checkStandby(session context.Context, addr string) bool {
 	}
 	ctx, cancel := context.WithTimeout(session, handshakeTimeout)
 	defer cancel()
-	if err = c.verifyAdvertised(ctx, l); err == nil {
-		_, err = healthv1.NewHealthClient(l.cc).Check(ctx, &healthv1.HealthCheckRequest{})
+	c.mu.Lock()
+	balanced := c.isBalancer(addr)
+	c.mu.Unlock()
+	_, err = healthv1.NewHealthClient(l.cc).Check(ctx, &healthv1.HealthCheckRequest{})
+	if err == nil && (balanced || c.isAdvertised(addr)) {
+		err = c.verifyCluster(ctx, l)
 	}
 	c.releaseLink(l, err != nil && session.Err() == nil)
-	return err == nil
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return err == nil && c.reconnect.suits(addr)
 }
 
 // reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
@@ -209,7 +245,8 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 			continue
 		}
 		// Behind a balancer, the client abandoned only one connection. The next may be too slow for a search.
-		slow := r.estimate > 0 && c.isBalancer(addr) && c.links[addr].timeouts.Load() > 0 && o.waits < maxSlowWaits
+		slow := r.estimate > 0 && c.dependsOnBalancer(addr) && c.links[addr].timeouts.Load() > 0 &&
+			o.waits < maxSlowWaits
 		if slow || addr != r.abandoned && addr != o.abandoned {
 			ready = append(ready, addr)
 		}
@@ -289,7 +326,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		r.setOutage(domain, o)
 	case !alive: // the connection failed, and the next try uses another standby
 		c.unreachable[addr] = unreachable{err, time.Now().Add(retryAfterRefusal)}
-	case r.estimate > 0 && domain == "" && addr == r.stopped && addr != r.abandoned && !c.isBalancer(addr) &&
+	case r.estimate > 0 && domain == "" && addr == r.stopped && addr != r.abandoned && !c.dependsOnBalancer(addr) &&
 		errors.Is(err, leases.ErrUnavailable):
 		// It is probably still stopping, so the next try asks the standby instead of dialing the others.
 		r.abandoned, r.refused = addr, true

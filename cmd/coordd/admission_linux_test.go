@@ -42,9 +42,11 @@ func TestNewClientsDoNotEndLeases(t *testing.T) {
 	const cpus, interval = 0.1, time.Second / 30
 	const limit = int(cpus * node.ClientsPerCPU)
 	for name, start := range map[string]func(*deployment, int) holders{
-		"go":       goClients{interval: interval}.start,
-		"balancer": goClients{interval: interval, balanced: true}.start,
-		"python":   pythonClients{interval}.start,
+		"go":              goClients{interval: interval}.start,
+		"python balancer": pythonClients{interval: interval, balancers: 1}.start,
+		"per site":        goClients{interval: interval, balancers: 2}.start,
+		"balancer":        goClients{interval: interval, balancers: 1}.start,
+		"python":          pythonClients{interval: interval}.start,
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := newLoadDeployment(t)

@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"maps"
 	"net"
 	"os/exec"
 	"path/filepath"
@@ -38,27 +40,40 @@ func (n *countingNetwork) Dial(ctx context.Context, addr string) (net.Conn, erro
 	return conn, err
 }
 
-const balancerAddr = "127.0.0.1:1"
-
-// balancedNetwork reaches only balancerAddr, which leads to the running members in turn. It stands for
-// a load balancer on another machine, so it copies no data.
+// balancedNetwork leads each balancer's address to its running members in turn. It stands for load balancers on
+// other machines, so it copies no data.
 type balancedNetwork struct {
 	transport.Network
-	members []string
-	next    atomic.Int64
+	backends map[string][]string // by the balancer's address
+	direct   bool                // other addresses respond too
+	next     atomic.Int64
 }
 
 func (n *balancedNetwork) Dial(ctx context.Context, addr string) (conn net.Conn, err error) {
-	if addr != balancerAddr {
+	members := n.backends[addr]
+	if members == nil && n.direct {
+		return n.Network.Dial(ctx, addr)
+	} else if members == nil {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	for range 2 * len(n.members) {
-		if conn, err = n.Network.Dial(ctx, n.members[int(n.next.Add(1))%len(n.members)]); err == nil {
+	for range 2 * len(members) {
+		if conn, err = n.Network.Dial(ctx, members[int(n.next.Add(1))%len(members)]); err == nil {
 			break
 		}
 	}
 	return conn, err
+}
+
+// balancerBackends divides the members among n addresses. The lowest leads to the leader.
+func balancerBackends(d *deployment, n int) map[string][]string {
+	leader, _ := d.waitLeader("the cluster serves")
+	backends := map[string][]string{}
+	for i := 0; n > 0 && i < len(d.addrs); i++ {
+		addr := fmt.Sprint("127.0.0.1:", 1+i*n/len(d.addrs))
+		backends[addr] = append(backends[addr], d.addrs[leader^i])
+	}
+	return backends
 }
 
 // holders is a group of clients that each hold a lease.
@@ -113,7 +128,9 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		<-time.After(3 * time.Second)
 		killSite(d, leader)
 	}
-	plain, balanced, delegated := goClients{}.start, goClients{balanced: true}.start, goClients{prefix: "@jobs/"}.start
+	plain, balanced, delegated := goClients{}.start, goClients{balancers: 1}.start, goClients{prefix: "@jobs/"}.start
+	perSite, perMember := goClients{balancers: 2}.start, goClients{balancers: 4}.start
+	aliased := goClients{balancers: 4, direct: true}.start
 	for name, tc := range map[string]struct {
 		start func(d *deployment, clients int) holders
 		fault func(d *deployment, leader int)
@@ -124,15 +141,24 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"go/rolling restart":       {plain, restartInTurn(1, 0), []int{500, 2000}},
 		"go/leader restarts first": {plain, restartInTurn(0, 0), []int{2000}},
 		// Most clients replace their standby during each pause.
-		"go/slow restart":              {plain, restartInTurn(0, 20*time.Second), []int{500}},
-		"balancer/site killed":         {balanced, killSite, []int{500, 2000}},
-		"balancer/rolling restart":     {balanced, restartInTurn(1, 0), []int{2000}},
-		"balancer/flooded site killed": {balanced, flooded, []int{100}},
-		"python/flooded site killed":   {pythonClients{}.start, flooded, []int{100}},
-		"delegated/rolling restart":    {delegated, restartInTurn(1, 0), []int{500, 2000}},
-		"python/leader killed":         {pythonClients{}.start, killLeader, []int{500, 2000}},
-		"python/site killed":           {pythonClients{}.start, killSite, []int{500, 2000}},
-		"python/rolling restart":       {pythonClients{}.start, restartInTurn(1, 0), []int{500, 2000}},
+		"go/slow restart":                 {plain, restartInTurn(0, 20*time.Second), []int{500}},
+		"balancer/site killed":            {balanced, killSite, []int{500, 2000}},
+		"balancer/rolling restart":        {balanced, restartInTurn(1, 0), []int{2000}},
+		"balancer/flooded site killed":    {balanced, flooded, []int{100}},
+		"per site/site killed":            {perSite, killSite, []int{2000}},
+		"per site/rolling restart":        {perSite, restartInTurn(1, 0), []int{2000}},
+		"per member/site killed":          {perMember, killSite, []int{2000}},
+		"per member/rolling restart":      {perMember, restartInTurn(1, 0), []int{2000}},
+		"aliases/site killed":             {aliased, killSite, []int{2000}},
+		"aliases/rolling restart":         {aliased, restartInTurn(1, 0), []int{2000}},
+		"python balancer/site killed":     {pythonClients{balancers: 1}.start, killSite, []int{500, 1000}},
+		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{1000}},
+		"python per site/site killed":     {pythonClients{balancers: 2}.start, killSite, []int{1000}},
+		"python/flooded site killed":      {pythonClients{}.start, flooded, []int{100}},
+		"delegated/rolling restart":       {delegated, restartInTurn(1, 0), []int{500, 2000}},
+		"python/leader killed":            {pythonClients{}.start, killLeader, []int{500, 2000}},
+		"python/site killed":              {pythonClients{}.start, killSite, []int{500, 2000}},
+		"python/rolling restart":          {pythonClients{}.start, restartInTurn(1, 0), []int{500, 2000}},
 	} {
 		for _, clients := range tc.sizes {
 			t.Run(
@@ -146,6 +172,8 @@ func TestManyClientsKeepLeases(t *testing.T) {
 // newLoadDeployment returns a deployment for many clients, whose nodes are not started yet.
 func newLoadDeployment(t *testing.T) *deployment {
 	d := newDeployment(t, arbiterTable(t))
+	// For a region that it does not know, the AWS SDK compiles regular expressions in every call.
+	setenv(t, "COORDD_ARBITER_REGION", "us-east-1")
 	// The proxies run in this process, where the clients would delay them.
 	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
 	f, err := pki.Client(filepath.Dir(d.client.ca), "holder", time.Hour) // no limit applies to a member's certificate
@@ -173,9 +201,10 @@ func testManyClients(t *testing.T, clients int, start func(*deployment, int) hol
 
 // goClients describes clients in this process.
 type goClients struct {
-	balanced bool          // they reach only a load balancer
-	prefix   string        // of the lease names
-	interval time.Duration // if set, one starts after each, without waiting for a lease
+	balancers int           // if set, they know only that many addresses, which divide the members
+	direct    bool          // they can still reach the members' own addresses
+	prefix    string        // of the lease names
+	interval  time.Duration // if set, one starts after each, without waiting for a lease
 }
 
 type goHolders struct {
@@ -185,17 +214,18 @@ type goHolders struct {
 
 func (g goClients) start(d *deployment, clients int) holders {
 	t, network := d.t, transport.TCP()
-	if g.balanced {
-		network = &balancedNetwork{Network: network, members: d.addrs}
+	leader, _ := d.waitLeader("the cluster serves")
+	backends := balancerBackends(d, g.balancers)
+	if g.balancers > 0 {
+		network = &balancedNetwork{Network: network, backends: backends, direct: g.direct}
 	}
 	tls, h := d.client.load(t), &goHolders{network: &countingNetwork{Network: network}}
-	leader, _ := d.waitLeader("the cluster serves")
 	h.held = make([]atomic.Pointer[client.Lease], clients)
 	hold := func(i int, wait time.Duration) error {
 		first := (leader + 2 + i) % len(d.addrs) // a delegate is not at the leader's site
 		addrs := slices.Concat(d.addrs[first:], d.addrs[:first])
-		if g.balanced {
-			addrs = []string{balancerAddr}
+		if g.balancers > 0 {
+			addrs = slices.Sorted(maps.Keys(backends))
 		}
 		c, err := client.Dial(addrs, client.WithTLS(tls), client.WithNetwork(h.network), client.WithLogger(nil))
 		if err != nil {
@@ -211,7 +241,7 @@ func (g goClients) start(d *deployment, clients int) holders {
 	// Behind a balancer, a client first waits for the leader's address, so several start at once.
 	var starting errgroup.Group
 	starting.SetLimit(1)
-	if g.balanced {
+	if g.balancers > 0 {
 		starting.SetLimit(100)
 	}
 	for i := range clients {
@@ -256,9 +286,9 @@ func (h *goHolders) observe() holdersReport {
 }
 
 // pythonHolder runs argv[2] clients. If argv[3] is not 0, one starts after each such interval, without waiting
-// for a lease. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
+// for a lease. argv[4] has the result of balancerBackends. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
 const pythonHolder = `
-import logging, os, signal, socket, sys, threading, time
+import json, logging, os, random, signal, socket, sys, threading, time
 import coordd
 
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
@@ -266,14 +296,27 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
 # hundreds of them use all the CPU, which separate programs would not.
 sys.setswitchinterval(1)
 opened, connect = [], socket.create_connection
+backends = json.loads(sys.argv[4])
+
+def balance(address, timeout):
+    host, port = address
+    if not (members := backends.get(f"{host}:{port - 1}")):
+        time.sleep(timeout)
+        raise TimeoutError
+    for member in random.sample(members, len(members)):
+        try:
+            return connect((host, int(member.split(":")[1]) + 1), timeout)
+        except ConnectionRefusedError:
+            pass
+    raise ConnectionRefusedError
 
 def counted(*args):
-    sock = connect(*args)
+    sock = (balance if backends else connect)(*args)
     opened.append(1)
     return sock
 
 socket.create_connection = counted
-addrs, held = sys.argv[1].split(","), []
+addrs, held = list(backends) or sys.argv[1].split(","), []
 logging.disable(logging.WARNING)
 
 def hold(i):
@@ -304,15 +347,20 @@ os._exit(0)
 // pythonHolders are several processes, so that no interpreter lock limits the clients.
 type pythonHolders []*process
 
-// pythonClients describes clients in other processes.
-type pythonClients struct{ interval time.Duration } // as in goClients
+// pythonClients describes clients in other processes. Its fields are as in goClients.
+type pythonClients struct {
+	balancers int
+	interval  time.Duration
+}
 
 func (c pythonClients) start(d *deployment, clients int) holders {
 	const processes = 10
 	var h pythonHolders
+	backends, err := json.Marshal(balancerBackends(d, c.balancers))
+	noError(d.t, err)
 	for range processes {
 		cmd := exec.Command("../../scripts/python", "-", strings.Join(d.addrs, ","), fmt.Sprint(clients/processes),
-			fmt.Sprint(c.interval.Seconds()*processes))
+			fmt.Sprint(c.interval.Seconds()*processes), string(backends))
 		cmd.Stdin = strings.NewReader(pythonHolder)
 		cmd.Env = append(environ(d.t), "COORDD_CA="+d.client.ca, "COORDD_CERT="+d.client.cert,
 			"COORDD_KEY="+d.client.key)

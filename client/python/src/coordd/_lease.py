@@ -278,6 +278,10 @@ class Lease:
 
         def final(err: Error) -> bool:
             self._renew_error = err
+            # A reclaim is useless once its epoch has ended, so return to renewing if members keep rejecting it.
+            # A timeout would discard a slow reclaim, and with it the connection.
+            if reclaim and err.code and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
+                return True
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
         idle = self._idle if self._deadline or not uses_gevent() else None
@@ -314,9 +318,7 @@ class Lease:
                 continue
             self._renew_now = False
             try:
-                # A reclaim is useless once its epoch has ended, so return to renewing soon.
-                timeout = max(self._ttl / 4, SLOW_RESPONSE) if reclaim else self._ttl
-                sent = self._renew(timeout, check, reclaim)
+                sent = self._renew(self._ttl, check, reclaim)
             except LeaseLost as err:
                 if self.remaining():
                     self._end(str(err))

@@ -93,6 +93,10 @@ class Connection(http.client.HTTPConnection):
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
         self.skip_once = False  # it is idle only in case the next connection leads to a silent site
+        self.last_read: float | None = None  # when the member last sent a response, or a part of its handshake
+
+    def record_read(self) -> None:
+        self.last_read = now()
 
     def __del__(self) -> None:
         self.close()  # a late request may have left it in the list of a lease that has ended
@@ -111,6 +115,7 @@ class Request:
         self.member, self._credentials, self._idle = member, credentials, idle
         self.sent = now()
         self.connected = self.tls_failed = self.too_busy = False
+        self.connection: Connection | None = None  # the latest that it used
         self._socket: socket.socket | None = None
         self._canceled = False
         self._begun: Connection | None = None  # send reads its response
@@ -132,7 +137,7 @@ class Request:
                 return None
             conn.sock.settimeout(timeout)
             self._write(conn, path, body)
-            self._begun, self.connected = conn, True
+            self._begun, self.connection, self.connected = conn, conn, True
             try:
                 socket.socket.recv(conn.sock, 1, socket.MSG_PEEK)  # below TLS
             except TimeoutError:
@@ -189,6 +194,7 @@ class Request:
     def _exchange_on(
         self, conn: Connection, path: str, body: bytes | None, timeout: float, wait: bool
     ) -> tuple[int, bytes]:
+        self.connection = conn
         try:
             if not conn.sock:
                 self._open(conn, timeout)
@@ -198,6 +204,7 @@ class Request:
             conn.close()
             raise
         self._socket = None
+        conn.record_read()
         # Behind a load balancer, a new connection may reach a member that serves. GRACE comes from one.
         if response[0] >= 500 and not self.member.listed:
             conn.skip_once = getattr(self._decode(*response), "code", "") != "GRACE"
@@ -225,7 +232,8 @@ class Request:
         conn.sock = self.member.connect(timeout)
         self.connected = True
         if conn.context and self._credentials:
-            conn.sock = handshake(self._credentials.for_handshake(conn.context), conn.sock, self.member.host)
+            context = self._credentials.for_handshake(conn.context)
+            conn.sock = handshake(context, conn.sock, self.member.host, conn.record_read)
         if self.member.cluster:
             status, text = self._round_trip(conn, "/v1/status", None)
             if status != 200 or json.loads(text)["cluster"]["cluster"] != self.member.cluster:

@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 import threading
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,6 +16,8 @@ PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTI
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
 NO_TICKET = "coordd-new"  # in its place, it lets a busy member refuse a client that holds no lease
+# The second protocol asks a member to send QUEUED_ALERT while the handshake waits (internal/mux/throttle.go).
+PROTOCOLS, QUEUED_ALERT = ["http/1.1", "coordd-queued"], bytes([21, 3, 3, 0, 2, 1, 112])
 JWT = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]*")
 
 
@@ -56,7 +59,7 @@ class Credentials:
         """
         self._while_new = None
         if not self._ticket and TICKET.fullmatch(ticket) and self._first_ticket.acquire(blocking=False):
-            self._loaded[1].set_alpn_protocols(["http/1.1", ticket])
+            self._loaded[1].set_alpn_protocols([*PROTOCOLS, ticket])
             self._ticket = ticket
 
     def headers(self) -> dict[str, str]:
@@ -77,7 +80,7 @@ class Credentials:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root
         context.set_ciphers("DEFAULT:@SECLEVEL=1")  # Go's key sizes; TLS 1.3 has its own ciphers
         if self._ticket:
-            context.set_alpn_protocols(["http/1.1", self._ticket])
+            context.set_alpn_protocols([*PROTOCOLS, self._ticket])
         context.load_verify_locations(cadata=self._ca)
         if self._pair:
             if problem := validity_problem(read_certificates(self._pair[0])[0]):
@@ -94,10 +97,16 @@ class Credentials:
         return {"Authorization": f"Bearer {token.decode()}"}
 
 
-def handshake(context: ssl.SSLContext, sock: socket.socket, host: str) -> ssl.SSLSocket:
-    """Start TLS, and verify that the server is a member with that name."""
+def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_data: Callable[[], None]) -> ssl.SSLSocket:
+    """Start TLS, and verify that the server is a member with that name. on_data reports its first responses."""
     host = host.removesuffix(".").lower()
-    tls = context.wrap_socket(sock, server_hostname=host)
+    tls = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+    try:
+        await_server_hello(tls, on_data)
+        tls.do_handshake()
+    except BaseException:
+        tls.close()
+        raise
     if not names_host((tls.getpeercert() or {}).get("subjectAltName", ()), host):
         problem = f"host mismatch: the certificate is not valid for {host}"
     elif SERVER_AUTH not in extended_key_usages(tls.getpeercert(binary_form=True) or b""):
@@ -106,6 +115,20 @@ def handshake(context: ssl.SSLContext, sock: socket.socket, host: str) -> ssl.SS
         return tls
     tls.close()
     raise ssl.SSLCertVerificationError(1, problem)
+
+
+def await_server_hello(tls: ssl.SSLSocket, on_data: Callable[[], None]) -> None:
+    """Send the ClientHello, and read each QUEUED_ALERT below TLS. OpenSSL would hide them, and fail at the fifth."""
+    timeout, waiting = tls.gettimeout(), True
+    tls.settimeout(0)
+    with contextlib.suppress(ssl.SSLWantReadError):
+        tls.do_handshake()
+        waiting = False
+    tls.settimeout(timeout)
+    while waiting and socket.socket.recv(tls, len(QUEUED_ALERT), socket.MSG_PEEK) == QUEUED_ALERT:
+        socket.socket.recv(tls, len(QUEUED_ALERT))
+        on_data()
+    on_data()
 
 
 def names_host(names: object, host: str) -> bool:

@@ -26,6 +26,10 @@ MAX_OPEN_REQUESTS = 8  # per call
 # A request gets at least this long. In fallback mode, a renewal may both read and write a slow arbiter.
 SLOW_RESPONSE = 3.0
 BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
+HELD_INTERVALS = 5  # the same behind a load balancer; a member holds a request for up to 4 s
+# Each dial of a load balancer may lead to a silent site. After this many unanswered requests, a holder that is
+# short of time dials at this interval.
+SILENT_REQUESTS, SILENT_REDIAL = 3, 0.25
 CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
@@ -47,13 +51,23 @@ if sys.platform != "win32":
     os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
 
 
-def busy_members(pending: list[Request], resend_after: float) -> list[Member]:
+def busy_members(pending: list[Request], resend_after: float, patient: bool) -> list[Member]:
     """Return the members that get no second request yet, because it would only cost a handshake.
 
     When many clients retry, a member queues their handshakes, and holds requests until a node serves.
+    A load balancer accepts connections even for a lost member, so there the member must have sent something
+    on the request's connection. Unless the caller is patient, that must be recent.
     """
-    since = now() - BUSY_INTERVALS * resend_after
-    return [r.member for r in pending if r.member.listed and r.connected and r.sent > since]
+
+    def is_busy(r: Request) -> bool:
+        if r.member.listed:
+            return r.sent > now() - BUSY_INTERVALS * resend_after
+        last_read = r.connection.last_read if r.connection else None
+        if last_read is None or not patient and last_read < r.sent - resend_after:
+            return False
+        return max(last_read, r.sent) > now() - HELD_INTERVALS * resend_after
+
+    return [r.member for r in pending if r.connected and is_busy(r)]
 
 
 class Response(NamedTuple):
@@ -112,10 +126,10 @@ class Transport:
         try:
             while True:
                 check()
-                busy, patient = busy_members(pending, resend_after), now() < (patient_until or 0)
+                patient = now() < (patient_until or 0)
+                busy = busy_members(pending, resend_after, patient)
                 if busy and patient:
                     send_at = min(now() + tick, patient_until or 0)
-                    deadline = max(deadline, send_at + TICK)
                 if now() >= deadline:
                     self._preferred = member
                     last = last or Unavailable("no member responded")
@@ -139,6 +153,9 @@ class Transport:
                     newest = Request(member, self._credentials, idle)
                     pending.append(newest)
                     member, send_at = self._after(member), now() + resend_after
+                    urgent = patient_until is not None and not patient and len(pending) > SILENT_REQUESTS
+                    if urgent and not busy and not member.listed:
+                        send_at = min(send_at, now() + SILENT_REDIAL)
                     wait = min(tick, resend_after) if last is None and len(pending) == 1 else 0
                     self._start(newest, path, body() if callable(body) else body, results.put, wait)
                 try:
@@ -171,9 +188,11 @@ class Transport:
                     continue
                 # An older request may fail because this one replaced it. While a member is busy with
                 # one, the others are asked only once per interval.
-                if request is newest and not busy_members(pending, resend_after):
+                if request is newest and not busy_members(pending, resend_after, patient):
                     if patient and request.member in busy and result.code and now() > request.sent + resend_after:
                         member = request.member  # it held the request
+                        if request.connection:
+                            request.connection.skip_once = False
                     failures += 1
                     rounds, rest = divmod(failures, len(self._configured + self._discovered))
                     backoff = min(0.05 * rounds, resend_after) * random.uniform(0.5, 1)
