@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"crypto/tls"
@@ -123,6 +124,7 @@ var floods = map[string]func(f *flooder, addr string){
 	"HTTP renewals": func(f *flooder, addr string) {
 		f.https(addr, "/v1/renew", protojson.Format(renewalOf(f.held[0])))
 	},
+	"small requests": (*flooder).smallRequests,
 	"status": func(f *flooder, addr string) {
 		f.unary(addr, func(conn *grpc.ClientConn) {
 			coorddv1.NewCoorddClient(conn).Status(f.ctx, &coorddv1.StatusRequest{Verdict: true})
@@ -451,6 +453,22 @@ func (f *flooder) https(addr, path, body string) {
 			_, err = conn.Write(requests)
 		}
 		return true
+	})
+}
+
+// smallRequests waits for each response, so the member reads no more at once than it does from a holder.
+func (f *flooder) smallRequests(addr string) {
+	f.connections(3000, addr, mux.ProtoGRPC, func(conn *tls.Conn) {
+		buffer := bufio.NewWriter(conn)
+		buffer.WriteString(http2.ClientPreface)
+		frames := http2.NewFramer(buffer, nil)
+		const count, size = 200, 9
+		for acks, err := make([]byte, count*size), error(nil); err == nil; _, err = io.ReadFull(conn, acks) {
+			for range count {
+				frames.WriteSettings()
+			}
+			buffer.Flush()
+		}
 	})
 }
 

@@ -115,19 +115,15 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	killLeader := func(d *deployment, leader int) { d.kill(leader) }
 	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
 	// Behind a load balancer, strangers share the holders' address.
-	flooded := func(d *deployment, leader int) {
-		startFlood(
-			d,
-			leader,
-			d.client,
-			"127.0.0.1",
-			"certificate chains",
-			"HTTPS certificate chains",
-			"HTTPS handshakes",
-		)
-		<-time.After(3 * time.Second)
-		killSite(d, leader)
+	floodAndKill := func(warmUp time.Duration, floods ...string) func(*deployment, int) {
+		return func(d *deployment, leader int) {
+			startFlood(d, leader, d.client, "127.0.0.1", floods...)
+			<-time.After(warmUp)
+			killSite(d, leader)
+		}
 	}
+	flooded := floodAndKill(3*time.Second, "certificate chains", "HTTPS certificate chains", "HTTPS handshakes")
+	crowded := floodAndKill(35*time.Second, "small requests") // under the holders' own rule
 	plain, balanced, delegated := goClients{}.start, goClients{balancers: 1}.start, goClients{prefix: "@jobs/"}.start
 	perSite, perMember := goClients{balancers: 2}.start, goClients{balancers: 4}.start
 	aliased := goClients{balancers: 4, direct: true}.start
@@ -154,6 +150,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"python balancer/site killed":     {pythonClients{balancers: 1}.start, killSite, []int{500, 1000}},
 		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{1000}},
 		"python per site/site killed":     {pythonClients{balancers: 2}.start, killSite, []int{1000}},
+		"balancer/crowded site killed":    {balanced, crowded, []int{100}},
 		"python/flooded site killed":      {pythonClients{}.start, flooded, []int{100}},
 		"delegated/rolling restart":       {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":            {pythonClients{}.start, killLeader, []int{500, 2000}},

@@ -77,6 +77,7 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 			delete(l.byRule, rule.ID)
 		}
 	default:
+		c.admitted.Store(true)
 		l.here++
 		l.byRule[rule.ID]++
 	}

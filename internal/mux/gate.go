@@ -253,6 +253,7 @@ type gatedConn struct {
 
 	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
 	received atomic.Int64                 // bytes that memoryGuard has counted
+	admitted atomic.Bool                  // ClientLimit has counted it, or it has a reconnect ticket
 	failures failureCount
 	calls    [leases.CallKinds]atomic.Int64 // in progress, up to OwnCalls
 
@@ -287,14 +288,23 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
-		backlog := c.source // or each read of a holder would wait for one on every busy connection of its rule
-		if n <= smallRead {
-			backlog += " small"
-		}
-		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, backlog) // every turn ends soon
+		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, c.readBacklog(n)) // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}
 	return n, err
+}
+
+// readBacklog returns the backlog for a read of n bytes. With only one for each rule, a holder's read would wait for
+// one on every busy connection. ClientLimit bounds the admitted connections, but not the others.
+func (c *gatedConn) readBacklog(n int) string {
+	name := c.source
+	if n <= smallRead {
+		name += " small"
+	}
+	if c.admitted.Load() {
+		name += " admitted"
+	}
+	return name
 }
 
 func (c *gatedConn) Write(p []byte) (int, error) {

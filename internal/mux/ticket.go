@@ -93,5 +93,6 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
 	c.group = parts[1]
+	c.admitted.Store(true)
 	return true
 }
