@@ -306,13 +306,14 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		}
 	case s.domain != "":
 		delete(c.delegates, s.domain)
-		o := outage{began: time.Now()}
+		o := outage{began: time.Now(), link: s.link}
 		if closed {
 			o.abandoned = s.link.addr
 		}
 		c.reconnect.setOutage(s.domain, o)
 	default:
 		c.avoid, c.first = s.link.addr, ""
+		c.reconnect.setOutage("", outage{link: s.link})
 		if closed {
 			c.reconnect.abandoned = s.link.addr
 		} else if errors.Is(err, leases.ErrUnavailable) ||

@@ -58,6 +58,7 @@ type link struct {
 	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
 	created      time.Time
 	accepted     atomic.Bool  // the latest dial has reached its handshake
+	broken       atomic.Bool  // the other side has closed the latest connection
 	lastRead     atomic.Int64 // the link's age when the node last sent data
 	reads        atomic.Int64 // how often it has done so
 	timeouts     atomic.Int64 // consecutive visits of searches that timed out while it was connected
@@ -220,6 +221,7 @@ func (c *linkConn) Read(p []byte) (int, error) {
 		c.link.lastRead.Store(int64(time.Since(c.link.created)))
 		c.link.reads.Add(1)
 	}
+	c.link.broken.Store(err != nil && !errors.Is(err, net.ErrClosed))
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
 		const settings = 4 // the type of an HTTP/2 server's first frame

@@ -31,6 +31,8 @@ const (
 	// need no handshakes when it stops last.
 	minStandbyRedial = 500 * time.Millisecond
 	maxStandbyRedial = 4 * time.Second
+	// maxStandbyDials is the number of checks after which a balancer is assumed to lead to no other site.
+	maxStandbyDials = 10
 	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
 	refreshEvery = 20
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
@@ -63,6 +65,7 @@ type reconnectState struct {
 type outage struct {
 	began       time.Time
 	abandoned   string    // where the client itself closed the session, if it did
+	link        *link     // of that session
 	waits       int       // tries that ended in a member's queue
 	queuedSince time.Time // the start of the first such try since the last search, or zero
 }
@@ -118,8 +121,15 @@ func (r *reconnectState) suits(addr string) bool {
 // again. The caller must hold mu.
 func (c *Conn) dependsOnBalancer(addr string) bool {
 	r := &c.reconnect
-	hasStandby := len(r.standbys) > 0 && r.standbys[0] != addr && r.suits(r.standbys[0]) && c.connected(r.standbys[0])
-	return c.isBalancer(addr) && !hasStandby
+	return c.isBalancer(addr) && (len(r.standbys) == 0 || r.standbys[0] == addr || !c.standbyReady(r.standbys[0]))
+}
+
+// standbyReady reports whether addr is connected and, if it is a balancer, known to lead to an offered member. The
+// caller must hold mu.
+func (c *Conn) standbyReady(addr string) bool {
+	l := c.links[addr]
+	return c.connected(addr) &&
+		(!c.isBalancer(addr) || l.verifiedDial.Load() == l.dials.Load() && c.reconnect.suits(addr))
 }
 
 // connected reports whether a call to addr needs no handshake. The caller must hold mu.
@@ -145,7 +155,7 @@ func (s *session) keepStandby(first bool) {
 		case <-s.done:
 			return
 		}
-		if !s.conn.checkStandbys(s.stream.Context()) || checks%refreshEvery == 0 {
+		if !s.conn.checkStandbys(s.stream.Context(), checks <= maxStandbyDials) || checks%refreshEvery == 0 {
 			s.refreshMembers()
 		}
 	}
@@ -181,12 +191,12 @@ func (s *session) refreshMembers() {
 }
 
 // checkStandbys reports whether a suitable member responds. The first that does becomes the standby.
-func (c *Conn) checkStandbys(session context.Context) bool {
+func (c *Conn) checkStandbys(session context.Context, redial bool) bool {
 	c.mu.Lock()
 	addrs := c.reconnect.standbys
 	c.mu.Unlock()
 	for i, addr := range addrs {
-		if session.Err() == nil && c.checkStandby(session, addr) {
+		if session.Err() == nil && c.checkStandby(session, addr, redial) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			if session.Err() == nil {
@@ -198,8 +208,8 @@ func (c *Conn) checkStandbys(session context.Context) bool {
 	return false
 }
 
-// checkStandby calls addr, which connects if necessary.
-func (c *Conn) checkStandby(session context.Context, addr string) bool {
+// checkStandby calls addr, which connects if necessary. If redial is set, it closes a connection that does not suit.
+func (c *Conn) checkStandby(session context.Context, addr string, redial bool) bool {
 	l, err := c.acquireLink(addr)
 	if err != nil {
 		return false
@@ -213,10 +223,11 @@ func (c *Conn) checkStandby(session context.Context, addr string) bool {
 	if err == nil && (balanced || c.isAdvertised(addr)) {
 		err = c.verifyCluster(ctx, l)
 	}
-	c.releaseLink(l, err != nil && session.Err() == nil)
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	return err == nil && c.reconnect.suits(addr)
+	suits, unused := c.reconnect.suits(addr), l.refs == 1
+	c.mu.Unlock()
+	c.releaseLink(l, (err != nil || !suits && redial && unused) && session.Err() == nil)
+	return err == nil && suits
 }
 
 // reopenAddr returns the member to ask for a new session before a search, or "" if there is none. That
@@ -239,6 +250,8 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		r.setOutage(domain, o)
 		return ""
 	}
+	// If the member has closed the connection, another balancer is more likely busy than silent.
+	broken := o.link != nil && o.link.broken.Load()
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
 		if !c.connected(addr) || c.unreachableError(addr) != nil || slices.Contains(ready, addr) {
@@ -247,7 +260,8 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		// Behind a balancer, the client abandoned only one connection. The next may be too slow for a search.
 		slow := r.estimate > 0 && c.dependsOnBalancer(addr) && c.links[addr].timeouts.Load() > 0 &&
 			o.waits < maxSlowWaits
-		if slow || addr != r.abandoned && addr != o.abandoned {
+		known := addr == c.first || addr == c.avoid || broken || c.standbyReady(addr)
+		if known && (slow || addr != r.abandoned && addr != o.abandoned) {
 			ready = append(ready, addr)
 		}
 	}
@@ -255,7 +269,7 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		return ready[o.waits%len(ready)]
 	}
 	for _, addr := range r.standbys {
-		if !c.isAdvertised(addr) && c.unreachableError(addr) == nil {
+		if !c.isAdvertised(addr) && (broken || !c.isBalancer(addr)) && c.unreachableError(addr) == nil {
 			return addr
 		}
 	}
@@ -263,7 +277,8 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		r.stopped = c.avoid // the connection has closed since the session ended
 	}
 	// After a timeout, a balancer may lead to a silent site again, which only a search leaves quickly.
-	if addr := r.stopped; addr != r.abandoned && c.isBalancer(addr) && c.unreachableError(addr) == nil {
+	timedOut := r.abandoned != "" || o.abandoned != ""
+	if addr := r.stopped; !timedOut && c.isBalancer(addr) && c.unreachableError(addr) == nil {
 		if time.Since(r.redialed) > retryAfterTimeout {
 			r.redialed = time.Now()
 		}

@@ -114,6 +114,11 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	}
 	killLeader := func(d *deployment, leader int) { d.kill(leader) }
 	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
+	freezeSite := func(d *deployment, leader int) {
+		for _, i := range []int{leader, leader ^ 1} {
+			d.members[i].signal(syscall.SIGSTOP)
+		}
+	}
 	// Behind a load balancer, strangers share the holders' address.
 	floodAndKill := func(warmUp time.Duration, floods ...string) func(*deployment, int) {
 		return func(d *deployment, leader int) {
@@ -151,6 +156,11 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{1000}},
 		"python per site/site killed":     {pythonClients{balancers: 2}.start, killSite, []int{1000}},
 		"balancer/crowded site killed":    {balanced, crowded, []int{100}},
+		"go/site frozen":                  {plain, freezeSite, []int{2000}},
+		"balancer/site frozen":            {balanced, freezeSite, []int{2000}},
+		"per site/site frozen":            {perSite, freezeSite, []int{2000}},
+		"python/site frozen":              {pythonClients{}.start, freezeSite, []int{1000}},
+		"python balancer/site frozen":     {pythonClients{balancers: 1}.start, freezeSite, []int{1000}},
 		"python/flooded site killed":      {pythonClients{}.start, flooded, []int{100}},
 		"delegated/rolling restart":       {delegated, restartInTurn(1, 0), []int{500, 2000}},
 		"python/leader killed":            {pythonClients{}.start, killLeader, []int{500, 2000}},

@@ -295,7 +295,7 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 }
 
 // readBacklog returns the backlog for a read of n bytes. With only one for each rule, a holder's read would wait for
-// one on every busy connection. ClientLimit bounds the admitted connections, but not the others.
+// one on every busy connection. Readers and refused clients can have many more connections than holders.
 func (c *gatedConn) readBacklog(n int) string {
 	name := c.source
 	if n <= smallRead {

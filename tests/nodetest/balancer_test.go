@@ -8,6 +8,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -95,13 +96,21 @@ func TestJobDiscoversExcludedMembers(t *testing.T) {
 	}})
 }
 
-// The balancer keeps sending half of the connections to the lost site.
+// The balancer sends each client to the lost site many times in a row. If it chose at random, the chance of that
+// would halve with each.
 func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	skipUnderRace(t)
 	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		names := strings.Fields("a b c d e f g h")
-		addrs := c.balancer(other, names...)
+		const unluckyDials = 13
+		dials := map[string]int{}
+		addrs := []string{c.startBalancer("lb", other, names, func(n int, client string) int {
+			if dials[client]++; dials[client] <= 1+unluckyDials {
+				return c.NodesAt(lost)[n%2]
+			}
+			return c.NodesAt(other)[n%2]
+		})}
 		var jobs []*Job
 		for _, name := range names { // at every phase of the renewal interval
 			next := time.After(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
@@ -111,7 +120,29 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 		time.Sleep(c.between(0, leases.DefaultTTL))
 		c.IsolateSite(lost)
 		time.Sleep(leases.DefaultTTL)
-		c.t.Log("least headroom: ", c.CheckJobs(jobs...))
+		c.t.Log("least headroom: ", c.checkJobsRun(jobs))
+	}})
+}
+
+func TestStandbyIsKeptThroughASecondBalancer(t *testing.T) {
+	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		var dials atomic.Int64
+		first := c.startBalancer("lb1", other, []string{"job"}, func(int, string) int { return c.NodesAt(lost)[0] })
+		second := c.startBalancer("lb2", other, []string{"job"}, func(int, string) int {
+			if dials.Add(1) <= 2 {
+				return c.NodesAt(lost)[1]
+			}
+			return c.NodesAt(other)[0]
+		})
+		job := c.StartJob("job", ClientConfig{Addrs: []string{first, second}, Site: other})
+		time.Sleep(3 * time.Minute)
+		if got := dials.Load(); got != 3 {
+			c.Violationf("got %d dials, want 3: the last reaches the other site, and stays open", got)
+		}
+		c.IsolateSite(lost)
+		time.Sleep(leases.DefaultTTL)
+		c.CheckJobs(job)
 	}})
 }
 
@@ -209,15 +240,20 @@ func TestSessionForwardedToFrozenLeaderEnds(t *testing.T) {
 // balancer starts a round-robin TCP load balancer without health checks and returns its address.
 // The given client hosts cannot reach the nodes in any other way.
 func (c *Cluster) balancer(site string, clients ...string) []string {
-	c.place("lb", site)
-	host := c.Net.Host("lb")
+	return []string{c.startBalancer("lb", site, clients, func(n int, _ string) int { return n % c.Size() })}
+}
+
+// startBalancer is like balancer, but pick chooses the node for the nth connection, which comes from a client host.
+func (c *Cluster) startBalancer(name, site string, clients []string, pick func(n int, client string) int) string {
+	c.place(name, site)
+	host := c.Net.Host(name)
 	for _, name := range clients {
 		c.Net.Host(name)
 	}
 	for i := range c.Size() {
 		c.Net.Partition(clients, []string{c.Host(i)})
 	}
-	l, err := host.Listen(c.t.Context(), "lb:7420")
+	l, err := host.Listen(c.t.Context(), name+":7420")
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -241,8 +277,9 @@ func (c *Cluster) balancer(site string, clients ...string) []string {
 			if err != nil {
 				return
 			}
-			go proxy(front, c.Addr(i%c.Size()))
+			client, _, _ := net.SplitHostPort(front.RemoteAddr().String())
+			go proxy(front, c.Addr(pick(i, client)))
 		}
 	}()
-	return []string{"lb:7420"}
+	return name + ":7420"
 }

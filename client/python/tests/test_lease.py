@@ -195,6 +195,20 @@ def test_reclaims_after_each_takeover(proxy: Proxy, name: str, advance: Advance)
         assert [r["epoch"] for r in proxy.sent("reclaim")] == [epoch + 1, epoch + 2]
 
 
+def test_slow_reclaim_is_not_discarded(proxy: Proxy, name: str, advance: Advance) -> None:
+    def slow(*_: object) -> Reply:
+        advance(30)
+        eventually(lambda: len(proxy.sent("reclaim")) > 2)
+        return 200, {}
+
+    with coordd.Client(proxy.url).lease(name, ttl=100) as lease:
+        replies, deadline = [slow], lease._deadline
+        proxy.rules["renew"] = lambda *_: grace(lease.token)
+        proxy.rules["reclaim"] = lambda *_: replies.pop()() if replies else error(503, "NO_QUORUM")
+        advance(30)
+        eventually(lambda: lease._deadline > deadline)
+
+
 def test_acquire_waits_out_a_grace_period(proxy: Proxy, name: str) -> None:
     proxy.once("acquire", lambda *_: grace(0))
     with coordd.Client(proxy.url).lease(name):

@@ -189,6 +189,49 @@ def test_renewal_stays_with_a_slow_member_at_first(proxy: Proxy, cluster: Cluste
     assert _threads.now() - start >= 1
 
 
+def test_renewal_stays_with_a_member_that_holds_it_behind_a_balancer(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened, replies = count_connections(monkeypatch), [(0, 200), (0.5, 503), (0.5, 200)]
+
+    def round_trip(*_: object) -> tuple[int, bytes]:
+        delay, status = replies.pop(0) if replies else (0, 200)
+        proxy.thawed.wait(delay)
+        return status, json.dumps(error(status, "NO_QUORUM")[1]).encode()
+
+    monkeypatch.setattr(_request.Request, "_round_trip", round_trip)
+    monkeypatch.setattr(_request.Request, "exchange_quickly", lambda *_: None)
+    transport = _transport.Transport([proxy.url], None, PATIENCE)
+    idle: list[_request.Connection] = []
+    for resend_after in PATIENCE, 0.3:
+        transport.call("/v1/renew", {}, resend_after=resend_after, idle=idle, patient_until=math.inf)
+    _request.close_all(idle)
+    assert len(opened) == 1
+
+
+@pytest.mark.parametrize("expects_delay", [True, False])
+def test_late_renewal_waits_only_for_an_explained_delay(expects_delay: bool) -> None:
+    request = _request.Request(_request.Member("balancer:7420", False), None)
+    request.connected, request.connection = True, _request.Connection(request.member, None)
+    request.connection.last_read, request.connection.expects_delay = _threads.now(), expects_delay
+    assert bool(_transport.busy_members([request], PATIENCE, patient=False)) == expects_delay
+
+
+def test_urgent_renewal_dials_a_balancer_often_and_keeps_slow_requests(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slow(*_: object) -> Reply:
+        eventually(lambda: len(proxy.sent("renew")) > 2 * _transport.MAX_OPEN_REQUESTS)
+        return 200, {}
+
+    monkeypatch.setattr(_transport, "URGENT_RESEND", 0.02)
+    monkeypatch.setattr(_transport, "SLOW_RESPONSE", 0)
+    replies = iter([slow])
+    proxy.rules["renew"] = lambda *request: next(replies, proxy.freeze)(*request)
+    transport = _transport.Transport([proxy.url], None, 5)
+    transport.call("/v1/renew", {}, resend_after=PATIENCE, patient_until=0, urgent_from=0)
+
+
 def count_connections(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     opened: list[str] = []
     connect = _request.Member.connect

@@ -160,6 +160,29 @@ def test_new_client_backs_off_from_a_busy_member(valid: dict[str, Any]) -> None:
     assert all(b"coordd-new" in hello for hello in hellos)
 
 
+def test_holder_waits_while_its_handshake_is_queued(valid: dict[str, Any]) -> None:
+    hellos, done = [], threading.Event()
+
+    class Queued(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            hellos.append(self.request.recv(1 << 16))
+            while not done.wait(0.1):
+                self.request.sendall(bytes([21, 3, 3, 0, 2, 1, 112]))  # as in internal/mux/throttle.go
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Queued) as busy:
+        threading.Thread(target=busy.serve_forever, args=[0.01]).start()
+        try:
+            transport = coordd.Client(f"https://127.0.0.1:{busy.server_address[1]}", **valid)._transport
+            assert transport._credentials
+            transport._credentials.use_ticket("coordd-ticket/" + "0" * 40)
+            with pytest.raises(coordd.Unavailable, match="no member responded"):
+                transport.call("/v1/renew", {}, timeout=1.5, resend_after=1, patient_until=0)
+        finally:
+            done.set()
+            busy.shutdown()
+    assert [b"coordd-queued" in hello for hello in hellos] == [True]
+
+
 FILES: dict[str, tuple[Files, str]] = {
     "root CA": ({}, "works"),
     "intermediate CA": ({"ca": ISSUER.pem}, "works"),

@@ -21,6 +21,7 @@ RELEASE_TIMEOUT = 5.0
 # How long a renewal stays with a slow member, and how much validity it reserves for trying the others.
 # A reclaim needs less, because its member has just responded.
 MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
+URGENT_RESERVE = 4.0  # with less of the lease left, further handshakes are the smaller risk
 
 
 class LossEvent(threading.Event):
@@ -280,7 +281,7 @@ class Lease:
             self._renew_error = err
             # A reclaim is useless once its epoch has ended, so return to renewing if members keep rejecting it.
             # A timeout would discard a slow reclaim, and with it the connection.
-            if reclaim and err.code and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
+            if reclaim and err.code not in ("", "NO_QUORUM") and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
                 return True
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
@@ -295,6 +296,7 @@ class Lease:
             final=final,
             idle=idle,
             patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
+            urgent_from=self._deadline - URGENT_RESERVE if self._deadline else math.inf,
             tick=min(self._timer.limit, max(TICK, self._resend_after)) if self._deadline else TICK,
         ).sent
         if now() - began < self._resend_after / 2:  # otherwise it would add to an overload

@@ -16,6 +16,7 @@ from ._tls import Credentials, handshake
 Json = dict[str, Any]
 
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
+SLOW_HANDSHAKE = 1.0  # seconds that show an overloaded member
 
 ERRORS: dict[str, type[Error]] = {
     "HELD": Held,
@@ -94,9 +95,10 @@ class Connection(http.client.HTTPConnection):
         self.auto_open = 0  # it would reconnect without TLS
         self.skip_once = False  # it is idle only in case the next connection leads to a silent site
         self.last_read: float | None = None  # when the member last sent a response, or a part of its handshake
+        self.expects_delay = False  # the handshake is queued or was slow, or the last response was GRACE
 
-    def record_read(self) -> None:
-        self.last_read = now()
+    def record_queued(self) -> None:
+        self.last_read, self.expects_delay = now(), True
 
     def __del__(self) -> None:
         self.close()  # a late request may have left it in the list of a lease that has ended
@@ -204,10 +206,10 @@ class Request:
             conn.close()
             raise
         self._socket = None
-        conn.record_read()
+        grace = response[0] >= 500 and getattr(self._decode(*response), "code", "") == "GRACE"
+        conn.last_read, conn.expects_delay = now(), grace
         # Behind a load balancer, a new connection may reach a member that serves. GRACE comes from one.
-        if response[0] >= 500 and not self.member.listed:
-            conn.skip_once = getattr(self._decode(*response), "code", "") != "GRACE"
+        conn.skip_once = response[0] >= 500 and not grace and not self.member.listed
         if self._idle is None or not conn.sock:
             conn.close()
         else:
@@ -233,7 +235,8 @@ class Request:
         self.connected = True
         if conn.context and self._credentials:
             context = self._credentials.for_handshake(conn.context)
-            conn.sock = handshake(context, conn.sock, self.member.host, conn.record_read)
+            conn.sock = handshake(context, conn.sock, self.member.host, conn.record_queued)
+            conn.last_read, conn.expects_delay = now(), now() > self.sent + SLOW_HANDSHAKE
         if self.member.cluster:
             status, text = self._round_trip(conn, "/v1/status", None)
             if status != 200 or json.loads(text)["cluster"]["cluster"] != self.member.cluster:

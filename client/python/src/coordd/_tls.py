@@ -97,12 +97,12 @@ class Credentials:
         return {"Authorization": f"Bearer {token.decode()}"}
 
 
-def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_data: Callable[[], None]) -> ssl.SSLSocket:
-    """Start TLS, and verify that the server is a member with that name. on_data reports its first responses."""
+def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_queued: Callable[[], None]) -> ssl.SSLSocket:
+    """Start TLS, and verify that the server is a member with that name. on_queued reports each QUEUED_ALERT."""
     host = host.removesuffix(".").lower()
     tls = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
     try:
-        await_server_hello(tls, on_data)
+        await_server_hello(tls, on_queued)
         tls.do_handshake()
     except BaseException:
         tls.close()
@@ -117,7 +117,7 @@ def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_data: 
     raise ssl.SSLCertVerificationError(1, problem)
 
 
-def await_server_hello(tls: ssl.SSLSocket, on_data: Callable[[], None]) -> None:
+def await_server_hello(tls: ssl.SSLSocket, on_queued: Callable[[], None]) -> None:
     """Send the ClientHello, and read each QUEUED_ALERT below TLS. OpenSSL would hide them, and fail at the fifth."""
     timeout, waiting = tls.gettimeout(), True
     tls.settimeout(0)
@@ -127,8 +127,7 @@ def await_server_hello(tls: ssl.SSLSocket, on_data: Callable[[], None]) -> None:
     tls.settimeout(timeout)
     while waiting and socket.socket.recv(tls, len(QUEUED_ALERT), socket.MSG_PEEK) == QUEUED_ALERT:
         socket.socket.recv(tls, len(QUEUED_ALERT))
-        on_data()
-    on_data()
+        on_queued()
 
 
 def names_host(names: object, host: str) -> bool:

@@ -27,9 +27,7 @@ MAX_OPEN_REQUESTS = 8  # per call
 SLOW_RESPONSE = 3.0
 BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
 HELD_INTERVALS = 5  # the same behind a load balancer; a member holds a request for up to 4 s
-# Each dial of a load balancer may lead to a silent site. After this many unanswered requests, a holder that is
-# short of time dials at this interval.
-SILENT_REQUESTS, SILENT_REDIAL = 3, 0.25
+URGENT_RESEND = 0.25  # each dial of a load balancer may have only an even chance to reach a member that serves
 CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
@@ -56,16 +54,17 @@ def busy_members(pending: list[Request], resend_after: float, patient: bool) -> 
 
     When many clients retry, a member queues their handshakes, and holds requests until a node serves.
     A load balancer accepts connections even for a lost member, so there the member must have sent something
-    on the request's connection. Unless the caller is patient, that must be recent.
+    on the request's connection. Unless the caller is patient, that must explain the delay: a member
+    that accepts requests may still be unable to forward them.
     """
 
     def is_busy(r: Request) -> bool:
         if r.member.listed:
             return r.sent > now() - BUSY_INTERVALS * resend_after
-        last_read = r.connection.last_read if r.connection else None
-        if last_read is None or not patient and last_read < r.sent - resend_after:
+        conn = r.connection
+        if conn is None or conn.last_read is None or not (patient or conn.expects_delay):
             return False
-        return max(last_read, r.sent) > now() - HELD_INTERVALS * resend_after
+        return max(conn.last_read, r.sent) > now() - HELD_INTERVALS * resend_after
 
     return [r.member for r in pending if r.connected and is_busy(r)]
 
@@ -102,6 +101,7 @@ class Transport:
         final: Callable[[Error], bool] = lambda _: False,
         idle: list[Connection] | None = None,
         patient_until: float | None = None,
+        urgent_from: float = math.inf,
         tick: float = TICK,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
@@ -113,6 +113,7 @@ class Transport:
 
         All holders retry at once after a failure, and their handshakes could outlast the leases. So
         renewals set patient_until. They stay with a slow member until then, and start no discovery.
+        After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         """
         deadline = now() + (self.timeout if timeout is None else timeout)
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
@@ -147,15 +148,15 @@ class Transport:
                         continue
                     if patient_until is None and not refusals:
                         self.start_discovery()
-                    if len(pending) == MAX_OPEN_REQUESTS:
+                    urgent = now() > urgent_from and not member.listed
+                    if len(pending) >= MAX_OPEN_REQUESTS and not urgent:
                         slow = now() - pending[0].sent < SLOW_RESPONSE
                         pending.pop(MAX_OPEN_REQUESTS // 2 if slow else 0).cancel()
                     newest = Request(member, self._credentials, idle)
                     pending.append(newest)
                     member, send_at = self._after(member), now() + resend_after
-                    urgent = patient_until is not None and not patient and len(pending) > SILENT_REQUESTS
-                    if urgent and not busy and not member.listed:
-                        send_at = min(send_at, now() + SILENT_REDIAL)
+                    if urgent and not busy:
+                        send_at = min(send_at, now() + URGENT_RESEND)
                     wait = min(tick, resend_after) if last is None and len(pending) == 1 else 0
                     self._start(newest, path, body() if callable(body) else body, results.put, wait)
                 try:
