@@ -63,6 +63,25 @@ func TestSilentBalancerIsDialedTwiceInEachTry(t *testing.T) {
 	})
 }
 
+func TestManyClientsBehindABalancerDialTheMembersLate(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveManyClients(t, f, "lb")()
+		defer serveManyClients(t, f, "n1")()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		f.HealAll()
+		f.Partition([]string{"client"}, []string{"lb", "n2"})
+		c.session.Close()
+		if _, err := c.open(2); err == nil {
+			t.Error("the client dialed a member at once")
+		}
+		if _, err := c.open(3); err != nil {
+			t.Errorf("got %v, want a session at n1", err)
+		}
+	})
+}
+
 func TestBusyMemberBehindABalancerCostsOneHandshake(t *testing.T) {
 	for _, name := range []string{"timeout", "handover and restart"} {
 		t.Run(name, func(t *testing.T) {
@@ -114,6 +133,11 @@ func TestLongWaitBehindABalancerEndsWithAPromptRenewal(t *testing.T) {
 			if got := c.session.Info().ReconnectTime; err != nil || (got == 0) != (name == "prompt") {
 				t.Errorf("%s: got %v and a ReconnectTime of %v", name, err, got)
 			}
+		}
+		defer serveManyClients(t, f, "n2")()
+		f.HealAll()
+		if time.Sleep(time.Minute); c.session.Info().ReconnectTime == 0 {
+			t.Error("a client with a standby has no long wait")
 		}
 	})
 }

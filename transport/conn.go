@@ -313,7 +313,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		c.reconnect.setOutage(s.domain, o)
 	default:
 		c.avoid, c.first = s.link.addr, ""
-		c.reconnect.setOutage("", outage{link: s.link})
+		c.reconnect.setOutage("", outage{began: time.Now(), link: s.link})
 		if closed {
 			c.reconnect.abandoned = s.link.addr
 		} else if errors.Is(err, leases.ErrUnavailable) ||

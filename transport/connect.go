@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"slices"
 	"time"
 
@@ -22,6 +23,8 @@ const (
 	// silentHeadStart applies to a load balancer that has been silent for a whole try. It leaves time for two
 	// more dials in each try, and each may have only an even chance to reach a live site.
 	silentHeadStart = 4
+	// dialSteps is about how often a dial waits for the CPU before it can see the member's first response.
+	dialSteps = 8
 	// directTimeout is how long a call waits to connect to an address that is not configured.
 	// Behind a load balancer, such addresses may never respond.
 	directTimeout = 500 * time.Millisecond
@@ -52,6 +55,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 	}()
 	optional := c.isAdvertised(l.addr)
 	spare, rest := s.isSpare(l.addr), slices.Concat(s.queue, s.spare)
+	var lag time.Duration
 	for polls := 0; ; polls++ {
 		l.cc.Connect() // a connection that breaks is idle again
 		state := l.cc.GetState()
@@ -70,7 +74,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		case silent && s.responded && polls > 0:
 			// A node that responds will soon serve or name the leader, so ask it again instead.
 			return "", tryTimeout
-		case (polls >= headStart || silent && polls >= silentHeadStart) && c.rebalance(l):
+		case (polls >= headStart || silent && polls >= silentHeadStart) && c.rebalance(l, lag):
 			return l.addr, 0
 		case (silent || polls >= headStart || spare && len(s.queue) == 0) && len(others) < len(rest):
 			o, err := c.acquireLink(rest[len(others)])
@@ -89,8 +93,11 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 		if silent && l.accepted.Load() && polls > len(rest) {
 			interval *= 4 // every address has been dialed, and the handshakes need the CPU
 		}
-		poll, cancel := context.WithTimeout(ctx, interval)
+		due := time.Now().Add(interval)
+		poll, cancel := context.WithDeadline(ctx, due)
 		l.cc.WaitForStateChange(poll, state)
+		runtime.Gosched() // a timer runs ahead of the goroutines that have network input
+		lag = max(lag/2, time.Since(due))
 		cancel()
 	}
 }

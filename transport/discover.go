@@ -8,8 +8,12 @@ import (
 	"google.golang.org/grpc/connectivity"
 )
 
-// maxMembers limits the discovered addresses.
-const maxMembers = 16
+const (
+	// maxMembers limits the discovered addresses.
+	maxMembers = 16
+	// discoveryDelay is enough for most clients to get a session through their balancer.
+	discoveryDelay = 5 * time.Second
+)
 
 // learnMembers replaces the discovered addresses with a list from the pinned cluster.
 func (c *Conn) learnMembers(addrs []string) {
@@ -60,11 +64,19 @@ func (c *Conn) verifyAdvertised(ctx context.Context, l *link) error {
 	return c.verifyCluster(ctx, l)
 }
 
-// discovered returns the members' addresses that are not configured.
+// discovered returns the members' addresses that are not configured. Behind a balancer they rarely respond, but take
+// half of each try, and as much CPU as a handshake. One of many such clients therefore dials them late, and once.
 func (c *Conn) discovered() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool { return slices.Contains(c.cfg.Addrs, a) })
+	o := c.reconnect.outages[""]
+	crowded := c.reconnect.estimate > 0 && o.link != nil && c.dependsOnBalancer(o.link.addr)
+	early := crowded && !o.link.broken.Load() && time.Since(o.began) < discoveryDelay
+	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool {
+		l := c.links[a]
+		dialing := l != nil && l.silence() >= directTimeout && l.cc.GetState() != connectivity.Idle
+		return slices.Contains(c.cfg.Addrs, a) || crowded && dialing || early && !c.connected(a)
+	})
 }
 
 // mayBalance reports whether to dial addr again in order to reach another member. After a crash or
@@ -81,8 +93,9 @@ func (c *Conn) isBalancer(addr string) bool {
 }
 
 // rebalance dials a replacement for l if it may lead through a load balancer, and reports whether
-// that has connected. l stays in use until then, because the balancer may pick a lost member.
-func (c *Conn) rebalance(l *link) (ready bool) {
+// that has connected. l stays in use until then, because the balancer may pick a lost member. lag is how late
+// the caller's latest timer was.
+func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 	c.mu.Lock()
 	old := l.replacement.Load()
 	ready = old != nil && old.cc.GetState() == connectivity.Ready
@@ -90,7 +103,11 @@ func (c *Conn) rebalance(l *link) (ready bool) {
 	if old != nil && c.cfg.TLS != nil && old.conn.Load() != nil {
 		limit = redialAfter // its handshake has reached a member
 	}
-	if current := c.links[l.addr] == l; !current || ready || !c.mayBalance(l.addr) || l.queued() ||
+	// On a busy machine, a dial is slow without any fault, and starting it again would keep the machine busy.
+	slack := min(dialSteps*lag, c.reconnect.estimate, maxHandshakeWait)
+	limit += slack
+	if current := c.links[l.addr] == l; !current || ready || time.Since(l.created) < slack ||
+		!c.mayBalance(l.addr) || l.queued() ||
 		old != nil && (time.Since(old.created) < limit || old.queued()) {
 		c.mu.Unlock()
 		return current && ready

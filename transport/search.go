@@ -332,8 +332,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			l.timeouts.Add(1)
 		} else if s.referrer != addr {
 			l.timeouts.Store(0)
-			if err != nil && connected && time.Since(l.created) > rebalanceAfter {
-				c.rebalance(l) // this member may be cut off from the others
+			// After its first rejection, reopen asks the member again, which may then hold the request.
+			if err != nil && connected && l.rejected.Swap(true) && time.Since(l.created) > rebalanceAfter {
+				c.rebalance(l, 0) // this member may be cut off from the others
 			}
 		}
 		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try) && c.suspect(l)))

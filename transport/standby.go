@@ -258,8 +258,9 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 			continue
 		}
 		// Behind a balancer, the client abandoned only one connection. The next may be too slow for a search.
-		slow := r.estimate > 0 && c.dependsOnBalancer(addr) && c.links[addr].timeouts.Load() > 0 &&
-			o.waits < maxSlowWaits
+		l := c.links[addr]
+		slow := r.estimate > 0 && c.dependsOnBalancer(addr) && o.waits < maxSlowWaits &&
+			(l.timeouts.Load() > 0 || l != o.link && l.rejected.Load())
 		known := addr == c.first || addr == c.avoid || broken || c.standbyReady(addr)
 		if known && (slow || addr != r.abandoned && addr != o.abandoned) {
 			ready = append(ready, addr)

@@ -165,7 +165,8 @@ func explain(err error) error {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return errors.New("TLS handshake timed out")
 	case errors.Is(err, io.EOF):
-		return fmt.Errorf("the server closed the connection during the TLS handshake and may not use TLS: %w", err)
+		return fmt.Errorf("the server closed the connection during the TLS handshake and may not use TLS, "+
+			"or is a load balancer without a live member: %w", err)
 	// crypto/tls does not export its alert type, which is an integer.
 	case errors.As(err, &op) && op.Op == "remote error" && reflect.ValueOf(op.Err).CanUint():
 		alert := reflect.ValueOf(op.Err).Uint()

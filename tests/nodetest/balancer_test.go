@@ -127,11 +127,11 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 func TestStandbyIsKeptThroughASecondBalancer(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
-		var dials atomic.Int64
-		first := c.startBalancer("lb1", other, []string{"job"}, func(int, string) int { return c.NodesAt(lost)[0] })
+		leader, dials := c.Leader(), new(atomic.Int64)
+		first := c.startBalancer("lb1", other, []string{"job"}, func(int, string) int { return leader })
 		second := c.startBalancer("lb2", other, []string{"job"}, func(int, string) int {
 			if dials.Add(1) <= 2 {
-				return c.NodesAt(lost)[1]
+				return leader ^ 1
 			}
 			return c.NodesAt(other)[0]
 		})
