@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -99,7 +101,10 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
 		return nil
 	}
-	r, err := c.nodeStatus(ctx, l, "")
+	// With the headers of a forwarded call, the leader would respond in place of the member.
+	md, _ := metadata.FromOutgoingContext(ctx)
+	md.Delete(wire.ForwardHeader)
+	r, err := c.nodeStatus(metadata.NewOutgoingContext(ctx, md), l, "")
 	if err != nil {
 		return err
 	}

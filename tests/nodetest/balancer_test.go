@@ -124,21 +124,23 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	}})
 }
 
+// The session is forwarded from the site without the leader.
 func TestStandbyIsKeptThroughASecondBalancer(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
-		lost, other := c.LeaderSite()
-		leader, dials := c.Leader(), new(atomic.Int64)
-		first := c.startBalancer("lb1", other, []string{"job"}, func(int, string) int { return leader })
-		second := c.startBalancer("lb2", other, []string{"job"}, func(int, string) int {
-			if dials.Add(1) <= 2 {
-				return leader ^ 1
+		other, lost := c.LeaderSite()
+		var dials atomic.Int64
+		pick := func(int, string) int {
+			if dials.Add(1) <= 4 {
+				return c.NodesAt(lost)[0]
 			}
 			return c.NodesAt(other)[0]
-		})
-		job := c.StartJob("job", ClientConfig{Addrs: []string{first, second}, Site: other})
-		time.Sleep(3 * time.Minute)
-		if got := dials.Load(); got != 3 {
-			c.Violationf("got %d dials, want 3: the last reaches the other site, and stays open", got)
+		}
+		names := []string{"job"}
+		addrs := []string{c.startBalancer("lb1", other, names, pick), c.startBalancer("lb2", other, names, pick)}
+		job := c.StartJob("job", ClientConfig{Addrs: addrs, Site: other})
+		time.Sleep(4 * time.Minute)
+		if got := dials.Load(); got != 5 {
+			c.Violationf("got %d dials, want 5: the last reaches the other site, and stays open", got)
 		}
 		c.IsolateSite(lost)
 		time.Sleep(leases.DefaultTTL)
