@@ -297,7 +297,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Lock()
 	s.link.sessions--
-	balanced := c.dependsOnBalancer(s.link.addr)
+	balanced := s.dependsOnBalancer()
 	redial := closed && balanced && c.mayBalance(s.link.addr)
 	switch {
 	case policyChanged(err):

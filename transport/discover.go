@@ -64,17 +64,19 @@ func (c *Conn) verifyAdvertised(ctx context.Context, l *link) error {
 	return c.verifyCluster(ctx, l)
 }
 
-// discovered returns the members' addresses that are not configured. Behind a balancer they rarely respond, but take
-// half of each try, and as much CPU as a handshake. One of many such clients therefore dials them late, and once.
-func (c *Conn) discovered() []string {
+// discovered returns the members' addresses that are not configured. Behind a balancer they rarely
+// respond, but take half of each try, and as much CPU as a handshake. If there are many clients, they
+// are therefore dialed later and less often.
+func (c *Conn) discovered(domain string) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	o := c.reconnect.outages[""]
+	o := c.reconnect.outages[domain]
 	crowded := c.reconnect.estimate > 0 && o.link != nil && c.dependsOnBalancer(o.link.addr)
-	early := crowded && !o.link.broken.Load() && time.Since(o.began) < discoveryDelay
+	early := crowded && time.Since(o.began) < discoveryDelay &&
+		(c.reconnect.timedOut(o) || c.connected(o.link.addr))
 	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool {
 		l := c.links[a]
-		dialing := l != nil && l.silence() >= directTimeout && l.cc.GetState() != connectivity.Idle
+		dialing := l != nil && l.silence() >= directTimeout && l.cc.GetState() == connectivity.Connecting
 		return slices.Contains(c.cfg.Addrs, a) || crowded && dialing || early && !c.connected(a)
 	})
 }

@@ -115,7 +115,6 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	if err := c.checkCluster(cluster, true); err != nil {
 		return err
 	}
-	l.verifiedDial.Store(dial)
 	var members []string
 	for _, m := range r.GetCluster().GetMembers() {
 		members = append(members, m.GetAddress())
@@ -123,6 +122,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 			c.learnBackend(l.addr, m.GetAddress())
 		}
 	}
+	l.verifiedDial.Store(dial)
 	c.learnMembers(members)
 	return nil
 }

@@ -284,7 +284,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	if err := c.awaitBackoff(ctx); err != nil {
 		return "", err
 	}
-	s.discovered = c.discovered()
+	s.discovered = c.discovered(s.domain)
 	s.spare = slices.Clone(s.discovered)
 	for !contextDone(ctx) {
 		addr, limit, ok := s.next()

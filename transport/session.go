@@ -183,7 +183,7 @@ func (s *session) Info() leases.Info {
 	}
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
-	if s.conn.dependsOnBalancer(s.link.addr) {
+	if s.dependsOnBalancer() {
 		// A balancer may lead to a silent site several times in a row, so its clients have no time for a long wait.
 		info.ReconnectTime = 0
 	}

@@ -31,7 +31,8 @@ const (
 	// need no handshakes when it stops last.
 	minStandbyRedial = 500 * time.Millisecond
 	maxStandbyRedial = 4 * time.Second
-	// maxStandbyDials is the number of checks after which a balancer is assumed to lead to no other site.
+	// maxStandbyDials is the number of failed checks in a row after which a balancer is assumed to
+	// lead to no other site.
 	maxStandbyDials = 10
 	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
 	refreshEvery = 20
@@ -56,7 +57,7 @@ type reconnectState struct {
 
 	estimate time.Duration // the latest leases.Info.ReconnectTime
 
-	backends map[string]string           // by balancer, the address of the member that its latest check reached
+	backends map[string]string           // by configured address, the member that its latest check reached
 	outages  map[string]outage           // by domain, or "" for the serving node
 	pending  map[pendingKey]*pendingOpen // those that no try waits for
 }
@@ -77,6 +78,9 @@ func (r *reconnectState) setOutage(domain string, o outage) {
 	}
 	r.outages[domain] = o
 }
+
+// timedOut reports whether the client itself gave up the session of o, or that at the serving node.
+func (r *reconnectState) timedOut(o outage) bool { return r.abandoned != "" || o.abandoned != "" }
 
 // chooseStandby orders the offered members, and the balancers that s does not use. It prefers an address that is
 // connected, then one that a rolling restart has already passed, and then one of the kind that s could reach.
@@ -124,12 +128,21 @@ func (c *Conn) dependsOnBalancer(addr string) bool {
 	return c.isBalancer(addr) && (len(r.standbys) == 0 || r.standbys[0] == addr || !c.standbyReady(r.standbys[0]))
 }
 
+// dependsOnBalancer is like that of Conn. A domain's session does not count on the standby, which
+// another session may have chosen at its own site. The caller must hold Conn.mu.
+func (s *session) dependsOnBalancer() bool {
+	return s.balanced && (s.domain != "" && s.conn.reconnect.forServingNode || s.conn.dependsOnBalancer(s.link.addr))
+}
+
 // standbyReady reports whether addr is connected and, if it is a balancer, known to lead to an offered member. The
 // caller must hold mu.
 func (c *Conn) standbyReady(addr string) bool {
+	if connected := c.connected(addr); !connected || !c.isBalancer(addr) {
+		return connected
+	}
 	l := c.links[addr]
-	return c.connected(addr) &&
-		(!c.isBalancer(addr) || l.verifiedDial.Load() == l.dials.Load() && c.reconnect.suits(addr))
+	abandoned := l.lastRead.Load() < 0 // see sessionEnded
+	return !abandoned && l.verifiedDial.Load() == l.dials.Load() && c.reconnect.suits(addr)
 }
 
 // connected reports whether a call to addr needs no handshake. The caller must hold mu.
@@ -140,7 +153,7 @@ func (c *Conn) connected(addr string) bool {
 
 // keepStandby keeps the standby connected until the session ends.
 func (s *session) keepStandby(first bool) {
-	for checks := 1; ; checks++ {
+	for checks, failures := 1, 0; ; checks++ {
 		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
 		if first && checks == 1 {
 			delay = standbyDelay
@@ -155,7 +168,10 @@ func (s *session) keepStandby(first bool) {
 		case <-s.done:
 			return
 		}
-		if !s.conn.checkStandbys(s.stream.Context(), checks <= maxStandbyDials) || checks%refreshEvery == 0 {
+		if failures++; s.conn.checkStandbys(s.stream.Context(), failures <= maxStandbyDials) {
+			failures = 0
+		}
+		if failures > 0 || checks%refreshEvery == 0 {
 			s.refreshMembers()
 		}
 	}
@@ -278,8 +294,7 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		r.stopped = c.avoid // the connection has closed since the session ended
 	}
 	// After a timeout, a balancer may lead to a silent site again, which only a search leaves quickly.
-	timedOut := r.abandoned != "" || o.abandoned != ""
-	if addr := r.stopped; !timedOut && c.isBalancer(addr) && c.unreachableError(addr) == nil {
+	if addr := r.stopped; !r.timedOut(o) && c.isBalancer(addr) && c.unreachableError(addr) == nil {
 		if time.Since(r.redialed) > retryAfterTimeout {
 			r.redialed = time.Now()
 		}

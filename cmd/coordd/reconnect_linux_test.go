@@ -293,7 +293,8 @@ func (h *goHolders) observe() holdersReport {
 }
 
 // pythonHolder runs argv[2] clients. If argv[3] is not 0, one starts after each such interval, without waiting
-// for a lease. argv[4] has the result of balancerBackends. SIGUSR1 begins the count of connections, and SIGUSR2 ends it.
+// for a lease. argv[4] has the result of balancerBackends. SIGUSR1 begins the count of connections,
+// and SIGUSR2 ends it.
 const pythonHolder = `
 import json, logging, os, random, signal, socket, sys, threading, time
 import coordd

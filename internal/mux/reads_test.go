@@ -18,7 +18,9 @@ func TestBusyConnectionsDoNotDelayTheReadsOfTheirRule(t *testing.T) {
 	}{
 		"smaller reads": {floodSize: freeBytes, size: smallRead},
 		"another host":  {floodSize: freeBytes, size: freeBytes, host: 1},
-		"a session":     {floodSize: smallRead, size: smallRead, admit: func(c *gatedConn) { BeginSession(c.LocalAddr(), true) }},
+		"a session": {floodSize: smallRead, size: smallRead, admit: func(c *gatedConn) {
+			BeginSession(c.LocalAddr(), true)
+		}},
 		"a ticket": {floodSize: smallRead, size: smallRead, admit: func(c *gatedConn) {
 			c.acceptTicket([]string{TicketFor(c.LocalAddr())})
 		}},

@@ -228,7 +228,7 @@ def test_urgent_renewal_dials_a_balancer_often_and_keeps_slow_requests(
     monkeypatch.setattr(_transport, "SLOW_RESPONSE", 0)
     replies = iter([slow])
     proxy.rules["renew"] = lambda *request: next(replies, proxy.freeze)(*request)
-    transport = _transport.Transport([proxy.url], None, 5)
+    transport = _transport.Transport([proxy.url], None, PATIENCE / 2)
     transport.call("/v1/renew", {}, resend_after=PATIENCE, patient_until=0, urgent_from=0)
 
 
