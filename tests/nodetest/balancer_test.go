@@ -101,29 +101,31 @@ func TestJobDiscoversExcludedMembers(t *testing.T) {
 func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	skipUnderRace(t)
 	for unluckyDials, headroom := range map[int]bool{2: true, 13: false} {
-		explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
-			lost, other := c.LeaderSite()
-			names := strings.Fields("a b c d e f g h")
-			dials := map[string]int{}
-			addrs := []string{c.startBalancer("lb", other, names, func(n int, client string) int {
-				if dials[client]++; dials[client] <= 1+unluckyDials {
-					return c.NodesAt(lost)[n%2]
+		t.Run(fmt.Sprint(unluckyDials, " dials"), func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+				lost, other := c.LeaderSite()
+				names := strings.Fields("a b c d e f g h")
+				dials := map[string]int{}
+				addrs := []string{c.startBalancer("lb", other, names, func(n int, client string) int {
+					if dials[client]++; dials[client] <= 1+unluckyDials {
+						return c.NodesAt(lost)[n%2]
+					}
+					return c.NodesAt(other)[n%2]
+				})}
+				var jobs []*Job
+				for _, name := range names { // at every phase of the renewal interval
+					next := time.After(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
+					jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
+					<-next
 				}
-				return c.NodesAt(other)[n%2]
-			})}
-			var jobs []*Job
-			for _, name := range names { // at every phase of the renewal interval
-				next := time.After(timing.RenewInterval(leases.DefaultTTL) / time.Duration(len(names)))
-				jobs = append(jobs, c.StartJob(name, ClientConfig{Addrs: addrs, Site: other}))
-				<-next
-			}
-			time.Sleep(c.between(0, leases.DefaultTTL))
-			c.IsolateSite(lost)
-			time.Sleep(leases.DefaultTTL)
-			if c.checkJobsRun(jobs); headroom {
-				c.CheckJobs(jobs...)
-			}
-		}})
+				time.Sleep(c.between(0, leases.DefaultTTL))
+				c.IsolateSite(lost)
+				time.Sleep(leases.DefaultTTL)
+				if c.checkJobsRun(jobs); headroom {
+					c.CheckJobs(jobs...)
+				}
+			}})
+		})
 	}
 }
 
