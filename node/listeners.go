@@ -262,7 +262,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),
-		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs),
+		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs), Member: ls.cfg.Name,
 	}
 	if ls.cfg.TLS != nil {
 		config.TLS, config.Authorizer = cmp.Or(ls.cfg.TLS.Server, new(tls.Config)), ls.authorizer // never plaintext

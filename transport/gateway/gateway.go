@@ -54,6 +54,8 @@ type Config struct {
 	// health checks and static files. Client certificates are optional.
 	TLS        *tls.Config
 	Authorizer *server.Authorizer
+	// Member is this node's name. Responses to API calls have it in the header Coordd-Member.
+	Member string
 	// MonitorOnly limits the Server to the health checks and metrics.
 	MonitorOnly bool
 	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC. It

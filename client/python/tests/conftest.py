@@ -8,7 +8,7 @@ import pytest
 from harness import Cluster, Proxy, eventually, free_ports, request, server
 
 import coordd
-from coordd import _holder, _lease, _request, _threads, _transport
+from coordd import _holder, _lease, _request, _standby, _threads, _transport
 
 for variable in [v for v in os.environ if v.startswith("COORDD_")]:
     del os.environ[variable]
@@ -51,6 +51,6 @@ def name() -> str:
 def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Moves the client's clock forward without firing timers, as a suspend does."""
     real, jumps = _threads.now, [0.0]
-    for module in _holder, _lease, _request, _transport:
+    for module in _holder, _lease, _request, _standby, _transport:
         monkeypatch.setattr(module, "now", lambda: real() + sum(jumps))
     return jumps.append

@@ -1,5 +1,6 @@
 """The holder's side of the protocol: section 3 of docs/design/protocol.md."""
 
+import contextlib
 import math
 import os
 import secrets
@@ -21,6 +22,8 @@ RELEASE_TIMEOUT = 5.0
 # How long a renewal stays with a slow member, and how much validity it reserves for trying the others.
 # A reclaim needs less, because its member has just responded.
 MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
+STANDBY_DELAY = 1.0  # spares short jobs the second connection
+MAX_STANDBY_TTL = 60.0  # a longer lease has time to connect, and renews too rarely to keep a standby open
 URGENT_RESERVE = 4.0  # with less of the lease left, further handshakes are the smaller risk
 
 
@@ -76,6 +79,7 @@ class Lease:
         self._timer = Timer(min(ttl / 8, 2.5))  # of the renewal thread
         self._renew_error: Exception | None = None
         self._idle: list[Connection] = []  # lets renewals go on while no connection can be opened
+        self._standby = transport.new_standby(self._idle)
         self._unrecorded: dict[str, tuple[Run, Json]] = {}  # by key: an attempt and its result
 
         self._lock = native_lock()  # guards the fields below; signal handlers may reenter
@@ -295,13 +299,19 @@ class Lease:
             check=check,
             final=final,
             idle=idle,
+            standby=self._standby,
             patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
             urgent_from=self._deadline - URGENT_RESERVE if self._deadline else math.inf,
             tick=min(self._timer.limit, max(TICK, self._resend_after)) if self._deadline else TICK,
         ).sent
         if now() - began < self._resend_after / 2:  # otherwise it would add to an overload
+            self._check_standby()
             self._transport.start_discovery(None if uses_gevent() else idle)
         return sent
+
+    def _check_standby(self) -> None:
+        if self._deadline and self._ttl <= MAX_STANDBY_TTL and not uses_gevent():
+            self._transport.start_check(self._standby)
 
     def _keep(self, sent: float) -> None:
         """Renew until the lease ends. Only a rejection or the deadline ends it.
@@ -314,6 +324,10 @@ class Lease:
             gevent_threads.check()
             self.check()
 
+        self._timer.sleep(min(STANDBY_DELAY, due - now()))
+        if self.remaining() and now() < sent + 2 * STANDBY_DELAY:  # otherwise the cluster may be overloaded
+            with contextlib.suppress(MemoryError):
+                self._check_standby()
         while self.remaining() and not gevent_threads.stopping:
             if now() < due and not self._renew_now:
                 self._timer.sleep(due - now())
@@ -338,6 +352,7 @@ class Lease:
                         self._deadline, self._renew_error = sent + self._validity, None
                 due, reclaim = sent + self._ttl / 4, False
         close_all(self._idle)
+        self._standby.close()
 
 
 def run_blocking(start: Callable[[], Run], work: Callable[[ActiveRun], object], signals: StopSignals) -> Run:

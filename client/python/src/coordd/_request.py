@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import os
+import selectors
 import socket
 import ssl
 import urllib.parse
@@ -14,6 +15,7 @@ from ._threads import now
 from ._tls import Credentials, handshake
 
 Json = dict[str, Any]
+IdleSelector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # these need no descriptor
 
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
 SLOW_HANDSHAKE = 1.0  # seconds that show an overloaded member
@@ -46,6 +48,7 @@ class Member:
         self._listen_address = "" if url.scheme else address
         self.cluster = cluster  # set if it was discovered; every connection must then verify it
         self.listed = bool(cluster)  # the cluster lists this address, so it is not a load balancer
+        self.node = ""  # its name, if it is listed
         self._ips: list[str] = []  # from the last lookup, in the order in which to try them
         self._resolving = 0  # the ID of the process during a lookup
 
@@ -93,12 +96,22 @@ class Connection(http.client.HTTPConnection):
         super().__init__(member.host, member.port)
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
+        self.node = ""  # the name of the member that responds
         self.skip_once = False  # it is idle only in case the next connection leads to a silent site
         self.last_read: float | None = None  # when the member last sent a response, or a part of its handshake
         self.expects_delay = False  # the handshake is queued or was slow, or the last response was GRACE
 
     def record_queued(self) -> None:
         self.last_read, self.expects_delay = now(), True
+
+    def is_open(self) -> bool:
+        """Report whether the other side has left this idle connection open."""
+        try:
+            with IdleSelector() as selector:
+                selector.register(self.sock, selectors.EVENT_READ)
+                return not selector.select(0)
+        except (OSError, ValueError):  # another thread has closed it
+            return False
 
     def __del__(self) -> None:
         self.close()  # a late request may have left it in the list of a lease that has ended
@@ -112,8 +125,13 @@ class Request:
     """
 
     def __init__(
-        self, member: Member, credentials: Credentials | None, idle: list[Connection] | None = None
+        self,
+        member: Member,
+        credentials: Credentials | None,
+        idle: list[Connection] | None = None,
+        may_connect: bool = True,
     ) -> None:
+        self._may_connect = may_connect
         self.member, self._credentials, self._idle = member, credentials, idle
         self.sent = now()
         self.connected = self.tls_failed = self.too_busy = False
@@ -189,6 +207,8 @@ class Request:
                 if self._canceled:
                     raise
                 self.connected = False
+        if not self._may_connect:
+            raise ConnectionError("the standby connection is closed")
         for skipped in list(self._idle or []):
             skipped.skip_once &= skipped.member is not self.member
         return self._exchange_on(Connection(self.member, context), path, body, timeout, wait)
@@ -246,6 +266,7 @@ class Request:
         if conn is not self._begun:
             self._write(conn, path, body)
         with conn.getresponse() as response:
+            conn.node = response.getheader("Coordd-Member", conn.node)
             if self._credentials and path in ("/v1/acquire", "/v1/renew") and response.status == 200:
                 self._credentials.use_ticket(response.getheader("Coordd-Reconnect-Ticket", ""))
             return response.status, response.read(MAX_RESPONSE_BYTES)

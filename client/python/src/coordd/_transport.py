@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from ._errors import AccessDenied, Error, Held, LeaseLost, Unavailable
 from ._request import Connection, Json, Member, Request
+from ._standby import Standby
 from ._threads import TICK, gevent_threads, now, spawn
 from ._tls import Credentials
 
@@ -27,6 +28,7 @@ MAX_OPEN_REQUESTS = 8  # per call
 SLOW_RESPONSE = 3.0
 BUSY_INTERVALS = 10  # resend intervals after which a request's connection may be broken
 HELD_INTERVALS = 5  # the same behind a load balancer; a member holds a request for up to 4 s
+STANDBY_INTERVALS = 2  # resend intervals before the standby is asked too
 URGENT_RESEND = 0.25  # each dial of a load balancer may have only an even chance to reach a member that serves
 CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
@@ -34,7 +36,7 @@ WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
 
-discovering: set[object] = set()  # one entry for each running discovery
+discovering: set[object] = set()  # one entry for each running discovery or check of a standby
 
 
 def await_discovery() -> None:
@@ -47,6 +49,22 @@ def await_discovery() -> None:
 atexit.register(await_discovery)
 if sys.platform != "win32":
     os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
+
+
+def in_background(work: Callable[[], None]) -> None:
+    """Run work in a thread that await_discovery waits for. Without a free thread, skip it."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            discovering.discard(run)
+
+    discovering.add(run)
+    try:
+        spawn(run)
+    except RuntimeError:
+        discovering.discard(run)
 
 
 def busy_members(pending: list[Request], resend_after: float, patient: bool) -> list[Member]:
@@ -83,6 +101,7 @@ class Transport:
         self.timeout = timeout
         self._configured = [Member(a.strip(), credentials is not None) for a in addresses]
         self._discovered: list[Member] = []
+        self._sites: dict[str, str] = {}  # of the reachable members, by name
         self._discover_at = 0.0
         self._is_default = list(addresses) == [DEFAULT_ADDR]
         self._credentials = credentials
@@ -100,6 +119,7 @@ class Transport:
         check: Callable[[], object] = lambda: None,
         final: Callable[[Error], bool] = lambda _: False,
         idle: list[Connection] | None = None,
+        standby: Standby | None = None,
         patient_until: float | None = None,
         urgent_from: float = math.inf,
         tick: float = TICK,
@@ -114,7 +134,12 @@ class Transport:
         All holders retry at once after a failure, and their handshakes could outlast the leases. So
         renewals set patient_until. They stay with a slow member until then, and start no discovery.
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
+        A slow call also asks its standby, one request at a time and whatever the other members do.
         """
+        if standby:
+            self._preferred = standby.replace_closed(self._preferred)
+        at_standby: Request | None = None
+        standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
         deadline = now() + (self.timeout if timeout is None else timeout)
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
         pending: list[Request] = []  # oldest first
@@ -140,6 +165,10 @@ class Transport:
                 if now() >= warn_at:
                     log.warning("waiting to %s%s", purpose, f": {self._explain(last)}" if last else "")
                     warn_at = now() + WARN_EVERY
+                if standby and now() >= standby_due:
+                    standby_due = math.inf
+                    if at_standby := standby.request():
+                        self._start(at_standby, path, body() if callable(body) else body, results.put, 0)
                 if now() >= send_at:
                     for _ in busy:
                         member = self._after(member) if member in busy else member
@@ -160,13 +189,20 @@ class Transport:
                     wait = min(tick, resend_after) if last is None and len(pending) == 1 else 0
                     self._start(newest, path, body() if callable(body) else body, results.put, wait)
                 try:
-                    wait = min(tick, send_at - now(), deadline - now())
+                    wait = min(tick, send_at - now(), standby_due - now(), deadline - now())
                     request, result = results.get(timeout=max(0, wait))
                 except queue.Empty:
                     continue
-                if request not in pending:
+                if standby and request is at_standby:
+                    at_standby = None
+                    if isinstance(result, Error) and self._is_transient(result) and not final(result):
+                        standby_due = request.sent + resend_after
+                        continue
+                    standby.promote()
+                elif request in pending:
+                    pending.remove(request)
+                else:
                     continue
-                pending.remove(request)
                 if not isinstance(result, Error):
                     self._preferred, self._has_worked = request.member, True
                     if refusals:
@@ -199,7 +235,7 @@ class Transport:
                     backoff = min(0.05 * rounds, resend_after) * random.uniform(0.5, 1)
                     send_at = now() + (0 if rest else backoff)
         finally:
-            for request in pending:
+            for request in filter(None, [*pending, at_standby]):
                 request.cancel()
 
     def _start(
@@ -244,7 +280,7 @@ class Transport:
         """Refresh the members if that is due. It borrows a connection from idle, if there is one."""
         if now() < self._discover_at:
             return
-        self._discover_at, entry = now() + DISCOVER_EVERY, object()
+        self._discover_at = now() + DISCOVER_EVERY
 
         def run() -> None:
             try:
@@ -253,14 +289,16 @@ class Transport:
                 log.debug("cannot discover members: %s", err)
                 if not isinstance(err, AccessDenied):
                     self._discover_at = now() + SLOW_RESPONSE
-            finally:
-                discovering.discard(entry)
 
-        discovering.add(entry)
-        try:
-            spawn(run)
-        except RuntimeError:
-            discovering.discard(entry)
+        in_background(run)
+
+    def new_standby(self, primary: list[Connection]) -> Standby:
+        return Standby(primary, self._credentials)
+
+    def start_check(self, standby: Standby) -> None:
+        """Connect standby, or keep it open, if that is due."""
+        if check := standby.due_check(self._configured + self._discovered, self._sites):
+            in_background(check)
 
     def _discover(self, idle: list[Connection] | None = None) -> None:
         """Add the members that respond from here. Behind a load balancer, none may."""
@@ -274,12 +312,14 @@ class Transport:
         for entry in status["cluster"]["members"][:MAX_DISCOVERED]:
             with contextlib.suppress(ValueError):  # it has no address yet
                 member = Member(entry["address"], self._credentials is not None, cluster)
-                listed[str(member)] = member
+                listed[str(member)], member.node = member, entry["name"]
         if not cluster or not listed:
             raise Unavailable("the node has no cluster yet")
         self._discovered = [m for m in self._discovered if m.cluster == cluster and str(m) in listed]
         for member in self._configured + self._discovered:
-            member.listed = listed.pop(str(member), None) is not None
+            found = listed.pop(str(member), None)
+            member.listed, member.node = found is not None, found.node if found else ""
+        self._sites = {m["name"]: m["site"] for m in status["cluster"]["members"] if m["reachable"]}
         for member in listed.values():
             gevent_threads.check()
             if not isinstance(Request(member, self._credentials).send("/healthz", None, SLOW_RESPONSE), Error):
