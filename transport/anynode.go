@@ -78,7 +78,7 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 func (c *Conn) newAnyNodeSearch() *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := newSearch(slices.Concat(c.cfg.Addrs[c.anyNodeStart:], c.cfg.Addrs[:c.anyNodeStart]), c.anyNodeFirst, "")
+	s := newSearch(slices.Concat(c.addrs[c.anyNodeStart:], c.addrs[:c.anyNodeStart]), c.anyNodeFirst, "")
 	c.anyNodeFirst = ""
 	s.wanted = "available node"
 	return s
@@ -88,7 +88,7 @@ func (c *Conn) newAnyNodeSearch() *search {
 func (c *Conn) recordAnyNodeResult(addr string, responded bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	i := slices.Index(c.cfg.Addrs, addr)
+	i := slices.Index(c.addrs, addr)
 	switch {
 	case i < 0 && responded:
 		c.anyNodeFirst = addr
@@ -97,6 +97,6 @@ func (c *Conn) recordAnyNodeResult(addr string, responded bool) {
 	case responded:
 		c.anyNodeStart, c.anyNodeFirst = i, ""
 	default:
-		c.anyNodeStart = (i + 1) % len(c.cfg.Addrs)
+		c.anyNodeStart = (i + 1) % len(c.addrs)
 	}
 }

@@ -2,6 +2,7 @@ package transport_test
 
 import (
 	"context"
+	"log/slog"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -11,6 +12,8 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // balancedClient has a session through the load balancer "lb", and cannot reach the members directly.
@@ -20,6 +23,7 @@ type balancedClient struct {
 	conn    *transport.Conn
 	network *network
 	session leases.Session
+	log     lockedBuffer
 }
 
 func newBalancedClient(t *testing.T, f *memnet.Fabric) *balancedClient {
@@ -27,7 +31,9 @@ func newBalancedClient(t *testing.T, f *memnet.Fabric) *balancedClient {
 	f.Host("n1")
 	f.Host("n2")
 	f.Partition([]string{"client"}, []string{"n1", "n2"})
-	c.conn = dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: c.network})
+	c.conn = dial(t, transport.DialConfig{
+		Addrs: []string{"lb:7420"}, Network: c.network, Log: slog.New(slog.NewTextHandler(&c.log, nil)),
+	})
 	if _, err := c.open(1); err != nil {
 		t.Fatal(err)
 	}
@@ -42,6 +48,50 @@ func (c *balancedClient) open(tries int) (dials int, err error) {
 		}
 	}
 	return strings.Count(c.network.dialed(), "lb"), err
+}
+
+// alwaysFirstMember makes the server identify itself as n1, which does not suit a standby.
+func alwaysFirstMember(cfg *server.Config) {
+	twoMembers(cfg)
+	cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+		members := []*coorddv1.Member{{Name: "n1", Address: "n1:7420"}, {Name: "n2", Address: "n2:7420"}}
+		view := &coorddv1.ClusterStatus{Cluster: cluster.String(), Node: "n1", Members: members}
+		return &coorddv1.StatusResponse{Cluster: view}, nil
+	}
+}
+
+func TestClientWarnsOfSessionAffinityAndStopsDialing(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveOn(t, f.Host("lb"), &backend{}, alwaysFirstMember)()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		time.Sleep(time.Hour)
+		dials, warnings := strings.Count(c.network.dialed(), "lb"), strings.Count(c.log.String(), "session affinity")
+		if dials != 31 || warnings != 1 {
+			t.Errorf("got %d dials and %d warnings, want 31 and 1", dials, warnings)
+		}
+	})
+}
+
+func TestManyClientsReplaceAStandbyBehindABalancerLate(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveManyClients(t, f, "lb")()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+		c.session.Close()
+		time.Sleep(time.Second)
+		if _, err := c.open(1); err != nil {
+			t.Fatal(err)
+		}
+		for want := range 2 {
+			time.Sleep(55 * time.Second)
+			if got := strings.Count(c.network.dialed(), "lb"); got != want {
+				t.Errorf("got %d dials in minute %d, want %d", got, want+1, want)
+			}
+		}
+	})
 }
 
 func TestSilentBalancerIsDialedTwiceInEachTry(t *testing.T) {
@@ -125,7 +175,7 @@ func TestLongWaitBehindABalancerEndsWithAPromptRenewal(t *testing.T) {
 			}
 			return []error{nil}, nil
 		}}
-		defer serveOn(t, f.Host("lb"), b, twoMembers)()
+		defer serveOn(t, f.Host("lb"), b, alwaysFirstMember)()
 		c := newBalancedClient(t, f)
 		defer c.conn.Close()
 		for _, name := range []string{"grace", "slow", "prompt"} {

@@ -53,8 +53,9 @@ type Conn struct {
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by key
 	active       map[*link]bool         // links in use, including replaced ones
+	addrs        []string               // cfg.Addrs, or the twin that has the session; replaced, never modified
 	members      []string               // discovered addresses; replaced, never modified
-	start        int                    // index in Addrs where the next search starts
+	start        int                    // index in addrs where the next search starts
 	first        string                 // if set, the address to try first
 	avoid        string                 // if set, where the last session stream failed
 	watchAvoid   string                 // if set, where the last watch failed
@@ -92,7 +93,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	c := &Conn{
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
-		delegates: map[string]string{}, unreachable: map[string]unreachable{},
+		addrs: cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
 		reconnect: reconnectState{backends: map[string]string{}, pending: map[pendingKey]*pendingOpen{}},
 	}
 	if cfg.NewClient {
@@ -297,6 +298,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Lock()
 	s.link.sessions--
+	c.reconnect.disturbed = time.Now()
 	balanced := s.dependsOnBalancer()
 	redial := closed && balanced && c.mayBalance(s.link.addr)
 	switch {

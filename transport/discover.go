@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -14,6 +15,22 @@ const (
 	// discoveryDelay is enough for most clients to get a session through their balancer.
 	discoveryDelay = 5 * time.Second
 )
+
+// twinSuffix makes a second name for a load balancer's address. Each of these twins has its own link, so that
+// one can be the standby of a session at the other.
+const twinSuffix = "#2"
+
+// twin returns the other name of addr.
+func twin(addr string) string {
+	if other, ok := strings.CutSuffix(addr, twinSuffix); ok {
+		return other
+	}
+	return addr + twinSuffix
+}
+
+func dialAddr(addr string) string { return strings.TrimSuffix(addr, twinSuffix) }
+
+func (c *Conn) isConfigured(addr string) bool { return slices.Contains(c.cfg.Addrs, dialAddr(addr)) }
 
 // learnMembers replaces the discovered addresses with a list from the pinned cluster.
 func (c *Conn) learnMembers(addrs []string) {
@@ -40,20 +57,20 @@ func (c *Conn) learnMembers(addrs []string) {
 func (c *Conn) learnBackend(addr, member string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if slices.Contains(c.cfg.Addrs, addr) {
+	if c.isConfigured(addr) {
 		c.reconnect.backends[addr] = member
 	}
 }
 
 // knows reports whether addr is configured or discovered. The caller must hold mu.
 func (c *Conn) knows(addr string) bool {
-	return slices.Contains(c.cfg.Addrs, addr) || slices.Contains(c.members, addr)
+	return c.isConfigured(addr) || slices.Contains(c.members, addr)
 }
 
 // isAdvertised reports whether a client has addr only from a member. In the client's network, such
 // an address may be unreachable or belong to another cluster.
 func (c *Conn) isAdvertised(addr string) bool {
-	return addr != "" && !c.cfg.Direct && !slices.Contains(c.cfg.Addrs, addr)
+	return addr != "" && !c.cfg.Direct && !c.isConfigured(addr)
 }
 
 // verifyAdvertised checks the cluster at an advertised address before a call is sent there.
@@ -64,9 +81,9 @@ func (c *Conn) verifyAdvertised(ctx context.Context, l *link) error {
 	return c.verifyCluster(ctx, l)
 }
 
-// discovered returns the members' addresses that are not configured. Behind a balancer they rarely
-// respond, but take half of each try, and as much CPU as a handshake. If there are many clients, they
-// are therefore dialed later and less often.
+// discovered returns the standby if it is a twin, and the members' addresses that are not configured. Behind a
+// balancer those rarely respond, but take half of each try, and as much CPU as a handshake. If there are many
+// clients, they are therefore dialed later and less often.
 func (c *Conn) discovered(domain string) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -74,11 +91,15 @@ func (c *Conn) discovered(domain string) []string {
 	crowded := c.reconnect.estimate > 0 && o.link != nil && c.dependsOnBalancer(o.link.addr)
 	early := crowded && time.Since(o.began) < discoveryDelay &&
 		(c.reconnect.timedOut(o) || c.connected(o.link.addr))
-	return slices.DeleteFunc(slices.Clone(c.members), func(a string) bool {
+	var addrs []string
+	if addr := c.reconnect.twin; c.standbyReady(addr) {
+		addrs = append(addrs, addr)
+	}
+	return append(addrs, slices.DeleteFunc(slices.Clone(c.members), func(a string) bool {
 		l := c.links[a]
 		dialing := l != nil && l.silence() >= directTimeout && l.cc.GetState() == connectivity.Connecting
 		return slices.Contains(c.cfg.Addrs, a) || crowded && dialing || early && !c.connected(a)
-	})
+	})...)
 }
 
 // mayBalance reports whether to dial addr again in order to reach another member. After a crash or
@@ -90,7 +111,7 @@ func (c *Conn) mayBalance(addr string) bool {
 // isBalancer reports whether a new connection to addr may reach another member. Until the members
 // are known, it assumes so only for a sole address. The caller must hold mu.
 func (c *Conn) isBalancer(addr string) bool {
-	return !c.cfg.Direct && slices.Contains(c.cfg.Addrs, addr) && !slices.Contains(c.members, addr) &&
+	return !c.cfg.Direct && c.isConfigured(addr) && !slices.Contains(c.members, dialAddr(addr)) &&
 		(len(c.members) > 0 || len(c.cfg.Addrs) == 1)
 }
 

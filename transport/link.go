@@ -92,7 +92,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 		if latest := ticket.Load(); latest != nil {
 			ctx = mux.WithTicket(ctx, *latest)
 		}
-		conn, err := mux.Dial(ctx, connect, addr, t.client(), mux.ProtoGRPC)
+		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.client(), mux.ProtoGRPC)
 		if err != nil {
 			l.lastErr.Store(&err)
 			return nil, err
@@ -104,7 +104,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 	if t != nil && t.Token != nil {
 		opts = append(opts, grpc.WithPerRPCCredentials(&bearerToken{token: t.Token}))
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr, append(opts,
+	cc, err := grpc.NewClient("passthrough:///"+dialAddr(addr), append(opts,
 		grpc.WithContextDialer(dial),
 		// The dialer performs the TLS handshake.
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -304,7 +304,7 @@ func (c *Conn) Disconnect(addr string) {
 	active := slices.Collect(maps.Keys(c.active))
 	c.mu.Unlock()
 	for _, l := range active {
-		if conn := l.conn.Load(); conn != nil && l.addr == addr {
+		if conn := l.conn.Load(); conn != nil && dialAddr(l.addr) == addr {
 			(*conn).Close()
 		}
 	}

@@ -524,18 +524,21 @@ func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {
 		stop := serveOn(t, f.Host("lb"), &backend{}, withTLS(member), func(cfg *server.Config) {
 			cfg.Members = func() (all, standbys []string) { return []string{"n1:7420"}, []string{"n1:7420"} }
 		})
-		n := &network{Network: f.Host("client")}
+		var n *network
+		var dials atomic.Int64 // before each client's session, and so without its standby
 		var opening sync.WaitGroup
 		var c *transport.Conn
 		var session leases.Session
 		for i := range clients {
-			conn := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: n, TLS: member})
+			own := &network{Network: f.Host("client")}
+			conn := dial(t, transport.DialConfig{Addrs: []string{"lb:7420"}, Network: own, TLS: member})
 			defer conn.Close()
 			opening.Go(func() {
 				for range 5 {
 					if s, err := conn.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil); err == nil {
+						dials.Add(int64(strings.Count(own.dialed(), "lb")))
 						if i == 0 {
-							c, session = conn, s
+							c, session, n = conn, s, own
 						}
 						return
 					}
@@ -544,7 +547,7 @@ func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {
 			})
 		}
 		opening.Wait()
-		if got := strings.Count(n.dialed(), "lb"); got > clients+clients/4 { // a try may end just after its handshake
+		if got := int(dials.Load()); got > clients+clients/4 { // a try may end just after its handshake
 			t.Errorf("%d clients dialed %d times", clients, got)
 		}
 		if stop(); t.Failed() {
@@ -552,6 +555,7 @@ func TestClientsBehindABalancerWaitOnlyForQueuedHandshakes(t *testing.T) {
 		}
 
 		<-session.Done()
+		n.dialed()
 		silent, err := f.Host("lb").Listen(t.Context(), "lb:7420")
 		if err != nil {
 			t.Fatal(err)

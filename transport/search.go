@@ -261,7 +261,7 @@ func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) erro
 	case domain == "" && addr != "":
 		c.first = addr
 	case domain == "":
-		c.start = (c.start + 1) % len(c.cfg.Addrs)
+		c.start = (c.start + 1) % len(c.addrs)
 	case addr != "":
 		if len(c.delegates) == maxDelegates {
 			clear(c.delegates)
@@ -369,12 +369,12 @@ func (c *Conn) newSearch(domain string) *search {
 	if domain == "" {
 		first := c.first
 		c.first = ""
-		return newSearch(slices.Concat(c.cfg.Addrs[c.start:], c.cfg.Addrs[:c.start]), first, c.avoid)
+		return newSearch(slices.Concat(c.addrs[c.start:], c.addrs[:c.start]), first, c.avoid)
 	}
-	s := newSearch(c.cfg.Addrs, c.delegates[domain], "")
+	s := newSearch(c.addrs, c.delegates[domain], "")
 	s.wanted, s.domain = "delegate for "+domain, domain
 	delete(c.delegates, domain)
-	for _, addr := range c.cfg.Addrs {
+	for _, addr := range c.addrs {
 		if c.unreachableError(addr) != nil {
 			s.add(addr, false)
 		}

@@ -34,6 +34,11 @@ const (
 	// maxStandbyDials is the number of failed checks in a row after which a balancer is assumed to
 	// lead to no other site.
 	maxStandbyDials = 10
+	// twinDials is how often one check dials the session's own balancer. That gets past two members in turn.
+	twinDials = 3
+	// twinDelay is how long many clients wait with those dials after a failure. Each standby costs them two
+	// handshakes on average, which is too much for every step of a rolling restart.
+	twinDelay = time.Minute
 	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
 	refreshEvery = 20
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
@@ -49,6 +54,8 @@ const (
 type reconnectState struct {
 	standbys       []string  // the addresses that may be the standby, which is the first; nil before any session
 	offered        []string  // the members that suit a standby, by their own addresses
+	twin           string    // of the session's address, if that is the only balancer
+	disturbed      time.Time // when a session or the standby last ended
 	abandoned      string    // where the client itself closed its last session, or was refused the next
 	refused        bool      // it was refused there
 	stopped        string    // where a session last broke or lost its leader; later sessions keep it
@@ -82,9 +89,9 @@ func (r *reconnectState) setOutage(domain string, o outage) {
 // timedOut reports whether the client itself gave up the session of o, or that at the serving node.
 func (r *reconnectState) timedOut(o outage) bool { return r.abandoned != "" || o.abandoned != "" }
 
-// chooseStandby orders the offered members, and the balancers that s does not use. It prefers an address that is
-// connected, then one that a rolling restart has already passed, and then one of the kind that s could reach.
-// The caller must hold mu.
+// chooseStandby orders the offered members, and the balancers that s does not use, or else a twin. It prefers an
+// address that is connected, then one that a rolling restart has already passed, and then one of the kind that s
+// could reach. The caller must hold mu.
 func (c *Conn) chooseStandby(s *session, offered []string) {
 	r := &c.reconnect
 	if s.domain != "" && r.forServingNode {
@@ -92,10 +99,17 @@ func (c *Conn) chooseStandby(s *session, offered []string) {
 	}
 	r.forServingNode, r.offered = s.domain == "", offered[:min(len(offered), maxMembers)]
 	addrs := slices.Clone(r.offered)
-	for _, addr := range c.cfg.Addrs {
-		if addr != s.link.addr && c.isBalancer(addr) {
+	c.addrs, r.twin = slices.Clone(c.cfg.Addrs), ""
+	for i, addr := range c.addrs {
+		if addr == dialAddr(s.link.addr) {
+			c.addrs[i] = s.link.addr
+		} else if c.isBalancer(addr) {
 			addrs = append(addrs, addr)
 		}
+	}
+	if s.balanced && len(addrs) == len(r.offered) {
+		r.twin = twin(s.link.addr)
+		addrs = append(addrs, r.twin)
 	}
 	rank := func(addr string) int {
 		switch {
@@ -171,6 +185,11 @@ func (s *session) keepStandby(first bool) {
 		if failures++; s.conn.checkStandbys(s.stream.Context(), failures <= maxStandbyDials) {
 			failures = 0
 		}
+		if failures == maxStandbyDials && s.balanced && s.Err() == nil {
+			s.conn.cfg.Log.Warn("no standby connection, so leases can end if this member or its site goes silent: "+
+				"turn off the load balancer's session affinity, or add an address at another site",
+				"addr", dialAddr(s.link.addr))
+		}
 		if failures > 0 || checks%refreshEvery == 0 {
 			s.refreshMembers()
 		}
@@ -187,7 +206,13 @@ func (c *Conn) awaitStandbyLoss(ctx context.Context, limit time.Duration) bool {
 	c.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	return l != nil && l.cc.WaitForStateChange(ctx, connectivity.Ready)
+	if l == nil || !l.cc.WaitForStateChange(ctx, connectivity.Ready) {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.reconnect.disturbed = time.Now()
+	return true
 }
 
 // refreshMembers opens and closes another session, to learn of members that were added or replaced.
@@ -212,16 +237,30 @@ func (c *Conn) checkStandbys(session context.Context, redial bool) bool {
 	addrs := c.reconnect.standbys
 	c.mu.Unlock()
 	for i, addr := range addrs {
-		if session.Err() == nil && c.checkStandby(session, addr, redial) {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			if session.Err() == nil {
-				c.reconnect.standbys = slices.Concat(addrs[i:], addrs[:i])
+		for tries := 0; session.Err() == nil && c.mayCheck(addr, tries); tries++ {
+			if c.checkStandby(session, addr, redial) {
+				c.mu.Lock()
+				defer c.mu.Unlock()
+				if session.Err() == nil {
+					c.reconnect.standbys = slices.Concat(addrs[i:], addrs[:i])
+				}
+				return true
 			}
-			return true
 		}
 	}
 	return false
+}
+
+// mayCheck reports whether to call addr, after so many tries in this check.
+func (c *Conn) mayCheck(addr string, tries int) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r := &c.reconnect
+	if addr != r.twin || c.connected(addr) {
+		return tries == 0
+	}
+	due := r.estimate == 0 || time.Since(r.disturbed) > twinDelay
+	return due && (tries == 0 || tries < twinDials && !r.suits(addr))
 }
 
 // checkStandby calls addr, which connects if necessary. If redial is set, it closes a connection that does not suit.
@@ -286,7 +325,8 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		return ready[o.waits%len(ready)]
 	}
 	for _, addr := range r.standbys {
-		if !c.isAdvertised(addr) && (broken || !c.isBalancer(addr)) && c.unreachableError(addr) == nil {
+		if !c.isAdvertised(addr) && addr != r.twin && (broken || !c.isBalancer(addr)) &&
+			c.unreachableError(addr) == nil {
 			return addr
 		}
 	}

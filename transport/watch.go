@@ -76,7 +76,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 		err = c.searchFor(ctx, w.domain, visit)
 	} else {
 		c.mu.Lock()
-		s := newSearch(c.cfg.Addrs, "", c.watchAvoid)
+		s := newSearch(c.addrs, "", c.watchAvoid)
 		c.mu.Unlock()
 		s.wanted = "available node"
 		w.addr, err = c.walk(ctx, s, visit)

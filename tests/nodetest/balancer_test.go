@@ -106,8 +106,12 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 				lost, other := c.LeaderSite()
 				names := strings.Fields("a b c d e f g h")
 				dials := map[string]int{}
+				var isolated atomic.Bool // until then, no client gets a standby
 				addrs := []string{c.startBalancer("lb", other, names, func(n int, client string) int {
-					if dials[client]++; dials[client] <= 1+unluckyDials {
+					if isolated.Load() {
+						dials[client]++
+					}
+					if dials[client] <= unluckyDials {
 						return c.NodesAt(lost)[n%2]
 					}
 					return c.NodesAt(other)[n%2]
@@ -120,6 +124,7 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 				}
 				time.Sleep(c.between(0, leases.DefaultTTL))
 				c.IsolateSite(lost)
+				isolated.Store(true)
 				time.Sleep(leases.DefaultTTL)
 				if c.checkJobsRun(jobs); headroom {
 					c.CheckJobs(jobs...)
@@ -129,28 +134,34 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	}
 }
 
-// The session is forwarded from the site without the leader.
-func TestStandbyIsKeptThroughASecondBalancer(t *testing.T) {
-	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
-		other, lost := c.LeaderSite()
-		var dials atomic.Int64
-		pick := func(int, string) int {
-			if dials.Add(1) != 5 {
-				return c.NodesAt(lost)[0]
-			}
-			return c.NodesAt(other)[0]
-		}
-		names := []string{"job"}
-		addrs := []string{c.startBalancer("lb1", other, names, pick), c.startBalancer("lb2", other, names, pick)}
-		job := c.StartJob("job", ClientConfig{Addrs: addrs, Site: other})
-		time.Sleep(4 * time.Minute)
-		if got := dials.Load(); got != 5 {
-			c.Violationf("got %d dials, want 5: the last reaches the other site, and stays open", got)
-		}
-		c.IsolateSite(lost)
-		time.Sleep(leases.DefaultTTL)
-		c.CheckJobs(job)
-	}})
+// The session is forwarded from the site without the leader. Only one dial ever reaches the other site.
+func TestStandbyIsKeptThroughABalancer(t *testing.T) {
+	for _, balancers := range []int{1, 2} {
+		t.Run(fmt.Sprint(balancers), func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+				other, lost := c.LeaderSite()
+				var dials atomic.Int64
+				pick := func(int, string) int {
+					if dials.Add(1) != 5 {
+						return c.NodesAt(lost)[0]
+					}
+					return c.NodesAt(other)[0]
+				}
+				var addrs []string
+				for i := range balancers {
+					addrs = append(addrs, c.startBalancer(fmt.Sprint("lb", i), other, []string{"job"}, pick))
+				}
+				job := c.StartJob("job", ClientConfig{Addrs: addrs, Site: other})
+				time.Sleep(4 * time.Minute)
+				if got := dials.Load(); got != 5 {
+					c.Violationf("got %d dials, want 5: the last reaches the other site, and stays open", got)
+				}
+				c.IsolateSite(lost)
+				time.Sleep(leases.DefaultTTL)
+				c.CheckJobs(job)
+			}})
+		})
+	}
 }
 
 // A site has lost the others and cannot take over, but the balancer still reaches it. With many
