@@ -60,7 +60,7 @@ func alwaysFirstMember(cfg *server.Config) {
 	}
 }
 
-func TestClientWarnsOfSessionAffinityAndStopsDialing(t *testing.T) {
+func TestClientWarnsOfSessionAffinityAndDialsLessOften(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
 		defer serveOn(t, f.Host("lb"), &backend{}, alwaysFirstMember)()
@@ -68,8 +68,8 @@ func TestClientWarnsOfSessionAffinityAndStopsDialing(t *testing.T) {
 		defer c.conn.Close()
 		time.Sleep(time.Hour)
 		dials, warnings := strings.Count(c.network.dialed(), "lb"), strings.Count(c.log.String(), "session affinity")
-		if dials != 31 || warnings != 1 {
-			t.Errorf("got %d dials and %d warnings, want 31 and 1", dials, warnings)
+		if dials < 40 || dials > 70 || warnings != 1 {
+			t.Errorf("got %d dials and %d warnings, want 40 to 70, and 1", dials, warnings)
 		}
 	})
 }

@@ -298,7 +298,9 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Lock()
 	s.link.sessions--
-	c.reconnect.disturbed = time.Now()
+	if s.choosesStandby() {
+		c.reconnect.disturbed = time.Now()
+	}
 	balanced := s.dependsOnBalancer()
 	redial := closed && balanced && c.mayBalance(s.link.addr)
 	switch {

@@ -186,8 +186,8 @@ func (s *search) err() error {
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
 		}
-		if !slices.Contains(addrs[cause], f.addr) {
-			addrs[cause] = append(addrs[cause], f.addr)
+		if addr := dialAddr(f.addr); !slices.Contains(addrs[cause], addr) {
+			addrs[cause] = append(addrs[cause], addr)
 		}
 		responded, advice = responded || f.responded, cmp.Or(advice, next)
 	}

@@ -32,7 +32,7 @@ const (
 	minStandbyRedial = 500 * time.Millisecond
 	maxStandbyRedial = 4 * time.Second
 	// maxStandbyDials is the number of failed checks in a row after which a balancer is assumed to
-	// lead to no other site.
+	// lead to no other site. It is then dialed only with each refresh.
 	maxStandbyDials = 10
 	// twinDials is how often one check dials the session's own balancer. That gets past two members in turn.
 	twinDials = 3
@@ -55,7 +55,7 @@ type reconnectState struct {
 	standbys       []string  // the addresses that may be the standby, which is the first; nil before any session
 	offered        []string  // the members that suit a standby, by their own addresses
 	twin           string    // of the session's address, if that is the only balancer
-	disturbed      time.Time // when a session or the standby last ended
+	disturbed      time.Time // when the standby, or the session that chose it, last ended
 	abandoned      string    // where the client itself closed its last session, or was refused the next
 	refused        bool      // it was refused there
 	stopped        string    // where a session last broke or lost its leader; later sessions keep it
@@ -94,7 +94,7 @@ func (r *reconnectState) timedOut(o outage) bool { return r.abandoned != "" || o
 // could reach. The caller must hold mu.
 func (c *Conn) chooseStandby(s *session, offered []string) {
 	r := &c.reconnect
-	if s.domain != "" && r.forServingNode {
+	if !s.choosesStandby() {
 		return
 	}
 	r.forServingNode, r.offered = s.domain == "", offered[:min(len(offered), maxMembers)]
@@ -129,6 +129,9 @@ func (c *Conn) chooseStandby(s *session, offered []string) {
 	r.standbys = addrs
 }
 
+// choosesStandby reports whether the standby must suit s. The caller must hold Conn.mu.
+func (s *session) choosesStandby() bool { return s.domain == "" || !s.conn.reconnect.forServingNode }
+
 // suits reports false for a balancer that has led to a member that was not offered.
 func (r *reconnectState) suits(addr string) bool {
 	member, checked := r.backends[addr]
@@ -145,7 +148,7 @@ func (c *Conn) dependsOnBalancer(addr string) bool {
 // dependsOnBalancer is like that of Conn. A domain's session does not count on the standby, which
 // another session may have chosen at its own site. The caller must hold Conn.mu.
 func (s *session) dependsOnBalancer() bool {
-	return s.balanced && (s.domain != "" && s.conn.reconnect.forServingNode || s.conn.dependsOnBalancer(s.link.addr))
+	return s.balanced && (!s.choosesStandby() || s.conn.dependsOnBalancer(s.link.addr))
 }
 
 // standbyReady reports whether addr is connected and, if it is a balancer, known to lead to an offered member. The
@@ -182,15 +185,19 @@ func (s *session) keepStandby(first bool) {
 		case <-s.done:
 			return
 		}
-		if failures++; s.conn.checkStandbys(s.stream.Context(), failures <= maxStandbyDials) {
+		refresh := checks%refreshEvery == 0
+		found, postponed := s.conn.checkStandbys(s.stream.Context(), failures < maxStandbyDials || refresh)
+		if found {
 			failures = 0
+		} else if !postponed {
+			failures++
 		}
-		if failures == maxStandbyDials && s.balanced && s.Err() == nil {
+		if failures == maxStandbyDials && !postponed && s.balanced && s.Err() == nil {
 			s.conn.cfg.Log.Warn("no standby connection, so leases can end if this member or its site goes silent: "+
 				"turn off the load balancer's session affinity, or add an address at another site",
 				"addr", dialAddr(s.link.addr))
 		}
-		if failures > 0 || checks%refreshEvery == 0 {
+		if !found || refresh {
 			s.refreshMembers()
 		}
 	}
@@ -231,36 +238,29 @@ func (s *session) refreshMembers() {
 	s.conn.reconnect.estimate = time.Duration(opened.ReconnectTimeMs) * time.Millisecond
 }
 
-// checkStandbys reports whether a suitable member responds. The first that does becomes the standby.
-func (c *Conn) checkStandbys(session context.Context, redial bool) bool {
+// checkStandbys reports whether a suitable member responds, and whether twinDelay has postponed a dial. The first
+// such member becomes the standby.
+func (c *Conn) checkStandbys(session context.Context, redial bool) (found, postponed bool) {
 	c.mu.Lock()
-	addrs := c.reconnect.standbys
+	r := &c.reconnect
+	addrs, twin := r.standbys, r.twin
+	postponed = twin != "" && !c.connected(twin) && r.estimate > 0 && time.Since(r.disturbed) < twinDelay
 	c.mu.Unlock()
 	for i, addr := range addrs {
-		for tries := 0; session.Err() == nil && c.mayCheck(addr, tries); tries++ {
-			if c.checkStandby(session, addr, redial) {
-				c.mu.Lock()
-				defer c.mu.Unlock()
-				if session.Err() == nil {
-					c.reconnect.standbys = slices.Concat(addrs[i:], addrs[:i])
-				}
-				return true
+		for tries, again := 1, addr != twin || !postponed; again && session.Err() == nil; tries++ {
+			found = c.checkStandby(session, addr, redial)
+			c.mu.Lock()
+			again = addr == twin && redial && tries < twinDials && !r.suits(addr)
+			if found && session.Err() == nil {
+				r.standbys = slices.Concat(addrs[i:], addrs[:i])
+			}
+			c.mu.Unlock()
+			if found {
+				return true, postponed
 			}
 		}
 	}
-	return false
-}
-
-// mayCheck reports whether to call addr, after so many tries in this check.
-func (c *Conn) mayCheck(addr string, tries int) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	r := &c.reconnect
-	if addr != r.twin || c.connected(addr) {
-		return tries == 0
-	}
-	due := r.estimate == 0 || time.Since(r.disturbed) > twinDelay
-	return due && (tries == 0 || tries < twinDials && !r.suits(addr))
+	return false, postponed
 }
 
 // checkStandby calls addr, which connects if necessary. If redial is set, it closes a connection that does not suit.
@@ -406,7 +406,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others
 	}
 	if timedOut {
-		return nil, errs.Errorf(leases.ErrUnavailable, "no serving node at %s (timed out); "+seeStatus, addr)
+		return nil, errs.Errorf(leases.ErrUnavailable, "no serving node at %s (timed out); "+seeStatus, dialAddr(addr))
 	}
 	return s, nil
 }

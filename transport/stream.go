@@ -118,6 +118,6 @@ func (s *responseStream[R]) streamError(err error) error {
 		return wire.ReadError(remoteErr)
 	}
 	return &leases.UnavailableError{
-		Reason: fmt.Sprintf("lost connection to node at %s: %s", s.link.addr, status.Convert(err).Message()),
+		Reason: fmt.Sprintf("lost connection to node at %s: %s", dialAddr(s.link.addr), status.Convert(err).Message()),
 	}
 }

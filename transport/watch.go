@@ -36,7 +36,7 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 		return err
 	})
 	if err == nil || errors.Is(err, leases.ErrNotLeader) && !stopped { // a free domain now has a delegate
-		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", w.addr)}
+		err = &leases.UnavailableError{Reason: fmt.Sprintf("the node at %s ended the watch", dialAddr(w.addr))}
 		if w.domain != "" {
 			err = &leases.UnavailableError{Reason: "the delegate of " + w.domain + " has changed"}
 		}

@@ -1,6 +1,7 @@
 """The standby connection, behind a TCP load balancer."""
 
 import contextlib
+import json
 import os
 import select
 import socket
@@ -9,12 +10,13 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
-from harness import Cluster, eventually
+from harness import Cluster, error, eventually
 
 import coordd
 from coordd import _lease, _request, _standby, _transport
 
 Advance = Callable[[float], None]
+DENIAL = json.dumps(error(403, "PERMISSION_DENIED")[1]).encode()
 
 
 class Balancer(socketserver.ThreadingTCPServer):
@@ -24,9 +26,9 @@ class Balancer(socketserver.ThreadingTCPServer):
 
     def __init__(self, cluster: Cluster) -> None:
         self.picks: list[int] = []
-        self.faults: dict[int, str] = {}  # by member: "silent" or "closed"
+        self.faults: dict[int, str] = {}  # by member: "silent", "closed" or "denied"
         self.open: list[int] = []  # the member of each connection
-        self.dials = 0
+        self.dials = self.denials = 0
         balancer = self
 
         class Handler(socketserver.BaseRequestHandler):
@@ -47,6 +49,9 @@ class Balancer(socketserver.ThreadingTCPServer):
             for source in select.select([front, back], [], [], 0.02)[0]:
                 if not (data := source.recv(1 << 16)):
                     return
+                if self.faults.get(member) == "denied" and data.endswith(b"}"):
+                    self.denials += 1
+                    front.sendall(b"HTTP/1.1 403 Forbidden\r\nContent-Length: %d\r\n\r\n%b" % (len(DENIAL), DENIAL))
                 if member not in self.faults:
                     (back if source is front else front).sendall(data)
 
@@ -54,6 +59,7 @@ class Balancer(socketserver.ThreadingTCPServer):
 @pytest.fixture
 def balancer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Balancer]:
     monkeypatch.setattr(_lease, "STANDBY_DELAY", 0)  # the tests start the checks
+    monkeypatch.setattr(_transport, "in_background", lambda work, awaited: work())
     with Balancer(cluster) as balancer:
         threading.Thread(target=balancer.serve_forever, args=(0.02,)).start()
         transport = balancer.client._transport
@@ -66,20 +72,15 @@ def balancer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bala
         balancer.shutdown()
 
 
-def check(lease: coordd.Lease) -> None:
-    lease._check_standby()
-    eventually(lambda: not _transport.discovering)
-
-
-@pytest.mark.parametrize("fault", ["silent", "closed"])
+@pytest.mark.parametrize("fault", ["silent", "closed", "denied"])
 def test_holder_leaves_a_site_without_a_new_connection(
     balancer: Balancer, name: str, advance: Advance, fault: str
 ) -> None:
     with balancer.client.lease(name) as lease:
         balancer.picks = [0, 1, 2]
-        check(lease)
+        lease._check_standby()
         balancer.faults, balancer.dials = {0: fault, 1: fault}, 0
-        eventually(lambda: balancer.open == ([0, 2] if fault == "silent" else [2]))
+        eventually(lambda: balancer.open == ([2] if fault == "closed" else [0, 2]))
         for _ in range(2):
             deadline = lease._deadline
             advance(5)
@@ -89,11 +90,26 @@ def test_holder_leaves_a_site_without_a_new_connection(
         balancer.faults = {}
 
 
-def test_standby_is_closed_with_its_lease(balancer: Balancer, name: str) -> None:
-    with balancer.client.lease(name) as lease:
+def test_denial_at_the_standby_does_not_end_a_renewal(balancer: Balancer, name: str, advance: Advance) -> None:
+    with balancer.client.lease(name, ttl=60) as lease:
         balancer.picks = [2]
-        check(lease)
-        assert 2 in balancer.open
+        lease._check_standby()
+        balancer.faults = {0: "silent", 2: "denied"}
+        advance(15)
+        lease._timer.wake()
+        eventually(lambda: balancer.denials > 1)
+        balancer.faults = {}
+
+
+@pytest.mark.parametrize("at_renewal", [False, True])
+def test_lease_opens_and_closes_its_standby(
+    balancer: Balancer, name: str, at_renewal: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_lease, "STANDBY_DELAY", 0 if at_renewal else 1)
+    monkeypatch.setattr(_lease, "MAX_STANDBY_TTL", 200)
+    balancer.picks = [0, 2]
+    with balancer.client.lease(name, ttl=8 if at_renewal else 200) as lease:
+        eventually(lease._standby.request)
     eventually(lambda: not balancer.open)
 
 
@@ -107,7 +123,6 @@ def test_lost_standby_is_replaced_later(balancer: Balancer, advance: Advance) ->
         advance(seconds)
         balancer.picks, balancer.dials = [2], 0
         transport.start_check(standby)
-        eventually(lambda: not _transport.discovering)
         return balancer.dials
 
     assert [dials_after(0), dials_after(_standby.CHECK_EVERY)] == [1, 0]
@@ -123,5 +138,5 @@ def test_standby_leaves_descriptors_to_the_program(
     monkeypatch.setattr(os, "sysconf", lambda _: 12)
     with balancer.client.lease(name) as lease:
         balancer.dials = 0
-        check(lease)
+        lease._check_standby()
         assert balancer.dials == 0

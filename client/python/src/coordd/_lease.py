@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 
 from ._checkpoint import Checkpoint, Confirm
-from ._errors import Error, Interrupted, LeaseLost, RetryRefused, Unavailable
+from ._errors import AccessDenied, Error, Interrupted, LeaseLost, RetryRefused, Unavailable
 from ._request import Connection, Json, close_all
 from ._run import ActiveRun, Run, check_finished, check_key, check_synchronous, decode_run
 from ._signals import SignalExit, StopSignals
@@ -285,7 +285,8 @@ class Lease:
             self._renew_error = err
             # A reclaim is useless once its epoch has ended, so return to renewing if members keep rejecting it.
             # A timeout would discard a slow reclaim, and with it the connection.
-            if reclaim and err.code not in ("", "NO_QUORUM") and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
+            rejected = isinstance(err, Unavailable) and err.code not in ("", "NO_QUORUM")
+            if reclaim and rejected and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
                 return True
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
@@ -340,6 +341,8 @@ class Lease:
                     self._end(str(err))
             except Error as err:
                 self._renew_error = err
+                if isinstance(err, AccessDenied):  # another member may have another policy
+                    close_all(self._idle)
                 reclaim = err.code == "GRACE" and err.details["epoch"] >= self._epoch + reclaim
                 if reclaim:
                     self._epoch = err.details["epoch"]

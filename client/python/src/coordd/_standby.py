@@ -2,9 +2,9 @@
 
 import contextlib
 import functools
-import math
 import os
 import random
+import socket
 import sys
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ class Standby:
         self._primary, self._credentials = primary, credentials
         self._idle: list[Connection] = []  # at most one
         self._check_at, self._failed_checks = 0.0, 0
-        self._was_connected = False
+        self._closed = False
 
     def request(self) -> Request | None:
         """Return a request that can only use the standby connection, if there is one."""
@@ -40,14 +40,16 @@ class Standby:
             return Request(conn.member, self._credentials, self._idle, may_connect=False)
         return None
 
-    def replace_closed(self, preferred: Member) -> Member:
-        """Promote the standby if that saves a handshake, and return the member to ask first."""
+    def first_member(self) -> Member | None:
+        """Return the member to ask first, or None without a standby. It replaces a closed primary connection."""
         for conn in list(self._idle):
-            connected = [other.member for other in list(self._primary) if other.is_open()]
-            if preferred not in connected and (conn.member is preferred or not connected) and conn.is_open():
+            for primary in self._primary[::-1]:
+                if primary.is_open():
+                    return primary.member
+            if conn.is_open():
                 self.promote()
                 return conn.member
-        return preferred
+        return None
 
     def promote(self) -> None:
         """Make the standby the holder's only connection."""
@@ -56,11 +58,12 @@ class Standby:
             conn.skip_once = False
             close_all(self._primary)
             self._primary.append(conn)
+            self._check_at = now() + REPLACE_AFTER
 
     def due_check(self, members: list[Member], sites: dict[str, str]) -> Callable[[], None] | None:
         """Return a check for another thread, if one is due. sites has the reachable members by name."""
         primary = next(reversed(self._primary), None)
-        if now() < self._check_at or not primary or primary.node not in sites or not has_spare_files(primary):
+        if now() < self._check_at or not primary or primary.node not in sites:
             return None
         self._check_at = now() + CHECK_EVERY
         others = sites.keys() - {primary.node}
@@ -68,19 +71,20 @@ class Standby:
         return functools.partial(self._check, members, primary.member, suitable) if suitable else None
 
     def close(self) -> None:
-        self._check_at = math.inf
+        self._closed = True
         close_all(self._idle)
 
     def _check(self, members: list[Member], primary: Member, suitable: set[str]) -> None:
         if request := self.request():
-            alive = not isinstance(request.send("/healthz", None, CHECK_TIMEOUT), Error)
-            if alive and request.connection and request.connection.node in suitable:
+            failed = isinstance(request.send("/healthz", None, CHECK_TIMEOUT), Error)
+            if not failed and request.connection and request.connection.node in suitable:
                 return
-        close_all(self._idle)
-        if self._was_connected:
-            self._was_connected, self._check_at = False, now() + REPLACE_AFTER
-        elif self._connect(members, primary, suitable):
-            self._was_connected, self._failed_checks = True, 0
+            close_all(self._idle)
+            if failed and request.connection:  # there is none if the certificate has changed
+                self._check_at = now() + REPLACE_AFTER
+                return
+        if self._connect(members, primary, suitable):
+            self._failed_checks = 0
         else:
             self._failed_checks += 1
             if self._failed_checks >= MAX_FAILED_CHECKS:
@@ -91,17 +95,20 @@ class Standby:
         random.shuffle(balancers)
         candidates = [m for m in members if m.listed and m.node in suitable] + balancers
         for member in (candidates + ([] if primary.listed else [primary] * MAX_DIALS))[:MAX_DIALS]:
+            if self._closed or not has_spare_files():
+                break
             opened: list[Connection] = []
             # Unlike a health check, this request authenticates the connection and names its member.
             Request(member, self._credentials, opened).send("/v1/status", None, CHECK_TIMEOUT)
-            if opened and opened[0].node in suitable and self._check_at < math.inf:
+            if opened and opened[0].node in suitable and not self._closed:
                 self._idle.append(opened.pop())
                 return True
             close_all(opened)
         return False
 
 
-def has_spare_files(conn: Connection) -> bool:
+def has_spare_files() -> bool:
     """Report whether a standby leaves enough descriptors. The system gives a socket the lowest free one."""
-    sock = conn.sock
-    return bool(sock) and (sys.platform == "win32" or sock.fileno() < os.sysconf("SC_OPEN_MAX") // 4)
+    with contextlib.suppress(OSError), socket.socket() as sock:
+        return sys.platform == "win32" or sock.fileno() < os.sysconf("SC_OPEN_MAX") // 4
+    return False

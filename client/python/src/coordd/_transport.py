@@ -36,13 +36,13 @@ WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
 
-discovering: set[object] = set()  # one entry for each running discovery or check of a standby
+discovering: dict[object, float] = {}  # for each thread of in_background, until when to wait for it
 
 
 def await_discovery() -> None:
     """Give handshakes a moment to end. An exit during one can crash, and a fork can inherit its locks."""
     deadline = time.monotonic() + 1
-    while discovering and time.monotonic() < deadline:
+    while time.monotonic() < min(deadline, max(list(discovering.values()), default=0)):
         time.sleep(0.005)
 
 
@@ -51,20 +51,20 @@ if sys.platform != "win32":
     os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
 
 
-def in_background(work: Callable[[], None]) -> None:
-    """Run work in a thread that await_discovery waits for. Without a free thread, skip it."""
+def in_background(work: Callable[[], None], awaited: float = math.inf) -> None:
+    """Run work in a thread that await_discovery waits for in its first seconds. Without a free thread, skip it."""
 
     def run() -> None:
         try:
             work()
         finally:
-            discovering.discard(run)
+            discovering.pop(run, None)
 
-    discovering.add(run)
+    discovering[run] = time.monotonic() + awaited
     try:
         spawn(run)
     except RuntimeError:
-        discovering.discard(run)
+        discovering.pop(run, None)
 
 
 def busy_members(pending: list[Request], resend_after: float, patient: bool) -> list[Member]:
@@ -136,15 +136,14 @@ class Transport:
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         A slow call also asks its standby, one request at a time and whatever the other members do.
         """
-        if standby:
-            self._preferred = standby.replace_closed(self._preferred)
         at_standby: Request | None = None
         standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
         deadline = now() + (self.timeout if timeout is None else timeout)
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
         pending: list[Request] = []  # oldest first
         tls_failures: set[Member] = set()
-        member, send_at, failures, refusals = self._preferred, now(), 0, 0
+        member = (standby.first_member() if standby else None) or self._preferred
+        send_at, failures, refusals = now(), 0, 0
         warn_at = now() + WARN_AFTER if purpose else math.inf
         newest: Request | None = None
         last: Error | None = None
@@ -195,7 +194,8 @@ class Transport:
                     continue
                 if standby and request is at_standby:
                     at_standby = None
-                    if isinstance(result, Error) and self._is_transient(result) and not final(result):
+                    # Any other error may be due to that member alone, as with a different policy.
+                    if isinstance(result, Error) and not isinstance(result, LeaseLost) and not final(result):
                         standby_due = request.sent + resend_after
                         continue
                     standby.promote()
@@ -209,7 +209,8 @@ class Transport:
                         self.start_discovery()
                     return Response(result, request.sent)
                 if not self._is_transient(result) or final(result):
-                    self._preferred = request.member
+                    denied = isinstance(result, AccessDenied) and patient_until is not None
+                    self._preferred = self._after(request.member) if denied else request.member
                     self._has_worked |= isinstance(result, (Held, LeaseLost))
                     raise result
                 if request.tls_failed and not self._has_worked:
@@ -298,7 +299,7 @@ class Transport:
     def start_check(self, standby: Standby) -> None:
         """Connect standby, or keep it open, if that is due."""
         if check := standby.due_check(self._configured + self._discovered, self._sites):
-            in_background(check)
+            in_background(check, awaited=TICK)  # a silent site must not delay every fork
 
     def _discover(self, idle: list[Connection] | None = None) -> None:
         """Add the members that respond from here. Behind a load balancer, none may."""
