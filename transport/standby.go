@@ -32,15 +32,17 @@ const (
 	minStandbyRedial = 500 * time.Millisecond
 	maxStandbyRedial = 4 * time.Second
 	// maxStandbyDials is the number of failed checks in a row after which a balancer is assumed to
-	// lead to no other site. It is then dialed only with each refresh.
+	// lead to no other site. It is then dialed only in one of redialEvery checks.
 	maxStandbyDials = 10
+	redialEvery     = 20
 	// twinDials is how often one check dials the session's own balancer. That gets past two members in turn.
 	twinDials = 3
 	// twinDelay is how long many clients wait with those dials after a failure. Each standby costs them two
 	// handshakes on average, which is too much for every step of a rolling restart.
 	twinDelay = time.Minute
-	// refreshEvery is the number of checks, about 5 minutes, after which the members are read again.
-	refreshEvery = 20
+	// refreshEvery is the number of checks, about a minute, after which the members are read again. A site
+	// that has returned then gets its standbys.
+	refreshEvery = 4
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
 	// members are cut off. With the last wait, it covers a takeover at the defaults.
 	maxQueueTime = 8 * time.Second
@@ -185,8 +187,8 @@ func (s *session) keepStandby(first bool) {
 		case <-s.done:
 			return
 		}
-		refresh := checks%refreshEvery == 0
-		found, postponed := s.conn.checkStandbys(s.stream.Context(), failures < maxStandbyDials || refresh)
+		redial := failures < maxStandbyDials || checks%redialEvery == 0
+		found, postponed := s.conn.checkStandbys(s.stream.Context(), redial)
 		if found {
 			failures = 0
 		} else if !postponed {
@@ -197,7 +199,7 @@ func (s *session) keepStandby(first bool) {
 				"turn off the load balancer's session affinity, or add an address at another site",
 				"addr", dialAddr(s.link.addr))
 		}
-		if !found || refresh {
+		if !found || checks%refreshEvery == 0 {
 			s.refreshMembers()
 		}
 	}

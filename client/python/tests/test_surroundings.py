@@ -3,6 +3,7 @@
 import json
 import math
 import socket
+import ssl
 import sys
 import threading
 import types
@@ -230,6 +231,27 @@ def test_urgent_renewal_dials_a_balancer_often_and_keeps_slow_requests(
     proxy.rules["renew"] = lambda *request: next(replies, proxy.freeze)(*request)
     transport = _transport.Transport([proxy.url], None, PATIENCE / 2)
     transport.call("/v1/renew", {}, resend_after=PATIENCE, patient_until=0, urgent_from=0)
+
+
+def test_holder_redials_a_balancer_that_leaves_handshakes_unanswered(
+    client: coordd.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unlucky, done, connect = list(range(9)), threading.Event(), _request.Request._open
+
+    def open_silently(request: _request.Request, conn: _request.Connection, timeout: float) -> None:
+        if unlucky:
+            unlucky.pop()
+            request.connected, conn.context = True, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            done.wait(PATIENCE)
+            raise TimeoutError
+        connect(request, conn, timeout)
+
+    client._transport._discover_at = math.inf
+    with client.lease(name, ttl=100) as lease:
+        checkpoint = lease.checkpoint()
+        monkeypatch.setattr(_request.Request, "_open", open_silently)
+        checkpoint.put(b"1")  # at the usual interval, it would time out
+    done.set()
 
 
 def count_connections(monkeypatch: pytest.MonkeyPatch) -> list[str]:

@@ -22,6 +22,7 @@ RELEASE_TIMEOUT = 5.0
 # How long a renewal stays with a slow member, and how much validity it reserves for trying the others.
 # A reclaim needs less, because its member has just responded.
 MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
+REDIAL_AFTER = 0.5  # each call needs a new connection, and half of them may lead to a silent site
 STANDBY_DELAY = 1.0  # spares short jobs the second connection
 MAX_STANDBY_TTL = 60.0  # a longer lease has time to connect, and renews too rarely to keep a standby open
 URGENT_RESERVE = 4.0  # with less of the lease left, further handshakes are the smaller risk
@@ -221,7 +222,9 @@ class Lease:
                 self.check()
 
         try:
-            return self._transport.call(path, body, purpose=purpose, timeout=timeout, check=check, final=final).body
+            return self._transport.call(
+                path, body, purpose=purpose, timeout=timeout, check=check, final=final, redial_after=REDIAL_AFTER
+            ).body
         except LeaseLost as err:
             if err.code:
                 self._end(str(err))

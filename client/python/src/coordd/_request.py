@@ -146,6 +146,12 @@ class Request:
             with contextlib.suppress(OSError, ValueError):
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)  # below TLS, which is in use
 
+    def handshake_silence(self) -> float:
+        """Return for how long a load balancer has left the TLS handshake unanswered, or 0."""
+        conn = self.connection
+        silent = conn and conn.context and conn.last_read is None and self.connected and not self.member.listed
+        return now() - self.sent if silent else 0
+
     def exchange_quickly(self, path: str, body: bytes | None, timeout: float) -> Json | Error | None:
         """Try an idle connection, and wait about timeout. After None, send continues the request.
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import logging
 import os
 import random
 import socket
@@ -87,6 +88,11 @@ class Standby:
             self._failed_checks = 0
         else:
             self._failed_checks += 1
+            if self._failed_checks == MAX_FAILED_CHECKS and not primary.listed and has_spare_files():
+                logging.getLogger("coordd").warning(
+                    "no standby connection, so leases can end if this member or its site goes silent: "
+                    "turn off the load balancer's session affinity, or add an address at another site"
+                )
             if self._failed_checks >= MAX_FAILED_CHECKS:
                 self._check_at = now() + RETRY_AFTER
 

@@ -122,6 +122,7 @@ class Transport:
         standby: Standby | None = None,
         patient_until: float | None = None,
         urgent_from: float = math.inf,
+        redial_after: float = math.inf,
         tick: float = TICK,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
@@ -135,6 +136,7 @@ class Transport:
         renewals set patient_until. They stay with a slow member until then, and start no discovery.
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         A slow call also asks its standby, one request at a time and whatever the other members do.
+        redial_after replaces resend_after while a load balancer leaves a TLS handshake unanswered.
         """
         at_standby: Request | None = None
         standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
@@ -155,6 +157,8 @@ class Transport:
                 busy = busy_members(pending, resend_after, patient)
                 if busy and patient:
                     send_at = min(now() + tick, patient_until or 0)
+                elif not busy and newest and newest in pending and newest.handshake_silence() >= redial_after:
+                    send_at = now()
                 if now() >= deadline:
                     self._preferred = member
                     last = last or Unavailable("no member responded")

@@ -3,6 +3,8 @@ package cli
 import (
 	"context"
 	"fmt"
+	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
@@ -49,12 +51,27 @@ func (c *ClientFlags) Env() []string {
 }
 
 // Dial returns a connection to the cluster. It connects on first use.
-func (c *ClientFlags) Dial() (*transport.Conn, error) { return c.dial(false) }
+func (c *ClientFlags) Dial() (*transport.Conn, error) { return c.dial(transport.DialConfig{}) }
 
 // DialToAcquire is Dial for a command that holds no lease yet, which a busy cluster may turn away.
-func (c *ClientFlags) DialToAcquire() (*transport.Conn, error) { return c.dial(true) }
+// Another goroutine writes the connection's warnings to stderr.
+func (c *ClientFlags) DialToAcquire(stderr io.Writer) (*transport.Conn, error) {
+	return c.dial(transport.DialConfig{NewClient: true, Log: slog.New(warningHandler{stderr})})
+}
 
-func (c *ClientFlags) dial(isNew bool) (*transport.Conn, error) {
+// warningHandler prints the messages of warnings like a command's own.
+type warningHandler struct{ w io.Writer }
+
+func (warningHandler) Enabled(_ context.Context, l slog.Level) bool { return l >= slog.LevelWarn }
+func (h warningHandler) WithAttrs([]slog.Attr) slog.Handler         { return h }
+func (h warningHandler) WithGroup(string) slog.Handler              { return h }
+
+func (h warningHandler) Handle(_ context.Context, r slog.Record) error {
+	_, err := fmt.Fprintln(h.w, "coordd:", r.Message)
+	return err
+}
+
+func (c *ClientFlags) dial(cfg transport.DialConfig) (*transport.Conn, error) {
 	if c.Timeout <= 0 {
 		return nil, Usagef("invalid --timeout %v: want more than 0s", c.Timeout)
 	}
@@ -62,7 +79,8 @@ func (c *ClientFlags) dial(isNew bool) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return transport.Dial(transport.DialConfig{Addrs: c.Addrs, TLS: tls, FailOnTLSError: true, NewClient: isNew})
+	cfg.Addrs, cfg.TLS, cfg.FailOnTLSError = c.Addrs, tls, true
+	return transport.Dial(cfg)
 }
 
 // WithClient calls fn with a new client and a context limited by --timeout.

@@ -65,7 +65,7 @@ holds it, the exit code is 75.`,
 			if err := c.validate(); err != nil {
 				return err
 			}
-			backend, err := conn.DialToAcquire()
+			backend, err := conn.DialToAcquire(c.stderr)
 			if err != nil {
 				return err
 			}

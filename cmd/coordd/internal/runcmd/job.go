@@ -88,7 +88,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 	j.signals = catchSignals()
 	defer signal.Stop(j.signals)
 
-	conn, err := j.conn.DialToAcquire()
+	conn, err := j.conn.DialToAcquire(j.stderr)
 	if err != nil {
 		return err
 	}
