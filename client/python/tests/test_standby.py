@@ -10,13 +10,12 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
-from harness import Cluster, error, eventually
+from harness import Cluster, Proxy, error, eventually
 
 import coordd
 from coordd import _lease, _request, _standby, _transport
 
 Advance = Callable[[float], None]
-DENIAL = json.dumps(error(403, "PERMISSION_DENIED")[1]).encode()
 
 
 class Balancer(socketserver.ThreadingTCPServer):
@@ -26,9 +25,9 @@ class Balancer(socketserver.ThreadingTCPServer):
 
     def __init__(self, cluster: Cluster) -> None:
         self.picks: list[int] = []
-        self.faults: dict[int, str] = {}  # by member: "silent", "closed" or "denied"
+        self.faults: dict[int, str] = {}  # by member: "silent", "closed" or an error code
         self.open: list[int] = []  # the member of each connection
-        self.dials = self.denials = 0
+        self.dials = self.rejections = 0
         balancer = self
 
         class Handler(socketserver.BaseRequestHandler):
@@ -49,9 +48,10 @@ class Balancer(socketserver.ThreadingTCPServer):
             for source in select.select([front, back], [], [], 0.02)[0]:
                 if not (data := source.recv(1 << 16)):
                     return
-                if self.faults.get(member) == "denied" and data.endswith(b"}"):
-                    self.denials += 1
-                    front.sendall(b"HTTP/1.1 403 Forbidden\r\nContent-Length: %d\r\n\r\n%b" % (len(DENIAL), DENIAL))
+                if (code := self.faults.get(member, "")).isupper() and data.endswith(b"}"):
+                    self.rejections += 1
+                    body = json.dumps(error(503, code)[1]).encode()
+                    front.sendall(b"HTTP/1.1 503 Error\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
                 if member not in self.faults:
                     (back if source is front else front).sendall(data)
 
@@ -72,7 +72,13 @@ def balancer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bala
         balancer.shutdown()
 
 
-@pytest.mark.parametrize("fault", ["silent", "closed", "denied"])
+def new_standby(transport: _transport.Transport) -> tuple[list[_request.Connection], _standby.Standby]:
+    primary: list[_request.Connection] = []
+    transport.call("/v1/status", idle=primary)
+    return primary, transport.new_standby(primary)
+
+
+@pytest.mark.parametrize("fault", ["silent", "closed", "PERMISSION_DENIED"])
 def test_holder_leaves_a_site_without_a_new_connection(
     balancer: Balancer, name: str, advance: Advance, fault: str
 ) -> None:
@@ -86,19 +92,57 @@ def test_holder_leaves_a_site_without_a_new_connection(
             advance(5)
             lease._timer.wake()
             eventually(lambda: lease._deadline > deadline)
+            assert not lease._standby.request()  # it is now the primary connection
         assert balancer.dials == 0
         balancer.faults = {}
 
 
-def test_denial_at_the_standby_does_not_end_a_renewal(balancer: Balancer, name: str, advance: Advance) -> None:
-    with balancer.client.lease(name, ttl=60) as lease:
-        balancer.picks = [2]
-        lease._check_standby()
-        balancer.faults = {0: "silent", 2: "denied"}
-        advance(15)
-        lease._timer.wake()
-        eventually(lambda: balancer.denials > 1)
-        balancer.faults = {}
+@pytest.mark.parametrize("code", ["GRACE", "NOT_HELD", "UNAVAILABLE", "PERMISSION_DENIED", "silent"])
+def test_standby_ends_a_call_only_with_news_of_the_lease(balancer: Balancer, code: str) -> None:
+    transport = balancer.client._transport
+    primary, standby = new_standby(transport)
+    balancer.picks = [2]
+    transport.start_check(standby)
+    balancer.faults = {0: "silent", 2: code}
+    with pytest.raises(coordd.Error) as raised:
+        transport.call("/v1/renew", {}, timeout=2, resend_after=0.2, final=bool, idle=primary, standby=standby)
+    assert raised.value.code == (code if code in ("GRACE", "NOT_HELD") else "")
+    if code == "silent":
+        eventually(lambda: not balancer.open)
+    else:
+        assert 0 < balancer.rejections <= 10
+
+
+def test_silent_standby_is_left_sooner_than_a_busy_member(balancer: Balancer, advance: Advance) -> None:
+    primary, standby = new_standby(balancer.client._transport)
+    balancer.picks = [2]
+    balancer.client._transport.start_check(standby)
+    _request.close_all(primary)
+    member = standby.first_member()
+    assert member
+    request = _request.Request(member, None)
+    member.listed, request.connected, request.connection = True, True, primary[0]
+    assert _transport.busy_members([request], 1, patient=True)
+    advance(_transport.HELD_INTERVALS)
+    assert not _transport.busy_members([request], 1, patient=True)
+
+
+def test_renewal_leaves_a_member_that_denies_it(proxy: Proxy, cluster: Cluster, name: str) -> None:
+    proxy.rules["renew"] = lambda *_: error(403, "PERMISSION_DENIED")
+    with coordd.Client([proxy.url, cluster.url]).lease(name, ttl=4) as lease:
+        deadline = lease._deadline
+        eventually(lambda: lease._deadline > deadline)
+
+
+def test_session_affinity_causes_a_warning_and_fewer_dials(
+    balancer: Balancer, advance: Advance, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, standby = new_standby(balancer.client._transport)
+    balancer.dials = 0
+    for _minute in range(25):
+        balancer.client._transport.start_check(standby)
+        advance(60)
+    assert (balancer.dials, caplog.text.count("session affinity")) == (33, 1)
 
 
 @pytest.mark.parametrize("at_renewal", [False, True])
@@ -115,9 +159,7 @@ def test_lease_opens_and_closes_its_standby(
 
 def test_lost_standby_is_replaced_later(balancer: Balancer, advance: Advance) -> None:
     transport = balancer.client._transport
-    primary: list[_request.Connection] = []
-    transport.call("/v1/status", idle=primary)
-    standby = transport.new_standby(primary)
+    _, standby = new_standby(transport)
 
     def dials_after(seconds: float) -> int:
         advance(seconds)

@@ -23,6 +23,7 @@ RELEASE_TIMEOUT = 5.0
 # A reclaim needs less, because its member has just responded.
 MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
 REDIAL_AFTER = 0.5  # each call needs a new connection, and half of them may lead to a silent site
+MAX_DENIED_DIALS = 4  # in search of a member with another policy
 STANDBY_DELAY = 1.0  # spares short jobs the second connection
 MAX_STANDBY_TTL = 60.0  # a longer lease has time to connect, and renews too rarely to keep a standby open
 URGENT_RESERVE = 4.0  # with less of the lease left, further handshakes are the smaller risk
@@ -288,8 +289,7 @@ class Lease:
             self._renew_error = err
             # A reclaim is useless once its epoch has ended, so return to renewing if members keep rejecting it.
             # A timeout would discard a slow reclaim, and with it the connection.
-            rejected = isinstance(err, Unavailable) and err.code not in ("", "NO_QUORUM")
-            if reclaim and rejected and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
+            if reclaim and err.code not in ("", "NO_QUORUM") and now() > began + max(self._ttl / 4, SLOW_RESPONSE):
                 return True
             return err.code == "GRACE" and err.details["epoch"] >= epoch
 
@@ -322,7 +322,7 @@ class Lease:
 
         This thread must not log, because a handler can block.
         """
-        due, reclaim = sent + self._ttl / 4, False
+        due, reclaim, denials = sent + self._ttl / 4, False, 0
 
         def check() -> None:
             gevent_threads.check()
@@ -344,7 +344,7 @@ class Lease:
                     self._end(str(err))
             except Error as err:
                 self._renew_error = err
-                if isinstance(err, AccessDenied):  # another member may have another policy
+                if isinstance(err, AccessDenied) and (denials := denials + 1) <= MAX_DENIED_DIALS:
                     close_all(self._idle)
                 reclaim = err.code == "GRACE" and err.details["epoch"] >= self._epoch + reclaim
                 if reclaim:
@@ -356,7 +356,7 @@ class Lease:
                 with self._lock:
                     if self.remaining():  # a late response must not revive the lease
                         self._deadline, self._renew_error = sent + self._validity, None
-                due, reclaim = sent + self._ttl / 4, False
+                due, reclaim, denials = sent + self._ttl / 4, False, 0
         close_all(self._idle)
         self._standby.close()
 

@@ -97,6 +97,7 @@ class Connection(http.client.HTTPConnection):
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
         self.node = ""  # the name of the member that responds
+        self.was_standby = False  # until its next response; its site may have been silent for a while
         self.skip_once = False  # it is idle only in case the next connection leads to a silent site
         self.last_read: float | None = None  # when the member last sent a response, or a part of its handshake
         self.expects_delay = False  # the handshake is queued or was slow, or the last response was GRACE
@@ -233,7 +234,7 @@ class Request:
             raise
         self._socket = None
         grace = response[0] >= 500 and getattr(self._decode(*response), "code", "") == "GRACE"
-        conn.last_read, conn.expects_delay = now(), grace
+        conn.last_read, conn.expects_delay, conn.was_standby = now(), grace, False
         # Behind a load balancer, a new connection may reach a member that serves. GRACE comes from one.
         conn.skip_once = response[0] >= 500 and not grace and not self.member.listed
         if self._idle is None or not conn.sock:

@@ -48,6 +48,7 @@ class Standby:
                 if primary.is_open():
                     return primary.member
             if conn.is_open():
+                conn.was_standby = True
                 self.promote()
                 return conn.member
         return None
@@ -64,7 +65,10 @@ class Standby:
     def due_check(self, members: list[Member], sites: dict[str, str]) -> Callable[[], None] | None:
         """Return a check for another thread, if one is due. sites has the reachable members by name."""
         primary = next(reversed(self._primary), None)
-        if now() < self._check_at or not primary or primary.node not in sites:
+        if not primary or primary.node not in sites:
+            return None
+        rotated = any(conn.context is not primary.context for conn in list(self._idle))
+        if now() < self._check_at and not rotated:
             return None
         self._check_at = now() + CHECK_EVERY
         others = sites.keys() - {primary.node}

@@ -77,14 +77,19 @@ def busy_members(pending: list[Request], resend_after: float, patient: bool) -> 
     """
 
     def is_busy(r: Request) -> bool:
-        if r.member.listed:
-            return r.sent > now() - BUSY_INTERVALS * resend_after
         conn = r.connection
+        if r.member.listed and not (conn and conn.was_standby):
+            return r.sent > now() - BUSY_INTERVALS * resend_after
         if conn is None or conn.last_read is None or not (patient or conn.expects_delay):
             return False
         return max(conn.last_read, r.sent) > now() - HELD_INTERVALS * resend_after
 
     return [r.member for r in pending if r.connected and is_busy(r)]
+
+
+def concerns_lease(err: Error, final: Callable[[Error], bool]) -> bool:
+    """Report whether a standby's error ends a call. Others may be due to that member, as with another policy."""
+    return isinstance(err, LeaseLost) or err.code == "GRACE" and final(err)
 
 
 class Response(NamedTuple):
@@ -198,8 +203,7 @@ class Transport:
                     continue
                 if standby and request is at_standby:
                     at_standby = None
-                    # Any other error may be due to that member alone, as with a different policy.
-                    if isinstance(result, Error) and not isinstance(result, LeaseLost) and not final(result):
+                    if isinstance(result, Error) and not concerns_lease(result, final):
                         standby_due = request.sent + resend_after
                         continue
                     standby.promote()
