@@ -14,13 +14,14 @@ import (
 )
 
 // A new client has no lease to lose, so it yields to those that have. It waits for one busy member instead of
-// dialing them all, and stays away for a while if that member refuses its handshake.
+// dialing them all, and stays away for a while if that member refuses its handshake. From then on, it does so
+// after any failed search: a failover has no CPU to spare for a crowd that would be refused anyway.
 
 // admission is the backoff of a new client. Conn.mu guards it.
 type admission struct {
-	refusals int
+	failures int // since the first refusal
 	retryAt  time.Time
-	addr     string // of the latest refusal
+	err      error // the latest failure
 }
 
 // isNew reports whether c has DialConfig.NewClient, and has had no session.
@@ -34,7 +35,7 @@ func busyError(addr string) error {
 		"wait, or give the members more CPU")
 }
 
-// awaitBackoff returns the latest refusal if ctx ends before c may dial again.
+// awaitBackoff returns the latest failure if ctx ends before c may dial again.
 func (c *Conn) awaitBackoff(ctx context.Context) error {
 	if !c.isNew() {
 		return nil
@@ -46,7 +47,7 @@ func (c *Conn) awaitBackoff(ctx context.Context) error {
 		select {
 		case <-time.After(wait):
 		case <-ctx.Done():
-			return busyError(a.addr)
+			return a.err
 		}
 	}
 	return nil
@@ -61,28 +62,44 @@ func (c *Conn) awaitAdmission(ctx context.Context, l *link) error {
 	if c.releaseLink(l, refused); admitted {
 		return nil
 	}
-	if refused {
-		for _, idle := range c.backOff(l.addr) {
-			idle.close()
-		}
-	}
 	return busyError(l.addr)
 }
 
-// backOff starts a backoff. It returns the links to close, which gRPC would otherwise keep dialing.
-func (c *Conn) backOff(addr string) (idle []*link) {
+// recordSearch updates the backoff of a new client with the result of a search.
+func (c *Conn) recordSearch(err error) {
+	c.mu.Lock()
+	refused := c.admission.failures > 0
+	switch {
+	case err == nil:
+		c.admission = admission{}
+	case leases.IsClientLimit(err): // the caller backs off, because it knows how long it can wait
+		c.admission.failures++
+	}
+	c.mu.Unlock()
+	if refused && err != nil && !leases.IsClientLimit(err) {
+		c.backOff(err)
+	}
+}
+
+// backOff starts a backoff if c is new, and closes the unused links that gRPC would keep dialing.
+func (c *Conn) backOff(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if n := c.admission.refusals; !time.Now().Before(c.admission.retryAt) { // concurrent calls count once
-		c.admission = admission{n + 1, time.Now().Add(retry.Refused(n, leases.Forever)), addr}
+	if !c.isNew() || c.ctx.Err() != nil {
+		return
+	}
+	if n := c.admission.failures; !time.Now().Before(c.admission.retryAt) { // concurrent calls count once
+		c.admission = admission{n + 1, time.Now().Add(retry.Refused(n, leases.Forever)), err}
 	}
 	for key, l := range c.links {
-		if l.refs == 0 && l.cc.GetState() != connectivity.Ready {
-			idle = append(idle, l)
+		if next := l.replacement.Load(); next != nil && next.refused() && l.replacement.CompareAndSwap(next, nil) {
+			c.running.Go(next.close) // the caller may be its dial
+		}
+		if l.refs == 0 && l.lastErr.Load() != nil {
+			c.running.Go(l.close)
 			delete(c.links, key)
 		}
 	}
-	return idle
 }
 
 // refused reports whether the member was too busy for l's latest handshake.

@@ -135,7 +135,7 @@ func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 		c.mu.Unlock()
 		return current && ready
 	}
-	next, err := newLink(l.addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket)
+	next, err := c.newLink(l.addr)
 	if err == nil {
 		next.cc.Connect()
 	}

@@ -68,6 +68,7 @@ type link struct {
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.
 	unansweredSince atomic.Pointer[time.Time]
 	replacement     atomic.Pointer[link] // see Conn.rebalance
+	onRefused       func()               // called by a dial that fails with mux.ErrBusy; set before the first
 
 	refs, sessions int // its users, and the sessions among them; guarded by Conn.mu
 }
@@ -94,7 +95,9 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 		}
 		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.client(), mux.ProtoGRPC)
 		if err != nil {
-			l.lastErr.Store(&err)
+			if l.lastErr.Store(&err); l.onRefused != nil && l.refused() {
+				l.onRefused()
+			}
 			return nil, err
 		}
 		l.conn.Store(&conn)
@@ -131,6 +134,15 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 	}
 	l.cc = cc
 	return l, nil
+}
+
+// newLink returns a link with the settings of c.
+func (c *Conn) newLink(addr string) (*link, error) {
+	l, err := newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket)
+	if err == nil {
+		l.onRefused = func() { c.backOff(busyError(addr)) } // even if no search waits for l any more
+	}
+	return l, err
 }
 
 // close closes the socket first. If its buffer is full, gRPC would wait 5s to send a GOAWAY.
@@ -270,7 +282,7 @@ func (c *Conn) acquireLinkAt(addr, key string) (*link, error) {
 	if next := l.takeReplacement(); next != nil || l == nil || l.refs >= maxLinkUsers || l.refs == 0 && l.stale() {
 		if next == nil {
 			var err error
-			if next, err = newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket); err != nil {
+			if next, err = c.newLink(addr); err != nil {
 				return nil, errs.Errorf(leases.ErrUnavailable, "%v", err)
 			}
 			if l != nil {

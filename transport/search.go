@@ -310,6 +310,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		case c.isNew() && (l.queued() || l.refused()):
 			done()
 			if err := c.awaitAdmission(ctx, l); err != nil {
+				if l.refused() && addr != s.leader {
+					return "", err // another member may have time
+				}
 				return addr, err
 			}
 			s.postpone(addr, addr)
@@ -349,6 +352,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			return "", err // the next search starts elsewhere, in case only this member's policy differs
 		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
+			c.recordSearch(err)
 			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
@@ -358,7 +362,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
 	}
-	return "", c.searchError(s)
+	err = c.searchError(s)
+	c.recordSearch(err)
+	return "", err
 }
 
 // newSearch starts at the last known serving node or delegate. That hint is used only once. A search
