@@ -110,10 +110,11 @@ type Config struct {
 	// connections of the policy rule that sends the most. Zero means no limit.
 	MemoryLimit uint64
 	// CPUs is how many CPUs the process may use, such as 0.5. While it uses most of them, the node accepts new
-	// clients more slowly. Zero means no limit.
+	// clients more slowly. On Linux, it counts fewer while other programs starve it. Zero means no limit.
 	CPUs float64
-	// MaxClients is the number of TLS clients in the cluster at which the node refuses new ones; allow
-	// ClientsPerCPU. Zero means no limit.
+	// MaxClients is the number of TLS clients in the cluster at which the node refuses new ones. Zero
+	// selects ClientsPerCPU for each of its CPUs, or no limit if CPUs is zero too. A shortage of CPU
+	// lowers the limit, unless MaxClients is above that default.
 	MaxClients int
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.

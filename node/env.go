@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/cpu"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -23,6 +24,7 @@ type env struct {
 	metrics *nodeMetrics
 	fsm     *fsm.FSM
 	gate    *mux.Gate // for the connections of clients and members
+	cpus    *cpu.Monitor
 	started clock.Instant
 
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil

@@ -60,17 +60,13 @@ func maxConnections() int {
 	return int(max(limit, 64))
 }
 
-// cpuTime returns the CPU time that the process has used.
-func cpuTime() time.Duration {
-	var usage syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage) // it fails only for invalid arguments
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
-}
-
 // open starts all listeners.
 func (ls *listeners) open(ctx context.Context) error {
 	if ls.cfg.Policy != nil {
 		ls.loops.Go(ls.enforceRevocations)
+	}
+	if ls.cfg.CPUs > 0 {
+		ls.loops.Go(func() { ls.cpus.Run(ls.ctx) })
 	}
 	if err := ls.listen(ctx); err != nil {
 		return err

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/cpu"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/statesync"
@@ -63,8 +64,9 @@ func newParts(e *env) parts {
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
+	e.cpus = cpu.NewMonitor(e.cfg.CPUs, e.log)
 	if e.cfg.CPUs > 0 {
-		e.gate.LimitCPU(e.cfg.CPUs, cpuTime)
+		e.gate.LimitCPU(e.cpus.Current, cpu.Used)
 	}
 	e.gate.Secret = func() []byte {
 		if self := p.local.identity(); !self.Cluster.IsZero() {
@@ -83,7 +85,8 @@ func newParts(e *env) parts {
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
-	e.gate.Clients.Max, e.gate.Clients.Elsewhere = e.cfg.MaxClients, p.dir.Clients
+	e.gate.Clients.Max = func(here int) int { return clientLimit(&e.cfg, e.clientCapacity(), here, p.dir.Reachable()) }
+	e.gate.Clients.Elsewhere = p.dir.Clients
 	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
 	p.syncMembers.local = p.local // statesync.New reads the identity
 	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)

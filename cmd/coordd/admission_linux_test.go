@@ -1,9 +1,12 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -14,33 +17,73 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// limitCPU returns a program that runs coordd in a new cgroup with a CPU limit.
-func limitCPU(t *testing.T, cpus float64) string {
-	root, file := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
+// newCgroup creates a CPU cgroup below parent, or at the top. It writes one setting, for version 1 or 2.
+func newCgroup(t *testing.T, parent, v1, v2 string, value int) string {
+	root, file := "/sys/fs/cgroup/cpu", v1
 	if _, err := os.Stat(filepath.Join(root, file)); err != nil {
-		root, file = "/sys/fs/cgroup", "cpu.max"
+		root, file = "/sys/fs/cgroup", v2
+		if parent != "" {
+			noError(t, os.WriteFile(filepath.Join(parent, "cgroup.subtree_control"), []byte("+cpu"), 0))
+		}
 	}
-	group, err := os.MkdirTemp(root, "coordd-test-")
+	group, err := os.MkdirTemp(cmp.Or(parent, root), "coordd-test-")
 	if err != nil {
 		t.Fatalf("cannot create a cgroup: %v; run the test as root", err)
 	}
 	t.Cleanup(func() { _ = os.Remove(group) })
-	const period = 100_000 // microseconds
-	noError(t, os.WriteFile(filepath.Join(group, file), fmt.Append(nil, int(cpus*period)), 0))
-	path := filepath.Join(t.TempDir(), "coordd")
-	script := fmt.Sprintf("#!/bin/sh -e\necho $$ >%s/cgroup.procs\nexec '%s' \"$@\"\n", group, binary(t))
+	noError(t, os.WriteFile(filepath.Join(group, file), fmt.Append(nil, value), 0))
+	return group
+}
+
+// inCgroup returns a script that runs program in group.
+func inCgroup(t *testing.T, group, program string) string {
+	path := filepath.Join(t.TempDir(), filepath.Base(program))
+	script := fmt.Sprintf("#!/bin/sh -e\necho $$ >%s/cgroup.procs\nexec '%s' \"$@\"\n", group, program)
 	noError(t, os.WriteFile(path, []byte(script), 0o700))
 	return path
 }
 
+// limitCPU gives each member a CPU limit.
+func limitCPU(d *deployment, cpus float64) {
+	const period = 100_000 // microseconds
+	for i := range d.nodes {
+		d.binaries[i] = inCgroup(d.t, newCgroup(d.t, "", "cpu.cfs_quota_us", "cpu.max", int(cpus*period)), binary(d.t))
+	}
+}
+
+// requestCPU gives each member a share of a machine that other programs keep busy, as on a full Kubernetes node.
+func requestCPU(d *deployment, cpus float64) {
+	const total = 2000
+	t, share := d.t, int(total*cpus)/runtime.NumCPU()
+	weighted := func(parent string, weight int) string {
+		return newCgroup(t, parent, "cpu.shares", "cpu.weight", weight)
+	}
+	machine := weighted("", 1000)
+	for i := range d.nodes {
+		d.binaries[i] = inCgroup(t, weighted(machine, share), binary(t))
+	}
+	shell := inCgroup(t, weighted(machine, total-share*len(d.nodes)), "sh")
+	for range runtime.NumCPU() {
+		startProcess(t, exec.Command(shell, "-c", fmt.Sprintf("while kill -0 %d; do :; done", os.Getpid())))
+	}
+}
+
 // Small members let this machine run far more clients than they can serve.
 func TestNewClientsDoNotEndLeases(t *testing.T) {
+	testNewClients(t, func(d *deployment) { limitCPU(d, 0.1) }, 0.1*node.ClientsPerCPU*5/4)
+}
+
+// The members have the chart's CPU request, but only their waiting time tells them so.
+func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
+	testNewClients(t, func(d *deployment) { requestCPU(d, 0.25) }, 0.25*node.ClientsPerCPU*5/4)
+}
+
+func testNewClients(t *testing.T, restrict func(*deployment), maxLeases int) {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
-	const cpus, interval = 0.1, time.Second / 30
-	const limit = int(cpus * node.ClientsPerCPU)
+	const minLeases, interval = 100, time.Second / 30
 	for name, start := range map[string]func(*deployment, int) holders{
 		"go":              goClients{interval: interval}.start,
 		"python balancer": pythonClients{interval: interval, balancers: 1}.start,
@@ -51,21 +94,20 @@ func TestNewClientsDoNotEndLeases(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			d := newLoadDeployment(t)
 			d.binaries = map[int]string{}
-			for i := range d.nodes {
-				d.binaries[i] = limitCPU(t, cpus)
-			}
+			restrict(d)
 			d.startAll()
 			leader, _ := d.waitLeader("before the clients")
 			h := start(d, 1500)
 			h.begin()
 			d.kill(leader, leader^1)
 			got := h.observe()
-			t.Logf("%d leases granted, %d lost, least validity %v", got.held, got.lost, got.least)
+			t.Logf("%d leases granted, %d lost, %d new connections, least validity %v",
+				got.held, got.lost, got.opened, got.least)
 			if got.lost > 0 {
 				t.Errorf("a lease was lost with: %s", got.cause)
 			}
-			if got.held < limit/2 || got.held > limit*5/4 {
-				t.Errorf("want about %d leases", limit)
+			if got.held < minLeases || got.held > maxLeases {
+				t.Errorf("want %d to %d leases", minLeases, maxLeases)
 			}
 		})
 	}

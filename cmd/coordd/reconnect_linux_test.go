@@ -326,6 +326,8 @@ def counted(*args):
 socket.create_connection = counted
 addrs, held = list(backends) or sys.argv[1].split(","), []
 logging.disable(logging.WARNING)
+if float(sys.argv[3]):
+    os.nice(10)  # a crowd would starve the arbiter, which stands for another machine
 
 def hold(i):
     first = i % len(addrs)

@@ -20,17 +20,18 @@ const (
 // a connection under a policy rule that has a session, or has made a call about a lease outside one. It is
 // safe for concurrent use.
 type ClientLimit struct {
-	// Max is the limit for the cluster, or 0 for none. Elsewhere returns the clients of the other members.
+	// Max returns the cluster's current limit, or 0 for none. Elsewhere returns the clients of the other members.
 	// OnRefusal is called for each refusal here or in a handshake, and must not block. They must not change after
 	// the first connection.
-	Max       int
+	Max       func(here int) int
 	Elsewhere func() int
 	OnRefusal func()
 
-	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of Elsewhere
+	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of the functions
 	here      int
 	byRule    map[string]int // by Quota.ID, which outlasts a reload
 	fullUntil time.Time
+	fullLimit int // that was reached; it applies until fullUntil
 }
 
 // clientState is what makes a connection a client.
@@ -62,7 +63,7 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	counted := c.client.counts()
-	if isNew && !counted && l.Max > 0 {
+	if isNew && !counted {
 		if err := l.checkRoom(rule); err != nil {
 			l.OnRefusal()
 			c.gate.log.Warn("refusing new clients", "err", err)
@@ -86,11 +87,14 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 
 // checkRoom must be called with mu held.
 func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
-	own := l.byRule[rule.ID]
-	if all := l.clusterUse(); all.Used >= l.Max && own*reservedPart >= l.Max {
-		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(l.Max), Flag: all.Flag}
+	own, all := l.byRule[rule.ID], l.clusterUse()
+	if all.Limit == 0 {
+		return nil
 	}
-	if u := rule.Use(leases.QuotaClients, own, l.Max); own >= u.Limit { // clients recognize the resource
+	if all.Used >= all.Limit && own*reservedPart >= all.Limit {
+		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
+	}
+	if u := rule.Use(leases.QuotaClients, own, all.Limit); own >= u.Limit { // clients recognize the resource
 		return &leases.ExhaustedError{
 			Resource: u.Resource, Limit: uint64(u.Limit), Flag: "the max-percent of the policy rule for " + rule.Rule,
 		}
@@ -98,16 +102,20 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 	return nil
 }
 
-// clusterUse must be called with mu held.
+// clusterUse returns the zero value if there is no limit. It must be called with mu held.
 func (l *ClientLimit) clusterUse() leases.QuotaUse {
+	limit := l.Max(l.here)
+	if limit == 0 {
+		return leases.QuotaUse{}
+	}
 	used := l.here + l.Elsewhere()
-	if used >= l.Max {
-		l.fullUntil = time.Now().Add(fullPeriod)
+	if used >= limit {
+		l.fullUntil, l.fullLimit = time.Now().Add(fullPeriod), limit
 	} else if time.Now().Before(l.fullUntil) {
-		used = l.Max
+		used, limit = max(used, l.fullLimit), l.fullLimit
 	}
 	return leases.QuotaUse{
-		Resource: leases.QuotaClients, Used: used, Limit: l.Max, Flag: "the members' CPUs, or --max-clients",
+		Resource: leases.QuotaClients, Used: used, Limit: limit, Flag: "the members' CPUs, or --max-clients",
 	}
 }
 
@@ -116,22 +124,20 @@ func (l *ClientLimit) clusterUse() leases.QuotaUse {
 func (l *ClientLimit) Here() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.Max > 0 {
-		l.clusterUse()
-	}
+	l.clusterUse()
 	return l.here
 }
 
 // Use returns the cluster's use of the limit, and that of each rule on this member.
 func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
-	if l.Max == 0 {
-		return nil
-	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	all := []leases.QuotaUse{l.clusterUse()}
+	if all[0].Limit == 0 {
+		return nil
+	}
 	for _, q := range rules {
-		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], l.Max))
+		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], all[0].Limit))
 	}
 	return all
 }

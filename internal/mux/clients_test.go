@@ -13,8 +13,9 @@ import (
 func TestClientLimit(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		g, connect := ticketGate(1024)
-		elsewhere := 0
-		g.Total, g.Clients.Max, g.Clients.Elsewhere = 1024, 64, func() int { return elsewhere }
+		elsewhere, limit := 0, 64
+		g.Total = 1024
+		g.Clients.Max, g.Clients.Elsewhere = func(int) int { return limit }, func() int { return elsewhere }
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
 			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
@@ -57,6 +58,13 @@ func TestClientLimit(t *testing.T) {
 			c.Close()
 		}
 		fill("after all have left", "all", 100, 64)
+
+		limit = 100 // the refusals have ended a shortage of CPU
+		if use := g.Clients.Use(nil)[0]; use.Used != 64 || use.Limit != 64 {
+			t.Errorf("just after the limit rose: got %+v, want 64 of 64", use)
+		}
+		time.Sleep(fullPeriod)
+		fill("a higher limit", "all", 100, 36)
 	})
 }
 
@@ -64,24 +72,25 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
 		g, _ := ticketGate(1024)
-		var load float64 // in CPUs
+		var load, cpus float64
 		var used time.Duration
 		last := time.Now()
-		g.LimitCPU(0.5, func() time.Duration {
+		g.LimitCPU(func() float64 { return cpus }, func() time.Duration {
 			used, last = used+time.Duration(float64(time.Since(last))*load), time.Now()
 			return used
 		})
 		for _, c := range []struct {
-			load  float64
-			queue *fairQueue
-			want  int // turns of 1 ms per second
+			load, cpus float64
+			queue      *fairQueue
+			want       int // turns of 1 ms per second
 		}{
-			{0.25, g.handshakes.hello, 1000},
-			{0.5, g.handshakes.hello, 16},
-			{0.5, g.reconnects.hello, 1000},
-			{0.1, g.handshakes.hello, 1000},
+			{0.25, 0.5, g.handshakes.hello, 1000},
+			{0.5, 0.5, g.handshakes.hello, 16},
+			{0.5, 0.5, g.reconnects.hello, 1000},
+			{0.1, 0.5, g.handshakes.hello, 1000},
+			{0.1, 0.1, g.handshakes.hello, 4},
 		} {
-			load = c.load
+			load, cpus = c.load, c.cpus
 			time.Sleep(5 * time.Second)
 			turns := 0
 			for start := time.Now(); time.Since(start) < time.Second; turns++ {
@@ -90,7 +99,7 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 				leave()
 			}
 			if turns < c.want || turns > c.want+1 {
-				t.Errorf("with %v CPUs in use: got %d turns, want %d", c.load, turns, c.want)
+				t.Errorf("with %v of %v CPUs in use: got %d turns, want %d", c.load, c.cpus, turns, c.want)
 			}
 		}
 	})

@@ -13,22 +13,24 @@ const (
 )
 
 // LimitCPU slows down connections without a reconnect ticket while the process uses most of its cpus, which
-// may be a fraction. used returns its CPU time so far. Call LimitCPU before the first connection.
+// may be a fraction and may change. used returns its CPU time so far. Call LimitCPU before the first connection.
 //
 // A key exchange is a small part of what a new client costs. If they ran at full speed, the work that
 // follows them would delay the heartbeats, and the election would not end before the leases.
-func (g *Gate) LimitCPU(cpus float64, used func() time.Duration) {
-	b := &cpuBudget{rate: busyLevel * cpus, used: used, lastAt: time.Now(), lastUsed: used()}
+func (g *Gate) LimitCPU(cpus func() float64, used func() time.Duration) {
+	b := &cpuBudget{cpus: cpus, used: used, lastAt: time.Now(), lastUsed: used()}
 	share := func(part float64) func(time.Duration) time.Duration {
-		factor := float64(queueSlots()) / (part * cpus)
-		return func(turn time.Duration) time.Duration { return min(b.owed(), time.Duration(float64(turn)*factor)) }
+		factor := float64(queueSlots()) / part
+		return func(turn time.Duration) time.Duration {
+			return min(b.owed(), time.Duration(float64(turn)*factor/cpus()))
+		}
 	}
 	g.handshakes.hello.pause, g.handshakes.finish.pause, g.anonymous.pause = share(1./32), share(1./8), share(1./8)
 }
 
 // cpuBudget is a token bucket of CPU time. It is safe for concurrent use.
 type cpuBudget struct {
-	rate float64 // in CPUs
+	cpus func() float64
 	used func() time.Duration
 
 	mu             sync.Mutex // guards the fields below
@@ -36,13 +38,13 @@ type cpuBudget struct {
 	lastUsed, debt time.Duration
 }
 
-// owed returns how long the process would have to be idle to be within its rate.
+// owed returns how long the process would have to be idle to be within busyLevel.
 func (b *cpuBudget) owed() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if elapsed := time.Since(b.lastAt); elapsed >= quantum { // used is a system call
-		used := b.used()
-		b.debt = min(max(b.debt+time.Duration(float64(used-b.lastUsed)/b.rate)-elapsed, -cpuWindow), cpuWindow)
+		used, rate := b.used(), busyLevel*b.cpus()
+		b.debt = min(max(b.debt+time.Duration(float64(used-b.lastUsed)/rate)-elapsed, -cpuWindow), cpuWindow)
 		b.lastAt, b.lastUsed = b.lastAt.Add(elapsed), used
 	}
 	return max(b.debt, 0)

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -169,6 +170,27 @@ func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	}
 	if pod("jobs.example.lease=a,jobs.example.noRetry=true") != before {
 		t.Error("an unrelated change restarts the members")
+	}
+}
+
+func TestChartLimitsClientsByTheCPURequest(t *testing.T) {
+	t.Parallel()
+	require(t, "helm")
+	setting := regexp.MustCompile(`COORDD_MAX_CLIENTS\D+(\d+)`)
+	for set, want := range map[string]string{
+		"resources.requests.memory=1Gi":                           "500",
+		"resources.requests.cpu=1.5":                              "3000",
+		"resources.requests.cpu=2":                                "4000",
+		"resources=null":                                          "",
+		"extraEnv[0].name=COORDD_MAX_CLIENTS,extraEnv[0].value=9": "9",
+	} {
+		got := ""
+		for _, match := range setting.FindAllStringSubmatch(run(t, nil, helmTemplate("eks", "--set", set)...), -1) {
+			got += match[1]
+		}
+		if got != want {
+			t.Errorf("--set %s: got the limit %q, want %q", set, got, want)
+		}
 	}
 }
 

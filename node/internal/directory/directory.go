@@ -59,7 +59,7 @@ type Peer struct {
 	HasLeaderAt                    clock.Instant    // when it last said so, or 0
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
-	Clients                        int              // as reported by the peer
+	Clients, ClientCapacity        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only
 	FailedStores                   []string         // likewise
 	StoreErrors                    []string         // likewise

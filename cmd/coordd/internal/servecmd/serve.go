@@ -231,9 +231,7 @@ func (o *serveOptions) config(
 	enableMetrics(&c)
 	c.Log = stderr.Logger(o.log.handler)
 	fitLimits(fs, &c, limitMemory(c.Log))
-	if c.CPUs = availableCPUs(c.Log); c.MaxClients == 0 {
-		c.MaxClients = int(c.CPUs * node.ClientsPerCPU)
-	}
+	c.CPUs = availableCPUs(c.Log)
 	if err := o.openArbiter(ctx, fs, &c); err != nil {
 		return c, err
 	}

@@ -80,3 +80,12 @@ resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {cpu: 500m, memory: 128M
       - configMap: {name: {{ .Release.Name }}-ca}
       {{- end }}
 {{- end }}
+
+{{/* 2,000 clients per requested CPU, unless extraEnv has a limit. Other pods can take the rest at any time. */}}
+{{- define "coordd.maxClients" -}}
+{{- $cpu := ((.Values.resources).requests).cpu | default "" | toString }}
+{{- range .Values.extraEnv }}
+{{- if eq .name "COORDD_MAX_CLIENTS" }}{{ $cpu = "" }}{{ end }}
+{{- end }}
+{{- with $cpu }}{{ mulf (trimSuffix "m" .) (ternary 2 2000 (hasSuffix "m" .)) | int }}{{ end }}
+{{- end }}

@@ -85,6 +85,9 @@ spec:
             - {name: COORDD_CERT, value: /etc/coordd/tls/tls.crt}
             - {name: COORDD_KEY, value: /etc/coordd/tls/tls.key}
             - {name: COORDD_CA, value: /etc/coordd/tls/ca.crt}
+            {{- with include "coordd.maxClients" . }}
+            - {name: COORDD_MAX_CLIENTS, value: {{ quote . }}}
+            {{- end }}
             {{- end }}
             {{- with .Values.arbiter }}
             - {name: COORDD_ARBITER_NAME, value: {{ quote .name }}}

@@ -1515,7 +1515,8 @@ type HelloResponse struct {
 	FailedStores   []string               `protobuf:"bytes,19,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that the node cannot use
 	StoreErrors    []string               `protobuf:"bytes,20,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
 	Security       *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
-	Clients        uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"` // the node's connections that count against --max-clients
+	Clients        uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                     // the node's connections that count against --max-clients
+	ClientCapacity uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"` // the clients for which the node gets enough CPU; 0 if unknown
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1686,6 +1687,13 @@ func (x *HelloResponse) GetSecurity() *Security {
 func (x *HelloResponse) GetClients() uint32 {
 	if x != nil {
 		return x.Clients
+	}
+	return 0
+}
+
+func (x *HelloResponse) GetClientCapacity() uint32 {
+	if x != nil {
+		return x.ClientCapacity
 	}
 	return 0
 }
@@ -2171,7 +2179,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xdb\x05\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\x84\x06\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2196,7 +2204,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\rfailed_stores\x18\x13 \x03(\tR\ffailedStores\x12!\n" +
 	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrors\x124\n" +
 	"\bsecurity\x18\x15 \x01(\v2\x18.coordd.peer.v1.SecurityR\bsecurity\x12\x18\n" +
-	"\aclients\x18\x16 \x01(\rR\aclientsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"\aclients\x18\x16 \x01(\rR\aclients\x12'\n" +
+	"\x0fclient_capacity\x18\x17 \x01(\rR\x0eclientCapacityJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +

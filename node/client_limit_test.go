@@ -1,0 +1,34 @@
+package node
+
+import (
+	"testing"
+
+	"github.com/coordd/coordd/node/internal/directory"
+)
+
+func TestClientLimitFollowsTheMembersCPU(t *testing.T) {
+	for name, c := range map[string]struct {
+		flag, capacity, here int
+		others               []int
+		want                 int
+	}{
+		"enough CPU":                  {0, 4000, 0, []int{8000, 8000, 8000}, 4000},
+		"a sole slow member":          {0, 200, 0, nil, 200},
+		"another slow member":         {0, 4000, 0, []int{200, 4000, 4000}, 4000},
+		"a slow member with room":     {0, 200, 199, []int{4000, 4000, 4000}, 4000},
+		"a full slow member":          {0, 200, 200, []int{4000, 4000, 4000}, 200},
+		"another slow site":           {0, 4000, 0, []int{4000, 300, 200}, 300},
+		"members without an estimate": {0, 4000, 0, []int{0, 0, 0}, 4000},
+		"a low flag":                  {500, 4000, 0, []int{4000}, 500},
+		"a low flag and slow members": {500, 200, 0, []int{200}, 200},
+		"a flag above the default":    {5000, 200, 0, []int{200}, 5000},
+	} {
+		var peers []directory.Peer
+		for _, capacity := range c.others {
+			peers = append(peers, directory.Peer{ClientCapacity: capacity})
+		}
+		if got := clientLimit(&Config{CPUs: 2, MaxClients: c.flag}, c.capacity, c.here, peers); got != c.want {
+			t.Errorf("%s: got %d, want %d", name, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,56 @@
+package cpu
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+)
+
+func TestMonitor(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		m := NewMonitor(2, slog.New(slog.NewTextHandler(&log, nil)))
+		counter := func(rate float64) func() time.Duration {
+			start := time.Now()
+			return func() time.Duration { return time.Duration(rate * float64(time.Since(start))) }
+		}
+		for _, c := range []struct {
+			name               string
+			seconds            time.Duration
+			running, waiting   float64 // threads
+			current, sustained float64
+		}{
+			{"idle on a busy machine", 20, 0.01, 0.6, 2, 2},
+			{"busy among equals", 20, 0.5, 3, 2, 2},
+			{"a burst", 7, 0.2, 4, 0.1, 2},
+			{"starved", 1, 0.2, 4, 0.1, 0.1},
+			{"with less load", 20, 0.1, 0.6, 0.25, 0.25},
+			{"almost no CPU", 20, 0.01, 4, minCPUs, minCPUs},
+			{"recovered", 3, 0.2, 0.1, 2, 2},
+		} {
+			log.Reset()
+			m.used, m.waited = counter(c.running), counter(c.waiting)
+			ctx, cancel := context.WithTimeout(t.Context(), c.seconds*time.Second+time.Millisecond)
+			m.Run(ctx)
+			cancel()
+			if math.Abs(m.Current()-c.current)+math.Abs(m.Sustained()-c.sustained) > 1e-3 {
+				t.Errorf(
+					"%s: got %v and %v CPUs, want %v and %v",
+					c.name,
+					m.Current(),
+					m.Sustained(),
+					c.current,
+					c.sustained,
+				)
+			}
+			if c.sustained < 2 && strings.Count(log.String(), "short of CPU") != 1 {
+				t.Errorf("%s: want one warning, got %q", c.name, log.String())
+			}
+		}
+	})
+}
