@@ -27,7 +27,7 @@ func TestClientLimitFollowsTheMembersCPU(t *testing.T) {
 		for _, capacity := range c.others {
 			peers = append(peers, directory.Peer{ClientCapacity: capacity})
 		}
-		if got := clientLimit(&Config{CPUs: 2, MaxClients: c.flag}, c.capacity, c.here, peers); got != c.want {
+		if got, _ := clientLimit(&Config{CPUs: 2, MaxClients: c.flag}, c.capacity, c.here, peers); got != c.want {
 			t.Errorf("%s: got %d, want %d", name, got, c.want)
 		}
 	}

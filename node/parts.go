@@ -66,7 +66,7 @@ func newParts(e *env) parts {
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
 	e.cpus = cpu.NewMonitor(e.cfg.CPUs, e.log)
 	if e.cfg.CPUs > 0 {
-		e.gate.LimitCPU(e.cpus.Current, cpu.Used)
+		e.gate.LimitCPU(e.cpus.Available, cpu.Used)
 	}
 	e.gate.Secret = func() []byte {
 		if self := p.local.identity(); !self.Cluster.IsZero() {
@@ -85,7 +85,9 @@ func newParts(e *env) parts {
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
-	e.gate.Clients.Max = func(here int) int { return clientLimit(&e.cfg, e.clientCapacity(), here, p.dir.Reachable()) }
+	e.gate.Clients.Max = func(here int) (int, bool) {
+		return clientLimit(&e.cfg, e.clientCapacity(), here, p.dir.Reachable())
+	}
 	e.gate.Clients.Elsewhere = p.dir.Clients
 	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
 	p.syncMembers.local = p.local // statesync.New reads the identity

@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -14,14 +15,28 @@ import (
 )
 
 // A new client has no lease to lose, so it yields to those that have. It waits for one busy member instead of
-// dialing them all, and stays away for a while if that member refuses its handshake. From then on, it does so
-// after any failed search: a failover has no CPU to spare for a crowd that would be refused anyway.
+// dialing them all, and stays away for a while if that member refuses its handshake. After several refusals,
+// it does so whenever it cannot open a session, because a failover has no CPU to spare for a crowd.
 
 // admission is the backoff of a new client. Conn.mu guards it.
 type admission struct {
 	failures int // since the first refusal
 	retryAt  time.Time
-	err      error // the latest failure
+	err      error  // for calls that time out before retryAt
+	addr     string // of the latest refused handshake
+}
+
+// crowdRefusals tells a lasting overload from a burst, in which a backoff would only use up the timeout.
+const crowdRefusals = 3
+
+// forgetRefusals is longer than any backoff, including the caller's at the client limit.
+const forgetRefusals = time.Minute
+
+func (a admission) recentFailures() int {
+	if time.Since(a.retryAt) > forgetRefusals {
+		return 0
+	}
+	return a.failures
 }
 
 // isNew reports whether c has DialConfig.NewClient, and has had no session.
@@ -31,26 +46,44 @@ func (c *Conn) isNew() bool {
 }
 
 func busyError(addr string) error {
-	return errs.Advise(errs.Errorf(leases.ErrUnavailable, "the member at %s is too busy for new clients", addr),
-		"wait, or give the members more CPU")
+	cause := errors.Join(leases.ErrUnavailable, mux.ErrBusy)
+	return errs.Advise(errs.Errorf(cause, "the member at %s is too busy for new clients", addr),
+		"wait longer, or give the members more CPU")
 }
 
-// awaitBackoff returns the latest failure if ctx ends before c may dial again.
-func (c *Conn) awaitBackoff(ctx context.Context) error {
-	if !c.isNew() {
-		return nil
-	}
-	c.mu.Lock()
-	a := c.admission
-	c.mu.Unlock()
-	if wait := time.Until(a.retryAt); wait > 0 {
+// awaitBackoff returns the latest failure if ctx ends before c may dial again. With unlessConnected, it
+// does not wait while c has a connection.
+func (c *Conn) awaitBackoff(ctx context.Context, unlessConnected bool) error {
+	for c.isNew() {
+		c.mu.Lock()
+		wait, err := time.Until(c.admission.retryAt), c.admission.err
+		for _, l := range c.links {
+			if wait > 0 && unlessConnected && l.cc.GetState() == connectivity.Ready {
+				wait = 0
+			}
+		}
+		c.mu.Unlock()
+		if wait <= 0 {
+			break
+		}
 		select {
-		case <-time.After(wait):
+		case <-time.After(min(wait, time.Second)): // another call may be admitted meanwhile
 		case <-ctx.Done():
-			return a.err
+			return err
+		case <-c.ctx.Done():
+			return errConnClosed
 		}
 	}
 	return nil
+}
+
+// postponeBusy makes s try the member that has refused a handshake last. Another may have time.
+func (c *Conn) postponeBusy(s *search) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if a := c.admission; c.isNew() && a.recentFailures() > 0 && slices.Contains(s.queue, a.addr) {
+		s.add(a.addr, false)
+	}
 }
 
 // awaitAdmission waits for the queued handshake of l, and returns an error unless it has completed. It releases l.
@@ -65,31 +98,37 @@ func (c *Conn) awaitAdmission(ctx context.Context, l *link) error {
 	return busyError(l.addr)
 }
 
-// recordSearch updates the backoff of a new client with the result of a search.
-func (c *Conn) recordSearch(err error) {
+// recordFailedOpen extends the backoff of a client that has been refused.
+func (c *Conn) recordFailedOpen(err error) {
 	c.mu.Lock()
-	refused := c.admission.failures > 0
-	switch {
-	case err == nil:
-		c.admission = admission{}
+	defer c.mu.Unlock()
+	switch a, n := &c.admission, c.admission.recentFailures(); {
 	case leases.IsClientLimit(err): // the caller backs off, because it knows how long it can wait
-		c.admission.failures++
-	}
-	c.mu.Unlock()
-	if refused && err != nil && !leases.IsClientLimit(err) {
-		c.backOff(err)
+		a.failures, a.retryAt = n+1, time.Now()
+	case n >= crowdRefusals && !errors.Is(err, mux.ErrBusy) &&
+		errs.IsAny(err, leases.ErrUnavailable, leases.ErrNoQuorum, leases.ErrNotLeader):
+		c.backOff(errs.Errorf(leases.ErrUnavailable, "%v", err))
 	}
 }
 
-// backOff starts a backoff if c is new, and closes the unused links that gRPC would keep dialing.
-func (c *Conn) backOff(err error) {
+// recordRefusal starts a backoff after a refused handshake, even if no search waits for it any more.
+func (c *Conn) recordRefusal(addr string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.admission.addr = addr
+	c.backOff(busyError(addr))
+}
+
+// backOff starts a backoff if c is new, and closes the unused links that gRPC would keep dialing. The
+// caller must hold mu.
+func (c *Conn) backOff(err error) {
 	if !c.isNew() || c.ctx.Err() != nil {
 		return
 	}
-	if n := c.admission.failures; !time.Now().Before(c.admission.retryAt) { // concurrent calls count once
-		c.admission = admission{n + 1, time.Now().Add(retry.Refused(n, leases.Forever)), err}
+	if a, n := &c.admission, c.admission.recentFailures(); !time.Now().Before(
+		a.retryAt,
+	) { // concurrent calls count once
+		a.failures, a.retryAt, a.err = n+1, time.Now().Add(retry.Refused(n, leases.Forever)), err
 	}
 	for key, l := range c.links {
 		if next := l.replacement.Load(); next != nil && next.refused() && l.replacement.CompareAndSwap(next, nil) {

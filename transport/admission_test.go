@@ -1,6 +1,7 @@
 package transport_test
 
 import (
+	"context"
 	"io"
 	"strings"
 	"sync/atomic"
@@ -48,7 +49,7 @@ func TestRefusedClientDialsRarely(t *testing.T) {
 	}{
 		"refused at once":          {time.Millisecond, 1000},
 		"refused after the search": {2200 * time.Millisecond, 1000},
-		"failover after a refusal": {time.Millisecond, 1},
+		"failover after refusals":  {time.Millisecond, 3},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
@@ -79,9 +80,47 @@ func TestRefusedClientTriesAnotherMember(t *testing.T) {
 		})
 		defer c.Close()
 		for _, wantSession := range []bool{false, true} {
-			if _, err := c.Open(timeout(t, 2*time.Second), leases.NewID(), "", nil); (err == nil) != wantSession {
+			if _, err := c.Open(timeout(t, 2*time.Second), leases.NewID(), "@jobs", nil); (err == nil) != wantSession {
 				t.Fatalf("got %v, want a refusal and then a session", err)
 			}
+		}
+	})
+}
+
+func TestBackoffDelaysOnlySessionsAndIsForgotten(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f, results := memnet.New(1), make(chan error, 1)
+		defer serveOn(t, f.Host("n1"), &backend{
+			open: func(context.Context) error { return <-results },
+			get:  func(_ context.Context, name string) (leases.State, error) { return leases.State{Name: name}, nil },
+		})()
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420"}, Network: f.Host("client"), NewClient: true})
+		defer c.Close()
+		reachesMember := func(result error) bool {
+			results <- result
+			c.Open(timeout(t, 400*time.Millisecond), leases.NewID(), "", nil)
+			select {
+			case <-results:
+				return false
+			default:
+				return true
+			}
+		}
+		full := &leases.ExhaustedError{Resource: leases.QuotaClients, Limit: 1}
+		for i, result := range []error{full, leases.ErrNoQuorum, full, full, leases.ErrNoQuorum} {
+			if !reachesMember(result) {
+				t.Errorf("try %d was delayed", i)
+			}
+		}
+		if reachesMember(nil) {
+			t.Error("want a backoff after a failure that follows three refusals")
+		}
+		if _, err := c.Get(timeout(t, 100*time.Millisecond), "a"); err != nil {
+			t.Errorf("a read on the open connection: %v", err)
+		}
+		time.Sleep(2 * time.Minute)
+		if !reachesMember(leases.ErrNoQuorum) || !reachesMember(nil) {
+			t.Error("an old refusal still causes a backoff")
 		}
 	})
 }

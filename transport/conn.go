@@ -150,12 +150,16 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(le
 	} else if s != nil {
 		return s, nil
 	}
+	if err := c.awaitBackoff(ctx, false); err != nil {
+		return nil, err
+	}
 	var opened *session
 	err := c.searchFor(ctx, domain, func(ctx context.Context, l *link, _ *search) (err error) {
 		opened, err = c.open(ctx, l, id, domain, on)
 		return err
 	})
 	if err != nil {
+		c.recordFailedOpen(err)
 		return nil, err
 	}
 	return opened, nil

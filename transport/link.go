@@ -140,7 +140,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 func (c *Conn) newLink(addr string) (*link, error) {
 	l, err := newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket)
 	if err == nil {
-		l.onRefused = func() { c.backOff(busyError(addr)) } // even if no search waits for l any more
+		l.onRefused = func() { c.recordRefusal(addr) }
 	}
 	return l, err
 }

@@ -281,9 +281,10 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
-	if err := c.awaitBackoff(ctx); err != nil {
+	if err := c.awaitBackoff(ctx, true); err != nil {
 		return "", err
 	}
+	c.postponeBusy(s)
 	s.discovered = c.discovered(s.domain)
 	s.spare = slices.Clone(s.discovered)
 	for !contextDone(ctx) {
@@ -310,8 +311,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		case c.isNew() && (l.queued() || l.refused()):
 			done()
 			if err := c.awaitAdmission(ctx, l); err != nil {
-				if l.refused() && addr != s.leader {
-					return "", err // another member may have time
+				if l.refused() {
+					return "", err // the next search starts elsewhere
 				}
 				return addr, err
 			}
@@ -352,7 +353,6 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			return "", err // the next search starts elsewhere, in case only this member's policy differs
 		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
-			c.recordSearch(err)
 			return addr, err
 		}
 		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
@@ -362,9 +362,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
 	}
-	err = c.searchError(s)
-	c.recordSearch(err)
-	return "", err
+	return "", c.searchError(s)
 }
 
 // newSearch starts at the last known serving node or delegate. That hint is used only once. A search

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -73,9 +74,15 @@ func TestNewClientsDoNotEndLeases(t *testing.T) {
 	testNewClients(t, func(d *deployment) { limitCPU(d, 0.1) }, 0.1*node.ClientsPerCPU*5/4)
 }
 
-// The members have the chart's CPU request, but only their waiting time tells them so.
+// Only their waiting time tells the members that they are small. At first, they count a quarter of a CPU.
 func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
-	testNewClients(t, func(d *deployment) { requestCPU(d, 0.25) }, 0.25*node.ClientsPerCPU*5/4)
+	testNewClients(t, func(d *deployment) {
+		cpus := 0.15
+		if strings.Contains(d.t.Name(), "python") {
+			cpus *= 2 // the clients take half of the machine
+		}
+		requestCPU(d, cpus)
+	}, 0.25*node.ClientsPerCPU*5/4)
 }
 
 func testNewClients(t *testing.T, restrict func(*deployment), maxLeases int) {

@@ -14,16 +14,21 @@ const (
 	fullPeriod = 15 * time.Second
 	// A rule may always have one in reservedPart of the limit on each member, so that others cannot lock it out.
 	reservedPart = 32
+
+	// These complete the advice "raise ...".
+	raiseLimit = "the members' CPUs, or --max-clients"
+	raiseCPU   = "the CPU request or priority of the members that are short of CPU"
 )
 
 // ClientLimit refuses new clients before there are too many to reconnect within their leases. A client is
 // a connection under a policy rule that has a session, or has made a call about a lease outside one. It is
 // safe for concurrent use.
 type ClientLimit struct {
-	// Max returns the cluster's current limit, or 0 for none. Elsewhere returns the clients of the other members.
+	// Max returns the cluster's current limit, or 0 for none, and whether a shortage of CPU has lowered it.
+	// Elsewhere returns the clients of the other members.
 	// OnRefusal is called for each refusal here or in a handshake, and must not block. They must not change after
 	// the first connection.
-	Max       func(here int) int
+	Max       func(here int) (limit int, lowered bool)
 	Elsewhere func() int
 	OnRefusal func()
 
@@ -31,7 +36,7 @@ type ClientLimit struct {
 	here      int
 	byRule    map[string]int // by Quota.ID, which outlasts a reload
 	fullUntil time.Time
-	fullLimit int // that was reached; it applies until fullUntil
+	full      leases.QuotaUse // applies until fullUntil
 }
 
 // clientState is what makes a connection a client.
@@ -95,28 +100,31 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
 	}
 	if u := rule.Use(leases.QuotaClients, own, all.Limit); own >= u.Limit { // clients recognize the resource
-		return &leases.ExhaustedError{
-			Resource: u.Resource, Limit: uint64(u.Limit), Flag: "the max-percent of the policy rule for " + rule.Rule,
+		flag := "the max-percent of the policy rule for " + rule.Rule
+		if all.Flag == raiseCPU {
+			flag = raiseCPU
 		}
+		return &leases.ExhaustedError{Resource: u.Resource, Limit: uint64(u.Limit), Flag: flag}
 	}
 	return nil
 }
 
 // clusterUse returns the zero value if there is no limit. It must be called with mu held.
 func (l *ClientLimit) clusterUse() leases.QuotaUse {
-	limit := l.Max(l.here)
+	limit, lowered := l.Max(l.here)
 	if limit == 0 {
 		return leases.QuotaUse{}
 	}
-	used := l.here + l.Elsewhere()
-	if used >= limit {
-		l.fullUntil, l.fullLimit = time.Now().Add(fullPeriod), limit
+	u := leases.QuotaUse{Resource: leases.QuotaClients, Used: l.here + l.Elsewhere(), Limit: limit, Flag: raiseLimit}
+	if lowered {
+		u.Flag = raiseCPU
+	}
+	if u.Used >= limit {
+		l.fullUntil, l.full = time.Now().Add(fullPeriod), u
 	} else if time.Now().Before(l.fullUntil) {
-		used, limit = max(used, l.fullLimit), l.fullLimit
+		return l.full
 	}
-	return leases.QuotaUse{
-		Resource: leases.QuotaClients, Used: used, Limit: limit, Flag: "the members' CPUs, or --max-clients",
-	}
+	return u
 }
 
 // Here returns the number of this member's clients. The probes of other members call it, so it also notes

@@ -15,7 +15,7 @@ func TestClientLimit(t *testing.T) {
 		g, connect := ticketGate(1024)
 		elsewhere, limit := 0, 64
 		g.Total = 1024
-		g.Clients.Max, g.Clients.Elsewhere = func(int) int { return limit }, func() int { return elsewhere }
+		g.Clients.Max, g.Clients.Elsewhere = func(int) (int, bool) { return limit, limit < 100 }, func() int { return elsewhere }
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
 			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
@@ -60,7 +60,7 @@ func TestClientLimit(t *testing.T) {
 		fill("after all have left", "all", 100, 64)
 
 		limit = 100 // the refusals have ended a shortage of CPU
-		if use := g.Clients.Use(nil)[0]; use.Used != 64 || use.Limit != 64 {
+		if use := g.Clients.Use(nil)[0]; use.Used != 64 || use.Limit != 64 || use.Flag != raiseCPU {
 			t.Errorf("just after the limit rose: got %+v, want 64 of 64", use)
 		}
 		time.Sleep(fullPeriod)

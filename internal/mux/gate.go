@@ -54,14 +54,23 @@ type Gate struct {
 // NewGate returns a Gate that keeps at most limit unauthenticated connections. checkRevoked must not block.
 func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Logger) *Gate {
 	return &Gate{
-		limit: limit, checkRevoked: checkRevoked, log: logqueue.Throttle(log, 1, 10*time.Second, nil),
-		Certified: func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
-		pending:   map[*gatedConn]struct{}{}, certs: map[*gatedConn]*x509.Certificate{},
-		sources:    map[string]struct{}{},
-		Clients:    ClientLimit{byRule: map[string]int{}, Max: func(int) int { return 0 }, OnRefusal: func() {}},
+		limit:        limit,
+		checkRevoked: checkRevoked,
+		log:          logqueue.Throttle(log, 1, 10*time.Second, nil),
+		Certified:    func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
+		pending:      map[*gatedConn]struct{}{},
+		certs:        map[*gatedConn]*x509.Certificate{},
+		sources:      map[string]struct{}{},
+		Clients: ClientLimit{
+			byRule:    map[string]int{},
+			Max:       func(int) (int, bool) { return 0, false },
+			OnRefusal: func() {},
+		},
 		Secret:     func() []byte { return nil },
-		handshakes: newHandshakeQueues(), reconnects: newHandshakeQueues(),
-		anonymous: newFairQueue(maxTurn, quantum), busyRules: newFairQueue(maxTurn, shortQuantum),
+		handshakes: newHandshakeQueues(),
+		reconnects: newHandshakeQueues(),
+		anonymous:  newFairQueue(maxTurn, quantum),
+		busyRules:  newFairQueue(maxTurn, shortQuantum),
 	}
 }
 

@@ -134,6 +134,15 @@ def test_renewal_leaves_a_member_that_denies_it(proxy: Proxy, cluster: Cluster, 
         eventually(lambda: lease._deadline > deadline)
 
 
+def test_denied_renewal_keeps_dialing_a_balancer(balancer: Balancer, name: str) -> None:
+    with balancer.client.lease(name, ttl=6) as lease:
+        lease._standby.close()
+        deadline = lease._deadline
+        balancer.picks, balancer.faults[0] = [0] * (_lease.MAX_DENIED_DIALS + 1) + [2, 2], "PERMISSION_DENIED"
+        eventually(lambda: lease._deadline > deadline)
+        balancer.faults.clear()
+
+
 def test_session_affinity_causes_a_warning_and_fewer_dials(
     balancer: Balancer, advance: Advance, caplog: pytest.LogCaptureFixture
 ) -> None:

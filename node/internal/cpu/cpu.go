@@ -24,6 +24,9 @@ const (
 	starvedValue = 0.5
 	// minCPUs is the lowest estimate. An idle member needs about half of it.
 	minCPUs = 0.05
+	// minEarlyCPUs replaces it for the first earlySamples of a shortage. The cause may be jobs that are starting on
+	// this machine, and a member can serve hundreds of those afterwards.
+	minEarlyCPUs, earlySamples = 0.25, 30
 	// A shortage is sustained if all but maxOutliers of the last window samples show it.
 	window, maxOutliers = 10, 2
 	sampleInterval      = time.Second
@@ -55,36 +58,30 @@ type Monitor struct {
 	log          *slog.Logger
 	used, waited func() time.Duration
 
-	mu      sync.Mutex      // guards samples
-	samples [window]float64 // newest first
+	mu        sync.Mutex      // guards the fields below
+	samples   [window]float64 // newest first
+	available float64
+	short     int // samples since the shortage became sustained
+	relaxed   int // samples for which half the wait still counts as starvation
 }
 
 // NewMonitor returns a Monitor for a process that may use limit CPUs, such as 0.5.
 func NewMonitor(limit float64, log *slog.Logger) *Monitor {
-	m := &Monitor{limit: limit, log: log, used: Used, waited: waited}
+	m := &Monitor{limit: limit, available: limit, log: log, used: Used, waited: waited}
 	for i := range m.samples {
 		m.samples[i] = limit
 	}
 	return m
 }
 
-// Current returns the estimate for the last second.
-func (m *Monitor) Current() float64 {
+// Available returns the estimate. It ignores shortages of less than 8 s.
+func (m *Monitor) Available() float64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.samples[0]
+	return m.available
 }
 
-// Sustained returns an estimate that ignores shortages of less than 8 s.
-func (m *Monitor) Sustained() float64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	sorted := m.samples
-	slices.Sort(sorted[:])
-	return sorted[window-1-maxOutliers]
-}
-
-// Run updates the estimates until ctx ends, and warns of a sustained shortage once a minute.
+// Run updates the estimate until ctx ends, and warns of a sustained shortage once a minute.
 func (m *Monitor) Run(ctx context.Context) {
 	var warned time.Time
 	lastAt, lastUsed, lastWaited := time.Now(), m.used(), m.waited()
@@ -97,10 +94,10 @@ func (m *Monitor) Run(ctx context.Context) {
 		at, used, waited := time.Now(), m.used(), m.waited()
 		m.record(at.Sub(lastAt), used-lastUsed, waited-lastWaited)
 		lastAt, lastUsed, lastWaited = at, used, waited
-		if cpus := m.Sustained(); cpus < m.limit && at.Sub(warned) >= time.Minute {
+		if cpus := m.Available(); cpus < m.limit && at.Sub(warned) >= time.Minute {
 			warned = at
-			m.log.Warn("short of CPU; give the member a higher CPU request or priority",
-				"cpus", fmt.Sprintf("%.2f", cpus), "limit", m.limit)
+			m.log.Warn("short of CPU; give the member a higher CPU request or priority, or let another member lead",
+				"cpus", fmt.Sprintf("%.2f", cpus), "cpu_limit", m.limit)
 		}
 	}
 }
@@ -109,12 +106,21 @@ func (m *Monitor) record(elapsed, used, waited time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	cpus, threshold := m.limit, max(elapsed, starvedRatio*used)
-	if m.samples[0] < m.limit {
-		threshold /= 2 // the member has shed load, which must not look like the end of the shortage
+	if waited >= threshold {
+		m.relaxed = min(m.relaxed+2, 3*window)
+	} else if m.relaxed > 0 { // the member has shed load, which must not look like the end of the shortage
+		m.relaxed, threshold = m.relaxed-1, threshold/2
 	}
 	if waited >= threshold {
 		cpus = min(cpus, max(minCPUs, starvedValue*used.Seconds()/min(elapsed, waited/saturatedThreads).Seconds()))
 	}
 	copy(m.samples[1:], m.samples[:])
 	m.samples[0] = cpus
+	sorted := m.samples
+	slices.Sort(sorted[:])
+	if m.available = sorted[window-1-maxOutliers]; m.available == m.limit {
+		m.short = 0
+	} else if m.short++; m.short <= earlySamples {
+		m.available = min(m.limit, max(m.available, minEarlyCPUs))
+	}
 }

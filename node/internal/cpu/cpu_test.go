@@ -20,35 +20,30 @@ func TestMonitor(t *testing.T) {
 			return func() time.Duration { return time.Duration(rate * float64(time.Since(start))) }
 		}
 		for _, c := range []struct {
-			name               string
-			seconds            time.Duration
-			running, waiting   float64 // threads
-			current, sustained float64
+			name             string
+			seconds          time.Duration
+			running, waiting float64 // threads
+			want             float64
 		}{
-			{"idle on a busy machine", 20, 0.01, 0.6, 2, 2},
-			{"busy among equals", 20, 0.5, 3, 2, 2},
-			{"a burst", 7, 0.2, 4, 0.1, 2},
-			{"starved", 1, 0.2, 4, 0.1, 0.1},
-			{"with less load", 20, 0.1, 0.6, 0.25, 0.25},
-			{"almost no CPU", 20, 0.01, 4, minCPUs, minCPUs},
-			{"recovered", 3, 0.2, 0.1, 2, 2},
+			{"idle on a busy machine", 20, 0.01, 0.6, 2},
+			{"busy among equals", 20, 0.5, 3, 2},
+			{"a burst", 7, 0.2, 4, 2},
+			{"a long burst", 30, 0.2, 4, minEarlyCPUs},
+			{"starved", 1, 0.2, 4, 0.1},
+			{"with less load", 30, 0.1, 0.6, 0.25},
+			{"still with less load", 3, 0.1, 0.6, 2},
+			{"almost no CPU", 40, 0.01, 4, minCPUs},
+			{"recovered", 3, 0.2, 0.1, 2},
 		} {
 			log.Reset()
 			m.used, m.waited = counter(c.running), counter(c.waiting)
 			ctx, cancel := context.WithTimeout(t.Context(), c.seconds*time.Second+time.Millisecond)
 			m.Run(ctx)
 			cancel()
-			if math.Abs(m.Current()-c.current)+math.Abs(m.Sustained()-c.sustained) > 1e-3 {
-				t.Errorf(
-					"%s: got %v and %v CPUs, want %v and %v",
-					c.name,
-					m.Current(),
-					m.Sustained(),
-					c.current,
-					c.sustained,
-				)
+			if got := m.Available(); math.Abs(got-c.want) > 1e-3 {
+				t.Errorf("%s: got %v CPUs, want %v", c.name, got, c.want)
 			}
-			if c.sustained < 2 && strings.Count(log.String(), "short of CPU") != 1 {
+			if c.want < 2 && strings.Count(log.String(), "short of CPU") != 1 {
 				t.Errorf("%s: want one warning, got %q", c.name, log.String())
 			}
 		}

@@ -23,7 +23,7 @@ RELEASE_TIMEOUT = 5.0
 # A reclaim needs less, because its member has just responded.
 MAX_PATIENCE, RENEW_RESERVE, RECLAIM_RESERVE = 8.0, 7.0, 3.0
 REDIAL_AFTER = 0.5  # each call needs a new connection, and half of them may lead to a silent site
-MAX_DENIED_DIALS = 4  # in search of a member with another policy
+MAX_DENIED_DIALS = 4  # in search of a member with another policy, until the reserve begins
 STANDBY_DELAY = 1.0  # spares short jobs the second connection
 MAX_STANDBY_TTL = 60.0  # a longer lease has time to connect, and renews too rarely to keep a standby open
 URGENT_RESERVE = 4.0  # with less of the lease left, further handshakes are the smaller risk
@@ -344,8 +344,10 @@ class Lease:
                     self._end(str(err))
             except Error as err:
                 self._renew_error = err
-                if isinstance(err, AccessDenied) and (denials := denials + 1) <= MAX_DENIED_DIALS:
-                    close_all(self._idle)
+                if isinstance(err, AccessDenied):
+                    denials += 1
+                    if denials <= MAX_DENIED_DIALS or self.remaining() < RENEW_RESERVE:
+                        close_all(self._idle)
                 reclaim = err.code == "GRACE" and err.details["epoch"] >= self._epoch + reclaim
                 if reclaim:
                     self._epoch = err.details["epoch"]
