@@ -125,9 +125,8 @@ func (c *Conn) backOff(err error) {
 	if !c.isNew() || c.ctx.Err() != nil {
 		return
 	}
-	if a, n := &c.admission, c.admission.recentFailures(); !time.Now().Before(
-		a.retryAt,
-	) { // concurrent calls count once
+	a, n := &c.admission, c.admission.recentFailures()
+	if !time.Now().Before(a.retryAt) { // concurrent calls count once
 		a.failures, a.retryAt, a.err = n+1, time.Now().Add(retry.Refused(n, leases.Forever)), err
 	}
 	for key, l := range c.links {

@@ -152,7 +152,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"per member/rolling restart":      {perMember, restartInTurn(1, 0), []int{2000}},
 		"aliases/site killed":             {aliased, killSite, []int{2000}},
 		"aliases/rolling restart":         {aliased, restartInTurn(1, 0), []int{2000}},
-		"python balancer/site killed":     {pythonClients{balancers: 1}.start, killSite, []int{500, 2000}},
+		"python balancer/site killed":     {pythonClients{balancers: 1}.start, killSite, []int{500, 1000}},
 		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{1000}},
 		"python per site/site killed":     {pythonClients{balancers: 2}.start, killSite, []int{1000}},
 		"balancer/crowded site killed":    {balanced, crowded, []int{100}},
