@@ -77,7 +77,7 @@ holds it, the exit code is 75.`,
 	}
 	fs := cmd.Flags()
 	fs.DurationVar(&ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 1s to 5m")
-	fs.Var(&wait, "wait", "how long to wait if the lease is held")
+	fs.Var(&wait, "wait", "how long to wait for the holder, or for an outage to end")
 	fs.Var(&session, "session", "session to use (default: random)")
 	fs.Var(&attempt, "attempt", "attempt to use or resume; it is never withdrawn (default: random)")
 	fs.StringVar(&label, "label", defaultLabel, "`text` that describes the holder")
@@ -103,7 +103,7 @@ type acquirer struct {
 	session leases.ID
 	attempt leases.ID             // from --attempt; if zero, attempts are generated
 	request leases.AcquireRequest // for the current attempt
-	timeout time.Duration         // limits the search for a serving node
+	timeout time.Duration         // limits the search for a serving node, unless wait is longer
 	wait    time.Duration
 
 	stream       leases.Session // nil while disconnected
@@ -111,6 +111,7 @@ type acquirer struct {
 	sent         clock.Instant  // when the attempt was first sent, or 0
 	deadline     clock.Instant  // until when the holder may consider the lease valid
 	outage       cli.Outage
+	checkedTTL   bool
 
 	positions atomic.Uint64 // queue positions received
 
@@ -165,16 +166,14 @@ func (a *acquirer) run(ctx context.Context, print func(AcquiredView) error) erro
 func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) {
 	search, cancel := cli.WithTimeout(ctx, a.timeout)
 	defer cancel()
-	err = cli.Retry(search, a.timeout, "--timeout", func(ctx context.Context) error {
-		_, err := a.connect(ctx)
-		return err
-	})
-	if err == nil {
-		if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
-			a.infof("%s", warning)
+	if a.wait < a.timeout { // a longer --wait includes the search
+		err = cli.Retry(search, a.timeout, "--timeout", func(ctx context.Context) error {
+			_, err := a.connect(ctx)
+			return err
+		})
+		if err != nil && !a.waitsForCapacity(err) {
+			return grant, err
 		}
-	} else if !a.waitsForCapacity(err) {
-		return grant, err
 	}
 	if a.wait == 0 {
 		ctx = search
@@ -214,10 +213,16 @@ func (a *acquirer) waitsForCapacity(err error) bool {
 	return a.wait > 0 && errors.Is(err, leases.ErrExhausted)
 }
 
-// connect returns the open stream, or opens one.
+// connect returns the open stream, or opens one. It warns of a short TTL the first time.
 func (a *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
 	if a.stream == nil {
 		a.stream, err = a.backend.Open(ctx, a.session, leases.DomainOf(a.request.Name), a.onEvent)
+	}
+	if err == nil && !a.checkedTTL {
+		a.checkedTTL = true
+		if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
+			a.infof("%s", warning)
+		}
 	}
 	return a.stream, err
 }

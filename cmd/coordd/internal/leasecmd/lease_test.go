@@ -210,6 +210,11 @@ func TestAcquireRetriesConfirmsAndWithdraws(t *testing.T) {
 			cluster: &scripted{opens: []error{&leases.ExhaustedError{Resource: "domains"}}},
 		},
 		{
+			name:    "--wait outlasts the timeout in an outage",
+			change:  func(c *acquirer) { c.timeout, c.wait = time.Millisecond, time.Minute },
+			cluster: &scripted{opens: []error{leases.ErrUnavailable, leases.ErrNoQuorum}},
+		},
+		{
 			name: "grace period ends", calls: "acquire acquire",
 			cluster: &scripted{
 				acquires: results{returning(granted, &leases.GraceError{Epoch: 2, Remaining: time.Second})},
