@@ -375,6 +375,9 @@ func (c pythonClients) start(d *deployment, clients int) holders {
 		cmd.Env = append(environ(d.t), "COORDD_CA="+d.client.ca, "COORDD_CERT="+d.client.cert,
 			"COORDD_KEY="+d.client.key)
 		h = append(h, startProcess(d.t, cmd))
+		if c.interval == 0 { // like Go clients; ten processes that start clients at once would starve the members
+			h[len(h)-1].waitOutput("holding", changeTimeout)
+		}
 	}
 	for _, p := range h {
 		p.waitOutput("holding", 4*changeTimeout)
