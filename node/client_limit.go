@@ -4,27 +4,34 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/node/internal/directory"
 )
 
-// clientCapacity returns for how many clients the node gets enough CPU, or 0 if it does not know.
-func (e *env) clientCapacity() int { return int(e.cpus.Available() * ClientsPerCPU) }
+// overridesCPUs reports whether MaxClients replaces the node's estimates.
+func (c *Config) overridesCPUs() bool { return c.CPUs == 0 || c.MaxClients > int(c.CPUs*ClientsPerCPU) }
 
-// clientLimit returns the number of clients in the cluster at which a node refuses new ones, or 0 for no limit.
-// The node has the given capacity, and here of the clients.
-func clientLimit(cfg *Config, capacity, here int, peers []directory.Peer) (limit int, lowered bool) {
-	nominal := int(cfg.CPUs * ClientsPerCPU)
-	if nominal == 0 || cfg.MaxClients > nominal { // the operator overrides the estimates
-		return cfg.MaxClients, false
+// clientCapacity returns how many clients a node can serve if it gets the given CPUs, or 0 if it does not know.
+func (c *Config) clientCapacity(cpus float64) int {
+	if c.overridesCPUs() {
+		return c.MaxClients
 	}
+	return int(cpus * ClientsPerCPU)
+}
+
+// clusterCapacity returns the capacity for a node that gets the given CPUs, and has here of the clients.
+func clusterCapacity(cfg *Config, cpus float64, here int, peers []directory.Peer) (c mux.Capacity) {
+	nominal, capacity := cfg.clientCapacity(cfg.CPUs), cfg.clientCapacity(cpus)
 	all := []int{capacity}
 	for _, p := range peers {
+		c.Elsewhere += p.Clients
 		all = append(all, cmp.Or(p.ClientCapacity, nominal))
 	}
 	// Any site may have to take all clients. But one slow follower must not block every job.
-	if slices.Sort(all); len(all) > 1 && here < capacity {
+	if slices.Sort(all); len(all) > 1 && here < capacity && !cfg.overridesCPUs() {
 		capacity = all[1]
 	}
-	limit = cmp.Or(cfg.MaxClients, nominal)
-	return min(limit, capacity), capacity < limit
+	limit := cmp.Or(cfg.MaxClients, nominal)
+	c.Limit, c.Lowered = min(limit, capacity), capacity < limit
+	return c
 }

@@ -27,8 +27,17 @@ func TestClientLimitFollowsTheMembersCPU(t *testing.T) {
 		for _, capacity := range c.others {
 			peers = append(peers, directory.Peer{ClientCapacity: capacity})
 		}
-		if got, _ := clientLimit(&Config{CPUs: 2, MaxClients: c.flag}, c.capacity, c.here, peers); got != c.want {
+		cfg := &Config{CPUs: 2, MaxClients: c.flag}
+		if got := clusterCapacity(cfg, float64(c.capacity)/ClientsPerCPU, c.here, peers).Limit; got != c.want {
 			t.Errorf("%s: got %d, want %d", name, got, c.want)
 		}
+	}
+}
+
+func TestMaxClientsAppliesToMembersOfDifferentSizes(t *testing.T) {
+	small, large := &Config{CPUs: 1, MaxClients: 5000}, &Config{CPUs: 8, MaxClients: 5000}
+	peer := directory.Peer{ClientCapacity: small.clientCapacity(1), Clients: 3}
+	if got := clusterCapacity(large, 8, 0, []directory.Peer{peer, peer}); got.Limit != 5000 || got.Elsewhere != 6 {
+		t.Errorf("got %+v, want a limit of 5000, and 6 clients elsewhere", got)
 	}
 }

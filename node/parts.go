@@ -85,10 +85,9 @@ func newParts(e *env) parts {
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
-	e.gate.Clients.Max = func(here int) (int, bool) {
-		return clientLimit(&e.cfg, e.clientCapacity(), here, p.dir.Reachable())
+	e.gate.Clients.Capacity = func(here int) mux.Capacity {
+		return clusterCapacity(&e.cfg, e.cpus.Available(), here, p.dir.Reachable())
 	}
-	e.gate.Clients.Elsewhere = p.dir.Clients
 	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
 	p.syncMembers.local = p.local // statesync.New reads the identity
 	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)

@@ -183,7 +183,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
 		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
-		e.ClientCapacity = int(resp.GetClientCapacity())
+		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

@@ -55,6 +55,7 @@ type Member struct {
 	Excluded                      bool          // listed in the root register, but not in the Raft group
 	CatchingUp                    bool          // it will become a voter
 	NoArbiter                     bool          // the cluster has an arbiter, and the member reports it unreachable
+	ShortOfCPU                    bool          // the member reports that other programs starve it
 	FailedStores                  []string      // the stores of the arbiter that the member reports it cannot use
 	StoreErrors                   []string      // the error of each of FailedStores
 	Duplicates                    []string      // the addresses of its processes, if more than one is running
@@ -113,7 +114,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Reachable: m.Reachable, RoundTripUs: uint32(m.RoundTrip.Microseconds()), Note: m.Note, Unsynced: m.Unsynced,
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors, TlsError: m.TLSError,
-			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel,
+			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel, ShortOfCpu: m.ShortOfCPU,
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 		})

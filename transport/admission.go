@@ -79,9 +79,12 @@ func (c *Conn) awaitBackoff(ctx context.Context, unlessConnected bool) error {
 
 // postponeBusy makes s try the member that has refused a handshake last. Another may have time.
 func (c *Conn) postponeBusy(s *search) {
+	if !c.isNew() {
+		return
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if a := c.admission; c.isNew() && a.recentFailures() > 0 && slices.Contains(s.queue, a.addr) {
+	if a := c.admission; a.recentFailures() > 0 && slices.Contains(s.queue, a.addr) {
 		s.add(a.addr, false)
 	}
 }

@@ -255,6 +255,15 @@ func TestUnsyncedMemberNamesThoseItWaitsFor(t *testing.T) {
 	}
 }
 
+func TestShortageOfCPUIsAWarning(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.Members[1].ShortOfCpu = true
+	if v := Assess(c); v.Health != Healthy || len(v.Problems) != 1 ||
+		!strings.Contains(v.Problems[0].Cause, "CPU of "+c.Members[1].Name+",") {
+		t.Errorf("got %v, want a warning that names the member", v)
+	}
+}
+
 func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.FullestQuota = &coorddv1.QuotaUse{Resource: "bytes", Used: 81, Limit: 100, Flag: "--total"}

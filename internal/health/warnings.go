@@ -24,6 +24,10 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
 			"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))
 	}
+	if names := v.names(func(m member) bool { return m.Reachable && m.ShortOfCpu }); names != "" {
+		add("other programs take the CPU of "+names+", so a failover may end leases",
+			"give each such member a higher CPU request or priority, or move those programs")
+	}
 
 	var expiries []int64
 	var lists []string

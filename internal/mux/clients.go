@@ -14,29 +14,40 @@ const (
 	fullPeriod = 15 * time.Second
 	// A rule may always have one in reservedPart of the limit on each member, so that others cannot lock it out.
 	reservedPart = 32
-
-	// These complete the advice "raise ...".
-	raiseLimit = "the members' CPUs, or --max-clients"
-	raiseCPU   = "the CPU request or priority of the members that are short of CPU"
+	// raiseCPU completes the advice "raise ...".
+	raiseCPU = "the CPU request or priority of the members that are short of CPU"
 )
+
+// Capacity describes the clients of the whole cluster.
+type Capacity struct {
+	Limit     int  // 0 for none
+	Lowered   bool // a shortage of CPU has lowered Limit
+	Elsewhere int  // the clients of the other members
+}
+
+// flag returns the ExhaustedError.Flag for a limit that is usually raised with the given setting.
+func (c Capacity) flag(setting string) string {
+	if c.Lowered {
+		return raiseCPU
+	}
+	return setting
+}
 
 // ClientLimit refuses new clients before there are too many to reconnect within their leases. A client is
 // a connection under a policy rule that has a session, or has made a call about a lease outside one. It is
 // safe for concurrent use.
 type ClientLimit struct {
-	// Max returns the cluster's current limit, or 0 for none, and whether a shortage of CPU has lowered it.
-	// Elsewhere returns the clients of the other members.
-	// OnRefusal is called for each refusal here or in a handshake, and must not block. They must not change after
-	// the first connection.
-	Max       func(here int) (limit int, lowered bool)
-	Elsewhere func() int
+	// Capacity returns the current values, given this member's clients. OnRefusal is called for each refusal here
+	// or in a handshake, and must not block. They must not change after the first connection.
+	Capacity  func(here int) Capacity
 	OnRefusal func()
 
 	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of the functions
 	here      int
 	byRule    map[string]int // by Quota.ID, which outlasts a reload
 	fullUntil time.Time
-	full      leases.QuotaUse // applies until fullUntil
+	full      Capacity // applies until fullUntil
+	fullUsed  int      // likewise
 }
 
 // clientState is what makes a connection a client.
@@ -92,7 +103,8 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 
 // checkRoom must be called with mu held.
 func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
-	own, all := l.byRule[rule.ID], l.clusterUse()
+	own := l.byRule[rule.ID]
+	all, c := l.clusterUse()
 	if all.Limit == 0 {
 		return nil
 	}
@@ -100,31 +112,23 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
 	}
 	if u := rule.Use(leases.QuotaClients, own, all.Limit); own >= u.Limit { // clients recognize the resource
-		flag := "the max-percent of the policy rule for " + rule.Rule
-		if all.Flag == raiseCPU {
-			flag = raiseCPU
-		}
+		flag := c.flag("the max-percent of the policy rule for " + rule.Rule)
 		return &leases.ExhaustedError{Resource: u.Resource, Limit: uint64(u.Limit), Flag: flag}
 	}
 	return nil
 }
 
-// clusterUse returns the zero value if there is no limit. It must be called with mu held.
-func (l *ClientLimit) clusterUse() leases.QuotaUse {
-	limit, lowered := l.Max(l.here)
-	if limit == 0 {
-		return leases.QuotaUse{}
-	}
-	u := leases.QuotaUse{Resource: leases.QuotaClients, Used: l.here + l.Elsewhere(), Limit: limit, Flag: raiseLimit}
-	if lowered {
-		u.Flag = raiseCPU
-	}
-	if u.Used >= limit {
-		l.fullUntil, l.full = time.Now().Add(fullPeriod), u
+// clusterUse returns the use of the limit, and the capacity that applies. It must be called with mu held.
+func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
+	c := l.Capacity(l.here)
+	used := l.here + c.Elsewhere
+	if c.Limit > 0 && used >= c.Limit {
+		l.fullUntil, l.full, l.fullUsed = time.Now().Add(fullPeriod), c, used
 	} else if time.Now().Before(l.fullUntil) {
-		return l.full
+		c, used = l.full, l.fullUsed
 	}
-	return u
+	flag := c.flag("the members' CPUs, or --max-clients")
+	return leases.QuotaUse{Resource: leases.QuotaClients, Used: used, Limit: c.Limit, Flag: flag}, c
 }
 
 // Here returns the number of this member's clients. The probes of other members call it, so it also notes
@@ -140,12 +144,13 @@ func (l *ClientLimit) Here() int {
 func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all := []leases.QuotaUse{l.clusterUse()}
-	if all[0].Limit == 0 {
+	cluster, _ := l.clusterUse()
+	if cluster.Limit == 0 {
 		return nil
 	}
+	all := []leases.QuotaUse{cluster}
 	for _, q := range rules {
-		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], all[0].Limit))
+		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], cluster.Limit))
 	}
 	return all
 }

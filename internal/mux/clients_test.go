@@ -15,7 +15,7 @@ func TestClientLimit(t *testing.T) {
 		g, connect := ticketGate(1024)
 		elsewhere, limit := 0, 64
 		g.Total = 1024
-		g.Clients.Max, g.Clients.Elsewhere = func(int) (int, bool) { return limit, limit < 100 }, func() int { return elsewhere }
+		g.Clients.Capacity = func(int) Capacity { return Capacity{limit, limit < 100, elsewhere} }
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
 			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})

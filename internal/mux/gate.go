@@ -63,7 +63,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		sources:      map[string]struct{}{},
 		Clients: ClientLimit{
 			byRule:    map[string]int{},
-			Max:       func(int) (int, bool) { return 0, false },
+			Capacity:  func(int) Capacity { return Capacity{} },
 			OnRefusal: func() {},
 		},
 		Secret:     func() []byte { return nil },

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/coordd/coordd/internal/logqueue"
 )
 
 const (
@@ -81,9 +83,12 @@ func (m *Monitor) Available() float64 {
 	return m.available
 }
 
+// Short reports whether the estimate is below the limit.
+func (m *Monitor) Short() bool { return m.Available() < m.limit }
+
 // Run updates the estimate until ctx ends, and warns of a sustained shortage once a minute.
 func (m *Monitor) Run(ctx context.Context) {
-	var warned time.Time
+	log := logqueue.Throttle(m.log, 1, time.Minute, nil)
 	lastAt, lastUsed, lastWaited := time.Now(), m.used(), m.waited()
 	for {
 		select {
@@ -94,9 +99,8 @@ func (m *Monitor) Run(ctx context.Context) {
 		at, used, waited := time.Now(), m.used(), m.waited()
 		m.record(at.Sub(lastAt), used-lastUsed, waited-lastWaited)
 		lastAt, lastUsed, lastWaited = at, used, waited
-		if cpus := m.Available(); cpus < m.limit && at.Sub(warned) >= time.Minute {
-			warned = at
-			m.log.Warn("short of CPU; give the member a higher CPU request or priority, or let another member lead",
+		if cpus := m.Available(); cpus < m.limit {
+			log.Warn("short of CPU; give the member a higher CPU request or priority, or let another member lead",
 				"cpus", fmt.Sprintf("%.2f", cpus), "cpu_limit", m.limit)
 		}
 	}

@@ -59,6 +59,7 @@ type Peer struct {
 	HasLeaderAt                    clock.Instant    // when it last said so, or 0
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
+	ShortOfCPU                     bool             // as reported by the peer
 	Clients, ClientCapacity        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only
 	FailedStores                   []string         // likewise
@@ -163,14 +164,6 @@ func (d *Directory) Alive(id string) (Peer, bool) {
 // Reachable returns the servers that were in contact recently, sorted by name.
 func (d *Directory) Reachable() []Peer {
 	return slices.DeleteFunc(d.contacted(), func(e Peer) bool { return !d.Recent(e.LastContact) })
-}
-
-// Clients returns the number of clients that the reachable servers report.
-func (d *Directory) Clients() (n int) {
-	for _, e := range d.Reachable() {
-		n += e.Clients
-	}
-	return n
 }
 
 // contacted returns the servers that have ever been in contact, sorted by name.

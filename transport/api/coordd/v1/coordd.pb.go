@@ -5551,6 +5551,7 @@ type Member struct {
 	CertificateExpiresUnixMs int64                  `protobuf:"varint,20,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"` // set only if its certificate or one of its CAs expires soon
 	PolicyUnhealthy          bool                   `protobuf:"varint,21,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`                                // its policy file is invalid, or it cannot reach an issuer
 	Revocations              string                 `protobuf:"bytes,22,opt,name=revocations,proto3" json:"revocations,omitempty"`                                                                // identifies the revoked list of its policy; empty if it reports none
+	ShortOfCpu               bool                   `protobuf:"varint,23,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                             // the member reports that other programs have starved it for several seconds
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -5737,6 +5738,13 @@ func (x *Member) GetRevocations() string {
 		return x.Revocations
 	}
 	return ""
+}
+
+func (x *Member) GetShortOfCpu() bool {
+	if x != nil {
+		return x.ShortOfCpu
+	}
+	return false
 }
 
 type LeaseStatus struct {
@@ -6281,7 +6289,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xba\x05\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xdc\x05\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6309,7 +6317,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\ttls_error\x18\x13 \x01(\tR\btlsError\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x14 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x15 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
-	"\vrevocations\x18\x16 \x01(\tR\vrevocations\"\xdd\x02\n" +
+	"\vrevocations\x18\x16 \x01(\tR\vrevocations\x12 \n" +
+	"\fshort_of_cpu\x18\x17 \x01(\bR\n" +
+	"shortOfCpu\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +

@@ -1517,6 +1517,7 @@ type HelloResponse struct {
 	Security       *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
 	Clients        uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                     // the node's connections that count against --max-clients
 	ClientCapacity uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"` // the clients for which the node gets enough CPU; 0 if unknown
+	ShortOfCpu     bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`           // other programs starve the node
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1696,6 +1697,13 @@ func (x *HelloResponse) GetClientCapacity() uint32 {
 		return x.ClientCapacity
 	}
 	return 0
+}
+
+func (x *HelloResponse) GetShortOfCpu() bool {
+	if x != nil {
+		return x.ShortOfCpu
+	}
+	return false
 }
 
 // Security has the fields of coordd.v1.Member with the same names.
@@ -2179,7 +2187,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\x84\x06\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xa6\x06\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2205,7 +2213,9 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fstore_errors\x18\x14 \x03(\tR\vstoreErrors\x124\n" +
 	"\bsecurity\x18\x15 \x01(\v2\x18.coordd.peer.v1.SecurityR\bsecurity\x12\x18\n" +
 	"\aclients\x18\x16 \x01(\rR\aclients\x12'\n" +
-	"\x0fclient_capacity\x18\x17 \x01(\rR\x0eclientCapacityJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"\x0fclient_capacity\x18\x17 \x01(\rR\x0eclientCapacity\x12 \n" +
+	"\fshort_of_cpu\x18\x18 \x01(\bR\n" +
+	"shortOfCpuJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
