@@ -259,8 +259,8 @@ func (c *Config) Validate() error {
 	if c.Policy != nil && c.TLS == nil {
 		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
 	}
-	if c.Policy.CheckRevoked(c.TLS.Status().Leaf) != nil {
-		reject("--cert", "revoked", "a certificate that the policy does not revoke")
+	if leaf := c.TLS.Status().Leaf; c.Policy.CheckRevoked(leaf) != nil {
+		reject("--cert", leaf.Subject.String(), "a certificate that is not in the revoked list of --policy")
 	}
 	return errors.Join(problems...)
 }

@@ -104,6 +104,8 @@ var statusMetrics = []statusMetric{
 		func(s Status) float64 { return boolValue(s.GrantErr == nil) }),
 	gauge("can_renew", "1 if holders can keep their leases through this member.",
 		func(s Status) float64 { return boolValue(s.RenewErr == nil) }),
+	gauge("short_of_cpu", "1 if other programs starve this member of CPU.",
+		func(s Status) float64 { return boolValue(s.ShortOfCPU) }),
 	gauge("certificate_expiry_timestamp_seconds",
 		"When the member's certificate or one of its CAs expires, in Unix time. 0 without TLS.",
 		func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) }),

@@ -114,6 +114,7 @@ func (rp *reporter) status() Status {
 	s.RenewErr = ignoreGrace(s.GrantErr)
 	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
 	s.PendingConns, s.EvictedConns = rp.gate.Stats()
+	s.ShortOfCPU = rp.cpus.Short()
 	if g == nil {
 		s.Members = rp.withExcluded(nil)
 		return s

@@ -22,6 +22,7 @@ type Status struct {
 	RenewErr          error     // the same for renewals, which also work in a grace period
 	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
 	PolicyHealthy     bool      // see auth.Policy.Healthy
+	ShortOfCPU        bool      // other programs starve this node
 	RejectedRequests  uint64    // failed authentication or were denied, since the node started
 	PendingConns      int       // connections that have not authenticated
 	EvictedConns      uint64    // those that were closed to make room, since the node started

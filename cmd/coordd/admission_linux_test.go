@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -71,40 +70,38 @@ func requestCPU(d *deployment, cpus float64) {
 
 // Small members let this machine run far more clients than they can serve.
 func TestNewClientsDoNotEndLeases(t *testing.T) {
-	testNewClients(t, func(d *deployment) { limitCPU(d, 0.1) }, 0.1*node.ClientsPerCPU*5/4)
+	testNewClients(t, func(d *deployment, _ float64) { limitCPU(d, 0.1) }, 0.1*node.ClientsPerCPU*5/4)
 }
 
 // Only their waiting time tells the members that they are small. At first, they count a quarter of a CPU.
 func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
-	testNewClients(t, func(d *deployment) {
-		cpus := 0.15
-		if strings.Contains(d.t.Name(), "python") {
-			cpus *= 2 // the clients take half of the machine
-		}
-		requestCPU(d, cpus)
-	}, 0.25*node.ClientsPerCPU*5/4)
+	testNewClients(t, func(d *deployment, left float64) { requestCPU(d, 0.15/left) }, 0.25*node.ClientsPerCPU*5/4)
 }
 
-func testNewClients(t *testing.T, restrict func(*deployment), maxLeases int) {
+// restrict gets the part of the machine that the clients leave.
+func testNewClients(t *testing.T, restrict func(d *deployment, left float64), maxLeases int) {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
 	const minLeases, interval = 100, time.Second / 30
-	for name, start := range map[string]func(*deployment, int) holders{
-		"go":              goClients{interval: interval}.start,
-		"python balancer": pythonClients{interval: interval, balancers: 1}.start,
-		"per site":        goClients{interval: interval, balancers: 2}.start,
-		"balancer":        goClients{interval: interval, balancers: 1}.start,
-		"python":          pythonClients{interval: interval}.start,
+	for name, tc := range map[string]struct {
+		start func(*deployment, int) holders
+		left  float64
+	}{
+		"go":              {goClients{interval: interval}.start, 1},
+		"per site":        {goClients{interval: interval, balancers: 2}.start, 1},
+		"balancer":        {goClients{interval: interval, balancers: 1}.start, 1},
+		"python":          {pythonClients{interval: interval}.start, 0.5},
+		"python balancer": {pythonClients{interval: interval, balancers: 1}.start, 0.5},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := newLoadDeployment(t)
 			d.binaries = map[int]string{}
-			restrict(d)
+			restrict(d, tc.left)
 			d.startAll()
 			leader, _ := d.waitLeader("before the clients")
-			h := start(d, 1500)
+			h := tc.start(d, 1500)
 			h.begin()
 			d.kill(leader, leader^1)
 			got := h.observe()

@@ -179,6 +179,14 @@ groups:
           summary: Acquires are rejected because a limit was reached.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddlimitreached
 
+      - alert: CoorddShortOfCPU
+        expr: avg_over_time(coordd_short_of_cpu[10m]) > 0.25 # the shortage ends whenever the member sheds load
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Other programs take a member's CPU, so a failover may end leases.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddshortofcpu
+
       - alert: CoorddLongTTL
         expr: max by (coordd_cluster) (coordd_ttl_ceiling_seconds) > 60
         for: 1h

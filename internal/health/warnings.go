@@ -26,7 +26,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.ShortOfCpu }); names != "" {
 		add("other programs take the CPU of "+names+", so a failover may end leases",
-			"give each such member a higher CPU request or priority, or move those programs")
+			"give each such member a higher CPU request, limit or priority, or move those programs")
 	}
 
 	var expiries []int64

@@ -127,7 +127,7 @@ func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
 	} else if time.Now().Before(l.fullUntil) {
 		c, used = l.full, l.fullUsed
 	}
-	flag := c.flag("the members' CPUs, or --max-clients")
+	flag := c.flag("--max-clients if it is set, or else the members' CPUs")
 	return leases.QuotaUse{Resource: leases.QuotaClients, Used: used, Limit: c.Limit, Flag: flag}, c
 }
 
