@@ -227,12 +227,12 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	case !known:
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
-	return a.cfg.Arbiter, nil
+	return a.clientCalls.Limit(a.cfg.Arbiter), nil
 }
 
 // runsLostIn reads the root register, because the cached one may be from a table that was just replaced.
 func (a *authorityDriver) runsLostIn(ctx context.Context) (uint32, error) {
-	reg, err := a.store.Load(ctx, a.key)
+	reg, err := a.clientCalls.Limit(a.store).Load(ctx, a.key)
 	if err != nil {
 		return 0, err
 	}

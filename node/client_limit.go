@@ -22,8 +22,9 @@ func (c *Config) clientCapacity(cpus float64) int {
 // clusterCapacity returns the capacity for a node that gets the given CPUs, and has here of the clients.
 func clusterCapacity(cfg *Config, cpus float64, here int, peers []directory.Peer) (c mux.Capacity) {
 	nominal, capacity := cfg.clientCapacity(cfg.CPUs), cfg.clientCapacity(cpus)
-	all := []int{capacity}
+	all, short := []int{capacity}, cpus < cfg.CPUs
 	for _, p := range peers {
+		short = short || p.ShortOfCPU
 		c.Elsewhere += p.Clients
 		all = append(all, cmp.Or(p.ClientCapacity, nominal))
 	}
@@ -32,6 +33,6 @@ func clusterCapacity(cfg *Config, cpus float64, here int, peers []directory.Peer
 		capacity = all[1]
 	}
 	limit := cmp.Or(cfg.MaxClients, nominal)
-	c.Limit, c.Lowered = min(limit, capacity), capacity < limit
+	c.Limit, c.Lowered = min(limit, capacity), short && capacity < limit
 	return c
 }

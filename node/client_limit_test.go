@@ -40,4 +40,10 @@ func TestMaxClientsAppliesToMembersOfDifferentSizes(t *testing.T) {
 	if got := clusterCapacity(large, 8, 0, []directory.Peer{peer, peer}); got.Limit != 5000 || got.Elsewhere != 6 {
 		t.Errorf("got %+v, want a limit of 5000, and 6 clients elsewhere", got)
 	}
+	peers := []directory.Peer{{ClientCapacity: 2000}, {ClientCapacity: 2000}}
+	for _, peers[0].ShortOfCPU = range []bool{false, true} {
+		if got := clusterCapacity(large, 8, 0, peers); got.Limit != 2000 || got.Lowered != peers[0].ShortOfCPU {
+			t.Errorf("got %+v, want 2000, and a shortage only if a member reports one", got)
+		}
+	}
 }

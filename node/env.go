@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/cpu"
@@ -26,6 +27,8 @@ type env struct {
 	gate    *mux.Gate // for the connections of clients and members
 	cpus    *cpu.Monitor
 	started clock.Instant
+
+	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except those for leases
 
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -64,6 +65,7 @@ func newParts(e *env) parts {
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
+	e.clientCalls = arbiterqueue.New(e.ctx, ruleOf)
 	e.cpus = cpu.NewMonitor(e.cfg.CPUs, e.log)
 	if e.cfg.CPUs > 0 {
 		e.gate.LimitCPU(e.cpus.Available, cpu.Used)
@@ -179,11 +181,19 @@ func (p *parts) newDomains(e *env) *domains.Manager {
 	})
 }
 
+// ruleOf identifies the policy rule of a request's caller. It is empty for members, and without TLS.
+func ruleOf(ctx context.Context) string {
+	if q := server.QuotaOf(ctx); q != nil {
+		return q.ID
+	}
+	return ""
+}
+
 func (p *parts) newRunStore(e *env) *runstore.Store {
 	return runstore.New(runstore.Config{
 		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
 		Retention: e.cfg.RunRetention, Now: time.Now,
-		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await,
+		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }

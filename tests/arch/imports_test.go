@@ -50,7 +50,8 @@ var components = []struct{ packages, mayImport patterns }{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
 		apiTypes + "arbiter/check arbiter/internal/remote",
 	},
-	{"internal/state/runstore", apiTypes + "internal/protocol/floors"},
+	{"internal/state/arbiterqueue", "arbiter"},
+	{"internal/state/runstore", apiTypes + "internal/protocol/floors internal/state/arbiterqueue"},
 	{
 		"arbiter/... vclock/... internal/protocol/holder internal/protocol/floors node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
@@ -72,7 +73,7 @@ var components = []struct{ packages, mayImport patterns }{
 			"node/internal/await node/internal/metrics",
 	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/protocol/delegation internal/protocol/floors
+		internal/protocol/delegation internal/protocol/floors internal/state/arbiterqueue
 		node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills +

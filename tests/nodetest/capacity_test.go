@@ -18,6 +18,9 @@ import (
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 // In the soak tier, the scenarios in this file log the figures in docs/reference/capacity.md.
@@ -331,6 +334,45 @@ func testOverload(t *testing.T, throttle bool) {
 			l.Violationf("a request for the root register waited %v", u.rootWait)
 		}
 	})
+}
+
+// Run records and checkpoints use the same arbiter as the renewals in fallback mode.
+func TestReadsOfJobStateEndNoLease(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	for name, throttle := range map[string]bool{"queued": false, "throttled": true} {
+		t.Run(name, func(t *testing.T) {
+			runLoadTest(t, 0, leases.DefaultShards, 200, func(l *loadTest) {
+				l.hold(8, 4, leases.DefaultTTL, 2, 3)
+				l.throttle.Store(throttle)
+				ctx, stop := context.WithCancel(context.Background())
+				var readers sync.WaitGroup
+				defer readers.Wait()
+				defer stop()
+				for _, n := range []*node.Node{l.Node(2), l.Node(3)} {
+					records, saved := n.Runs(), n.Checkpoints()
+					for i := range 200 {
+						readers.Go(func() {
+							for ; ctx.Err() == nil; pause(ctx, 500*time.Millisecond) {
+								switch i % 3 {
+								case 0:
+									_, _ = records.Jobs(ctx, "")
+								case 1:
+									_, _ = records.List(ctx, runs.ListRequest{Lease: "job", Key: "k", Limit: 1})
+								default:
+									key := checkpoints.Key{Lease: "job", Name: "k"}
+									_, _ = saved.Get(ctx, key, checkpoints.ReadRequest{Complete: true})
+								}
+							}
+						})
+					}
+				}
+				time.Sleep(5 * time.Second)
+				l.KillSite("a")
+				l.checkHeadroom()
+			})
+		})
+	}
 }
 
 // The usage is that of the third store. Holders are at both sites, and dial only their own.

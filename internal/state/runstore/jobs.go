@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -163,8 +164,9 @@ type jobChange struct {
 	admitted bool       // the job's mark shows that it is scheduled
 	done     chan struct{}
 
-	job job
-	err error
+	job    job
+	err    error
+	failed bool // the write failed, and not this change
 }
 
 // changeJob applies a change to a job's summary, and returns the new summary.
@@ -175,14 +177,10 @@ func (s *Store) changeJob(ctx context.Context, lease string, apply func(*job)) (
 // submit queues a change, and waits until it is written.
 func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
 	w := &s.shards[shardOf(change.lease)]
-	change.done = make(chan struct{})
 	if s.cfg.Quota != nil {
 		change.quota = s.cfg.Quota(ctx, change.lease)
 	}
-	w.mu.Lock()
-	w.pending = append(w.pending, change)
-	w.mu.Unlock()
-	for {
+	for w.add(change); ; {
 		batch, written := w.take()
 		if batch != nil {
 			err := s.writeShard(ctx, shardOf(change.lease), batch)
@@ -195,7 +193,10 @@ func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
 		}
 		select {
 		case <-change.done:
-			return change.job, change.err
+			if !change.failed || batch != nil || ctx.Err() != nil {
+				return change.job, change.err
+			}
+			w.add(change) // another caller's deadline or rule may have been the cause
 		default:
 		}
 		if ctx.Err() != nil {
@@ -203,6 +204,13 @@ func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
 			return job{}, unreachable(context.Cause(ctx))
 		}
 	}
+}
+
+func (w *shardWriter) add(change *jobChange) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	change.done = make(chan struct{})
+	w.pending = append(w.pending, change)
 }
 
 // take starts a write of the pending changes unless one is in progress. It returns when that ends.
@@ -219,7 +227,7 @@ func (w *shardWriter) finish(batch []*jobChange, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, c := range batch {
-		c.err = cmp.Or(err, c.err)
+		c.err, c.failed = cmp.Or(err, c.err), err != nil
 		close(c.done)
 	}
 	close(w.written)
@@ -271,7 +279,7 @@ func (s *Store) SetSchedule(ctx context.Context, lease string, schedule *runs.Sc
 	if err := leases.ValidateAcquirable(lease); err != nil {
 		return runs.Job{}, err
 	}
-	listing, cancel := context.WithTimeout(ctx, callTimeout)
+	listing, cancel := beginRequest(ctx)
 	defer cancel()
 	now := s.now()
 	j, err := s.changeJob(listing, lease, func(j *job) {
@@ -299,11 +307,14 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, mark storedMark, t
 	if mark.exists() {
 		// With slow stores this outlasts the request. The caller's retry then finds the schedule.
 		// The wait for a turn must not, or a queue of retries would leave each too little time to finish.
-		giveUp := ctx.Done()
+		if err := s.enterList(ctx, s.runLists, arbiterqueue.Urgent); err != nil {
+			return job{}, err
+		}
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
 		defer cancel()
-		if all, err = s.loadAll(ctx, lease, giveUp); err != nil {
+		all, err = s.loadAll(ctx, lease)
+		if s.runLists.Leave(); err != nil {
 			return job{}, err
 		}
 	}
@@ -348,7 +359,7 @@ func (s *Store) RemoveJob(ctx context.Context, lease string) (bool, error) {
 	if err := leases.ValidateName(lease); err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	if err := s.changeMark(ctx, lease, func(m *jobMark) { m.Removed = m.Schedule != "" }); err != nil {
 		return false, err
@@ -378,12 +389,15 @@ func viewJobs(all map[string]*job, now time.Time) (views []runs.Job) {
 func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	if err := s.enterList(ctx, s.jobLists, arbiterqueue.Normal); err != nil {
+		return nil, err
+	}
 	var shards [jobShards]jobShard
 	err := forEach(ctx, jobShards, func(ctx context.Context, i int) (err error) {
 		shards[i], err = s.loadShard(ctx, i)
 		return err
 	})
-	if err != nil {
+	if s.jobLists.Leave(); err != nil {
 		return nil, err
 	}
 	all := map[string]*job{}

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
 )
@@ -322,6 +323,78 @@ func TestAThousandJobsAreDueAtOnce(t *testing.T) {
 		calls.Store(0)
 		if jobs, err := f.Jobs(t.Context(), ""); len(jobs) != 1000 || calls.Load() != jobShards {
 			t.Errorf("got %d jobs (%v) with %d reads", len(jobs), err, calls.Load())
+		}
+	})
+}
+
+func TestOneCallerDoesNotFailOrStarveAnother(t *testing.T) {
+	type ruleKey struct{}
+	daily, _ := runs.ParseSchedule("@daily")
+	for name, call := range map[string]func(context.Context, *Store) error{
+		"jobs": func(ctx context.Context, s *Store) error { _, err := s.Jobs(ctx, ""); return err },
+		"runs": func(ctx context.Context, s *Store) error {
+			_, err := s.List(ctx, runs.ListRequest{Lease: "job", Limit: 1})
+			return err
+		},
+		"a shared write": func(ctx context.Context, s *Store) error {
+			if ctx.Value(ruleKey{}) != nil {
+				var cancel context.CancelFunc
+				ctx, cancel = context.WithTimeout(ctx, 15*time.Millisecond)
+				defer cancel()
+			}
+			_, err := s.SetSchedule(ctx, "job", daily)
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				f := newFixture()
+				f.cfg.Rule = func(ctx context.Context) string { return fmt.Sprint(ctx.Value(ruleKey{})) }
+				f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
+					return faulty.Fault{Before: faulty.Delay(clock.NewRuntime(), 20*time.Millisecond)}
+				})
+				flood, stop := context.WithCancel(context.WithValue(t.Context(), ruleKey{}, "tenant"))
+				var callers sync.WaitGroup
+				defer callers.Wait()
+				defer stop()
+				for range 50 {
+					callers.Go(func() {
+						for ; flood.Err() == nil; time.Sleep(time.Millisecond) {
+							_ = call(flood, f.Store)
+						}
+					})
+				}
+				for range 5 {
+					time.Sleep(100 * time.Millisecond)
+					ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+					if err := call(ctx, f.Store); err != nil {
+						t.Error(err)
+					}
+					cancel()
+				}
+			})
+		})
+	}
+}
+
+func TestSomeListsSucceedUnderOverload(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFixture()
+		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault {
+			return faulty.Fault{Before: faulty.Delay(clock.NewRuntime(), 200*time.Millisecond)}
+		})
+		var lists sync.WaitGroup
+		var succeeded atomic.Int64
+		for range 1200 { // for a minute, at four times the capacity
+			lists.Go(func() {
+				if _, err := f.Jobs(t.Context(), ""); err == nil {
+					succeeded.Add(1)
+				}
+			})
+			time.Sleep(50 * time.Millisecond)
+		}
+		if lists.Wait(); succeeded.Load() < 250 {
+			t.Errorf("%d lists succeeded, want about 300", succeeded.Load())
 		}
 	})
 }

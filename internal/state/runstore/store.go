@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -26,6 +27,7 @@ const (
 	callTimeout = 4 * time.Second // less than a client waits for one member
 	listTimeout = 30 * time.Second
 	listWorkers = 16
+	maxLists    = 2 // of runs, and as many of jobs
 )
 
 // Leases is the cluster's lease service.
@@ -35,7 +37,7 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. Quota, Floors and AwaitFloors are optional.
+// Config configures a Store. Rule, Quota, Floors and AwaitFloors are optional.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
@@ -50,17 +52,21 @@ type Config struct {
 	Floors func() floors.Scope
 	// AwaitFloors returns once those include the floors of the other members.
 	AwaitFloors func(context.Context) error
+	// Rule identifies the policy rule of a request's caller.
+	Rule func(context.Context) string
 	// Quota returns the quota of a request's caller for a lease, or nil.
 	Quota func(ctx context.Context, lease string) *leases.Quota
 }
 
 // Store implements runs.Backend.
 type Store struct {
-	cfg     Config
-	listing chan struct{} // semaphore, because a list holds all of a job's records in memory
-	shards  [jobShards]shardWriter
-	seen    [jobShards]atomic.Pointer[[]string] // the scheduled jobs as of the last read or write
-	rules   rules.Set
+	cfg    Config
+	shards [jobShards]shardWriter
+	seen   [jobShards]atomic.Pointer[[]string] // the scheduled jobs as of the last read or write
+	rules  rules.Set
+
+	// A list reads many registers at once, and holds them in memory.
+	runLists, jobLists *arbiterqueue.Queue
 }
 
 var _ runs.Backend = (*Store)(nil)
@@ -73,7 +79,28 @@ func New(cfg Config) *Store {
 	if cfg.AwaitFloors == nil {
 		cfg.AwaitFloors = func(context.Context) error { return nil }
 	}
-	return &Store{cfg: cfg, listing: make(chan struct{}, 2)}
+	if cfg.Rule == nil {
+		cfg.Rule = func(context.Context) string { return "" }
+	}
+	slots := func() int { return maxLists }
+	return &Store{cfg: cfg, runLists: arbiterqueue.NewQueue(slots), jobLists: arbiterqueue.NewQueue(slots)}
+}
+
+// beginRequest returns the context for a request that reads and writes a few registers in a row.
+func beginRequest(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(arbiterqueue.WithRequest(ctx), callTimeout)
+}
+
+// enterList waits for a place in q. It leaves half of ctx's time for the reads, or under overload every list would
+// time out halfway. After nil, the caller must call q.Leave.
+func (s *Store) enterList(ctx context.Context, q *arbiterqueue.Queue, rank arbiterqueue.Rank) error {
+	end, _ := ctx.Deadline()
+	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/2)
+	defer cancel()
+	if !q.Enter(ctx, s.cfg.Rule(ctx), rank) {
+		return errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists in progress; try again", maxLists)
+	}
+	return nil
 }
 
 func (s *Store) verify(h runs.Holder) error {
@@ -100,7 +127,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	if err := s.verify(h); err != nil {
 		return runs.Run{}, false, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	lease, err := s.state(ctx, h.Name) // O1
 	switch {
@@ -204,7 +231,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	} else if result.ExitCode != 0 {
 		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	r, err := s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
 		switch {
@@ -238,7 +265,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
 		return cleared, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
 		if r.Outcome == runs.Started {
@@ -281,7 +308,11 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 	if req.Key == "" {
-		if page.Runs, err = s.loadAll(ctx, req.Lease, ctx.Done()); err == nil {
+		if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
+			return page, err
+		}
+		page.Runs, err = s.loadAll(ctx, req.Lease)
+		if s.runLists.Leave(); err == nil {
 			page.Runs, err = s.addMissed(ctx, req, page.Runs)
 		}
 	} else if b, loadErr := s.load(ctx, req.Lease, bucketOf(req.Key)); loadErr != nil {
@@ -315,14 +346,8 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 // cursor returns a string that sorts as r does.
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
 
-// loadAll reads all of a job's records. It waits for its turn until giveUp is closed.
-func (s *Store) loadAll(ctx context.Context, lease string, giveUp <-chan struct{}) (all []runs.Run, err error) {
-	select {
-	case s.listing <- struct{}{}:
-		defer func() { <-s.listing }()
-	case <-giveUp:
-		return nil, errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists of runs in progress", cap(s.listing))
-	}
+// loadAll reads all of a job's records. The caller must have a place in runLists.
+func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {
 	var found [buckets]bucket
 	err = forEach(ctx, buckets, func(ctx context.Context, i int) (err error) {
 		found[i], err = s.load(ctx, lease, i)

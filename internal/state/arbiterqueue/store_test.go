@@ -1,0 +1,143 @@
+package arbiterqueue
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/testing/bubble"
+)
+
+// pool is a store with 16 connections.
+type pool struct {
+	arbiter.Store
+	roundTrip time.Duration
+	conns     chan struct{}
+	canceled  atomic.Int64
+}
+
+func (p *pool) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	p.conns <- struct{}{}
+	defer func() { <-p.conns }()
+	select {
+	case <-time.After(p.roundTrip):
+		return p.Store.Load(ctx, key)
+	case <-ctx.Done():
+		p.canceled.Add(1)
+		return arbiter.Register{}, arbiter.Unreachable(key, ctx.Err())
+	}
+}
+
+type ruleKey struct{}
+
+func newPool(t *testing.T, roundTrip time.Duration) (_ *pool, limited arbiter.Store) {
+	p := &pool{Store: arbiter.NewMemory(), roundTrip: roundTrip, conns: make(chan struct{}, 16)}
+	return p, New(t.Context(), func(ctx context.Context) string {
+		rule, _ := ctx.Value(ruleKey{}).(string)
+		return rule
+	}).Limit(p)
+}
+
+// request makes about as many calls as the start of a run, within the same time.
+func request(ctx context.Context, s arbiter.Store) (err error) {
+	ctx, cancel := context.WithTimeout(WithRequest(ctx), 4*time.Second)
+	defer cancel()
+	for i := 0; i < 12 && err == nil; i++ {
+		_, err = s.Load(ctx, "k")
+	}
+	return err
+}
+
+func TestFloodDelaysOnlyItsRule(t *testing.T) {
+	for name, timeout := range map[string]time.Duration{"patient": time.Minute, "impatient": 30 * time.Millisecond} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				p, s := newPool(t, 100*time.Millisecond)
+				flood, stop := context.WithCancel(context.WithValue(t.Context(), ruleKey{}, "tenant"))
+				var callers sync.WaitGroup
+				for range 256 {
+					callers.Go(func() {
+						for flood.Err() == nil {
+							ctx, cancel := context.WithTimeout(flood, timeout)
+							s.Load(ctx, "k")
+							cancel()
+						}
+					})
+				}
+				start := time.Now()
+				for range 100 { // as for leases
+					p.Load(t.Context(), "shard")
+				}
+				if mean := time.Since(start) / 100; mean > 3*p.roundTrip/2 {
+					t.Errorf("a call without the limiter took %v", mean)
+				}
+				if err := request(t.Context(), s); err != nil {
+					t.Errorf("another rule: %v", err)
+				}
+				if n := p.canceled.Load(); n > 0 {
+					t.Errorf("the store saw %d timeouts of callers", n)
+				}
+				stop()
+				callers.Wait()
+				time.Sleep(minCallTime)
+			})
+		})
+	}
+}
+
+func TestCrowdOfRequestsMakesProgress(t *testing.T) {
+	for roundTrip, want := range map[time.Duration]time.Duration{
+		5 * time.Millisecond: 2 * time.Second, 50 * time.Millisecond: 25 * time.Second, 200 * time.Millisecond: 2 * time.Minute,
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			_, s := newPool(t, roundTrip)
+			ctx, cancel := context.WithTimeout(t.Context(), want)
+			defer cancel()
+			var crowd sync.WaitGroup
+			var failed atomic.Int64
+			for range 300 {
+				crowd.Go(func() {
+					for request(ctx, s) != nil {
+						if time.Sleep(rand.N(time.Second)); ctx.Err() != nil {
+							failed.Add(1)
+							return
+						}
+					}
+				})
+			}
+			if crowd.Wait(); failed.Load() > 0 {
+				t.Errorf("with a round trip of %v, %d requests took over %v", roundTrip, failed.Load(), want)
+			}
+			time.Sleep(minCallTime)
+		})
+	}
+}
+
+type silentWrites struct{ arbiter.Store }
+
+func (silentWrites) CompareAndSwap(ctx context.Context, key string, _ arbiter.Version, _ arbiter.Write) error {
+	<-ctx.Done()
+	return &arbiter.UnknownError{Key: key, Err: ctx.Err()}
+}
+
+func TestSilentStoreKeepsNoSlots(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := New(t.Context(), func(context.Context) string { return "" }).Limit(silentWrites{arbiter.NewMemory()})
+		for i := range maxCalls + 1 {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			err := s.CompareAndSwap(ctx, "k", 0, arbiter.Write{})
+			if cancel(); errors.Is(err, arbiter.ErrUnknown) != (i < maxCalls) || err == nil {
+				t.Fatalf("write %d: got %v, want an unknown outcome only if it was sent", i, err)
+			}
+		}
+		time.Sleep(minCallTime + failurePause)
+		if err := request(t.Context(), s); err != nil {
+			t.Error(err)
+		}
+	})
+}
