@@ -78,6 +78,7 @@ const (
 	QuotaLeases          = "leases without an arbiter"
 	QuotaClients         = "connected clients" // part of the gRPC and HTTP APIs
 	QuotaDomains         = "domains on one member"
+	QuotaDomainLeases    = "leases in one domain"
 	QuotaJobs            = "scheduled jobs in one shard of the list"
 	QuotaCheckpointBytes = "bytes of checkpoints"
 	QuotaTopics          = "topics"
@@ -95,6 +96,11 @@ func (q *Quota) Match(name string) bool {
 		return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(all) || all.Covers(p) })
 	}
 	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Match(name) })
+}
+
+// Covers reports whether every name that o selects counts against q. q must not be nil.
+func (q *Quota) Covers(o Pattern) bool {
+	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(o) })
 }
 
 // Use relates an amount to q's part of total, the limit for all clients. q must not be nil.

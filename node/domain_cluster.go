@@ -17,6 +17,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/server"
 )
 
@@ -38,6 +40,17 @@ func (c *domainCluster) Get(ctx context.Context, name string) (leases.State, err
 func ownDomains(m *domains.Manager) (all []*peerv1.Domain) {
 	for _, s := range m.Status() {
 		all = append(all, &peerv1.Domain{Name: s.Name, Leases: uint32(s.Leases), Waiters: uint32(s.Waiters)})
+	}
+	return all
+}
+
+// fullestDomainQuotas returns as much of the use of m's domains as another member's status can show.
+func fullestDomainQuotas(m *domains.Manager, policy *auth.Policy) (all []*coorddv1.QuotaUse) {
+	fullest, others := rankQuotas(m.QuotaUse(policy.Quotas(auth.Acquire)))
+	for _, u := range append(others, fullest) {
+		if u.Used > 0 {
+			all = append(all, quotaProto(u))
+		}
 	}
 	return all
 }

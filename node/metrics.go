@@ -139,7 +139,7 @@ var statusMetrics = []statusMetric{
 	gauge("runs_blocked", "1 if run --once starts no key until an operator accepts the loss of run records.",
 		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.RunsBlocked) }),
 	gauge("fullest_quota_ratio",
-		"Utilization of the fullest quota, or of the client, checkpoint or topic total. At 1, new work is rejected.",
+		"Use of the fullest quota or domain, or of the client, checkpoint or topic total. At 1, new work is rejected.",
 		func(s Status) float64 { return s.FullestQuota.Ratio() }),
 	gauge("fullest_shard_ratio", "Utilization of the fullest shard. At 1, new leases in that shard are rejected.",
 		func(s Status) float64 { return s.Authority.fullest() }),

@@ -118,6 +118,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	}
 	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
 		ownDomains(p.domains)
+	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.Policy)
 	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterReachable() && p.driver.writes.Err() == nil
 	resp.FailedStores, resp.StoreErrors = failedStores(p.cfg.Arbiter)
 	if g != nil {

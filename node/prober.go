@@ -182,6 +182,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.RoundTrip, e.Applied, e.Unsynced = roundTrip, resp.GetApplied(), resp.GetUnsynced()
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
+		e.DomainQuotas = resp.GetDomainQuotas()
 		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {

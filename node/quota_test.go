@@ -248,3 +248,28 @@ func floodSession(ctx context.Context, api coorddv1.CoorddClient) {
 		err = stream.Send(msg)
 	}
 }
+
+func TestEveryMemberReportsAFullPartOfADomain(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, `
+  - {subjects: ["cert:tenant"], names: ["@jobs/tenant/*"], verbs: [acquire]}`, func(c *node.Config) {
+		c.MaxLeases, c.MaxDomains = 8, 8 // 4 leases in each domain
+	})
+	tenant, ctx := s.dial(s.cert("tenant"), s.follower()), timeout(t)
+	first := must(tenant.TryAcquire(ctx, "@jobs/tenant/1"))
+	waited := make(chan error, 1)
+	go func() {
+		_, err := tenant.Acquire(ctx, "@jobs/tenant/2")
+		waited <- err
+	}()
+	for _, n := range s.nodes {
+		eventually(t, "the member reports the quota", func() bool {
+			u := n.Status().FullestQuota
+			return u.Resource == leases.QuotaDomainLeases && u.Rule == "[@jobs/tenant/*]" && u.Ratio() == 1
+		})
+	}
+	must(0, first.Release(ctx))
+	if err := <-waited; err != nil {
+		t.Errorf("a blocking acquire got %v, want it to wait for capacity", err)
+	}
+}

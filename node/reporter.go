@@ -144,6 +144,14 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse
 	if le != nil {
 		all = append(all, le.QuotaUse(quotas)...)
 	}
+	all = append(all, rp.domains.QuotaUse(quotas)...)
+	for _, e := range rp.dir.Reachable() {
+		for _, u := range e.DomainQuotas {
+			all = append(all, leases.QuotaUse{
+				Rule: u.Rule, Resource: u.Resource, Used: int(u.Used), Limit: int(u.Limit), Flag: u.Flag,
+			})
+		}
+	}
 	for _, q := range rp.cfg.Policy.Quotas(auth.Read) {
 		all = append(all, q.Counts()...)
 	}
@@ -168,12 +176,12 @@ func rankQuotas(all []leases.QuotaUse) (fullest leases.QuotaUse, others []leases
 	almostFull := func(u leases.QuotaUse) bool { return health.AlmostFull(uint64(u.Used), uint64(u.Limit)) }
 	rank := func(u leases.QuotaUse) float64 {
 		if u.Flag != "" && almostFull(u) {
-			return math.MaxFloat64 // it concerns every client
+			return math.MaxInt32 + u.Ratio() // it concerns every client
 		}
 		return u.Ratio()
 	}
 	slices.SortStableFunc(all, func(a, b leases.QuotaUse) int { return cmp.Compare(rank(b), rank(a)) })
-	seen := map[[2]string]bool{} // a rule has one use per shard or member
+	seen := map[[2]string]bool{} // a rule has one use per shard, domain or member
 	for i, u := range all {
 		key := [2]string{u.Rule, u.Resource}
 		if i == 0 && u.Used > 0 {

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // Config configures a Directory. Only TLS is optional.
@@ -67,6 +68,8 @@ type Peer struct {
 	Domains                        []*peerv1.Domain // likewise
 	Security                       *peerv1.Security // likewise
 	GrantingAt                     clock.Instant    // time of its last response if it was a serving leader, or 0
+
+	DomainQuotas []*coorddv1.QuotaUse // as reported by the peer; read-only
 }
 
 // New returns an empty Directory.

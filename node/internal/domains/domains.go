@@ -256,6 +256,23 @@ type Status struct {
 
 // Status returns the domains that this node serves, sorted by name.
 func (m *Manager) Status() (all []Status) {
+	for _, d := range m.served() {
+		s := d.Lessor.Stats()
+		all = append(all, Status{d.name, s.Leases, s.Waiters})
+	}
+	return all
+}
+
+// QuotaUse returns the use of leases in each domain that this node serves, in total and by quotas.
+func (m *Manager) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+	for _, d := range m.served() {
+		all = append(all, d.Lessor.QuotaUse(quotas)...)
+	}
+	return all
+}
+
+// served returns the domains that have a lessor, sorted by name.
+func (m *Manager) served() (all []*Domain) {
 	m.mu.Lock()
 	held := slices.Collect(maps.Values(m.domains))
 	m.mu.Unlock()
@@ -263,12 +280,11 @@ func (m *Manager) Status() (all []Status) {
 		select {
 		case <-d.ready:
 			if d.err == nil {
-				s := d.Lessor.Stats()
-				all = append(all, Status{d.name, s.Leases, s.Waiters})
+				all = append(all, d)
 			}
 		default:
 		}
 	}
-	slices.SortFunc(all, func(a, b Status) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(all, func(a, b *Domain) int { return strings.Compare(a.name, b.name) })
 	return all
 }

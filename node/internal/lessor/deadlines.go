@@ -2,6 +2,7 @@ package lessor
 
 import (
 	"container/heap"
+	"slices"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -27,15 +28,21 @@ func (d *leaseDeadline) expiring() bool { return d.index < 0 }
 type deadlineTracker struct {
 	byName  map[string]*leaseDeadline
 	due     expiryHeap
-	wakesAt clock.Instant         // when the expiry loop runs next
-	wake    chan struct{}         // signals an entry before wakesAt
-	byQuota map[*leases.Quota]int // the number of matching names; only for quotas that checkMemory has seen
+	wakesAt clock.Instant // when the expiry loop runs next
+	wake    chan struct{} // signals an entry before wakesAt
+	byQuota []quotaCount  // only for quotas that matching has seen
 
 	spare []*leaseDeadline // unused entries, up to its capacity
 }
 
+// quotaCount is the number of leases with one of a quota's names.
+type quotaCount struct {
+	quota *leases.Quota
+	n     int
+}
+
 func (t *deadlineTracker) reset() {
-	t.byName, t.byQuota, t.wake = map[string]*leaseDeadline{}, map[*leases.Quota]int{}, make(chan struct{}, 1)
+	t.byName, t.byQuota, t.wake = map[string]*leaseDeadline{}, nil, make(chan struct{}, 1)
 	t.due, t.spare = make(expiryHeap, 0, 16), make([]*leaseDeadline, 0, 64)
 }
 
@@ -72,11 +79,28 @@ func (t *deadlineTracker) forget(h leases.Ref) {
 }
 
 func (t *deadlineTracker) count(name string, n int) {
-	for q := range t.byQuota { //arch:any-order each quota has its own count
-		if q.Match(name) {
-			t.byQuota[q] += n
+	for i, c := range t.byQuota {
+		if c.quota.Match(name) {
+			t.byQuota[i].n += n
 		}
 	}
+}
+
+// matching returns the number of leases with one of q's names. Only the first call for those names
+// visits every lease.
+func (t *deadlineTracker) matching(q *leases.Quota) (n int) {
+	for _, c := range t.byQuota {
+		if slices.Equal(c.quota.Names, q.Names) { // each reload of the policy creates new quotas
+			return c.n
+		}
+	}
+	for name := range t.byName { //arch:any-order it counts them
+		if q.Match(name) {
+			n++
+		}
+	}
+	t.byQuota = append(t.byQuota, quotaCount{q, n})
+	return n
 }
 
 // schedule adds d to the heap.

@@ -39,7 +39,7 @@ func (s *domainSession) AcquireNow(c *leases.AcquireRequest) (token tokens.Token
 	}
 	op := table.Op{
 		Kind: table.KindAcquire, Name: c.Name, Session: s.id, Attempt: c.Attempt, TTL: c.TTL,
-		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(),
+		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(), Quota: s.quota(c.Name),
 	}
 	le := s.lessor
 	le.mu.Lock()

@@ -35,8 +35,9 @@ type Domain struct {
 type domainReplicator struct {
 	ownedTable
 	delegation Delegation
-	epoch      uint32        // of the table; constant
-	lowTokens  chan struct{} // capacity 1
+	names      leases.Pattern // all in the domain
+	epoch      uint32         // of the table; constant
+	lowTokens  chan struct{}  // capacity 1
 
 	// Lessor.mu guards the fields below.
 	checked  clock.Instant // the clock reading that allowed the latest op
@@ -56,7 +57,8 @@ func NewDomain(c Config, ref leases.Ref, delegation Delegation, inherited []*lea
 	retained := cmp.Or(c.Limits.Leases, fsm.RetainedChanges) // a change takes about as much memory as a lease
 	r := &domainReplicator{
 		ownedTable: ownedTable{lessor: le, fsm: fsm.NewLocal(t, retained)},
-		delegation: delegation, epoch: t.Epoch(), lowTokens: make(chan struct{}, 1),
+		delegation: delegation, names: leases.Pattern(ref.Name + "/*"),
+		epoch: t.Epoch(), lowTokens: make(chan struct{}, 1),
 	}
 	le.replicator = r
 	return &Domain{le, r}
@@ -96,6 +98,41 @@ func (d *Domain) Freeze(onlyEmpty bool) (held []*leases.Lease, frozen bool) {
 	return d.r.all(), true
 }
 
+// QuotaUse returns the use of the domain's leases by all clients, and by each of quotas that limits
+// it. The result omits the domain's name, because not every reader of a status may see it.
+func (d *Domain) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	t, limit, flag := &d.r.deadlines, d.r.maxLeases(), memoryFlag
+	if limit == table.MaxDomainLeases {
+		flag = "the number of domains in use"
+	}
+	all := []leases.QuotaUse{{Resource: leases.QuotaDomainLeases, Used: len(t.byName), Limit: limit, Flag: flag}}
+	for _, q := range quotas {
+		if d.r.limitedBy(q) && q.Match(d.domain) {
+			all = append(all, q.Use(leases.QuotaDomainLeases, t.matching(q), limit))
+		}
+	}
+	return all
+}
+
+func (r *domainReplicator) maxLeases() int {
+	return min(cmp.Or(r.lessor.cfg.Limits.Leases, table.MaxDomainLeases), table.MaxDomainLeases)
+}
+
+// limitedBy reports whether q allows only part of the domain's leases. A rule for the whole domain
+// keeps all of them, because its quota of domains already leaves room for others.
+func (r *domainReplicator) limitedBy(q *leases.Quota) bool { return q.Partial() && !q.Covers(r.names) }
+
+// checkQuota rejects a new lease beyond op's quota. Unlike checkMemory, it ignores the rule's
+// acquires in flight, because those are for other tables. The caller must hold mu.
+func (r *domainReplicator) checkQuota(op *table.Op) error {
+	if !r.limitedBy(op.Quota) || op.Kind != table.KindAcquire || r.deadlines.byName[op.Name] != nil {
+		return nil
+	}
+	return op.Quota.Check(leases.QuotaDomainLeases, r.deadlines.matching(op.Quota)+1, r.maxLeases())
+}
+
 func (r *domainReplicator) unused() (n, epoch uint32) {
 	r.fsm.View(func(t *table.Table) { n, epoch = t.Unused() })
 	return n, epoch
@@ -131,7 +168,7 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 	// Ending a lease is always safe, and reading the clock is a large part of an op's cost.
 	ends := op.Kind == table.KindRelease || op.Kind == table.KindExpire
 	if !ends {
-		if err := cmp.Or(r.covers(op.TTL), r.checkMemory(op, nil)); err != nil {
+		if err := cmp.Or(r.covers(op.TTL), r.checkMemory(op, nil), r.checkQuota(op)); err != nil {
 			return none, err
 		}
 	}

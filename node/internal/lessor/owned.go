@@ -53,6 +53,9 @@ func (r *ownedTable) applied(kind table.Kind, result *table.Result) {
 	}
 }
 
+// memoryFlag names what sets Limits.Leases.
+const memoryFlag = "the members' memory limit"
+
 // checkMemory rejects a new lease beyond Limits.Leases, or quota's part of it. The caller must hold mu.
 func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
 	t, limit := &r.deadlines, r.lessor.cfg.Limits.Leases
@@ -61,14 +64,11 @@ func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
 		return nil
 	case len(t.byName)+max(r.lessor.inflight, 1) > limit: // inflight includes op, unless it is direct
 		resource := "leases in " + cmp.Or(r.lessor.domain, "the cluster")
-		return &leases.ExhaustedError{Resource: resource, Limit: uint64(limit), Flag: "the members' memory limit"}
+		return &leases.ExhaustedError{Resource: resource, Limit: uint64(limit), Flag: memoryFlag}
 	case !quota.Partial():
 		return nil
 	}
-	if _, seen := t.byQuota[quota]; !seen {
-		t.byQuota[quota] = countMatching(quota, r.all())
-	}
-	return quota.Check(leases.QuotaLeases, t.byQuota[quota]+quota.Used(leases.CountInflight), limit)
+	return quota.Check(leases.QuotaLeases, t.matching(quota)+quota.Used(leases.CountInflight), limit)
 }
 
 func countMatching(q *leases.Quota, held []*leases.Lease) int {

@@ -224,3 +224,101 @@ func TestLeasesInADomainAreLimited(t *testing.T) {
 		}
 	})
 }
+
+// openInDomain returns a session whose rule has 50% and one pattern.
+func openInDomain(t *testing.T, d *Domain, names leases.Pattern) (*domainSession, *leases.Quota) {
+	t.Helper()
+	q := &leases.Quota{Rule: string(names), Names: []leases.Pattern{names}, Percent: 50, MaxTTL: time.Minute}
+	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *leases.Quota { return q })
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s.(*domainSession), q
+}
+
+func TestQuotaInASharedDomain(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		d, other := startDomain(t)
+		d.cfg.Limits.Leases = 4
+		d.AddBlock(testBlock)
+		tenant, quota := openInDomain(t, d, "@d/t/*")
+		acquire := func(name string) error {
+			c := newRequest(0)
+			c.Name = name
+			return received(t, goAcquire(t.Context(), tenant.session, c)).err
+		}
+		quota.Add(leases.CountInflight, 10)               // outside the domain
+		first := acquireNow(other, "@d/t/1", time.Minute) // it counts, although its holder has no quota
+		if err := acquire("@d/t/2"); err != nil {
+			t.Fatalf("within the quota: %v", err)
+		}
+		wantOverQuota(t, "a third lease", acquire("@d/t/3"))
+		if acquireNow(tenant, "@d/t/4", time.Minute).Token != 0 {
+			t.Error("the direct path exceeded the quota")
+		}
+		if acquireNow(other, "@d/other", time.Minute).Token == 0 {
+			t.Error("another client was refused")
+		}
+		elsewhere := &leases.Quota{Names: []leases.Pattern{"@e/t/*"}, Percent: 50}
+		use := d.QuotaUse([]*leases.Quota{quota, elsewhere})
+		if len(use) != 2 || use[0].Ratio() != 0.75 || use[1].Ratio() != 1 {
+			t.Errorf("got the use %+v, want 3 of 4 in all, and the rule's part full", use)
+		}
+		other.ReleaseNow(first)
+		if err := acquire("@d/t/3"); err != nil {
+			t.Errorf("after a release: %v", err)
+		}
+	})
+}
+
+func TestRuleForAWholeDomainMayFillIt(t *testing.T) {
+	for _, names := range []leases.Pattern{"@d/*", "@d*", "*"} {
+		bubble.Test(t, func(t *testing.T) {
+			d, _ := startDomain(t)
+			d.cfg.Limits.Leases = 4
+			d.AddBlock(testBlock)
+			s, quota := openInDomain(t, d, names)
+			for i := range 4 {
+				acquireNow(s, fmt.Sprint("@d/", i), time.Minute)
+			}
+			if use := d.QuotaUse([]*leases.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
+				t.Errorf("%s: got the use %+v, want only a full domain", names, use)
+			}
+		})
+	}
+}
+
+// The new delegate has less memory, so the rule is above its quota after the handover.
+func TestInheritedLeasesMayExceedAQuota(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		old, s := startDomain(t)
+		old.AddBlock(testBlock)
+		var held []leases.Ref
+		for i := range 3 {
+			held = append(held, acquireNow(s, fmt.Sprint("@d/t/", i), time.Minute))
+		}
+		inherited, _ := old.Freeze(false)
+		cfg := old.cfg
+		cfg.Limits.Leases = 4
+		d := NewDomain(cfg, leases.Ref{Name: "@d", Token: tokens.New(1, 200)}, lastingDelegation{}, inherited)
+		d.Init(t.Context())
+		d.AddBlock(table.Block{First: tokens.New(1, 201), Count: 100, Stride: 1})
+		tenant, _ := openInDomain(t, d, "@d/t/*")
+		c := newRequest(leases.Forever)
+		c.Name = "@d/t/new"
+		wantOverQuota(t, "a new lease", received(t, goAcquire(t.Context(), tenant.session, c)).err)
+
+		if errs, err := d.renew(t.Context(), s.id, held); err != nil || errors.Join(errs...) != nil {
+			t.Errorf("a renewal: %v, %v", err, errs)
+		}
+		c.Name, c.Attempt = held[0].Name, leases.NewID()
+		successor := goAcquire(t.Context(), tenant.session, c)
+		_, err := d.transfer(t.Context(), s.id, held[0], leases.WaiterID(tenant.id, c.Attempt))
+		if err := errors.Join(err, received(t, successor).err); err != nil {
+			t.Errorf("a transfer: %v", err)
+		}
+		if err := d.release(t.Context(), s.id, held[1]); err != nil {
+			t.Errorf("a release: %v", err)
+		}
+	})
+}

@@ -10,6 +10,7 @@ package peerv1
 
 import (
 	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -1518,6 +1519,7 @@ type HelloResponse struct {
 	Clients        uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                     // the node's connections that count against --max-clients
 	ClientCapacity uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"` // the clients for which the node gets enough CPU; 0 if unknown
 	ShortOfCpu     bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`           // other programs starve the node
+	DomainQuotas   []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`        // the fullest ones in the node's domains, up to 16; only for status
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1704,6 +1706,13 @@ func (x *HelloResponse) GetShortOfCpu() bool {
 		return x.ShortOfCpu
 	}
 	return false
+}
+
+func (x *HelloResponse) GetDomainQuotas() []*v11.QuotaUse {
+	if x != nil {
+		return x.DomainQuotas
+	}
+	return nil
 }
 
 // Security has the fields of coordd.v1.Member with the same names.
@@ -2063,7 +2072,7 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\"Z\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\x1a\x16coordd/v1/coordd.proto\"Z\n" +
 	"\rFloorsRequest\x12\x19\n" +
 	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x18\n" +
@@ -2187,7 +2196,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xa6\x06\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xe0\x06\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2215,7 +2224,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\aclients\x18\x16 \x01(\rR\aclients\x12'\n" +
 	"\x0fclient_capacity\x18\x17 \x01(\rR\x0eclientCapacity\x12 \n" +
 	"\fshort_of_cpu\x18\x18 \x01(\bR\n" +
-	"shortOfCpuJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"shortOfCpu\x128\n" +
+	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotasJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
@@ -2303,6 +2313,7 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
 	(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
 	(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 39: coordd.v1.QuotaUse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
@@ -2326,34 +2337,35 @@ var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	18, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
 	8,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
 	21, // 20: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	18, // 21: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 22: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	22, // 23: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	24, // 24: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 25: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 26: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	14, // 27: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 28: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 29: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	16, // 30: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 31: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 32: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	20, // 33: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	23, // 34: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	25, // 35: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	13, // 36: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 37: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	15, // 38: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 39: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 40: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	17, // 41: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 42: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 43: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	33, // [33:44] is the sub-list for method output_type
-	22, // [22:33] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	39, // 21: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	18, // 22: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 23: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	22, // 24: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	24, // 25: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 26: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 27: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	14, // 28: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 29: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 30: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	16, // 31: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 32: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 33: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	20, // 34: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	23, // 35: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	25, // 36: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	13, // 37: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 38: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	15, // 39: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 40: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 41: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	17, // 42: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 43: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 44: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	34, // [34:45] is the sub-list for method output_type
+	23, // [23:34] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
