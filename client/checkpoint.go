@@ -32,6 +32,7 @@ type Checkpoint struct {
 	mu        sync.Mutex // guards the fields below; held during reads and writes
 	view      checkpoints.View
 	complete  bool   // whether the last read was complete
+	ordered   bool   // whether view.N covers every write that was confirmed before the last read
 	oneSite   bool   // whether the last write was confirmed by only one site
 	noArbiter bool   // whether the last read or write needed the arbiter and went without it
 	data      []byte // from the winning version
@@ -45,6 +46,7 @@ type checkpointOptions struct {
 	key             string
 	confirm         peers.Confirmation
 	allowIncomplete bool
+	soleWriter      bool
 }
 
 // DefaultCheckpoint is the default checkpoint key.
@@ -62,7 +64,14 @@ func WithConfirmation(c peers.Confirmation) CheckpointOption {
 // WithAnyRead accepts an incomplete read if no complete read succeeds before the context ends. The
 // result may miss confirmed writes; see Complete. Such a read uses up its context, so give Put a
 // separate one. It also accepts a read that would fail with checkpoints.ErrStateLost.
+//
+// If a missed write with the same token could outrank it, the next write first waits for a read that
+// rules this out. It does not wait with peers.Local or WithSoleWriter.
 func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allowIncomplete = true } }
+
+// WithSoleWriter declares that no other Checkpoint or process writes this key with the same token, as
+// after a new grant. Writes then never wait for a read; see WithAnyRead.
+func WithSoleWriter() CheckpointOption { return func(o *checkpointOptions) { o.soleWriter = true } }
 
 // Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
 // every confirmed write. See Checkpoint.Read for errors.
@@ -127,7 +136,9 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 			if err != nil {
 				return struct{}{}, err
 			}
-			found = f
+			if f.Orders(c.token) || !found.Orders(c.token) { // a last, short try may not reach the arbiter
+				found = f
+			}
 			return struct{}{}, f.Err()
 		})
 	if c.options.allowIncomplete && (found.Lost || !isPermanent(err)) && found.View.Key == c.key {
@@ -140,7 +151,7 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 	if w := found.View.Winner; w == nil || w.Value.Token == c.token || !found.Complete {
 		n = max(n, found.View.N)
 	}
-	c.view, c.complete = found.View, found.Complete
+	c.view, c.complete, c.ordered = found.View, found.Complete, found.Orders(c.token)
 	c.view.N = n
 	c.noteArbiter(found.Missing)
 	return c.decodeWinner()
@@ -211,7 +222,8 @@ func (c *Checkpoint) Data() []byte {
 // Put returns checkpoints.ErrStale if the lease has a newer holder, peers.ErrUnconfirmed if the
 // value was stored but not confirmed, leases.ErrInvalid or leases.ErrExhausted. If ctx ends, the
 // error wraps its cause and the last failure, and the outcome is unknown. A rejection applies only
-// to the last try: an earlier try whose response was lost may have been stored.
+// to the last try: an earlier try whose response was lost may have been stored. After an incomplete
+// read, the last failure can be checkpoints.ErrIncomplete, and nothing was stored; see WithAnyRead.
 func (c *Checkpoint) Put(ctx context.Context, data []byte) error { return c.PutWith(ctx, data, nil) }
 
 // Delete removes the checkpoint. It returns the same errors as Put.
@@ -244,9 +256,32 @@ func (c *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
 	return err
 }
 
+// awaitOrder raises view.N until the next write outranks the confirmed writes that an incomplete read
+// missed. The caller has not seen those, so they stay as conflicts. The caller must hold mu.
+func (c *Checkpoint) awaitOrder(ctx context.Context) error {
+	if c.ordered || c.options.soleWriter || c.options.confirm == peers.Local {
+		return nil
+	}
+	op := fmt.Sprintf("find the latest write to checkpoint %q of lease %q", c.key.Name, c.key.Lease)
+	n, err := withRetry(ctx, c.client, op, func(try context.Context) (uint64, error) {
+		f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true})
+		if err == nil && !f.Orders(c.token) {
+			err = f.Err()
+		}
+		return f.View.N, err
+	})
+	if err == nil {
+		c.view.N, c.ordered = max(c.view.N, n), true
+	}
+	return err
+}
+
 // save replaces the versions in seen with value, and reports whether it is known to be stored. The
 // caller must hold mu.
 func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vclock.Context) (saved bool, err error) {
+	if err := c.awaitOrder(ctx); err != nil {
+		return false, err
+	}
 	c.view.N++
 	value.Token, value.Writer, value.N = c.token, c.writer, c.view.N
 	p := checkpoints.Put{

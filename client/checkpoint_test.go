@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -201,6 +202,48 @@ func TestReadWaitsUntilComplete(t *testing.T) {
 			t.Errorf("took %v, complete %t, want a complete read soon after 20s", time.Since(start), k.Complete())
 		}
 		release(t, l)
+	})
+}
+
+// staleCheckpoints serves a fixed read result.
+type staleCheckpoints struct {
+	checkpoints.Backend
+	found checkpoints.ReadResult
+}
+
+func (s *staleCheckpoints) Get(
+	context.Context, checkpoints.Key, checkpoints.ReadRequest,
+) (checkpoints.ReadResult, error) {
+	return s.found, nil
+}
+
+func TestPutAfterIncompleteReadOutranksEarlierPuts(t *testing.T) {
+	inStateBubble(t, func(t *testing.T, s *stateCluster, a *Client) {
+		l := acquire(t, a, "x")
+		defer release(t, l)
+		earlier, k := checkpoint(t, a, l), checkpoint(t, a, l, WithAnyRead())
+		for _, data := range []string{"1", "2", "3"} {
+			put(t, earlier, data)
+		}
+		stale := &staleCheckpoints{k.backend, checkpoints.ReadResult{View: k.View(), Missing: []string{"n2"}}}
+		k.backend = stale
+		if err := k.Read(within(t, time.Minute)); err != nil {
+			t.Fatal(err)
+		}
+		for _, stale.found.MinToken = range []tokens.Token{0, l.Token() + 1} {
+			mustBe(t, "unknown n", k.Put(within(t, time.Minute), []byte("4")), checkpoints.ErrIncomplete)
+		}
+		if len(s.puts) != 3 {
+			t.Errorf("got %d puts, want only the earlier 3", len(s.puts))
+		}
+		stale.found.View.N, stale.found.MinToken = 3, l.Token() // the read is still incomplete
+		if put(t, k, "4"); string(s.winner(k).Data) != "4" {
+			t.Errorf("got %q, want the last put", s.winner(k).Data)
+		}
+
+		s.missing = []string{"n2"}
+		put(t, checkpoint(t, a, l, WithAnyRead(), WithConfirmation(peers.Local)), "5")
+		put(t, checkpoint(t, a, l, WithAnyRead(), WithSoleWriter(), WithKey("other")), "1")
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/internal/wire"
 	"github.com/coordd/coordd/vclock"
@@ -98,7 +99,13 @@ func (c checkpointBackend) Get(
 			if err != nil {
 				return wire.BadResponse(err)
 			}
-			found = &checkpoints.ReadResult{View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost}
+			// A node that reaches the arbiter knows more than a later one that does not.
+			if found == nil || found.MinToken == 0 || resp.MinToken != 0 || resp.Complete || resp.Lost {
+				found = &checkpoints.ReadResult{
+					View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost,
+					MinToken: tokens.Token(resp.MinToken),
+				}
+			}
 			if req.Complete && !resp.Complete && !resp.Lost {
 				return &checkpoints.IncompleteError{Missing: resp.Missing}
 			}

@@ -301,7 +301,7 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			responseJSON: `{"checkpoint":{"lease":"a/b","key":"k","winner":{"dot":"a:1","token":` + tokenJSON +
 				`,"writer":"` + session +
 				`","n":"7","deleted":false,"data":"eA==","bytes":1,"node":"n1","site":"aws","at_unix_ms":"1767225600000"},` +
-				`"others":[{"dot":"b:1","token":"0","writer":"","n":"0","deleted":true,"data":"","bytes":0,"node":"","site":"","at_unix_ms":"0"}],"context":"1.BB","n":"7"},"complete":true,"missing":[],"lost":false}`,
+				`"others":[{"dot":"b:1","token":"0","writer":"","n":"0","deleted":true,"data":"","bytes":0,"node":"","site":"","at_unix_ms":"0"}],"context":"1.BB","n":"7"},"complete":true,"missing":[],"lost":false,"min_token":"0"}`,
 		},
 		{
 			name: "list checkpoints", method: "GET",

@@ -108,6 +108,7 @@ func (s *checkpointService) GetCheckpoint(
 			defer cancel()
 			f, err := s.backend.Get(ctx, k, checkpoints.ReadRequest{Complete: r.Complete, Seen: seen})
 			resp.Checkpoint, resp.Complete, resp.Missing, resp.Lost = wire.ToView(f.View), f.Complete, f.Missing, f.Lost
+			resp.MinToken = uint64(f.MinToken)
 			return err
 		})
 	}

@@ -117,6 +117,14 @@ type ReadResult struct {
 	// Lost means that the arbiter records a save that no member has, or that its record is damaged.
 	// View is then empty or out of date, and Complete is false.
 	Lost bool
+	// MinToken is the lowest token for which an incomplete read Orders a put, or 0 if none is known.
+	MinToken tokens.Token
+}
+
+// Orders reports whether a put with token t and an N above View.N outranks every surviving write with
+// that token that was confirmed before the read.
+func (r ReadResult) Orders(t tokens.Token) bool {
+	return r.Complete || r.Lost || r.MinToken != 0 && t >= r.MinToken
 }
 
 // Err returns nil if the read is complete, and otherwise ErrStateLost or an *IncompleteError.

@@ -1,6 +1,7 @@
 /* Watermarks (state-replication.md): one writer saves 1 to SAVES on members that can lose their disks.
    A member's copy is the number of its latest save, or 0.
-   I1: a complete read finds every save that was acknowledged. */
+   I1: a complete read finds every save that was acknowledged.
+   I2: a second writer with the same token outranks every save that was acknowledged before its read. */
 #ifndef ONLY
 #define ONLY 0
 #endif
@@ -16,7 +17,14 @@ byte late;     /* a watermark whose write timed out, and may still land */
 byte promised; /* the last save that was acknowledged */
 byte stored;   /* the members that have confirmed the current save */
 byte wiped;    /* those of them that have lost their disks since; they rejoin at once */
+byte unsynced; /* the members that have ever lost their disks; only with NEXT */
 bool skipped;  /* a save was promised without an arbiter write */
+
+#ifdef NEXT
+#define UNSYNC(m) unsynced = unsynced | BIT(m)
+#else
+#define UNSYNC(m) skip
+#endif
 
 active proctype writer() {
   byte n, m;
@@ -64,7 +72,7 @@ active proctype environment() {
   byte a, b;
 end:
   do
-  :: atomic { PICK(a); copy[a] = 0; wiped = wiped | (stored & BIT(a)); a = 0 }
+  :: atomic { PICK(a); copy[a] = 0; wiped = wiped | (stored & BIT(a)); UNSYNC(a); a = 0 }
   :: atomic { /* anti-entropy */
        PICK(a); PICK(b);
        if :: copy[a] < copy[b] -> copy[a] = copy[b] :: else fi;
@@ -74,6 +82,30 @@ end:
   od
 }
 
+#ifdef NEXT
+/* A second writer takes its n from an incomplete read: one member responds, and perhaps the arbiter. */
+active proctype next() {
+  byte want, w, m, found;
+  bool loaded;
+  want = promised;
+  if :: atomic { w = mark; loaded = true } :: skip fi;
+  atomic {
+    PICK(m); found = copy[m];
+#ifdef M_ANYREAD
+    loaded = true;
+#endif
+    if
+#ifdef M_UNSYNCED
+    :: loaded ->
+#else
+    :: loaded && (found >= w || !(unsynced & BIT(m))) ->
+#endif
+       assert(found >= want || w >= want) /* its n exceeds both */
+    :: else /* it does not put */
+    fi
+  }
+}
+#else
 /* Any two members respond, each at its own time. They may be empty and synced. */
 active proctype reader() {
   byte want, w, m, found;
@@ -93,3 +125,4 @@ active proctype reader() {
 #endif
   }
 }
+#endif

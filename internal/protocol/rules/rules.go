@@ -292,6 +292,7 @@ const (
 	ReadSynced            // only synced members count toward a complete read
 	ReadWatermark         // a complete read must reach the watermark
 	ReadArbiter           // a read is incomplete if it cannot load the watermark
+	ReadMinToken          // an incomplete read orders a put only if no confirmed write can have a higher N
 	ReadCompacted         // compacted dots in a reader's context do not make a member behind
 	MembersResync         // members must sync again after a removal
 	MembersNew            // new members do not count toward a confirmation

@@ -166,6 +166,9 @@ func (r *Replica) finishRead(d *pendingRead) {
 			f.View.N = max(f.View.N, d.watermark.N)
 		}
 	}
+	if d.complete && !f.Complete {
+		f.MinToken = r.minToken(d, f.View)
+	}
 	f.Complete = f.Complete && d.complete
 	d.done(f)
 }

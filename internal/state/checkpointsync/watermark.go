@@ -71,9 +71,7 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 			return readNeedsArbiter
 		}
 	case mark.Damaged || !mark.reachedBy(view):
-		if r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
-			return !r.counts(d.queryFor(p))
-		}) {
+		if r.allCount(d) {
 			return readLost
 		}
 	case quorum:
@@ -83,6 +81,31 @@ func (r *Replica) outcome(d *pendingRead) readOutcome {
 		return readComplete
 	}
 	return readWaiting
+}
+
+// allCount reports whether every member has given d a response that counts.
+func (r *Replica) allCount(d *pendingRead) bool {
+	return r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !r.counts(d.queryFor(p)) })
+}
+
+// minToken returns checkpoints.ReadResult.MinToken for an incomplete read that found view.
+func (r *Replica) minToken(d *pendingRead, view checkpoints.View) tokens.Token {
+	const anyToken = 1
+	switch mark := d.watermark; {
+	case !r.cfg.rules.On(rules.ReadMinToken):
+		return anyToken
+	case !r.member:
+		return 0
+	case r.allCount(d) && view.Winner != nil: // only the arbiter has the N of a compacted delete
+		return anyToken
+	case mark == nil, mark.Unavailable, mark.Damaged:
+		return 0
+	case mark.reachedBy(view), r.isComplete(d):
+		// All members had any confirmed write above the watermark, so these responses would include it.
+		return anyToken
+	default:
+		return mark.Token + 1 // the first confirmed write of each token is recorded
+	}
 }
 
 // atOneSite reports whether c may be confirmed by this site alone, and has waited for the other.

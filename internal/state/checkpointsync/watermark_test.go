@@ -118,6 +118,10 @@ func (j *watermarkJob) restore(p *proc) {
 		switch done = true; {
 		case f.Complete && !j.acked.reachedBy(f.View):
 			j.fail("%s: complete read found %+v, want at least %+v", p.ID, f.View.Winner, j.acked)
+		case j.missesAcked(f):
+			j.fail("%s: a put after n=%d would lose to %+v", p.ID, f.View.N, j.acked)
+		case f.MinToken != 0 && !f.Lost && f.Orders(j.sent.Token):
+			j.counts["incomplete reads that order a put"]++
 		case f.Lost && j.diskLost:
 			j.counts["lost disks"]++
 		case f.Lost && j.disks != nil:
@@ -126,6 +130,13 @@ func (j *watermarkJob) restore(p *proc) {
 			j.counts["losses"]++
 		}
 	}))
+}
+
+// missesAcked reports whether f lets a new writer put below an acknowledged write that a member still has.
+func (j *watermarkJob) missesAcked(f checkpoints.ReadResult) bool {
+	has := func(p *proc) bool { return j.acked.reachedBy(checkpoints.NewView(keyOf(0), p.Store().State(keyOf(0)))) }
+	return j.acked.Token == j.sent.Token && f.Orders(j.acked.Token) && f.View.N < j.acked.N &&
+		slices.ContainsFunc(j.procs, has)
 }
 
 func (j *watermarkJob) restartProc(p *proc, loseDisk bool) *proc {
@@ -180,6 +191,7 @@ func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
 	}
 	for _, what := range []string{
 		"one-site", "two-sites", "all", "losses", "lost disks", "puts without the arbiter",
+		"incomplete reads that order a put",
 	} {
 		if total[what] < 10 {
 			t.Errorf("too few of %q: %v", what, total)
@@ -239,6 +251,9 @@ func TestWatermarksFailWithoutEachRule(t *testing.T) {
 		"no read without the arbiter": {disks: true, losesDisks: true, without: rules.Without(rules.ReadArbiter)},
 		"raise although all have disks": {
 			disks: true, losesDisks: true, without: rules.Without(rules.PutWatermark),
+		},
+		"no put after a read that may miss a higher n": {
+			disks: true, without: rules.Without(rules.ReadMinToken),
 		},
 		"raise for puts that a member lacks": {oncePerToken: true},
 		"raise for each put at one site":     {disks: true, oncePerToken: true},

@@ -139,7 +139,8 @@ func (s *saver) open(
 	}
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
-	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, proof, append(opts, client.WithAnyRead())...)
+	opts = append(opts, client.WithAnyRead(), client.WithSoleWriter()) // the token was just granted
+	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, proof, opts...)
 	if incomplete != nil { // no node responded
 		return nil, err
 	}

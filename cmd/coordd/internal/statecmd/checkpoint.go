@@ -150,7 +150,7 @@ fencing token and proof, which coordd run provides in the environment.`,
 			if v.WithoutArbiter {
 				fmt.Fprintln(cmd.ErrOrStderr(), arbiterWarning)
 			}
-			if !v.Complete {
+			if !v.Complete && confirm.Confirmation() == peers.Local {
 				fmt.Fprintln(cmd.ErrOrStderr(),
 					"coordd: saved after an incomplete read, so an earlier write with the same token may win; "+
 						"verify with coordd checkpoint get --complete")

@@ -586,11 +586,14 @@ func (x *GetCheckpointRequest) GetSeen() string {
 }
 
 type GetCheckpointResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Checkpoint    *Checkpoint            `protobuf:"bytes,1,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
-	Complete      bool                   `protobuf:"varint,2,opt,name=complete,proto3" json:"complete,omitempty"` // the response includes every confirmed version
-	Missing       []string               `protobuf:"bytes,3,rep,name=missing,proto3" json:"missing,omitempty"`    // members that did not respond or are not synced
-	Lost          bool                   `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`         // the checkpoint was saved, but its latest version may have been lost; complete is false
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Checkpoint *Checkpoint            `protobuf:"bytes,1,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
+	Complete   bool                   `protobuf:"varint,2,opt,name=complete,proto3" json:"complete,omitempty"` // the response includes every confirmed version
+	Missing    []string               `protobuf:"bytes,3,rep,name=missing,proto3" json:"missing,omitempty"`    // members that did not respond or are not synced
+	Lost       bool                   `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`         // the checkpoint was saved, but its latest version may have been lost; complete is false
+	// After an incomplete read, the lowest token with which a put above checkpoint.n outranks every
+	// confirmed version; 0 if none is known.
+	MinToken      uint64 `protobuf:"varint,5,opt,name=min_token,json=minToken,proto3" json:"min_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -651,6 +654,13 @@ func (x *GetCheckpointResponse) GetLost() bool {
 		return x.Lost
 	}
 	return false
+}
+
+func (x *GetCheckpointResponse) GetMinToken() uint64 {
+	if x != nil {
+		return x.MinToken
+	}
+	return 0
 }
 
 type ListCheckpointsRequest struct {
@@ -1056,14 +1066,15 @@ const file_coordd_v1_checkpoints_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\bcomplete\x18\x03 \x01(\bR\bcomplete\x12\x12\n" +
-	"\x04seen\x18\x04 \x01(\tR\x04seen\"\x98\x01\n" +
+	"\x04seen\x18\x04 \x01(\tR\x04seen\"\xb5\x01\n" +
 	"\x15GetCheckpointResponse\x125\n" +
 	"\n" +
 	"checkpoint\x18\x01 \x01(\v2\x15.coordd.v1.CheckpointR\n" +
 	"checkpoint\x12\x1a\n" +
 	"\bcomplete\x18\x02 \x01(\bR\bcomplete\x12\x18\n" +
 	"\amissing\x18\x03 \x03(\tR\amissing\x12\x12\n" +
-	"\x04lost\x18\x04 \x01(\bR\x04lost\"\x9e\x01\n" +
+	"\x04lost\x18\x04 \x01(\bR\x04lost\x12\x1b\n" +
+	"\tmin_token\x18\x05 \x01(\x04R\bminToken\"\x9e\x01\n" +
 	"\x16ListCheckpointsRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1f\n" +
 	"\vafter_lease\x18\x02 \x01(\tR\n" +
