@@ -62,7 +62,7 @@ type link struct {
 	lastRead     atomic.Int64 // the link's age when the node last sent data
 	reads        atomic.Int64 // how often it has done so
 	timeouts     atomic.Int64 // consecutive visits of searches that timed out while it was connected
-	rejected     atomic.Bool  // a search has had an error from the node
+	rejected     atomic.Bool  // a search or reopen has had an error from the node
 	// queuedAt is when the member last reported that the latest dial's handshake is queued, or nil.
 	queuedAt atomic.Pointer[time.Time]
 	// unansweredSince is the start of the first dial since the node last sent data, or nil.

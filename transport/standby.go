@@ -406,6 +406,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 		return nil, err
 	default:
 		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others
+		l.rejected.Store(true)
 	}
 	if timedOut {
 		return nil, errs.Errorf(leases.ErrUnavailable, "no serving node at %s (timed out); "+seeStatus, dialAddr(addr))

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -100,8 +101,21 @@ func TestJobDiscoversExcludedMembers(t *testing.T) {
 // would halve with each.
 func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 	skipUnderRace(t)
-	for unluckyDials, headroom := range map[int]bool{2: true, 13: false} {
-		t.Run(fmt.Sprint(unluckyDials, " dials"), func(t *testing.T) {
+	strand := func(c *Cluster, site string) { // its members still respond to the balancer
+		rest := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return c.cfg.Sites[i] == site })
+		c.Partition(c.nodes(c.NodesAt(site)...), c.nodes(rest...))
+		c.CutArbiter(c.NodesAt(site)...)
+	}
+	for name, tc := range map[string]struct {
+		fault        func(c *Cluster, site string)
+		unluckyDials int
+		headroom     bool
+	}{
+		"2 dials":                    {(*Cluster).IsolateSite, 2, true},
+		"13 dials":                   {(*Cluster).IsolateSite, 13, false},
+		"15 dials that are rejected": {strand, 15, false},
+	} {
+		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
 				lost, other := c.LeaderSite()
 				names := strings.Fields("a b c d e f g h")
@@ -111,7 +125,7 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 					if isolated.Load() {
 						dials[client]++
 					}
-					if dials[client] <= unluckyDials {
+					if dials[client] <= tc.unluckyDials {
 						return c.NodesAt(lost)[n%2]
 					}
 					return c.NodesAt(other)[n%2]
@@ -123,10 +137,10 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 					<-next
 				}
 				time.Sleep(c.between(0, leases.DefaultTTL))
-				c.IsolateSite(lost)
+				tc.fault(c, lost)
 				isolated.Store(true)
 				time.Sleep(leases.DefaultTTL)
-				if c.checkJobsRun(jobs); headroom {
+				if c.checkJobsRun(jobs); tc.headroom {
 					c.CheckJobs(jobs...)
 				}
 			}})
