@@ -102,7 +102,9 @@ func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 func (a *authorityDriver) init(seen *floors.Table) {
 	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
 	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
-	a.writes = &registers.WriteMonitor{Store: a.cfg.Arbiter, Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2}
+	a.writes = &registers.WriteMonitor{
+		Store: a.clientCalls.Observe(a.cfg.Arbiter), Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2,
+	}
 	a.store = registers.NewStore(a.ctx, registers.Config{
 		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,
 		Cluster:  func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },

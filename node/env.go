@@ -28,7 +28,7 @@ type env struct {
 	cpus    *cpu.Monitor
 	started clock.Instant
 
-	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except those for leases
+	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except writes of leases
 
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
 

@@ -336,40 +336,70 @@ func testOverload(t *testing.T, throttle bool) {
 	})
 }
 
-// Run records and checkpoints use the same arbiter as the renewals in fallback mode.
-func TestReadsOfJobStateEndNoLease(t *testing.T) {
+// Each of these calls uses the same arbiter as the renewals in fallback mode.
+func TestReadersEndNoLease(t *testing.T) {
 	skipUnderRace(t)
 	t.Parallel()
-	for name, throttle := range map[string]bool{"queued": false, "throttled": true} {
+	type call func(ctx context.Context, n *node.Node, i int) error
+	readJobState := func(ctx context.Context, n *node.Node, i int) (err error) {
+		switch i % 3 {
+		case 0:
+			_, err = n.Runs().Jobs(ctx, "")
+		case 1:
+			_, err = n.Runs().List(ctx, runs.ListRequest{Lease: "job", Key: "k", Limit: 1})
+		default:
+			key := checkpoints.Key{Lease: "job", Name: "k"}
+			_, err = n.Checkpoints().Get(ctx, key, checkpoints.ReadRequest{Complete: true})
+		}
+		return err
+	}
+	for name, tc := range map[string]struct {
+		throttle bool
+		callers  int
+		call     call
+	}{
+		"job state, queued":    {false, 200, readJobState},
+		"job state, throttled": {true, 200, readJobState},
+		"leases": {true, 50, func(ctx context.Context, n *node.Node, i int) (err error) {
+			if i%10 == 0 {
+				_, err = n.List(ctx, "tenant/", "", 1)
+			} else {
+				_, err = n.Get(ctx, fmt.Sprint("tenant/", i))
+			}
+			return err
+		}},
+	} {
 		t.Run(name, func(t *testing.T) {
-			runLoadTest(t, 0, leases.DefaultShards, 200, func(l *loadTest) {
-				l.hold(8, 4, leases.DefaultTTL, 2, 3)
-				l.throttle.Store(throttle)
+			runLoadTest(t, 0, leases.DefaultShards, 120, func(l *loadTest) {
+				l.hold(32, 4, leases.DefaultTTL, 2, 3)
+				l.throttle.Store(tc.throttle)
 				ctx, stop := context.WithCancel(context.Background())
-				var readers sync.WaitGroup
-				defer readers.Wait()
+				var callers sync.WaitGroup
+				defer callers.Wait()
 				defer stop()
-				for _, n := range []*node.Node{l.Node(2), l.Node(3)} {
-					records, saved := n.Runs(), n.Checkpoints()
-					for i := range 200 {
-						readers.Go(func() {
-							for ; ctx.Err() == nil; pause(ctx, 500*time.Millisecond) {
-								switch i % 3 {
-								case 0:
-									_, _ = records.Jobs(ctx, "")
-								case 1:
-									_, _ = records.List(ctx, runs.ListRequest{Lease: "job", Key: "k", Limit: 1})
-								default:
-									key := checkpoints.Key{Lease: "job", Name: "k"}
-									_, _ = saved.Get(ctx, key, checkpoints.ReadRequest{Complete: true})
-								}
+				var served atomic.Int64
+				for i := range 2 * tc.callers {
+					n := l.Node(2 + i%2)
+					callers.Go(func() {
+						for ; ctx.Err() == nil; pause(ctx, 200*time.Millisecond) {
+							if tc.call(ctx, n, i/2) == nil {
+								served.Add(1)
 							}
-						})
-					}
+						}
+					})
 				}
 				time.Sleep(5 * time.Second)
 				l.KillSite("a")
-				l.checkHeadroom()
+				time.Sleep(time.Second)
+				served.Store(0)
+				// So small an arbiter leaves no headroom in a takeover, even without readers.
+				_, least := l.measure(leases.DefaultTTL)
+				if least < timing.KillMargin(leases.DefaultTTL)+timing.KillAfter(leases.DefaultTTL) {
+					l.Violationf("a lease had only %v left, so its job would be stopped", least)
+				}
+				if served.Load() == 0 {
+					l.Violationf("no call was served after the site loss")
+				}
 			})
 		})
 	}

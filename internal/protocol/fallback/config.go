@@ -27,6 +27,8 @@ type Config struct {
 	Standby bool         // slows InstallAll because another node is probably running it too
 	// TurnsKey returns the key of the register in which lessors order their waiters for a shard.
 	TurnsKey func(shard uint32) string
+	// LimitRead, if not nil, runs each read of a shard for a client, and may delay or reject it.
+	LimitRead func(ctx context.Context, read func(context.Context) error) error
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)
@@ -38,6 +40,9 @@ const defaultTimeout = 3 * time.Second
 func (c Config) withDefaults() Config {
 	c.Timeout = cmp.Or(c.Timeout, defaultTimeout)
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	if c.LimitRead == nil {
+		c.LimitRead = func(ctx context.Context, read func(context.Context) error) error { return read(ctx) }
+	}
 	return c
 }
 

@@ -52,7 +52,8 @@ func timeRenewal(t *testing.T, r *Replicator, want table.Outcome, held ...leases
 	return time.Since(began)
 }
 
-func TestOnlyRoutineRenewalsInBusyShardsArePaced(t *testing.T) {
+// Even a shard with few leases is paced, or a client that renews in a loop would write it back to back.
+func TestOnlyRoutineRenewalsArePaced(t *testing.T) {
 	for _, tc := range []struct {
 		name           string
 		leases         int
@@ -60,7 +61,7 @@ func TestOnlyRoutineRenewalsInBusyShardsArePaced(t *testing.T) {
 		renewed, paced bool
 	}{
 		{"routine", busyLeases, time.Second, true, true},
-		{"few leases", busyLeases - 1, time.Second, true, false},
+		{"few leases", busyLeases - 1, time.Second, true, true},
 		{"first renewal", busyLeases, time.Second, false, false},
 		{"late renewal", busyLeases, leases.DefaultTTL / 2, true, false},
 	} {

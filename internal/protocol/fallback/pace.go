@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// busyLeases is the number of leases from which a shard's writes are paced.
+	// busyLeases is the number of leases from which all of a shard's writes are paced, not only routine renewals.
 	busyLeases = 8
 	// maxWriteInterval limits routine renewals to 2.5 writes per second in each shard.
 	maxWriteInterval = 400 * time.Millisecond
@@ -32,13 +32,15 @@ func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
 	if s.wroteAt.Sub(s.burstFrom) >= maxBurst {
 		return s.wroteAt.Add(maxWriteInterval)
 	}
-	if !s.busy() || len(s.queue) >= maxBatch { // a full write gains nothing by waiting
+	if len(s.queue) >= maxBatch { // a full write gains nothing by waiting
 		return now
 	}
 	wait := maxWriteInterval
 	for _, req := range s.queue {
 		if s.routine(req, now) {
 			wait = min(wait, writeInterval(s.Find(req.op.Name).TTL))
+		} else if !s.busy() {
+			return now
 		} else {
 			// A node that lost the last CAS needs one round trip to retry. Back-to-back writes would
 			// starve it.

@@ -137,8 +137,25 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match
 // leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {
-	_, err := linearizableRead(ctx, r.driverFor(name), (*Shard).Leases)
+	_, err := r.readForClient(ctx, r.driverFor(name))
 	return err
+}
+
+// readForClient returns the leases of a shard after a read that leaves the arbiter's capacity to renewals.
+func (r *Replicator) readForClient(ctx context.Context, d *shardDriver) ([]*leases.Lease, error) {
+	found := make(chan []*leases.Lease, 1) // the read may outlast this call
+	err := r.cfg.LimitRead(ctx, func(ctx context.Context) error {
+		held, err := linearizableRead(ctx, d, (*Shard).Leases)
+		found <- held
+		return err
+	})
+	switch {
+	case err == nil:
+		return <-found, nil
+	case errors.Is(err, arbiter.ErrUnreachable) && !errors.Is(err, leases.ErrUnavailable):
+		err = unavailable(d.index, err)
+	}
+	return nil, err
 }
 
 // ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
@@ -146,7 +163,7 @@ func (r *Replicator) Confirm(ctx context.Context, name string) error {
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	found := make([][]*leases.Lease, len(r.drivers))
 	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
-		found[i], err = linearizableRead(ctx, r.drivers[i], (*Shard).Leases)
+		found[i], err = r.readForClient(ctx, r.drivers[i])
 		return err
 	})
 	if err != nil {

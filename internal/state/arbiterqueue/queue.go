@@ -1,5 +1,5 @@
-// Package arbiterqueue limits the arbiter calls that clients cause, for run records and checkpoints. Leases need
-// the same connections and capacity, so those calls wait here instead of at the arbiter.
+// Package arbiterqueue limits the arbiter calls that clients cause with reads, run records and checkpoints.
+// Renewals need the same connections and capacity, so those calls wait here instead of at the arbiter.
 package arbiterqueue
 
 import (

@@ -3,6 +3,7 @@ package arbiterqueue
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -12,15 +13,8 @@ import (
 )
 
 const (
-	// maxCalls are in progress at most, or minCalls for slowPeriod after one has failed or a read has taken
-	// slowRead. minCalls is half of the connections to a PostgreSQL store.
-	maxCalls, minCalls = 64, 8
-	slowRead           = 150 * time.Millisecond
-	slowPeriod         = 2 * time.Second
-	// failurePause keeps a slot idle after a failure, which lowers the rate at a store that throttles.
-	failurePause = 500 * time.Millisecond
 	// maxFirstWait leaves a request time for its other calls. Otherwise all of a crowd would time out halfway.
-	maxFirstWait = time.Second
+	maxFirstWait = 250 * time.Millisecond
 	// minCallTime is how long a call continues without its caller. Canceling it would close its connection.
 	minCallTime = 2 * time.Second
 )
@@ -29,24 +23,25 @@ var errBusy = errors.New("too many calls for clients are waiting for the arbiter
 
 // Limiter limits the calls of one member. It is safe for concurrent use.
 type Limiter struct {
-	ctx       context.Context
-	rule      func(context.Context) string
-	queue     *Queue
-	requests  atomic.Int64 // that have had a slot
-	slowUntil atomic.Pointer[time.Time]
+	ctx      context.Context
+	rule     func(context.Context) string
+	queue    *Queue
+	requests atomic.Int64 // that have had a slot
+	pacer    pacer
 }
 
 // New returns a Limiter whose calls end with ctx. rule identifies the policy rule of a call.
 func New(ctx context.Context, rule func(context.Context) string) *Limiter {
 	l := &Limiter{ctx: ctx, rule: rule}
-	l.slowUntil.Store(new(time.Time))
-	l.queue = NewQueue(func() int {
-		if time.Now().Before(*l.slowUntil.Load()) {
-			return minCalls
-		}
-		return maxCalls
-	})
+	l.queue = NewQueue(l.pacer.limit)
 	return l
+}
+
+type sharedKey struct{}
+
+// WithShared returns a context for work on behalf of several rules. Its calls have their own turns.
+func WithShared(ctx context.Context) context.Context {
+	return context.WithValue(ctx, sharedKey{}, true)
 }
 
 type requestKey struct{}
@@ -69,8 +64,11 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if err := s.limiter.enter(ctx, Normal); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
-	r, ok := s.limiter.run(ctx, slowRead, func(ctx context.Context) (r result) {
-		r.register, r.err = s.next.Load(ctx, key)
+	r, ok := s.limiter.run(ctx, s.limiter.pacer.slowRead(), func(ctx context.Context) (r result) {
+		began := time.Now()
+		if r.register, r.err = s.next.Load(ctx, key); r.err == nil {
+			s.limiter.pacer.recordRead(time.Since(began))
+		}
 		return r
 	})
 	if !ok {
@@ -93,12 +91,50 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 	return r.err
 }
 
+// Observe returns a store for the calls that leases depend on. They never wait, and their failures slow down l.
+func (l *Limiter) Observe(s arbiter.Store) arbiter.Store { return observed{&l.pacer, s} }
+
+type observed struct {
+	pacer *pacer
+	next  arbiter.Store
+}
+
+func (s observed) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	r, err := s.next.Load(ctx, key)
+	s.pacer.record(err)
+	return r, err
+}
+
+func (s observed) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	err := s.next.CompareAndSwap(ctx, key, from, w)
+	s.pacer.record(err)
+	return err
+}
+
+// Do makes another kind of call that reads the arbiter. If that does not start or end in time, the error matches
+// arbiter.ErrUnreachable.
+func (l *Limiter) Do(ctx context.Context, read func(context.Context) error) error {
+	err := l.enter(ctx, Normal)
+	if err == nil {
+		r, ok := l.run(ctx, minCallTime, func(ctx context.Context) result { return result{err: read(ctx)} })
+		if ok {
+			return r.err
+		}
+		err = arbiter.ContextErr(ctx)
+	}
+	return fmt.Errorf("%w: %w", arbiter.ErrUnreachable, err)
+}
+
 // enter takes a slot for run.
 func (l *Limiter) enter(ctx context.Context, rank Rank) error {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return err
 	}
 	request, _ := ctx.Value(requestKey{}).(*atomic.Int64)
+	rule := l.rule(ctx)
+	if ctx.Value(sharedKey{}) != nil {
+		request, rule = nil, "\x00shared"
+	}
 	first := request != nil && request.Load() == 0
 	if first {
 		var cancel context.CancelFunc
@@ -107,7 +143,10 @@ func (l *Limiter) enter(ctx context.Context, rank Rank) error {
 	} else if request != nil {
 		rank = Rank(request.Load())
 	}
-	if !l.queue.Enter(ctx, l.rule(ctx), rank) {
+	if !l.queue.Enter(ctx, rule, rank) {
+		if err := l.pacer.recentFailure(); err != nil {
+			return errs.Errorf(errBusy, "%v", err)
+		}
 		return errBusy
 	}
 	if first {
@@ -128,17 +167,11 @@ func (l *Limiter) run(ctx context.Context, slow time.Duration, call func(context
 	own, cancel := context.WithCancelCause(l.ctx)
 	go func() {
 		defer cancel(nil)
-		timer := time.AfterFunc(slow, l.markSlow) // a call that hangs counts before it ends
+		timer := time.AfterFunc(slow, l.pacer.recordSlow) // a call that hangs counts before it ends
 		r := call(own)
-		failed := errs.IsAny(r.err, arbiter.ErrUnreachable, arbiter.ErrUnknown) && !errors.Is(r.err, arbiter.ErrDamaged)
-		if !timer.Stop() || failed {
-			l.markSlow()
-		}
-		pause := time.Millisecond // or a new request would pass the caller's next call
-		if failed {
-			pause = failurePause
-		}
-		time.AfterFunc(pause, l.queue.Leave)
+		timer.Stop()
+		l.pacer.record(r.err)
+		time.AfterFunc(l.pacer.pause(), l.queue.Leave)
 		done <- r
 	}()
 	select {
@@ -153,5 +186,3 @@ func (l *Limiter) run(ctx context.Context, slow time.Duration, call func(context
 	cancel(context.Cause(ctx))
 	return <-done, true // its error names the stores that have not responded
 }
-
-func (l *Limiter) markSlow() { l.slowUntil.Store(new(time.Now().Add(slowPeriod))) }

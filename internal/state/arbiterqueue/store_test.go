@@ -118,6 +118,43 @@ func TestCrowdOfRequestsMakesProgress(t *testing.T) {
 	}
 }
 
+func TestDistanceIsNotOverload(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		p, s := newPool(t, 200*time.Millisecond)
+		p.conns = make(chan struct{}, maxCalls)
+		var callers sync.WaitGroup
+		start := time.Now()
+		for range maxCalls {
+			callers.Go(func() {
+				for range 50 {
+					s.Load(t.Context(), "k")
+				}
+			})
+		}
+		if callers.Wait(); time.Since(start) > 13*time.Second {
+			t.Errorf("reads that need 10s took %v", time.Since(start))
+		}
+	})
+}
+
+func TestSharedWorkDoesNotWaitBehindItsRule(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		_, s := newPool(t, 100*time.Millisecond)
+		var callers sync.WaitGroup
+		defer callers.Wait()
+		for range 500 {
+			callers.Go(func() { s.Load(t.Context(), "k") })
+		}
+		time.Sleep(time.Millisecond)
+		if request(t.Context(), s) == nil {
+			t.Error("want a new request of the rule to be rejected")
+		}
+		if err := request(WithShared(t.Context()), s); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 type silentWrites struct{ arbiter.Store }
 
 func (silentWrites) CompareAndSwap(ctx context.Context, key string, _ arbiter.Version, _ arbiter.Write) error {
@@ -135,7 +172,7 @@ func TestSilentStoreKeepsNoSlots(t *testing.T) {
 				t.Fatalf("write %d: got %v, want an unknown outcome only if it was sent", i, err)
 			}
 		}
-		time.Sleep(minCallTime + failurePause)
+		time.Sleep(minCallTime + failurePeriod)
 		if err := request(t.Context(), s); err != nil {
 			t.Error(err)
 		}

@@ -183,7 +183,7 @@ func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
 	for w.add(change); ; {
 		batch, written := w.take()
 		if batch != nil {
-			err := s.writeShard(ctx, shardOf(change.lease), batch)
+			err := s.writeShard(arbiterqueue.WithShared(ctx), shardOf(change.lease), batch)
 			w.finish(batch, err)
 		}
 		select {
@@ -196,7 +196,7 @@ func (s *Store) submit(ctx context.Context, change *jobChange) (job, error) {
 			if !change.failed || batch != nil || ctx.Err() != nil {
 				return change.job, change.err
 			}
-			w.add(change) // another caller's deadline or rule may have been the cause
+			w.add(change) // another caller's deadline may have been the cause
 		default:
 		}
 		if ctx.Err() != nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -75,6 +76,7 @@ func (m *watermarks) load(
 
 // raise ensures that a key's watermark is at least that of the put.
 func (m *watermarks) raise(ctx context.Context, k checkpoints.Key, put *checkpointsync.PutSequence) error {
+	ctx = arbiterqueue.WithRequest(ctx)
 	w := put.Watermark()
 	data, _ := json.Marshal(watermarkData{k.Lease, k.Name, w.Token, w.N, w.Writer[:], w.Deleted, w.Exact})
 	for {

@@ -1,0 +1,101 @@
+package arbiterqueue
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
+)
+
+const (
+	// A slow call lowers the limit on calls in progress to minCalls, which is half of the connections to a
+	// PostgreSQL store. The limit then grows by one in each growthStep, up to maxCalls.
+	maxCalls, minCalls = 64, 8
+	growthStep         = time.Second / 4
+	// A store that throttles needs a low rate instead. For failurePeriod after a failure, there are only
+	// failedCalls slots, and each stays idle for failurePause after a call.
+	failedCalls   = 2
+	failurePeriod = time.Second
+	failurePause  = 500 * time.Millisecond
+	// A read is slow if it takes queueDelay longer than the fastest of the last one or two periods. Older ones
+	// do not count, because the round trip rises when a store is lost.
+	queueDelay    = 100 * time.Millisecond
+	fastestPeriod = 5 * time.Second
+)
+
+// pacer adapts the calls in progress to the arbiter. It is safe for concurrent use.
+type pacer struct {
+	mu               sync.Mutex // guards the fields below
+	slowAt, failedAt time.Time
+	fastest          [2]time.Duration // in the current and the previous period
+	periodEnd        time.Time
+	failure          error // at failedAt
+}
+
+func (p *pacer) limit() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if time.Since(p.failedAt) < failurePeriod {
+		return failedCalls
+	}
+	return int(min(minCalls+time.Since(p.slowAt)/growthStep, maxCalls))
+}
+
+func (p *pacer) recordSlow() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.slowAt = time.Now()
+}
+
+// slowRead returns the duration from which a read is slow.
+func (p *pacer) slowRead() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.periodEnd.IsZero() {
+		return minCallTime
+	}
+	return min(p.fastest[0], p.fastest[1]) + queueDelay
+}
+
+// recordRead takes the duration of a successful read.
+func (p *pacer) recordRead(took time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if now := time.Now(); p.periodEnd.IsZero() {
+		p.fastest, p.periodEnd = [2]time.Duration{took, took}, now.Add(fastestPeriod)
+	} else if now.After(p.periodEnd) {
+		p.fastest, p.periodEnd = [2]time.Duration{took, p.fastest[0]}, now.Add(fastestPeriod)
+	}
+	p.fastest[0] = min(p.fastest[0], took)
+}
+
+// record takes the result of any call.
+func (p *pacer) record(err error) {
+	if !errs.IsAny(err, arbiter.ErrUnreachable, arbiter.ErrUnknown) ||
+		errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister, context.Canceled) {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.failure, p.failedAt, p.slowAt = arbiter.Cause(err), time.Now(), time.Now()
+}
+
+// recentFailure returns the cause of a failure within failurePeriod, or nil.
+func (p *pacer) recentFailure() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if time.Since(p.failedAt) >= failurePeriod {
+		return nil
+	}
+	return p.failure
+}
+
+// pause returns how long a slot stays idle after a call.
+func (p *pacer) pause() time.Duration {
+	if p.recentFailure() != nil {
+		return failurePause
+	}
+	return time.Millisecond // or a new request would pass the caller's next call
+}
