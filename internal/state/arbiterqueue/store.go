@@ -46,8 +46,8 @@ func WithShared(ctx context.Context) context.Context {
 
 type requestKey struct{}
 
-// WithRequest returns a context for a request that makes several calls in a row. Its first call fails if it
-// must wait long. The others then go ahead of the rule's later requests.
+// WithRequest returns a context for a request that makes several calls in a row. They go ahead of the rule's
+// plain reads and later requests. The first fails if it must wait long.
 func WithRequest(ctx context.Context) context.Context {
 	return context.WithValue(ctx, requestKey{}, new(atomic.Int64)) // its rank, once it has had a slot
 }
@@ -137,6 +137,7 @@ func (l *Limiter) enter(ctx context.Context, rank Rank) error {
 	}
 	first := request != nil && request.Load() == 0
 	if first {
+		rank = Urgent
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, maxFirstWait)
 		defer cancel()

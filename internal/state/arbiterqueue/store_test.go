@@ -137,20 +137,22 @@ func TestDistanceIsNotOverload(t *testing.T) {
 	})
 }
 
-func TestSharedWorkDoesNotWaitBehindItsRule(t *testing.T) {
+func TestOrderWithinARule(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		_, s := newPool(t, 100*time.Millisecond)
 		var callers sync.WaitGroup
 		defer callers.Wait()
-		for range 500 {
+		for range 1000 {
 			callers.Go(func() { s.Load(t.Context(), "k") })
 		}
-		time.Sleep(time.Millisecond)
-		if request(t.Context(), s) == nil {
-			t.Error("want a new request of the rule to be rejected")
+		time.Sleep(time.Second)
+		if err := request(t.Context(), s); err != nil {
+			t.Errorf("a request among reads: %v", err)
 		}
-		if err := request(WithShared(t.Context()), s); err != nil {
-			t.Error(err)
+		ctx, cancel := context.WithTimeout(WithShared(t.Context()), 500*time.Millisecond)
+		defer cancel()
+		if _, err := s.Load(ctx, "k"); err != nil {
+			t.Errorf("shared work: %v", err)
 		}
 	})
 }
