@@ -76,6 +76,7 @@ var counterNames = [...]string{
 const (
 	QuotaShardBytes      = "bytes of leases in one shard"
 	QuotaLeases          = "leases without an arbiter"
+	QuotaArbiterWait     = "milliseconds of waiting for the arbiter in fallback mode"
 	QuotaClients         = "connected clients" // part of the gRPC and HTTP APIs
 	QuotaDomains         = "domains on one member"
 	QuotaDomainLeases    = "leases in one domain"
@@ -151,7 +152,7 @@ func (q *Quota) Counts() (all []QuotaUse) {
 	return all
 }
 
-// QuotaUse is how much of one resource a rule uses, or all clients if Flag is set.
+// QuotaUse is how much of one resource a rule uses, or all clients if Rule is empty and Flag is set.
 type QuotaUse struct {
 	Rule, Resource string
 	Used, Limit    int

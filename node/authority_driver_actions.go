@@ -187,7 +187,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
-		Rules: a.cfg.hooks.Rules, Log: a.log, LimitRead: a.clientCalls.Do,
+		Rules: a.cfg.hooks.Rules, Log: a.log, NameRule: a.cfg.Policy.RuleOf, CallerRule: ruleOf,
 		Peers:    fallbackPeers{a},
 		Key:      func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
 		TurnsKey: func(shard uint32) string { return authority.TurnsKey(a.cfg.ArbiterName, root.Cluster, shard) },

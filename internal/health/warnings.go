@@ -18,7 +18,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			continue
 		}
 		user := "the policy rule for " + cmp.Or(q.Rule, "some names")
-		if q.Flag != "" {
+		if q.Flag != "" && q.Rule == "" {
 			user = "the cluster"
 		}
 		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),

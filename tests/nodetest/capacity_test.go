@@ -55,8 +55,14 @@ const unlimited = 1_000_000 // requests per second
 func runLoadTest(t *testing.T, seed uint64, shards uint32, rate int, run func(*loadTest)) {
 	t.Helper()
 	cfg := TwoSites()
+	cfg.Arbiter.Shards.Count = shards
+	runLoadTestOn(t, cfg, seed, rate, run)
+}
+
+func runLoadTestOn(t *testing.T, cfg Config, seed uint64, rate int, run func(*loadTest)) {
+	t.Helper()
 	oneWay := cfg.ArbiterRoundTrip / 2
-	cfg.ArbiterRoundTrip, cfg.Arbiter.Shards.Count = 0, shards
+	cfg.ArbiterRoundTrip = 0
 	c := scenario{config: cfg, run: func(c *Cluster) {
 		l := &loadTest{Cluster: c}
 		for i := range c.Size() {
@@ -393,10 +399,7 @@ func TestReadersEndNoLease(t *testing.T) {
 				time.Sleep(time.Second)
 				served.Store(0)
 				// So small an arbiter leaves no headroom in a takeover, even without readers.
-				_, least := l.measure(leases.DefaultTTL)
-				if least < timing.KillMargin(leases.DefaultTTL)+timing.KillAfter(leases.DefaultTTL) {
-					l.Violationf("a lease had only %v left, so its job would be stopped", least)
-				}
+				l.checkJobsRun(leases.DefaultTTL)
 				if served.Load() == 0 {
 					l.Violationf("no call was served after the site loss")
 				}

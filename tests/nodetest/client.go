@@ -56,7 +56,7 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Network != nil {
 		network = cfg.Network(network)
 	}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: network})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: network, TLS: c.clientTLS(name)})
 	if err != nil {
 		c.t.Fatal(err)
 	}

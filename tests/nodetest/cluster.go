@@ -32,6 +32,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
 )
 
 // Config configures a Cluster. The zero value is three nodes without an arbiter.
@@ -55,6 +56,7 @@ type Config struct {
 	SiteRoundTrip    time.Duration      // between hosts at different sites; 0 uses Delay
 	ArbiterRoundTrip time.Duration      // added to every arbiter call, whatever its fault
 	Stores           []StoreConfig      // replicates the arbiter; ArbiterRoundTrip then does not apply
+	Policy           string             // text of a policy file; turns on TLS for nodes and Clients
 	BeforeStart      func(*Cluster)     // called before any node starts, to set up faults
 	Configure        func(*node.Config) // adjusts the configuration at each start; optional
 }
@@ -72,6 +74,7 @@ type Cluster struct {
 	members []*member
 	arbiter *arbiter.Memory // nil if the arbiter is replicated
 	stores  []*Store
+	certs   string         // directory of the CA and the policy; empty without TLS
 	crashed sync.WaitGroup // crashed nodes that are still closing
 
 	mu         sync.Mutex // guards the fields below
@@ -89,6 +92,7 @@ type member struct {
 	clock       *faulty.Clock
 	arbiterLink *faulty.Store  // nil without an arbiter
 	replicated  processArbiter // behind arbiterLink, with Config.Stores
+	tls         *transport.TLS // nil without Config.Policy
 
 	electionTimeout time.Duration // used at the next start
 	build           version.Build // likewise; zero means this release
@@ -146,6 +150,9 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	}
 	for i, site := range cfg.Sites {
 		c.place(c.Host(i), site)
+	}
+	if cfg.Policy != "" {
+		c.initTLS()
 	}
 	if len(cfg.Stores) > 0 {
 		c.initStores()
@@ -222,6 +229,7 @@ func (c *Cluster) TryStart(i int) error {
 			cfg.Bootstrap, cfg.Join = false, nil
 		}
 	}
+	cfg.TLS, cfg.Policy = m.tls, c.loadPolicy()
 	if c.cfg.Configure != nil {
 		c.cfg.Configure(&cfg)
 	}

@@ -321,6 +321,20 @@ func (p *Policy) Quotas(verb Verb) (all []*leases.Quota) {
 	return all
 }
 
+// RuleOf returns the ID of the last quota below 100% whose rule allows acquiring name, or "".
+func (p *Policy) RuleOf(name string) string {
+	if p == nil {
+		return ""
+	}
+	rules := p.current.Load().rules
+	for i := range slices.Backward(rules) {
+		if r := &rules[i]; r.quota.Partial() && r.quota.Match(name) && slices.Contains(r.Verbs, Acquire) {
+			return r.quota.ID
+		}
+	}
+	return ""
+}
+
 func validatePattern(p leases.Pattern) error {
 	invalid := func(want string) error { return &leases.InvalidError{Field: "name", Value: string(p), Want: want} }
 	switch name := p.Prefix(); {

@@ -1,6 +1,7 @@
 package fallback
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -20,9 +21,11 @@ type shardDriver struct {
 
 	mu               sync.Mutex // guards the fields below
 	shard            *Shard
-	waiters          int      // clients waiting for a name in this shard
-	callbacks        []func() // responses to deliver, in order
-	running          bool     // the run goroutine is active
+	reservations     []*reservation
+	waiters          map[string]string // the rule of each name that clients wait for
+	waitingRules     map[string]int    // the number of those names
+	callbacks        []func()          // responses to deliver, in order
+	running          bool              // the run goroutine is active
 	closed           bool
 	timer            *clock.Timer // calls advance; nil if nothing is scheduled
 	wake             clock.Instant
@@ -33,6 +36,7 @@ func newShardDriver(r *Replicator, index uint32) *shardDriver {
 	return &shardDriver{
 		r: r, index: index, renewalQueued: make(chan struct{}, 1), shard: NewShard(index, r.cfg.Shards, r.cfg.Rules,
 			arbiter.NewNonce),
+		waiters: map[string]string{}, waitingRules: map[string]int{},
 	}
 }
 
@@ -63,7 +67,7 @@ func (d *shardDriver) advance() {
 	if d.running {
 		return
 	}
-	act, at := d.shard.Next(d.r.cfg.Clock.Now())
+	act, at := d.next()
 	if act == nil && len(d.callbacks) == 0 {
 		d.setTimer(at)
 		return
@@ -85,7 +89,7 @@ func (d *shardDriver) run(act Action) {
 			}
 		}
 		d.mu.Lock()
-		next, at := d.shard.Next(d.r.cfg.Clock.Now())
+		next, at := d.next()
 		act = next
 		out := d.callbacks
 		d.callbacks = nil
@@ -108,6 +112,7 @@ func (d *shardDriver) run(act Action) {
 func (d *shardDriver) perform(act Action) (events []Event) {
 	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
+	d.charge(began)
 	var report func(now clock.Instant) []Event
 	var err error
 	switch act := act.(type) {
@@ -119,7 +124,10 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 		err = cfg.swap(d.r.ctx, d.index, act)
 		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
-	d.r.load.record(act, began, cfg.Clock.Now(), len(d.r.renewalSlots)+len(d.r.otherSlots), err)
+	now := cfg.Clock.Now()
+	if d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err); d.r.load.congested(now) {
+		d.r.flows.decrease(now)
+	}
 	d.r.logReachability(err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -176,13 +184,23 @@ func (d *shardDriver) stopTimer() {
 }
 
 // linearizableRead waits for a read that starts after the call, then returns the result of get.
-func linearizableRead[T any](ctx context.Context, d *shardDriver, get func(*Shard) T) (seen T, err error) {
+func linearizableRead[T any](
+	ctx context.Context, d *shardDriver, name string, get func(*Shard) T,
+) (seen T, err error) {
 	type shown struct {
 		seen T
 		err  error
 	}
 	done := make(chan shown, 1)
-	if !d.update(func() { d.shard.Read(func(err error) { done <- shown{get(d.shard), err} }) }) {
+	f := flow{cmp.Or(d.r.cfg.CallerRule(ctx), d.r.cfg.NameRule(name)), flowRead}
+	if !d.update(func() {
+		reserved := d.reserve(f, d.r.cfg.Clock.Now())
+		reserved.pending++
+		d.shard.Read(func(err error) {
+			reserved.pending--
+			done <- shown{get(d.shard), err}
+		})
+	}) {
 		return seen, errClosed
 	}
 	select {

@@ -44,9 +44,10 @@ const (
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
 // use.
 type loadMonitor struct {
-	mu      sync.Mutex // guards the fields below; innermost lock
-	fastest time.Duration
-	score   int
+	mu       sync.Mutex // guards the fields below; innermost lock
+	fastest  time.Duration
+	score    int
+	failures int // like score, but for failures at any concurrency
 	// The ends of the periods in which the last response, write, failure, renewal and high score
 	// count.
 	respondsUntil, writesUntil, failsUntil, renewsUntil, shedsUntil clock.Instant
@@ -57,11 +58,12 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !now.Before(m.respondsUntil) { // an outage is not overload
-		m.score, m.shedsUntil = 0, 0
+		m.score, m.failures, m.shedsUntil = 0, 0, 0
 	}
 	change := 1
+	m.failures = max(m.failures-1, 0)
 	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
-		m.failsUntil = now.Add(pollWithLeases)
+		m.failsUntil, m.failures = now.Add(pollWithLeases), min(m.failures+failureScore/2, 2*failureScore)
 		if inflight >= minConcurrency {
 			change = failureScore
 		}
@@ -110,6 +112,13 @@ func (m *loadMonitor) strained(now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.score >= minConcurrency && now.Before(m.respondsUntil)
+}
+
+// congested is like strained, but also detects throttling of a few requests at a time.
+func (m *loadMonitor) congested(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return (m.score >= minConcurrency || m.failures > failureScore) && now.Before(m.respondsUntil)
 }
 
 // failing reports whether a recent request failed and no recent write got a response.

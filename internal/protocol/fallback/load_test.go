@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 )
 
@@ -303,4 +304,69 @@ func TestInstallYieldsASlowArbiterToHolders(t *testing.T) {
 			t.Errorf("took %v, want at most %v", took, limit)
 		}
 	})
+}
+
+// The pause after a burst must outlast the other node's failed write.
+func TestBackToBackWriterStarvesNoNodeAtASlowArbiter(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const latency = 600 * time.Millisecond
+		store := newTestStore(latency)
+		busy, _ := serveLeases(t, config(store, 1), 0)
+		r, held := serveLeases(t, config(store, 1), 1)
+		ctx, stop := context.WithCancel(t.Context())
+		var writer sync.WaitGroup
+		defer writer.Wait()
+		defer stop()
+		writer.Go(func() {
+			for ctx.Err() == nil {
+				if res, err := do(busy, acquireOf("short", alice)); err == nil && res.Lease != nil {
+					_, _ = do(
+						busy,
+						table.Op{Kind: table.KindRelease, Name: "short", Session: alice, Token: res.Lease.Token},
+					)
+				}
+			}
+		})
+		for i := range 50 {
+			time.Sleep(2*time.Second + time.Duration(i)*latency/10)
+			if took := timeRenewal(t, r, table.Renewed, held...); took > maxBurst+6*latency {
+				t.Fatalf("a renewal took %v", took)
+			}
+		}
+	})
+}
+
+func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
+	now := never / 2
+	l := flowLimiter{shards: leases.DefaultShards, paidUntil: map[flow]clock.Instant{}}
+	l.peers.Store(3)
+	lastStart := func(f flow, n int) (wait time.Duration) {
+		for range n {
+			wait = l.reserve(f, now).Sub(now)
+		}
+		return wait
+	}
+	busy := flow{"tenant", flowChange}
+	if wait := lastStart(busy, 1000); wait != 0 {
+		t.Errorf("without congestion, a request waits for %v", wait)
+	}
+	for range 20 {
+		now = now.Add(decreaseInterval)
+		l.decrease(now)
+	}
+	if wait := lastStart(busy, 31); wait.Round(time.Second) != 10*time.Second {
+		t.Errorf("30 requests take %v, want 10 saved up and then 2 per second", wait)
+	}
+	for _, f := range []flow{{"other", flowChange}, {"tenant", flowRead}, {"", flowChange}} {
+		if wait := lastStart(f, leases.DefaultShards); wait != 0 {
+			t.Errorf("%v waits for %v", f, wait)
+		}
+	}
+	if wait := max(lastStart(flow{"tenant", flowHold}, 1000), lastStart(flow{"", flowRenew}, 1000)); wait != 0 {
+		t.Errorf("an exempt renewal waits for %v", wait)
+	}
+	now = now.Add(30 * time.Second)
+	if wait := lastStart(busy, 1000); wait != 0 {
+		t.Errorf("30 s after the congestion, a request waits for %v", wait)
+	}
 }

@@ -13,7 +13,7 @@ const (
 	busyLeases = 8
 	// maxWriteInterval limits routine renewals to 2.5 writes per second in each shard.
 	maxWriteInterval = 400 * time.Millisecond
-	// maxBurst is how long a node may keep writing a shard before it pauses for maxWriteInterval.
+	// maxBurst is how long a node may keep writing a shard before it pauses.
 	// The pause lets a node that is further from the arbiter win a CAS.
 	maxBurst = 1500 * time.Millisecond
 	// contentionWindow is how long a shard counts as contended after another node wrote it. It
@@ -27,10 +27,15 @@ func writeInterval(ttl time.Duration) time.Duration { return min(maxWriteInterva
 
 func (s *Shard) busy() bool { return len(s.view.Leases) >= busyLeases }
 
+// burstPause lasts until another node's stale write has failed and its retry is on the way.
+func (s *Shard) burstPause() time.Duration {
+	return max(maxWriteInterval, s.roundTrip+maxWriteInterval/2)
+}
+
 // nextWrite returns the earliest time at which the queued ops may be written (V18).
 func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
 	if s.wroteAt.Sub(s.burstFrom) >= maxBurst {
-		return s.wroteAt.Add(maxWriteInterval)
+		return s.wroteAt.Add(s.burstPause())
 	}
 	if len(s.queue) >= maxBatch { // a full write gains nothing by waiting
 		return now

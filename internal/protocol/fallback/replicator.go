@@ -27,6 +27,7 @@ type Replicator struct {
 	running    sync.WaitGroup
 	superseded chan uint32
 	load       loadMonitor
+	flows      flowLimiter
 
 	renewalSlots, otherSlots chan struct{} // semaphores for store requests
 
@@ -41,6 +42,7 @@ func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
 	r.renewalSlots, r.otherSlots = make(chan struct{}, renewalSlots), make(chan struct{}, otherSlots)
+	r.flows = flowLimiter{shards: cfg.Shards.Count, created: cfg.Clock.Now(), paidUntil: map[flow]clock.Instant{}}
 	for k := range r.cfg.Shards.Count {
 		r.drivers = append(r.drivers, newShardDriver(r, k))
 	}
@@ -90,14 +92,8 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 // Propose queues op without blocking. If it returns an error, it does not call done. The error is
 // ErrOverloaded for an acquire, or matches leases.ErrUnavailable after Close.
 func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
-	d := r.driverFor(op.Name)
-	if !d.update(func() {
-		if op.Kind == table.KindAcquire && (d.shard.Queued() >= maxGrantQueue || r.load.overloaded(r.cfg.Clock.Now())) {
-			err = ErrOverloaded
-			return
-		}
-		d.shard.Propose(op, func(res table.Result, err error) { d.deliver(func() { done(res, err) }) })
-	}) {
+	d, rule := r.driverFor(op.Name), r.cfg.NameRule(op.Name)
+	if !d.update(func() { err = d.propose(op, rule, done) }) {
 		return errClosed
 	}
 	if extends(op) {
@@ -108,6 +104,26 @@ func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 		}
 	}
 	return err
+}
+
+// QuotaUse returns how long the work of each quota, and of all other clients, must wait for a congested arbiter.
+func (r *Replicator) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+	use := func(id, rule string) leases.QuotaUse {
+		wait := r.flows.backlog(id, r.cfg.Clock.Now(), flowRenew, flowUnknown, flowChange, flowRead)
+		return leases.QuotaUse{
+			Rule: rule, Resource: leases.QuotaArbiterWait,
+			Used: int(wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()), Flag: "the arbiter's capacity",
+		}
+	}
+	for _, q := range quotas {
+		all = append(all, use(q.ID, q.Rule))
+	}
+	return append(all, use("", ""))
+}
+
+// AwaitBackground waits until a request that no client depends on may start, or until ctx is done.
+func (r *Replicator) AwaitBackground(ctx context.Context) error {
+	return clock.Wait(ctx, r.cfg.Clock, r.flows.reserve(flow{kind: flowBackground}, r.cfg.Clock.Now()))
 }
 
 var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}
@@ -137,25 +153,8 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match
 // leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {
-	_, err := r.readForClient(ctx, r.driverFor(name))
+	_, err := linearizableRead(ctx, r.driverFor(name), name, (*Shard).Leases)
 	return err
-}
-
-// readForClient returns the leases of a shard after a read that leaves the arbiter's capacity to renewals.
-func (r *Replicator) readForClient(ctx context.Context, d *shardDriver) ([]*leases.Lease, error) {
-	found := make(chan []*leases.Lease, 1) // the read may outlast this call
-	err := r.cfg.LimitRead(ctx, func(ctx context.Context) error {
-		held, err := linearizableRead(ctx, d, (*Shard).Leases)
-		found <- held
-		return err
-	})
-	switch {
-	case err == nil:
-		return <-found, nil
-	case errors.Is(err, arbiter.ErrUnreachable) && !errors.Is(err, leases.ErrUnavailable):
-		err = unavailable(d.index, err)
-	}
-	return nil, err
 }
 
 // ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
@@ -163,7 +162,7 @@ func (r *Replicator) readForClient(ctx context.Context, d *shardDriver) ([]*leas
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	found := make([][]*leases.Lease, len(r.drivers))
 	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
-		found[i], err = r.readForClient(ctx, r.drivers[i])
+		found[i], err = linearizableRead(ctx, r.drivers[i], "", (*Shard).Leases)
 		return err
 	})
 	if err != nil {
@@ -172,16 +171,21 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	return sorted(found), nil
 }
 
-// TrackWaiter adds or removes one waiter for name. A shard with waiters is polled more often.
+// TrackWaiter sets whether any client waits for name. A shard with waiters is polled more often.
 func (r *Replicator) TrackWaiter(name string, waiting bool) {
 	d := r.driverFor(name)
 	d.update(func() {
-		if waiting {
-			d.waiters++
-		} else {
-			d.waiters--
+		if rule, ok := d.waiters[name]; ok {
+			delete(d.waiters, name)
+			if d.waitingRules[rule]--; d.waitingRules[rule] == 0 {
+				delete(d.waitingRules, rule)
+			}
 		}
-		d.shard.SetHasWaiters(d.waiters > 0)
+		if waiting {
+			d.waiters[name] = r.cfg.NameRule(name)
+			d.waitingRules[d.waiters[name]]++
+		}
+		d.shard.SetHasWaiters(len(d.waiters) > 0)
 	})
 }
 

@@ -476,8 +476,8 @@ func TestShardIsPolledWhileClientsWait(t *testing.T) {
 			t.Errorf("no waiters: %d loads", n)
 		}
 		r.TrackWaiter("a", true)
-		r.TrackWaiter("a", true)
-		r.TrackWaiter("a", false)
+		r.TrackWaiter("b", true)
+		r.TrackWaiter("b", false)
 		if n := loads(time.Minute); n < 29 || n > 31 {
 			t.Errorf("one waiter: %d loads per minute", n)
 		}
@@ -491,7 +491,6 @@ func TestShardIsPolledWhileClientsWait(t *testing.T) {
 func TestSealAllWhileServing(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		store := newTestStore(10 * time.Millisecond)
-		store.lossRate = 0.1
 		cfg := config(store, 32)
 		r := New(cfg)
 		defer r.Close()
@@ -511,7 +510,9 @@ func TestSealAllWhileServing(t *testing.T) {
 				}
 			})
 		}
-		time.Sleep(500 * time.Millisecond)
+		time.Sleep(400 * time.Millisecond)
+		store.set(func() { store.lossRate = 0.1 }) // any earlier, it would slow the grants down
+		time.Sleep(100 * time.Millisecond)
 		var progress []int
 		found, err := SealAll(t.Context(), cfg, 3, 1, func(done, total int) {
 			mu.Lock()

@@ -206,6 +206,7 @@ func (r *Replicator) trackPeers() {
 	var live []*peer
 	for clock.Wait(r.ctx, r.cfg.Clock, r.cfg.Clock.Now().Add(pingInterval)) == nil {
 		self, others := r.cfg.Peers.Addresses()
+		peers := len(others)
 		if !slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
 			d.inspect(func() { shared = d.shard.shared() })
 			return shared
@@ -213,6 +214,7 @@ func (r *Replicator) trackPeers() {
 			others = nil // nothing to route
 		}
 		next := r.ping(others, live)
+		r.flows.peers.Store(int32(peers - len(others) + len(next))) // those that were not asked count too
 		if slices.Equal(next, live) {
 			continue
 		}

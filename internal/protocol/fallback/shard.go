@@ -62,6 +62,7 @@ type Shard struct {
 	ahead      map[string]bool       // the names with a pending op from queueAhead
 	aheadOf    map[*leases.Quota]int // their number
 	reads      []read
+	delayReads bool // reads may wait for the next write
 	hasWaiters bool
 	inflight   *pendingAction // nil if idle
 	actions    uint64         // number of actions started

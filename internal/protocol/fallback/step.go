@@ -16,11 +16,7 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 	if s.inflight != nil || s.checkServing() != nil {
 		return nil, never
 	}
-	s.batching = s.batching && len(s.queue) > 0
-	if !s.started { // stagger the first poll across shards and nodes
-		s.servedFrom = now
-		s.started, s.lastRead = true, now.Add(-jitter(s.nonce(), pollWithLeases))
-	}
+	s.prepare(now)
 	if now.Before(s.retryAt) {
 		return nil, s.retryAt
 	}
@@ -35,7 +31,7 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 			return nil, at
 		}
 		switch at := s.nextWrite(now); {
-		case now.Before(at) && len(s.reads) == 0:
+		case now.Before(at) && (len(s.reads) == 0 || s.delayReads):
 			return nil, at
 		case now.Before(at), s.readFirst(now):
 			return s.load(), never
@@ -58,6 +54,29 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 		s.nextExpiry = now.Add(pollWithLeases) // nothing expired
 	}
 	return nil, min(s.nextPoll(), s.nextExpiry)
+}
+
+// prepare updates the state that depends on when the driver asks for an action.
+func (s *Shard) prepare(now clock.Instant) {
+	s.batching = s.batching && len(s.queue) > 0
+	if !s.started { // stagger the first poll across shards and nodes
+		s.servedFrom = now
+		s.started, s.lastRead = true, now.Add(-jitter(s.nonce(), pollWithLeases))
+	}
+}
+
+// nextRefresh returns when the shard needs an action even without ops or reads.
+func (s *Shard) nextRefresh(now clock.Instant) clock.Instant {
+	if s.checkServing() != nil {
+		return never
+	}
+	switch s.prepare(now); {
+	case s.usable:
+		return min(s.nextPoll(), s.nextExpiry)
+	case s.lost:
+		return now
+	}
+	return s.nextPoll()
 }
 
 // batchDeadline starts the batch delay if necessary and returns when it ends.
@@ -145,7 +164,7 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
-	if began.Sub(s.wroteAt) >= maxWriteInterval {
+	if began.Sub(s.wroteAt) >= s.burstPause() {
 		s.burstFrom = now
 	}
 	s.wroteAt, s.roundTrip = now, now.Sub(began)

@@ -1,4 +1,4 @@
-// Package arbiterqueue limits the arbiter calls that clients cause with reads, run records and checkpoints.
+// Package arbiterqueue limits the arbiter calls that clients cause with run records and checkpoints.
 // Renewals need the same connections and capacity, so those calls wait here instead of at the arbiter.
 package arbiterqueue
 

@@ -3,7 +3,6 @@ package arbiterqueue
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -109,20 +108,6 @@ func (s observed) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 	err := s.next.CompareAndSwap(ctx, key, from, w)
 	s.pacer.record(err)
 	return err
-}
-
-// Do makes another kind of call that reads the arbiter. If that does not start or end in time, the error matches
-// arbiter.ErrUnreachable.
-func (l *Limiter) Do(ctx context.Context, read func(context.Context) error) error {
-	err := l.enter(ctx, Normal)
-	if err == nil {
-		r, ok := l.run(ctx, minCallTime, func(ctx context.Context) result { return result{err: read(ctx)} })
-		if ok {
-			return r.err
-		}
-		err = arbiter.ContextErr(ctx)
-	}
-	return fmt.Errorf("%w: %w", arbiter.ErrUnreachable, err)
 }
 
 // enter takes a slot for run.

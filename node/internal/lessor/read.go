@@ -130,7 +130,15 @@ func (le *Lessor) Stats() Stats {
 }
 
 // QuotaUse returns the use of each quota, in its fullest shard if any, from local state that may be stale.
-func (le *Lessor) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+func (le *Lessor) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
+	all := le.leaseUse(quotas)
+	if r, ok := le.replicator.(*fallbackReplicator); ok {
+		all = append(all, r.replicator.QuotaUse(quotas)...)
+	}
+	return all
+}
+
+func (le *Lessor) leaseUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
 	shards, _ := le.replicator.shards()
 	if len(quotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
 		return nil

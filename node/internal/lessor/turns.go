@@ -120,7 +120,7 @@ func (l *turnList) refresh() {
 
 func (l *turnList) updateLoop(ctx context.Context) {
 	le := l.r.lessor
-	for again := true; again; {
+	for again := true; again && l.r.replicator.AwaitBackground(ctx) == nil; {
 		le.mu.Lock()
 		l.outdated = false
 		le.mu.Unlock()

@@ -1,0 +1,249 @@
+package fallback
+
+import (
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/table"
+)
+
+// flow is one kind of work for one policy rule. While the arbiter is congested, each flow may start only
+// so many requests, so that a busy one delays no other (V19). Other work in the same shard shares the request.
+type flow struct {
+	rule string // empty for all that has no quota
+	kind flowKind
+}
+
+type flowKind int
+
+const (
+	flowHold    flowKind = iota // renewals and reclaims that never wait here, because V18 limits their writes
+	flowRenew                   // those that come early, or have a short TTL
+	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
+	flowChange                  // all other ops
+	flowRead
+	flowWait       // polls for waiters
+	flowBackground // other polls, expiries and turns; has no rule
+)
+
+const (
+	// A flow always gets one request for each shard in basePeriod, divided among the members. Renewals get one in
+	// holdPeriod, so that they finish within a client's request timeout. A quiet flow saves up one for each shard.
+	basePeriod, holdPeriod = 8 * time.Second, 2 * time.Second
+	// minHoldTTL is the shortest TTL whose renewals wait for maxWriteInterval.
+	minHoldTTL = 10 * time.Second
+
+	// Each flow also gets a spare rate, which has no limit at first. Congestion lowers it to firstSpare, and then
+	// halves it once in each decreaseInterval. It recovers slowly at first, and is back at maxSpare in 30 s.
+	firstSpare, maxSpare = 64, 1024
+	decreaseInterval     = 250 * time.Millisecond
+	spareOffset          = 8
+	spareDoubling        = 4 * time.Second
+
+	// maxBacklog is how long a rule's changes or renewals may have to wait before its acquires are rejected.
+	maxBacklog = time.Second
+)
+
+// flowLimiter paces the flows of one node with the generic cell rate algorithm (ITU-T I.371). It is safe for
+// concurrent use.
+type flowLimiter struct {
+	shards  uint32
+	created clock.Instant // flows have saved up nothing then, so that a takeover has the arbiter to itself
+	peers   atomic.Int32  // other members that have the same limits
+
+	mu          sync.Mutex             // guards the fields below; innermost lock
+	paidUntil   map[flow]clock.Instant // the end of the time that each flow's requests have used
+	congested   bool                   // spare and congestedAt are set
+	spare       float64
+	congestedAt clock.Instant
+}
+
+// reserve counts one request, and returns when it may start.
+func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
+	if f.kind == flowHold || f == (flow{kind: flowRenew}) {
+		return now
+	}
+	period, burst := basePeriod, float64(max(l.shards, leases.DefaultShards))
+	if f.kind == flowRenew {
+		period = holdPeriod
+	}
+	rate := burst / period.Seconds() / float64(1+l.peers.Load())
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	paid := max(l.paidUntil[f], l.created, now.Add(-seconds(burst/rate)))
+	if next := paid.Add(seconds(1 / rate)); !now.Before(next) {
+		l.paidUntil[f] = next
+		return now
+	}
+	start := max(paid, now)
+	l.paidUntil[f] = start.Add(seconds(1 / (rate + l.spareAt(now))))
+	return start
+}
+
+func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
+
+// spareAt returns the spare rate, which may be infinite. The caller must hold mu.
+func (l *flowLimiter) spareAt(now clock.Instant) float64 {
+	growth := math.Exp2(max(now.Sub(l.congestedAt)-loadWindow, 0).Seconds() / spareDoubling.Seconds())
+	spare := (l.spare+spareOffset)*growth - spareOffset
+	if !l.congested || spare > maxSpare {
+		return math.Inf(1)
+	}
+	return spare
+}
+
+// decrease lowers the spare rate.
+func (l *flowLimiter) decrease(now clock.Instant) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.congested || now.Sub(l.congestedAt) >= decreaseInterval {
+		l.spare, l.congested, l.congestedAt = min(l.spareAt(now)/2, firstSpare), true, now
+	}
+}
+
+// backlog returns how long a rule's next request of any of the kinds would have to wait.
+func (l *flowLimiter) backlog(rule string, now clock.Instant, kinds ...flowKind) (wait time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, kind := range kinds {
+		wait = max(wait, l.paidUntil[flow{rule, kind}].Sub(now))
+	}
+	return wait
+}
+
+// kindOf returns the kind of flow that op belongs to.
+func (s *Shard) kindOf(op table.Op, now clock.Instant) flowKind {
+	seen, ttl := s.known[op.Name], op.TTL
+	switch l := seen.lease; {
+	case !extends(op):
+		return flowChange
+	case s.known == nil: // the first read of the epoch
+		return flowHold
+	case l != nil && l.Token == op.Token && l.Session == op.Session && !l.Broken:
+		ttl = l.TTL
+	case op.Kind != table.KindReclaim || op.Epoch != s.cfg.Epoch || !s.reclaimable(op):
+		return flowUnknown
+	}
+	if ttl < minHoldTTL || seen.renewed && now.Sub(seen.first) < ttl/8 {
+		return flowRenew
+	}
+	return flowHold
+}
+
+// reclaimable reports whether the cache lacks op's lease, and its holder may still reclaim it.
+func (s *Shard) reclaimable(op table.Op) bool {
+	return s.Find(op.Name) == nil && !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < s.cfg.Epoch
+}
+
+// propose queues op, unless it returns an error. The caller must hold mu.
+func (d *shardDriver) propose(op table.Op, rule string, done Callback) error {
+	now := d.r.cfg.Clock.Now()
+	if op.Kind == table.KindAcquire &&
+		(d.pending(rule) >= maxGrantQueue || d.r.load.overloaded(now) ||
+			d.r.flows.backlog(rule, now, flowRenew, flowChange) > maxBacklog) {
+		return ErrOverloaded
+	}
+	reserved := d.reserve(flow{rule, d.shard.kindOf(op, now)}, now)
+	if op.Kind == table.KindRenew && now.Before(reserved.at) && d.shard.reclaimable(op) {
+		return d.shard.graceError(now) // a holder need not wait for a read that most likely says the same
+	}
+	reserved.pending++
+	d.shard.Propose(op, func(res table.Result, err error) {
+		reserved.pending--
+		d.deliver(func() { done(res, err) })
+	})
+	return nil
+}
+
+// reservation allows one flow to start an action in one shard.
+type reservation struct {
+	flow    flow
+	at      clock.Instant
+	pending int  // ops or reads that have no response yet
+	poll    bool // a poll or an expiry waits for it
+	used    bool // later work needs another; its own may be retried at once
+}
+
+func (r *reservation) needed() bool { return r.pending > 0 || r.poll }
+
+// reserve returns the reservation that new work of f joins. The caller must hold mu.
+func (d *shardDriver) reserve(f flow, now clock.Instant) *reservation {
+	for _, r := range d.reservations {
+		if r.flow == f && !r.used {
+			return r
+		}
+	}
+	r := &reservation{flow: f, at: d.r.flows.reserve(f, now)}
+	d.reservations = append(d.reservations, r)
+	return r
+}
+
+// pending returns the number of ops and reads of a rule that have no response yet. The caller must hold mu.
+func (d *shardDriver) pending(rule string) (n int) {
+	for _, r := range d.reservations {
+		if r.flow.rule == rule {
+			n += r.pending
+		}
+	}
+	return n
+}
+
+// next is Shard.Next, but returns no action until a reservation is due. The caller must hold mu.
+func (d *shardDriver) next() (Action, clock.Instant) {
+	now := d.r.cfg.Clock.Now()
+	if at := d.admittedAt(now); now.Before(at) {
+		return nil, at
+	}
+	d.shard.delayReads = !slices.ContainsFunc(d.reservations, func(r *reservation) bool {
+		return r.flow.kind == flowRead && r.needed() && !now.Before(r.at)
+	})
+	act, wake := d.shard.Next(now)
+	if at := d.admittedAt(now); act != nil && now.Before(at) { // Next has responded to all that was due
+		d.shard.postpone(now)
+		return nil, at
+	}
+	return act, wake
+}
+
+// admittedAt returns the first time at which the shard may have an action to start. The caller must hold mu.
+func (d *shardDriver) admittedAt(now clock.Instant) clock.Instant {
+	for _, r := range d.reservations {
+		r.poll = false
+	}
+	at := d.shard.nextRefresh(now)
+	if !now.Before(at) {
+		at = never
+		for rule := range d.waitingRules {
+			d.reserve(flow{rule, flowWait}, now).poll = true
+		}
+		if len(d.waitingRules) == 0 {
+			d.reserve(flow{kind: flowBackground}, now).poll = true
+		}
+	}
+	for _, r := range d.reservations {
+		if r.needed() {
+			at = min(at, r.at)
+		}
+	}
+	return at
+}
+
+// charge counts the action that is about to start against the reservations that are due.
+func (d *shardDriver) charge(now clock.Instant) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.reservations = slices.DeleteFunc(d.reservations, func(r *reservation) bool { return r.used && !r.needed() })
+	for _, r := range d.reservations {
+		if r.needed() && !now.Before(r.at) {
+			if r.used {
+				d.r.flows.reserve(r.flow, now)
+			}
+			r.used = true
+		}
+	}
+}
