@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/surveyor"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // scratchKey names the registers that take the writes of a measurement.
@@ -187,7 +188,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
-		Rules: a.cfg.hooks.Rules, Log: a.log, NameRule: a.cfg.Policy.RuleOf, CallerRule: ruleOf,
+		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.Policy.QuotaOf, CallerQuota: server.QuotaOf,
 		Peers:    fallbackPeers{a},
 		Key:      func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
 		TurnsKey: func(shard uint32) string { return authority.TurnsKey(a.cfg.ArbiterName, root.Cluster, shard) },

@@ -321,18 +321,17 @@ func (p *Policy) Quotas(verb Verb) (all []*leases.Quota) {
 	return all
 }
 
-// RuleOf returns the ID of the last quota below 100% whose rule allows acquiring name, or "".
-func (p *Policy) RuleOf(name string) string {
+// QuotaOf returns the last quota below 100% whose rule allows acquiring name, or nil.
+func (p *Policy) QuotaOf(name string) *leases.Quota {
 	if p == nil {
-		return ""
+		return nil
 	}
-	rules := p.current.Load().rules
-	for i := range slices.Backward(rules) {
-		if r := &rules[i]; r.quota.Partial() && r.quota.Match(name) && slices.Contains(r.Verbs, Acquire) {
-			return r.quota.ID
+	for _, r := range slices.Backward(p.current.Load().rules) {
+		if r.quota.Partial() && slices.Contains(r.Verbs, Acquire) && r.quota.Match(name) {
+			return r.quota
 		}
 	}
-	return ""
+	return nil
 }
 
 func validatePattern(p leases.Pattern) error {

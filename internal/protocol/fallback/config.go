@@ -27,10 +27,10 @@ type Config struct {
 	Standby bool         // slows InstallAll because another node is probably running it too
 	// TurnsKey returns the key of the register in which lessors order their waiters for a shard.
 	TurnsKey func(shard uint32) string
-	// NameRule and CallerRule, if not nil, identify the policy rule whose quota a name or a read counts against.
-	// They return "" if there is none. Rules share a congested arbiter equally.
-	NameRule   func(name string) string
-	CallerRule func(context.Context) string
+	// NameQuota and CallerQuota, if not nil, return the quota that an op or a read counts against, or nil.
+	// Quotas share a congested arbiter equally.
+	NameQuota   func(name string) *leases.Quota
+	CallerQuota func(context.Context) *leases.Quota
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)
@@ -42,11 +42,11 @@ const defaultTimeout = 3 * time.Second
 func (c Config) withDefaults() Config {
 	c.Timeout = cmp.Or(c.Timeout, defaultTimeout)
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
-	if c.NameRule == nil {
-		c.NameRule = func(string) string { return "" }
+	if c.NameQuota == nil {
+		c.NameQuota = func(string) *leases.Quota { return nil }
 	}
-	if c.CallerRule == nil {
-		c.CallerRule = func(context.Context) string { return "" }
+	if c.CallerQuota == nil {
+		c.CallerQuota = func(context.Context) *leases.Quota { return nil }
 	}
 	return c
 }

@@ -22,10 +22,10 @@ type shardDriver struct {
 	mu               sync.Mutex // guards the fields below
 	shard            *Shard
 	reservations     []*reservation
-	waiters          map[string]string // the rule of each name that clients wait for
-	waitingRules     map[string]int    // the number of those names
-	callbacks        []func()          // responses to deliver, in order
-	running          bool              // the run goroutine is active
+	waiters          map[string]rule // the rule of each name that clients wait for
+	waitingRules     map[rule]int    // the number of those names
+	callbacks        []func()        // responses to deliver, in order
+	running          bool            // the run goroutine is active
 	closed           bool
 	timer            *clock.Timer // calls advance; nil if nothing is scheduled
 	wake             clock.Instant
@@ -36,7 +36,7 @@ func newShardDriver(r *Replicator, index uint32) *shardDriver {
 	return &shardDriver{
 		r: r, index: index, renewalQueued: make(chan struct{}, 1), shard: NewShard(index, r.cfg.Shards, r.cfg.Rules,
 			arbiter.NewNonce),
-		waiters: map[string]string{}, waitingRules: map[string]int{},
+		waiters: map[string]rule{}, waitingRules: map[rule]int{},
 	}
 }
 
@@ -192,7 +192,7 @@ func linearizableRead[T any](
 		err  error
 	}
 	done := make(chan shown, 1)
-	f := flow{cmp.Or(d.r.cfg.CallerRule(ctx), d.r.cfg.NameRule(name)), flowRead}
+	f := flow{ruleOf(cmp.Or(d.r.cfg.CallerQuota(ctx), d.r.cfg.NameQuota(name))), flowRead}
 	if !d.update(func() {
 		reserved := d.reserve(f, d.r.cfg.Clock.Now())
 		reserved.pending++

@@ -15,8 +15,18 @@ import (
 // flow is one kind of work for one policy rule. While the arbiter is congested, each flow may start only
 // so many requests, so that a busy one delays no other (V19). Other work in the same shard shares the request.
 type flow struct {
-	rule string // empty for all that has no quota
+	rule rule
 	kind flowKind
+}
+
+// rule identifies a quota across reloads of the policy. The zero value stands for all that has no quota.
+type rule struct{ id, names string }
+
+func ruleOf(q *leases.Quota) rule {
+	if !q.Partial() {
+		return rule{}
+	}
+	return rule{q.ID, q.Rule}
 }
 
 type flowKind int
@@ -25,6 +35,7 @@ const (
 	flowHold    flowKind = iota // renewals and reclaims that never wait here, because V18 limits their writes
 	flowRenew                   // those that come early, or have a short TTL
 	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
+	flowBreak                   // so that an operator can end the leases of a busy rule
 	flowChange                  // all other ops
 	flowRead
 	flowWait       // polls for waiters
@@ -106,20 +117,34 @@ func (l *flowLimiter) decrease(now clock.Instant) {
 	}
 }
 
-// backlog returns how long a rule's next request of any of the kinds would have to wait.
-func (l *flowLimiter) backlog(rule string, now clock.Instant, kinds ...flowKind) (wait time.Duration) {
+// backlog returns how long a rule's next change or paced renewal would have to wait.
+func (l *flowLimiter) backlog(r rule, now clock.Instant) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, kind := range kinds {
-		wait = max(wait, l.paidUntil[flow{rule, kind}].Sub(now))
+	return max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}], now).Sub(now)
+}
+
+// use lists the flows of clients that have to wait.
+func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for f, until := range l.paidUntil {
+		if now.Before(until) && f.kind != flowBackground {
+			all = append(all, leases.QuotaUse{
+				Rule: f.rule.names, Resource: leases.QuotaArbiterWait, Flag: "the arbiter's capacity",
+				Used: int(until.Sub(now).Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
+			})
+		}
 	}
-	return wait
+	return all
 }
 
 // kindOf returns the kind of flow that op belongs to.
 func (s *Shard) kindOf(op table.Op, now clock.Instant) flowKind {
 	seen, ttl := s.known[op.Name], op.TTL
 	switch l := seen.lease; {
+	case op.Kind == table.KindBreak:
+		return flowBreak
 	case !extends(op):
 		return flowChange
 	case s.known == nil: // the first read of the epoch
@@ -141,11 +166,11 @@ func (s *Shard) reclaimable(op table.Op) bool {
 }
 
 // propose queues op, unless it returns an error. The caller must hold mu.
-func (d *shardDriver) propose(op table.Op, rule string, done Callback) error {
+func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 	now := d.r.cfg.Clock.Now()
 	if op.Kind == table.KindAcquire &&
 		(d.pending(rule) >= maxGrantQueue || d.r.load.overloaded(now) ||
-			d.r.flows.backlog(rule, now, flowRenew, flowChange) > maxBacklog) {
+			d.r.flows.backlog(rule, now) > maxBacklog) {
 		return ErrOverloaded
 	}
 	reserved := d.reserve(flow{rule, d.shard.kindOf(op, now)}, now)
@@ -184,7 +209,7 @@ func (d *shardDriver) reserve(f flow, now clock.Instant) *reservation {
 }
 
 // pending returns the number of ops and reads of a rule that have no response yet. The caller must hold mu.
-func (d *shardDriver) pending(rule string) (n int) {
+func (d *shardDriver) pending(rule rule) (n int) {
 	for _, r := range d.reservations {
 		if r.flow.rule == rule {
 			n += r.pending

@@ -346,7 +346,8 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 		}
 		return wait
 	}
-	busy := flow{"tenant", flowChange}
+	tenant := rule{id: "tenant"}
+	busy := flow{tenant, flowChange}
 	if wait := lastStart(busy, 1000); wait != 0 {
 		t.Errorf("without congestion, a request waits for %v", wait)
 	}
@@ -357,12 +358,12 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	if wait := lastStart(busy, 31); wait.Round(time.Second) != 10*time.Second {
 		t.Errorf("30 requests take %v, want 10 saved up and then 2 per second", wait)
 	}
-	for _, f := range []flow{{"other", flowChange}, {"tenant", flowRead}, {"", flowChange}} {
+	for _, f := range []flow{{rule{id: "other"}, flowChange}, {tenant, flowRead}, {kind: flowChange}} {
 		if wait := lastStart(f, leases.DefaultShards); wait != 0 {
 			t.Errorf("%v waits for %v", f, wait)
 		}
 	}
-	if wait := max(lastStart(flow{"tenant", flowHold}, 1000), lastStart(flow{"", flowRenew}, 1000)); wait != 0 {
+	if wait := max(lastStart(flow{tenant, flowHold}, 1000), lastStart(flow{kind: flowRenew}, 1000)); wait != 0 {
 		t.Errorf("an exempt renewal waits for %v", wait)
 	}
 	now = now.Add(30 * time.Second)

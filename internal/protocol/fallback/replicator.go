@@ -92,7 +92,7 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 // Propose queues op without blocking. If it returns an error, it does not call done. The error is
 // ErrOverloaded for an acquire, or matches leases.ErrUnavailable after Close.
 func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
-	d, rule := r.driverFor(op.Name), r.cfg.NameRule(op.Name)
+	d, rule := r.driverFor(op.Name), ruleOf(r.cfg.NameQuota(op.Name))
 	if !d.update(func() { err = d.propose(op, rule, done) }) {
 		return errClosed
 	}
@@ -106,20 +106,8 @@ func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 	return err
 }
 
-// QuotaUse returns how long the work of each quota, and of all other clients, must wait for a congested arbiter.
-func (r *Replicator) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
-	use := func(id, rule string) leases.QuotaUse {
-		wait := r.flows.backlog(id, r.cfg.Clock.Now(), flowRenew, flowUnknown, flowChange, flowRead)
-		return leases.QuotaUse{
-			Rule: rule, Resource: leases.QuotaArbiterWait,
-			Used: int(wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()), Flag: "the arbiter's capacity",
-		}
-	}
-	for _, q := range quotas {
-		all = append(all, use(q.ID, q.Rule))
-	}
-	return append(all, use("", ""))
-}
+// QuotaUse returns how long the work of clients must wait for a congested arbiter. A rule may appear several times.
+func (r *Replicator) QuotaUse() []leases.QuotaUse { return r.flows.use(r.cfg.Clock.Now()) }
 
 // AwaitBackground waits until a request that no client depends on may start, or until ctx is done.
 func (r *Replicator) AwaitBackground(ctx context.Context) error {
@@ -182,7 +170,7 @@ func (r *Replicator) TrackWaiter(name string, waiting bool) {
 			}
 		}
 		if waiting {
-			d.waiters[name] = r.cfg.NameRule(name)
+			d.waiters[name] = ruleOf(r.cfg.NameQuota(name))
 			d.waitingRules[d.waiters[name]]++
 		}
 		d.shard.SetHasWaiters(len(d.waiters) > 0)

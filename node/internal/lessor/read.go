@@ -133,7 +133,7 @@ func (le *Lessor) Stats() Stats {
 func (le *Lessor) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
 	all := le.leaseUse(quotas)
 	if r, ok := le.replicator.(*fallbackReplicator); ok {
-		all = append(all, r.replicator.QuotaUse(quotas)...)
+		all = append(all, r.replicator.QuotaUse()...)
 	}
 	return all
 }
