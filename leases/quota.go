@@ -152,7 +152,7 @@ func (q *Quota) Counts() (all []QuotaUse) {
 	return all
 }
 
-// QuotaUse is how much of one resource a rule uses, or all clients if Rule is empty and Flag is set.
+// QuotaUse is how much of one resource a rule uses, or all clients if Flag is set.
 type QuotaUse struct {
 	Rule, Resource string
 	Used, Limit    int

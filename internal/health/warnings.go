@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -18,8 +19,19 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			continue
 		}
 		user := "the policy rule for " + cmp.Or(q.Rule, "some names")
-		if q.Flag != "" && q.Rule == "" {
+		if q.Flag != "" {
 			user = "the cluster"
+		}
+		if q.Resource == leases.QuotaArbiterWait {
+			add(
+				fmt.Sprintf(
+					"the arbiter is overloaded, so requests under %s wait for %.1fs",
+					user,
+					float64(q.Used)/1000,
+				),
+				"stop the client that causes the load, or raise the arbiter's capacity",
+			)
+			continue
 		}
 		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
 			"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
@@ -40,9 +41,10 @@ func (u usage) String() string {
 // times out still uses its turn.
 type loadTest struct {
 	*Cluster
-	holders  []*Client
-	holds    []*Hold
-	throttle atomic.Bool // reject requests instead of building a long queue
+	holders     []*Client
+	holds       []*Hold
+	throttle    atomic.Bool // reject requests instead of building a long queue
+	failScratch atomic.Bool // reject the requests with which a failback tests the arbiter
 
 	mu   sync.Mutex // guards the fields below
 	free time.Time  // when the queue becomes empty
@@ -97,7 +99,8 @@ func (l *loadTest) enqueue(call faulty.Call, rate int) (time.Duration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	wait := max(time.Until(l.free), 0) + time.Second/time.Duration(rate)
-	if l.throttle.Load() && wait > 100*time.Millisecond {
+	if l.throttle.Load() && wait > 100*time.Millisecond ||
+		l.failScratch.Load() && strings.Contains(call.Key, "/scratch/") {
 		return 0, false
 	}
 	l.free = time.Now().Add(wait)
@@ -434,4 +437,41 @@ func TestLoadOnThreeStoresLosesNoLease(t *testing.T) {
 		phase("handover")
 		phase("fallback")
 	}})
+}
+
+// While failbacks fail, each member forms a group of its own. They must not all test the arbiter at once.
+func TestFailbackAfterFailedAttemptsNeedsLittleCapacity(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	runLoadTest(t, 0, leases.DefaultShards, 100, func(l *loadTest) {
+		l.hold(4, 2, leases.DefaultTTL, 0, 1)
+		l.failScratch.Store(true)
+		l.KillSite("b")
+		time.Sleep(2 * time.Minute)
+		for _, i := range l.NodesAt("b") {
+			l.Start(i)
+		}
+		time.Sleep(3 * time.Minute)
+		l.failScratch.Store(false)
+		l.checkJobsRun(3 * time.Minute)
+		if root := l.Root(); root.Mode != authority.Raft {
+			l.Violationf("the cluster is in %s mode: %s", root.Mode, root.Failback.Cause)
+		}
+	})
+}
+
+func TestRunsAreListedThroughASmallArbiter(t *testing.T) {
+	t.Parallel()
+	runLoadTest(t, 0, leases.DefaultShards, 60, func(l *loadTest) {
+		conn, err := transport.Dial(transport.DialConfig{Addrs: l.Addrs(), Network: l.Net.Host("operator")})
+		if err != nil {
+			l.t.Fatal(err)
+		}
+		defer conn.Close()
+		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+		defer cancel()
+		if _, err := conn.Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: 1}); err != nil {
+			l.Violationf("%w", err)
+		}
+	})
 }

@@ -107,7 +107,8 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		return nil // holders may still reclaim their leases (F1)
 	}
 	failures := root.Failback.Failures
-	if m.on(rules.FailbackBackoff) && failures > 0 && now.Sub(m.failbackFrom) < FailbackBackoff(failures) {
+	if m.on(rules.FailbackBackoff) && failures > 0 &&
+		now.Sub(m.failbackFrom) < FailbackBackoff(failures)+m.retryDelay() {
 		return nil // each attempt interrupts service (V22)
 	}
 	if m.on(rules.FailbackSettles) && root.followsTakeover() && now.Sub(m.epochFrom) < m.lease() {
@@ -117,6 +118,17 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		return m.startImport(now)
 	}
 	return m.verifyAndImport(now)
+}
+
+// retryDelay returns how long this leader leaves a failed failback to others. By then every node may have formed a
+// group, and simultaneous verifications would overload the arbiter. A different node goes first each time.
+func (m *Machine) retryDelay() time.Duration {
+	root, nodes := &m.r.root, max(len(m.node.Alive), m.rank())
+	if m.leader.group == root.Group || root.Failback.Forced || m.forcedRebootstraps > 0 {
+		return 0
+	}
+	ahead := (m.rank() + nodes - int(root.Failback.Failures)%nodes) % nodes
+	return time.Duration(ahead) * (2*timing.VerifyLimit + time.Second)
 }
 
 // verifyAndImport starts an import after a recent, successful verification (F0). It records a failure

@@ -25,16 +25,22 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	if m.forcedRebootstraps > 0 {
 		return true
 	}
+	rank := m.rank()
+	if !m.on(rules.RebootstrapOrder) && rank > 1 {
+		return false
+	}
+	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
+}
+
+// rank returns this node's position, from 1, among the names of the live nodes.
+func (m *Machine) rank() int {
 	rank := 1
 	for _, name := range m.node.Alive {
 		if name < m.cfg.Name {
 			rank++
 		}
 	}
-	if !m.on(rules.RebootstrapOrder) && rank > 1 {
-		return false
-	}
-	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
+	return rank
 }
 
 // rebootstrap forms a new group, unless something prevents it.

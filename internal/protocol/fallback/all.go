@@ -89,7 +89,8 @@ func VerifyAll(
 		}
 	}
 	return errs.Errorf(leases.ErrExhausted,
-		"the arbiter is too slow: %d of %d shards were verified in %v; run coordd arbiter check",
+		"the arbiter is too slow: %d of %d shards were verified in %v; reduce its load or raise its capacity, "+
+			"and run coordd arbiter check",
 		verified.Load(), cfg.Shards.Count, limit)
 }
 

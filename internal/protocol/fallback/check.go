@@ -11,7 +11,12 @@ import (
 // leases.ErrUnavailable. The caller must allow for the grace period, in which a missing lease can
 // still be reclaimed.
 func (r *Replicator) Check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
-	return linearizableRead(ctx, r.driverFor(h.Name), h.Name, func(s *Shard) leases.CheckResult { return s.check(h) })
+	return linearizableRead(
+		ctx,
+		r.driverFor(h.Name),
+		r.readFlow(ctx, h.Name),
+		func(s *Shard) leases.CheckResult { return s.check(h) },
+	)
 }
 
 // check needs only this shard's counter, because no other shard issues tokens for the name.

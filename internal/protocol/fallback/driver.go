@@ -1,7 +1,6 @@
 package fallback
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -133,7 +132,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	defer d.mu.Unlock()
 	events = report(cfg.Clock.Now())
 	if d.r.load.overloaded(cfg.Clock.Now()) {
-		d.shard.shed()
+		d.shard.shed(func(name string) error { return d.r.flows.checkGrant(ruleOf(cfg.NameQuota(name)), true, now) })
 	}
 	if epoch := d.shard.Superseded(); epoch != 0 {
 		d.r.notifySuperseded(epoch)
@@ -185,14 +184,13 @@ func (d *shardDriver) stopTimer() {
 
 // linearizableRead waits for a read that starts after the call, then returns the result of get.
 func linearizableRead[T any](
-	ctx context.Context, d *shardDriver, name string, get func(*Shard) T,
+	ctx context.Context, d *shardDriver, f flow, get func(*Shard) T,
 ) (seen T, err error) {
 	type shown struct {
 		seen T
 		err  error
 	}
 	done := make(chan shown, 1)
-	f := flow{ruleOf(cmp.Or(d.r.cfg.CallerQuota(ctx), d.r.cfg.NameQuota(name))), flowRead}
 	if !d.update(func() {
 		reserved := d.reserve(f, d.r.cfg.Clock.Now())
 		reserved.pending++

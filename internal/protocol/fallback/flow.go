@@ -1,12 +1,15 @@
 package fallback
 
 import (
+	"cmp"
+	"log/slog"
 	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -38,6 +41,7 @@ const (
 	flowBreak                   // so that an operator can end the leases of a busy rule
 	flowChange                  // all other ops
 	flowRead
+	flowList       // reads of all shards; see admitList
 	flowWait       // polls for waiters
 	flowBackground // other polls, expiries and turns; has no rule
 )
@@ -58,6 +62,8 @@ const (
 
 	// maxBacklog is how long a rule's changes or renewals may have to wait before its acquires are rejected.
 	maxBacklog = time.Second
+	// reportPeriod is how long a rule's wait stays visible, so that a steady overload gives a steady alert.
+	reportPeriod = 30 * time.Second
 )
 
 // flowLimiter paces the flows of one node with the generic cell rate algorithm (ITU-T I.371). It is safe for
@@ -66,26 +72,65 @@ type flowLimiter struct {
 	shards  uint32
 	created clock.Instant // flows have saved up nothing then, so that a takeover has the arbiter to itself
 	peers   atomic.Int32  // other members that have the same limits
+	log     *slog.Logger
 
 	mu          sync.Mutex             // guards the fields below; innermost lock
 	paidUntil   map[flow]clock.Instant // the end of the time that each flow's requests have used
-	congested   bool                   // spare and congestedAt are set
+	waits       map[rule]recentWait
+	congested   bool // spare and congestedAt are set
 	spare       float64
 	congestedAt clock.Instant
 }
 
+// recentWait is a rule's longest wait, or its latest above maxBacklog.
+type recentWait struct {
+	wait  time.Duration
+	until clock.Instant
+}
+
+func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLimiter {
+	return &flowLimiter{
+		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
+	}
+}
+
 // reserve counts one request, and returns when it may start.
 func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
-	if f.kind == flowHold || f == (flow{kind: flowRenew}) {
+	if f.kind == flowHold || f.kind == flowList || f == (flow{kind: flowRenew}) {
 		return now
 	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	start := l.pay(f, now)
+	if f.kind != flowBackground {
+		l.recordWait(f.rule, start.Sub(now), now)
+	}
+	return start
+}
+
+// admitList counts a read of each shard and returns now, or returns when to ask again. A list that waited
+// for each read would time out halfway.
+func (l *flowLimiter) admitList(r rule, now clock.Instant) clock.Instant {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := flow{r, flowList}
+	if until := l.paidUntil[f]; now.Before(until) {
+		l.recordWait(r, until.Sub(now), now)
+		return until
+	}
+	for range l.shards {
+		l.pay(f, now)
+	}
+	return now
+}
+
+// pay returns the start of f's next request. The caller must hold mu.
+func (l *flowLimiter) pay(f flow, now clock.Instant) clock.Instant {
 	period, burst := basePeriod, float64(max(l.shards, leases.DefaultShards))
 	if f.kind == flowRenew {
 		period = holdPeriod
 	}
 	rate := burst / period.Seconds() / float64(1+l.peers.Load())
-	l.mu.Lock()
-	defer l.mu.Unlock()
 	paid := max(l.paidUntil[f], l.created, now.Add(-seconds(burst/rate)))
 	if next := paid.Add(seconds(1 / rate)); !now.Before(next) {
 		l.paidUntil[f] = next
@@ -94,6 +139,21 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	start := max(paid, now)
 	l.paidUntil[f] = start.Add(seconds(1 / (rate + l.spareAt(now))))
 	return start
+}
+
+// recordWait must be called with mu held.
+func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) {
+	recent := l.waits[r]
+	if !now.Before(recent.until) {
+		recent = recentWait{}
+	}
+	if wait > min(recent.wait, maxBacklog) {
+		l.waits[r] = recentWait{wait, now.Add(reportPeriod)}
+	}
+	if wait > maxBacklog && recent.wait <= maxBacklog {
+		l.log.Warn("arbiter is overloaded; delaying the requests of a busy policy rule",
+			"rule", cmp.Or(r.names, "clients without a quota"))
+	}
 }
 
 func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
@@ -117,22 +177,43 @@ func (l *flowLimiter) decrease(now clock.Instant) {
 	}
 }
 
-// backlog returns how long a rule's next change or paced renewal would have to wait.
-func (l *flowLimiter) backlog(r rule, now clock.Instant) time.Duration {
+// checkGrant returns an error if a rule's acquires must be rejected. While the arbiter is overloaded, that is so
+// unless another rule is the cause.
+func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}], now).Sub(now)
+	backlog := max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}], now).Sub(now)
+	switch {
+	case backlog > maxBacklog && r != rule{}:
+		return errs.Errorf(
+			ErrOverloaded,
+			"%v: the arbiter is overloaded, and the policy rule for %s has used its share; "+
+				"make fewer requests, or raise the arbiter's capacity",
+			leases.ErrExhausted,
+			r.names,
+		)
+	case backlog > maxBacklog:
+		return ErrOverloaded
+	case !overloaded:
+		return nil
+	}
+	for other, recent := range l.waits {
+		if other != r && backlog == 0 && recent.wait > maxBacklog && now.Before(recent.until) {
+			return nil
+		}
+	}
+	return ErrOverloaded
 }
 
-// use lists the flows of clients that have to wait.
+// use lists the rules that have had to wait recently.
 func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for f, until := range l.paidUntil {
-		if now.Before(until) && f.kind != flowBackground {
+	for r, recent := range l.waits {
+		if now.Before(recent.until) {
 			all = append(all, leases.QuotaUse{
-				Rule: f.rule.names, Resource: leases.QuotaArbiterWait, Flag: "the arbiter's capacity",
-				Used: int(until.Sub(now).Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
+				Rule: r.names, Resource: leases.QuotaArbiterWait,
+				Used: int(recent.wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
 			})
 		}
 	}
@@ -168,10 +249,13 @@ func (s *Shard) reclaimable(op table.Op) bool {
 // propose queues op, unless it returns an error. The caller must hold mu.
 func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 	now := d.r.cfg.Clock.Now()
-	if op.Kind == table.KindAcquire &&
-		(d.pending(rule) >= maxGrantQueue || d.r.load.overloaded(now) ||
-			d.r.flows.backlog(rule, now) > maxBacklog) {
-		return ErrOverloaded
+	if op.Kind == table.KindAcquire {
+		if err := d.r.flows.checkGrant(rule, d.r.load.overloaded(now), now); err != nil {
+			return err
+		}
+		if d.pending(rule) >= maxGrantQueue {
+			return ErrOverloaded
+		}
 	}
 	reserved := d.reserve(flow{rule, d.shard.kindOf(op, now)}, now)
 	if op.Kind == table.KindRenew && now.Before(reserved.at) && d.shard.reclaimable(op) {
@@ -225,7 +309,7 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 		return nil, at
 	}
 	d.shard.delayReads = !slices.ContainsFunc(d.reservations, func(r *reservation) bool {
-		return r.flow.kind == flowRead && r.needed() && !now.Before(r.at)
+		return (r.flow.kind == flowRead || r.flow.kind == flowList) && r.needed() && !now.Before(r.at)
 	})
 	act, wake := d.shard.Next(now)
 	if at := d.admittedAt(now); act != nil && now.Before(at) { // Next has responded to all that was due

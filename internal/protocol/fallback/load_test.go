@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -14,7 +15,6 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 )
 
@@ -338,7 +338,7 @@ func TestBackToBackWriterStarvesNoNodeAtASlowArbiter(t *testing.T) {
 
 func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	now := never / 2
-	l := flowLimiter{shards: leases.DefaultShards, paidUntil: map[flow]clock.Instant{}}
+	l := newFlowLimiter(leases.DefaultShards, 0, slog.New(slog.DiscardHandler))
 	l.peers.Store(3)
 	lastStart := func(f flow, n int) (wait time.Duration) {
 		for range n {
@@ -366,7 +366,23 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	if wait := max(lastStart(flow{tenant, flowHold}, 1000), lastStart(flow{kind: flowRenew}, 1000)); wait != 0 {
 		t.Errorf("an exempt renewal waits for %v", wait)
 	}
-	now = now.Add(30 * time.Second)
+	for r, refused := range map[rule]bool{tenant: true, {id: "quiet"}: false} {
+		if err := l.checkGrant(r, true, now); errors.Is(err, ErrOverloaded) != refused {
+			t.Errorf("an acquire of %v got %v", r, err)
+		}
+	}
+	for i, admitted := range []bool{true, true, false} {
+		if (l.admitList(tenant, now) == now) != admitted {
+			t.Errorf("list %d: want admitted = %v", i, admitted)
+		}
+	}
+	if all := l.use(now.Add(reportPeriod - 1)); len(all) != 1 || all[0].Ratio() < 1 {
+		t.Errorf("got %v, want the tenant above its limit", all)
+	}
+	now = now.Add(reportPeriod)
+	if all, err := l.use(now), l.checkGrant(rule{id: "quiet"}, true, now); all != nil || err == nil {
+		t.Errorf("got %v and %v, want no rule as the cause, and so no grants under overload", all, err)
+	}
 	if wait := lastStart(busy, 1000); wait != 0 {
 		t.Errorf("30 s after the congestion, a request waits for %v", wait)
 	}

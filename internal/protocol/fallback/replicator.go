@@ -1,6 +1,7 @@
 package fallback
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -27,7 +28,7 @@ type Replicator struct {
 	running    sync.WaitGroup
 	superseded chan uint32
 	load       loadMonitor
-	flows      flowLimiter
+	flows      *flowLimiter
 
 	renewalSlots, otherSlots chan struct{} // semaphores for store requests
 
@@ -42,7 +43,7 @@ func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
 	r.renewalSlots, r.otherSlots = make(chan struct{}, renewalSlots), make(chan struct{}, otherSlots)
-	r.flows = flowLimiter{shards: cfg.Shards.Count, created: cfg.Clock.Now(), paidUntil: map[flow]clock.Instant{}}
+	r.flows = newFlowLimiter(cfg.Shards.Count, cfg.Clock.Now(), r.cfg.Log)
 	for k := range r.cfg.Shards.Count {
 		r.drivers = append(r.drivers, newShardDriver(r, k))
 	}
@@ -89,8 +90,8 @@ func (r *Replicator) Serve(cfg EpochConfig) {
 // reread the root register. Only the highest epoch is buffered.
 func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 
-// Propose queues op without blocking. If it returns an error, it does not call done. The error is
-// ErrOverloaded for an acquire, or matches leases.ErrUnavailable after Close.
+// Propose queues op without blocking. If it returns an error, it does not call done. The error matches
+// ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close.
 func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 	d, rule := r.driverFor(op.Name), ruleOf(r.cfg.NameQuota(op.Name))
 	if !d.update(func() { err = d.propose(op, rule, done) }) {
@@ -106,7 +107,7 @@ func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 	return err
 }
 
-// QuotaUse returns how long the work of clients must wait for a congested arbiter. A rule may appear several times.
+// QuotaUse returns how long the work of clients must wait for a congested arbiter.
 func (r *Replicator) QuotaUse() []leases.QuotaUse { return r.flows.use(r.cfg.Clock.Now()) }
 
 // AwaitBackground waits until a request that no client depends on may start, or until ctx is done.
@@ -141,16 +142,42 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match
 // leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {
-	_, err := linearizableRead(ctx, r.driverFor(name), name, (*Shard).Leases)
+	_, err := linearizableRead(ctx, r.driverFor(name), r.readFlow(ctx, name), (*Shard).Leases)
 	return err
+}
+
+// readFlow returns the flow of a read by ctx's caller. A member reads on behalf of a client that may acquire name.
+func (r *Replicator) readFlow(ctx context.Context, name string) flow {
+	return flow{ruleOf(cmp.Or(r.cfg.CallerQuota(ctx), r.cfg.NameQuota(name))), flowRead}
+}
+
+// maxListWait leaves a list most of a client's request timeout. Another member may admit it sooner.
+const maxListWait = 500 * time.Millisecond
+
+// awaitList returns nil once a rule may read all shards.
+func (r *Replicator) awaitList(ctx context.Context, rule rule) error {
+	for end := r.cfg.Clock.Now().Add(maxListWait); ; {
+		now := r.cfg.Clock.Now()
+		at := r.flows.admitList(rule, now)
+		if at == now {
+			return nil
+		}
+		if end.Before(at) || clock.Wait(ctx, r.cfg.Clock, at) != nil {
+			return &leases.UnavailableError{Reason: "the arbiter is overloaded, so this node limits lists of leases"}
+		}
+	}
 }
 
 // ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
 // not a snapshot across shards. Errors match leases.ErrUnavailable.
 func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
+	list := flow{ruleOf(r.cfg.CallerQuota(ctx)), flowList}
+	if err := r.awaitList(ctx, list.rule); err != nil {
+		return nil, err
+	}
 	found := make([][]*leases.Lease, len(r.drivers))
 	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
-		found[i], err = linearizableRead(ctx, r.drivers[i], "", (*Shard).Leases)
+		found[i], err = linearizableRead(ctx, r.drivers[i], list, (*Shard).Leases)
 		return err
 	})
 	if err != nil {
