@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -71,6 +72,30 @@ func inSession(acquire bool, call func(context.Context, leases.Session, leases.R
 	}
 }
 
+// renewEverywhere renews the same leases in a loop at each node.
+func renewEverywhere(ctx context.Context, k tenant, name string) {
+	s, err := k.conn.Open(ctx, leases.ID{1}, "", func(leases.Event) {})
+	if err != nil {
+		return
+	}
+	defer s.Close()
+	var callers sync.WaitGroup
+	defer callers.Wait()
+	for i := range 64 {
+		callers.Go(func() {
+			req := leases.AcquireRequest{Name: fmt.Sprint(name, "/", i), Attempt: leases.ID{1}, TTL: leases.DefaultTTL}
+			var g leases.Grant
+			for ; ctx.Err() == nil && s.Err() == nil; pause(ctx, 50*time.Millisecond) {
+				if g.Token == 0 {
+					g, _ = s.Acquire(ctx, req)
+				} else {
+					s.Renew(ctx, []leases.Ref{{Name: req.Name, Token: g.Token}})
+				}
+			}
+		})
+	}
+}
+
 var tenantCalls = map[string]struct {
 	callers int // at each node
 	call    tenantCall
@@ -89,7 +114,8 @@ var tenantCalls = map[string]struct {
 		200,
 		func(ctx context.Context, k tenant, name string) { k.hold(ctx, name, leases.DefaultTTL, leases.Forever) },
 	},
-	"checks": {100, func(ctx context.Context, k tenant, name string) { k.Check(ctx, name, 1<<33+1) }},
+	"checks":            {100, func(ctx context.Context, k tenant, name string) { k.Check(ctx, name, 1<<33+1) }},
+	"loops of renewals": {1, renewEverywhere},
 	"unknown renewals": {1, inSession(false, func(ctx context.Context, s leases.Session, ref leases.Ref) {
 		s.Renew(ctx, []leases.Ref{ref})
 	})},
@@ -207,4 +233,23 @@ func TestQuotaEndsNoLeaseOfALargeRule(t *testing.T) {
 		c.loseProvider("a")
 		l.checkJobsRun(30 * time.Second)
 	}})
+}
+
+// Fewer requests would not help an arbiter that is slow for another reason.
+func TestQuotaEndsNoLeaseInALatencySpike(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	cfg := TwoSites()
+	cfg.Policy = twoRules
+	runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
+		l.handOver("fallback")
+		time.Sleep(time.Second) // until every node serves
+		l.hold(100, 4, 5*time.Second, 0, 1, 2, 3)
+		for i := range l.Size() {
+			l.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+				return faulty.Fault{Before: faulty.Delay(l.True, 220*time.Millisecond)}
+			})
+		}
+		time.Sleep(10 * time.Second)
+	})
 }

@@ -124,9 +124,8 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
 	now := cfg.Clock.Now()
-	if d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err); d.r.load.congested(now) {
-		d.r.flows.decrease(now)
-	}
+	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
+	d.r.flows.record(now.Sub(began), err, now)
 	d.r.logReachability(err)
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -1,15 +1,8 @@
 package fallback
 
 import (
-	"cmp"
-	"log/slog"
-	"math"
 	"slices"
-	"sync"
-	"sync/atomic"
-	"time"
 
-	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -35,8 +28,8 @@ func ruleOf(q *leases.Quota) rule {
 type flowKind int
 
 const (
-	flowHold    flowKind = iota // renewals and reclaims that never wait here, because V18 limits their writes
-	flowRenew                   // those that come early, or have a short TTL
+	flowResume  flowKind = iota // the first renewals and reclaims of leases from earlier epochs; they never wait
+	flowRenew                   // later ones
 	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
 	flowBreak                   // so that an operator can end the leases of a busy rule
 	flowChange                  // all other ops
@@ -46,199 +39,26 @@ const (
 	flowBackground // other polls, expiries and turns; has no rule
 )
 
-const (
-	// A flow always gets one request for each shard in basePeriod, divided among the members. Renewals get one in
-	// holdPeriod, so that they finish within a client's request timeout. A quiet flow saves up one for each shard.
-	basePeriod, holdPeriod = 8 * time.Second, 2 * time.Second
-	// minHoldTTL is the shortest TTL whose renewals wait for maxWriteInterval.
-	minHoldTTL = 10 * time.Second
-
-	// Each flow also gets a spare rate, which has no limit at first. Congestion lowers it to firstSpare, and then
-	// halves it once in each decreaseInterval. It recovers slowly at first, and is back at maxSpare in 30 s.
-	firstSpare, maxSpare = 64, 1024
-	decreaseInterval     = 250 * time.Millisecond
-	spareOffset          = 8
-	spareDoubling        = 4 * time.Second
-
-	// maxBacklog is how long a rule's changes or renewals may have to wait before its acquires are rejected.
-	maxBacklog = time.Second
-	// reportPeriod is how long a rule's wait stays visible, so that a steady overload gives a steady alert.
-	reportPeriod = 30 * time.Second
-)
-
-// flowLimiter paces the flows of one node with the generic cell rate algorithm (ITU-T I.371). It is safe for
-// concurrent use.
-type flowLimiter struct {
-	shards  uint32
-	created clock.Instant // flows have saved up nothing then, so that a takeover has the arbiter to itself
-	peers   atomic.Int32  // other members that have the same limits
-	log     *slog.Logger
-
-	mu          sync.Mutex             // guards the fields below; innermost lock
-	paidUntil   map[flow]clock.Instant // the end of the time that each flow's requests have used
-	waits       map[rule]recentWait
-	congested   bool // spare and congestedAt are set
-	spare       float64
-	congestedAt clock.Instant
-}
-
-// recentWait is a rule's longest wait, or its latest above maxBacklog.
-type recentWait struct {
-	wait  time.Duration
-	until clock.Instant
-}
-
-func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLimiter {
-	return &flowLimiter{
-		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
-	}
-}
-
-// reserve counts one request, and returns when it may start.
-func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
-	if f.kind == flowHold || f.kind == flowList || f == (flow{kind: flowRenew}) {
-		return now
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	start := l.pay(f, now)
-	if f.kind != flowBackground {
-		l.recordWait(f.rule, start.Sub(now), now)
-	}
-	return start
-}
-
-// admitList counts a read of each shard and returns now, or returns when to ask again. A list that waited
-// for each read would time out halfway.
-func (l *flowLimiter) admitList(r rule, now clock.Instant) clock.Instant {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	f := flow{r, flowList}
-	if until := l.paidUntil[f]; now.Before(until) {
-		l.recordWait(r, until.Sub(now), now)
-		return until
-	}
-	for range l.shards {
-		l.pay(f, now)
-	}
-	return now
-}
-
-// pay returns the start of f's next request. The caller must hold mu.
-func (l *flowLimiter) pay(f flow, now clock.Instant) clock.Instant {
-	period, burst := basePeriod, float64(max(l.shards, leases.DefaultShards))
-	if f.kind == flowRenew {
-		period = holdPeriod
-	}
-	rate := burst / period.Seconds() / float64(1+l.peers.Load())
-	paid := max(l.paidUntil[f], l.created, now.Add(-seconds(burst/rate)))
-	if next := paid.Add(seconds(1 / rate)); !now.Before(next) {
-		l.paidUntil[f] = next
-		return now
-	}
-	start := max(paid, now)
-	l.paidUntil[f] = start.Add(seconds(1 / (rate + l.spareAt(now))))
-	return start
-}
-
-// recordWait must be called with mu held.
-func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) {
-	recent := l.waits[r]
-	if !now.Before(recent.until) {
-		recent = recentWait{}
-	}
-	if wait > min(recent.wait, maxBacklog) {
-		l.waits[r] = recentWait{wait, now.Add(reportPeriod)}
-	}
-	if wait > maxBacklog && recent.wait <= maxBacklog {
-		l.log.Warn("arbiter is overloaded; delaying the requests of a busy policy rule",
-			"rule", cmp.Or(r.names, "clients without a quota"))
-	}
-}
-
-func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
-
-// spareAt returns the spare rate, which may be infinite. The caller must hold mu.
-func (l *flowLimiter) spareAt(now clock.Instant) float64 {
-	growth := math.Exp2(max(now.Sub(l.congestedAt)-loadWindow, 0).Seconds() / spareDoubling.Seconds())
-	spare := (l.spare+spareOffset)*growth - spareOffset
-	if !l.congested || spare > maxSpare {
-		return math.Inf(1)
-	}
-	return spare
-}
-
-// decrease lowers the spare rate.
-func (l *flowLimiter) decrease(now clock.Instant) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if !l.congested || now.Sub(l.congestedAt) >= decreaseInterval {
-		l.spare, l.congested, l.congestedAt = min(l.spareAt(now)/2, firstSpare), true, now
-	}
-}
-
-// checkGrant returns an error if a rule's acquires must be rejected. While the arbiter is overloaded, that is so
-// unless another rule is the cause.
-func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	backlog := max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}], now).Sub(now)
-	switch {
-	case backlog > maxBacklog && r != rule{}:
-		return errs.Errorf(
-			ErrOverloaded,
-			"%v: the arbiter is overloaded, and the policy rule for %s has used its share; "+
-				"make fewer requests, or raise the arbiter's capacity",
-			leases.ErrExhausted,
-			r.names,
-		)
-	case backlog > maxBacklog:
-		return ErrOverloaded
-	case !overloaded:
-		return nil
-	}
-	for other, recent := range l.waits {
-		if other != r && backlog == 0 && recent.wait > maxBacklog && now.Before(recent.until) {
-			return nil
-		}
-	}
-	return ErrOverloaded
-}
-
-// use lists the rules that have had to wait recently.
-func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for r, recent := range l.waits {
-		if now.Before(recent.until) {
-			all = append(all, leases.QuotaUse{
-				Rule: r.names, Resource: leases.QuotaArbiterWait,
-				Used: int(recent.wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
-			})
-		}
-	}
-	return all
-}
+func (k flowKind) extends() bool { return k <= flowUnknown }
 
 // kindOf returns the kind of flow that op belongs to.
-func (s *Shard) kindOf(op table.Op, now clock.Instant) flowKind {
-	seen, ttl := s.known[op.Name], op.TTL
-	switch l := seen.lease; {
+func (s *Shard) kindOf(op table.Op) flowKind {
+	seen := s.known[op.Name]
+	held := seen.lease != nil && seen.lease.Token == op.Token && seen.lease.Session == op.Session
+	reclaim := op.Kind == table.KindReclaim
+	switch {
 	case op.Kind == table.KindBreak:
 		return flowBreak
 	case !extends(op):
 		return flowChange
 	case s.known == nil: // the first read of the epoch
-		return flowHold
-	case l != nil && l.Token == op.Token && l.Session == op.Session && !l.Broken:
-		ttl = l.TTL
-	case op.Kind != table.KindReclaim || op.Epoch != s.cfg.Epoch || !s.reclaimable(op):
+		return flowResume
+	case reclaim && (op.Epoch != s.cfg.Epoch || op.TTL > s.cfg.Ceiling), !held && !(reclaim && s.reclaimable(op)):
 		return flowUnknown
-	}
-	if ttl < minHoldTTL || seen.renewed && now.Sub(seen.first) < ttl/8 {
+	case seen.renewed || op.Token.Epoch() >= s.cfg.Epoch || !held && s.reclaimed[op.Name] || held && seen.lease.Broken:
 		return flowRenew
 	}
-	return flowHold
+	return flowResume
 }
 
 // reclaimable reports whether the cache lacks op's lease, and its holder may still reclaim it.
@@ -257,7 +77,15 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 			return ErrOverloaded
 		}
 	}
-	reserved := d.reserve(flow{rule, d.shard.kindOf(op, now)}, now)
+	kind := d.shard.kindOf(op)
+	if kind == flowRenew && leases.IsDomain(op.Name) {
+		rule = ruleOf(nil) // several rules may depend on it
+	}
+	// The rule must leave room in the queue. The first renewal of each lease does not need any.
+	if rule.id != "" && d.pending(rule) >= maxQueue/4 && (kind > flowRenew || d.shard.ahead[op.Name]) {
+		return &leases.UnavailableError{Reason: "the policy rule for " + rule.names + " has too many ops in this shard"}
+	}
+	reserved := d.reserve(flow{rule, kind}, now)
 	if op.Kind == table.KindRenew && now.Before(reserved.at) && d.shard.reclaimable(op) {
 		return d.shard.graceError(now) // a holder need not wait for a read that most likely says the same
 	}

@@ -44,10 +44,9 @@ const (
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
 // use.
 type loadMonitor struct {
-	mu       sync.Mutex // guards the fields below; innermost lock
-	fastest  time.Duration
-	score    int
-	failures int // like score, but for failures at any concurrency
+	mu      sync.Mutex // guards the fields below; innermost lock
+	fastest time.Duration
+	score   int
 	// The ends of the periods in which the last response, write, failure, renewal and high score
 	// count.
 	respondsUntil, writesUntil, failsUntil, renewsUntil, shedsUntil clock.Instant
@@ -58,12 +57,11 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !now.Before(m.respondsUntil) { // an outage is not overload
-		m.score, m.failures, m.shedsUntil = 0, 0, 0
+		m.score, m.shedsUntil = 0, 0
 	}
 	change := 1
-	m.failures = max(m.failures-1, 0)
 	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
-		m.failsUntil, m.failures = now.Add(pollWithLeases), min(m.failures+failureScore/2, 2*failureScore)
+		m.failsUntil = now.Add(pollWithLeases)
 		if inflight >= minConcurrency {
 			change = failureScore
 		}
@@ -114,13 +112,6 @@ func (m *loadMonitor) strained(now clock.Instant) bool {
 	return m.score >= minConcurrency && now.Before(m.respondsUntil)
 }
 
-// congested is like strained, but also detects throttling of a few requests at a time.
-func (m *loadMonitor) congested(now clock.Instant) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return (m.score >= minConcurrency || m.failures > failureScore) && now.Before(m.respondsUntil)
-}
-
 // failing reports whether a recent request failed and no recent write got a response.
 func (m *loadMonitor) failing(now clock.Instant) bool {
 	m.mu.Lock()
@@ -144,6 +135,9 @@ func (s *slot) release() {
 // acquire obtains a slot unless s holds one. If it has to wait, it postpones the pending action and
 // returns false, so that ops that arrive meanwhile share the write.
 func (d *shardDriver) acquire(s *slot) bool {
+	if s.semaphore == d.r.renewalSlots && d.restricted() {
+		s.release()
+	}
 	if s.semaphore != nil {
 		return true
 	}
@@ -173,10 +167,24 @@ func (d *shardDriver) acquire(s *slot) bool {
 }
 
 func (d *shardDriver) semaphore() chan struct{} {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.shard.renewing() {
+	var renewing bool
+	if d.inspect(func() { renewing = d.shard.renewing() }); renewing && !d.restricted() {
 		return d.r.renewalSlots
 	}
 	return d.r.otherSlots
+}
+
+// restricted reports whether the shard has renewals, but only of rules that congest the arbiter. Those get few
+// slots, because a rate does not limit the retries that are already under way.
+func (d *shardDriver) restricted() (found bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, r := range d.reservations {
+		if r.pending > 0 && r.flow.kind.extends() {
+			if found = d.r.flows.restricted(r.flow, d.r.cfg.Clock.Now()); !found {
+				break
+			}
+		}
+	}
+	return found
 }

@@ -351,9 +351,10 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	if wait := lastStart(busy, 1000); wait != 0 {
 		t.Errorf("without congestion, a request waits for %v", wait)
 	}
-	for range 20 {
-		now = now.Add(decreaseInterval)
-		l.decrease(now)
+	l.record(arbiterLatency, nil, now)
+	for range 100 {
+		now = now.Add(decreaseInterval / 5)
+		l.record(time.Second, nil, now)
 	}
 	if wait := lastStart(busy, 31); wait.Round(time.Second) != 10*time.Second {
 		t.Errorf("30 requests take %v, want 10 saved up and then 2 per second", wait)
@@ -363,7 +364,7 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 			t.Errorf("%v waits for %v", f, wait)
 		}
 	}
-	if wait := max(lastStart(flow{tenant, flowHold}, 1000), lastStart(flow{kind: flowRenew}, 1000)); wait != 0 {
+	if wait := max(lastStart(flow{tenant, flowResume}, 1000), lastStart(flow{kind: flowRenew}, 1000)); wait != 0 {
 		t.Errorf("an exempt renewal waits for %v", wait)
 	}
 	for r, refused := range map[rule]bool{tenant: true, {id: "quiet"}: false} {
@@ -379,11 +380,96 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	if all := l.use(now.Add(reportPeriod - 1)); len(all) != 1 || all[0].Ratio() < 1 {
 		t.Errorf("got %v, want the tenant above its limit", all)
 	}
-	now = now.Add(reportPeriod)
+	now = now.Add(2 * reportPeriod)
 	if all, err := l.use(now), l.checkGrant(rule{id: "quiet"}, true, now); all != nil || err == nil {
 		t.Errorf("got %v and %v, want no rule as the cause, and so no grants under overload", all, err)
 	}
 	if wait := lastStart(busy, 1000); wait != 0 {
-		t.Errorf("30 s after the congestion, a request waits for %v", wait)
+		t.Errorf("after the congestion, a request waits for %v", wait)
 	}
+}
+
+func TestOnlySevereCongestionDelaysRenewals(t *testing.T) {
+	for _, tc := range []struct {
+		name             string
+		took             time.Duration
+		failures         int // of 10
+		changes, renewal bool
+	}{
+		{"a slower store", 400 * time.Millisecond, 0, false, false},
+		{"a queue", 600 * time.Millisecond, 0, true, false},
+		{"a long queue", time.Second, 0, true, true},
+		{"few failures", arbiterLatency, 1, false, false},
+		{"some failures", arbiterLatency, 3, true, false},
+		{"many failures", arbiterLatency, 6, true, true},
+		{"an outage", arbiterLatency, 10, false, false},
+	} {
+		now := never / 2
+		l := newFlowLimiter(leases.DefaultShards, now, slog.New(slog.DiscardHandler))
+		l.record(arbiterLatency, nil, now)
+		for i := range 2500 {
+			var err error
+			if now = now.Add(10 * time.Millisecond); i%10 < tc.failures {
+				err = errLost
+			}
+			l.record(tc.took, err, now)
+		}
+		limited := func(kind flowKind) bool { return l.spareOf(flow{rule{id: "r"}, kind}, now) <= firstSpare }
+		if limited(flowChange) != tc.changes || limited(flowRenew) != tc.renewal {
+			t.Errorf("%s: limits changes = %v, renewals = %v", tc.name, limited(flowChange), limited(flowRenew))
+		}
+	}
+}
+
+// Requests that resume a lease never wait, so a client must not be able to repeat them.
+func TestEachLeaseResumesOnce(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := New(config(newTestStore(arbiterLatency), 1))
+		defer r.Close()
+		r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, GraceEnd: never, Ceiling: leases.DefaultTTL})
+		l := raftLease(alice, try1, 1)
+		reclaim := table.Op{Kind: table.KindReclaim, Epoch: 2, Name: l.Name, Session: alice, Token: l.Token, TTL: l.TTL}
+		renew, release, early, long := reclaim, reclaim, reclaim, reclaim
+		renew.Kind, release.Kind, early.Epoch, long.TTL = table.KindRenew, table.KindRelease, 3, time.Hour
+		for i, step := range []struct {
+			op   table.Op
+			want flowKind
+		}{
+			{renew, flowResume},
+			{renew, flowUnknown},
+			{long, flowUnknown},
+			{reclaim, flowResume},
+			{early, flowUnknown},
+			{renew, flowResume},
+			{renew, flowRenew},
+			{reclaim, flowRenew},
+			{release, flowChange},
+			{reclaim, flowRenew},
+		} {
+			r.drivers[0].inspect(func() {
+				if got := r.drivers[0].shard.kindOf(step.op); got != step.want {
+					t.Errorf("step %d: got kind %d, want %d", i, got, step.want)
+				}
+			})
+			_, _ = do(r, step.op)
+		}
+	})
+}
+
+func TestFloodOfOneRuleLeavesRoomInAShard(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg := config(newTestStore(arbiterLatency), 1)
+		cfg.NameQuota = func(name string) *leases.Quota { return &leases.Quota{ID: name[:1], Percent: 25} }
+		r, held := serveLeases(t, cfg, 2)
+		for _, name := range []string{held[0].Name, "j-unknown"} {
+			flood := slices.Repeat([]leases.Ref{{Name: name, Token: held[0].Token}}, maxQueue)
+			r.Renew(alice, flood, func(int, table.Result, error) {})
+		}
+		var calls sync.WaitGroup
+		defer calls.Wait()
+		calls.Go(func() { timeRenewal(t, r, table.Renewed, held[1]) })
+		if res, err := do(r, acquireOf("other", alice)); err != nil || res.Outcome != table.Granted {
+			t.Errorf("got %v, %v", res.Outcome, err)
+		}
+	})
 }

@@ -56,7 +56,8 @@ type Shard struct {
 
 	view       table.Shard // found, moved to the current epoch
 	known      map[string]observation
-	nextExpiry clock.Instant // earliest expiry of a lease in view
+	nextExpiry clock.Instant   // earliest expiry of a lease in view
+	reclaimed  map[string]bool // names that this node has restored; a client could release them and start again
 
 	queue      []*request
 	ahead      map[string]bool       // the names with a pending op from queueAhead
@@ -119,7 +120,7 @@ type pendingAction struct {
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
 	return &Shard{
 		index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never,
-		ahead: map[string]bool{}, aheadOf: map[*leases.Quota]int{},
+		ahead: map[string]bool{}, aheadOf: map[*leases.Quota]int{}, reclaimed: map[string]bool{},
 	}
 }
 

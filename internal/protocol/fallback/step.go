@@ -174,6 +174,9 @@ func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Ev
 		events = s.setView(now, s.found, f.table)
 	}
 	for _, a := range f.requests {
+		if a.result.Outcome == table.Reclaimed {
+			s.reclaimed[a.op.Name] = true
+		}
 		a.respond()
 	}
 	s.completeReads(f.number, nil)

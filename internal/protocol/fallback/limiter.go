@@ -1,0 +1,197 @@
+package fallback
+
+import (
+	"cmp"
+	"errors"
+	"log/slog"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+const (
+	// A flow always gets one request for each shard in basePeriod, divided among the members. Renewals get one in
+	// renewPeriod, so that they finish within a client's request timeout. A quiet flow saves up one for each shard.
+	basePeriod, renewPeriod = 8 * time.Second, 2 * time.Second
+
+	// maxBacklog is how long a rule's changes or renewals may have to wait before its acquires are rejected.
+	maxBacklog = time.Second
+	// reportPeriod is how long a rule's wait stays visible, so that a steady overload gives a steady alert.
+	reportPeriod = 30 * time.Second
+)
+
+// flowLimiter paces the flows of one node with the generic cell rate algorithm (ITU-T I.371). It is safe for
+// concurrent use.
+type flowLimiter struct {
+	shards  uint32
+	created clock.Instant // flows have saved up nothing then, so that a takeover has the arbiter to itself
+	peers   atomic.Int32  // other members that have the same limits
+	log     *slog.Logger
+
+	mu        sync.Mutex             // guards the fields below; innermost lock
+	paidUntil map[flow]clock.Instant // the end of the time that each flow's requests have used
+	waits     map[rule]recentWait
+	latency   usualLatency
+	// Delaying renewals can end leases, so it takes congestion that would end them anyway.
+	spare, renewSpare spareRate
+}
+
+// recentWait is a rule's longest wait, or its latest above maxBacklog.
+type recentWait struct {
+	wait  time.Duration
+	until clock.Instant
+}
+
+func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLimiter {
+	return &flowLimiter{
+		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
+		spare:      spareRate{weight: 4, delay: 250 * time.Millisecond},
+		renewSpare: spareRate{weight: 1.5, delay: 500 * time.Millisecond},
+	}
+}
+
+// reserve counts one request, and returns when it may start.
+func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
+	if f.kind == flowResume || f.kind == flowList {
+		return now
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	start := l.pay(f, now)
+	if f.kind != flowBackground {
+		l.recordWait(f.rule, start.Sub(now), now)
+	}
+	return start
+}
+
+// admitList counts a read of each shard and returns now, or returns when to ask again. A list that waited
+// for each read would time out halfway.
+func (l *flowLimiter) admitList(r rule, now clock.Instant) clock.Instant {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := flow{r, flowList}
+	if until := l.paidUntil[f]; now.Before(until) {
+		l.recordWait(r, until.Sub(now), now)
+		return until
+	}
+	for range l.shards {
+		l.pay(f, now)
+	}
+	return now
+}
+
+// pay returns the start of f's next request. The caller must hold mu.
+func (l *flowLimiter) pay(f flow, now clock.Instant) clock.Instant {
+	period, burst := basePeriod, float64(max(l.shards, leases.DefaultShards))
+	if f.kind == flowRenew {
+		period = renewPeriod
+	}
+	rate := burst / period.Seconds() / float64(1+l.peers.Load())
+	paid := max(l.paidUntil[f], l.created, now.Add(-seconds(burst/rate)))
+	if next := paid.Add(seconds(1 / rate)); !now.Before(next) {
+		l.paidUntil[f] = next
+		return now
+	}
+	start := max(paid, now)
+	l.paidUntil[f] = start.Add(seconds(1 / (rate + l.spareOf(f, now))))
+	return start
+}
+
+// recordWait must be called with mu held.
+func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) {
+	recent := l.waits[r]
+	if !now.Before(recent.until) {
+		recent = recentWait{}
+	}
+	if wait > min(recent.wait, maxBacklog) {
+		l.waits[r] = recentWait{wait, now.Add(reportPeriod)}
+	}
+	if wait > maxBacklog && recent.wait <= maxBacklog {
+		l.log.Warn("arbiter is overloaded; delaying the requests of a busy policy rule",
+			"rule", cmp.Or(r.names, "clients without a quota"))
+	}
+}
+
+func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
+
+// spareOf returns f's rate beyond its base rate. The caller must hold mu.
+func (l *flowLimiter) spareOf(f flow, now clock.Instant) float64 {
+	switch {
+	case f.kind > flowRenew:
+		return l.spare.at(now)
+	case f.kind == flowRenew && f.rule != rule{}:
+		return l.renewSpare.at(now)
+	}
+	return math.Inf(1)
+}
+
+// record adds a finished request.
+func (l *flowLimiter) record(took time.Duration, err error, now clock.Instant) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var excess time.Duration
+	failed := err != nil && !errors.Is(err, arbiter.ErrConflict)
+	if !failed {
+		excess = l.latency.add(took, now)
+	}
+	l.spare.record(excess, failed, now)
+	l.renewSpare.record(excess, failed, now)
+}
+
+// restricted reports whether f is busy although congestion has persisted.
+func (l *flowLimiter) restricted(f flow, now clock.Instant) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.busy(f, now) && l.spareOf(f, now) <= firstSpare/2
+}
+
+// busy reports whether f has saved up almost nothing. The caller must hold mu.
+func (l *flowLimiter) busy(f flow, now clock.Instant) bool {
+	return now.Before(l.paidUntil[f].Add(loadWindow))
+}
+
+// checkGrant returns an error if a rule's acquires must be rejected. While the arbiter is overloaded, that is so
+// unless only other rules are busy.
+func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	own := max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}])
+	switch {
+	case own.Sub(now) > maxBacklog && r != rule{}:
+		const format = "%v: the arbiter is overloaded, and the policy rule for %s has used its share; " +
+			"make fewer requests, or raise the arbiter's capacity"
+		return errs.Errorf(ErrOverloaded, format, leases.ErrExhausted, r.names)
+	case own.Sub(now) > maxBacklog:
+		return ErrOverloaded
+	case !overloaded:
+		return nil
+	}
+	quiet := !l.busy(flow{r, flowChange}, now) && !l.busy(flow{r, flowRenew}, now)
+	for f := range l.paidUntil {
+		if quiet && f.rule != r && f.kind != flowBackground && l.busy(f, now) {
+			return nil
+		}
+	}
+	return ErrOverloaded
+}
+
+// use lists the rules that have had to wait recently.
+func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for r, recent := range l.waits {
+		if now.Before(recent.until) {
+			all = append(all, leases.QuotaUse{
+				Rule: r.names, Resource: leases.QuotaArbiterWait,
+				Used: int(recent.wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
+			})
+		}
+	}
+	return all
+}
