@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -270,6 +271,15 @@ func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
 	if p := Assess(c).Problems; len(p) != 1 || p[0].Cause != "the cluster uses 81 of its 100 bytes" ||
 		!strings.HasSuffix(p[0].NextStep, "raise --total") {
 		t.Errorf("got %v, want a warning about the total", p)
+	}
+}
+
+func TestWaitForTheArbiterNamesTheRule(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.FullestQuota = &coorddv1.QuotaUse{Rule: "[a*]", Resource: leases.QuotaArbiterWait, Used: 3700, Limit: 1000}
+	const want = "the arbiter is overloaded, so requests under the policy rule for [a*] wait for 3.7s"
+	if p := Assess(c).Problems; len(p) != 1 || p[0].Cause != want {
+		t.Errorf("got %v, want %q", p, want)
 	}
 }
 
