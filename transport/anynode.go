@@ -23,6 +23,7 @@ const (
 type anyNodeCall struct {
 	timeout      time.Duration // per node
 	fullDeadline bool          // one node may use the whole deadline
+	long         bool          // the first node may use half of it, because an equal part may be too short for any
 	final        func(error) bool
 	call         func(context.Context, *link) error
 }
@@ -46,7 +47,7 @@ func isFinalForWrite(err error) bool {
 // last node that responded. If all fail and any outcome was unknown, so is the overall outcome.
 func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	s := c.newAnyNodeSearch()
-	s.timeout, s.fullDeadline = q.timeout, q.fullDeadline
+	s.timeout, s.fullDeadline, s.long = q.timeout, q.fullDeadline, q.long
 	var final, unknown error
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := c.verifyCluster(ctx, l) // check first, to avoid writing to another cluster

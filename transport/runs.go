@@ -3,7 +3,6 @@ package transport
 import (
 	"context"
 	"errors"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -71,20 +70,17 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 		return page, err
 	}
 	req := &coorddv1.ListRunsRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit)}
-	q := anyNodeCall{timeout: completeReadTimeout, final: isFinalForRead}
-	if end, ok := ctx.Deadline(); ok && r.Key == "" {
-		// The node reads hundreds of registers. With equal parts of the deadline, each node might time out.
-		q.timeout, q.fullDeadline = min(q.timeout, time.Until(end)*2/3), true
-	}
-	q.call = func(ctx context.Context, l *link) error {
+	long := r.Key == "" // the node reads hundreds of registers
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, long: long, final: isFinalForRead, call: func(
+		ctx context.Context, l *link,
+	) error {
 		resp, err := coorddv1.NewRunsClient(l.cc).ListRuns(ctx, req)
 		page = runs.Page{Next: resp.GetNext()}
 		for _, run := range resp.GetRuns() {
 			page.Runs = append(page.Runs, wire.FromRun(run))
 		}
 		return wire.ReadError(err)
-	}
-	err = c.callAnyNode(ctx, q)
+	}})
 	return page, err
 }
 

@@ -37,6 +37,7 @@ type search struct {
 	domain       string        // set in a search for a delegate
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
+	long         bool          // reserve only half of it at first
 	queue        []string      // addresses still to try, in order
 	discovered   []string      // member addresses that are not configured
 	spare        []string      // those still to try, after the queue
@@ -301,6 +302,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			shares := len(s.queue) + 1
 			if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
 				shares++
+			}
+			if s.long && len(s.failures) == 0 {
+				shares = min(shares, 2)
 			}
 			limit = min(limit, time.Until(end)/time.Duration(shares))
 		}

@@ -2,6 +2,7 @@ package fallback
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -129,6 +130,9 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	d.r.logReachability(err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if errors.Is(err, arbiter.ErrUnreachable) {
+		d.refund(now)
+	}
 	events = report(cfg.Clock.Now())
 	if d.r.load.overloaded(cfg.Clock.Now()) {
 		d.shard.shed(func(name string) error { return d.r.flows.checkGrant(ruleOf(cfg.NameQuota(name)), true, now) })

@@ -184,3 +184,12 @@ func (d *shardDriver) charge(now clock.Instant) {
 		}
 	}
 }
+
+// refund undoes charge after a failure. The caller must hold mu.
+func (d *shardDriver) refund(now clock.Instant) {
+	for _, r := range d.reservations {
+		if r.used && r.needed() {
+			d.r.flows.refund(r.flow, now)
+		}
+	}
+}

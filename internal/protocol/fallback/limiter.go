@@ -19,6 +19,11 @@ const (
 	// A flow always gets one request for each shard in basePeriod, divided among the members. Renewals get one in
 	// renewPeriod, so that they finish within a client's request timeout. A quiet flow saves up one for each shard.
 	basePeriod, renewPeriod = 8 * time.Second, 2 * time.Second
+	// minBusyRate is what the busy flows of all members get together, per second. Any arbiter can serve that, so
+	// if it still fails or is slow, load is not the cause.
+	minBusyRate = 64
+	// demandHalfLife is how fast a rule's earlier requests are forgotten.
+	demandHalfLife = 2 * time.Second
 
 	// maxBacklog is how long a rule's changes or renewals may have to wait before its acquires are rejected.
 	maxBacklog = time.Second
@@ -37,8 +42,9 @@ type flowLimiter struct {
 	mu        sync.Mutex             // guards the fields below; innermost lock
 	paidUntil map[flow]clock.Instant // the end of the time that each flow's requests have used
 	waits     map[rule]recentWait
+	demands   map[rule]demandCount
 	latency   usualLatency
-	// Delaying renewals can end leases, so it takes congestion that would end them anyway.
+	// Delaying renewals can end leases, so it takes severe congestion.
 	spare, renewSpare spareRate
 }
 
@@ -48,11 +54,22 @@ type recentWait struct {
 	until clock.Instant
 }
 
+// demandCount is a count of requests that decays exponentially.
+type demandCount struct {
+	count float64
+	since clock.Instant
+}
+
+func (d demandCount) at(now clock.Instant) float64 {
+	return d.count * math.Exp2(-now.Sub(d.since).Seconds()/demandHalfLife.Seconds())
+}
+
 func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLimiter {
 	return &flowLimiter{
 		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
+		demands:    map[rule]demandCount{},
 		spare:      spareRate{weight: 4, delay: 250 * time.Millisecond},
-		renewSpare: spareRate{weight: 1.5, delay: 500 * time.Millisecond},
+		renewSpare: spareRate{weight: 0.8, delay: 500 * time.Millisecond},
 	}
 }
 
@@ -66,6 +83,7 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	start := l.pay(f, now)
 	if f.kind != flowBackground {
 		l.recordWait(f.rule, start.Sub(now), now)
+		l.demands[f.rule] = demandCount{l.demands[f.rule].at(now) + 1, now}
 	}
 	return start
 }
@@ -88,19 +106,50 @@ func (l *flowLimiter) admitList(r rule, now clock.Instant) clock.Instant {
 
 // pay returns the start of f's next request. The caller must hold mu.
 func (l *flowLimiter) pay(f flow, now clock.Instant) clock.Instant {
-	period, burst := basePeriod, float64(max(l.shards, leases.DefaultShards))
-	if f.kind == flowRenew {
-		period = renewPeriod
-	}
-	rate := burst / period.Seconds() / float64(1+l.peers.Load())
-	paid := max(l.paidUntil[f], l.created, now.Add(-seconds(burst/rate)))
-	if next := paid.Add(seconds(1 / rate)); !now.Before(next) {
+	interval, period := l.base(f)
+	paid := max(l.paidUntil[f], l.created, now.Add(-period))
+	if next := paid.Add(interval); !now.Before(next) {
 		l.paidUntil[f] = next
 		return now
 	}
 	start := max(paid, now)
-	l.paidUntil[f] = start.Add(seconds(1 / (rate + l.spareOf(f, now))))
+	l.paidUntil[f] = start.Add(l.busyInterval(f, now))
 	return start
+}
+
+// refund takes back a request that failed, because a throttled one uses no capacity.
+func (l *flowLimiter) refund(f flow, now clock.Instant) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now.Before(l.paidUntil[f]) {
+		l.paidUntil[f] = l.paidUntil[f].Add(-l.busyInterval(f, now))
+	}
+}
+
+// base returns the time between f's requests at its base rate, and for how long it can save them up.
+func (l *flowLimiter) base(f flow) (interval, period time.Duration) {
+	if period = basePeriod; f.kind == flowRenew {
+		period = renewPeriod
+	}
+	period *= time.Duration(1 + l.peers.Load())
+	return period / time.Duration(max(l.shards, leases.DefaultShards)), period
+}
+
+// busyInterval returns the time between the requests of a flow that has saved up none. The caller must hold mu.
+func (l *flowLimiter) busyInterval(f flow, now clock.Instant) time.Duration {
+	spare := l.spareOf(f, now)
+	if math.IsInf(spare, 1) {
+		return 0
+	}
+	sharing := 1
+	for other := range l.paidUntil {
+		if other != f && l.busy(other, now) {
+			sharing++
+		}
+	}
+	interval, _ := l.base(f)
+	rate := max(1/interval.Seconds()+spare, minBusyRate/float64(sharing*int(1+l.peers.Load())))
+	return time.Duration(float64(time.Second) / rate)
 }
 
 // recordWait must be called with mu held.
@@ -117,8 +166,6 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 			"rule", cmp.Or(r.names, "clients without a quota"))
 	}
 }
-
-func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
 
 // spareOf returns f's rate beyond its base rate. The caller must hold mu.
 func (l *flowLimiter) spareOf(f flow, now clock.Instant) float64 {
@@ -157,7 +204,7 @@ func (l *flowLimiter) busy(f flow, now clock.Instant) bool {
 }
 
 // checkGrant returns an error if a rule's acquires must be rejected. While the arbiter is overloaded, that is so
-// unless only other rules are busy.
+// unless the rule makes few changes, and another causes far more load.
 func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -172,9 +219,8 @@ func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) err
 	case !overloaded:
 		return nil
 	}
-	quiet := !l.busy(flow{r, flowChange}, now) && !l.busy(flow{r, flowRenew}, now)
-	for f := range l.paidUntil {
-		if quiet && f.rule != r && f.kind != flowBackground && l.busy(f, now) {
+	for _, other := range l.demands {
+		if !l.busy(flow{r, flowChange}, now) && other.at(now) > 2*l.demands[r].at(now)+1 {
 			return nil
 		}
 	}

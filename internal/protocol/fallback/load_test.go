@@ -356,8 +356,8 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 		now = now.Add(decreaseInterval / 5)
 		l.record(time.Second, nil, now)
 	}
-	if wait := lastStart(busy, 31); wait.Round(time.Second) != 10*time.Second {
-		t.Errorf("30 requests take %v, want 10 saved up and then 2 per second", wait)
+	if wait := lastStart(busy, 171); wait.Round(time.Second) != 10*time.Second {
+		t.Errorf("170 requests take %v, want 10 saved up and then 16 per second", wait)
 	}
 	for _, f := range []flow{{rule{id: "other"}, flowChange}, {tenant, flowRead}, {kind: flowChange}} {
 		if wait := lastStart(f, leases.DefaultShards); wait != 0 {
@@ -400,8 +400,8 @@ func TestOnlySevereCongestionDelaysRenewals(t *testing.T) {
 		{"a queue", 600 * time.Millisecond, 0, true, false},
 		{"a long queue", time.Second, 0, true, true},
 		{"few failures", arbiterLatency, 1, false, false},
-		{"some failures", arbiterLatency, 3, true, false},
-		{"many failures", arbiterLatency, 6, true, true},
+		{"some failures", arbiterLatency, 5, true, false},
+		{"many failures", arbiterLatency, 7, true, true},
 		{"an outage", arbiterLatency, 10, false, false},
 	} {
 		now := never / 2
