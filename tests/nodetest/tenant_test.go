@@ -235,21 +235,27 @@ func TestQuotaEndsNoLeaseOfALargeRule(t *testing.T) {
 	}})
 }
 
-// Fewer requests would not help an arbiter that is slow for another reason.
-func TestQuotaEndsNoLeaseInALatencySpike(t *testing.T) {
+// Neither a quota nor a second writer helps an arbiter that has become slow for another reason.
+func TestSlowerArbiterEndsNoLease(t *testing.T) {
 	skipUnderRace(t)
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Policy = twoRules
-	runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
-		l.handOver("fallback")
-		time.Sleep(time.Second) // until every node serves
-		l.hold(100, 4, 5*time.Second, 0, 1, 2, 3)
-		for i := range l.Size() {
-			l.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
-				return faulty.Fault{Before: faulty.Delay(l.True, 220*time.Millisecond)}
-			})
-		}
-		time.Sleep(10 * time.Second)
-	})
+	for ttl, roundTrip := range map[time.Duration]time.Duration{
+		5 * time.Second: 220 * time.Millisecond, leases.DefaultTTL: 500 * time.Millisecond,
+	} {
+		runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
+			l.handOver("fallback")
+			time.Sleep(time.Second) // until every node serves
+			l.hold(100, 8, ttl, 0, 1, 2, 3)
+			for i := range l.Size() {
+				l.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+					return faulty.Fault{Before: faulty.Delay(l.True, roundTrip)}
+				})
+			}
+			if _, least := l.measure(2 * ttl); least < ttl/4 {
+				l.Violationf("a lease had only %v of %v left", least, ttl)
+			}
+		})
+	}
 }

@@ -191,6 +191,13 @@ func (l *flowLimiter) record(took time.Duration, err error, now clock.Instant) {
 	l.renewSpare.record(excess, failed, now)
 }
 
+// roundTrip returns the duration of the fastest recent request, or 0.
+func (l *flowLimiter) roundTrip() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.latency.recent[0]
+}
+
 // restricted reports whether f is busy although congestion has persisted.
 func (l *flowLimiter) restricted(f flow, now clock.Instant) bool {
 	l.mu.Lock()

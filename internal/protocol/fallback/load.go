@@ -98,13 +98,6 @@ func (m *loadMonitor) overloaded(now clock.Instant) bool {
 	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
 }
 
-// roundTrip returns the duration of the fastest request so far, or 0.
-func (m *loadMonitor) roundTrip() time.Duration {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.fastest
-}
-
 // strained reports whether several recent requests queued or failed.
 func (m *loadMonitor) strained(now clock.Instant) bool {
 	m.mu.Lock()

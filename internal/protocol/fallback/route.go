@@ -98,7 +98,7 @@ func (r *Replicator) forward(p *peer, session leases.ID, held []leases.Ref, batc
 	}
 	ctx, cancel := context.WithTimeout(p.ctx, maxForwardTimeout)
 	defer cancel()
-	defer time.AfterFunc(max(r.forwardTimeout(held, batch), forwardRoundTrips*r.load.roundTrip()), func() {
+	defer time.AfterFunc(max(r.forwardTimeout(held, batch), forwardRoundTrips*r.flows.roundTrip()), func() {
 		if !r.load.strained(r.cfg.Clock.Now()) {
 			cancel()
 		}
