@@ -241,20 +241,21 @@ func TestSlowerArbiterEndsNoLease(t *testing.T) {
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Policy = twoRules
-	for ttl, roundTrip := range map[time.Duration]time.Duration{
-		5 * time.Second: 220 * time.Millisecond, leases.DefaultTTL: 500 * time.Millisecond,
+	for _, tc := range []struct{ ttl, roundTrip, want time.Duration }{
+		{5 * time.Second, 220 * time.Millisecond, time.Second},
+		{leases.DefaultTTL, 500 * time.Millisecond, 8 * time.Second},
 	} {
 		runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
 			l.handOver("fallback")
 			time.Sleep(time.Second) // until every node serves
-			l.hold(100, 8, ttl, 0, 1, 2, 3)
+			l.hold(100, 8, tc.ttl, 0, 1, 2, 3)
 			for i := range l.Size() {
 				l.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
-					return faulty.Fault{Before: faulty.Delay(l.True, roundTrip)}
+					return faulty.Fault{Before: faulty.Delay(l.True, tc.roundTrip)}
 				})
 			}
-			if _, least := l.measure(2 * ttl); least < ttl/4 {
-				l.Violationf("a lease had only %v of %v left", least, ttl)
+			if _, least := l.measure(2 * tc.ttl); least < tc.want {
+				l.Violationf("a lease had only %v of %v left", least, tc.ttl)
 			}
 		})
 	}

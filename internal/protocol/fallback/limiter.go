@@ -21,7 +21,7 @@ const (
 	basePeriod, renewPeriod = 8 * time.Second, 2 * time.Second
 	// minBusyRate is what the busy flows of all members get together, per second. Any arbiter can serve that, so
 	// if it still fails or is slow, load is not the cause.
-	minBusyRate = 64
+	minBusyRate = 48
 	// demandHalfLife is how fast a rule's earlier requests are forgotten.
 	demandHalfLife = 2 * time.Second
 
@@ -69,7 +69,7 @@ func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLim
 		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
 		demands:    map[rule]demandCount{},
 		spare:      spareRate{weight: 4, delay: 250 * time.Millisecond},
-		renewSpare: spareRate{weight: 0.8, delay: 500 * time.Millisecond},
+		renewSpare: spareRate{weight: 1.5, delay: 800 * time.Millisecond},
 	}
 }
 
@@ -83,8 +83,8 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	start := l.pay(f, now)
 	if f.kind != flowBackground {
 		l.recordWait(f.rule, start.Sub(now), now)
-		l.demands[f.rule] = demandCount{l.demands[f.rule].at(now) + 1, now}
 	}
+	l.demands[f.rule] = demandCount{l.demands[f.rule].at(now) + 1, now}
 	return start
 }
 
@@ -141,14 +141,18 @@ func (l *flowLimiter) busyInterval(f flow, now clock.Instant) time.Duration {
 	if math.IsInf(spare, 1) {
 		return 0
 	}
-	sharing := 1
+	baseRate := func(f flow) float64 {
+		interval, _ := l.base(f)
+		return 1 / interval.Seconds()
+	}
+	own := baseRate(f)
+	total := own
 	for other := range l.paidUntil {
 		if other != f && l.busy(other, now) {
-			sharing++
+			total += baseRate(other)
 		}
 	}
-	interval, _ := l.base(f)
-	rate := max(1/interval.Seconds()+spare, minBusyRate/float64(sharing*int(1+l.peers.Load())))
+	rate := max(own+spare, minBusyRate/float64(1+l.peers.Load())*own/total)
 	return time.Duration(float64(time.Second) / rate)
 }
 
@@ -211,7 +215,7 @@ func (l *flowLimiter) busy(f flow, now clock.Instant) bool {
 }
 
 // checkGrant returns an error if a rule's acquires must be rejected. While the arbiter is overloaded, that is so
-// unless the rule makes few changes, and another causes far more load.
+// unless the rule makes few changes, and less than a third of all requests.
 func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -226,10 +230,12 @@ func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) err
 	case !overloaded:
 		return nil
 	}
-	for _, other := range l.demands {
-		if !l.busy(flow{r, flowChange}, now) && other.at(now) > 2*l.demands[r].at(now)+1 {
-			return nil
-		}
+	var total float64
+	for _, d := range l.demands {
+		total += d.at(now)
+	}
+	if !l.busy(flow{r, flowChange}, now) && 3*l.demands[r].at(now)+1 < total {
+		return nil
 	}
 	return ErrOverloaded
 }

@@ -356,8 +356,8 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 		now = now.Add(decreaseInterval / 5)
 		l.record(time.Second, nil, now)
 	}
-	if wait := lastStart(busy, 171); wait.Round(time.Second) != 10*time.Second {
-		t.Errorf("170 requests take %v, want 10 saved up and then 16 per second", wait)
+	if wait := lastStart(busy, 131); wait.Round(time.Second) != 10*time.Second {
+		t.Errorf("130 requests take %v, want 10 saved up and then 12 per second", wait)
 	}
 	for _, f := range []flow{{rule{id: "other"}, flowChange}, {tenant, flowRead}, {kind: flowChange}} {
 		if wait := lastStart(f, leases.DefaultShards); wait != 0 {
@@ -398,9 +398,9 @@ func TestOnlySevereCongestionDelaysRenewals(t *testing.T) {
 	}{
 		{"a slower store", 400 * time.Millisecond, 0, false, false},
 		{"a queue", 600 * time.Millisecond, 0, true, false},
-		{"a long queue", time.Second, 0, true, true},
+		{"a long queue", 1200 * time.Millisecond, 0, true, true},
 		{"few failures", arbiterLatency, 1, false, false},
-		{"some failures", arbiterLatency, 5, true, false},
+		{"some failures", arbiterLatency, 3, true, false},
 		{"many failures", arbiterLatency, 7, true, true},
 		{"an outage", arbiterLatency, 10, false, false},
 	} {

@@ -110,8 +110,9 @@ func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 // QuotaUse returns how long the work of clients must wait for a congested arbiter.
 func (r *Replicator) QuotaUse() []leases.QuotaUse { return r.flows.use(r.cfg.Clock.Now()) }
 
-// AwaitBackground waits until a request that no client depends on may start, or until ctx is done.
+// AwaitBackground waits until a read and a write that no client depends on may start, or until ctx is done.
 func (r *Replicator) AwaitBackground(ctx context.Context) error {
+	r.flows.reserve(flow{kind: flowBackground}, r.cfg.Clock.Now())
 	return clock.Wait(ctx, r.cfg.Clock, r.flows.reserve(flow{kind: flowBackground}, r.cfg.Clock.Now()))
 }
 

@@ -164,7 +164,7 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
 	s.conflicts, s.failures = 0, 0
 	s.newest = f.from + 1
-	if began.Sub(s.wroteAt) >= s.burstPause() {
+	if began.Sub(s.wroteAt) >= maxWriteInterval {
 		s.burstFrom = now
 	}
 	s.wroteAt, s.roundTrip = now, now.Sub(began)
