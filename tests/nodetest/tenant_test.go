@@ -3,6 +3,7 @@ package nodetest
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -183,9 +184,8 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 					time.Sleep(5 * time.Second)
 					l.KillSite("a")
 					l.checkJobsRun(leases.DefaultTTL)
-					u := l.Node(2).Status().FullestQuota
-					if name == "unknown renewals" && (u.Rule != "[tenant/*]" || u.Resource != leases.QuotaArbiterWait) {
-						l.Violationf("status shows %+v, want the tenant's wait for the arbiter", u)
+					if name == "unknown renewals" {
+						l.checkTenantIsNamed(2, 3)
 					}
 				})
 			})
@@ -204,6 +204,19 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+func (l *loadTest) checkTenantIsNamed(nodes ...int) {
+	var all []leases.QuotaUse
+	for _, i := range nodes {
+		s := l.Node(i).Status()
+		all = append(append(all, s.FullestQuota), s.OtherFullQuotas...)
+	}
+	if !slices.ContainsFunc(all, func(u leases.QuotaUse) bool {
+		return u.Rule == "[tenant/*]" && u.Resource == leases.QuotaArbiterWait && u.Ratio() >= 1
+	}) {
+		l.Violationf("status shows %+v, want the tenant's wait for the arbiter", all)
 	}
 }
 

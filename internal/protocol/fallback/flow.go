@@ -85,10 +85,10 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 	if rule.id != "" && d.pending(rule) >= maxQueue/4 && (kind > flowRenew || d.shard.ahead[op.Name]) {
 		return &leases.UnavailableError{Reason: "the policy rule for " + rule.names + " has too many ops in this shard"}
 	}
-	reserved := d.reserve(flow{rule, kind}, now)
-	if op.Kind == table.KindRenew && now.Before(reserved.at) && d.shard.reclaimable(op) {
+	if op.Kind == table.KindRenew && d.shard.reclaimable(op) && d.r.flows.mustWait(flow{rule, kind}, now) {
 		return d.shard.graceError(now) // a holder need not wait for a read that most likely says the same
 	}
+	reserved := d.reserve(flow{rule, kind}, now)
 	reserved.pending++
 	d.shard.Propose(op, func(res table.Result, err error) {
 		reserved.pending--

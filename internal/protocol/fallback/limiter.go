@@ -202,6 +202,13 @@ func (l *flowLimiter) roundTrip() time.Duration {
 	return l.latency.recent[0]
 }
 
+// mustWait reports whether f's next request would be delayed.
+func (l *flowLimiter) mustWait(f flow, now clock.Instant) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return now.Before(l.paidUntil[f])
+}
+
 // restricted reports whether f is busy although congestion has persisted.
 func (l *flowLimiter) restricted(f flow, now clock.Instant) bool {
 	l.mu.Lock()
