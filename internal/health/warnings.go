@@ -23,14 +23,9 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			user = "the cluster"
 		}
 		if q.Resource == leases.QuotaArbiterWait {
-			add(
-				fmt.Sprintf(
-					"the arbiter is overloaded, so requests under %s wait for %.1fs",
-					user,
-					float64(q.Used)/1000,
-				),
-				"stop the client that causes the load, or raise the arbiter's capacity",
-			)
+			const cause = "the arbiter is overloaded, so requests under %s wait for %.1fs"
+			add(fmt.Sprintf(cause, user, float64(q.Used)/1000),
+				"stop the client that causes the load, or raise the arbiter's capacity")
 			continue
 		}
 		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
