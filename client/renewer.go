@@ -14,8 +14,12 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// maxBatch is the maximum number of leases per request.
-const maxBatch = 1024
+const (
+	// maxBatch is the maximum number of leases per request.
+	maxBatch = 1024
+	// mergeDelay is the time in which all batches that waited for a session notice it.
+	mergeDelay = 2 * time.Millisecond
+)
 
 // renewer renews a client's leases in batches, and reclaims them after a takeover. Batches run
 // concurrently, so a slow request does not delay the others.
@@ -67,9 +71,7 @@ func (r *renewer) stop() {
 
 func (r *renewer) onTimer() {
 	for _, due := range r.popDue(r.client.clock.Now()) {
-		for part := range slices.Chunk(due, maxBatch) {
-			r.client.spawn(func() { r.renew(part) })
-		}
+		r.client.spawn(func() { r.renew(renewBatch{leases: due}) })
 	}
 }
 
@@ -90,15 +92,15 @@ func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 }
 
 // renew renews a batch, and immediately reclaims any leases affected by a takeover.
-func (r *renewer) renew(batch []*Lease) {
-	todo := []renewBatch{{leases: batch}}
+func (r *renewer) renew(b renewBatch) {
+	todo := []renewBatch{b}
 	for len(todo) > 0 {
 		next := todo[0]
 		todo = append(todo[1:], r.call(next)...)
 	}
 }
 
-// renewBatch is one request: a renewal if epoch is zero, and otherwise a reclaim in that epoch.
+// renewBatch is a renewal if epoch is zero, and otherwise a reclaim in that epoch.
 type renewBatch struct {
 	epoch  uint32
 	leases []*Lease
@@ -114,11 +116,16 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := withTimeout(c.ctx, maxTTL)
 	defer cancel()
+	sessions, timeout := b.leases[0].sessions, requestTimeout(minTTL)
+	s := r.connect(ctx, b, timeout)
+	if s == nil {
+		return nil
+	}
 	sent := c.clock.Now()
 	var included []*Lease
 	var results []error
-	err := b.leases[0].sessions.call(ctx, requestTimeout(minTTL), func(ctx context.Context, s leases.Session) error {
-		sent = c.clock.Now() // after connecting, but before sending
+	err := sessions.extend(ctx, s, timeout, func(ctx context.Context, s leases.Session) error {
+		sent = c.clock.Now() // after any wait, but before sending
 		if included = r.ready(b); len(included) == 0 {
 			return nil
 		}
@@ -130,12 +137,51 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 		return allTransient(results)
 	})
 	if len(results) == 0 && err != nil {
-		for _, l := range b.leases {
-			r.renewFailed(l, sent, err)
-		}
+		r.renewFailed(sent, err, b.leases...)
 		return nil
 	}
 	return r.applyResults(b.epoch, sent, included, results)
+}
+
+// connect returns the session in which to send b as one request. Otherwise it reschedules the leases or starts
+// a renewal for each part of b, and returns nil.
+func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Duration) leases.Session {
+	c, sessions := r.client, b.leases[0].sessions
+	began := c.clock.Now()
+	s, _, err := sessions.current()
+	if s == nil {
+		s, err = sessions.getWithin(ctx, 2*timeout)
+		if err == nil && sessions.callsOf(s) != nil {
+			r.merge(b.leases)
+			return nil
+		}
+	}
+	var parts [][]*Lease
+	if err == nil {
+		parts, err = sessions.split(ctx, s, timeout, b.leases)
+	}
+	switch {
+	case err != nil:
+		r.renewFailed(began, err, b.leases...)
+	case len(parts) == 1:
+		return s
+	default:
+		for _, part := range parts {
+			c.spawn(func() { r.renew(renewBatch{b.epoch, part}) })
+		}
+	}
+	return nil
+}
+
+// merge puts leases into one batch with all others that waited for the same session. Each batch may need a
+// request for every shard.
+func (r *renewer) merge(batch []*Lease) {
+	at := r.client.clock.Now().Add(mergeDelay)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, l := range batch {
+		r.schedule(l, at)
+	}
 }
 
 // ready returns the leases that may be sent now, and reschedules the rest unless they have ended.
@@ -208,7 +254,7 @@ func (r *renewer) applyResults(
 			if later := l.reclaimEpoch(err, epoch); later != 0 {
 				byEpoch[later] = append(byEpoch[later], l)
 			} else {
-				r.renewFailed(l, sent, err)
+				r.renewFailed(sent, err, l)
 			}
 		}
 	}
@@ -237,7 +283,7 @@ func (r *renewer) logTakeover(b renewBatch) {
 	r.epoch = max(r.epoch, b.epoch)
 	r.mu.Unlock()
 	if isNew {
-		r.client.log.Info("reclaiming leases after a takeover", "epoch", b.epoch, "leases", len(b.leases))
+		r.client.log.Info("reclaiming leases after a takeover", "epoch", b.epoch)
 	}
 }
 
@@ -252,9 +298,11 @@ func (r *renewer) renewed(l *Lease, sent clock.Instant) {
 }
 
 // renewFailed records a transient error and schedules a retry.
-func (r *renewer) renewFailed(l *Lease, sent clock.Instant, err error) {
-	l.renewFailed(err)
-	r.scheduleRetry(l, sent)
+func (r *renewer) renewFailed(sent clock.Instant, err error, failed ...*Lease) {
+	for _, l := range failed {
+		l.renewFailed(err)
+		r.scheduleRetry(l, sent)
+	}
 }
 
 func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {

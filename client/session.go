@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -86,6 +87,8 @@ type sessionKeeper struct {
 	domain string
 	leases int // unsettled leases that use it; guarded by Client.mu
 	direct directPath
+
+	fallback atomic.Pointer[fallbackCalls] // of the latest session, or nil
 
 	mu              sync.Mutex     // guards the fields below
 	session         leases.Session // nil while disconnected
@@ -220,6 +223,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
 	k.setDirect(s)
+	k.fallback.Store(newFallbackCalls(s))
 	k.client.log.Info("connected", "node", s.Info().Node)
 }
 
@@ -231,10 +235,15 @@ func (k *sessionKeeper) call(ctx context.Context, d time.Duration, r request) er
 	if err != nil {
 		return err
 	}
+	return k.callOn(ctx, s, d, r)
+}
+
+// callOn is call for a given session.
+func (k *sessionKeeper) callOn(ctx context.Context, s leases.Session, d time.Duration, r request) error {
 	limited, cancel := context.WithTimeoutCause(ctx, k.adjustTimeout(d), errTimeout)
 	defer cancel()
 	start := time.Now() // same clock as the timeout
-	err = r(limited, s)
+	err := r(limited, s)
 	took := time.Since(start)
 	switch {
 	case err == nil || ctx.Err() == nil && limited.Err() == nil:
@@ -299,7 +308,7 @@ func (k *sessionKeeper) markBusy() {
 
 // onResponse records a response from s, and discards s if another node should be tried.
 func (k *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
-	if k.recordFailure(s, err, inTime) {
+	if k.recordFailure(s, err, inTime) && !k.awaitsArbiter(s) {
 		k.discard(s, err)
 	}
 }
@@ -324,7 +333,13 @@ func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) 
 
 // onTimeout discards s because its node may be hung.
 func (k *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
-	k.end(s, fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after), 1)
+	if !k.awaitsArbiter(s) {
+		k.end(s, timeoutError(after), 1)
+	}
+}
+
+func timeoutError(after time.Duration) error {
+	return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after)
 }
 
 // discard closes s, so that the next request opens a new session.

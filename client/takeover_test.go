@@ -81,7 +81,7 @@ func TestLeaseSurvivesTakeoverAndFailback(t *testing.T) {
 				}
 				checkReclaims(t, c, 2, 1)
 				a.flushLog(t.Context())
-				const line = `level=INFO msg="reclaiming leases after a takeover" epoch=2 leases=1`
+				const line = `level=INFO msg="reclaiming leases after a takeover" epoch=2`
 				if got := log.String(); strings.Count(got, line) != 1 {
 					t.Errorf("log: got\n%swant once: %s", got, line)
 				}

@@ -66,6 +66,9 @@ type Session interface {
 	// Renew resets the TTL of each lease. The holder must count it from before the call. The slice
 	// has one result per lease: nil, ErrNotHeld, ErrGrace (reclaim the lease) or a transient error.
 	// The second result is a transient error that affects all leases.
+	//
+	// If Info has Shards, an empty batch is a ping. Its error matches ErrExhausted if the arbiter is slow, and
+	// ErrUnavailable if the node cannot reach it.
 	Renew(ctx context.Context, batch []Ref) ([]error, error)
 	// Reclaim restores leases that are still valid after Renew returned a *GraceError for epoch.
 	// Its results have the same meaning as those of Renew, plus ErrInvalid for a wrong proof.
@@ -95,6 +98,8 @@ type Info struct {
 	// may be after a failover. It is 0 if there are few clients, and behind a load balancer once the
 	// session has promptly renewed a lease.
 	ReconnectTime time.Duration
+	// Shards is the number of shards while the node serves in fallback mode, and otherwise 0.
+	Shards uint32
 }
 
 // Event is a notification from the serving node: Queued, Ended or Breaking.

@@ -3,7 +3,10 @@ package node
 import (
 	"context"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/tokens"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
@@ -14,17 +17,52 @@ func (p fallbackPeers) Addresses() (self string, others []string) {
 	return p.driver.cfg.Advertise, p.driver.peerAddresses()
 }
 
-func (p fallbackPeers) Renew(
-	ctx context.Context, address string, session leases.ID, held []leases.Ref,
-) ([]bool, error) {
+func (p fallbackPeers) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
 	client, err := p.driver.dir.Dial(address)
 	if err != nil {
 		return nil, err
 	}
-	req := &peerv1.ForwardRenewalsRequest{Session: session[:]}
-	for _, h := range held {
-		req.Leases = append(req.Leases, &peerv1.ForwardRenewalsRequest_Renewal{Name: h.Name, Token: uint64(h.Token)})
-	}
-	resp, err := client.ForwardRenewals(ctx, req)
+	resp, err := client.ForwardRenewals(ctx, toForwardRequest(ops))
 	return resp.GetRenewed(), err
+}
+
+func toForwardRequest(ops []table.Op) *peerv1.ForwardRenewalsRequest {
+	var session leases.ID
+	req := &peerv1.ForwardRenewalsRequest{}
+	for _, op := range ops {
+		session = op.Session
+		if op.Kind == table.KindReclaim {
+			req.Reclaims = append(req.Reclaims, table.AppendOp(nil, op))
+		} else {
+			renewal := &peerv1.ForwardRenewalsRequest_Renewal{Name: op.Name, Token: uint64(op.Token)}
+			req.Leases = append(req.Leases, renewal)
+		}
+	}
+	req.Session = session[:]
+	return req
+}
+
+func fromForwardRequest(req *peerv1.ForwardRenewalsRequest) (ops []table.Op, err error) {
+	session, err := leases.IDFromBytes("session", req.GetSession())
+	if err != nil {
+		return nil, err
+	}
+	for _, l := range req.GetLeases() {
+		ref := leases.Ref{Name: l.GetName(), Token: tokens.Token(l.GetToken())}
+		if err := ref.Validate(); err != nil {
+			return nil, err
+		}
+		ops = append(ops, table.Op{Kind: table.KindRenew, Name: ref.Name, Session: session, Token: ref.Token})
+	}
+	for _, encoded := range req.GetReclaims() {
+		op, _, err := table.DecodeOp(encoded)
+		if err != nil {
+			return nil, errs.Errorf(leases.ErrInvalid, "invalid op: %v", err)
+		}
+		if op.Kind != table.KindReclaim {
+			return nil, leases.Invalidf("op", op.Kind, "a reclaim")
+		}
+		ops = append(ops, op)
+	}
+	return ops, nil
 }

@@ -237,7 +237,7 @@ func idBytes(id leases.ID) []byte {
 	return id[:]
 }
 
-// ForwardRenewals handles renewals that another member forwards in fallback mode.
+// ForwardRenewals handles renewals and reclaims that another member forwards in fallback mode.
 func (p *peerServer) ForwardRenewals(
 	ctx context.Context, req *peerv1.ForwardRenewalsRequest,
 ) (*peerv1.ForwardRenewalsResponse, error) {
@@ -248,18 +248,11 @@ func (p *peerServer) ForwardRenewals(
 	if shards == nil {
 		return nil, &leases.UnavailableError{Reason: p.cfg.Name + " is not serving in fallback mode"}
 	}
-	session, err := leases.IDFromBytes("session", req.GetSession())
+	ops, err := fromForwardRequest(req)
 	if err != nil {
 		return nil, err
 	}
-	held := make([]leases.Ref, len(req.GetLeases()))
-	for i, l := range req.GetLeases() {
-		held[i] = leases.Ref{Name: l.GetName(), Token: tokens.Token(l.GetToken())}
-		if err := held[i].Validate(); err != nil {
-			return nil, err
-		}
-	}
-	renewed, err := shards.RenewForPeer(ctx, session, held)
+	renewed, err := shards.ExtendForPeer(ctx, ops)
 	return &peerv1.ForwardRenewalsResponse{Renewed: renewed}, err
 }
 

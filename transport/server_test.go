@@ -262,7 +262,6 @@ func TestInvalidCallsDoNotEndTheStream(t *testing.T) {
 			}),
 		},
 		{"long attributes", "attributes", acquire(func(a *coorddv1.Acquire) { a.Attributes = make([]byte, 513) })},
-		{"nothing to renew", "leases", renew()},
 		{"too much to renew", "leases", renew(make([]*coorddv1.LeaseRef, wire.MaxRenewLeases+1)...)},
 		{"a renewal without a name", "name", renew(&coorddv1.LeaseRef{Token: 1})},
 		{"a renewal without a token", "token", renew(&coorddv1.LeaseRef{Name: "a"})},

@@ -296,6 +296,9 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: renew}})
 	}
+	if len(held) == 0 && s.info.Shards > 0 {
+		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{}}})
+	}
 	return s.extend(ctx, msgs)
 }
 

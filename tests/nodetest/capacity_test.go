@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -63,22 +64,11 @@ func runLoadTest(t *testing.T, seed uint64, shards uint32, rate int, run func(*l
 
 func runLoadTestOn(t *testing.T, cfg Config, seed uint64, rate int, run func(*loadTest)) {
 	t.Helper()
-	oneWay := cfg.ArbiterRoundTrip / 2
+	roundTrip := cfg.ArbiterRoundTrip
 	cfg.ArbiterRoundTrip = 0
 	c := scenario{config: cfg, run: func(c *Cluster) {
 		l := &loadTest{Cluster: c}
-		for i := range c.Size() {
-			c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
-				wait, ok := l.enqueue(call, rate)
-				if !ok {
-					return faulty.Fault{Kind: faulty.Throttled, Before: faulty.Delay(c.True, 2*oneWay)}
-				}
-				return faulty.Fault{After: faulty.Delay(c.True, oneWay), Before: func(ctx context.Context) {
-					pause(ctx, oneWay+wait)
-					l.count(c.arbiter, call)
-				}}
-			})
-		}
+		l.setArbiter(arbiterState{rate: rate, roundTrip: roundTrip})
 		run(l)
 		lost := 0
 		for _, h := range l.holds {
@@ -92,6 +82,29 @@ func runLoadTestOn(t *testing.T, cfg Config, seed uint64, rate int, run func(*lo
 	}}.play(t, seed, rules.Set{})
 	if err := c.Check(5 * time.Minute); err != nil {
 		t.Fatalf("%v\n%s", err, c.Schedule())
+	}
+}
+
+// arbiterState describes how well the arbiter works.
+type arbiterState struct {
+	rate        int // requests per second
+	roundTrip   time.Duration
+	failPercent int
+}
+
+func (l *loadTest) setArbiter(a arbiterState) {
+	oneWay := a.roundTrip / 2
+	for i := range l.Size() {
+		l.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
+			wait, ok := l.enqueue(call, a.rate)
+			if !ok || rand.IntN(100) < a.failPercent {
+				return faulty.Fault{Kind: faulty.Throttled, Before: faulty.Delay(l.True, a.roundTrip)}
+			}
+			return faulty.Fault{After: faulty.Delay(l.True, oneWay), Before: func(ctx context.Context) {
+				pause(ctx, oneWay+wait)
+				l.count(l.arbiter, call)
+			}}
+		})
 	}
 }
 
@@ -147,18 +160,28 @@ func (l *loadTest) measure(d time.Duration) (usage, time.Duration) {
 	return u, least
 }
 
-// checkHeadroom measures for one default TTL, in which no job may come close to SIGTERM.
-func (l *loadTest) checkHeadroom() usage {
-	u, least := l.measure(leases.DefaultTTL)
-	if want := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL) +
-		timing.Headroom; least < want {
+// stopMargin is the time that a lease with the default TTL has left when its job gets SIGTERM.
+var stopMargin = timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL)
+
+// checkValidity measures for d, in which each lease must have at least want left.
+func (l *loadTest) checkValidity(d, want time.Duration) usage {
+	u, least := l.measure(d)
+	if least < want {
 		l.Violationf("a lease had only %v left, want %v", least, want)
 	}
 	return u
 }
 
-// hold acquires n leases at random times within one renewal interval. The clients take turns in
-// dialing the given nodes.
+// checkJobsRun measures for d, in which no job may be stopped.
+func (l *loadTest) checkJobsRun(d time.Duration) { l.checkValidity(d, stopMargin) }
+
+// checkHeadroom measures for one default TTL, in which no job may come close to SIGTERM.
+func (l *loadTest) checkHeadroom() usage {
+	return l.checkValidity(leases.DefaultTTL, stopMargin+timing.Headroom)
+}
+
+// hold adds clients, and acquires n leases at random times within one renewal interval. The new clients take
+// turns in dialing the given nodes.
 func (l *loadTest) hold(n, clients int, ttl time.Duration, nodes ...int) {
 	for i := range clients {
 		node := nodes[i%len(nodes)]
@@ -174,7 +197,7 @@ func (l *loadTest) hold(n, clients int, ttl time.Duration, nodes ...int) {
 		delay := time.Duration(l.Rand.Int64N(int64(timing.RenewInterval(ttl))))
 		acquires.Go(func() {
 			time.Sleep(delay)
-			l.holds[i], errs[i] = l.holders[i%clients].Acquire(ctx, fmt.Sprint("jobs/", i), client.WithTTL(ttl))
+			l.holds[i], errs[i] = l.holders[i%len(l.holders)].Acquire(ctx, fmt.Sprint("jobs/", i), client.WithTTL(ttl))
 		})
 	}
 	acquires.Wait()
@@ -269,8 +292,7 @@ func TestSteadyFallbackLimitsWrites(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			tier.Require(t, tc.tier)
 			runLoadTest(t, 0, uint32(leases.DefaultShards/scale), unlimited, func(l *loadTest) {
-				l.handOver("fallback")
-				time.Sleep(time.Second) // until every node serves
+				l.enterFallback()
 				l.hold(1000/scale, tc.clients, tc.ttl, 0, 1, 2, 3)
 				if tc.churn > 0 {
 					defer l.churn(tc.churn)()
@@ -321,8 +343,7 @@ func TestOverloadRejectsGrantsAndKeepsLeases(t *testing.T) {
 
 func testOverload(t *testing.T, throttle bool) {
 	runLoadTest(t, 0, leases.DefaultShards, tier.Size(150, 350), func(l *loadTest) {
-		l.handOver("fallback")
-		time.Sleep(time.Second) // until every node serves
+		l.enterFallback()
 		l.hold(tier.Size(200, 1000), tier.Size(8, 100), leases.DefaultTTL, 0, 1, 2, 3)
 		l.throttle.Store(throttle)
 		stop := l.churn(tier.Size(60, 500))

@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/faulty"
-	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -158,13 +156,6 @@ func (l *loadTest) startTenants(callers int, call tenantCall, nodes ...int) (sto
 	return func() { cancel(); running.Wait() }
 }
 
-// checkJobsRun measures for d, in which no job may be stopped.
-func (l *loadTest) checkJobsRun(d time.Duration) {
-	if _, least := l.measure(d); least < timing.KillMargin(leases.DefaultTTL)+timing.KillAfter(leases.DefaultTTL) {
-		l.Violationf("a lease had only %v left, so its job would be stopped", least)
-	}
-}
-
 // The arbiter has little more than the least capacity that the docs allow.
 func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 	skipUnderRace(t)
@@ -246,30 +237,4 @@ func TestQuotaEndsNoLeaseOfALargeRule(t *testing.T) {
 		c.loseProvider("a")
 		l.checkJobsRun(30 * time.Second)
 	}})
-}
-
-// Neither a quota nor a second writer helps an arbiter that has become slow for another reason.
-func TestSlowerArbiterEndsNoLease(t *testing.T) {
-	skipUnderRace(t)
-	t.Parallel()
-	cfg := TwoSites()
-	cfg.Policy = twoRules
-	for _, tc := range []struct{ ttl, roundTrip, want time.Duration }{
-		{5 * time.Second, 220 * time.Millisecond, time.Second},
-		{leases.DefaultTTL, 500 * time.Millisecond, 8 * time.Second},
-	} {
-		runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
-			l.handOver("fallback")
-			time.Sleep(time.Second) // until every node serves
-			l.hold(100, 8, tc.ttl, 0, 1, 2, 3)
-			for i := range l.Size() {
-				l.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
-					return faulty.Fault{Before: faulty.Delay(l.True, tc.roundTrip)}
-				})
-			}
-			if _, least := l.measure(2 * tc.ttl); least < tc.want {
-				l.Violationf("a lease had only %v of %v left", least, tc.ttl)
-			}
-		})
-	}
 }

@@ -40,7 +40,9 @@ func newFallbackLessor(n *node) *fallbackLessor {
 }
 
 func (s *Sim) newShard(n *node, index int) *fallback.Shard {
-	return fallback.NewShard(uint32(index), s.params.Shards, s.rules, func() arbiter.Nonce { return nonce(n.rng) })
+	machine := fallback.NewShard(uint32(index), s.params.Shards, s.rules, func() arbiter.Nonce { return nonce(n.rng) })
+	machine.SetResponsive(index%2 == 0) // so that some shards retry renewals and reclaims
+	return machine
 }
 
 // serve passes any change of epoch or grace period on to the shards.

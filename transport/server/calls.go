@@ -106,7 +106,7 @@ func (ss *serverStream) authorize(call *coorddv1.Call) error {
 // permitted calls send with the leases of a batch that c may hold, and returns a result for every
 // lease. A holder that loses the permission for one name must keep its other leases.
 func permitted[T any](c call, batch []T, name func(T) string, send func([]T) ([]error, error)) ([]error, error) {
-	if c.May(auth.Acquire, "") {
+	if len(batch) == 0 || c.May(auth.Acquire, "") {
 		return send(batch)
 	}
 	results, allowed := make([]error, len(batch)), make([]T, 0, len(batch))

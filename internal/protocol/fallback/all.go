@@ -27,7 +27,7 @@ const (
 	// For yieldPeriod after its start, an install leaves a slow arbiter to the holders, whose first
 	// renewals are overdue. A worker then pauses for yieldFactor times as long as its last shard took
 	// beyond slowInstall, which allows for four round trips to another region.
-	yieldPeriod = 6 * time.Second
+	yieldPeriod = 10 * time.Second
 	yieldFactor = 4
 	slowInstall = 500 * time.Millisecond
 )

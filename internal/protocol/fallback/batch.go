@@ -121,11 +121,16 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 	op.Epoch = t.Epoch()
 	r := t.Apply(op)
 	// A missing lease may still be reclaimed, so its absence is not final.
-	reclaimable := !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < t.Epoch()
-	if r.Outcome == table.Absent && reclaimable && (!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
+	if r.Outcome == table.Absent && s.reclaimable(op) &&
+		(!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
 		return r, s.graceError(now)
 	}
 	return r, nil
+}
+
+// reclaimable reports whether op's lease may still be reclaimed if it is missing.
+func (s *Shard) reclaimable(op table.Op) bool {
+	return !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < s.cfg.Epoch
 }
 
 // reclaim applies a reclaim op. If a successful reclaim is retried after the shard has closed, it

@@ -22,6 +22,7 @@ type shardDriver struct {
 	mu               sync.Mutex // guards the fields below
 	shard            *Shard
 	reservations     []*reservation
+	routineAt        clock.Instant   // see routinePause
 	waiters          map[string]rule // the rule of each name that clients wait for
 	waitingRules     map[rule]int    // the number of those names
 	callbacks        []func()        // responses to deliver, in order
@@ -82,11 +83,15 @@ func (d *shardDriver) run(act Action) {
 	defer held.release()
 	for {
 		var events []Event
-		if act != nil && d.acquire(&held) {
+		switch {
+		case act == nil:
+		case d.acquire(&held):
 			events = d.perform(act)
 			if held.actions++; held.actions == actionsPerSlot {
 				held.release()
 			}
+		default: // the arbiter may have become slow during the wait
+			d.update(func() { d.shed(d.r.cfg.Clock.Now()) })
 		}
 		d.mu.Lock()
 		next, at := d.next()
@@ -113,6 +118,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
 	d.charge(began)
+	d.r.load.begin(began)
 	var report func(now clock.Instant) []Event
 	var err error
 	switch act := act.(type) {
@@ -126,17 +132,18 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	}
 	now := cfg.Clock.Now()
 	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
-	d.r.flows.record(now.Sub(began), err, now)
 	d.r.logReachability(err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if errors.Is(err, arbiter.ErrUnreachable) {
 		d.refund(now)
 	}
+	d.shard.SetResponsive(d.r.load.responsive(now))
 	events = report(cfg.Clock.Now())
-	if d.r.load.overloaded(cfg.Clock.Now()) {
-		d.shard.shed(func(name string) error { return d.r.flows.checkGrant(ruleOf(cfg.NameQuota(name)), true, now) })
+	if err == nil {
+		d.pauseRoutine(now)
 	}
+	d.shed(now)
 	if epoch := d.shard.Superseded(); epoch != 0 {
 		d.r.notifySuperseded(epoch)
 	}

@@ -2,6 +2,7 @@ package fallback
 
 import (
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -25,11 +26,21 @@ func ruleOf(q *leases.Quota) rule {
 	return rule{q.ID, q.Rule}
 }
 
+const (
+	// routinePause is how long routine renewals wait after the last ones in their shard, while the arbiter is
+	// congested. So their load depends on neither the number of leases nor their rules. It doubles if another
+	// node writes the shard too, which needs a conflict and a retry in that time.
+	routinePause = 1500 * time.Millisecond
+	// minRoutineTTL is the shortest TTL that can afford the pause.
+	minRoutineTTL = 15 * time.Second
+)
+
 type flowKind int
 
 const (
 	flowResume  flowKind = iota // the first renewals and reclaims of leases from earlier epochs; they never wait
-	flowRenew                   // later ones
+	flowRoutine                 // later ones with a long TTL; they wait only for their shard (see routinePause)
+	flowRenew                   // later ones with a short TTL
 	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
 	flowBreak                   // so that an operator can end the leases of a busy rule
 	flowChange                  // all other ops
@@ -53,18 +64,18 @@ func (s *Shard) kindOf(op table.Op) flowKind {
 		return flowChange
 	case s.known == nil: // the first read of the epoch
 		return flowResume
-	case reclaim && (op.Epoch != s.cfg.Epoch || op.TTL > s.cfg.Ceiling), !held && !(reclaim && s.reclaimable(op)):
+	case reclaim && (op.Epoch != s.cfg.Epoch || op.TTL > s.cfg.Ceiling), !held && !(reclaim && s.needsReclaim(op)):
 		return flowUnknown
-	case seen.renewed || op.Token.Epoch() >= s.cfg.Epoch || !held && s.reclaimed[op.Name] || held && seen.lease.Broken:
-		return flowRenew
+	case op.Token.Epoch() < s.cfg.Epoch && !seen.renewed && (held && !seen.lease.Broken || !held && !s.reclaimed[op.Name]):
+		return flowResume
+	case held && seen.lease.TTL >= minRoutineTTL && !leases.IsDomain(op.Name): // a delegate has its own timeouts
+		return flowRoutine
 	}
-	return flowResume
+	return flowRenew
 }
 
-// reclaimable reports whether the cache lacks op's lease, and its holder may still reclaim it.
-func (s *Shard) reclaimable(op table.Op) bool {
-	return s.Find(op.Name) == nil && !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < s.cfg.Epoch
-}
+// needsReclaim reports whether the cache lacks op's lease, and its holder may still reclaim it.
+func (s *Shard) needsReclaim(op table.Op) bool { return s.Find(op.Name) == nil && s.reclaimable(op) }
 
 // propose queues op, unless it returns an error. The caller must hold mu.
 func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
@@ -85,8 +96,8 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 	if rule.id != "" && d.pending(rule) >= maxQueue/4 && (kind > flowRenew || d.shard.ahead[op.Name]) {
 		return &leases.UnavailableError{Reason: "the policy rule for " + rule.names + " has too many ops in this shard"}
 	}
-	if op.Kind == table.KindRenew && d.shard.reclaimable(op) && d.r.flows.mustWait(flow{rule, kind}, now) {
-		return d.shard.graceError(now) // a holder need not wait for a read that most likely says the same
+	if op.Kind == table.KindRenew && d.shard.needsReclaim(op) && d.r.load.slow(now) {
+		return d.shard.graceError(now) // a read would most likely say the same, and only the preferred member needs one
 	}
 	reserved := d.reserve(flow{rule, kind}, now)
 	reserved.pending++
@@ -95,6 +106,23 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 		d.deliver(func() { done(res, err) })
 	})
 	return nil
+}
+
+// shed rejects the queued ops that propose would reject by now. The caller must hold mu.
+func (d *shardDriver) shed(now clock.Instant) {
+	overloaded, slow := d.r.load.overloaded(now), d.r.load.slow(now)
+	if !overloaded && !slow {
+		return
+	}
+	d.shard.shed(func(op table.Op) error {
+		switch {
+		case op.Kind == table.KindAcquire && overloaded:
+			return d.r.flows.checkGrant(ruleOf(d.r.cfg.NameQuota(op.Name)), true, now)
+		case op.Kind == table.KindRenew && slow && d.shard.needsReclaim(op):
+			return d.shard.graceError(now)
+		}
+		return nil
+	})
 }
 
 // reservation allows one flow to start an action in one shard.
@@ -140,7 +168,10 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 		return (r.flow.kind == flowRead || r.flow.kind == flowList) && r.needed() && !now.Before(r.at)
 	})
 	act, wake := d.shard.Next(now)
-	if at := d.admittedAt(now); act != nil && now.Before(at) { // Next has responded to all that was due
+	if act == nil {
+		return nil, wake
+	}
+	if at := d.admittedAt(now); now.Before(at) { // Next has responded to all that was due
 		d.shard.postpone(now)
 		return nil, at
 	}
@@ -151,6 +182,9 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 func (d *shardDriver) admittedAt(now clock.Instant) clock.Instant {
 	for _, r := range d.reservations {
 		r.poll = false
+		if r.flow.kind == flowRoutine && !r.used {
+			r.at = d.routineAt
+		}
 	}
 	at := d.shard.nextRefresh(now)
 	if !now.Before(at) {
@@ -182,6 +216,17 @@ func (d *shardDriver) charge(now clock.Instant) {
 			}
 			r.used = true
 		}
+	}
+}
+
+// pauseRoutine delays the next routine renewals after a successful action. The caller must hold mu.
+func (d *shardDriver) pauseRoutine(now clock.Instant) {
+	served := func(r *reservation) bool { return r.flow.kind.extends() && r.used && r.pending == 0 }
+	if !d.r.load.congested(now) || !slices.ContainsFunc(d.reservations, served) {
+		return
+	}
+	if d.routineAt = now.Add(routinePause); now.Before(d.shard.contendedUntil) {
+		d.routineAt = now.Add(2 * routinePause)
 	}
 }
 

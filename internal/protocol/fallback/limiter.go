@@ -2,14 +2,12 @@ package fallback
 
 import (
 	"cmp"
-	"errors"
 	"log/slog"
 	"math"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -37,15 +35,13 @@ type flowLimiter struct {
 	shards  uint32
 	created clock.Instant // flows have saved up nothing then, so that a takeover has the arbiter to itself
 	peers   atomic.Int32  // other members that have the same limits
+	load    *loadMonitor
 	log     *slog.Logger
 
-	mu        sync.Mutex             // guards the fields below; innermost lock
+	mu        sync.Mutex             // guards the fields below; acquired before loadMonitor.mu
 	paidUntil map[flow]clock.Instant // the end of the time that each flow's requests have used
 	waits     map[rule]recentWait
 	demands   map[rule]demandCount
-	latency   usualLatency
-	// Delaying renewals can end leases, so it takes severe congestion.
-	spare, renewSpare spareRate
 }
 
 // recentWait is a rule's longest wait, or its latest above maxBacklog.
@@ -64,12 +60,10 @@ func (d demandCount) at(now clock.Instant) float64 {
 	return d.count * math.Exp2(-now.Sub(d.since).Seconds()/demandHalfLife.Seconds())
 }
 
-func newFlowLimiter(shards uint32, now clock.Instant, log *slog.Logger) *flowLimiter {
+func newFlowLimiter(shards uint32, load *loadMonitor, now clock.Instant, log *slog.Logger) *flowLimiter {
 	return &flowLimiter{
-		shards: shards, created: now, log: log, paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{},
-		demands:    map[rule]demandCount{},
-		spare:      spareRate{weight: 4, delay: 250 * time.Millisecond},
-		renewSpare: spareRate{weight: 1.5, delay: 800 * time.Millisecond},
+		shards: shards, created: now, load: load, log: log,
+		paidUntil: map[flow]clock.Instant{}, waits: map[rule]recentWait{}, demands: map[rule]demandCount{},
 	}
 }
 
@@ -81,6 +75,9 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	start := l.pay(f, now)
+	if f.kind == flowRoutine { // it waits only for its shard, but lowers the share of other flows
+		start, l.paidUntil[f] = now, min(l.paidUntil[f], now)
+	}
 	if f.kind != flowBackground {
 		l.recordWait(f.rule, start.Sub(now), now)
 	}
@@ -128,7 +125,7 @@ func (l *flowLimiter) refund(f flow, now clock.Instant) {
 
 // base returns the time between f's requests at its base rate, and for how long it can save them up.
 func (l *flowLimiter) base(f flow) (interval, period time.Duration) {
-	if period = basePeriod; f.kind == flowRenew {
+	if period = basePeriod; f.kind == flowRoutine || f.kind == flowRenew {
 		period = renewPeriod
 	}
 	period *= time.Duration(1 + l.peers.Load())
@@ -171,42 +168,16 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 	}
 }
 
-// spareOf returns f's rate beyond its base rate. The caller must hold mu.
+// spareOf returns f's rate beyond its base rate.
 func (l *flowLimiter) spareOf(f flow, now clock.Instant) float64 {
+	other, renewals := l.load.spareRates(now)
 	switch {
 	case f.kind > flowRenew:
-		return l.spare.at(now)
+		return other
 	case f.kind == flowRenew && f.rule != rule{}:
-		return l.renewSpare.at(now)
+		return renewals
 	}
 	return math.Inf(1)
-}
-
-// record adds a finished request.
-func (l *flowLimiter) record(took time.Duration, err error, now clock.Instant) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	var excess time.Duration
-	failed := err != nil && !errors.Is(err, arbiter.ErrConflict)
-	if !failed {
-		excess = l.latency.add(took, now)
-	}
-	l.spare.record(excess, failed, now)
-	l.renewSpare.record(excess, failed, now)
-}
-
-// roundTrip returns the duration of the fastest recent request, or 0.
-func (l *flowLimiter) roundTrip() time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.latency.recent[0]
-}
-
-// mustWait reports whether f's next request would be delayed.
-func (l *flowLimiter) mustWait(f flow, now clock.Instant) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return now.Before(l.paidUntil[f])
 }
 
 // restricted reports whether f is busy although congestion has persisted.

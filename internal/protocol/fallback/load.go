@@ -1,7 +1,9 @@
 package fallback
 
 import (
+	"cmp"
 	"errors"
+	"math"
 	"sync"
 	"time"
 
@@ -39,17 +41,38 @@ const (
 	failureScore = 20
 	// loadWindow is how long a response says something about the arbiter's state.
 	loadWindow = time.Second
+	// minSilence is how much longer than two round trips a silent arbiter has not responded.
+	minSilence = 250 * time.Millisecond
 )
 
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
 // use.
 type loadMonitor struct {
 	mu      sync.Mutex // guards the fields below; innermost lock
-	fastest time.Duration
-	score   int
+	latency usualLatency
+	asked   clock.Instant // start of the first request since the last response, or 0
+
+	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
+	score             int
+	spare, renewSpare spareRate
 	// The ends of the periods in which the last response, write, failure, renewal and high score
 	// count.
 	respondsUntil, writesUntil, failsUntil, renewsUntil, shedsUntil clock.Instant
+}
+
+func newLoadMonitor() *loadMonitor {
+	return &loadMonitor{
+		spare: spareRate{weight: 4, delay: 250 * time.Millisecond},
+		// Delaying the renewals of short leases can end them, so it takes severe congestion.
+		renewSpare: spareRate{weight: 1.5, delay: 800 * time.Millisecond},
+	}
+}
+
+// begin notes the start of an action.
+func (m *loadMonitor) begin(now clock.Instant) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.asked = cmp.Or(m.asked, now)
 }
 
 // record adds a finished action. inflight includes it.
@@ -59,29 +82,63 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	if !now.Before(m.respondsUntil) { // an outage is not overload
 		m.score, m.shedsUntil = 0, 0
 	}
-	change := 1
-	if err != nil && !errors.Is(err, arbiter.ErrConflict) {
+	var excess time.Duration
+	change, failed := 1, err != nil && !errors.Is(err, arbiter.ErrConflict)
+	if failed {
 		m.failsUntil = now.Add(pollWithLeases)
 		if inflight >= minConcurrency {
 			change = failureScore
 		}
 	} else {
 		took := now.Sub(began)
-		if m.respondsUntil == 0 || took < m.fastest {
-			m.fastest = took
-		}
-		if took < m.fastest+queueDelay || inflight < minConcurrency {
+		excess = m.latency.add(took, now)
+		if took < m.latency.fastest+queueDelay || inflight < minConcurrency {
 			change = -1
 		}
-		m.respondsUntil = now.Add(loadWindow)
+		m.respondsUntil, m.asked = now.Add(loadWindow), 0
 		if _, write := act.(Swap); write {
 			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
 		}
 	}
+	m.spare.record(excess, failed, now)
+	m.renewSpare.record(excess, failed, now)
 	m.score = min(max(m.score+change, 0), 2*overloadScore)
 	if m.score > overloadScore {
 		m.shedsUntil = now.Add(loadWindow)
 	}
+}
+
+// roundTrip returns the duration of the fastest recent request, or 0.
+func (m *loadMonitor) roundTrip() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.latency.recent[0]
+}
+
+// spareRates returns the requests per second that flows get beyond their base rates. They may be infinite.
+func (m *loadMonitor) spareRates(now clock.Instant) (other, renewals float64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.spare.at(now), m.renewSpare.at(now)
+}
+
+// congested reports whether many requests were late or failed in the last 15 s or so.
+func (m *loadMonitor) congested(now clock.Instant) bool {
+	spare, _ := m.spareRates(now)
+	return !math.IsInf(spare, 1)
+}
+
+// busy reports whether the arbiter is strained or congested.
+func (m *loadMonitor) busy(now clock.Instant) bool { return m.strained(now) || m.congested(now) }
+
+// slow reports whether the arbiter is busy, or takes long for another reason.
+func (m *loadMonitor) slow(now clock.Instant) bool { return m.busy(now) || m.roundTrip() > queueDelay }
+
+// silent reports whether the arbiter has responded to no request for longer than one should take.
+func (m *loadMonitor) silent(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.asked != 0 && now.Sub(m.asked) > minSilence+2*m.latency.recent[0]
 }
 
 // recordRenewal notes that there are held leases to protect.
@@ -96,6 +153,13 @@ func (m *loadMonitor) overloaded(now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
+}
+
+// responsive reports whether a request got a response recently.
+func (m *loadMonitor) responsive(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.respondsUntil)
 }
 
 // strained reports whether several recent requests queued or failed.

@@ -37,11 +37,18 @@ func serveLeases(t *testing.T, cfg Config, n int) (r *Replicator, held []leases.
 	return r, held
 }
 
+func renewals(held []leases.Ref) (ops []table.Op) {
+	for _, h := range held {
+		ops = append(ops, table.Op{Kind: table.KindRenew, Name: h.Name, Session: alice, Token: h.Token})
+	}
+	return ops
+}
+
 // timeRenewal returns how long it takes to renew the leases.
 func timeRenewal(t *testing.T, r *Replicator, want table.Outcome, held ...leases.Ref) time.Duration {
 	began := time.Now()
 	done := make(chan struct{}, len(held))
-	r.Renew(alice, held, func(i int, res table.Result, err error) {
+	r.Extend(renewals(held), func(i int, res table.Result, err error) {
 		if err != nil || res.Outcome != want {
 			t.Errorf("%s: got %v, %v, want %v", held[i].Name, res.Outcome, err, want)
 		}
@@ -122,7 +129,7 @@ func TestFloodOfRenewalsDoesNotDelayOtherLeases(t *testing.T) {
 					flood = append(flood, target(held[0], i))
 				}
 				for range 3 {
-					r.Renew(alice, flood, func(int, table.Result, error) {})
+					r.Extend(renewals(flood), func(int, table.Result, error) {})
 					if took := timeRenewal(t, r, table.Renewed, held[1:]...); took > maxWriteInterval+3*latency {
 						t.Errorf("other leases waited for %v", took)
 					}
@@ -173,12 +180,12 @@ type onePeer struct {
 
 func (p *onePeer) Addresses() (string, []string) { return "n1", []string{"n2"} }
 
-func (p *onePeer) Renew(ctx context.Context, _ string, session leases.ID, held []leases.Ref) ([]bool, error) {
+func (p *onePeer) Extend(ctx context.Context, _ string, ops []table.Op) ([]bool, error) {
 	if p.silent.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	return p.RenewForPeer(ctx, session, held)
+	return p.ExtendForPeer(ctx, ops)
 }
 
 func TestRenewalsSurviveLossOfPreferredMember(t *testing.T) {
@@ -235,7 +242,7 @@ func TestLoadMonitorDetectsOnlyOverload(t *testing.T) {
 		{"throttled", arbiterLatency, 40, 10, true},
 		{"down", arbiterLatency, 40, 1, false},
 	} {
-		var m loadMonitor
+		m := newLoadMonitor()
 		now := never / 2
 		m.recordRenewal(now)
 		m.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
@@ -338,7 +345,7 @@ func TestBackToBackWriterStarvesNoNodeAtASlowArbiter(t *testing.T) {
 
 func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	now := never / 2
-	l := newFlowLimiter(leases.DefaultShards, 0, slog.New(slog.DiscardHandler))
+	l := newFlowLimiter(leases.DefaultShards, newLoadMonitor(), 0, slog.New(slog.DiscardHandler))
 	l.peers.Store(3)
 	lastStart := func(f flow, n int) (wait time.Duration) {
 		for range n {
@@ -351,10 +358,10 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	if wait := lastStart(busy, 1000); wait != 0 {
 		t.Errorf("without congestion, a request waits for %v", wait)
 	}
-	l.record(arbiterLatency, nil, now)
+	l.load.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
 	for range 100 {
 		now = now.Add(decreaseInterval / 5)
-		l.record(time.Second, nil, now)
+		l.load.record(Load{}, now.Add(-time.Second), now, 1, nil)
 	}
 	if wait := lastStart(busy, 131); wait.Round(time.Second) != 10*time.Second {
 		t.Errorf("130 requests take %v, want 10 saved up and then 12 per second", wait)
@@ -364,8 +371,10 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 			t.Errorf("%v waits for %v", f, wait)
 		}
 	}
-	if wait := max(lastStart(flow{tenant, flowResume}, 1000), lastStart(flow{kind: flowRenew}, 1000)); wait != 0 {
-		t.Errorf("an exempt renewal waits for %v", wait)
+	for _, f := range []flow{{tenant, flowResume}, {tenant, flowRoutine}, {kind: flowRenew}} {
+		if wait := lastStart(f, 1000); wait != 0 {
+			t.Errorf("%v waits for %v", f, wait)
+		}
 	}
 	for r, refused := range map[rule]bool{tenant: true, {id: "quiet"}: false} {
 		if err := l.checkGrant(r, true, now); errors.Is(err, ErrOverloaded) != refused {
@@ -405,19 +414,78 @@ func TestOnlySevereCongestionDelaysRenewals(t *testing.T) {
 		{"an outage", arbiterLatency, 10, false, false},
 	} {
 		now := never / 2
-		l := newFlowLimiter(leases.DefaultShards, now, slog.New(slog.DiscardHandler))
-		l.record(arbiterLatency, nil, now)
+		l := newFlowLimiter(leases.DefaultShards, newLoadMonitor(), now, slog.New(slog.DiscardHandler))
+		l.load.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
 		for i := range 2500 {
 			var err error
 			if now = now.Add(10 * time.Millisecond); i%10 < tc.failures {
 				err = errLost
 			}
-			l.record(tc.took, err, now)
+			l.load.record(Load{}, now.Add(-tc.took), now, 1, err)
 		}
 		limited := func(kind flowKind) bool { return l.spareOf(flow{rule{id: "r"}, kind}, now) <= firstSpare }
 		if limited(flowChange) != tc.changes || limited(flowRenew) != tc.renewal {
 			t.Errorf("%s: limits changes = %v, renewals = %v", tc.name, limited(flowChange), limited(flowRenew))
 		}
+	}
+}
+
+func TestCongestionLimitsTheRenewalWritesOfAShard(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		store := newTestStore(arbiterLatency)
+		r, held := serveLeases(t, config(store, 1), 1)
+		time.Sleep(time.Second)
+		for _, err := range []error{errLost, nil} {
+			for now, i := r.cfg.Clock.Now(), 0; i < congestedScore; i++ {
+				r.load.record(Load{}, now.Add(-arbiterLatency), now, 1, err)
+			}
+		}
+		timeRenewal(t, r, table.Renewed, held...)
+		if took := timeRenewal(
+			t,
+			r,
+			table.Renewed,
+			held...); took < routinePause ||
+			took > routinePause+maxWriteInterval {
+			t.Errorf("a renewal took %v", took)
+		}
+		time.Sleep(leases.DefaultTTL - 2*time.Second)
+		timeRenewal(t, r, table.Renewed, held...)
+		if took := timeRenewal(t, r, table.Renewed, held...); took > maxWriteInterval+arbiterLatency {
+			t.Errorf("after the congestion, a renewal took %v", took)
+		}
+	})
+}
+
+func TestRenewalIsRetriedOnlyIfTheArbiterResponds(t *testing.T) {
+	for _, tc := range []struct {
+		name string
+		fail func(*testStore)
+		want error
+	}{
+		{"refused", func(s *testStore) { s.down = true }, leases.ErrUnavailable},
+		{"lost", func(s *testStore) { s.lossRate = 1 }, leases.ErrUnknownOutcome},
+	} {
+		bubble.Test(t, func(t *testing.T) {
+			store := newTestStore(arbiterLatency)
+			r, held := serveLeases(t, config(store, 1), 1)
+			store.set(func() { tc.fail(store) })
+			time.AfterFunc(loadWindow/2, func() { store.set(func() { store.down, store.lossRate = false, 0 }) })
+			timeRenewal(t, r, table.Renewed, held...)
+			if err := r.Ping(); err != nil {
+				t.Errorf("%s: a ping got %v", tc.name, err)
+			}
+
+			store.set(func() { tc.fail(store) })
+			began := time.Now()
+			_, err := do(r, renewals(held)[0])
+			if took := time.Since(began); !errors.Is(err, tc.want) || took > loadWindow+2*maxWriteInterval {
+				t.Errorf("%s: got %v after %v, want %v", tc.name, err, took, tc.want)
+			}
+			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) {
+				t.Errorf("%s: a ping during the outage got %v", tc.name, err)
+			}
+		})
 	}
 }
 
@@ -463,7 +531,7 @@ func TestFloodOfOneRuleLeavesRoomInAShard(t *testing.T) {
 		r, held := serveLeases(t, cfg, 2)
 		for _, name := range []string{held[0].Name, "j-unknown"} {
 			flood := slices.Repeat([]leases.Ref{{Name: name, Token: held[0].Token}}, maxQueue)
-			r.Renew(alice, flood, func(int, table.Result, error) {})
+			r.Extend(renewals(flood), func(int, table.Result, error) {})
 		}
 		var calls sync.WaitGroup
 		defer calls.Wait()

@@ -102,14 +102,12 @@ func (s *Shard) renewing() bool {
 	return slices.ContainsFunc(s.queue, match) || s.inflight != nil && slices.ContainsFunc(s.inflight.requests, match)
 }
 
-// shed rejects the queued acquires for whose names check returns an error.
-func (s *Shard) shed(check func(name string) error) {
+// shed rejects the queued ops for which check returns an error.
+func (s *Shard) shed(check func(table.Op) error) {
 	queue := s.queue
 	s.queue = nil
 	for _, req := range queue {
-		if req.op.Kind != table.KindAcquire {
-			s.queue = append(s.queue, req)
-		} else if err := check(req.op.Name); err != nil {
+		if err := check(req.op); err != nil {
 			req.reject(err)
 		} else {
 			s.queue = append(s.queue, req)

@@ -27,7 +27,7 @@ type Replicator struct {
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
 	superseded chan uint32
-	load       loadMonitor
+	load       *loadMonitor
 	flows      *flowLimiter
 
 	renewalSlots, otherSlots chan struct{} // semaphores for store requests
@@ -43,7 +43,8 @@ func New(cfg Config) *Replicator {
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
 	r.renewalSlots, r.otherSlots = make(chan struct{}, renewalSlots), make(chan struct{}, otherSlots)
-	r.flows = newFlowLimiter(cfg.Shards.Count, cfg.Clock.Now(), r.cfg.Log)
+	r.load = newLoadMonitor()
+	r.flows = newFlowLimiter(cfg.Shards.Count, r.load, cfg.Clock.Now(), r.cfg.Log)
 	for k := range r.cfg.Shards.Count {
 		r.drivers = append(r.drivers, newShardDriver(r, k))
 	}
@@ -91,7 +92,8 @@ func (r *Replicator) Serve(cfg EpochConfig) {
 func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 
 // Propose queues op without blocking. If it returns an error, it does not call done. The error matches
-// ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close.
+// ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close or if the
+// op's policy rule has filled its part of the queue.
 func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
 	d, rule := r.driverFor(op.Name), ruleOf(r.cfg.NameQuota(op.Name))
 	if !d.update(func() { err = d.propose(op, rule, done) }) {

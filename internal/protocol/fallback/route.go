@@ -19,17 +19,16 @@ import (
 type Peers interface {
 	// Addresses returns the addresses of this member and of the others.
 	Addresses() (self string, others []string)
-	// Renew calls RenewForPeer on the member at address.
-	Renew(ctx context.Context, address string, session leases.ID, held []leases.Ref) ([]bool, error)
+	// Extend calls ExtendForPeer on the member at address. ops is empty, or as for Replicator.Extend.
+	Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error)
 }
 
 const (
 	// A member loses its shards as soon as it misses a ping.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 500 * time.Millisecond
-	// maxForwardTimeout applies while the arbiter is under strain, which a second writer would make
-	// worse.
-	maxForwardTimeout = 5 * time.Second
+	// maxForwardTimeout applies while the arbiter is busy, which a second writer would make worse.
+	maxForwardTimeout = 8 * time.Second
 	// forwardRoundTrips is the least wait for the preferred member, in round trips to the arbiter. It may
 	// need that many to become a shard's writer in a replicated arbiter, and a second writer starves both.
 	forwardRoundTrips = 8
@@ -39,17 +38,25 @@ const (
 	starvedAfter = 3
 )
 
-// forwardTimeout returns how long a renewal normally waits for the preferred member. That member may
+// forwardTimeout returns how long ops normally wait for the preferred member. That member may
 // have a slow link to the arbiter, or lose every CAS to a closer one. The timeout lies between
 // writeInterval and the client's request timeout.
-func (r *Replicator) forwardTimeout(held []leases.Ref, batch []int) time.Duration {
+func (r *Replicator) forwardTimeout(ops []table.Op, batch []int) time.Duration {
 	timeout := time.Second
 	for _, i := range batch {
-		if l := r.Find(held[i].Name); l != nil {
-			timeout = min(timeout, l.TTL/12)
+		if ttl := r.ttlOf(ops[i]); ttl > 0 {
+			timeout = min(timeout, ttl/12)
 		}
 	}
 	return timeout
+}
+
+// ttlOf returns the TTL of the lease that op extends, or 0 if it is unknown.
+func (r *Replicator) ttlOf(op table.Op) time.Duration {
+	if l := r.Find(op.Name); l != nil {
+		return l.TTL
+	}
+	return op.TTL
 }
 
 // peer is a member that has answered every ping since ctx was created.
@@ -59,91 +66,89 @@ type peer struct {
 	cancel  context.CancelFunc
 }
 
-// Renew renews the held leases without blocking. It calls done once with the index of each,
-// possibly before it returns. done must not block, and held must not change. The result may lack
-// its Lease.
+// Extend performs ops without blocking. They must be valid, and either renewals or reclaims of one session.
+// It calls done once with the index of each, possibly before it returns. done must not block, and ops must
+// not change. A success may be reported as table.Renewed without a Lease, even for a reclaim.
 //
-// A renewal goes to its shard's preferred member first, so that the shard has one regular writer
-// (V17). Unless that member reports success, this node renews the lease itself. Safety does not
-// depend on the route, because a client may send the same renewal to any number of members.
-func (r *Replicator) Renew(session leases.ID, held []leases.Ref, done func(int, table.Result, error)) {
+// An op goes to its shard's preferred member first, so that the shard has one regular writer
+// (V17). Unless that member reports success, this node performs the op itself. Safety does not
+// depend on the route, because a client may send the same op to any number of members.
+func (r *Replicator) Extend(ops []table.Op, done func(int, table.Result, error)) {
 	batches := map[*peer][]int{}
-	for i, h := range held {
-		p := r.route(h.Name)
+	for i, op := range ops {
+		p := r.route(op)
 		batches[p] = append(batches[p], i)
 	}
 	for p, batch := range batches {
-		finish := func(renewed []bool) {
+		finish := func(extended []bool) {
 			var rest []int
 			for j, i := range batch {
-				if renewed != nil && renewed[j] {
+				if extended != nil && extended[j] {
 					done(i, table.Result{Outcome: table.Renewed}, nil)
 				} else {
 					rest = append(rest, i)
 				}
 			}
-			r.renewHedged(session, held, rest, done)
+			r.extendHedged(ops, rest, done)
 		}
-		if p == nil || !r.spawn(func() { finish(r.forward(p, session, held, batch)) }) {
+		if p == nil || !r.spawn(func() { finish(r.forward(p, ops, batch)) }) {
 			finish(nil)
 		}
 	}
 }
 
-// forward sends the leases with the indexes in batch to p. It returns nil if the call fails.
-func (r *Replicator) forward(p *peer, session leases.ID, held []leases.Ref, batch []int) []bool {
-	refs := make([]leases.Ref, len(batch))
+// forward sends the ops with the indexes in batch to p. It returns nil if the call fails.
+func (r *Replicator) forward(p *peer, ops []table.Op, batch []int) []bool {
+	part := make([]table.Op, len(batch))
 	for j, i := range batch {
-		refs[j] = held[i]
+		part[j] = ops[i]
 	}
 	ctx, cancel := context.WithTimeout(p.ctx, maxForwardTimeout)
 	defer cancel()
-	defer time.AfterFunc(max(r.forwardTimeout(held, batch), forwardRoundTrips*r.flows.roundTrip()), func() {
-		if !r.load.strained(r.cfg.Clock.Now()) {
+	defer time.AfterFunc(max(r.forwardTimeout(ops, batch), forwardRoundTrips*r.load.roundTrip()), func() {
+		if !r.load.busy(r.cfg.Clock.Now()) {
 			cancel()
 		}
 	}).Stop()
-	renewed, err := r.cfg.Peers.Renew(ctx, p.address, session, refs)
-	if err != nil || len(renewed) != len(batch) {
+	extended, err := r.cfg.Peers.Extend(ctx, p.address, part)
+	if err != nil || len(extended) != len(batch) {
 		return nil
 	}
-	return renewed
+	return extended
 }
 
-// renewHedged renews the leases with the indexes in batch on this node. If their shard keeps losing
+// extendHedged performs the ops with the indexes in batch on this node. If their shard keeps losing
 // its CAS, it also sends them to all other members, one of which is winning.
-func (r *Replicator) renewHedged(
-	session leases.ID, held []leases.Ref, batch []int, done func(int, table.Result, error),
-) {
-	finished := make([]atomic.Bool, len(held))
+func (r *Replicator) extendHedged(ops []table.Op, batch []int, done func(int, table.Result, error)) {
+	finished := make([]atomic.Bool, len(ops))
 	finish := func(i int, res table.Result, err error) {
 		if !finished[i].Swap(true) {
 			done(i, res, err)
 		}
 	}
 	for _, i := range batch {
-		r.renewLocally(session, held[i], func(res table.Result, err error) { finish(i, res, err) })
+		r.extendLocally(ops[i], func(res table.Result, err error) { finish(i, res, err) })
 	}
 	if len(batch) == 0 || r.cfg.Peers == nil {
 		return
 	}
 	hedge := func() {
-		starved := slices.DeleteFunc(batch, func(i int) bool { return finished[i].Load() || !r.starved(held[i].Name) })
+		starved := slices.DeleteFunc(batch, func(i int) bool { return finished[i].Load() || !r.starved(ops[i].Name) })
 		if len(starved) == 0 {
 			return
 		}
 		_, others := r.cfg.Peers.Addresses()
 		for _, address := range others {
 			r.spawn(func() {
-				for j, renewed := range r.forward(&peer{address: address, ctx: r.ctx}, session, held, starved) {
-					if renewed {
+				for j, extended := range r.forward(&peer{address: address, ctx: r.ctx}, ops, starved) {
+					if extended {
 						finish(starved[j], table.Result{Outcome: table.Renewed}, nil)
 					}
 				}
 			})
 		}
 	}
-	time.AfterFunc(r.forwardTimeout(held, batch)/2, func() { r.spawn(hedge) })
+	time.AfterFunc(r.forwardTimeout(ops, batch)/2, func() { r.spawn(hedge) })
 }
 
 // starved reports whether this node keeps losing the CAS on name's shard at a healthy arbiter.
@@ -153,53 +158,74 @@ func (r *Replicator) starved(name string) (losing bool) {
 	return losing && !r.load.strained(r.cfg.Clock.Now())
 }
 
-func (r *Replicator) renewLocally(session leases.ID, h leases.Ref, done Callback) {
-	if err := r.Propose(table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token},
-		done); err != nil {
+func (r *Replicator) extendLocally(op table.Op, done Callback) {
+	if err := r.Propose(op, done); err != nil {
 		done(table.Result{}, err)
 	}
 }
 
-// RenewForPeer renews leases without forwarding them and reports which were renewed. It fails
-// immediately if this node cannot write to the arbiter, so a call without leases is a ping.
-func (r *Replicator) RenewForPeer(ctx context.Context, session leases.ID, held []leases.Ref) ([]bool, error) {
+// ExtendForPeer performs renewals and reclaims without forwarding them, and reports which succeeded. It
+// fails immediately if this node cannot write to the arbiter, so a call without ops is a ping.
+func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool, error) {
 	if r.load.failing(r.cfg.Clock.Now()) {
-		return nil, &leases.UnavailableError{Reason: "this node cannot reach the arbiter"}
+		return nil, errUnreachable
 	}
-	renewed := make([]bool, len(held))
-	finished := make(chan struct{}, len(held))
-	for i, h := range held {
-		r.renewLocally(session, h, func(res table.Result, err error) {
-			renewed[i] = err == nil && res.Outcome == table.Renewed
+	extended := make([]bool, len(ops))
+	finished := make(chan struct{}, len(ops))
+	for i, op := range ops {
+		if op.Kind == table.KindReclaim {
+			op.Quota = r.cfg.NameQuota(op.Name)
+		}
+		r.extendLocally(op, func(res table.Result, err error) {
+			extended[i] = err == nil && (res.Outcome == table.Renewed || res.Outcome == table.Reclaimed)
 			finished <- struct{}{}
 		})
 	}
-	for range held {
+	for range ops {
 		select {
 		case <-finished:
 		case <-ctx.Done():
 			return nil, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx))
 		}
 	}
-	return renewed, nil
+	return extended, nil
 }
 
-// route returns the member that should renew a lease, or nil for this one.
-func (r *Replicator) route(name string) (p *peer) {
-	if r.starved(name) {
-		return nil // renewHedged asks all members
+// Ping tells a client how to renew, without a request to the arbiter. It returns ErrOverloaded if the arbiter is
+// slow. The error matches leases.ErrUnavailable if it is silent, so that another node may be faster.
+func (r *Replicator) Ping() error {
+	switch now := r.cfg.Clock.Now(); {
+	case r.load.silent(now):
+		return errUnreachable
+	case r.load.slow(now) || r.load.roundTrip() == 0: // in a takeover, there is no time to find out
+		return ErrOverloaded
 	}
-	d := r.driverFor(name)
+	return nil
+}
+
+var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach the arbiter"}
+
+// route returns the member that should perform op, or nil for this one.
+func (r *Replicator) route(op table.Op) (p *peer) {
+	if r.starved(op.Name) || r.ttlOf(op) < minForwardTTL { // extendHedged asks all members for a starved shard
+		return nil
+	}
+	if op.Kind == table.KindReclaim && !r.load.slow(r.cfg.Clock.Now()) {
+		return nil // a conflict takes less time than another member might
+	}
+	d := r.driverFor(op.Name)
 	d.inspect(func() {
-		if l := d.shard.Find(name); l != nil && l.TTL >= minForwardTTL && d.shard.shared() {
+		if d.shard.shared() {
 			p = d.preferred.Load()
 		}
 	})
 	return p
 }
 
-// shared reports whether renewals in the shard can conflict with each other.
-func (s *Shard) shared() bool { return len(s.view.Leases) > 1 }
+// shared reports whether renewals or reclaims in the shard can conflict with each other.
+func (s *Shard) shared() bool {
+	return len(s.view.Leases) > 1 || s.cfg.Epoch != 0 && !s.cfg.GraceDone
+}
 
 // trackPeers assigns the shards to the members that answer pings, until the Replicator is closed.
 func (r *Replicator) trackPeers() {
@@ -238,7 +264,7 @@ func (r *Replicator) ping(addresses []string, live []*peer) []*peer {
 	var pings sync.WaitGroup
 	for i, address := range addresses {
 		pings.Go(func() {
-			if _, err := r.cfg.Peers.Renew(ctx, address, leases.ID{}, nil); err != nil {
+			if _, err := r.cfg.Peers.Extend(ctx, address, nil); err != nil {
 				return
 			}
 			if j := slices.IndexFunc(live, func(p *peer) bool { return p.address == address }); j >= 0 {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -17,6 +18,8 @@ const (
 	maxQueue = 16384
 	// maxBatch limits the ops per write.
 	maxBatch = 1024
+	// maxRetryPeriod limits the retries of a renewal, because its client may be gone.
+	maxRetryPeriod = 5 * time.Second
 	// batchDelay is how long an op on an idle shard waits for others to share its write.
 	batchDelay = 2 * time.Millisecond
 	// Other nodes write the shard too, so it is polled while it has waiters or leases.
@@ -65,6 +68,7 @@ type Shard struct {
 	reads      []read
 	delayReads bool // reads may wait for the next write
 	hasWaiters bool
+	responsive bool
 	inflight   *pendingAction // nil if idle
 	actions    uint64         // number of actions started
 
@@ -89,6 +93,9 @@ type request struct {
 	done  func(table.Result, error)
 	after uint64 // only actions with a higher number can complete it
 
+	failedAt clock.Instant // of the first try that failed, or 0
+	unknown  bool          // an earlier try may have taken effect
+
 	// Outcome of the latest try.
 	result  table.Result
 	err     error
@@ -97,7 +104,12 @@ type request struct {
 
 func (req *request) respond() { req.done(req.result, req.err) }
 
-func (req *request) reject(err error) { req.done(table.Result{}, err) }
+func (req *request) reject(err error) {
+	if req.unknown {
+		err = errs.Errorf(leases.ErrUnknownOutcome, "%v: %v", leases.ErrUnknownOutcome, err)
+	}
+	req.done(table.Result{}, err)
+}
 
 type read struct {
 	done  func(error)
@@ -225,6 +237,10 @@ func (s *Shard) inflightOps() int {
 
 // SetHasWaiters sets whether any client waits for a name in the shard, which speeds up polling.
 func (s *Shard) SetHasWaiters(waiting bool) { s.hasWaiters = waiting }
+
+// SetResponsive sets whether the arbiter has recently responded to this node, perhaps for another shard.
+// Renewals and reclaims are then retried after a failure.
+func (s *Shard) SetResponsive(responsive bool) { s.responsive = responsive }
 
 // Unreadable returns the error from decoding the register, or nil.
 func (s *Shard) Unreadable() error { return s.decodeErr }

@@ -3,8 +3,10 @@ package fallback
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -235,40 +237,57 @@ func (s *Shard) requeue(f *pendingAction, requests []*request) {
 	}
 }
 
-// outcomeUnknown fails the ops that may take effect, and retries those that changed nothing.
+// outcomeUnknown fails the ops that may take effect, unless they are safe to repeat, and retries the others.
 func (s *Shard) outcomeUnknown(now clock.Instant, f *pendingAction, err error) {
 	s.usable, s.lost = false, f.epoch == s.cfg.Epoch
-	var unchanged, changed []*request
+	var retried, changed []*request
 	for _, a := range f.requests {
-		if a.changes {
+		if a.changes && !s.mayRetry(a, now, err) {
 			changed = append(changed, a)
 		} else {
-			unchanged = append(unchanged, a)
+			a.unknown = a.unknown || a.changes
+			retried = append(retried, a)
 		}
 	}
+	s.requeue(f, retried)
 	s.backOff(now)
-	s.requeue(f, unchanged)
 	for _, a := range changed {
-		a.reject(fmt.Errorf("%w: shard %d: %w", leases.ErrUnknownOutcome, s.index, err))
+		a.done(table.Result{}, fmt.Errorf("%w: shard %d: %w", leases.ErrUnknownOutcome, s.index, err))
 	}
 }
 
-// failed rejects the requests that depended on an action that failed without effect.
+// failed rejects or retries the requests that depended on an action that failed without effect.
 func (s *Shard) failed(now clock.Instant, f *pendingAction, err error) {
 	err = unavailable(s.index, err)
+	var retried []*request
+	for _, a := range slices.Concat(f.requests, s.dequeueBefore(f.number)) {
+		if s.mayRetry(a, now, err) {
+			retried = append(retried, a)
+		} else {
+			a.reject(err)
+		}
+	}
+	s.requeue(f, retried)
 	s.backOff(now)
-	for _, a := range f.requests {
-		a.reject(err)
-	}
-	for _, a := range s.dequeueBefore(f.number) {
-		a.reject(err)
-	}
 	s.completeReads(f.number, err)
+}
+
+// mayRetry reports whether a renewal or reclaim stays queued after err. If it failed, its client would back off and
+// change nodes, and the next write would lack it. That helps only if this node cannot reach the arbiter at all.
+func (s *Shard) mayRetry(req *request, now clock.Instant, err error) bool {
+	if req.failedAt == 0 {
+		req.failedAt = now
+	}
+	return extends(req.op) && s.responsive && now.Sub(req.failedAt) < maxRetryPeriod &&
+		errs.IsAny(err, arbiter.ErrUnreachable, arbiter.ErrUnknown)
 }
 
 func (s *Shard) backOff(now clock.Instant) {
 	s.failures++
 	d := failureBackoff(s.failures)
+	if s.responsive && s.renewing() { // a few failures in a row must not outlast a lease
+		d = min(d, maxWriteInterval)
+	}
 	s.retryAt = now.Add(d/2 + jitter(s.nonce(), d/2))
 }
 

@@ -168,76 +168,73 @@ func (r *fallbackReplicator) setHasWaiters(name string, ok bool) {
 }
 
 func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
-	done, wait := r.collect(held)
-	r.replicator.Renew(session, held, done)
-	return wait(ctx), nil
+	if len(held) == 0 {
+		return nil, r.replicator.Ping()
+	}
+	ops := make([]table.Op, len(held))
+	for i, h := range held {
+		ops[i] = table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token}
+	}
+	return r.extend(ctx, ops), nil
 }
 
 func (r *fallbackReplicator) reclaim(
 	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
-	refs := make([]leases.Ref, len(held))
+	ops := make([]table.Op, len(held))
 	for i, c := range held {
-		refs[i] = c.Ref
-	}
-	done, wait := r.collect(refs)
-	for i, c := range held {
-		op := table.Op{
+		ops[i] = table.Op{
 			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: s.id, Token: c.Token,
 			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt, Quota: s.quota(c.Name),
 		}
-		if err := r.replicator.Propose(op, func(result table.Result, err error) { done(i, result, err) }); err != nil {
-			done(i, table.Result{}, err)
-		}
 	}
-	return wait(ctx), nil
+	return r.extend(ctx, ops), nil
 }
 
-// partialResponseDelay is how long successful renewals wait for the rest of their request. One slow
-// shard must not make the client time out, because it would have to repeat them all.
+// partialResponseDelay is how long successful renewals wait for the rest of their request. A client that
+// does not send one request per shard would otherwise time out on a slow shard, and repeat them all.
 const partialResponseDelay = 1500 * time.Millisecond
 
-// collect gathers the results of renewing or reclaiming the held leases. Call done once per index.
-// wait returns one error per lease. Those still pending when ctx ends have an unknown outcome.
-func (r *fallbackReplicator) collect(
-	held []leases.Ref,
-) (done func(int, table.Result, error), wait func(context.Context) []error) {
+// extend performs renewals or reclaims, and returns one error for each. Those still pending when ctx ends
+// have an unknown outcome.
+func (r *fallbackReplicator) extend(ctx context.Context, ops []table.Op) []error {
 	type indexedError struct {
 		i   int
 		err error
 	}
 	began := r.config.Clock.Now()
-	results := make(chan indexedError, len(held))
-	done = func(i int, result table.Result, err error) {
+	results := make(chan indexedError, len(ops))
+	r.replicator.Extend(ops, func(i int, result table.Result, err error) {
 		r.countStale(err)
-		results <- indexedError{i, renewalError(held[i], result, err)}
-	}
-	return done, func(ctx context.Context) []error {
-		ctx, cancel := context.WithCancelCause(ctx)
-		defer cancel(nil)
-		var partial *time.Timer
-		errs, completed := make([]error, len(held)), make([]bool, len(held))
-		for range held {
-			select {
-			case a := <-results:
-				errs[a.i], completed[a.i] = a.err, true
-				if a.err == nil && partial == nil {
-					partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() {
-						cancel(context.DeadlineExceeded)
-					})
-					defer partial.Stop()
-				}
-			case <-ctx.Done():
-				for i := range errs {
-					if !completed[i] {
-						errs[i] = await.Unknown(ctx)
-					}
-				}
-				return errs
+		results <- indexedError{i, renewalError(leases.Ref{Name: ops[i].Name, Token: ops[i].Token}, result, err)}
+	})
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	oneShard := !slices.ContainsFunc(ops, func(op table.Op) bool {
+		return r.config.Shards.Of(op.Name) != r.config.Shards.Of(ops[0].Name)
+	})
+	var partial *time.Timer
+	errs, completed := make([]error, len(ops)), make([]bool, len(ops))
+	for range ops {
+		select {
+		case a := <-results:
+			errs[a.i], completed[a.i] = a.err, true
+			if a.err == nil && partial == nil && !oneShard {
+				partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() {
+					cancel(context.DeadlineExceeded)
+				})
+				defer partial.Stop()
 			}
+		case <-ctx.Done():
+			for i := range errs {
+				if !completed[i] {
+					errs[i] = await.Unknown(ctx)
+				}
+			}
+			return errs
 		}
-		return errs
 	}
+	return errs
 }
 
 // renewalError converts the result of a renew or reclaim op to an error.

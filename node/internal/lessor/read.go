@@ -130,6 +130,7 @@ func (le *Lessor) Stats() Stats {
 }
 
 // QuotaUse returns the use of each quota, in its fullest shard if any, from local state that may be stale.
+// In fallback mode, that includes each rule's wait for the arbiter.
 func (le *Lessor) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
 	all := le.leaseUse(quotas)
 	if r, ok := le.replicator.(*fallbackReplicator); ok {

@@ -37,6 +37,9 @@ const maxQueuedEvents = 4096
 func (le *Lessor) Open(
 	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *leases.Quota,
 ) (leases.Session, error) {
+	if r, ok := le.replicator.(*fallbackReplicator); ok {
+		info.Shards = r.config.Shards.Count
+	}
 	s := &session{lessor: le, id: id, info: info, events: events, quota: quota, pending: map[*request]*pendingAcquire{}}
 	s.ctx, s.cancel = context.WithCancelCause(le.ctx)
 	le.mu.Lock()

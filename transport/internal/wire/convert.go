@@ -145,8 +145,8 @@ func FromRef(h *coorddv1.LeaseRef) (leases.Ref, error) {
 }
 
 func FromRenew(r *coorddv1.Renew) ([]leases.Ref, error) {
-	if len(r.Leases) == 0 || len(r.Leases) > MaxRenewLeases {
-		return nil, leases.Invalidf("leases", fmt.Sprintf("%d leases", len(r.Leases)), "1 to %d leases", MaxRenewLeases)
+	if len(r.Leases) > MaxRenewLeases {
+		return nil, leases.Invalidf("leases", fmt.Sprintf("%d leases", len(r.Leases)), "at most %d", MaxRenewLeases)
 	}
 	held := make([]leases.Ref, len(r.Leases))
 	for i, h := range r.Leases {
@@ -224,6 +224,7 @@ func ToOpened(i leases.Info) *coorddv1.Opened {
 		Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift,
 		MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout),
 		AuthorityLeaseMs: MillisUp(i.AuthorityLease), ReconnectTimeMs: MillisUp(i.ReconnectTime),
+		Shards: i.Shards,
 	}
 }
 
@@ -238,7 +239,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 	return leases.Info{
 		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
 		ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs),
-		ReconnectTime: fromMillis(o.ReconnectTimeMs),
+		ReconnectTime: fromMillis(o.ReconnectTimeMs), Shards: o.Shards,
 	}, nil
 }
 

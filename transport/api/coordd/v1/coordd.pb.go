@@ -9,11 +9,12 @@
 package coorddv1
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -1974,6 +1975,7 @@ type Opened struct {
 	Standbys          []string               `protobuf:"bytes,8,rep,name=standbys,proto3" json:"standbys,omitempty"`                                            // those best suited for a standby connection: at other sites, if there are any
 	ReconnectTicket   string                 `protobuf:"bytes,9,opt,name=reconnect_ticket,json=reconnectTicket,proto3" json:"reconnect_ticket,omitempty"`       // if set, offer it as a further ALPN protocol, so that handshakes skip floods
 	ReconnectTimeMs   uint32                 `protobuf:"varint,10,opt,name=reconnect_time_ms,json=reconnectTimeMs,proto3" json:"reconnect_time_ms,omitempty"`   // how long the node's clients need to connect again; 0 if there are few
+	Shards            uint32                 `protobuf:"varint,11,opt,name=shards,proto3" json:"shards,omitempty"`                                              // in fallback mode, the number of shards; otherwise 0
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2074,6 +2076,13 @@ func (x *Opened) GetReconnectTicket() string {
 func (x *Opened) GetReconnectTimeMs() uint32 {
 	if x != nil {
 		return x.ReconnectTimeMs
+	}
+	return 0
+}
+
+func (x *Opened) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
 	}
 	return 0
 }
@@ -2566,7 +2575,7 @@ func (x *LeaseRef) GetToken() uint64 {
 
 type Renew struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Leases        []*LeaseRef            `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"` // at most 1024
+	Leases        []*LeaseRef            `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"` // at most 1024; none is a ping, which in fallback mode fails if the arbiter is silent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5999,7 +6008,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xe7\x02\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xff\x02\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -6012,7 +6021,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\bstandbys\x18\b \x03(\tR\bstandbys\x12)\n" +
 	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\x12*\n" +
 	"\x11reconnect_time_ms\x18\n" +
-	" \x01(\rR\x0freconnectTimeMs\"\xbe\x02\n" +
+	" \x01(\rR\x0freconnectTimeMs\x12\x16\n" +
+	"\x06shards\x18\v \x01(\rR\x06shards\"\xbe\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +
@@ -6413,87 +6423,90 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 	return file_coordd_v1_coordd_proto_rawDescData
 }
 
-var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
-var file_coordd_v1_coordd_proto_goTypes = []any{
-	(TokenState)(0),          // 0: coordd.v1.TokenState
-	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
-	(Code)(0),                // 2: coordd.v1.Code
-	(EndReason)(0),           // 3: coordd.v1.EndReason
-	(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
-	(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
-	(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
-	(*WithdrawResponse)(nil), // 7: coordd.v1.WithdrawResponse
-	(*RenewRequest)(nil),     // 8: coordd.v1.RenewRequest
-	(*RenewResponse)(nil),    // 9: coordd.v1.RenewResponse
-	(*ReclaimRequest)(nil),   // 10: coordd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),  // 11: coordd.v1.ReclaimResponse
-	(*ReleaseRequest)(nil),   // 12: coordd.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),  // 13: coordd.v1.ReleaseResponse
-	(*TransferRequest)(nil),  // 14: coordd.v1.TransferRequest
-	(*TransferResponse)(nil), // 15: coordd.v1.TransferResponse
-	(*GetRequest)(nil),       // 16: coordd.v1.GetRequest
-	(*GetResponse)(nil),      // 17: coordd.v1.GetResponse
-	(*ListRequest)(nil),      // 18: coordd.v1.ListRequest
-	(*ListResponse)(nil),     // 19: coordd.v1.ListResponse
-	(*QueueRequest)(nil),     // 20: coordd.v1.QueueRequest
-	(*QueueResponse)(nil),    // 21: coordd.v1.QueueResponse
-	(*Waiter)(nil),           // 22: coordd.v1.Waiter
-	(*CheckRequest)(nil),     // 23: coordd.v1.CheckRequest
-	(*CheckResponse)(nil),    // 24: coordd.v1.CheckResponse
-	(*WatchRequest)(nil),     // 25: coordd.v1.WatchRequest
-	(*WatchResponse)(nil),    // 26: coordd.v1.WatchResponse
-	(*Change)(nil),           // 27: coordd.v1.Change
-	(*SessionRequest)(nil),   // 28: coordd.v1.SessionRequest
-	(*SessionResponse)(nil),  // 29: coordd.v1.SessionResponse
-	(*Open)(nil),             // 30: coordd.v1.Open
-	(*Opened)(nil),           // 31: coordd.v1.Opened
-	(*Call)(nil),             // 32: coordd.v1.Call
-	(*Reply)(nil),            // 33: coordd.v1.Reply
-	(*Owner)(nil),            // 34: coordd.v1.Owner
-	(*Acquire)(nil),          // 35: coordd.v1.Acquire
-	(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
-	(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
-	(*Renew)(nil),            // 38: coordd.v1.Renew
-	(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
-	(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
-	(*Release)(nil),          // 41: coordd.v1.Release
-	(*Transfer)(nil),         // 42: coordd.v1.Transfer
-	(*Granted)(nil),          // 43: coordd.v1.Granted
-	(*Event)(nil),            // 44: coordd.v1.Event
-	(*Queued)(nil),           // 45: coordd.v1.Queued
-	(*Ended)(nil),            // 46: coordd.v1.Ended
-	(*Status)(nil),           // 47: coordd.v1.Status
-	(*Stale)(nil),            // 48: coordd.v1.Stale
-	(*Unconfirmed)(nil),      // 49: coordd.v1.Unconfirmed
-	(*Incomplete)(nil),       // 50: coordd.v1.Incomplete
-	(*Behind)(nil),           // 51: coordd.v1.Behind
-	(*HeldBy)(nil),           // 52: coordd.v1.HeldBy
-	(*NotHeld)(nil),          // 53: coordd.v1.NotHeld
-	(*NotLeader)(nil),        // 54: coordd.v1.NotLeader
-	(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
-	(*Invalid)(nil),          // 56: coordd.v1.Invalid
-	(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
-	(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
-	(*Grace)(nil),            // 59: coordd.v1.Grace
-	(*Missed)(nil),           // 60: coordd.v1.Missed
-	(*Position)(nil),         // 61: coordd.v1.Position
-	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
-	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
-	(*Verdict)(nil),          // 64: coordd.v1.Verdict
-	(*Survival)(nil),         // 65: coordd.v1.Survival
-	(*Problem)(nil),          // 66: coordd.v1.Problem
-	(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
-	(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
-	(*Domain)(nil),           // 69: coordd.v1.Domain
-	(*JobState)(nil),         // 70: coordd.v1.JobState
-	(*Authority)(nil),        // 71: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 73: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 75: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
-}
+var (
+	file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+	file_coordd_v1_coordd_proto_msgTypes  = make([]protoimpl.MessageInfo, 73)
+	file_coordd_v1_coordd_proto_goTypes   = []any{
+		TokenState(0),            // 0: coordd.v1.TokenState
+		ChangeKind(0),            // 1: coordd.v1.ChangeKind
+		Code(0),                  // 2: coordd.v1.Code
+		EndReason(0),             // 3: coordd.v1.EndReason
+		(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
+		(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
+		(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
+		(*WithdrawResponse)(nil), // 7: coordd.v1.WithdrawResponse
+		(*RenewRequest)(nil),     // 8: coordd.v1.RenewRequest
+		(*RenewResponse)(nil),    // 9: coordd.v1.RenewResponse
+		(*ReclaimRequest)(nil),   // 10: coordd.v1.ReclaimRequest
+		(*ReclaimResponse)(nil),  // 11: coordd.v1.ReclaimResponse
+		(*ReleaseRequest)(nil),   // 12: coordd.v1.ReleaseRequest
+		(*ReleaseResponse)(nil),  // 13: coordd.v1.ReleaseResponse
+		(*TransferRequest)(nil),  // 14: coordd.v1.TransferRequest
+		(*TransferResponse)(nil), // 15: coordd.v1.TransferResponse
+		(*GetRequest)(nil),       // 16: coordd.v1.GetRequest
+		(*GetResponse)(nil),      // 17: coordd.v1.GetResponse
+		(*ListRequest)(nil),      // 18: coordd.v1.ListRequest
+		(*ListResponse)(nil),     // 19: coordd.v1.ListResponse
+		(*QueueRequest)(nil),     // 20: coordd.v1.QueueRequest
+		(*QueueResponse)(nil),    // 21: coordd.v1.QueueResponse
+		(*Waiter)(nil),           // 22: coordd.v1.Waiter
+		(*CheckRequest)(nil),     // 23: coordd.v1.CheckRequest
+		(*CheckResponse)(nil),    // 24: coordd.v1.CheckResponse
+		(*WatchRequest)(nil),     // 25: coordd.v1.WatchRequest
+		(*WatchResponse)(nil),    // 26: coordd.v1.WatchResponse
+		(*Change)(nil),           // 27: coordd.v1.Change
+		(*SessionRequest)(nil),   // 28: coordd.v1.SessionRequest
+		(*SessionResponse)(nil),  // 29: coordd.v1.SessionResponse
+		(*Open)(nil),             // 30: coordd.v1.Open
+		(*Opened)(nil),           // 31: coordd.v1.Opened
+		(*Call)(nil),             // 32: coordd.v1.Call
+		(*Reply)(nil),            // 33: coordd.v1.Reply
+		(*Owner)(nil),            // 34: coordd.v1.Owner
+		(*Acquire)(nil),          // 35: coordd.v1.Acquire
+		(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
+		(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
+		(*Renew)(nil),            // 38: coordd.v1.Renew
+		(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
+		(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
+		(*Release)(nil),          // 41: coordd.v1.Release
+		(*Transfer)(nil),         // 42: coordd.v1.Transfer
+		(*Granted)(nil),          // 43: coordd.v1.Granted
+		(*Event)(nil),            // 44: coordd.v1.Event
+		(*Queued)(nil),           // 45: coordd.v1.Queued
+		(*Ended)(nil),            // 46: coordd.v1.Ended
+		(*Status)(nil),           // 47: coordd.v1.Status
+		(*Stale)(nil),            // 48: coordd.v1.Stale
+		(*Unconfirmed)(nil),      // 49: coordd.v1.Unconfirmed
+		(*Incomplete)(nil),       // 50: coordd.v1.Incomplete
+		(*Behind)(nil),           // 51: coordd.v1.Behind
+		(*HeldBy)(nil),           // 52: coordd.v1.HeldBy
+		(*NotHeld)(nil),          // 53: coordd.v1.NotHeld
+		(*NotLeader)(nil),        // 54: coordd.v1.NotLeader
+		(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
+		(*Invalid)(nil),          // 56: coordd.v1.Invalid
+		(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
+		(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
+		(*Grace)(nil),            // 59: coordd.v1.Grace
+		(*Missed)(nil),           // 60: coordd.v1.Missed
+		(*Position)(nil),         // 61: coordd.v1.Position
+		(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
+		(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
+		(*Verdict)(nil),          // 64: coordd.v1.Verdict
+		(*Survival)(nil),         // 65: coordd.v1.Survival
+		(*Problem)(nil),          // 66: coordd.v1.Problem
+		(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
+		(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
+		(*Domain)(nil),           // 69: coordd.v1.Domain
+		(*JobState)(nil),         // 70: coordd.v1.JobState
+		(*Authority)(nil),        // 71: coordd.v1.Authority
+		(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
+		(*Shards)(nil),           // 73: coordd.v1.Shards
+		(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
+		(*Member)(nil),           // 75: coordd.v1.Member
+		(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
+	}
+)
+
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner

@@ -9,13 +9,14 @@
 package peerv1
 
 import (
+	reflect "reflect"
+	sync "sync"
+	unsafe "unsafe"
+
 	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
-	reflect "reflect"
-	sync "sync"
-	unsafe "unsafe"
 )
 
 const (
@@ -1032,6 +1033,7 @@ type ForwardRenewalsRequest struct {
 	state         protoimpl.MessageState            `protogen:"open.v1"`
 	Session       []byte                            `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // the holder's session ID; 16 bytes
 	Leases        []*ForwardRenewalsRequest_Renewal `protobuf:"bytes,2,rep,name=leases,proto3" json:"leases,omitempty"`
+	Reclaims      [][]byte                          `protobuf:"bytes,3,rep,name=reclaims,proto3" json:"reclaims,omitempty"` // encoded ops with verified proofs; the sender performs those that get no result
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1080,9 +1082,16 @@ func (x *ForwardRenewalsRequest) GetLeases() []*ForwardRenewalsRequest_Renewal {
 	return nil
 }
 
+func (x *ForwardRenewalsRequest) GetReclaims() [][]byte {
+	if x != nil {
+		return x.Reclaims
+	}
+	return nil
+}
+
 type ForwardRenewalsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Renewed       []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"` // one per lease; false is not a rejection
+	Renewed       []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"` // one per lease and then per reclaim; false is not a rejection
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2150,10 +2159,11 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fPromiseResponse\x12\x1a\n" +
 	"\bpromised\x18\x01 \x01(\bR\bpromised\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12'\n" +
-	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"\xaf\x01\n" +
+	"\x0freaches_arbiter\x18\x03 \x01(\bR\x0ereachesArbiter\"\xcb\x01\n" +
 	"\x16ForwardRenewalsRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12F\n" +
-	"\x06leases\x18\x02 \x03(\v2..coordd.peer.v1.ForwardRenewalsRequest.RenewalR\x06leases\x1a3\n" +
+	"\x06leases\x18\x02 \x03(\v2..coordd.peer.v1.ForwardRenewalsRequest.RenewalR\x06leases\x12\x1a\n" +
+	"\breclaims\x18\x03 \x03(\fR\breclaims\x1a3\n" +
 	"\aRenewal\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\"3\n" +
@@ -2272,49 +2282,52 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
-var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
-	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
-	(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
-	(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
-	(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
-	(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
-	(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
-	(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
-	(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
-	(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
-	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
-	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
-	(*Node)(nil),                           // 18: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-	(*Security)(nil),                       // 21: coordd.peer.v1.Security
-	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	(*v1.RemoveRequest)(nil),               // 27: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 28: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 29: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 30: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 31: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 32: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 33: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 34: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 35: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 39: coordd.v1.QuotaUse
-}
+var (
+	file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+	file_coordd_peer_v1_peer_proto_goTypes  = []any{
+		(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
+		(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
+		(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
+		(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
+		(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
+		(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
+		(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
+		(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
+		(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
+		(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
+		(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
+		(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
+		(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
+		(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
+		(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
+		(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
+		(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
+		(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
+		(*Node)(nil),                           // 18: coordd.peer.v1.Node
+		(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
+		(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
+		(*Security)(nil),                       // 21: coordd.peer.v1.Security
+		(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
+		(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
+		(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
+		(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
+		(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+		(*v1.RemoveRequest)(nil),               // 27: coordd.admin.v1.RemoveRequest
+		(*v1.TransferLeadershipRequest)(nil),   // 28: coordd.admin.v1.TransferLeadershipRequest
+		(*v1.BreakRequest)(nil),                // 29: coordd.admin.v1.BreakRequest
+		(*v1.HandoverRequest)(nil),             // 30: coordd.admin.v1.HandoverRequest
+		(*v1.AdoptRequest)(nil),                // 31: coordd.admin.v1.AdoptRequest
+		(*v1.RaiseEpochRequest)(nil),           // 32: coordd.admin.v1.RaiseEpochRequest
+		(*v1.RemoveResponse)(nil),              // 33: coordd.admin.v1.RemoveResponse
+		(*v1.TransferLeadershipResponse)(nil),  // 34: coordd.admin.v1.TransferLeadershipResponse
+		(*v1.BreakResponse)(nil),               // 35: coordd.admin.v1.BreakResponse
+		(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
+		(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
+		(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
+		(*v11.QuotaUse)(nil),                   // 39: coordd.v1.QuotaUse
+	}
+)
+
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment

@@ -10,6 +10,7 @@ package peerv1
 
 import (
 	context "context"
+
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
@@ -48,7 +49,7 @@ type PeerClient interface {
 	Promise(ctx context.Context, in *PromiseRequest, opts ...grpc.CallOption) (*PromiseResponse, error)
 	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
 	Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error)
-	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
+	// ForwardRenewals renews or reclaims leases at the preferred member of their shards (V17). A request
 	// without leases tests whether the member can serve them.
 	ForwardRenewals(ctx context.Context, in *ForwardRenewalsRequest, opts ...grpc.CallOption) (*ForwardRenewalsResponse, error)
 	// Delegate acquires, renews or releases a domain, or reserves tokens for it (section 9).
@@ -214,7 +215,7 @@ type PeerServer interface {
 	Promise(context.Context, *PromiseRequest) (*PromiseResponse, error)
 	// Survey returns the leases at the end of a voter's log, after a takeover (A5).
 	Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error
-	// ForwardRenewals renews leases at the preferred member of their shards (V17). A request
+	// ForwardRenewals renews or reclaims leases at the preferred member of their shards (V17). A request
 	// without leases tests whether the member can serve them.
 	ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error)
 	// Delegate acquires, renews or releases a domain, or reserves tokens for it (section 9).
@@ -244,33 +245,43 @@ type UnimplementedPeerServer struct{}
 func (UnimplementedPeerServer) Hello(context.Context, *HelloRequest) (*HelloResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hello not implemented")
 }
+
 func (UnimplementedPeerServer) Join(context.Context, *JoinRequest) (*JoinResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Join not implemented")
 }
+
 func (UnimplementedPeerServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
 }
+
 func (UnimplementedPeerServer) Promise(context.Context, *PromiseRequest) (*PromiseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Promise not implemented")
 }
+
 func (UnimplementedPeerServer) Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error {
 	return status.Error(codes.Unimplemented, "method Survey not implemented")
 }
+
 func (UnimplementedPeerServer) ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForwardRenewals not implemented")
 }
+
 func (UnimplementedPeerServer) Delegate(context.Context, *DelegateRequest) (*DelegateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delegate not implemented")
 }
+
 func (UnimplementedPeerServer) TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error {
 	return status.Error(codes.Unimplemented, "method TakeDomain not implemented")
 }
+
 func (UnimplementedPeerServer) Admin(context.Context, *AdminRequest) (*AdminResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Admin not implemented")
 }
+
 func (UnimplementedPeerServer) Floors(context.Context, *FloorsRequest) (*FloorsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Floors not implemented")
 }
+
 func (UnimplementedPeerServer) Stream(grpc.BidiStreamingServer[StreamFrame, StreamFrame]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
 }

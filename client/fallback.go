@@ -1,0 +1,168 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+)
+
+const (
+	// maxFallbackRenewals limits the requests in flight. A node stops reading a session at 256, which would
+	// block pings.
+	maxFallbackRenewals = 192
+	// fallbackTimeouts is the number of request timeouts for which a renewal may wait for the arbiter.
+	fallbackTimeouts = 4
+)
+
+// fallbackCalls tracks the renewals and reclaims in a session whose node serves in fallback mode. It is safe for
+// concurrent use.
+//
+// These wait for the arbiter, which may take longer than a request timeout. A request that is abandoned still
+// uses the arbiter, so retries would keep it overloaded until the leases end. The client therefore waits while
+// the node answers pings.
+type fallbackCalls struct {
+	session leases.Session
+	shards  leases.Shards
+	slots   chan struct{} // semaphore for the requests in flight
+
+	mu       sync.Mutex // guards the fields below; innermost lock
+	pinged   time.Time  // when the latest ping was sent
+	answered time.Time  // when the latest successful ping was sent
+}
+
+// newFallbackCalls returns nil unless the node serves in fallback mode.
+func newFallbackCalls(s leases.Session) *fallbackCalls {
+	shards := leases.Shards{Count: s.Info().Shards}
+	if shards.Count == 0 {
+		return nil
+	}
+	return &fallbackCalls{session: s, shards: shards, slots: make(chan struct{}, maxFallbackRenewals)}
+}
+
+// callsOf returns the fallbackCalls of s, or nil if it has none or has been replaced.
+func (k *sessionKeeper) callsOf(s leases.Session) *fallbackCalls {
+	if f := k.fallback.Load(); f != nil && f.session == s {
+		return f
+	}
+	return nil
+}
+
+// awaitsArbiter reports whether a renewal waits for the arbiter in s. The failure of another call must not end s then.
+func (k *sessionKeeper) awaitsArbiter(s leases.Session) bool {
+	f := k.callsOf(s)
+	return f != nil && len(f.slots) > 0
+}
+
+// split divides leases into requests. While the arbiter is slow, each has one shard, because a response is as
+// slow as its slowest shard. Otherwise that would only cost the nodes CPU time.
+func (k *sessionKeeper) split(
+	ctx context.Context,
+	s leases.Session,
+	d time.Duration,
+	all []*Lease,
+) ([][]*Lease, error) {
+	groups := [][]*Lease{all}
+	if f := k.callsOf(s); f != nil && len(all) > 1 {
+		if byShard := f.groupByShard(all); len(byShard) > 1 {
+			timeout := k.adjustTimeout(d)
+			switch err := f.ping(ctx, timeout); {
+			case errors.Is(err, errTimeout):
+				k.onTimeout(s, timeout)
+				return nil, err
+			case err != nil:
+				groups = byShard
+			}
+		}
+	}
+	var parts [][]*Lease
+	for _, group := range groups {
+		parts = slices.AppendSeq(parts, slices.Chunk(group, maxBatch))
+	}
+	return parts, nil
+}
+
+func (f *fallbackCalls) groupByShard(all []*Lease) [][]*Lease {
+	byShard := map[uint32][]*Lease{}
+	for _, l := range all {
+		shard := f.shards.Of(l.Name())
+		byShard[shard] = append(byShard[shard], l)
+	}
+	return slices.Collect(maps.Values(byShard))
+}
+
+// extend is callOn for a renewal or reclaim.
+func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, d time.Duration, r request) error {
+	f := k.callsOf(s)
+	if f == nil {
+		return k.callOn(ctx, s, d, r)
+	}
+	f.slots <- struct{}{} // each holder has a timeout
+	defer func() { <-f.slots }()
+	start, timeout := time.Now(), k.adjustTimeout(d)
+	limited, cancel := context.WithTimeoutCause(ctx, max(fallbackTimeouts*d, timeout), errTimeout)
+	defer cancel()
+	limited, silent := context.WithCancelCause(limited)
+	defer silent(nil)
+	defer time.AfterFunc(timeout/2, func() {
+		k.client.spawn(func() {
+			f.watch(limited, k.client, start, timeout)
+			silent(errTimeout)
+		})
+	}).Stop()
+	err := r(limited, s)
+	switch took := time.Since(start); {
+	case err == nil || limited.Err() == nil:
+		if took > d/4 {
+			k.markBusy()
+		}
+		if k.recordFailure(s, err, took <= d) {
+			k.discard(s, err)
+		}
+	case ctx.Err() == nil:
+		k.end(s, timeoutError(took), 1)
+	}
+	return err
+}
+
+// watch pings the node until ctx ends, or until it has answered no ping for timeout since start.
+func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, timeout time.Duration) {
+	for {
+		f.mu.Lock()
+		left := timeout - min(time.Since(start), time.Since(f.answered))
+		due := time.Since(f.pinged) >= timeout/4 && time.Since(f.answered) >= timeout/2
+		if due {
+			f.pinged = time.Now()
+		}
+		f.mu.Unlock()
+		if left <= 0 {
+			return
+		}
+		if due {
+			c.spawn(func() { _ = f.ping(c.ctx, timeout) })
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(min(left, timeout/4)):
+		}
+	}
+}
+
+// ping returns nil if the arbiter is prompt, and an error that matches leases.ErrExhausted if it is slow.
+func (f *fallbackCalls) ping(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
+	defer cancel()
+	sent := time.Now()
+	_, err := f.session.Renew(ctx, nil)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if (err == nil || errors.Is(err, leases.ErrExhausted)) && sent.After(f.answered) {
+		f.answered = sent
+	}
+	return err
+}

@@ -1,0 +1,120 @@
+package nodetest
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/leases"
+)
+
+const promptRoundTrip = 20 * time.Millisecond
+
+// enterFallback returns once every node serves in fallback mode.
+func (l *loadTest) enterFallback() {
+	l.handOver("fallback")
+	time.Sleep(time.Second)
+}
+
+// These are the limits in docs/reference/capacity.md. The leases use every shard.
+func TestDegradedArbiterStopsNoJob(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	cfg := TwoSites()
+	cfg.Policy = twoRules
+	for _, tc := range []struct {
+		name     string
+		throttle bool
+		// Members in a partition share the shards, so their takeover needs the most.
+		limit, partitionTakeover arbiterState
+	}{
+		{"queued", false, arbiterState{100, promptRoundTrip, 0}, arbiterState{200, promptRoundTrip, 0}},
+		{"throttled", true, arbiterState{100, promptRoundTrip, 0}, arbiterState{200, promptRoundTrip, 0}},
+		{
+			"slow", false,
+			arbiterState{unlimited, 700 * time.Millisecond, 0},
+			arbiterState{unlimited, 500 * time.Millisecond, 0},
+		},
+		{"failing", false, arbiterState{unlimited, promptRoundTrip, 30}, arbiterState{unlimited, promptRoundTrip, 30}},
+	} {
+		for _, fault := range []string{"fallback mode", "partition in fallback mode", "site loss", "partition"} {
+			for _, clients := range []int{10, 400} {
+				name := fmt.Sprint(tc.name, "/", fault, "/", clients)
+				t.Run(name, func(t *testing.T) {
+					if name != "queued/site loss/10" && name != "throttled/partition in fallback mode/10" {
+						tier.Require(t, tier.Soak)
+					}
+					runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
+						state, nodes := tc.limit, []int{2, 3, 0, 1}
+						switch fault {
+						case "site loss":
+							nodes = nodes[:2]
+						case "partition":
+							state = tc.partitionTakeover
+						default:
+							l.enterFallback()
+						}
+						l.hold(400, clients, leases.DefaultTTL, nodes...)
+						l.throttle.Store(tc.throttle)
+						l.setArbiter(state)
+						switch fault {
+						case "site loss":
+							l.KillSite("a")
+						case "partition", "partition in fallback mode":
+							l.PartitionSite("a")
+						}
+						l.checkJobsRun(leases.DefaultTTL)
+						l.setArbiter(arbiterState{unlimited, promptRoundTrip, 0})
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestSlowerArbiterEndsNoShortLease(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	const ttl = 5 * time.Second
+	cfg := TwoSites()
+	cfg.Policy = twoRules
+	runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
+		l.enterFallback()
+		l.hold(100, 20, ttl, 0, 1, 2, 3)
+		l.setArbiter(arbiterState{unlimited, 350 * time.Millisecond, 0})
+		l.checkValidity(3*ttl, 0)
+	})
+}
+
+// A client waits for a slow arbiter, but not for a node that cannot renew.
+func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
+	t.Parallel()
+	const roundTrip = 300 * time.Millisecond
+	for name, fail := range map[string]func(l *loadTest){
+		"paused": func(l *loadTest) { l.Pause(0) },
+		"cut off from the arbiter": func(l *loadTest) {
+			l.ArbiterLink(0).SetPlan(func(faulty.Call) faulty.Fault {
+				return faulty.Fault{Kind: faulty.LostRequest, After: func(ctx context.Context) { <-ctx.Done() }}
+			})
+		},
+	} {
+		for _, n := range []int{1, 20} {
+			t.Run(fmt.Sprint(name, "/", n), func(t *testing.T) {
+				runLoadTest(t, 0, leases.DefaultShards, unlimited, func(l *loadTest) {
+					l.enterFallback()
+					l.holders = []*Client{l.Client("holder", ClientConfig{Site: "a", Nodes: []int{0, 1, 2, 3}})}
+					l.hold(n, 0, leases.DefaultTTL)
+					l.setArbiter(arbiterState{unlimited, roundTrip, 0})
+					time.Sleep(10 * time.Second)
+					fail(l)
+					defer l.Resume(0)
+					l.checkValidity(leases.DefaultTTL, 9*time.Second)
+					l.setArbiter(arbiterState{unlimited, promptRoundTrip, 0})
+				})
+			})
+		}
+	}
+}
