@@ -67,6 +67,9 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 							l.PartitionSite("a")
 						}
 						l.checkJobsRun(leases.DefaultTTL)
+						if fault == "fallback mode" && state.rate == unlimited { // fewer grants would not help
+							l.checkNewJobsStart()
+						}
 						l.setArbiter(arbiterState{unlimited, promptRoundTrip, 0})
 					})
 				})

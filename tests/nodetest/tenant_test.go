@@ -95,6 +95,27 @@ func renewEverywhere(ctx context.Context, k tenant, name string) {
 	}
 }
 
+// reclaimEnded keeps the proof of a lease that it has released, and reclaims and releases it in a loop.
+func reclaimEnded(ctx context.Context, k tenant, name string) {
+	l, err := k.Acquire(ctx, k.own(name))
+	if err != nil {
+		return
+	}
+	l.Release(ctx)
+	ended := leases.ReclaimRequest{Ref: leases.Ref{Name: l.Name(), Token: l.Token()}, Proof: l.Proof(), TTL: leases.DefaultTTL}
+	for ; ctx.Err() == nil; pause(ctx, 200*time.Millisecond) {
+		s, err := k.conn.Open(ctx, leases.ID{1}, "", func(leases.Event) {})
+		if err != nil {
+			continue
+		}
+		for ; ctx.Err() == nil && s.Err() == nil; pause(ctx, 50*time.Millisecond) {
+			s.Reclaim(ctx, l.Token().Epoch()+1, []leases.ReclaimRequest{ended})
+			s.Release(ctx, ended.Ref)
+		}
+		s.Close()
+	}
+}
+
 var tenantCalls = map[string]struct {
 	callers int // at each node
 	call    tenantCall
@@ -114,6 +135,7 @@ var tenantCalls = map[string]struct {
 		func(ctx context.Context, k tenant, name string) { k.hold(ctx, name, leases.DefaultTTL, leases.Forever) },
 	},
 	"checks":            {100, func(ctx context.Context, k tenant, name string) { k.Check(ctx, name, 1<<33+1) }},
+	"ended proofs": {64, reclaimEnded},
 	"loops of renewals": {1, renewEverywhere},
 	"unknown renewals": {1, inSession(false, func(ctx context.Context, s leases.Session, ref leases.Ref) {
 		s.Renew(ctx, []leases.Ref{ref})
@@ -178,6 +200,7 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 					if name == "unknown renewals" {
 						l.checkTenantIsNamed(2, 3)
 					}
+					l.checkNewJobsStart()
 				})
 			})
 			t.Run(name+"/"+load+"/all members", func(t *testing.T) {
@@ -189,9 +212,7 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 					l.throttle.Store(throttle)
 					defer l.startTenants(tc.callers, tc.call, 0, 1, 2, 3)()
 					l.checkJobsRun(30 * time.Second)
-					if name != "many leases" { // their renewals alone overload the arbiter, so it grants nothing
-						l.checkNewJobsStart()
-					}
+					l.checkNewJobsStart()
 				})
 			})
 		}
@@ -215,12 +236,13 @@ func (l *loadTest) checkNewJobsStart() {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	began := time.Now()
-	for i, k := range l.holders {
+	const jobs = 4
+	for i, k := range l.holders[:jobs] {
 		if _, err := k.Acquire(ctx, fmt.Sprint("jobs/new", i)); err != nil {
 			l.Violationf("a new job did not start: %w", err)
 		}
 	}
-	l.t.Logf("%d new jobs started in %v", len(l.holders), time.Since(began))
+	l.t.Logf("%d new jobs started in %v", jobs, time.Since(began))
 }
 
 // A slow store looks like a congested one, and a rule's quota must not cost it leases then.

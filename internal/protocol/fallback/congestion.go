@@ -39,8 +39,10 @@ func (u *usualLatency) add(took time.Duration, now clock.Instant) time.Duration 
 		u.recent, u.periodEnd = [2]time.Duration{took, cmp.Or(u.recent[0], took)}, now.Add(fastestPeriod)
 	}
 	u.recent[0], u.fastest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took)
-	return took - min(u.recent[0], u.recent[1], u.fastest+maxUsualDelay)
+	return took - min(u.fastestRecent(), u.fastest+maxUsualDelay)
 }
+
+func (u *usualLatency) fastestRecent() time.Duration { return min(u.recent[0], u.recent[1]) }
 
 // spareRate adapts the requests per second that a flow gets beyond its base rate.
 type spareRate struct {

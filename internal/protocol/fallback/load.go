@@ -29,8 +29,8 @@ const (
 	// for renewals in the next write.
 	maxGrantQueue = maxBatch / 2
 
-	// A request has queued at the arbiter if it took queueDelay longer than the fastest one while
-	// at least minConcurrency were in flight.
+	// A request has queued at the arbiter if it took queueDelay longer than the fastest recent one
+	// while at least minConcurrency were in flight. An older one would refuse grants for good at a slower store.
 	queueDelay     = 150 * time.Millisecond
 	minConcurrency = 6
 	// overloadScore is the excess of queued or failed requests that indicates overload. One stall
@@ -92,7 +92,7 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	} else {
 		took := now.Sub(began)
 		excess = m.latency.add(took, now)
-		if took < m.latency.fastest+queueDelay || inflight < minConcurrency {
+		if took < m.latency.fastestRecent()+queueDelay || inflight < minConcurrency {
 			change = -1
 		}
 		m.respondsUntil, m.asked = now.Add(loadWindow), 0
