@@ -35,7 +35,8 @@ type renewer struct {
 type renewal struct {
 	timerEntry
 	active bool
-	tries  int // consecutive failures
+	merged bool // see merge
+	tries  int  // consecutive failures
 }
 
 func newRenewer(c *Client) *renewer {
@@ -151,8 +152,7 @@ func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Durati
 	s, _, err := sessions.current()
 	if s == nil {
 		s, err = sessions.getWithin(ctx, 2*timeout)
-		if err == nil && sessions.callsOf(s) != nil {
-			r.merge(b.leases)
+		if err == nil && sessions.callsOf(s) != nil && r.merge(b.leases) {
 			return nil
 		}
 	}
@@ -174,14 +174,19 @@ func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Durati
 }
 
 // merge puts leases into one batch with all others that waited for the same session. Each batch may need a
-// request for every shard.
-func (r *renewer) merge(batch []*Lease) {
+// request for every shard. It returns false if it has done so since the last try, because it has no backoff.
+func (r *renewer) merge(batch []*Lease) bool {
 	at := r.client.clock.Now().Add(mergeDelay)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if batch[0].renewal.merged {
+		return false
+	}
 	for _, l := range batch {
 		r.schedule(l, at)
+		l.renewal.merged = true
 	}
+	return true
 }
 
 // ready returns the leases that may be sent now, and reschedules the rest unless they have ended.
@@ -322,6 +327,7 @@ func (r *renewer) scheduleRetry(l *Lease, tried clock.Instant) {
 
 // schedule requires mu to be held.
 func (r *renewer) schedule(l *Lease, at clock.Instant) {
+	l.renewal.merged = false
 	if l.renewal.active { // false if l was removed while its request was in flight
 		r.due.schedule(&l.renewal.timerEntry, at)
 	}

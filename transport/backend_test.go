@@ -39,6 +39,7 @@ type backend struct {
 	watch func(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error
 
 	reconnectTime time.Duration
+	shards        uint32
 
 	mu       sync.Mutex // guards sessions
 	sessions []*backendSession
@@ -129,7 +130,7 @@ func (s *backendSession) Info() leases.Info {
 	}
 	return leases.Info{
 		Cluster: c, Node: "n1", MaxClockDrift: leases.MaxClockDrift, MaxTTL: leases.MaxTTL,
-		ElectionTimeout: time.Second, ReconnectTime: s.reconnectTime,
+		ElectionTimeout: time.Second, ReconnectTime: s.reconnectTime, Shards: s.shards,
 	}
 }
 

@@ -296,7 +296,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 		}
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: renew}})
 	}
-	if len(held) == 0 && s.info.Shards > 0 {
+	if len(held) == 0 && s.info.Shards > 0 { // a ping
 		msgs = append(msgs, &coorddv1.Call{Call: &coorddv1.Call_Renew{Renew: &coorddv1.Renew{}}})
 	}
 	return s.extend(ctx, msgs)
@@ -304,7 +304,15 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 
 // extend sends renewals or reclaims.
 func (s *session) extend(ctx context.Context, msgs []*coorddv1.Call) ([]error, error) {
+	if len(msgs) == 0 {
+		return nil, nil
+	}
 	start := time.Now()
+	if deadline, ok := ctx.Deadline(); ok && s.info.Shards > 0 {
+		for _, msg := range msgs {
+			msg.TimeoutMs = wire.MillisUp(max(deadline.Sub(start), time.Millisecond))
+		}
+	}
 	results, err := s.doBatch(ctx, msgs)
 	if err == nil && slices.Contains(results, nil) && time.Since(start) < promptRenewal {
 		s.settled.Store(true)

@@ -292,6 +292,21 @@ func TestLargeRenewalsAreSplit(t *testing.T) {
 	}
 }
 
+func TestPingAndItsTimeoutAreSentOnlyInFallbackMode(t *testing.T) {
+	ctx := timeout(t, time.Minute)
+	for shards, want := range map[uint32]error{0: nil, leases.DefaultShards: leases.ErrExhausted} {
+		b := &backend{shards: shards, renew: func(ctx context.Context, _ []leases.Ref) ([]error, error) {
+			if deadline, _ := ctx.Deadline(); time.Until(deadline).Round(time.Minute) != time.Minute {
+				t.Errorf("the node has the deadline %v", deadline)
+			}
+			return nil, leases.ErrExhausted
+		}}
+		if _, err := open(t, nil, serve(t, b).addr).Renew(ctx, nil); !errors.Is(err, want) {
+			t.Errorf("with %d shards, got %v, want %v", shards, err, want)
+		}
+	}
+}
+
 func TestLargeReclaimsAreSplit(t *testing.T) {
 	ctx := timeout(t, 30*time.Second)
 	long := strings.Repeat("l", leases.MaxLabel)

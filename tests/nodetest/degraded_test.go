@@ -92,6 +92,44 @@ func TestSlowerArbiterEndsNoShortLease(t *testing.T) {
 	})
 }
 
+// impatient hides fallback mode from a client, which then times out as earlier releases do.
+type impatient struct{ leases.Backend }
+
+func (b impatient) Open(
+	ctx context.Context, id leases.ID, domain string, events func(leases.Event),
+) (leases.Session, error) {
+	s, err := b.Backend.Open(ctx, id, domain, events)
+	if err != nil {
+		return nil, err
+	}
+	return impatientSession{s}, nil
+}
+
+type impatientSession struct{ leases.Session }
+
+func (s impatientSession) Info() leases.Info {
+	info := s.Session.Info()
+	info.Shards = 0
+	return info
+}
+
+func TestCongestionDelaysNoRenewalBeyondItsTimeout(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	runLoadTest(t, 0, leases.DefaultShards, unlimited, func(l *loadTest) {
+		l.enterFallback()
+		for node, site := range l.cfg.Sites {
+			l.holders = append(l.holders, l.Client(fmt.Sprint("holder", node), ClientConfig{
+				Nodes: []int{node}, Site: site, Backend: func(b leases.Backend) leases.Backend { return impatient{b} },
+			}))
+		}
+		l.hold(100, 0, leases.DefaultTTL)
+		l.setArbiter(arbiterState{unlimited, promptRoundTrip, 25})
+		l.PartitionSite("a")
+		l.checkValidity(leases.DefaultTTL, 9*time.Second)
+	})
+}
+
 // A client waits for a slow arbiter, but not for a node that cannot renew.
 func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
 	t.Parallel()
@@ -103,8 +141,16 @@ func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
 				return faulty.Fault{Kind: faulty.LostRequest, After: func(ctx context.Context) { <-ctx.Done() }}
 			})
 		},
+		"can only read": func(l *loadTest) {
+			l.ArbiterLink(0).SetPlan(func(call faulty.Call) faulty.Fault {
+				if call.Swap {
+					return faulty.Fault{Kind: faulty.LostRequest}
+				}
+				return faulty.Fault{}
+			})
+		},
 	} {
-		for _, n := range []int{1, 20} {
+		for _, n := range []int{1, 30} {
 			t.Run(fmt.Sprint(name, "/", n), func(t *testing.T) {
 				runLoadTest(t, 0, leases.DefaultShards, unlimited, func(l *loadTest) {
 					l.enterFallback()

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -410,6 +411,30 @@ func TestRequestHeadersAreIgnored(t *testing.T) {
 	}
 	if want := (&coorddv1.AcquireRequest{Name: "a"}); !proto.Equal(got, want) {
 		t.Errorf("the cluster got %v, want %v", got, want)
+	}
+}
+
+func TestPreferHeaderSetsTheTimeoutOfARenewal(t *testing.T) {
+	timeouts := make(chan time.Duration, 1)
+	s := serve(t, &cluster{renew: func(ctx context.Context, _ *coorddv1.RenewRequest) (*coorddv1.RenewResponse, error) {
+		var timeout time.Duration
+		if deadline, ok := ctx.Deadline(); ok {
+			timeout = time.Until(deadline).Round(time.Minute)
+		}
+		timeouts <- timeout
+		return &coorddv1.RenewResponse{}, nil
+	}})
+	for prefer, want := range map[string]time.Duration{
+		"wait=120": 2 * time.Minute, "wait=0": 0, "wait=99999999999": 0, "respond-async": 0,
+	} {
+		r := s.request(t, "POST", "/v1/renew", `{"name":"a"}`)
+		r.Header.Set("Prefer", prefer)
+		if resp, body := s.do(t, r); resp.StatusCode != http.StatusOK {
+			t.Fatalf("%q: got %d %s", prefer, resp.StatusCode, body)
+		}
+		if got := <-timeouts; got != want {
+			t.Errorf("%q: got a timeout of %v, want %v", prefer, got, want)
+		}
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -82,6 +83,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
 	stop := context.AfterFunc(route.ctx, func() { cancel(server.ErrClosing) })
 	defer stop()
+	if wait, ok := preferredWait(r); ok {
+		var stop context.CancelFunc
+		ctx, stop = context.WithTimeout(ctx, wait)
+		defer stop()
+	}
 	r = r.WithContext(ctx)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	if route.events != nil && wantsEvents(r.Header) {
@@ -92,6 +98,16 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		r.Header = http.Header{} // keep grpc-gateway from reading timeouts, methods and metadata
 	}
 	route.handler.ServeHTTP(resp, r)
+}
+
+// preferredWait returns the timeout of a renewal or reclaim, from a header such as "Prefer: wait=30" (RFC 7240).
+func preferredWait(r *http.Request) (time.Duration, bool) {
+	value, ok := strings.CutPrefix(r.Header.Get("Prefer"), "wait=")
+	if !ok || r.URL.Path != "/v1/renew" && r.URL.Path != "/v1/reclaim" {
+		return 0, false
+	}
+	seconds, err := strconv.ParseUint(value, 10, 16)
+	return time.Duration(seconds) * time.Second, err == nil && seconds > 0
 }
 
 // checkRequest returns the route and body of r, or an HTTP status and error to reject it with.

@@ -2,8 +2,10 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -145,10 +147,10 @@ func (ss *serverStream) start(call *coorddv1.Call) {
 				&leases.ExhaustedError{Resource: "pending acquires per connection", Limit: uint64(ss.maxAcquires)})
 		}
 	case *coorddv1.Call_Renew:
-		ss.serveBatch("Renew", call.Id, len(x.Renew.GetLeases()), func(r *coorddv1.Reply) { ss.renew(x.Renew, r) })
+		ss.serveBatch("Renew", call.Id, len(x.Renew.GetLeases()), func(r *coorddv1.Reply) { ss.renew(call, r) })
 	case *coorddv1.Call_Reclaim:
 		ss.serveBatch("Reclaim", call.Id, len(x.Reclaim.GetLeases()),
-			func(r *coorddv1.Reply) { ss.reclaim(x.Reclaim, r) })
+			func(r *coorddv1.Reply) { ss.reclaim(call, r) })
 	case *coorddv1.Call_Withdraw, *coorddv1.Call_Release, *coorddv1.Call_Transfer:
 		if ss.acquireSlot(ss.others) && (!ss.throttled() || ss.takeSharedSlot(call)) {
 			ss.startOther(call)
@@ -394,26 +396,38 @@ func (ss *serverStream) transfer(x *coorddv1.Transfer, r *coorddv1.Reply) {
 	r.Status = callStatus(err)
 }
 
-func (ss *serverStream) renew(x *coorddv1.Renew, r *coorddv1.Reply) {
-	ref, err := wire.FromRenew(x)
+// contextOf returns the context for a renewal or reclaim.
+func (ss *serverStream) contextOf(call *coorddv1.Call) (context.Context, context.CancelFunc) {
+	if call.TimeoutMs == 0 {
+		return ss.ctx, func() {}
+	}
+	return context.WithTimeout(ss.ctx, time.Duration(call.TimeoutMs)*time.Millisecond)
+}
+
+func (ss *serverStream) renew(call *coorddv1.Call, r *coorddv1.Reply) {
+	ctx, cancel := ss.contextOf(call)
+	defer cancel()
+	ref, err := wire.FromRenew(call.GetRenew())
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
 	results, err := permitted(ss.caller, ref, func(l leases.Ref) string { return l.Name },
-		func(batch []leases.Ref) ([]error, error) { return ss.session.Renew(ss.ctx, batch) })
+		func(batch []leases.Ref) ([]error, error) { return ss.session.Renew(ctx, batch) })
 	setResults(r, len(ref), results, err)
 }
 
-func (ss *serverStream) reclaim(x *coorddv1.Reclaim, r *coorddv1.Reply) {
-	ref, err := wire.FromReclaim(x)
+func (ss *serverStream) reclaim(call *coorddv1.Call, r *coorddv1.Reply) {
+	ctx, cancel := ss.contextOf(call)
+	defer cancel()
+	ref, err := wire.FromReclaim(call.GetReclaim())
 	if err != nil {
 		r.Status = wire.ToStatus(err)
 		return
 	}
 	results, err := permitted(ss.caller, ref, func(l leases.ReclaimRequest) string { return l.Name },
 		func(batch []leases.ReclaimRequest) ([]error, error) {
-			return ss.session.Reclaim(ss.ctx, x.Epoch, batch)
+			return ss.session.Reclaim(ctx, call.GetReclaim().Epoch, batch)
 		})
 	setResults(r, len(ref), results, err)
 }

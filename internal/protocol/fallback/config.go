@@ -23,7 +23,7 @@ type Config struct {
 	Timeout time.Duration // per store request; 0 means 3s
 	Rules   rules.Set
 	Log     *slog.Logger // nil disables logging
-	Peers   Peers        // nil disables the forwarding of renewals
+	Peers   Peers        // nil disables the forwarding of renewals and reclaims
 	Standby bool         // slows InstallAll because another node is probably running it too
 	// TurnsKey returns the key of the register in which lessors order their waiters for a shard.
 	TurnsKey func(shard uint32) string

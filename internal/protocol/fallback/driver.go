@@ -118,7 +118,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
 	d.charge(began)
-	d.r.load.begin(began)
+	d.r.load.begin(act, began)
 	var report func(now clock.Instant) []Event
 	var err error
 	switch act := act.(type) {
@@ -138,7 +138,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	if errors.Is(err, arbiter.ErrUnreachable) {
 		d.refund(now)
 	}
-	d.shard.SetResponsive(d.r.load.responsive(now))
+	d.shard.SetResponsive(d.r.load.responsive(act, now))
 	events = report(cfg.Clock.Now())
 	if err == nil {
 		d.pauseRoutine(now)

@@ -1,6 +1,7 @@
 package fallback
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -31,16 +32,22 @@ const (
 	// congested. So their load depends on neither the number of leases nor their rules. It doubles if another
 	// node writes the shard too, which needs a conflict and a retry in that time.
 	routinePause = 1500 * time.Millisecond
-	// minRoutineTTL is the shortest TTL that can afford the pause.
-	minRoutineTTL = 15 * time.Second
+	// minRoutineTTL and minRoutineTimeout are the shortest TTL and request timeout that can afford the pause.
+	minRoutineTTL, minRoutineTimeout = 15 * time.Second, 6 * time.Second
 )
+
+// canPause reports whether ctx's caller has said that it waits long enough for routinePause.
+func canPause(ctx context.Context) bool {
+	deadline, ok := ctx.Deadline()
+	return ok && time.Until(deadline) >= minRoutineTimeout
+}
 
 type flowKind int
 
 const (
 	flowResume  flowKind = iota // the first renewals and reclaims of leases from earlier epochs; they never wait
-	flowRoutine                 // later ones with a long TTL; they wait only for their shard (see routinePause)
-	flowRenew                   // later ones with a short TTL
+	flowRoutine                 // later ones with a long TTL and timeout; they wait only for their shard (see routinePause)
+	flowRenew                   // all other later ones
 	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
 	flowBreak                   // so that an operator can end the leases of a busy rule
 	flowChange                  // all other ops
@@ -68,7 +75,7 @@ func (s *Shard) kindOf(op table.Op) flowKind {
 		return flowUnknown
 	case op.Token.Epoch() < s.cfg.Epoch && !seen.renewed && (held && !seen.lease.Broken || !held && !s.reclaimed[op.Name]):
 		return flowResume
-	case held && seen.lease.TTL >= minRoutineTTL && !leases.IsDomain(op.Name): // a delegate has its own timeouts
+	case held && seen.lease.TTL >= minRoutineTTL:
 		return flowRoutine
 	}
 	return flowRenew
@@ -77,8 +84,14 @@ func (s *Shard) kindOf(op table.Op) flowKind {
 // needsReclaim reports whether the cache lacks op's lease, and its holder may still reclaim it.
 func (s *Shard) needsReclaim(op table.Op) bool { return s.Find(op.Name) == nil && s.reclaimable(op) }
 
-// propose queues op, unless it returns an error. The caller must hold mu.
-func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
+// skipsRead reports whether op is a renewal that may get the grace error without a read, if the arbiter is slow.
+// A read would most likely say the same. One in each poll period still shows a lease that has been restored.
+func (s *Shard) skipsRead(op table.Op, now clock.Instant) bool {
+	return op.Kind == table.KindRenew && s.needsReclaim(op) && (!s.usable || now.Sub(s.lastRead) < pollWithLeases)
+}
+
+// propose queues op, unless it returns an error. pause is the result of canPause. The caller must hold mu.
+func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback) error {
 	now := d.r.cfg.Clock.Now()
 	if op.Kind == table.KindAcquire {
 		if err := d.r.flows.checkGrant(rule, d.r.load.overloaded(now), now); err != nil {
@@ -89,6 +102,9 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 		}
 	}
 	kind := d.shard.kindOf(op)
+	if kind == flowRoutine && !pause {
+		kind = flowRenew
+	}
 	if kind == flowRenew && leases.IsDomain(op.Name) {
 		rule = ruleOf(nil) // several rules may depend on it
 	}
@@ -96,8 +112,8 @@ func (d *shardDriver) propose(op table.Op, rule rule, done Callback) error {
 	if rule.id != "" && d.pending(rule) >= maxQueue/4 && (kind > flowRenew || d.shard.ahead[op.Name]) {
 		return &leases.UnavailableError{Reason: "the policy rule for " + rule.names + " has too many ops in this shard"}
 	}
-	if op.Kind == table.KindRenew && d.shard.needsReclaim(op) && d.r.load.slow(now) {
-		return d.shard.graceError(now) // a read would most likely say the same, and only the preferred member needs one
+	if d.shard.skipsRead(op, now) && d.r.load.slow(now) {
+		return d.shard.graceError(now)
 	}
 	reserved := d.reserve(flow{rule, kind}, now)
 	reserved.pending++
@@ -118,7 +134,7 @@ func (d *shardDriver) shed(now clock.Instant) {
 		switch {
 		case op.Kind == table.KindAcquire && overloaded:
 			return d.r.flows.checkGrant(ruleOf(d.r.cfg.NameQuota(op.Name)), true, now)
-		case op.Kind == table.KindRenew && slow && d.shard.needsReclaim(op):
+		case slow && d.shard.skipsRead(op, now):
 			return d.shard.graceError(now)
 		}
 		return nil

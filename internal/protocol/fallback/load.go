@@ -50,7 +50,8 @@ const (
 type loadMonitor struct {
 	mu      sync.Mutex // guards the fields below; innermost lock
 	latency usualLatency
-	asked   clock.Instant // start of the first request since the last response, or 0
+	// The starts of the first read and the first write since one last ended, or 0.
+	readSince, writeSince clock.Instant
 
 	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
 	score             int
@@ -69,10 +70,14 @@ func newLoadMonitor() *loadMonitor {
 }
 
 // begin notes the start of an action.
-func (m *loadMonitor) begin(now clock.Instant) {
+func (m *loadMonitor) begin(act Action, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.asked = cmp.Or(m.asked, now)
+	if _, write := act.(Swap); write {
+		m.writeSince = cmp.Or(m.writeSince, now)
+	} else {
+		m.readSince = cmp.Or(m.readSince, now)
+	}
 }
 
 // record adds a finished action. inflight includes it.
@@ -81,6 +86,10 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	defer m.mu.Unlock()
 	if !now.Before(m.respondsUntil) { // an outage is not overload
 		m.score, m.shedsUntil = 0, 0
+	}
+	_, write := act.(Swap)
+	if m.readSince = 0; write {
+		m.writeSince = 0
 	}
 	var excess time.Duration
 	change, failed := 1, err != nil && !errors.Is(err, arbiter.ErrConflict)
@@ -95,8 +104,8 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 		if took < m.latency.fastestRecent()+queueDelay || inflight < minConcurrency {
 			change = -1
 		}
-		m.respondsUntil, m.asked = now.Add(loadWindow), 0
-		if _, write := act.(Swap); write {
+		m.respondsUntil = now.Add(loadWindow)
+		if write {
 			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
 		}
 	}
@@ -128,17 +137,17 @@ func (m *loadMonitor) congested(now clock.Instant) bool {
 	return !math.IsInf(spare, 1)
 }
 
-// busy reports whether the arbiter is strained or congested.
-func (m *loadMonitor) busy(now clock.Instant) bool { return m.strained(now) || m.congested(now) }
+// slow reports whether the arbiter is strained or congested, or takes long for another reason.
+func (m *loadMonitor) slow(now clock.Instant) bool {
+	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay
+}
 
-// slow reports whether the arbiter is busy, or takes long for another reason.
-func (m *loadMonitor) slow(now clock.Instant) bool { return m.busy(now) || m.roundTrip() > queueDelay }
-
-// silent reports whether the arbiter has responded to no request for longer than one should take.
+// silent reports whether the arbiter has ended no request, or no write, for longer than one should take.
 func (m *loadMonitor) silent(now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.asked != 0 && now.Sub(m.asked) > minSilence+2*m.latency.recent[0]
+	since := min(cmp.Or(m.readSince, now), cmp.Or(m.writeSince, now))
+	return now.Sub(since) > minSilence+2*m.latency.recent[0]
 }
 
 // recordRenewal notes that there are held leases to protect.
@@ -155,10 +164,13 @@ func (m *loadMonitor) overloaded(now clock.Instant) bool {
 	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
 }
 
-// responsive reports whether a request got a response recently.
-func (m *loadMonitor) responsive(now clock.Instant) bool {
+// responsive reports whether a request like act got a response recently. Reads say nothing about writes.
+func (m *loadMonitor) responsive(act Action, now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if _, write := act.(Swap); write {
+		return now.Before(m.writesUntil)
+	}
 	return now.Before(m.respondsUntil)
 }
 

@@ -48,7 +48,9 @@ func renewals(held []leases.Ref) (ops []table.Op) {
 func timeRenewal(t *testing.T, r *Replicator, want table.Outcome, held ...leases.Ref) time.Duration {
 	began := time.Now()
 	done := make(chan struct{}, len(held))
-	r.Extend(renewals(held), func(i int, res table.Result, err error) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	r.Extend(ctx, renewals(held), func(i int, res table.Result, err error) {
 		if err != nil || res.Outcome != want {
 			t.Errorf("%s: got %v, %v, want %v", held[i].Name, res.Outcome, err, want)
 		}
@@ -129,7 +131,7 @@ func TestFloodOfRenewalsDoesNotDelayOtherLeases(t *testing.T) {
 					flood = append(flood, target(held[0], i))
 				}
 				for range 3 {
-					r.Extend(renewals(flood), func(int, table.Result, error) {})
+					r.Extend(t.Context(), renewals(flood), func(int, table.Result, error) {})
 					if took := timeRenewal(t, r, table.Renewed, held[1:]...); took > maxWriteInterval+3*latency {
 						t.Errorf("other leases waited for %v", took)
 					}
@@ -472,9 +474,6 @@ func TestRenewalIsRetriedOnlyIfTheArbiterResponds(t *testing.T) {
 			store.set(func() { tc.fail(store) })
 			time.AfterFunc(loadWindow/2, func() { store.set(func() { store.down, store.lossRate = false, 0 }) })
 			timeRenewal(t, r, table.Renewed, held...)
-			if err := r.Ping(); err != nil {
-				t.Errorf("%s: a ping got %v", tc.name, err)
-			}
 
 			store.set(func() { tc.fail(store) })
 			began := time.Now()
@@ -482,8 +481,43 @@ func TestRenewalIsRetriedOnlyIfTheArbiterResponds(t *testing.T) {
 			if took := time.Since(began); !errors.Is(err, tc.want) || took > loadWindow+2*maxWriteInterval {
 				t.Errorf("%s: got %v after %v, want %v", tc.name, err, took, tc.want)
 			}
-			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) {
-				t.Errorf("%s: a ping during the outage got %v", tc.name, err)
+		})
+	}
+}
+
+func TestPingShowsTheStateOfTheArbiter(t *testing.T) {
+	for latency, want := range map[time.Duration]error{arbiterLatency: nil, 2 * queueDelay: ErrOverloaded} {
+		bubble.Test(t, func(t *testing.T) {
+			store := newTestStore(latency)
+			r, held := serveLeases(t, config(store, 1), 1)
+			if err := r.Ping(); !errors.Is(err, want) {
+				t.Errorf("with a round trip of %v, got %v", latency, err)
+			}
+			store.set(func() { store.hang = true })
+			r.Extend(t.Context(), renewals(held), func(int, table.Result, error) {})
+			time.Sleep(minSilence + maxWriteInterval + 2*latency)
+			_, errOfPeer := r.ExtendForPeer(t.Context(), nil)
+			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) || errOfPeer == nil {
+				t.Errorf("from a silent arbiter, got %v and %v", err, errOfPeer)
+			}
+		})
+	}
+}
+
+func TestReclaimIsForwardedOnlyWithItsQuota(t *testing.T) {
+	ofName, other := &leases.Quota{ID: "name", Percent: 90}, &leases.Quota{ID: "other", Percent: 1}
+	for quota, want := range map[*leases.Quota]bool{ofName: true, other: false} {
+		bubble.Test(t, func(t *testing.T) {
+			cfg := config(newTestStore(2*queueDelay), 1)
+			cfg.NameQuota = func(string) *leases.Quota { return ofName }
+			r := New(cfg)
+			defer r.Close()
+			r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, GraceEnd: never, Ceiling: leases.DefaultTTL})
+			r.drivers[0].preferred.Store(&peer{})
+			time.Sleep(2 * pollWithLeases)
+			op := table.Op{Kind: table.KindReclaim, Name: "a", TTL: leases.DefaultTTL, Quota: quota}
+			if got := r.route(op) != nil; got != want {
+				t.Errorf("with the quota %q, forwarded = %v", quota.ID, got)
 			}
 		})
 	}
@@ -531,7 +565,7 @@ func TestFloodOfOneRuleLeavesRoomInAShard(t *testing.T) {
 		r, held := serveLeases(t, cfg, 2)
 		for _, name := range []string{held[0].Name, "j-unknown"} {
 			flood := slices.Repeat([]leases.Ref{{Name: name, Token: held[0].Token}}, maxQueue)
-			r.Extend(renewals(flood), func(int, table.Result, error) {})
+			r.Extend(t.Context(), renewals(flood), func(int, table.Result, error) {})
 		}
 		var calls sync.WaitGroup
 		defer calls.Wait()

@@ -94,9 +94,11 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 // Propose queues op without blocking. If it returns an error, it does not call done. The error matches
 // ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close or if the
 // op's policy rule has filled its part of the queue.
-func (r *Replicator) Propose(op table.Op, done Callback) (err error) {
+func (r *Replicator) Propose(op table.Op, done Callback) error { return r.propose(op, false, done) }
+
+func (r *Replicator) propose(op table.Op, pause bool, done Callback) (err error) {
 	d, rule := r.driverFor(op.Name), ruleOf(r.cfg.NameQuota(op.Name))
-	if !d.update(func() { err = d.propose(op, rule, done) }) {
+	if !d.update(func() { err = d.propose(op, rule, pause, done) }) {
 		return errClosed
 	}
 	if extends(op) {

@@ -1,6 +1,7 @@
 package fallback
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -27,8 +28,9 @@ const (
 	// A member loses its shards as soon as it misses a ping.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 500 * time.Millisecond
-	// maxForwardTimeout applies while the arbiter is busy, which a second writer would make worse.
-	maxForwardTimeout = 8 * time.Second
+	// maxForwardTimeout applies while the arbiter is under strain, which a second writer would make worse.
+	// maxPausedTimeout replaces it if the preferred member may pause, and also applies after congestion.
+	maxForwardTimeout, maxPausedTimeout = 5 * time.Second, 8 * time.Second
 	// forwardRoundTrips is the least wait for the preferred member, in round trips to the arbiter. It may
 	// need that many to become a shard's writer in a replicated arbiter, and a second writer starves both.
 	forwardRoundTrips = 8
@@ -42,13 +44,16 @@ const (
 // have a slow link to the arbiter, or lose every CAS to a closer one. The timeout lies between
 // writeInterval and the client's request timeout.
 func (r *Replicator) forwardTimeout(ops []table.Op, batch []int) time.Duration {
-	timeout := time.Second
+	return min(time.Second, r.shortestTTL(ops, batch)/12)
+}
+
+// shortestTTL ignores the leases whose TTL is unknown.
+func (r *Replicator) shortestTTL(ops []table.Op, batch []int) time.Duration {
+	shortest := leases.MaxTTL
 	for _, i := range batch {
-		if ttl := r.ttlOf(ops[i]); ttl > 0 {
-			timeout = min(timeout, ttl/12)
-		}
+		shortest = min(shortest, cmp.Or(r.ttlOf(ops[i]), shortest))
 	}
-	return timeout
+	return shortest
 }
 
 // ttlOf returns the TTL of the lease that op extends, or 0 if it is unknown.
@@ -70,10 +75,13 @@ type peer struct {
 // It calls done once with the index of each, possibly before it returns. done must not block, and ops must
 // not change. A success may be reported as table.Renewed without a Lease, even for a reclaim.
 //
+// A distant deadline in ctx allows the ops to wait for a congested arbiter, in order to share a write. No new try
+// starts after ctx is done, but those under way continue.
+//
 // An op goes to its shard's preferred member first, so that the shard has one regular writer
 // (V17). Unless that member reports success, this node performs the op itself. Safety does not
 // depend on the route, because a client may send the same op to any number of members.
-func (r *Replicator) Extend(ops []table.Op, done func(int, table.Result, error)) {
+func (r *Replicator) Extend(ctx context.Context, ops []table.Op, done func(int, table.Result, error)) {
 	batches := map[*peer][]int{}
 	for i, op := range ops {
 		p := r.route(op)
@@ -89,24 +97,28 @@ func (r *Replicator) Extend(ops []table.Op, done func(int, table.Result, error))
 					rest = append(rest, i)
 				}
 			}
-			r.extendHedged(ops, rest, done)
+			r.extendHedged(ctx, ops, rest, done)
 		}
-		if p == nil || !r.spawn(func() { finish(r.forward(p, ops, batch)) }) {
+		if p == nil || !r.spawn(func() { finish(r.forward(p, ops, batch, canPause(ctx))) }) {
 			finish(nil)
 		}
 	}
 }
 
 // forward sends the ops with the indexes in batch to p. It returns nil if the call fails.
-func (r *Replicator) forward(p *peer, ops []table.Op, batch []int) []bool {
+func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) []bool {
 	part := make([]table.Op, len(batch))
 	for j, i := range batch {
 		part[j] = ops[i]
 	}
-	ctx, cancel := context.WithTimeout(p.ctx, maxForwardTimeout)
+	timeout := maxForwardTimeout
+	if pause = pause && r.shortestTTL(ops, batch) >= minRoutineTTL; pause {
+		timeout = maxPausedTimeout
+	}
+	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
 	defer time.AfterFunc(max(r.forwardTimeout(ops, batch), forwardRoundTrips*r.load.roundTrip()), func() {
-		if !r.load.busy(r.cfg.Clock.Now()) {
+		if now := r.cfg.Clock.Now(); !r.load.strained(now) && !(pause && r.load.congested(now)) {
 			cancel()
 		}
 	}).Stop()
@@ -119,7 +131,12 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int) []bool {
 
 // extendHedged performs the ops with the indexes in batch on this node. If their shard keeps losing
 // its CAS, it also sends them to all other members, one of which is winning.
-func (r *Replicator) extendHedged(ops []table.Op, batch []int, done func(int, table.Result, error)) {
+func (r *Replicator) extendHedged(
+	ctx context.Context,
+	ops []table.Op,
+	batch []int,
+	done func(int, table.Result, error),
+) {
 	finished := make([]atomic.Bool, len(ops))
 	finish := func(i int, res table.Result, err error) {
 		if !finished[i].Swap(true) {
@@ -127,20 +144,22 @@ func (r *Replicator) extendHedged(ops []table.Op, batch []int, done func(int, ta
 		}
 	}
 	for _, i := range batch {
-		r.extendLocally(ops[i], func(res table.Result, err error) { finish(i, res, err) })
+		r.extendLocally(ctx, ops[i], func(res table.Result, err error) { finish(i, res, err) })
 	}
 	if len(batch) == 0 || r.cfg.Peers == nil {
 		return
 	}
 	hedge := func() {
-		starved := slices.DeleteFunc(batch, func(i int) bool { return finished[i].Load() || !r.starved(ops[i].Name) })
-		if len(starved) == 0 {
+		starved := slices.DeleteFunc(batch, func(i int) bool {
+			return finished[i].Load() || !r.starved(ops[i].Name) || !r.mayForward(ops[i])
+		})
+		if len(starved) == 0 || ctx.Err() != nil {
 			return
 		}
 		_, others := r.cfg.Peers.Addresses()
 		for _, address := range others {
 			r.spawn(func() {
-				for j, extended := range r.forward(&peer{address: address, ctx: r.ctx}, ops, starved) {
+				for j, extended := range r.forward(&peer{address: address, ctx: r.ctx}, ops, starved, false) {
 					if extended {
 						finish(starved[j], table.Result{Outcome: table.Renewed}, nil)
 					}
@@ -158,16 +177,23 @@ func (r *Replicator) starved(name string) (losing bool) {
 	return losing && !r.load.strained(r.cfg.Clock.Now())
 }
 
-func (r *Replicator) extendLocally(op table.Op, done Callback) {
-	if err := r.Propose(op, done); err != nil {
+func (r *Replicator) extendLocally(ctx context.Context, op table.Op, done Callback) {
+	if ctx.Err() != nil { // the holder may have released the lease since
+		done(table.Result{}, fmt.Errorf("%w: %w", leases.ErrUnknownOutcome, context.Cause(ctx)))
+	} else if err := r.propose(op, canPause(ctx), done); err != nil {
 		done(table.Result{}, err)
 	}
+}
+
+// mayForward reports whether another member would apply op's quota. It knows only the name.
+func (r *Replicator) mayForward(op table.Op) bool {
+	return op.Kind != table.KindReclaim || !op.Quota.Partial() || ruleOf(op.Quota) == ruleOf(r.cfg.NameQuota(op.Name))
 }
 
 // ExtendForPeer performs renewals and reclaims without forwarding them, and reports which succeeded. It
 // fails immediately if this node cannot write to the arbiter, so a call without ops is a ping.
 func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool, error) {
-	if r.load.failing(r.cfg.Clock.Now()) {
+	if now := r.cfg.Clock.Now(); r.load.failing(now) || r.load.silent(now) {
 		return nil, errUnreachable
 	}
 	extended := make([]bool, len(ops))
@@ -176,7 +202,7 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 		if op.Kind == table.KindReclaim {
 			op.Quota = r.cfg.NameQuota(op.Name)
 		}
-		r.extendLocally(op, func(res table.Result, err error) {
+		r.extendLocally(ctx, op, func(res table.Result, err error) {
 			extended[i] = err == nil && (res.Outcome == table.Renewed || res.Outcome == table.Reclaimed)
 			finished <- struct{}{}
 		})
@@ -207,8 +233,8 @@ var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach th
 
 // route returns the member that should perform op, or nil for this one.
 func (r *Replicator) route(op table.Op) (p *peer) {
-	if r.starved(op.Name) || r.ttlOf(op) < minForwardTTL { // extendHedged asks all members for a starved shard
-		return nil
+	if r.starved(op.Name) || r.ttlOf(op) < minForwardTTL || !r.mayForward(op) {
+		return nil // extendHedged asks all members for a starved shard
 	}
 	if op.Kind == table.KindReclaim && !r.load.slow(r.cfg.Clock.Now()) {
 		return nil // a conflict takes less time than another member might

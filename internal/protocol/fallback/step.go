@@ -272,8 +272,8 @@ func (s *Shard) failed(now clock.Instant, f *pendingAction, err error) {
 	s.completeReads(f.number, err)
 }
 
-// mayRetry reports whether a renewal or reclaim stays queued after err. If it failed, its client would back off and
-// change nodes, and the next write would lack it. That helps only if this node cannot reach the arbiter at all.
+// mayRetry reports whether a renewal or reclaim stays queued after err. An error makes its client back off and
+// change nodes, which is worth the delay only if the arbiter does not respond to this node.
 func (s *Shard) mayRetry(req *request, now clock.Instant, err error) bool {
 	if req.failedAt == 0 {
 		req.failedAt = now

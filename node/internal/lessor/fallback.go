@@ -204,7 +204,7 @@ func (r *fallbackReplicator) extend(ctx context.Context, ops []table.Op) []error
 	}
 	began := r.config.Clock.Now()
 	results := make(chan indexedError, len(ops))
-	r.replicator.Extend(ops, func(i int, result table.Result, err error) {
+	r.replicator.Extend(ctx, ops, func(i int, result table.Result, err error) {
 		r.countStale(err)
 		results <- indexedError{i, renewalError(leases.Ref{Name: ops[i].Name, Token: ops[i].Token}, result, err)}
 	})

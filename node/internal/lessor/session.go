@@ -108,6 +108,9 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 }
 
 func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
+	if len(held) == 0 && s.info.Shards == 0 {
+		return nil, nil // anyone may ping, so it must not cost a quorum check
+	}
 	ctx, done := s.callContext(ctx)
 	defer done()
 	results, err := s.lessor.renew(ctx, s.id, held)

@@ -283,6 +283,8 @@ class Request:
         if self._canceled:
             raise ConnectionAbortedError("canceled")
         headers = {"Content-Type": "application/json"}
+        if path in ("/v1/renew", "/v1/reclaim"):
+            headers["Prefer"] = "wait=30"  # it stays open, so it may wait to share a write at a congested arbiter
         headers |= self._credentials.headers() if self._credentials else {}
         try:
             conn.request("GET" if body is None else "POST", path, body, headers)

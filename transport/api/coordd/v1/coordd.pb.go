@@ -2098,7 +2098,10 @@ type Call struct {
 	//	*Call_Release
 	//	*Call_Transfer
 	//	*Call_Reclaim
-	Call          isCall_Call `protobuf_oneof:"call"`
+	Call isCall_Call `protobuf_oneof:"call"`
+	// How long the client waits for a renewal or reclaim; 0 if unknown. With 6 s or more, it may be delayed to
+	// share a write at a congested arbiter.
+	TimeoutMs     uint32 `protobuf:"varint,8,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2199,6 +2202,13 @@ func (x *Call) GetReclaim() *Reclaim {
 		}
 	}
 	return nil
+}
+
+func (x *Call) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
 }
 
 type isCall_Call interface {
@@ -2573,9 +2583,11 @@ func (x *LeaseRef) GetToken() uint64 {
 	return 0
 }
 
+// Renew has at most 1024 leases. With none, it is a ping. In fallback mode, that fails with EXHAUSTED if the
+// arbiter is slow, and with UNAVAILABLE if it is silent.
 type Renew struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Leases        []*LeaseRef            `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"` // at most 1024; none is a ping, which in fallback mode fails if the arbiter is silent
+	Leases        []*LeaseRef            `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6022,7 +6034,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\x12*\n" +
 	"\x11reconnect_time_ms\x18\n" +
 	" \x01(\rR\x0freconnectTimeMs\x12\x16\n" +
-	"\x06shards\x18\v \x01(\rR\x06shards\"\xbe\x02\n" +
+	"\x06shards\x18\v \x01(\rR\x06shards\"\xdd\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +
@@ -6030,7 +6042,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05renew\x18\x04 \x01(\v2\x10.coordd.v1.RenewH\x00R\x05renew\x12.\n" +
 	"\arelease\x18\x05 \x01(\v2\x12.coordd.v1.ReleaseH\x00R\arelease\x121\n" +
 	"\btransfer\x18\x06 \x01(\v2\x13.coordd.v1.TransferH\x00R\btransfer\x12.\n" +
-	"\areclaim\x18\a \x01(\v2\x12.coordd.v1.ReclaimH\x00R\areclaimB\x06\n" +
+	"\areclaim\x18\a \x01(\v2\x12.coordd.v1.ReclaimH\x00R\areclaim\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\b \x01(\rR\ttimeoutMsB\x06\n" +
 	"\x04call\"\xbf\x01\n" +
 	"\x05Reply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12)\n" +
