@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -15,9 +16,15 @@ const (
 	// maxFallbackRenewals limits the requests in flight. A node stops reading a session at 256, which would
 	// block pings.
 	maxFallbackRenewals = 192
-	// fallbackTimeouts is the number of request timeouts for which a renewal may wait for the arbiter.
-	fallbackTimeouts = 4
+	// maxFailingPeriod is how long renewals keep a session whose other calls fail.
+	maxFailingPeriod = 3 * time.Second
 )
+
+// maxArbiterWait returns how long a renewal may wait for the arbiter. It leaves time to try another node before
+// a job is stopped.
+func maxArbiterWait(ttl time.Duration) time.Duration {
+	return min(4*requestTimeout(ttl), timing.MaxOutage(ttl, timing.KillAfter(ttl))-requestTimeout(ttl)/2)
+}
 
 // fallbackCalls tracks the renewals and reclaims in a session whose node serves in fallback mode. It is safe for
 // concurrent use.
@@ -30,9 +37,10 @@ type fallbackCalls struct {
 	shards  leases.Shards
 	slots   chan struct{} // semaphore for the requests in flight
 
-	mu       sync.Mutex // guards the fields below; innermost lock
-	pinged   time.Time  // when the latest ping was sent
-	answered time.Time  // when the latest successful ping was sent
+	mu           sync.Mutex // guards the fields below; innermost lock
+	failingSince time.Time  // the first failure of another call since one got a response, or zero
+	pinged       time.Time  // when the latest ping was sent
+	answered     time.Time  // when the latest successful ping was sent
 }
 
 // newFallbackCalls returns nil unless the node serves in fallback mode.
@@ -52,10 +60,28 @@ func (k *sessionKeeper) callsOf(s leases.Session) *fallbackCalls {
 	return nil
 }
 
-// awaitsArbiter reports whether a renewal waits for the arbiter in s. The failure of another call must not end s then.
-func (k *sessionKeeper) awaitsArbiter(s leases.Session) bool {
+// keepsForRenewals reports whether s must stay open after another call has failed, because a renewal waits for the
+// arbiter. If all other calls keep failing, another node may be faster.
+func (k *sessionKeeper) keepsForRenewals(s leases.Session) bool {
 	f := k.callsOf(s)
-	return f != nil && len(f.slots) > 0
+	if f == nil || len(f.slots) == 0 {
+		return false
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.failingSince.IsZero() {
+		f.failingSince = time.Now()
+	}
+	return time.Since(f.failingSince) < maxFailingPeriod
+}
+
+// recordOtherResponse notes a definite response to a call that is not a renewal.
+func (k *sessionKeeper) recordOtherResponse(s leases.Session) {
+	if f := k.callsOf(s); f != nil {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.failingSince = time.Time{}
+	}
 }
 
 // split divides leases into requests. While the arbiter is slow, each has one shard, because a response is as
@@ -95,16 +121,16 @@ func (f *fallbackCalls) groupByShard(all []*Lease) [][]*Lease {
 	return slices.Collect(maps.Values(byShard))
 }
 
-// extend is callOn for a renewal or reclaim.
-func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, d time.Duration, r request) error {
-	f := k.callsOf(s)
+// extend is callOn for a renewal or reclaim. ttl is the shortest in the request.
+func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.Duration, r request) error {
+	f, d := k.callsOf(s), requestTimeout(ttl)
 	if f == nil {
 		return k.callOn(ctx, s, d, r)
 	}
 	f.slots <- struct{}{} // each holder has a timeout
 	defer func() { <-f.slots }()
 	start, timeout := time.Now(), k.adjustTimeout(d)
-	limited, cancel := context.WithTimeoutCause(ctx, max(fallbackTimeouts*d, timeout), errTimeout)
+	limited, cancel := context.WithTimeoutCause(ctx, max(maxArbiterWait(ttl), timeout), errTimeout)
 	defer cancel()
 	limited, silent := context.WithCancelCause(limited)
 	defer silent(nil)

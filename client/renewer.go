@@ -117,15 +117,14 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := withTimeout(c.ctx, maxTTL)
 	defer cancel()
-	sessions, timeout := b.leases[0].sessions, requestTimeout(minTTL)
-	s := r.connect(ctx, b, timeout)
+	s := r.connect(ctx, b, requestTimeout(minTTL))
 	if s == nil {
 		return nil
 	}
 	sent := c.clock.Now()
 	var included []*Lease
 	var results []error
-	err := sessions.extend(ctx, s, timeout, func(ctx context.Context, s leases.Session) error {
+	err := b.leases[0].sessions.extend(ctx, s, minTTL, func(ctx context.Context, s leases.Session) error {
 		sent = c.clock.Now() // after any wait, but before sending
 		if included = r.ready(b); len(included) == 0 {
 			return nil

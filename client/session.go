@@ -308,7 +308,10 @@ func (k *sessionKeeper) markBusy() {
 
 // onResponse records a response from s, and discards s if another node should be tried.
 func (k *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
-	if k.recordFailure(s, err, inTime) && !k.awaitsArbiter(s) {
+	if isDefinite(err) {
+		k.recordOtherResponse(s)
+	}
+	if k.recordFailure(s, err, inTime) && !k.keepsForRenewals(s) {
 		k.discard(s, err)
 	}
 }
@@ -333,7 +336,7 @@ func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) 
 
 // onTimeout discards s because its node may be hung.
 func (k *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
-	if !k.awaitsArbiter(s) {
+	if !k.keepsForRenewals(s) {
 		k.end(s, timeoutError(after), 1)
 	}
 }

@@ -30,6 +30,7 @@ const (
 type usualLatency struct {
 	recent    [2]time.Duration // the fastest of the current and the previous period
 	fastest   time.Duration
+	latest    time.Duration
 	periodEnd clock.Instant
 }
 
@@ -38,7 +39,7 @@ func (u *usualLatency) add(took time.Duration, now clock.Instant) time.Duration 
 	if !now.Before(u.periodEnd) {
 		u.recent, u.periodEnd = [2]time.Duration{took, cmp.Or(u.recent[0], took)}, now.Add(fastestPeriod)
 	}
-	u.recent[0], u.fastest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took)
+	u.recent[0], u.fastest, u.latest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took), took
 	return took - min(u.fastestRecent(), u.fastest+maxUsualDelay)
 }
 

@@ -17,6 +17,7 @@ type shardDriver struct {
 	index uint32
 
 	preferred     atomic.Pointer[peer] // nil for this node
+	began         atomic.Int64         // the clock.Instant at which the request in flight started, or 0
 	renewalQueued chan struct{}        // capacity 1; see acquire
 
 	mu               sync.Mutex // guards the fields below
@@ -118,7 +119,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
 	d.charge(began)
-	d.r.load.begin(act, began)
+	d.began.Store(int64(began))
 	var report func(now clock.Instant) []Event
 	var err error
 	switch act := act.(type) {
@@ -131,6 +132,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
 	now := cfg.Clock.Now()
+	d.began.Store(0)
 	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
 	d.r.logReachability(err)
 	d.mu.Lock()

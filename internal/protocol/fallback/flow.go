@@ -33,7 +33,7 @@ const (
 	// node writes the shard too, which needs a conflict and a retry in that time.
 	routinePause = 1500 * time.Millisecond
 	// minRoutineTTL and minRoutineTimeout are the shortest TTL and request timeout that can afford the pause.
-	minRoutineTTL, minRoutineTimeout = 15 * time.Second, 6 * time.Second
+	minRoutineTTL, minRoutineTimeout = leases.DefaultTTL, 6 * time.Second
 )
 
 // canPause reports whether ctx's caller has said that it waits long enough for routinePause.

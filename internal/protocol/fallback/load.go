@@ -1,7 +1,6 @@
 package fallback
 
 import (
-	"cmp"
 	"errors"
 	"math"
 	"sync"
@@ -41,8 +40,11 @@ const (
 	failureScore = 20
 	// loadWindow is how long a response says something about the arbiter's state.
 	loadWindow = time.Second
-	// minSilence is how much longer than two round trips a silent arbiter has not responded.
-	minSilence = 250 * time.Millisecond
+	// latePeriod is how long renewals are paused after the last sign of congestion. The pause itself removes
+	// those signs, so a shorter one lets the queue return too often.
+	latePeriod = 6 * time.Second
+	// minStall is how much longer than two round trips a request takes before it counts as dropped.
+	minStall = 250 * time.Millisecond
 )
 
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
@@ -50,15 +52,15 @@ const (
 type loadMonitor struct {
 	mu      sync.Mutex // guards the fields below; innermost lock
 	latency usualLatency
-	// The starts of the first read and the first write since one last ended, or 0.
-	readSince, writeSince clock.Instant
 
 	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
 	score             int
 	spare, renewSpare spareRate
-	// The ends of the periods in which the last response, write, failure, renewal and high score
-	// count.
-	respondsUntil, writesUntil, failsUntil, renewsUntil, shedsUntil clock.Instant
+	// The ends of the periods in which the last response, write, failure, late or failed request, renewal and high
+	// score count.
+	respondsUntil, writesUntil, failsUntil, lateUntil, renewsUntil, shedsUntil clock.Instant
+
+	outpacedUntil clock.Instant
 }
 
 func newLoadMonitor() *loadMonitor {
@@ -69,27 +71,12 @@ func newLoadMonitor() *loadMonitor {
 	}
 }
 
-// begin notes the start of an action.
-func (m *loadMonitor) begin(act Action, now clock.Instant) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if _, write := act.(Swap); write {
-		m.writeSince = cmp.Or(m.writeSince, now)
-	} else {
-		m.readSince = cmp.Or(m.readSince, now)
-	}
-}
-
 // record adds a finished action. inflight includes it.
 func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !now.Before(m.respondsUntil) { // an outage is not overload
-		m.score, m.shedsUntil = 0, 0
-	}
-	_, write := act.(Swap)
-	if m.readSince = 0; write {
-		m.writeSince = 0
+		m.score, m.shedsUntil, m.lateUntil = 0, 0, 0
 	}
 	var excess time.Duration
 	change, failed := 1, err != nil && !errors.Is(err, arbiter.ErrConflict)
@@ -105,9 +92,12 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 			change = -1
 		}
 		m.respondsUntil = now.Add(loadWindow)
-		if write {
+		if _, write := act.(Swap); write {
 			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
 		}
+	}
+	if failed || excess > queueDelay {
+		m.lateUntil = now.Add(latePeriod)
 	}
 	m.spare.record(excess, failed, now)
 	m.renewSpare.record(excess, failed, now)
@@ -131,10 +121,12 @@ func (m *loadMonitor) spareRates(now clock.Instant) (other, renewals float64) {
 	return m.spare.at(now), m.renewSpare.at(now)
 }
 
-// congested reports whether many requests were late or failed in the last 15 s or so.
+// congested reports whether many requests were late or failed, and some still are. The spare rates alone would
+// recover too slowly: a pause of renewals shortens the outage that their leases survive.
 func (m *loadMonitor) congested(now clock.Instant) bool {
-	spare, _ := m.spareRates(now)
-	return !math.IsInf(spare, 1)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
 }
 
 // slow reports whether the arbiter is strained or congested, or takes long for another reason.
@@ -142,12 +134,20 @@ func (m *loadMonitor) slow(now clock.Instant) bool {
 	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay
 }
 
-// silent reports whether the arbiter has ended no request, or no write, for longer than one should take.
-func (m *loadMonitor) silent(now clock.Instant) bool {
+// recordForward notes that another member has renewed a lease for this node.
+func (m *loadMonitor) recordForward(began, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	since := min(cmp.Or(m.readSince, now), cmp.Or(m.writeSince, now))
-	return now.Sub(since) > minSilence+2*m.latency.recent[0]
+	if 2*now.Sub(began)+queueDelay < m.latency.latest {
+		m.outpacedUntil = now.Add(2 * loadWindow)
+	}
+}
+
+// outpaced reports whether another member has recently needed much less time than one of this node's requests.
+func (m *loadMonitor) outpaced(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.outpacedUntil)
 }
 
 // recordRenewal notes that there are held leases to protect.
@@ -172,6 +172,13 @@ func (m *loadMonitor) responsive(act Action, now clock.Instant) bool {
 		return now.Before(m.writesUntil)
 	}
 	return now.Before(m.respondsUntil)
+}
+
+// stalled reports whether a request that is in flight since began is far slower than the latest response.
+func (m *loadMonitor) stalled(began, now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Sub(began) > minStall+2*m.latency.latest
 }
 
 // strained reports whether several recent requests queued or failed.

@@ -437,7 +437,7 @@ func TestCongestionLimitsTheRenewalWritesOfAShard(t *testing.T) {
 		store := newTestStore(arbiterLatency)
 		r, held := serveLeases(t, config(store, 1), 1)
 		time.Sleep(time.Second)
-		for _, err := range []error{errLost, nil} {
+		for _, err := range []error{nil, errLost, nil} {
 			for now, i := r.cfg.Clock.Now(), 0; i < congestedScore; i++ {
 				r.load.record(Load{}, now.Add(-arbiterLatency), now, 1, err)
 			}
@@ -451,7 +451,7 @@ func TestCongestionLimitsTheRenewalWritesOfAShard(t *testing.T) {
 			took > routinePause+maxWriteInterval {
 			t.Errorf("a renewal took %v", took)
 		}
-		time.Sleep(leases.DefaultTTL - 2*time.Second)
+		time.Sleep(latePeriod)
 		timeRenewal(t, r, table.Renewed, held...)
 		if took := timeRenewal(t, r, table.Renewed, held...); took > maxWriteInterval+arbiterLatency {
 			t.Errorf("after the congestion, a renewal took %v", took)
@@ -489,16 +489,17 @@ func TestPingShowsTheStateOfTheArbiter(t *testing.T) {
 	for latency, want := range map[time.Duration]error{arbiterLatency: nil, 2 * queueDelay: ErrOverloaded} {
 		bubble.Test(t, func(t *testing.T) {
 			store := newTestStore(latency)
-			r, held := serveLeases(t, config(store, 1), 1)
+			cfg := config(store, 1)
+			cfg.Timeout = defaultTimeout
+			r, held := serveLeases(t, cfg, 1)
 			if err := r.Ping(); !errors.Is(err, want) {
 				t.Errorf("with a round trip of %v, got %v", latency, err)
 			}
 			store.set(func() { store.hang = true })
 			r.Extend(t.Context(), renewals(held), func(int, table.Result, error) {})
-			time.Sleep(minSilence + maxWriteInterval + 2*latency)
-			_, errOfPeer := r.ExtendForPeer(t.Context(), nil)
-			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) || errOfPeer == nil {
-				t.Errorf("from a silent arbiter, got %v and %v", err, errOfPeer)
+			time.Sleep(minStall + maxWriteInterval + 2*latency)
+			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) {
+				t.Errorf("from a silent arbiter, got %v", err)
 			}
 		})
 	}

@@ -30,7 +30,7 @@ const (
 	pingTimeout  = 500 * time.Millisecond
 	// maxForwardTimeout applies while the arbiter is under strain, which a second writer would make worse.
 	// maxPausedTimeout replaces it if the preferred member may pause, and also applies after congestion.
-	maxForwardTimeout, maxPausedTimeout = 5 * time.Second, 8 * time.Second
+	maxForwardTimeout, maxPausedTimeout = 5 * time.Second, minRoutineTimeout + 500*time.Millisecond
 	// forwardRoundTrips is the least wait for the preferred member, in round trips to the arbiter. It may
 	// need that many to become a shard's writer in a replicated arbiter, and a second writer starves both.
 	forwardRoundTrips = 8
@@ -122,9 +122,13 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 			cancel()
 		}
 	}).Stop()
+	began := r.cfg.Clock.Now()
 	extended, err := r.cfg.Peers.Extend(ctx, p.address, part)
 	if err != nil || len(extended) != len(batch) {
 		return nil
+	}
+	if extended[0] {
+		r.load.recordForward(began, r.cfg.Clock.Now())
 	}
 	return extended
 }
@@ -193,7 +197,7 @@ func (r *Replicator) mayForward(op table.Op) bool {
 // ExtendForPeer performs renewals and reclaims without forwarding them, and reports which succeeded. It
 // fails immediately if this node cannot write to the arbiter, so a call without ops is a ping.
 func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool, error) {
-	if now := r.cfg.Clock.Now(); r.load.failing(now) || r.load.silent(now) {
+	if r.load.failing(r.cfg.Clock.Now()) {
 		return nil, errUnreachable
 	}
 	extended := make([]bool, len(ops))
@@ -218,10 +222,16 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 }
 
 // Ping tells a client how to renew, without a request to the arbiter. It returns ErrOverloaded if the arbiter is
-// slow. The error matches leases.ErrUnavailable if it is silent, so that another node may be faster.
+// slow. The error matches leases.ErrUnavailable if another node may be faster: the arbiter is silent, drops
+// requests, or is slow only from here.
 func (r *Replicator) Ping() error {
-	switch now := r.cfg.Clock.Now(); {
-	case r.load.silent(now):
+	now := r.cfg.Clock.Now()
+	oldest := now
+	for _, d := range r.drivers {
+		oldest = min(oldest, cmp.Or(clock.Instant(d.began.Load()), now))
+	}
+	switch {
+	case r.load.stalled(oldest, now) || r.load.outpaced(now):
 		return errUnreachable
 	case r.load.slow(now) || r.load.roundTrip() == 0: // in a takeover, there is no time to find out
 		return ErrOverloaded
@@ -229,7 +239,7 @@ func (r *Replicator) Ping() error {
 	return nil
 }
 
-var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach the arbiter"}
+var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach the arbiter in time"}
 
 // route returns the member that should perform op, or nil for this one.
 func (r *Replicator) route(op table.Op) (p *peer) {
