@@ -87,10 +87,7 @@ func (k *sessionKeeper) recordOtherResponse(s leases.Session) {
 // split divides leases into requests. While the arbiter is slow, each has one shard, because a response is as
 // slow as its slowest shard. Otherwise that would only cost the nodes CPU time.
 func (k *sessionKeeper) split(
-	ctx context.Context,
-	s leases.Session,
-	d time.Duration,
-	all []*Lease,
+	ctx context.Context, s leases.Session, d time.Duration, all []*Lease,
 ) ([][]*Lease, error) {
 	groups := [][]*Lease{all}
 	if f := k.callsOf(s); f != nil && len(all) > 1 {

@@ -505,6 +505,30 @@ func TestPingShowsTheStateOfTheArbiter(t *testing.T) {
 	}
 }
 
+func TestOutageEndsThePauseOfRenewals(t *testing.T) {
+	for outage, want := range map[time.Duration]bool{loadWindow / 2: true, 2 * loadWindow: false} {
+		m, now := newLoadMonitor(), never/2
+		m.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
+		for range 20 {
+			now = now.Add(outage / 20)
+			m.record(Load{}, now.Add(-arbiterLatency), now, 1, errLost)
+		}
+		if m.record(Load{}, now.Add(-arbiterLatency), now, 1, nil); m.congested(now) != want {
+			t.Errorf("after failures for %v, want congested = %v", outage, want)
+		}
+	}
+}
+
+func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
+	for forward, want := range map[time.Duration]bool{100 * time.Millisecond: true, 400 * time.Millisecond: false} {
+		m, now := newLoadMonitor(), never/2
+		m.record(Load{}, now.Add(-500*time.Millisecond), now, 1, nil)
+		if m.recordForward(now.Add(-forward), now); m.outpaced(now) != want {
+			t.Errorf("after a forwarded renewal of %v, want outpaced = %v", forward, want)
+		}
+	}
+}
+
 func TestReclaimIsForwardedOnlyWithItsQuota(t *testing.T) {
 	ofName, other := &leases.Quota{ID: "name", Percent: 90}, &leases.Quota{ID: "other", Percent: 1}
 	for quota, want := range map[*leases.Quota]bool{ofName: true, other: false} {
