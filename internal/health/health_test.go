@@ -281,6 +281,10 @@ func TestWaitForTheArbiterNamesTheRule(t *testing.T) {
 	if p := Assess(c).Problems; len(p) != 1 || p[0].Cause != want {
 		t.Errorf("got %v, want %q", p, want)
 	}
+	c.FullestQuota.Rule, c.FullestQuota.Flag = "", "the arbiter's capacity"
+	if p := Assess(c).Problems; len(p) != 1 || !strings.HasSuffix(p[0].Cause, "so renewals wait for 3.7s") {
+		t.Errorf("got %v, want no rule as the cause", p)
+	}
 }
 
 func TestLimitsDegradeHealthBeforeTheyAreReached(t *testing.T) {

@@ -22,6 +22,11 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		if q.Flag != "" {
 			user = "the cluster"
 		}
+		if q.Resource == leases.QuotaArbiterWait && q.Flag != "" {
+			add(fmt.Sprintf("the arbiter is overloaded or failing, so renewals wait for %.1fs", float64(q.Used)/1000),
+				"run coordd arbiter check, and raise "+q.Flag)
+			continue
+		}
 		if q.Resource == leases.QuotaArbiterWait {
 			const cause = "the arbiter is overloaded, so requests under %s wait for %.1fs"
 			add(fmt.Sprintf(cause, user, float64(q.Used)/1000),

@@ -241,9 +241,12 @@ func (d *shardDriver) pauseRoutine(now clock.Instant) {
 	if !d.r.load.congested(now) || !slices.ContainsFunc(d.reservations, served) {
 		return
 	}
-	if d.routineAt = now.Add(routinePause); now.Before(d.shard.contendedUntil) {
-		d.routineAt = now.Add(2 * routinePause)
+	pause := routinePause
+	if now.Before(d.shard.contendedUntil) {
+		pause *= 2
 	}
+	d.routineAt = now.Add(pause)
+	d.r.flows.recordPause(pause, now)
 }
 
 // refund undoes charge after a failure. The caller must hold mu.

@@ -42,6 +42,7 @@ type flowLimiter struct {
 	paidUntil map[flow]clock.Instant // the end of the time that each flow's requests have used
 	waits     map[rule]recentWait
 	demands   map[rule]demandCount
+	pause     recentWait // the latest of routine renewals, which is no rule's fault
 }
 
 // recentWait is a rule's longest wait, or its latest above maxBacklog.
@@ -168,6 +169,16 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 	}
 }
 
+// recordPause notes that routine renewals must wait.
+func (l *flowLimiter) recordPause(pause time.Duration, now clock.Instant) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !now.Before(l.pause.until) {
+		l.log.Warn("arbiter is overloaded or failing; delaying renewals so that more of them share a write")
+	}
+	l.pause = recentWait{pause, now.Add(reportPeriod)}
+}
+
 // spareOf returns f's rate beyond its base rate.
 func (l *flowLimiter) spareOf(f flow, now clock.Instant) float64 {
 	other, renewals := l.load.spareRates(now)
@@ -218,17 +229,20 @@ func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) err
 	return ErrOverloaded
 }
 
-// use lists the rules that have had to wait recently.
+// use lists the rules that have had to wait recently, and the pause of all rules' renewals.
 func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for r, recent := range l.waits {
+	add := func(u leases.QuotaUse, recent recentWait) {
 		if now.Before(recent.until) {
-			all = append(all, leases.QuotaUse{
-				Rule: r.names, Resource: leases.QuotaArbiterWait,
-				Used: int(recent.wait.Milliseconds()), Limit: int(maxBacklog.Milliseconds()),
-			})
+			u.Resource = leases.QuotaArbiterWait
+			u.Used, u.Limit = int(recent.wait.Milliseconds()), int(maxBacklog.Milliseconds())
+			all = append(all, u)
 		}
 	}
+	for r, recent := range l.waits {
+		add(leases.QuotaUse{Rule: r.names}, recent)
+	}
+	add(leases.QuotaUse{Flag: "the arbiter's capacity"}, l.pause)
 	return all
 }

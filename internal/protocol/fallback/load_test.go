@@ -451,6 +451,9 @@ func TestCongestionLimitsTheRenewalWritesOfAShard(t *testing.T) {
 			took > routinePause+maxWriteInterval {
 			t.Errorf("a renewal took %v", took)
 		}
+		if all := r.QuotaUse(); len(all) != 1 || all[0].Ratio() < 1 || all[0].Flag == "" {
+			t.Errorf("got %v, want the pause as a limit of the cluster", all)
+		}
 		time.Sleep(latePeriod)
 		timeRenewal(t, r, table.Renewed, held...)
 		if took := timeRenewal(t, r, table.Renewed, held...); took > maxWriteInterval+arbiterLatency {
