@@ -30,8 +30,12 @@ const (
 type usualLatency struct {
 	recent    [2]time.Duration // the fastest of the current and the previous period
 	fastest   time.Duration
-	latest    time.Duration
 	periodEnd clock.Instant
+
+	// One response says little about a store whose latency varies.
+	last         [8]time.Duration // newest first
+	slowest      time.Duration    // kept until no response has taken half as long for latePeriod
+	slowestUntil clock.Instant
 }
 
 // add takes the duration of a request, and returns its excess over the usual one.
@@ -39,7 +43,15 @@ func (u *usualLatency) add(took time.Duration, now clock.Instant) time.Duration 
 	if !now.Before(u.periodEnd) {
 		u.recent, u.periodEnd = [2]time.Duration{took, cmp.Or(u.recent[0], took)}, now.Add(fastestPeriod)
 	}
-	u.recent[0], u.fastest, u.latest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took), took
+	u.recent[0], u.fastest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took)
+	copy(u.last[1:], u.last[:])
+	u.last[0] = took
+	if !now.Before(u.slowestUntil) {
+		u.slowest = 0
+	}
+	if took > u.slowest/2 {
+		u.slowest, u.slowestUntil = max(u.slowest, took), now.Add(latePeriod)
+	}
 	return took - min(u.fastestRecent(), u.fastest+maxUsualDelay)
 }
 

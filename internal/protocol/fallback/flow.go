@@ -29,7 +29,7 @@ func ruleOf(q *leases.Quota) rule {
 
 const (
 	// routinePause is how long routine renewals wait after the last ones in their shard, while the arbiter is
-	// congested. So their load depends on neither the number of leases nor their rules. It doubles if another
+	// congested and they exceed their base rate. So their load depends on neither the number of leases nor their rules. It doubles if another
 	// node writes the shard too, which needs a conflict and a retry in that time.
 	routinePause = 1500 * time.Millisecond
 	// minRoutineTTL and minRoutineTimeout are the shortest TTL and request timeout that can afford the pause.
@@ -245,8 +245,7 @@ func (d *shardDriver) pauseRoutine(now clock.Instant) {
 	if now.Before(d.shard.contendedUntil) {
 		pause *= 2
 	}
-	d.routineAt = now.Add(pause)
-	d.r.flows.recordPause(pause, now)
+	d.routineAt = now.Add(d.r.flows.pauseRoutine(pause, now))
 }
 
 // refund undoes charge after a failure. The caller must hold mu.

@@ -29,6 +29,9 @@ const (
 	reportPeriod = 30 * time.Second
 )
 
+// allRoutine counts the routine renewals of all rules.
+var allRoutine = flow{kind: flowRoutine}
+
 // flowLimiter paces the flows of one node with the generic cell rate algorithm (ITU-T I.371). It is safe for
 // concurrent use.
 type flowLimiter struct {
@@ -75,9 +78,12 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	start := l.pay(f, now)
-	if f.kind == flowRoutine { // it waits only for its shard, but lowers the share of other flows
-		start, l.paidUntil[f] = now, min(l.paidUntil[f], now)
+	start := now
+	if f.kind == flowRoutine { // it waits only for its shard, and so gets into no debt
+		l.pay(allRoutine, now)
+		l.paidUntil[allRoutine] = min(l.paidUntil[allRoutine], now)
+	} else {
+		start = l.pay(f, now)
 	}
 	if f.kind != flowBackground {
 		l.recordWait(f.rule, start.Sub(now), now)
@@ -169,14 +175,18 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 	}
 }
 
-// recordPause notes that routine renewals must wait.
-func (l *flowLimiter) recordPause(pause time.Duration, now clock.Instant) {
+// pauseRoutine returns pause and records it, or returns 0 if routine renewals are too few to need one.
+func (l *flowLimiter) pauseRoutine(pause time.Duration, now clock.Instant) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if !l.busy(allRoutine, now) {
+		return 0
+	}
 	if !now.Before(l.pause.until) {
 		l.log.Warn("arbiter is overloaded or failing; delaying renewals so that more of them share a write")
 	}
 	l.pause = recentWait{pause, now.Add(reportPeriod)}
+	return pause
 }
 
 // spareOf returns f's rate beyond its base rate.

@@ -3,6 +3,7 @@ package fallback
 import (
 	"errors"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -138,7 +139,7 @@ func (m *loadMonitor) slow(now clock.Instant) bool {
 func (m *loadMonitor) recordForward(began, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if 2*now.Sub(began)+queueDelay < m.latency.latest {
+	if 2*now.Sub(began)+queueDelay < slices.Min(m.latency.last[:]) {
 		m.outpacedUntil = now.Add(2 * loadWindow)
 	}
 }
@@ -174,11 +175,15 @@ func (m *loadMonitor) responsive(act Action, now clock.Instant) bool {
 	return now.Before(m.respondsUntil)
 }
 
-// stalled reports whether a request that is in flight since began is far slower than the latest response.
+// stalled reports whether a request that is in flight since began is far slower than recent responses.
 func (m *loadMonitor) stalled(began, now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return now.Sub(began) > minStall+2*m.latency.latest
+	usual := 2 * m.latency.last[0]
+	if now.Before(m.respondsUntil) {
+		usual = max(usual, m.latency.slowest)
+	}
+	return now.Sub(began) > minStall+usual
 }
 
 // strained reports whether several recent requests queued or failed.

@@ -443,6 +443,13 @@ func TestCongestionLimitsTheRenewalWritesOfAShard(t *testing.T) {
 			}
 		}
 		timeRenewal(t, r, table.Renewed, held...)
+		if took := timeRenewal(t, r, table.Renewed, held...); took > maxWriteInterval+arbiterLatency {
+			t.Errorf("one of few renewals took %v", took)
+		}
+		for range leases.DefaultShards { // as if the other shards had renewals too
+			r.flows.reserve(allRoutine, r.cfg.Clock.Now())
+		}
+		timeRenewal(t, r, table.Renewed, held...)
 		if took := timeRenewal(
 			t,
 			r,
@@ -525,7 +532,12 @@ func TestOutageEndsThePauseOfRenewals(t *testing.T) {
 func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
 	for forward, want := range map[time.Duration]bool{100 * time.Millisecond: true, 400 * time.Millisecond: false} {
 		m, now := newLoadMonitor(), never/2
-		m.record(Load{}, now.Add(-500*time.Millisecond), now, 1, nil)
+		for range m.latency.last {
+			if m.recordForward(now.Add(-forward), now); m.outpaced(now) {
+				t.Error("a few slow responses were enough")
+			}
+			m.record(Load{}, now.Add(-500*time.Millisecond), now, 1, nil)
+		}
 		if m.recordForward(now.Add(-forward), now); m.outpaced(now) != want {
 			t.Errorf("after a forwarded renewal of %v, want outpaced = %v", forward, want)
 		}
