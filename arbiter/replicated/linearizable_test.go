@@ -87,6 +87,7 @@ func (h *history) restart() *Store {
 	replicas := h.replicas(lists[rand.N(len(lists))]...)
 	for _, r := range replicas {
 		linkOf(r).delay, linkOf(r).lose = h.delay, func() bool { return rand.Float64() < h.loss }
+		linkOf(r).reject = linkOf(r).lose
 	}
 	return h.open(replicas)
 }

@@ -2,6 +2,7 @@ package replicated
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"sync"
@@ -32,6 +33,8 @@ type link struct {
 	site  *site
 	delay func() time.Duration // one way
 	lose  func() bool
+	// reject, if not nil, reports whether a request fails at once without effect.
+	reject func() bool
 	// before runs as a request arrives. If it returns false, the request is lost.
 	before func(key string, write bool) bool
 }
@@ -55,7 +58,12 @@ func (l *link) call(ctx context.Context, key string, write bool, f func(*arbiter
 	}
 }
 
+var errThrottled = errors.New("throttled")
+
 func (l *link) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	if l.reject != nil && l.reject() {
+		return arbiter.Register{}, arbiter.Unreachable(key, errThrottled)
+	}
 	var reg arbiter.Register
 	if !l.call(ctx, key, false, func(m *arbiter.Memory) { reg, _ = m.Load(context.Background(), key) }) {
 		return arbiter.Register{}, arbiter.Unreachable(key, arbiter.ContextErr(ctx))
@@ -64,6 +72,9 @@ func (l *link) Load(ctx context.Context, key string) (arbiter.Register, error) {
 }
 
 func (l *link) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	if l.reject != nil && l.reject() {
+		return arbiter.Unreachable(key, errThrottled)
+	}
 	var err error
 	if !l.call(ctx, key, true, func(m *arbiter.Memory) { err = m.CompareAndSwap(context.Background(), key, from, w) }) {
 		return &arbiter.UnknownError{Key: key, Err: arbiter.ContextErr(ctx)}

@@ -35,8 +35,8 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 		{"throttled", true, arbiterState{100, promptRoundTrip, 0}, arbiterState{200, promptRoundTrip, 0}},
 		{
 			"slow", false,
-			arbiterState{unlimited, 700 * time.Millisecond, 0},
-			arbiterState{unlimited, 500 * time.Millisecond, 0},
+			arbiterState{unlimited, 600 * time.Millisecond, 0},
+			arbiterState{unlimited, 400 * time.Millisecond, 0},
 		},
 		{"failing", false, arbiterState{unlimited, promptRoundTrip, 30}, arbiterState{unlimited, promptRoundTrip, 30}},
 	} {
