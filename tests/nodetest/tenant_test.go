@@ -102,7 +102,11 @@ func reclaimEnded(ctx context.Context, k tenant, name string) {
 		return
 	}
 	l.Release(ctx)
-	ended := leases.ReclaimRequest{Ref: leases.Ref{Name: l.Name(), Token: l.Token()}, Proof: l.Proof(), TTL: leases.DefaultTTL}
+	ended := leases.ReclaimRequest{
+		Ref:   leases.Ref{Name: l.Name(), Token: l.Token()},
+		Proof: l.Proof(),
+		TTL:   leases.DefaultTTL,
+	}
 	for ; ctx.Err() == nil; pause(ctx, 200*time.Millisecond) {
 		s, err := k.conn.Open(ctx, leases.ID{1}, "", func(leases.Event) {})
 		if err != nil {
@@ -135,7 +139,7 @@ var tenantCalls = map[string]struct {
 		func(ctx context.Context, k tenant, name string) { k.hold(ctx, name, leases.DefaultTTL, leases.Forever) },
 	},
 	"checks":            {100, func(ctx context.Context, k tenant, name string) { k.Check(ctx, name, 1<<33+1) }},
-	"ended proofs": {64, reclaimEnded},
+	"ended proofs":      {64, reclaimEnded},
 	"loops of renewals": {1, renewEverywhere},
 	"unknown renewals": {1, inSession(false, func(ctx context.Context, s leases.Session, ref leases.Ref) {
 		s.Renew(ctx, []leases.Ref{ref})

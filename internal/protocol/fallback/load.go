@@ -57,11 +57,11 @@ type loadMonitor struct {
 	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
 	score             int
 	spare, renewSpare spareRate
-	// The ends of the periods in which the last response, write, failure, late or failed request, renewal and high
-	// score count.
-	respondsUntil, writesUntil, failsUntil, lateUntil, renewsUntil, shedsUntil clock.Instant
-
-	outpacedUntil clock.Instant
+	// The ends of the periods in which the latest events count:
+	respondsUntil, writesUntil clock.Instant // any response, and one to a write
+	failsUntil, lateUntil      clock.Instant // a failure, and a failure or late response
+	renewsUntil, shedsUntil    clock.Instant // a renewal, and a high score
+	outpacedUntil              clock.Instant // a much faster member
 }
 
 func newLoadMonitor() *loadMonitor {

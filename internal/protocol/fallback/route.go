@@ -136,10 +136,7 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 // extendHedged performs the ops with the indexes in batch on this node. If their shard keeps losing
 // its CAS, it also sends them to all other members, one of which is winning.
 func (r *Replicator) extendHedged(
-	ctx context.Context,
-	ops []table.Op,
-	batch []int,
-	done func(int, table.Result, error),
+	ctx context.Context, ops []table.Op, batch []int, done func(int, table.Result, error),
 ) {
 	finished := make([]atomic.Bool, len(ops))
 	finish := func(i int, res table.Result, err error) {
