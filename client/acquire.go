@@ -280,7 +280,7 @@ func (a *attempt) await(s leases.Session) error {
 			queued = true
 			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval/4))
 			c.timeouts.schedule(&l.timeout, until)
-			a.setPosition(in.position)
+			a.setPosition(in.position, in.blocked)
 		case !in.timedOut || c.clock.Now().Before(until):
 		case !queued:
 			sessions.onTimeout(s, limit)
@@ -353,8 +353,16 @@ func (a *attempt) inGrace() bool {
 	return errors.Is(a.lastErr, leases.ErrGrace) && a.lease.client.clock.Now().Before(a.graceEnd)
 }
 
-// setPosition records the queue position and calls onQueued if it changed.
-func (a *attempt) setPosition(position int) {
+// setPosition records the queue position and calls onQueued if it changed. If the name is free but
+// blocked, the attempt must not report it as held: a caller may skip its work then.
+func (a *attempt) setPosition(position int, blocked error) {
+	if blocked != nil {
+		if atLimit(blocked) {
+			a.noteLimit(blocked)
+		}
+		a.lastErr = blocked
+		return
+	}
 	if !errors.Is(a.lastErr, leases.ErrHeld) && !a.inGrace() {
 		a.lastErr = &leases.HeldError{Name: a.lease.Name(), Waiters: position}
 	}

@@ -271,7 +271,7 @@ func (c *Client) handleEvent(e leases.Event) {
 		l := c.active[e.Attempt]
 		c.mu.Unlock()
 		if l != nil {
-			l.post(func(in *inbox) { in.position = e.Position })
+			l.post(func(in *inbox) { in.position, in.blocked = e.Position, e.Err })
 		}
 	case leases.Ended:
 		if !errors.Is(e.Err, leases.ErrNotHeld) {

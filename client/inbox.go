@@ -9,8 +9,9 @@ import (
 // inbox holds the events that an attempt or release has not processed yet.
 type inbox struct {
 	responses []response
-	position  int  // latest queue position; 0 if none arrived
-	timedOut  bool // the response timeout or resend interval elapsed
+	position  int   // latest queue position; 0 if none arrived
+	blocked   error // see leases.Queued.Err; valid with position
+	timedOut  bool  // the response timeout or resend interval elapsed
 }
 
 // response is the result of an attempt's request number seq, or of the release if seq is 0.

@@ -110,6 +110,9 @@ type Queued struct {
 	Name     string
 	Attempt  ID
 	Position int
+	// Err is not nil if the name seems to be free, but cannot be granted for now. It matches ErrExhausted or
+	// ErrUnavailable.
+	Err error
 }
 
 // Ended notifies a holder that the cluster has ended its lease.

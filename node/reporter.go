@@ -181,9 +181,9 @@ func rankQuotas(all []leases.QuotaUse) (fullest leases.QuotaUse, others []leases
 		return u.Ratio()
 	}
 	slices.SortStableFunc(all, func(a, b leases.QuotaUse) int { return cmp.Compare(rank(b), rank(a)) })
-	seen := map[[2]string]bool{} // a rule has one use per shard, domain or member
+	seen := map[[3]string]bool{} // a rule has one use per shard, domain or member
 	for i, u := range all {
-		key := [2]string{u.Rule, u.Resource}
+		key := [3]string{u.Rule, u.Resource, u.Flag}
 		if i == 0 && u.Used > 0 {
 			fullest = u
 		} else if almostFull(u) && !seen[key] && len(others) < maxOtherFullQuotas {

@@ -282,7 +282,7 @@ func TestWaitForTheArbiterNamesTheRule(t *testing.T) {
 		t.Errorf("got %v, want %q", p, want)
 	}
 	c.FullestQuota.Rule, c.FullestQuota.Flag = "", "the arbiter's capacity"
-	if p := Assess(c).Problems; len(p) != 1 || !strings.HasSuffix(p[0].Cause, "so renewals wait for 3.7s") {
+	if p := Assess(c).Problems; len(p) != 1 || !strings.HasSuffix(p[0].Cause, "and renewals wait for 3.7s") {
 		t.Errorf("got %v, want no rule as the cause", p)
 	}
 }

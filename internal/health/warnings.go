@@ -23,8 +23,13 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			user = "the cluster"
 		}
 		if q.Resource == leases.QuotaArbiterWait && q.Flag != "" {
-			add(fmt.Sprintf("the arbiter is overloaded or failing, so renewals wait for %.1fs", float64(q.Used)/1000),
-				"run coordd arbiter check, and raise "+q.Flag)
+			add(
+				fmt.Sprintf(
+					"the arbiter is overloaded or failing, so grants may be refused and renewals wait for %.1fs",
+					float64(q.Used)/1000,
+				),
+				"run coordd arbiter check, and raise "+q.Flag,
+			)
 			continue
 		}
 		if q.Resource == leases.QuotaArbiterWait {

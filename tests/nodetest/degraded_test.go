@@ -2,7 +2,10 @@ package nodetest
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -166,4 +169,32 @@ func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
 			})
 		}
 	}
+}
+
+// A scheduler may skip a job whose lease is held, so a free one must not look like that.
+func TestWaiterIsNotToldThatAFreeNameIsHeld(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	runLoadTest(t, 0, leases.DefaultShards, 100, func(l *loadTest) {
+		l.enterFallback()
+		l.hold(100, 4, leases.DefaultTTL, 0, 1, 2, 3)
+		defer l.churn(100)()
+		time.Sleep(5 * time.Second)
+		var refused atomic.Int64
+		var waiters sync.WaitGroup
+		for i := range 20 {
+			waiters.Go(func() {
+				_, err := l.holders[i%4].Acquire(l.within(time.Second), fmt.Sprint("free/", i))
+				if errors.Is(err, leases.ErrHeld) {
+					l.Violationf("got %w", err)
+				} else if errors.Is(err, leases.ErrExhausted) {
+					refused.Add(1)
+				}
+			})
+			time.Sleep(200 * time.Millisecond)
+		}
+		if waiters.Wait(); refused.Load() == 0 {
+			l.Violationf("no waiter was refused")
+		}
+	})
 }

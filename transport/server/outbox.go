@@ -81,7 +81,7 @@ func (o *outbox) event(e leases.Event) {
 	defer o.mu.Unlock()
 	queued, isQueued := e.(leases.Queued)
 	if waiting := o.positions[queued.Attempt]; isQueued && waiting != nil {
-		waiting.Position = uint32(max(queued.Position, 0))
+		waiting.Position, waiting.Status = uint32(max(queued.Position, 0)), wire.ToStatus(queued.Err)
 		return
 	}
 	if len(o.events) >= wire.MaxEvents {

@@ -263,6 +263,7 @@ func (r *Replicator) logReachability(err error) {
 	}
 	down := err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrTooLarge)
 	switch {
+	case down && r.load.responsive(Load{}, now): // it only rejects some requests
 	case down == r.down, down && r.lastWarning != 0 && now.Before(r.lastWarning.Add(warnInterval)):
 	case down:
 		r.down, r.lastWarning = true, now

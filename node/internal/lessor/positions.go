@@ -35,8 +35,16 @@ func (p *positionUpdates) moved(name string) {
 func (p *pendingAcquire) notifyPosition(position int) {
 	if p.position != position {
 		p.position = position
-		p.session.notify(leases.Queued{Name: p.Name, Attempt: p.Attempt, Position: position})
+		p.session.notify(leases.Queued{Name: p.Name, Attempt: p.Attempt, Position: position, Err: p.failure})
 	}
+}
+
+// setFailure makes the next notifyPosition report the start or end of a failure.
+func (p *pendingAcquire) setFailure(err error) {
+	if (err == nil) != (p.failure == nil) {
+		p.position = 0
+	}
+	p.failure = err
 }
 
 // positionLoop sends position updates until ctx ends.

@@ -32,7 +32,7 @@ type pendingAcquire struct {
 	seq      uint64        // arrival order within this lessor
 	id       leases.ID     // the waiter ID; set when it is first queued
 	waited   bool          // it has been queued
-	shed     bool          // its last proposal was rejected because of overload
+	failure  error         // why its last proposal failed, if it waits for that to end and not for a holder
 	since    clock.Instant // when it was first queued
 	until    time.Time     // when its wait ends, unless Wait is leases.Forever
 	position int           // the queue position last sent to the session
@@ -211,8 +211,8 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 			go le.repeatGrant(c, l)
 			return
 		}
-		if c.shed && le.find(c.Name) == nil {
-			err = fallback.ErrOverloaded
+		if c.failure != nil && le.find(c.Name) == nil {
+			err = c.failure
 		}
 		c.reply(leases.Grant{}, err)
 	})
@@ -350,8 +350,12 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 	c := q.proposed
 	q.proposed = nil
 	taken := err == nil && r.Outcome == table.Rejected // another grant came first
-	c.shed = errors.Is(err, fallback.ErrOverloaded)
 	transient := le.isTransient(c, err)
+	if transient && err != errAwaitingTokens && !errors.Is(err, leases.ErrGrace) {
+		c.setFailure(err)
+	} else {
+		c.setFailure(nil)
+	}
 	switch {
 	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
 		c.reply(le.grant(c, r), nil)
@@ -378,7 +382,7 @@ func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
 		return false
 	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard
 		return true
-	case c.shed, err == errAwaitingTokens:
+	case errors.Is(err, fallback.ErrOverloaded), err == errAwaitingTokens:
 		return true
 	}
 	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))

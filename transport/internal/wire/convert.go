@@ -250,6 +250,7 @@ func ToEvent(e leases.Event) *coorddv1.Event {
 			Event: &coorddv1.Event_Queued{
 				Queued: &coorddv1.Queued{
 					Name: Truncate(e.Name, MaxDetail), Attempt: e.Attempt[:], Position: uint32(max(e.Position, 0)),
+					Status: ToStatus(e.Err),
 				},
 			},
 		}
@@ -272,7 +273,7 @@ func FromEvent(e *coorddv1.Event) leases.Event {
 		if err != nil {
 			return nil
 		}
-		return leases.Queued{Name: q.Name, Attempt: id, Position: int(q.Position)}
+		return leases.Queued{Name: q.Name, Attempt: id, Position: int(q.Position), Err: FromStatus(q.Status)}
 	case e.GetEnded() != nil:
 		held, err := FromRef(e.GetEnded().Lease)
 		if err != nil {

@@ -2099,7 +2099,7 @@ type Call struct {
 	//	*Call_Transfer
 	//	*Call_Reclaim
 	Call isCall_Call `protobuf_oneof:"call"`
-	// How long the client waits for a renewal or reclaim; 0 if unknown. With 6 s or more, it may be delayed to
+	// How long the client waits for a renewal or reclaim; 0 if unknown. With 7 s or more, it may be delayed to
 	// share a write at a congested arbiter.
 	TimeoutMs     uint32 `protobuf:"varint,8,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3033,6 +3033,7 @@ type Queued struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Attempt       []byte                 `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Position      uint32                 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"` // 1 is the head of the queue
+	Status        *Status                `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`      // set if the name seems to be free, but cannot be granted for now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3086,6 +3087,13 @@ func (x *Queued) GetPosition() uint32 {
 		return x.Position
 	}
 	return 0
+}
+
+func (x *Queued) GetStatus() *Status {
+	if x != nil {
+		return x.Status
+	}
+	return nil
 }
 
 type Ended struct {
@@ -6100,11 +6108,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06queued\x18\x01 \x01(\v2\x11.coordd.v1.QueuedH\x00R\x06queued\x12(\n" +
 	"\x05ended\x18\x02 \x01(\v2\x10.coordd.v1.EndedH\x00R\x05ended\x121\n" +
 	"\bbreaking\x18\x03 \x01(\v2\x13.coordd.v1.LeaseRefH\x00R\bbreakingB\a\n" +
-	"\x05event\"R\n" +
+	"\x05event\"}\n" +
 	"\x06Queued\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\fR\aattempt\x12\x1a\n" +
-	"\bposition\x18\x03 \x01(\rR\bposition\"]\n" +
+	"\bposition\x18\x03 \x01(\rR\bposition\x12)\n" +
+	"\x06status\x18\x04 \x01(\v2\x11.coordd.v1.StatusR\x06status\"]\n" +
 	"\x05Ended\x12)\n" +
 	"\x05lease\x18\x01 \x01(\v2\x13.coordd.v1.LeaseRefR\x05lease\x12)\n" +
 	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\"\x92\x06\n" +
@@ -6558,75 +6567,76 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	45, // 33: coordd.v1.Event.queued:type_name -> coordd.v1.Queued
 	46, // 34: coordd.v1.Event.ended:type_name -> coordd.v1.Ended
 	37, // 35: coordd.v1.Event.breaking:type_name -> coordd.v1.LeaseRef
-	37, // 36: coordd.v1.Ended.lease:type_name -> coordd.v1.LeaseRef
-	47, // 37: coordd.v1.Ended.status:type_name -> coordd.v1.Status
-	2,  // 38: coordd.v1.Status.code:type_name -> coordd.v1.Code
-	52, // 39: coordd.v1.Status.held_by:type_name -> coordd.v1.HeldBy
-	53, // 40: coordd.v1.Status.not_held:type_name -> coordd.v1.NotHeld
-	54, // 41: coordd.v1.Status.not_leader:type_name -> coordd.v1.NotLeader
-	55, // 42: coordd.v1.Status.wrong_cluster:type_name -> coordd.v1.WrongCluster
-	56, // 43: coordd.v1.Status.invalid:type_name -> coordd.v1.Invalid
-	57, // 44: coordd.v1.Status.exhausted:type_name -> coordd.v1.Exhausted
-	60, // 45: coordd.v1.Status.missed:type_name -> coordd.v1.Missed
-	59, // 46: coordd.v1.Status.grace:type_name -> coordd.v1.Grace
-	48, // 47: coordd.v1.Status.stale:type_name -> coordd.v1.Stale
-	49, // 48: coordd.v1.Status.unconfirmed:type_name -> coordd.v1.Unconfirmed
-	50, // 49: coordd.v1.Status.incomplete:type_name -> coordd.v1.Incomplete
-	51, // 50: coordd.v1.Status.behind:type_name -> coordd.v1.Behind
-	58, // 51: coordd.v1.Status.ceiling:type_name -> coordd.v1.Ceiling
-	34, // 52: coordd.v1.HeldBy.owner:type_name -> coordd.v1.Owner
-	3,  // 53: coordd.v1.NotHeld.reason:type_name -> coordd.v1.EndReason
-	61, // 54: coordd.v1.Missed.from:type_name -> coordd.v1.Position
-	61, // 55: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
-	61, // 56: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
-	67, // 57: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	76, // 58: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
-	64, // 59: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
-	66, // 60: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
-	65, // 61: coordd.v1.Verdict.survival:type_name -> coordd.v1.Survival
-	75, // 62: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	71, // 63: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	70, // 64: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	69, // 65: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
-	68, // 66: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
-	68, // 67: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
-	72, // 68: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	73, // 69: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	74, // 70: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	72, // 71: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	34, // 72: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 73: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 74: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 75: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 76: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 77: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 78: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 79: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 80: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 81: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 82: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 83: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 84: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 85: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 86: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 87: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 88: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 89: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 90: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 91: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 92: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 93: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 94: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 95: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 96: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 97: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 98: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 99: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	87, // [87:100] is the sub-list for method output_type
-	74, // [74:87] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	47, // 36: coordd.v1.Queued.status:type_name -> coordd.v1.Status
+	37, // 37: coordd.v1.Ended.lease:type_name -> coordd.v1.LeaseRef
+	47, // 38: coordd.v1.Ended.status:type_name -> coordd.v1.Status
+	2,  // 39: coordd.v1.Status.code:type_name -> coordd.v1.Code
+	52, // 40: coordd.v1.Status.held_by:type_name -> coordd.v1.HeldBy
+	53, // 41: coordd.v1.Status.not_held:type_name -> coordd.v1.NotHeld
+	54, // 42: coordd.v1.Status.not_leader:type_name -> coordd.v1.NotLeader
+	55, // 43: coordd.v1.Status.wrong_cluster:type_name -> coordd.v1.WrongCluster
+	56, // 44: coordd.v1.Status.invalid:type_name -> coordd.v1.Invalid
+	57, // 45: coordd.v1.Status.exhausted:type_name -> coordd.v1.Exhausted
+	60, // 46: coordd.v1.Status.missed:type_name -> coordd.v1.Missed
+	59, // 47: coordd.v1.Status.grace:type_name -> coordd.v1.Grace
+	48, // 48: coordd.v1.Status.stale:type_name -> coordd.v1.Stale
+	49, // 49: coordd.v1.Status.unconfirmed:type_name -> coordd.v1.Unconfirmed
+	50, // 50: coordd.v1.Status.incomplete:type_name -> coordd.v1.Incomplete
+	51, // 51: coordd.v1.Status.behind:type_name -> coordd.v1.Behind
+	58, // 52: coordd.v1.Status.ceiling:type_name -> coordd.v1.Ceiling
+	34, // 53: coordd.v1.HeldBy.owner:type_name -> coordd.v1.Owner
+	3,  // 54: coordd.v1.NotHeld.reason:type_name -> coordd.v1.EndReason
+	61, // 55: coordd.v1.Missed.from:type_name -> coordd.v1.Position
+	61, // 56: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
+	61, // 57: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
+	67, // 58: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
+	76, // 59: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	64, // 60: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
+	66, // 61: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
+	65, // 62: coordd.v1.Verdict.survival:type_name -> coordd.v1.Survival
+	75, // 63: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	71, // 64: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	70, // 65: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	69, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	68, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
+	68, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
+	72, // 69: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	73, // 70: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	74, // 71: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	72, // 72: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	34, // 73: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 74: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 75: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 76: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 77: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 78: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 79: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 80: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 81: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 82: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 83: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 84: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 85: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 86: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 87: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 88: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 89: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 90: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 91: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 92: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 93: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 94: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 95: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 96: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 97: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 98: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 99: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 100: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	88, // [88:101] is the sub-list for method output_type
+	75, // [75:88] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
