@@ -406,7 +406,12 @@ func TestLeaderCrashNeedsLeaderStored(t *testing.T) {
 		t.Skip("needs every step, which is too slow with the race detector")
 	}
 	for _, tc := range crashCases {
-		if tc.fragile && tc.firstLoss(t, rules.Without(rules.LeaderStored), false) == "" {
+		// Raft's goroutines run in any order, so one pass can miss the loss.
+		missed := tc.fragile
+		for try := 0; missed && try < 3; try++ {
+			missed = tc.firstLoss(t, rules.Without(rules.LeaderStored), false) == ""
+		}
+		if missed {
 			t.Errorf("%s: no command was lost with the rule disabled", tc.name)
 		}
 	}
