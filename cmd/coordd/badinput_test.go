@@ -510,8 +510,7 @@ func (b *badInput) streamCalls(t *testing.T) {
 				a.Owner = &coorddv1.Owner{Host: long}
 			}),
 		},
-		{"leases", "1 to 1024 leases", renew()},
-		{"leases", "1 to 1024 leases", renew(slices.Repeat([]*coorddv1.LeaseRef{held}, 1025)...)},
+		{"leases", "at most 1024", renew(slices.Repeat([]*coorddv1.LeaseRef{held}, 1025)...)},
 		{"name", "1 to 512 bytes", renew(held, &coorddv1.LeaseRef{Token: 1})},
 		{"token", "1 to 9007199254740991", renew(held, &coorddv1.LeaseRef{Name: "a"})},
 		{"epoch", "1 to 2097151", reclaim(0, claimed(func(*coorddv1.ReclaimLease) {}))},
