@@ -94,7 +94,7 @@ func TestNewHandshakesSlowDownOnlyWhileTheCPUsAreBusy(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			turns := 0
 			for start := time.Now(); time.Since(start) < time.Second; turns++ {
-				leave, _ := c.queue.enter(t.Context(), "", noBacklog)
+				leave, _ := c.queue.enter(t.Context(), place{})
 				time.Sleep(time.Millisecond)
 				leave()
 			}

@@ -202,15 +202,21 @@ func (g *Gate) add(c *gatedConn) (evict []*gatedConn) {
 
 // evictionOrder puts silent connections first, and then the oldest of the sources that have the most.
 // A source thus keeps its handshakes, however slow, while it has no more than an equal share. The
-// connections with one group's ticket go last, up to a quarter of the limit.
+// connections with one group's tickets go last, up to a quarter of the limit, which its clients share equally.
 func (g *Gate) evictionOrder() []*gatedConn {
 	conns := slices.SortedFunc(maps.Keys(g.pending), func(a, b *gatedConn) int { return b.opened.Compare(a.opened) })
-	count, rank := map[string]int{}, make(map[*gatedConn]int, len(conns))
+	byTicket, rank := map[ticketID]int{}, make(map[*gatedConn]int, len(conns))
 	for _, c := range conns {
-		source := cmp.Or(c.group, c.source)
+		byTicket[c.ticket]++
+		rank[c] = byTicket[c.ticket]
+	}
+	slices.SortFunc(conns, func(a, b *gatedConn) int { return rank[a] - rank[b] })
+	count := map[string]int{}
+	for _, c := range conns {
+		source := cmp.Or(c.ticket.group, c.source)
 		count[source]++
 		switch rank[c] = count[source]; {
-		case c.group != "":
+		case c.ticket.group != "":
 			rank[c] -= g.limit / 4
 		case c.silent() && time.Since(c.opened) > silentAfter:
 			rank[c] += g.limit
@@ -249,8 +255,8 @@ type gatedConn struct {
 	net.Conn
 	gate   *Gate
 	source string
-	known  bool   // its source had authenticated before; set by Gate.add
-	group  string // of its reconnect ticket, if any; the ClientHello sets it under Gate.mu
+	known  bool     // its source had authenticated before; set by Gate.add
+	ticket ticketID // if it has one; the ClientHello sets it under Gate.mu
 	opened time.Time
 	quota  *leases.Quota // that counts it; guarded by Gate.mu
 	client clientState
@@ -298,7 +304,8 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 	} else if rule := c.rule.Load(); n > 0 && rule != nil && rule.Received.Add(time.Now(), int64(n)) > freeBytes {
-		leave, _ := c.gate.busyRules.enter(context.Background(), rule.ID, c.readBacklog(n)) // every turn ends soon
+		p := place{source: rule.ID, backlog: c.readBacklog(n)}
+		leave, _ := c.gate.busyRules.enter(context.Background(), p) // every turn ends soon
 		c.turn.leave.Store(&leave)
 	}
 	return n, err

@@ -4,6 +4,7 @@ import (
 	"context"
 	"hash/maphash"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -38,12 +39,16 @@ type fairQueue struct {
 	}
 	backlogUsed [1024]atomic.Int64 // like used, for the rounds among the backlogs of a source
 
-	mu       sync.Mutex             // guards backlogs and their calls
-	backlogs map[[2]string]*backlog // by source and name; not hashed, because one source could fill every bucket
+	mu       sync.Mutex         // guards backlogs and their calls
+	backlogs map[place]*backlog // not hashed, because one source could fill every bucket
 }
 
+// place says where a call waits. The clients of a source share its time, and so do the backlogs of a client.
+// Either may be empty.
+type place struct{ source, client, backlog string }
+
 type backlog struct {
-	first *semaphore.Weighted // held by the call that waits for the source's turn
+	first *semaphore.Weighted // held by the call that waits for the turn of the client or source
 	calls int
 }
 
@@ -52,7 +57,7 @@ func queueSlots() int64 { return int64(max(1, runtime.GOMAXPROCS(0)/2)) }
 func newFairQueue(maxTurn, quantum time.Duration) *fairQueue {
 	slots := semaphore.NewWeighted(queueSlots())
 	q := &fairQueue{
-		maxTurn: maxTurn, quantum: quantum, slots: slots, seed: maphash.MakeSeed(), backlogs: map[[2]string]*backlog{},
+		maxTurn: maxTurn, quantum: quantum, slots: slots, seed: maphash.MakeSeed(), backlogs: map[place]*backlog{},
 	}
 	for i := range q.sources {
 		q.sources[i].turn = semaphore.NewWeighted(1)
@@ -64,10 +69,9 @@ func newFairQueue(maxTurn, quantum time.Duration) *fairQueue {
 const noBacklog = ""
 
 // countCalls adds n to the calls in a backlog, which exists only while it has some, and returns its semaphore.
-func (q *fairQueue) countCalls(source, name string, n int) *semaphore.Weighted {
+func (q *fairQueue) countCalls(key place, n int) *semaphore.Weighted {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	key := [2]string{source, name}
 	b := q.backlogs[key]
 	if b == nil {
 		b = &backlog{first: semaphore.NewWeighted(1)}
@@ -79,21 +83,24 @@ func (q *fairQueue) countCalls(source, name string, n int) *semaphore.Weighted {
 	return b.first
 }
 
-// enter takes a slot until leave is first called. It fails if ctx ends first. The calls that name the same
-// backlog wait for the source's turn one at a time, so the backlogs of a source share its time.
-func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave func(), err error) {
-	s := &q.sources[maphash.String(q.seed, source)%uint64(len(q.sources))]
-	backlogUsed := new(atomic.Int64)
-	if backlog != noBacklog {
-		backlogUsed = &q.backlogUsed[maphash.Comparable(q.seed, [2]string{source, backlog})%uint64(len(q.backlogUsed))]
-		first := q.countCalls(source, backlog, 1)
-		defer q.countCalls(source, backlog, -1)
-		if err := first.Acquire(ctx, 1); err != nil {
+// enter takes a slot until leave is first called. It fails if ctx ends first. The calls of one backlog wait for
+// their client's turn one at a time, and those of one client for their source's.
+func (q *fairQueue) enter(ctx context.Context, p place) (leave func(), err error) {
+	s := &q.sources[maphash.String(q.seed, p.source)%uint64(len(q.sources))]
+	accounts := []*atomic.Int64{new(atomic.Int64)} // that the turn counts against, innermost first
+	for _, key := range slices.Compact([]place{p, {source: p.source, client: p.client}}) {
+		if key == (place{source: p.source}) {
+			break
+		}
+		first := q.countCalls(key, 1)
+		defer q.countCalls(key, -1)
+		if err := q.acquire(ctx, first, accounts[len(accounts)-1]); err != nil {
 			return nil, err
 		}
 		defer first.Release(1)
+		accounts = append(accounts, &q.backlogUsed[maphash.Comparable(q.seed, key)%uint64(len(q.backlogUsed))])
 	}
-	if err := q.acquire(ctx, s.turn, backlogUsed); err != nil {
+	if err := q.acquire(ctx, s.turn, accounts[len(accounts)-1]); err != nil {
 		return nil, err
 	}
 	defer s.turn.Release(1)
@@ -104,7 +111,9 @@ func (q *fairQueue) enter(ctx context.Context, source, backlog string) (leave fu
 	leave = sync.OnceFunc(func() {
 		used := time.Since(start)
 		s.used.Add(int64(used))
-		backlogUsed.Add(int64(used))
+		for _, account := range accounts {
+			account.Add(int64(used))
+		}
 		idle := min(used, q.maxTurn)
 		if q.pause != nil {
 			idle = max(idle, q.pause(used))

@@ -32,11 +32,14 @@ func (g *Gate) rememberSource(source string) {
 	g.sources[source] = struct{}{}
 }
 
-// place returns the arguments of fairQueue.enter for a connection without a ticket. All strangers together
-// get the turns of one known source.
-func (c *gatedConn) place(backlog string) (source, _ string) {
-	if c.known {
-		return c.source, backlog
+// place returns where c waits until it has shown credentials. All strangers together get the turns of one
+// known source.
+func (c *gatedConn) place(backlog string) place {
+	switch {
+	case c.ticket.group != "":
+		return place{c.ticket.group, c.ticket.client, backlog}
+	case c.known:
+		return place{source: c.source, backlog: backlog}
 	}
-	return "strangers", c.source + " " + backlog
+	return place{source: "strangers", backlog: c.source + " " + backlog}
 }

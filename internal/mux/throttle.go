@@ -107,14 +107,14 @@ func throttleHandshakes(t *tls.Config) {
 	own, next := sync.OnceValue(newHandshakeQueues), t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn := hello.Conn.(*throttledConn)
-		conn.handshake, conn.source = hello.Context(), sourceOf(conn.RemoteAddr())
+		conn.handshake, conn.place = hello.Context(), place{source: sourceOf(conn.RemoteAddr())}
 		if a, ok := conn.LocalAddr().(gatedAddr); ok {
 			c := a.conn
 			conn.queues, c.handshake, c.freeReads = c.gate.handshakes, conn.handshake, conn.freeReads
 			if c.turn.end(); c.acceptTicket(hello.SupportedProtos) {
-				conn.queues, conn.source, conn.backlog = c.gate.reconnects, c.group, c.source
+				conn.queues, conn.place = c.gate.reconnects, c.place(c.source)
 			} else {
-				conn.source, conn.backlog = c.place(noBacklog)
+				conn.place = c.place(noBacklog)
 			}
 		} else {
 			conn.queues = own()
@@ -148,10 +148,10 @@ type throttledConn struct {
 	net.Conn
 	freeReads int // after the handshake
 	// The handshake sets these at the ClientHello. Its context ends with it.
-	queues          handshakeQueues
-	source, backlog string // see fairQueue.enter
-	handshake       context.Context
-	turn            heldTurn
+	queues    handshakeQueues
+	place     place
+	handshake context.Context
+	turn      heldTurn
 }
 
 const (
@@ -194,7 +194,9 @@ func (c *throttledConn) awaitFirstTurn(isNew bool) error {
 	}
 	ctx, cancel := context.WithTimeout(c.handshake, maxNewWait)
 	defer cancel()
-	if c.holdTurn(c.queues.hello.enter(ctx, c.source, c.backlog+NoTicket)) != nil {
+	p := c.place
+	p.backlog += NoTicket
+	if c.holdTurn(c.queues.hello.enter(ctx, p)) != nil {
 		if a, ok := c.LocalAddr().(gatedAddr); ok {
 			a.conn.gate.Clients.OnRefusal()
 		}
@@ -204,7 +206,7 @@ func (c *throttledConn) awaitFirstTurn(isNew bool) error {
 }
 
 func (c *throttledConn) awaitTurn(q *fairQueue) error {
-	return c.holdTurn(q.enter(c.handshake, c.source, c.backlog))
+	return c.holdTurn(q.enter(c.handshake, c.place))
 }
 
 func (c *throttledConn) holdTurn(leave func(), err error) error {
@@ -260,7 +262,7 @@ func AwaitRuleTurn(ctx context.Context, local net.Addr) (leave func(), err error
 	if q := a.conn.rule.Load(); q != nil {
 		source += q.ID
 	}
-	return a.conn.gate.busyRules.enter(ctx, source, a.conn.source)
+	return a.conn.gate.busyRules.enter(ctx, place{source: source, backlog: a.conn.source})
 }
 
 // PauseTurn lets other requests run while one with a context from AwaitTurn waits for something else.
@@ -273,12 +275,11 @@ func PauseTurn(ctx context.Context) (resume func() error) {
 
 // awaitTurn takes no turn once c has shown credentials.
 func (c *gatedConn) awaitTurn(t *heldTurn, backlog string) error {
-	queue, source := c.gate.busyRules, c.group
-	if c.group == "" {
+	queue := c.gate.busyRules
+	if c.ticket.group == "" {
 		queue = c.gate.anonymous
-		source, backlog = c.place(backlog)
 	}
-	leave, err := queue.enter(c.anonymous, source, backlog)
+	leave, err := queue.enter(c.anonymous, c.place(backlog))
 	if err == nil {
 		t.leave.Store(&leave)
 	} else if errors.Is(context.Cause(c.anonymous), net.ErrClosed) {

@@ -13,8 +13,7 @@ import (
 
 // A reconnect ticket shows in a ClientHello that the client has authenticated before, at any member.
 // Such handshakes have their own queue, so a flood from strangers cannot keep a holder from replacing a
-// lost connection. A ticket is sent as an ALPN protocol that is never negotiated. It names a group, which
-// is a policy rule or the members, and grants no rights.
+// lost connection. A ticket is sent as an ALPN protocol that is never negotiated. It grants no rights.
 const (
 	ticketPrefix = "coordd-ticket/"
 	memberGroup  = "members"
@@ -24,12 +23,16 @@ const (
 // ErrBusy instead of keeping it queued.
 const NoTicket = "coordd-new"
 
-// ticketFormat captures the group's ID, which a MAC follows.
-var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{16})[0-9a-f]{24}$`)
+// ticketID names a group, which is a policy rule or the members, and the credentials of one client in it. A ticket
+// outlives those credentials, so a flood with it must not delay the rest of the group.
+type ticketID struct{ group, client string }
 
-// TicketFor returns the reconnect ticket for the rule of an authenticated connection, given its LocalAddr.
+// ticketFormat captures the two parts of a ticketID, which a MAC follows.
+var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{8})([0-9a-f]{8})[0-9a-f]{24}$`)
+
+// TicketFor returns the reconnect ticket for the subject of an authenticated connection, given its LocalAddr.
 // It returns "" if the connection has no Gate, or the Gate has no key yet.
-func TicketFor(local net.Addr) string {
+func TicketFor(local net.Addr, subject string) string {
 	a, ok := local.(gatedAddr)
 	if !ok {
 		return ""
@@ -38,7 +41,13 @@ func TicketFor(local net.Addr) string {
 	if q := a.conn.rule.Load(); q != nil {
 		group += q.ID
 	}
-	return a.conn.gate.ticket(group)
+	g := a.conn.gate
+	g.mu.Lock()
+	if cert := g.certs[a.conn]; cert != nil { // a subject keeps its name when a stolen key is replaced
+		subject += string(cert.RawSubjectPublicKeyInfo)
+	}
+	g.mu.Unlock()
+	return g.ticket(group, subject)
 }
 
 type ticketKey struct{}
@@ -54,23 +63,24 @@ func WithTicket(ctx context.Context, ticket string) context.Context {
 // ticketToPresent returns the ticket for a new outgoing connection, or "".
 func ticketToPresent(ctx context.Context, conn net.Conn) string {
 	if a, ok := conn.LocalAddr().(gatedAddr); ok {
-		return a.conn.gate.ticket(memberGroup)
+		return a.conn.gate.ticket(memberGroup, "")
 	}
 	ticket, _ := ctx.Value(ticketKey{}).(string)
 	return ticket
 }
 
-func (g *Gate) ticket(group string) string {
-	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule.
-	return g.sign(fmt.Sprintf("%x", ticketMAC(g.Secret(), "group "+group)[:8]))
+func (g *Gate) ticket(group, client string) string {
+	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule or subject.
+	secret := g.Secret()
+	return g.sign(fmt.Sprintf("%x%x", ticketMAC(secret, "group "+group)[:4], ticketMAC(secret, "client "+client)[:4]))
 }
 
-func (g *Gate) sign(groupID string) string {
+func (g *Gate) sign(id string) string {
 	secret := g.Secret()
 	if secret == nil {
 		return ""
 	}
-	return fmt.Sprintf("%s%s%x", ticketPrefix, groupID, ticketMAC(secret, groupID)[:12])
+	return fmt.Sprintf("%s%s%x", ticketPrefix, id, ticketMAC(secret, id)[:12])
 }
 
 func ticketMAC(secret []byte, text string) []byte {
@@ -87,12 +97,12 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 		return false
 	}
 	parts := ticketFormat.FindStringSubmatch(protos[i])
-	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]))) {
+	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]+parts[2]))) {
 		return false
 	}
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
-	c.group = parts[1]
+	c.ticket = ticketID{parts[1], parts[2]}
 	c.admitted.Store(true)
 	return true
 }

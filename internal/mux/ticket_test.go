@@ -2,6 +2,7 @@ package mux
 
 import (
 	"context"
+	"crypto/x509"
 	"fmt"
 	"log/slog"
 	"net"
@@ -40,23 +41,31 @@ func ticketGate(limit int) (*Gate, func(host int) *gatedConn) {
 	}
 }
 
-func TestFloodsEvictNoConnectionWithATicket(t *testing.T) {
+var floodSources = map[string]func(int) int{
+	"the same address": func(int) int { return 0 }, "many addresses": func(i int) int { return i + 1 },
+}
+
+func TestFloodsEvictNoConnectionWithAnotherTicket(t *testing.T) {
 	const limit = 256
-	for name, source := range map[string]func(int) int{
-		"the same address": func(int) int { return 0 }, "many addresses": func(i int) int { return i + 1 },
-	} {
-		g, connect := ticketGate(limit)
-		var holders []*gatedConn
-		for range limit / 4 {
-			c := connect(0)
-			holders = append(holders, c)
-			c.acceptTicket([]string{g.ticket("rule")})
-		}
-		for i := range 10 * limit {
-			connect(source(i))
-		}
-		if holders[0].closed.Load() {
-			t.Errorf("a flood from %s evicted a holder", name)
+	for name, source := range floodSources {
+		for flood, ticket := range map[string]func(g *Gate, i int) string{
+			"strangers":       func(*Gate, int) string { return "" },
+			"a former client": func(g *Gate, _ int) string { return g.ticket("rule", "former") },
+			"another rule":    func(g *Gate, i int) string { return g.ticket("tenant", fmt.Sprint(i)) },
+		} {
+			g, connect := ticketGate(limit)
+			var holders []*gatedConn
+			for range limit / 4 {
+				c := connect(0)
+				holders = append(holders, c)
+				c.acceptTicket([]string{g.ticket("rule", "holder")})
+			}
+			for i := range 10 * limit {
+				connect(source(i)).acceptTicket([]string{ticket(g, i)})
+			}
+			if holders[0].closed.Load() {
+				t.Errorf("a flood of %s from %s evicted a holder", flood, name)
+			}
 		}
 	}
 }
@@ -82,7 +91,7 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 	}
 	nothing := func(*Gate, *gatedConn) {}
 	ticket := func(rule string) func(*Gate, *gatedConn) {
-		return func(g *Gate, c *gatedConn) { c.acceptTicket([]string{g.ticket(rule)}) }
+		return func(g *Gate, c *gatedConn) { c.acceptTicket([]string{g.ticket(rule, "")}) }
 	}
 	client := func(rule string) func(*Gate, *gatedConn) {
 		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &leases.Quota{ID: rule}) }
@@ -129,37 +138,58 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 }
 
 // Each turn of the flood takes 1 ms.
-func TestGroupsShareNoBacklog(t *testing.T) {
-	for name, host := range map[string]func(int) int{
-		"the same address": func(int) int { return 0 }, "many addresses": func(i int) int { return i + 1 },
+func TestFloodWithATicketDelaysNoOtherClient(t *testing.T) {
+	same, many := floodSources["the same address"], floodSources["many addresses"]
+	for name, tc := range map[string]struct {
+		host         func(int) int
+		rule, client string
+	}{
+		"another rule, the same address":    {same, "tenant", "holder"},
+		"another rule, many addresses":      {many, "tenant", "holder"},
+		"a former client, the same address": {same, "rule", "former"},
+		"a former client, many addresses":   {many, "rule", "former"},
+		"a copied ticket, another address":  {func(int) int { return 1 }, "rule", "holder"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
 				g, connect := ticketGate(8192)
-				start, done := time.Now(), make(chan time.Duration, 3)
-				request := func(host int, rule string) time.Duration {
+				start := time.Now()
+				request := func(host int, rule, client string) {
 					c := connect(host)
-					c.acceptTicket([]string{g.ticket(rule)})
+					c.acceptTicket([]string{g.ticket(rule, client)})
 					c.awaitTurn(&c.turn, c.source) // as for a read
 					time.Sleep(time.Millisecond)
 					c.turn.end()
-					return time.Since(start)
 				}
 				var callers sync.WaitGroup
 				defer callers.Wait()
-				for i := range 5000 {
-					callers.Go(func() { request(host(i), "tenant") })
+				for i := range 2000 {
+					callers.Go(func() { request(tc.host(i), tc.rule, tc.client) })
 				}
 				synctest.Wait()
-				for _, rule := range []string{"a", "b", "c"} { // one in 1,024 shares the attacker's queue
-					callers.Go(func() { done <- request(0, rule) })
-				}
-				if took := <-done; took > 10*time.Millisecond {
-					t.Errorf("another rule waited for %v", took)
+				if request(0, "rule", "holder"); time.Since(start) > 20*time.Millisecond {
+					t.Errorf("the holder waited for %v", time.Since(start))
 				}
 			})
 		})
+	}
+}
+
+func TestTicketsDifferBySubjectAndKey(t *testing.T) {
+	g, connect := ticketGate(16)
+	g.checkRevoked = func(*x509.Certificate) error { return nil }
+	ticket := func(subject, key string) string {
+		local := connect(0).LocalAddr()
+		Verified(local, [][]*x509.Certificate{{{RawSubjectPublicKeyInfo: []byte(key)}}})
+		return TicketFor(local, subject)
+	}
+	first := ticket("a", "key")
+	if again := ticket("a", "key"); again != first {
+		t.Errorf("a second connection got %q, want %q", again, first)
+	}
+	if ticket("b", "key") == first || ticket("a", "new key") == first {
+		t.Error("other credentials got the same ticket")
 	}
 }
 
@@ -187,7 +217,7 @@ func TestShortTurnsGetAnEqualShare(t *testing.T) {
 		for range 2000 {
 			holders.Go(func() {
 				c := connect(0)
-				c.acceptTicket([]string{g.ticket("holders")})
+				c.acceptTicket([]string{g.ticket("holders", "")})
 				_, leave, _ := AwaitTurn(t.Context(), c.LocalAddr())
 				time.Sleep(100 * time.Microsecond)
 				leave()
@@ -204,7 +234,7 @@ func TestTicketDoesNotConfirmAGuessOfItsRule(t *testing.T) {
 	ours, _ := ticketGate(1)
 	theirs, _ := ticketGate(1)
 	theirs.Secret = func() []byte { return []byte("guess") }
-	group := func(g *Gate) string { return ticketFormat.FindStringSubmatch(g.ticket("rule"))[1] }
+	group := func(g *Gate) string { return ticketFormat.FindStringSubmatch(g.ticket("rule", ""))[1] }
 	if group(ours) == group(theirs) {
 		t.Errorf("the group %s does not depend on the secret", group(ours))
 	}

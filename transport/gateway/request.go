@@ -61,7 +61,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		mux.Authenticated(local, server.QuotaOf(ctx))
 		leave()
 		w.Header().Set("Coordd-Member", s.cfg.Member)
-		if ticket := mux.TicketFor(local); ticket != "" && r.TLS != nil {
+		if ticket := server.TicketFor(ctx, local); ticket != "" && r.TLS != nil {
 			w.Header().Set("Coordd-Reconnect-Ticket", ticket)
 		}
 	}

@@ -204,7 +204,7 @@ func (ss *serverStream) run() error {
 	info := ss.session.Info() // the leader's, if the session is forwarded
 	info.ReconnectTime = max(info.ReconnectTime, mux.ReconnectTime(localAddr(ss.ctx)))
 	opened := wire.ToOpened(info)
-	opened.ReconnectTicket = mux.TicketFor(localAddr(ss.ctx))
+	opened.ReconnectTicket = TicketFor(ss.ctx, localAddr(ss.ctx))
 	if ss.members != nil {
 		opened.Members, opened.Standbys = ss.members()
 	}
