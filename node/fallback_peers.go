@@ -55,9 +55,9 @@ func fromForwardRequest(req *peerv1.ForwardRenewalsRequest) (ops []table.Op, err
 		ops = append(ops, table.Op{Kind: table.KindRenew, Name: ref.Name, Session: session, Token: ref.Token})
 	}
 	for _, encoded := range req.GetReclaims() {
-		op, _, err := table.DecodeOp(encoded)
+		op, err := decodePeerOp(encoded)
 		if err != nil {
-			return nil, errs.Errorf(leases.ErrInvalid, "invalid op: %v", err)
+			return nil, err
 		}
 		if op.Kind != table.KindReclaim {
 			return nil, leases.Invalidf("op", op.Kind, "a reclaim")
@@ -65,4 +65,12 @@ func fromForwardRequest(req *peerv1.ForwardRenewalsRequest) (ops []table.Op, err
 		ops = append(ops, op)
 	}
 	return ops, nil
+}
+
+func decodePeerOp(encoded []byte) (table.Op, error) {
+	op, _, err := table.DecodeOp(encoded)
+	if err != nil {
+		return op, errs.Errorf(leases.ErrInvalid, "invalid op: %v", err)
+	}
+	return op, nil
 }

@@ -274,9 +274,9 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 	if err := p.verifyCluster(req.GetCluster()); err != nil {
 		return nil, err
 	}
-	op, _, err := table.DecodeOp(req.GetOp())
+	op, err := decodePeerOp(req.GetOp())
 	if err != nil {
-		return nil, errs.Errorf(leases.ErrInvalid, "invalid op: %v", err)
+		return nil, err
 	}
 	le, err := p.lessors.require()
 	if redirect, ok := errors.AsType[*leases.NotLeaderError](err); ok && redirect.Leader != "" && !req.GetForwarded() {

@@ -29,8 +29,8 @@ func ruleOf(q *leases.Quota) rule {
 
 const (
 	// routinePause is how long routine renewals wait after the last ones in their shard, while the arbiter is
-	// congested and they exceed their base rate. So their load depends on neither the number of leases nor their rules. It doubles if another
-	// node writes the shard too, which needs a conflict and a retry in that time.
+	// congested and they exceed their base rate. So their load depends on neither the number of leases nor their
+	// rules. It doubles if another node writes the shard too, which needs a conflict and a retry in that time.
 	routinePause = 1500 * time.Millisecond
 	// minRoutineTTL and minRoutineTimeout are the shortest TTL and request timeout that can afford the pause.
 	minRoutineTTL, minRoutineTimeout = leases.DefaultTTL, 6 * time.Second
@@ -59,8 +59,8 @@ const (
 
 func (k flowKind) extends() bool { return k <= flowUnknown }
 
-// kindOf returns the kind of flow that op belongs to.
-func (s *Shard) kindOf(op table.Op) flowKind {
+// kindOf returns the kind of flow that op belongs to. pause is the result of canPause.
+func (s *Shard) kindOf(op table.Op, pause bool) flowKind {
 	seen := s.known[op.Name]
 	held := seen.lease != nil && seen.lease.Token == op.Token && seen.lease.Session == op.Session
 	reclaim := op.Kind == table.KindReclaim
@@ -75,7 +75,7 @@ func (s *Shard) kindOf(op table.Op) flowKind {
 		return flowUnknown
 	case op.Token.Epoch() < s.cfg.Epoch && !seen.renewed && (held && !seen.lease.Broken || !held && !s.reclaimed[op.Name]):
 		return flowResume
-	case held && seen.lease.TTL >= minRoutineTTL:
+	case pause && held && seen.lease.TTL >= minRoutineTTL:
 		return flowRoutine
 	}
 	return flowRenew
@@ -101,10 +101,7 @@ func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback)
 			return ErrOverloaded
 		}
 	}
-	kind := d.shard.kindOf(op)
-	if kind == flowRoutine && !pause {
-		kind = flowRenew
-	}
+	kind := d.shard.kindOf(op, pause)
 	if kind == flowRenew && leases.IsDomain(op.Name) {
 		rule = ruleOf(nil) // several rules may depend on it
 	}

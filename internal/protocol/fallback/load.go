@@ -30,7 +30,8 @@ const (
 	maxGrantQueue = maxBatch / 2
 
 	// A request has queued at the arbiter if it took queueDelay longer than the fastest recent one
-	// while at least minConcurrency were in flight. An older one would refuse grants for good at a slower store.
+	// while at least minConcurrency were in flight. With an older one, a store that has become
+	// slower would refuse grants permanently.
 	queueDelay     = 150 * time.Millisecond
 	minConcurrency = 6
 	// overloadScore is the excess of queued or failed requests that indicates overload. One stall

@@ -589,7 +589,7 @@ func TestEachLeaseResumesOnce(t *testing.T) {
 			{reclaim, flowRenew},
 		} {
 			r.drivers[0].inspect(func() {
-				if got := r.drivers[0].shard.kindOf(step.op); got != step.want {
+				if got := r.drivers[0].shard.kindOf(step.op, true); got != step.want {
 					t.Errorf("step %d: got kind %d, want %d", i, got, step.want)
 				}
 			})

@@ -40,12 +40,10 @@ const (
 	starvedAfter = 3
 )
 
-// forwardTimeout returns how long ops normally wait for the preferred member. That member may
+// forwardTimeout returns how long the renewals of a TTL normally wait for the preferred member. That member may
 // have a slow link to the arbiter, or lose every CAS to a closer one. The timeout lies between
 // writeInterval and the client's request timeout.
-func (r *Replicator) forwardTimeout(ops []table.Op, batch []int) time.Duration {
-	return min(time.Second, r.shortestTTL(ops, batch)/12)
-}
+func forwardTimeout(ttl time.Duration) time.Duration { return min(time.Second, ttl/12) }
 
 // shortestTTL ignores the leases whose TTL is unknown.
 func (r *Replicator) shortestTTL(ops []table.Op, batch []int) time.Duration {
@@ -111,13 +109,13 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 	for j, i := range batch {
 		part[j] = ops[i]
 	}
-	timeout := maxForwardTimeout
-	if pause = pause && r.shortestTTL(ops, batch) >= minRoutineTTL; pause {
+	timeout, ttl := maxForwardTimeout, r.shortestTTL(ops, batch)
+	if pause = pause && ttl >= minRoutineTTL; pause {
 		timeout = maxPausedTimeout
 	}
 	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
-	defer time.AfterFunc(max(r.forwardTimeout(ops, batch), forwardRoundTrips*r.load.roundTrip()), func() {
+	defer time.AfterFunc(max(forwardTimeout(ttl), forwardRoundTrips*r.load.roundTrip()), func() {
 		if now := r.cfg.Clock.Now(); !r.load.strained(now) && !(pause && r.load.congested(now)) {
 			cancel()
 		}
@@ -168,7 +166,7 @@ func (r *Replicator) extendHedged(
 			})
 		}
 	}
-	time.AfterFunc(r.forwardTimeout(ops, batch)/2, func() { r.spawn(hedge) })
+	time.AfterFunc(forwardTimeout(r.shortestTTL(ops, batch))/2, func() { r.spawn(hedge) })
 }
 
 // starved reports whether this node keeps losing the CAS on name's shard at a healthy arbiter.
