@@ -82,10 +82,13 @@ func (a *authorityDriver) timeout() time.Duration { return authority.CallTimeout
 // queue at the arbiter, and no window depends on a quick retry (V19).
 func (a *authorityDriver) fallbackTimeout() time.Duration { return 3 * a.timeout() }
 
+// replicatedArbiter is an arbiter from package replicated. It hedges the calls to each of its stores.
+type replicatedArbiter interface{ Replicated() bool }
+
 // callTimeout is the time limit for one arbiter call in the current mode. A call to a replicated arbiter may take
 // several round trips, so it always gets the longer one.
 func (a *authorityDriver) callTimeout() time.Duration {
-	r, ok := a.cfg.Arbiter.(interface{ Replicated() bool })
+	r, ok := a.cfg.Arbiter.(replicatedArbiter)
 	if root, known := a.root(); known && root.Mode != authority.Raft || ok && r.Replicated() {
 		return a.fallbackTimeout()
 	}
@@ -103,7 +106,7 @@ func (a *authorityDriver) init(seen *floors.Table) {
 	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
 	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
 	a.writes = &registers.WriteMonitor{
-		Store: a.clientCalls.Observe(a.cfg.Arbiter), Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2,
+		Store: a.clientCalls.Observe(a.arbiter), Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2,
 	}
 	a.store = registers.NewStore(a.ctx, registers.Config{
 		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,

@@ -227,7 +227,7 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	case !known:
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
-	return a.clientCalls.Limit(a.cfg.Arbiter), nil
+	return a.clientCalls.Limit(a.arbiter), nil
 }
 
 // runsLostIn reads the root register, because the cached one may be from a table that was just replaced.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -81,7 +82,10 @@ func newParts(e *env) parts {
 		e.cfg.Network, e.gate.Certified = gatedNetwork{e.cfg.Network, e.gate}, p.authorizer.Certified
 	}
 	if e.cfg.Arbiter != nil {
-		p.driver = new(authorityDriver)
+		p.driver, e.arbiter = new(authorityDriver), e.cfg.Arbiter
+		if _, hedged := e.arbiter.(replicatedArbiter); !hedged {
+			e.arbiter = hedge.New(e.arbiter)
+		}
 	}
 	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.sharedStatus)
 	p.dir = directory.New(directory.Config{

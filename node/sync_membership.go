@@ -40,7 +40,7 @@ func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
 	if root, known := sm.driver.root(); known {
 		cluster = root.Cluster
 	}
-	return sm.clientCalls.Limit(sm.cfg.Arbiter), sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
+	return sm.clientCalls.Limit(sm.arbiter), sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
 }
 
 // Members returns the committed Raft configuration plus any other members in the root register.

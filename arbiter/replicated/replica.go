@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/hedge"
 )
 
 const (
@@ -33,6 +34,7 @@ type Replica struct {
 // replica calls one store, and tracks its marker and health. Time affects only the health.
 type replica struct {
 	Replica
+	hedged     *hedge.Store // for its registers
 	log        *slog.Logger
 	only       bool         // there is no other store, so the caller sees each failed write
 	background atomic.Int32 // requests that have outlived their rounds
@@ -61,14 +63,14 @@ func (r *replica) isNamed(m member) bool { return m.Name == r.Name }
 
 func (r *replica) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	start := time.Now()
-	reg, err := r.Store.Load(ctx, key)
+	reg, err := r.hedged.Load(ctx, key)
 	r.observe(ctx, &r.read, start, err)
 	return reg, err
 }
 
 func (r *replica) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	start := time.Now()
-	err := r.Store.CompareAndSwap(ctx, key, from, w)
+	err := r.hedged.CompareAndSwap(ctx, key, from, w)
 	r.observe(ctx, &r.write, start, err)
 	return err
 }
@@ -76,9 +78,16 @@ func (r *replica) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 // observe records the outcome of a request in last.
 func (r *replica) observe(ctx context.Context, last *result, start time.Time, err error) {
 	failed := errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrUnknown)
-	if !failed || errors.Is(err, arbiter.ErrDamaged) || errors.Is(err, arbiter.ErrNotRegister) {
+	if _, found := foundInstead(
+		err,
+		0,
+	); !failed || found ||
+		errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister) {
 		err = nil // the store responded
-	} else if errors.Is(ctx.Err(), context.Canceled) {
+	} else if errors.Is(
+		ctx.Err(),
+		context.Canceled,
+	) {
 		return
 	}
 	r.mu.Lock()

@@ -48,9 +48,9 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
 	{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
-		apiTypes + "arbiter/check arbiter/internal/remote",
+		apiTypes + "arbiter/check arbiter/internal/remote internal/hedge",
 	},
-	{"internal/state/arbiterqueue", "arbiter"},
+	{"internal/hedge internal/state/arbiterqueue", "arbiter"},
 	{"internal/state/runstore", apiTypes + "internal/protocol/floors internal/state/arbiterqueue"},
 	{
 		"arbiter/... vclock/... internal/protocol/holder internal/protocol/floors node/internal/gossip " +
@@ -74,7 +74,7 @@ var components = []struct{ packages, mayImport patterns }{
 	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/protocol/delegation internal/protocol/floors internal/state/arbiterqueue
-		node/internal/gossip internal/health internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
+		node/internal/gossip internal/health internal/hedge internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills +
 			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",

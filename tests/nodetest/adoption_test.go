@@ -149,19 +149,19 @@ func rootSwap(call faulty.Call) bool {
 	return call.Swap && call.Key == authority.RootKey("coordd")
 }
 
-// holdRoot injects a fault into the node's first matching write and blocks it until it times out.
+// holdRoot injects a fault into the node's first matching write and its repeats, and blocks them until they time out.
 func (c *Cluster) holdRoot(node int, match func(faulty.Call) bool, kind faulty.Kind) (reached func() bool) {
-	var held atomic.Bool
+	var held atomic.Pointer[arbiter.Nonce]
 	c.ArbiterLink(node).SetPlan(func(call faulty.Call) faulty.Fault {
-		if !match(call) || held.Load() {
+		if nonce := held.Load(); !match(call) || nonce != nil && *nonce != call.Write.Nonce {
 			return faulty.Fault{}
 		}
 		return faulty.Fault{Kind: kind, After: func(ctx context.Context) {
-			held.Store(true)
+			held.Store(&call.Write.Nonce)
 			<-ctx.Done()
 		}}
 	})
-	return held.Load
+	return func() bool { return held.Load() != nil }
 }
 
 // holdAdopt blocks the leader's proposals. The earlier steps take much less than 100ms.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -196,5 +197,43 @@ func TestWaiterIsNotToldThatAFreeNameIsHeld(t *testing.T) {
 		if waiters.Wait(); refused.Load() == 0 {
 			l.Violationf("no waiter was refused")
 		}
+	})
+}
+
+// A failing cloud often drops some requests too. Without the lost provider's store, every call needs both others.
+func TestLostArbiterRequestsStopNoJobInATakeover(t *testing.T) {
+	skipUnderRace(t)
+	sometimesLost := func(percent int) faulty.Kind {
+		if rand.IntN(100) >= percent {
+			return faulty.None
+		}
+		return []faulty.Kind{faulty.LostRequest, faulty.LostResponse}[rand.IntN(2)]
+	}
+	t.Run("one table", func(t *testing.T) {
+		explore(t, scenario{config: TwoSites(), cost: 4, oneStore: true, run: func(c *Cluster) {
+			lost, other := c.LeaderSite()
+			jobs := c.startJobs(other, 100)
+			for i := range c.Size() {
+				c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+					if kind := sometimesLost(20); kind != faulty.None {
+						return faulty.Fault{Kind: kind, After: func(ctx context.Context) { <-ctx.Done() }}
+					}
+					return faulty.Fault{After: faulty.Delay(c.True, promptRoundTrip)}
+				})
+			}
+			c.KillSite(lost)
+			c.checkSurvivors(jobs)
+		}})
+	})
+	t.Run("three stores", func(t *testing.T) {
+		explore(t, scenario{config: ThreeClouds(), cost: 4, run: func(c *Cluster) {
+			lost, other := c.LeaderSite()
+			jobs := c.startJobs(other, 100)
+			for i := range c.cfg.Stores {
+				c.Store(i).SetFault(func(string) faulty.Kind { return sometimesLost(10) })
+			}
+			c.loseProvider(lost)
+			c.checkSurvivors(jobs)
+		}})
 	})
 }

@@ -120,7 +120,7 @@ func TestFollowerNoticesThatAStoreAcceptsWritesAgain(t *testing.T) {
 		}
 		store.Observe.Store(&silence)
 		<-probing
-		time.Sleep(time.Second)
+		time.Sleep(6 * time.Second) // its repeats must fail too
 		store.SetFault(nil)
 		health := func() arbiter.Health { return follower.Status().Authority.Arbiter.Stores[2] }
 		c.eventually("the write times out", func() bool { return health().Errors > 0 })
