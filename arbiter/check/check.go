@@ -97,6 +97,8 @@ func checkWrites(ctx context.Context, s Store) Finding {
 		switch err := write(); {
 		case err == nil:
 			return Fail(name, "a second write from version %d succeeded: the store ignores write conditions", r.Version)
+		case errors.Is(err, arbiter.ErrUnreachable), errors.Is(err, arbiter.ErrUnknown):
+			return Fail(name, "%v", err) // this says nothing about write conditions
 		case !errors.Is(err, arbiter.ErrConflict) || errors.Is(err, arbiter.ErrRolledBack):
 			return Fail(name, "a second write from version %d: got %v, want a conflict", r.Version, err)
 		}

@@ -2,6 +2,7 @@ package check
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -34,6 +35,23 @@ func TestRunRatesRoundTrips(t *testing.T) {
 				t.Errorf("delay %v: got %+v, want %s", delay, r, want)
 			}
 		})
+	}
+}
+
+// throttledStore rejects a write that would conflict.
+type throttledStore struct{ slowStore }
+
+func (s throttledStore) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
+	if err := s.Memory.CompareAndSwap(ctx, key, from, w); err != nil {
+		return arbiter.Unreachable(key, errors.New("throttled"))
+	}
+	return nil
+}
+
+func TestThrottledWriteDoesNotBlameConditions(t *testing.T) {
+	f := checkWrites(t.Context(), throttledStore{slowStore{Memory: arbiter.NewMemory()}})
+	if f.Severity != Failed || !strings.HasSuffix(f.Detail, "throttled") {
+		t.Errorf("got %+v, want only the store's error", f)
 	}
 }
 

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"net/url"
 
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
 	"github.com/aws/aws-sdk-go-v2/service/dynamodb/types"
 	"github.com/aws/smithy-go"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/internal/remote"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry/ddb"
 )
 
@@ -34,6 +36,9 @@ func shorten(err error, outcome remote.Outcome) error {
 	} else if _, ok := errors.AsType[*types.ResourceNotFoundException](err); ok && outcome == remote.Rejected {
 		return arbiter.ErrNoStore
 	} else if response, ok := errors.AsType[smithy.APIError](err); ok && outcome != remote.Lost {
+		if _, ok := retry.DefaultThrottleErrorCodes[response.ErrorCode()]; ok {
+			return errs.Errorf(response, "the table throttles requests (%s); raise its capacity", response.ErrorCode())
+		}
 		return response
 	} else if request, ok := errors.AsType[*url.Error](err); ok {
 		return request.Err

@@ -99,6 +99,18 @@ func TestResponseDeterminesOutcomeAndRetries(t *testing.T) {
 	}
 }
 
+func TestThrottlingNamesItsRemedy(t *testing.T) {
+	for _, code := range []string{"ProvisionedThroughputExceededException", "ThrottlingException"} {
+		inBubble(t, func(l call) (*http.Response, error) { return l.exception(400, code) },
+			func(t *testing.T, s *Store, _ *network, _ clock.Clock) {
+				want := "the table throttles requests (" + code + "); raise its capacity"
+				if _, err := s.Load(t.Context(), "k"); err == nil || !strings.HasSuffix(err.Error(), want) {
+					t.Errorf("got %v, want %q", err, want)
+				}
+			})
+	}
+}
+
 // One lost try makes the outcome unknown, even if later tries are rejected.
 func TestLostTryIsNotForgotten(t *testing.T) {
 	for _, last := range []string{"ThrottlingException", "AccessDeniedException"} {
