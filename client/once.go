@@ -16,6 +16,9 @@ import (
 // a takeover.
 const finishTimeout = 30 * time.Second
 
+// abandonTimeout limits AbandonRun, which makes five calls to the arbiter.
+const abandonTimeout = 5 * time.Second
+
 // NoRetry makes RunOnce fail with runs.ErrNotRetried if the key has an attempt that did not complete.
 func NoRetry() LeaseOption { return func(lo *leaseOptions) { lo.noRetry = true } }
 
@@ -52,11 +55,13 @@ func (c *Client) tryOnce(
 	err = c.Run(ctx, name, func(work context.Context) (err error) {
 		l, _ := FromContext(work)
 		if run, ran, err = c.StartRun(work, l, key, leaseOptions{}.with(opts).noRetry); !ran {
+			c.AbandonRun(ctx, l, key, err)
 			return err
 		}
 		stopped := func() error { return cmp.Or(l.Err(), context.Cause(ctx)) } // work ends only after these
 		if err := stopped(); err != nil {
 			ran = false
+			c.AbandonRun(ctx, l, key, err)
 			return err
 		}
 		err = f(work, run)
@@ -95,14 +100,40 @@ func (c *Client) StartRun(
 	if err != nil {
 		return run, false, err
 	}
-	run, err = withRetry(ctx, c, fmt.Sprintf("start key %q", key), func(ctx context.Context) (r runs.Run, err error) {
-		r, started, err = b.Start(ctx, l.holderOf(key), noRetry)
-		return r, err
-	})
+	run, err = withSlowRetry(
+		ctx,
+		c,
+		fmt.Sprintf("start key %q", key),
+		func(ctx context.Context) (r runs.Run, err error) {
+			r, started, err = b.Start(ctx, l.holderOf(key), noRetry)
+			return r, err
+		},
+	)
 	if err == nil && !started && run.Outcome != runs.Completed {
 		err = fmt.Errorf("%w: %v", runs.ErrNotRetried, run)
 	}
 	return run, started && err == nil, err
+}
+
+// AbandonRun tries to record an attempt as failed whose work never began, so that it does not count as
+// interrupted. cause is the error of StartRun, which may have recorded the start, or a later one. Do not
+// call it if any work for key has begun under l. It takes up to 5s, even after ctx has ended.
+//
+// It leaves a retry of an interrupted attempt unchanged, because that attempt may have done the work.
+func (c *Client) AbandonRun(ctx context.Context, l *Lease, key string, cause error) {
+	b, err := c.Runs()
+	if err != nil || cause == nil || isPermanent(cause, runs.ErrNotRetried, runs.ErrRecordsLost) {
+		return
+	}
+	ctx, cancel := withTimeout(context.WithoutCancel(ctx), abandonTimeout)
+	defer cancel()
+	page, err := b.List(ctx, runs.ListRequest{Lease: l.Name(), Key: key, Limit: 1})
+	for _, r := range page.Runs {
+		if r.Token == l.Token() && r.FinishedAt.IsZero() && r.Previous != runs.Interrupted {
+			_, err = b.Finish(ctx, l.holderOf(key), r.Attempt, runs.Result{Failed: true})
+		}
+	}
+	c.log.Debug("abandoned a run", "lease", l.Name(), "key", key, "err", err)
 }
 
 // FinishRun records the result of an attempt from StartRun. It retries until ctx ends. It fails with
@@ -112,7 +143,7 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	if err != nil {
 		return run, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
+	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
 		func(ctx context.Context) (runs.Run, error) {
 			return b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
 		})

@@ -56,7 +56,7 @@ func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State
 func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page, error] {
 	return func(yield func(leases.Page, error) bool) {
 		for after := ""; ; {
-			page, err := withRetry(ctx, c, fmt.Sprintf("list leases %q", prefix),
+			page, err := withSlowRetry(ctx, c, fmt.Sprintf("list leases %q", prefix),
 				func(ctx context.Context) (leases.Page, error) {
 					return c.backend.List(ctx, prefix, after, leases.MaxPage)
 				})

@@ -21,8 +21,12 @@ type retrier struct {
 	client   *Client
 	op       string // describes the call in errors and logs
 	lastErr  error  // last failure that was not caused by the caller's deadline
+	slow     bool   // see withSlowRetry
 	received bool   // the current try has received data
 }
+
+// slowTryTimeout is longer than a transport waits for one node.
+const slowTryTimeout = 8 * maxRequestTimeout
 
 // errStopped means that the caller broke out of an iterator. run converts it to nil.
 var errStopped = errors.New("iteration stopped")
@@ -38,13 +42,17 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		}
 		r.received = false
 		start, late := c.clock.Now(), nearDeadline(ctx)
-		done, err := try(tryTimeout(n))
+		limit := tryTimeout(n)
+		if r.slow {
+			limit = slowTryTimeout
+		}
+		done, err := try(limit)
 		switch {
 		case err == errStopped:
 			return nil
 		case done:
 			return err
-		case ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
+		case r.slow && n == 0 && hasNextStep(err), ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
 			r.lastErr = err
 		}
 		c.log.Debug("retrying", "op", r.op, "try", n, "err", err)
@@ -57,6 +65,11 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 			n = 0
 		}
 	}
+}
+
+func hasNextStep(err error) bool {
+	_, next := errs.Split(err)
+	return next != ""
 }
 
 // outage decides when to warn about a series of failures. The zero value has seen none.
@@ -136,10 +149,21 @@ func stream[T any](
 // withRetry repeats call until it succeeds, fails permanently or ctx ends. op prefixes the error.
 func withRetry[T any](
 	ctx context.Context, c *Client, op string, call func(context.Context) (T, error),
-) (result T, err error) {
-	ctx, cancel := mergeCancel(ctx, c.callsCtx)
+) (T, error) {
+	return retryCall(ctx, &retrier{client: c, op: op}, call)
+}
+
+// withSlowRetry is withRetry for a request that may make many calls to the arbiter. A short first try would
+// abandon it halfway, so the transport must detect a hung node. That try may last until ctx ends. Its error is
+// reported even then, if it says what to do.
+func withSlowRetry[T any](ctx context.Context, c *Client, op string, call func(context.Context) (T, error)) (T, error) {
+	return retryCall(ctx, &retrier{client: c, op: op, slow: true}, call)
+}
+
+func retryCall[T any](ctx context.Context, t *retrier, call func(context.Context) (T, error)) (result T, err error) {
+	ctx, cancel := mergeCancel(ctx, t.client.callsCtx)
 	defer cancel()
-	t := &retrier{client: c, op: op, lastErr: &leases.UnavailableError{Reason: "no node has responded yet"}}
+	t.lastErr = &leases.UnavailableError{Reason: "no node has responded yet"}
 	err = t.run(ctx, func(limit time.Duration) (done bool, err error) {
 		limited, cancel := withTimeout(ctx, limit)
 		defer cancel()

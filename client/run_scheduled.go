@@ -32,7 +32,7 @@ func (c *Client) SetSchedule(ctx context.Context, name string, s *runs.Schedule)
 	if err != nil {
 		return runs.Job{}, err
 	}
-	return withRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
+	return withSlowRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
 		return b.SetSchedule(ctx, name, s)
 	})
 }

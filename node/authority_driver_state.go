@@ -184,6 +184,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	if len(s.Arbiter.Stores) == 0 {
 		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
 	}
+	s.Arbiter.RoundTrip = a.clientCalls.RoundTrip() // one slow call must not cause a warning
 	return s
 }
 

@@ -16,6 +16,7 @@ import (
 // How long one node may take before the call moves on to the next.
 const (
 	nodeTimeout         = 5 * time.Second
+	arbiterTimeout      = 12 * time.Second // for a request that makes many calls to the arbiter
 	completeReadTimeout = time.Minute
 )
 

@@ -108,7 +108,7 @@ func (c *Conn) awaitConnection(ctx context.Context, s *search, l *link) (faster 
 // member. It returns the context of the visit, which ends with try.
 func (c *Conn) visitWithProbe(try context.Context, l *link, s *search, visit visitor) (context.Context, error) {
 	c.mu.Lock()
-	alternative := len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
+	alternative := s.slow || len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
 	c.mu.Unlock()
 	if !alternative || slices.Contains(s.frozen, l.addr) {
 		return try, visit(try, l, s)

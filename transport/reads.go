@@ -32,7 +32,10 @@ func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p lea
 	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return leases.Page{}, err
 	}
-	err = c.callServingNode(ctx, prefix, func(ctx context.Context, node coorddv1.CoorddClient) error {
+	s := c.newSearch(leases.DomainOf(prefix))
+	// In fallback mode, a list reads every shard. Members forward only to a Raft leader or a delegate.
+	s.slow = s.domain == "" && !c.cfg.Direct
+	err = c.read(ctx, s, func(ctx context.Context, node coorddv1.CoorddClient) error {
 		r, err := node.List(ctx, &coorddv1.ListRequest{Prefix: prefix, After: after, Limit: uint32(limit)})
 		if err == nil {
 			p, err = wire.FromListResponse(r)
@@ -76,8 +79,13 @@ func (c *Conn) TryRenew(ctx context.Context, session leases.ID, held leases.Ref)
 func (c *Conn) callServingNode(
 	ctx context.Context, name string, rpc func(context.Context, coorddv1.CoorddClient) error,
 ) error {
+	return c.read(ctx, c.newSearch(leases.DomainOf(name)), rpc)
+}
+
+// read is callServingNode with a search from newSearch.
+func (c *Conn) read(ctx context.Context, s *search, rpc func(context.Context, coorddv1.CoorddClient) error) error {
 	var rejected error
-	err := c.searchFor(ctx, leases.DomainOf(name), func(ctx context.Context, l *link, _ *search) error {
+	err := c.runSearch(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := rpc(ctx, coorddv1.NewCoorddClient(l.cc))
 		if err == nil {
 			err = c.verifyCluster(ctx, l)

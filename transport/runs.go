@@ -30,7 +30,7 @@ func (c runBackend) write(
 	ctx context.Context, final func(error) bool, call func(context.Context, coorddv1.RunsClient) error,
 ) error {
 	return c.callAnyNode(ctx, anyNodeCall{
-		timeout: nodeTimeout, fullDeadline: true, final: final,
+		timeout: arbiterTimeout, fullDeadline: true, final: final,
 		call: func(ctx context.Context, l *link) error { return call(ctx, coorddv1.NewRunsClient(l.cc)) },
 	})
 }

@@ -38,6 +38,7 @@ type search struct {
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	long         bool          // reserve only half of it at first
+	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
 	queue        []string      // addresses still to try, in order
 	discovered   []string      // member addresses that are not configured
 	spare        []string      // those still to try, after the queue
@@ -255,7 +256,13 @@ func relevance(err error) int {
 // searchFor finds the node that serves a domain, or the serving node if domain is empty, by calling
 // visit on each address until it returns nil.
 func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) error {
-	addr, err := c.walk(ctx, c.newSearch(domain), c.forwarding(visit))
+	return c.runSearch(ctx, c.newSearch(domain), visit)
+}
+
+// runSearch is searchFor with a search from newSearch.
+func (c *Conn) runSearch(ctx context.Context, s *search, visit visitor) error {
+	domain := s.domain
+	addr, err := c.walk(ctx, s, c.forwarding(visit))
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
@@ -332,6 +339,10 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			if skip >= directTimeout {
 				c.markUnreachable(s, addr, err, retryAfterTimeout)
 			}
+		case s.slow && l.cc.GetState() == connectivity.Ready && !slices.Contains(s.frozen, addr):
+			done()
+			try, done = context.WithTimeoutCause(ctx, arbiterTimeout, fmt.Errorf("timed out after %v", arbiterTimeout))
+			fallthrough
 		default:
 			try, err = c.visitWithProbe(try, l, s, visit)
 		}

@@ -10,6 +10,9 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// maxRoundTripMs leaves a margin to the round trips at which leases end (see docs/reference/capacity.md).
+const maxRoundTripMs = 250
+
 // warnings lists the problems that leave a cluster healthy. Their remedy may be a rolling restart,
 // which waits for health.
 func (v view) warnings() (problems []*coorddv1.Problem) {
@@ -22,24 +25,22 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		if q.Flag != "" {
 			user = "the cluster"
 		}
-		if q.Resource == leases.QuotaArbiterWait && q.Flag != "" {
-			add(
-				fmt.Sprintf(
-					"the arbiter is overloaded or failing, so grants may be refused and renewals wait for %.1fs",
-					float64(q.Used)/1000,
-				),
-				"run coordd arbiter check, and raise "+q.Flag,
-			)
-			continue
-		}
-		if q.Resource == leases.QuotaArbiterWait {
-			const cause = "the arbiter is overloaded, so requests under %s wait for %.1fs"
-			add(fmt.Sprintf(cause, user, float64(q.Used)/1000),
+		switch wait := float64(q.Used) / 1000; {
+		case q.Resource != leases.QuotaArbiterWait:
+			add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
+				"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))
+		case q.Flag != "":
+			const cause = "the arbiter is overloaded or failing, so grants may be refused and renewals wait for %.1fs"
+			add(fmt.Sprintf(cause, wait), "run coordd arbiter check, and raise "+q.Flag)
+		default:
+			add(fmt.Sprintf("the arbiter is overloaded, so requests under %s wait for %.1fs", user, wait),
 				"stop the client that causes the load, or raise the arbiter's capacity")
-			continue
 		}
-		add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
-			"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))
+	}
+	if a := v.Authority.GetArbiter(); a.GetReachable() && a.RoundTripUs/1000 > maxRoundTripMs {
+		const cause = "the round trip to the arbiter is %dms, over the limit of %dms, so a failover may end leases"
+		add(fmt.Sprintf(cause, a.RoundTripUs/1000, maxRoundTripMs),
+			"run coordd arbiter check, and reduce the arbiter's load or distance")
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.ShortOfCpu }); names != "" {
 		add("other programs take the CPU of "+names+", so a failover may end leases",

@@ -22,12 +22,12 @@ import (
 )
 
 // dialWorker returns a client on the host "worker" that the history does not record, and a function that closes it.
-func (c *Cluster) dialWorker() (*client.Client, func()) {
+func (c *Cluster) dialWorker(opts ...client.Option) (*client.Client, func()) {
 	conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("worker")})
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	worker := client.New(conn)
+	worker := client.New(conn, opts...)
 	return worker, func() {
 		worker.Close(c.within(time.Minute))
 		conn.Close()

@@ -25,6 +25,13 @@ func (s *Service) read(ctx context.Context, call func(context.Context) error) er
 	return readError(call(ctx))
 }
 
+// list is read for a call that may wait for the arbiter. It ends early, so that the caller learns the cause.
+func (s *Service) list(ctx context.Context, call func(context.Context) error) error {
+	ctx, cancel := withResponseMargin(ctx)
+	defer cancel()
+	return s.read(ctx, call)
+}
+
 // Get returns the state of one name.
 func (s *Service) Get(ctx context.Context, r *coorddv1.GetRequest) (*coorddv1.GetResponse, error) {
 	resp := &coorddv1.GetResponse{}
@@ -45,7 +52,7 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 	limit := cmp.Or(int(r.Limit), defaultPage)
 	err := leases.ValidateList(r.Prefix, r.After, limit)
 	if err == nil {
-		err = s.read(ctx, func(ctx context.Context) error {
+		err = s.list(ctx, func(ctx context.Context) error {
 			page, err := s.listReadable(ctx, r.Prefix, r.After, limit)
 			resp = wire.ToListResponse(page)
 			return err

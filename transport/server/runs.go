@@ -61,7 +61,7 @@ func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest
 
 func (s *runService) ListRuns(ctx context.Context, r *coorddv1.ListRunsRequest) (*coorddv1.ListRunsResponse, error) {
 	resp := &coorddv1.ListRunsResponse{}
-	return respond(resp, s.read(ctx, func(ctx context.Context) error {
+	return respond(resp, s.list(ctx, func(ctx context.Context) error {
 		page, err := s.backend.List(ctx,
 			runs.ListRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage)})
 		for _, run := range page.Runs {
@@ -104,7 +104,7 @@ func (s *runService) ScheduleJob(
 
 func (s *runService) ListJobs(ctx context.Context, r *coorddv1.ListJobsRequest) (*coorddv1.ListJobsResponse, error) {
 	resp := &coorddv1.ListJobsResponse{}
-	return respond(resp, s.read(ctx, func(ctx context.Context) error {
+	return respond(resp, s.list(ctx, func(ctx context.Context) error {
 		jobs, err := s.backend.Jobs(ctx, r.Prefix)
 		for _, j := range jobs {
 			resp.Jobs = append(resp.Jobs, wire.ToJob(j))

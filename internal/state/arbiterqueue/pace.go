@@ -31,7 +31,8 @@ type pacer struct {
 	slowAt, failedAt time.Time
 	fastest          [2]time.Duration // in the current and the previous period
 	periodEnd        time.Time
-	failure          error // at failedAt
+	failure          error            // at failedAt
+	roundTrips       [5]time.Duration // of the latest observed reads, oldest first
 }
 
 func (p *pacer) limit() int {
@@ -69,6 +70,12 @@ func (p *pacer) recordRead(took time.Duration) {
 		p.fastest, p.periodEnd = [2]time.Duration{took, p.fastest[0]}, now.Add(fastestPeriod)
 	}
 	p.fastest[0] = min(p.fastest[0], took)
+}
+
+func (p *pacer) recordRoundTrip(took time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	copy(p.roundTrips[:], append(p.roundTrips[1:], took))
 }
 
 // record takes the result of any call.

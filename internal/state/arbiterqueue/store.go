@@ -16,6 +16,8 @@ const (
 	maxFirstWait = 250 * time.Millisecond
 	// minCallTime is how long a call continues without its caller. Canceling it would close its connection.
 	minCallTime = 2 * time.Second
+	// maxRequestCall ends a request that makes no progress, so that its client has time to try another member.
+	maxRequestCall = 3 * time.Second
 )
 
 var errBusy = errors.New("too many calls for clients are waiting for the arbiter")
@@ -46,9 +48,17 @@ func WithShared(ctx context.Context) context.Context {
 type requestKey struct{}
 
 // WithRequest returns a context for a request that makes several calls in a row. They go ahead of the rule's
-// plain reads and later requests. The first fails if it must wait long.
+// plain reads and later requests. The first fails if it must wait long, and each if it takes long.
 func WithRequest(ctx context.Context) context.Context {
 	return context.WithValue(ctx, requestKey{}, new(atomic.Int64)) // its rank, once it has had a slot
+}
+
+// limitCall returns the context for one call, which may belong to a request.
+func limitCall(ctx context.Context) (context.Context, context.CancelFunc) {
+	if ctx.Value(requestKey{}) == nil {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, maxRequestCall)
 }
 
 // Limit returns a store whose calls wait in l.
@@ -63,6 +73,8 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if err := s.limiter.enter(ctx, Normal); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
+	ctx, cancel := limitCall(ctx)
+	defer cancel()
 	r, ok := s.limiter.run(ctx, s.limiter.pacer.slowRead(), func(ctx context.Context) (r result) {
 		began := time.Now()
 		if r.register, r.err = s.next.Load(ctx, key); r.err == nil {
@@ -80,6 +92,8 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 	if err := s.limiter.enter(ctx, Urgent); err != nil { // a write follows a read
 		return arbiter.Unreachable(key, err)
 	}
+	ctx, cancel := limitCall(ctx)
+	defer cancel()
 	w.Data = slices.Clone(w.Data) // the call may outlast this method
 	r, ok := s.limiter.run(ctx, minCallTime, func(ctx context.Context) result {
 		return result{err: s.next.CompareAndSwap(ctx, key, from, w)}
@@ -93,14 +107,26 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 // Observe returns a store for the calls that leases depend on. They never wait, and their failures slow down l.
 func (l *Limiter) Observe(s arbiter.Store) arbiter.Store { return observed{&l.pacer, s} }
 
+// RoundTrip returns the median duration of the last five successful reads through Observe, or 0 before the third.
+func (l *Limiter) RoundTrip() time.Duration {
+	l.pacer.mu.Lock()
+	defer l.pacer.mu.Unlock()
+	sorted := l.pacer.roundTrips
+	slices.Sort(sorted[:])
+	return sorted[len(sorted)/2]
+}
+
 type observed struct {
 	pacer *pacer
 	next  arbiter.Store
 }
 
 func (s observed) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	began := time.Now()
 	r, err := s.next.Load(ctx, key)
-	s.pacer.record(err)
+	if s.pacer.record(err); err == nil {
+		s.pacer.recordRoundTrip(time.Since(began))
+	}
 	return r, err
 }
 

@@ -183,8 +183,16 @@ func unreachable(err error) error {
 	if !errors.Is(err, arbiter.ErrNotRegister) { // otherwise the key matters
 		err = arbiter.Cause(err)
 	}
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = fmt.Errorf("the arbiter is too slow or down: %w", err)
+	}
 	return errs.Errorf(leases.ErrUnavailable,
 		"cannot reach the run records: %v; run coordd arbiter check on a member's machine", err)
+}
+
+// unknownOutcome returns the error for a request that may have had an effect. It keeps err's next step.
+func unknownOutcome(effect string, err error) error {
+	return errs.Errorf(leases.ErrUnknownOutcome, "%v: %s: %v", leases.ErrUnknownOutcome, effect, err)
 }
 
 // update replaces a key's run with the result of change, in one conditional write (O4). It calls
@@ -215,7 +223,7 @@ func (s *Store) update(
 		case err == nil:
 			return next, nil
 		case errors.Is(err, arbiter.ErrUnknown):
-			return old, fmt.Errorf("%w: cannot reach the run records: %v", leases.ErrUnknownOutcome, err)
+			return old, unknownOutcome("the record may be written", unreachable(err))
 		case !errors.Is(err, arbiter.ErrConflict):
 			return old, unreachable(err)
 		}

@@ -24,10 +24,12 @@ import (
 )
 
 const (
-	callTimeout = 4 * time.Second // less than a client waits for one member
-	listTimeout = 30 * time.Second
-	listWorkers = 16
-	maxLists    = 2 // of runs, and as many of jobs
+	// requestTimeout allows for the ten calls in a row of a first start. A client waits longer for one member.
+	requestTimeout = 10 * time.Second
+	callTimeout    = 4 * time.Second // for one or two calls
+	listTimeout    = 30 * time.Second
+	listWorkers    = 32
+	maxLists       = 2 // of runs, and as many of jobs
 )
 
 // Leases is the cluster's lease service.
@@ -88,7 +90,7 @@ func New(cfg Config) *Store {
 
 // beginRequest returns the context for a request that reads and writes a few registers in a row.
 func beginRequest(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(arbiterqueue.WithRequest(ctx), callTimeout)
+	return context.WithTimeout(arbiterqueue.WithRequest(ctx), requestTimeout)
 }
 
 // enterList waits for a place in q. It leaves half of ctx's time for the reads, or under overload every list would
@@ -115,6 +117,8 @@ func (s *Store) verify(h runs.Holder) error {
 
 // state reads a lease. No failure is final, because the caller's request has had no effect.
 func (s *Store) state(ctx context.Context, name string) (leases.State, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
 	state, err := s.cfg.Leases.Get(ctx, name)
 	if err != nil && !errors.Is(err, leases.ErrInvalid) {
 		err = errs.Errorf(leases.ErrUnavailable, "cannot find the holder of lease %q: %v", name, err)
@@ -179,8 +183,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	}
 	if err == nil && started {
 		if err := s.listStart(ctx, h.Name, r, marked); err != nil {
-			return r, false, fmt.Errorf("%w: the start is recorded, but not yet listed: %v",
-				leases.ErrUnknownOutcome, err)
+			return r, false, unknownOutcome("the start is recorded, but not yet listed", err)
 		}
 	} else if err == nil {
 		// A skipped start repairs an entry that is out of date, but need not wait for that.
@@ -255,7 +258,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	// The caller retries for a while, because the list could otherwise report the job as overdue.
 	if err := s.summarize(ctx, h.Name, r); errors.Is(err, leases.ErrUnavailable) &&
 		s.now().Sub(r.FinishedAt).Abs() < listPatience {
-		return r, fmt.Errorf("%w: the result is recorded, but not yet listed: %v", leases.ErrUnknownOutcome, err)
+		return r, unknownOutcome("the result is recorded, but not yet listed", err)
 	}
 	return r, nil
 }

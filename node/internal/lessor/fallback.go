@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
@@ -138,7 +139,9 @@ func (r *fallbackReplicator) confirmRead(ctx context.Context, name string) error
 // list reads all shards. Shards have no history, so the returned position cannot be watched.
 func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, limit int) (page, error) {
 	all, err := r.replicator.ConfirmAll(ctx)
-	if err != nil {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return page{}, errs.Advise(err, "run coordd arbiter check on a member's machine")
+	} else if err != nil {
 		return page{}, err
 	}
 	p := page{at: leases.Position{Epoch: r.epoch.Epoch}}

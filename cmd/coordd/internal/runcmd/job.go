@@ -160,6 +160,9 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		s.close()
 		tooLate := errors.Is(err, supervisor.ErrTooLate)
 		if err = j.startError(err); tooLate {
+			if j.once.key != "" {
+				c.AbandonRun(lease.Context(), lease, j.once.key, err)
+			}
 			return term{err: err}
 		}
 		_ = j.recordResult(c, lease, cli.ExitCode(err)) // otherwise it counts as interrupted

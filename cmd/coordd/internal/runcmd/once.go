@@ -104,9 +104,13 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 			return err
 		}, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
 	})
+	if sig != 0 {
+		err = j.interruptedBeforeStart(sig)
+	}
+	c.AbandonRun(ctx, lease, j.once.key, err)
 	switch {
 	case sig != 0:
-		return false, j.interruptedBeforeStart(sig)
+		return false, err
 	case errors.Is(err, runs.ErrNotRetried):
 		return false, cli.Exit(cli.ExitNotRetried,
 			fmt.Errorf("run %s: %w; check its effects, then run coordd runs clear %s %s",
@@ -215,9 +219,9 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 }
 
 // reportIfSlow runs call, which must be idempotent and retry until its context ends. If that takes
-// longer than an election, it reports the reason once and continues.
+// longer than an election or a request to a slow arbiter, it reports the reason once and calls it again.
 func reportIfSlow(ctx context.Context, call func(context.Context) error, report func(error)) error {
-	const slow = 2 * cli.ProbeInterval
+	const slow = 3 * cli.ProbeInterval
 	first, cancel := context.WithTimeoutCause(ctx, slow, fmt.Errorf("tried for %v", slow))
 	defer cancel()
 	err := call(first)

@@ -5299,7 +5299,7 @@ type ArbiterHealth struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Store         string                 `protobuf:"bytes,1,opt,name=store,proto3" json:"store,omitempty"` // such as "dynamodb table coordd in eu-central-1", or "memory"
 	Reachable     bool                   `protobuf:"varint,2,opt,name=reachable,proto3" json:"reachable,omitempty"`
-	RoundTripUs   uint32                 `protobuf:"varint,3,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"` // latency of the last response; 0: none yet
+	RoundTripUs   uint32                 `protobuf:"varint,3,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"` // a store's last latency, or the arbiter's recent median; 0: none yet
 	Errors        uint64                 `protobuf:"varint,4,opt,name=errors,proto3" json:"errors,omitempty"`                                // since this node started
 	Error         string                 `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`                                   // the last error, while unreachable
 	Stores        []*ArbiterHealth       `protobuf:"bytes,6,rep,name=stores,proto3" json:"stores,omitempty"`                                 // the arbiter needs a majority of those that are not unused

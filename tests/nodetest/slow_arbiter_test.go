@@ -1,0 +1,255 @@
+package nodetest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases/runs"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+const (
+	slowRoundTrip = 600 * time.Millisecond // the tested limit in docs/reference/capacity.md
+	cliTimeout    = 15 * time.Second       // the default of --timeout
+)
+
+// slowArbiter adds a round trip to every member's calls to the arbiter.
+func (c *Cluster) slowArbiter(roundTrip time.Duration) {
+	half := faulty.Delay(c.True, roundTrip/2)
+	for i := range c.Size() {
+		c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: half, After: half} })
+	}
+}
+
+// slowArbiterConfig has the default timeouts, and no latency until slowArbiter adds it.
+func slowArbiterConfig() Config {
+	cfg := TwoSites()
+	cfg.ArbiterRoundTrip = 0
+	return cfg
+}
+
+// inBothModes runs test on a new cluster in Raft mode, and on one in fallback mode.
+func inBothModes(t *testing.T, test func(*testing.T, *Cluster)) {
+	for _, mode := range []authority.Mode{authority.Raft, authority.Fallback} {
+		t.Run(string(mode), func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				c := New(t, slowArbiterConfig())
+				c.mustAcquire("other", "raises-the-ceiling", client.DefaultTTL)
+				time.Sleep(2 * authority.DefaultLease)
+				if mode == authority.Fallback {
+					c.Partition([]string{"n1", "n2"}, []string{"n3", "n4"})
+					c.WaitMode(mode)
+					time.Sleep(2 * authority.DefaultLease)
+				}
+				test(t, c)
+			})
+		})
+	}
+}
+
+func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *Cluster) {
+		worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+		defer closeWorker()
+		records, _ := worker.Runs()
+		l, err := worker.Acquire(c.within(time.Minute), "billing")
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.slowArbiter(slowRoundTrip)
+		time.Sleep(10 * time.Second)
+
+		// Each limit is too short for a step that abandons a request and repeats it.
+		step := func(name string, limit time.Duration, call func(context.Context) error) {
+			began := time.Now()
+			err := call(c.within(cliTimeout))
+			if took := time.Since(began); err != nil || took > limit {
+				t.Errorf("%s: got %v after %v, want success within %v", name, err, took, limit)
+			} else {
+				t.Logf("%s took %v", name, took)
+			}
+		}
+		var run runs.Run
+		step("start", 7*time.Second, func(ctx context.Context) (err error) {
+			run, _, err = worker.StartRun(ctx, l, "monday", false)
+			return err
+		})
+		step("finish", 4*time.Second, func(ctx context.Context) error {
+			_, err := worker.FinishRun(ctx, l, run, runs.Result{})
+			return err
+		})
+		step("schedule", 5*time.Second, func(ctx context.Context) error {
+			s, _ := runs.ParseSchedule("0 3 * * *")
+			_, err := worker.SetSchedule(ctx, "nightly", s)
+			return err
+		})
+		step("list runs", 7*time.Second, func(ctx context.Context) error {
+			_, err := records.List(ctx, runs.ListRequest{Lease: "billing", Limit: 10})
+			return err
+		})
+		step("list jobs", 3*time.Second, func(ctx context.Context) error {
+			_, err := records.Jobs(ctx, "")
+			return err
+		})
+		step("list leases", 7*time.Second, func(ctx context.Context) (err error) {
+			for _, err = range worker.Pages(ctx, "") {
+			}
+			return err
+		})
+		if err := l.Err(); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestTimeoutsNameSlowArbiter(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *Cluster) {
+		worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+		defer closeWorker()
+		records, _ := worker.Runs()
+		l, err := worker.Acquire(c.within(time.Minute), "billing")
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.slowArbiter(slowRoundTrip)
+		check := func(name string, err error) {
+			text := fmt.Sprint(err)
+			if !strings.Contains(text, "the arbiter") || !strings.Contains(text, "coordd arbiter check") ||
+				strings.Contains(text, "node") {
+				t.Errorf("%s: got %v, want an error that blames only the arbiter", name, err)
+			}
+		}
+		for limit := 2 * time.Second; limit <= 5*time.Second; limit += slowRoundTrip { // ends at each step
+			key := fmt.Sprint(limit)
+			if _, _, err := worker.StartRun(c.within(limit), l, key, false); err != nil {
+				check("start within "+key, err)
+			}
+		}
+		_, err = records.List(c.within(3*time.Second), runs.ListRequest{Lease: "billing", Limit: 10})
+		check("list runs", err)
+		if c.Root().Mode == authority.Fallback {
+			for _, err := range worker.Pages(c.within(time.Second), "") {
+				check("list leases", err)
+			}
+		}
+	})
+}
+
+func TestStartLeavesMemberWhoseArbiterHangs(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, slowArbiterConfig())
+		worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+		defer closeWorker()
+		l, err := worker.Acquire(c.within(time.Minute), "billing")
+		if err != nil {
+			t.Fatal(err)
+		}
+		for i := range 2 {
+			c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+				return faulty.Fault{Before: faulty.Delay(c.True, time.Minute)}
+			})
+		}
+		if _, _, err := worker.StartRun(c.within(9*time.Second), l, "monday", false); err != nil {
+			t.Error(err)
+		}
+		c.HealArbiter()
+	})
+}
+
+func TestListLeavesFrozenMember(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *Cluster) {
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
+		list := func() {
+			for _, err := range worker.Pages(c.within(8*time.Second), "") {
+				if err != nil {
+					t.Error(err)
+				}
+			}
+		}
+		list()
+		frozen := 0 // the first address
+		if c.Root().Mode == authority.Raft {
+			frozen = c.Leader()
+		}
+		c.Pause(frozen)
+		defer c.Resume(frozen)
+		list()
+	})
+}
+
+func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, slowArbiterConfig())
+		worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+		defer closeWorker()
+		records, _ := worker.Runs()
+		ctx, cancel := context.WithCancel(t.Context())
+		_, _, err := worker.RunOnce(ctx, "billing", "tuesday", func(context.Context, runs.Run) error {
+			cancel()
+			return nil
+		})
+		if !errors.Is(err, context.Canceled) {
+			t.Fatal(err)
+		}
+		c.slowArbiter(slowRoundTrip)
+
+		// The work of tuesday's first attempt may have been done, which the record must keep showing.
+		for key, want := range map[string]runs.Run{
+			"monday": {Attempt: 1, Outcome: runs.Failed}, "tuesday": {Attempt: 2, Outcome: runs.Interrupted},
+		} {
+			ctx := c.within(3500 * time.Millisecond) // ends after the record is written, but before it is listed
+			_, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { return nil })
+			if ran || err == nil {
+				t.Fatalf("%s: got %v, %v, want a start that times out", key, ran, err)
+			}
+			page, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Key: key, Limit: 1})
+			if err != nil || len(page.Runs) != 1 || page.Runs[0].Attempt != want.Attempt ||
+				page.Runs[0].Outcome != want.Outcome {
+				t.Errorf("%s: got %v, %v, want attempt %d %s", key, page.Runs, err, want.Attempt, want.Outcome)
+			}
+		}
+	})
+}
+
+func TestStatusWarnsOfSlowArbiter(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, slowArbiterConfig())
+		time.Sleep(2 * authority.DefaultLease)
+		warns := func() bool {
+			return slices.ContainsFunc(c.verdict().Problems, func(p *coorddv1.Problem) bool {
+				return strings.Contains(p.Cause, "round trip to the arbiter")
+			})
+		}
+		expect := func(what string, want bool) {
+			for range 100 {
+				if time.Sleep(200 * time.Millisecond); warns() != want {
+					t.Fatalf("%s: got warning = %v", what, !want)
+				}
+			}
+		}
+		var slowed atomic.Bool
+		c.ArbiterLink(c.Leader()).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+			if !call.Swap && !slowed.Swap(true) {
+				f.Before = faulty.Delay(c.True, slowRoundTrip)
+			}
+			return f
+		})
+		expect("one slow call", false)
+		for _, roundTrip := range []time.Duration{300 * time.Millisecond, 200 * time.Millisecond} {
+			c.slowArbiter(roundTrip)
+			time.Sleep(20 * time.Second)
+			expect(roundTrip.String(), roundTrip > 250*time.Millisecond)
+		}
+	})
+}
