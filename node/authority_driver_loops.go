@@ -110,6 +110,8 @@ func (a *authorityDriver) probe() {
 	key := a.cfg.ArbiterName + "/scratch/" + a.cfg.Name
 	reg, err := a.store.Load(ctx, key)
 	if err == nil {
+		ctx, cancel := a.callContext() // or an arbiter that needs over half of the limit would count as failing
+		defer cancel()
 		err = a.store.CompareAndSwap(ctx, key, reg.Version,
 			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(`{"scratch":true}`), By: a.cfg.Name})
 	}

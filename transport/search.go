@@ -310,7 +310,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
 				shares++
 			}
-			if s.long && len(s.failures) == 0 {
+			if s.long && !slices.ContainsFunc(s.failures, func(f failure) bool { return f.responded || f.timedOut }) {
 				shares = min(shares, 2)
 			}
 			limit = min(limit, time.Until(end)/time.Duration(shares))

@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases/runs"
@@ -108,6 +109,23 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 		})
 		if err := l.Err(); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestMemberThatIsDownTakesNoTimeFromListOfRuns(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, slowArbiterConfig())
+		c.Crash(0)
+		c.Leader()
+		c.slowArbiter(slowRoundTrip)
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
+		records, _ := worker.Runs()
+		began := time.Now()
+		_, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Limit: 10})
+		if took := time.Since(began); err != nil || took > cliTimeout/2 {
+			t.Errorf("got %v after %v, want success at the first member that is up", err, took)
 		}
 	})
 }
@@ -222,6 +240,17 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 	})
 }
 
+func TestIdleMembersCanUseSlowArbiter(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, slowArbiterConfig())
+		c.slowArbiter(slowRoundTrip)
+		time.Sleep(90 * time.Second) // an idle member tests a write once a minute
+		if v := c.verdict(); v.Health != health.Healthy || len(v.Problems) != 1 {
+			t.Errorf("got %v, want only the warning of the round trip", v)
+		}
+	})
+}
+
 func TestStatusWarnsOfSlowArbiter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, slowArbiterConfig())
@@ -248,7 +277,7 @@ func TestStatusWarnsOfSlowArbiter(t *testing.T) {
 		expect("one slow call", false)
 		for _, roundTrip := range []time.Duration{300 * time.Millisecond, 200 * time.Millisecond} {
 			c.slowArbiter(roundTrip)
-			time.Sleep(20 * time.Second)
+			time.Sleep(15 * time.Second)
 			expect(roundTrip.String(), roundTrip > 250*time.Millisecond)
 		}
 	})

@@ -192,7 +192,7 @@ func unreachable(err error) error {
 
 // unknownOutcome returns the error for a request that may have had an effect. It keeps err's next step.
 func unknownOutcome(effect string, err error) error {
-	return errs.Errorf(leases.ErrUnknownOutcome, "%v: %s: %v", leases.ErrUnknownOutcome, effect, err)
+	return errs.Errorf(leases.ErrUnknownOutcome, "%s: %v", effect, err)
 }
 
 // update replaces a key's run with the result of change, in one conditional write (O4). It calls
