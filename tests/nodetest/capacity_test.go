@@ -90,6 +90,7 @@ type arbiterState struct {
 	rate        int // requests per second
 	roundTrip   time.Duration
 	failPercent int
+	lostPercent int
 }
 
 func (l *loadTest) setArbiter(a arbiterState) {
@@ -100,12 +101,22 @@ func (l *loadTest) setArbiter(a arbiterState) {
 			if !ok || rand.IntN(100) < a.failPercent {
 				return faulty.Fault{Kind: faulty.Throttled, Before: faulty.Delay(l.True, a.roundTrip)}
 			}
+			if kind := sometimesLost(a.lostPercent); kind != faulty.None {
+				return faulty.Fault{Kind: kind, After: func(ctx context.Context) { <-ctx.Done() }}
+			}
 			return faulty.Fault{After: faulty.Delay(l.True, oneWay), Before: func(ctx context.Context) {
 				pause(ctx, oneWay+wait)
 				l.count(l.arbiter, call)
 			}}
 		})
 	}
+}
+
+func sometimesLost(percent int) faulty.Kind {
+	if rand.IntN(100) >= percent {
+		return faulty.None
+	}
+	return []faulty.Kind{faulty.LostRequest, faulty.LostResponse}[rand.IntN(2)]
 }
 
 func (l *loadTest) enqueue(call faulty.Call, rate int) (time.Duration, bool) {

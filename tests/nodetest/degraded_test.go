@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -29,26 +28,28 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Policy = twoRules
+	rate := func(n int) arbiterState { return arbiterState{rate: n, roundTrip: promptRoundTrip} }
+	slow := func(d time.Duration) arbiterState { return arbiterState{rate: unlimited, roundTrip: d} }
+	failing, lossy := rate(unlimited), rate(unlimited)
+	failing.failPercent, lossy.lostPercent = 30, 20
 	for _, tc := range []struct {
 		name     string
 		throttle bool
 		// Members in a partition share the shards, so their takeover needs the most.
 		limit, partitionTakeover arbiterState
 	}{
-		{"queued", false, arbiterState{100, promptRoundTrip, 0}, arbiterState{200, promptRoundTrip, 0}},
-		{"throttled", true, arbiterState{100, promptRoundTrip, 0}, arbiterState{200, promptRoundTrip, 0}},
-		{
-			"slow", false,
-			arbiterState{unlimited, 600 * time.Millisecond, 0},
-			arbiterState{unlimited, 400 * time.Millisecond, 0},
-		},
-		{"failing", false, arbiterState{unlimited, promptRoundTrip, 30}, arbiterState{unlimited, promptRoundTrip, 30}},
+		{"queued", false, rate(100), rate(200)},
+		{"throttled", true, rate(100), rate(200)},
+		{"slow", false, slow(600 * time.Millisecond), slow(400 * time.Millisecond)},
+		{"failing", false, failing, failing},
+		{"lossy", false, lossy, lossy},
 	} {
 		for _, fault := range []string{"fallback mode", "partition in fallback mode", "site loss", "partition"} {
 			for _, clients := range []int{10, 400} {
 				name := fmt.Sprint(tc.name, "/", fault, "/", clients)
 				t.Run(name, func(t *testing.T) {
-					if name != "queued/site loss/10" && name != "throttled/partition in fallback mode/10" {
+					if name != "queued/site loss/10" && name != "throttled/partition in fallback mode/10" &&
+						name != "lossy/site loss/10" {
 						tier.Require(t, tier.Soak)
 					}
 					runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
@@ -74,7 +75,7 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 						if fault == "fallback mode" && state.rate == unlimited { // fewer grants would not help
 							l.checkNewJobsStart()
 						}
-						l.setArbiter(arbiterState{unlimited, promptRoundTrip, 0})
+						l.setArbiter(arbiterState{rate: unlimited, roundTrip: promptRoundTrip})
 					})
 				})
 			}
@@ -91,7 +92,7 @@ func TestSlowerArbiterEndsNoShortLease(t *testing.T) {
 	runLoadTestOn(t, cfg, 0, unlimited, func(l *loadTest) {
 		l.enterFallback()
 		l.hold(100, 20, ttl, 0, 1, 2, 3)
-		l.setArbiter(arbiterState{unlimited, 350 * time.Millisecond, 0})
+		l.setArbiter(arbiterState{rate: unlimited, roundTrip: 350 * time.Millisecond})
 		l.checkValidity(3*ttl, 0)
 	})
 }
@@ -128,7 +129,7 @@ func TestCongestionDelaysNoRenewalBeyondItsTimeout(t *testing.T) {
 			}))
 		}
 		l.hold(100, 0, leases.DefaultTTL)
-		l.setArbiter(arbiterState{unlimited, promptRoundTrip, 25})
+		l.setArbiter(arbiterState{rate: unlimited, roundTrip: promptRoundTrip, failPercent: 25})
 		l.PartitionSite("a")
 		l.checkValidity(leases.DefaultTTL, 9*time.Second)
 	})
@@ -160,12 +161,12 @@ func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
 					l.enterFallback()
 					l.holders = []*Client{l.Client("holder", ClientConfig{Site: "a", Nodes: []int{0, 1, 2, 3}})}
 					l.hold(n, 0, leases.DefaultTTL)
-					l.setArbiter(arbiterState{unlimited, roundTrip, 0})
+					l.setArbiter(arbiterState{rate: unlimited, roundTrip: roundTrip})
 					time.Sleep(10 * time.Second)
 					fail(l)
 					defer l.Resume(0)
 					l.checkValidity(leases.DefaultTTL, 9*time.Second)
-					l.setArbiter(arbiterState{unlimited, promptRoundTrip, 0})
+					l.setArbiter(arbiterState{rate: unlimited, roundTrip: promptRoundTrip})
 				})
 			})
 		}
@@ -201,39 +202,15 @@ func TestWaiterIsNotToldThatAFreeNameIsHeld(t *testing.T) {
 }
 
 // A failing cloud often drops some requests too. Without the lost provider's store, every call needs both others.
-func TestLostArbiterRequestsStopNoJobInATakeover(t *testing.T) {
+func TestLostRequestsStopNoJobWhenAProviderIsLost(t *testing.T) {
 	skipUnderRace(t)
-	sometimesLost := func(percent int) faulty.Kind {
-		if rand.IntN(100) >= percent {
-			return faulty.None
+	explore(t, scenario{config: ThreeClouds(), cost: 4, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		jobs := c.startJobs(other, 100)
+		for i := range c.cfg.Stores {
+			c.Store(i).SetFault(func(string) faulty.Kind { return sometimesLost(10) })
 		}
-		return []faulty.Kind{faulty.LostRequest, faulty.LostResponse}[rand.IntN(2)]
-	}
-	t.Run("one table", func(t *testing.T) {
-		explore(t, scenario{config: TwoSites(), cost: 4, oneStore: true, run: func(c *Cluster) {
-			lost, other := c.LeaderSite()
-			jobs := c.startJobs(other, 100)
-			for i := range c.Size() {
-				c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
-					if kind := sometimesLost(20); kind != faulty.None {
-						return faulty.Fault{Kind: kind, After: func(ctx context.Context) { <-ctx.Done() }}
-					}
-					return faulty.Fault{After: faulty.Delay(c.True, promptRoundTrip)}
-				})
-			}
-			c.KillSite(lost)
-			c.checkSurvivors(jobs)
-		}})
-	})
-	t.Run("three stores", func(t *testing.T) {
-		explore(t, scenario{config: ThreeClouds(), cost: 4, run: func(c *Cluster) {
-			lost, other := c.LeaderSite()
-			jobs := c.startJobs(other, 100)
-			for i := range c.cfg.Stores {
-				c.Store(i).SetFault(func(string) faulty.Kind { return sometimesLost(10) })
-			}
-			c.loseProvider(lost)
-			c.checkSurvivors(jobs)
-		}})
-	})
+		c.loseProvider(lost)
+		c.checkSurvivors(jobs)
+	}})
 }

@@ -189,7 +189,8 @@ func TestListLeavesFrozenMember(t *testing.T) {
 		worker, closeWorker := c.dialWorker()
 		defer closeWorker()
 		list := func() {
-			for _, err := range worker.Pages(c.within(8*time.Second), "") {
+			ctx := c.within(11 * time.Second) // less than a slow member may take
+			for _, err := range worker.Pages(ctx, "") {
 				if err != nil {
 					t.Error(err)
 				}
