@@ -354,7 +354,7 @@ func (a *attempt) inGrace() bool {
 }
 
 // setPosition records the queue position and calls onQueued if it changed. If the name is free but
-// blocked, the attempt must not report it as held: a caller may skip its work then.
+// blocked, it records only that error, because a caller may skip its work if the name is held.
 func (a *attempt) setPosition(position int, blocked error) {
 	if blocked != nil {
 		if atLimit(blocked) {

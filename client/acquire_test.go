@@ -349,7 +349,13 @@ func TestAcquireRetriesWithSameAttempt(t *testing.T) {
 			inBubble(t, func(t *testing.T, c *cluster) {
 				a := c.client()
 				defer closeClient(t, a)
-				c.setFault(first(2, "acquire", f))
+				acquires := first(2, "acquire", f)
+				c.setFault(func(k call) fault {
+					if k.op == "renew" { // after two timeouts, one is due at once
+						return fault{responseDelay: time.Millisecond}
+					}
+					return acquires(k)
+				})
 				start := a.clock.Now()
 				l := acquire(t, a, "x", WithTTL(20*time.Second))
 				calls := c.callsOf("acquire")

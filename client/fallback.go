@@ -140,10 +140,7 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 	err := r(limited, s)
 	switch took := time.Since(start); {
 	case err == nil || limited.Err() == nil:
-		if took > d/4 {
-			k.markBusy()
-		}
-		if k.recordFailure(s, err, took <= d) {
+		if k.recordFailure(s, err, k.recordLatency(took, d)) {
 			k.discard(s, err)
 		}
 	case ctx.Err() == nil:

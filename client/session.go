@@ -247,10 +247,7 @@ func (k *sessionKeeper) callOn(ctx context.Context, s leases.Session, d time.Dur
 	took := time.Since(start)
 	switch {
 	case err == nil || ctx.Err() == nil && limited.Err() == nil:
-		if took > d/4 {
-			k.markBusy()
-		}
-		k.onResponse(s, err, took <= d)
+		k.onResponse(s, err, k.recordLatency(took, d))
 	case ctx.Err() == nil:
 		k.onTimeout(s, took)
 	}
@@ -300,10 +297,14 @@ func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 	return timeout
 }
 
-func (k *sessionKeeper) markBusy() {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.busyUntil = time.Now().Add(busyPeriod)
+// recordLatency notes whether the node is busy, and reports whether its response came within d.
+func (k *sessionKeeper) recordLatency(took, d time.Duration) (inTime bool) {
+	if took > d/4 {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.busyUntil = time.Now().Add(busyPeriod)
+	}
+	return took <= d
 }
 
 // onResponse records a response from s, and discards s if another node should be tried.

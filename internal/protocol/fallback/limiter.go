@@ -45,7 +45,8 @@ type flowLimiter struct {
 	paidUntil map[flow]clock.Instant // the end of the time that each flow's requests have used
 	waits     map[rule]recentWait
 	demands   map[rule]demandCount
-	pause     recentWait // the latest of routine renewals, which is no rule's fault
+	pause     recentWait    // the latest of routine renewals, which is no rule's fault
+	warnedAt  clock.Instant // the latest wait or pause that the log has a warning for, or 0 once their end is logged
 }
 
 // recentWait is a rule's longest wait, or its latest above maxBacklog.
@@ -78,6 +79,10 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.warnedAt != 0 && now.Sub(l.warnedAt) >= reportPeriod {
+		l.warnedAt = 0
+		l.log.Info("arbiter is no longer overloaded")
+	}
 	start := now
 	if f.kind == flowRoutine { // it waits only for its shard, and so gets into no debt
 		l.pay(allRoutine, now)
@@ -169,7 +174,10 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 	if wait > min(recent.wait, maxBacklog) {
 		l.waits[r] = recentWait{wait, now.Add(reportPeriod)}
 	}
-	if wait > maxBacklog && recent.wait <= maxBacklog {
+	if wait <= maxBacklog {
+		return
+	}
+	if l.warnedAt = now; recent.wait <= maxBacklog {
 		l.log.Warn("arbiter is overloaded; delaying the requests of a busy policy rule",
 			"rule", cmp.Or(r.names, "clients without a quota"))
 	}
@@ -182,7 +190,7 @@ func (l *flowLimiter) pauseRoutine(pause time.Duration, now clock.Instant) time.
 	if !l.busy(allRoutine, now) {
 		return 0
 	}
-	if !now.Before(l.pause.until) {
+	if l.warnedAt = now; !now.Before(l.pause.until) {
 		l.log.Warn("arbiter is overloaded or failing; delaying renewals so that more of them share a write")
 	}
 	l.pause = recentWait{pause, now.Add(reportPeriod)}

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -347,7 +348,8 @@ func TestBackToBackWriterStarvesNoNodeAtASlowArbiter(t *testing.T) {
 
 func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	now := never / 2
-	l := newFlowLimiter(leases.DefaultShards, newLoadMonitor(), 0, slog.New(slog.DiscardHandler))
+	var logged strings.Builder
+	l := newFlowLimiter(leases.DefaultShards, newLoadMonitor(), 0, slog.New(slog.NewTextHandler(&logged, nil)))
 	l.peers.Store(3)
 	lastStart := func(f flow, n int) (wait time.Duration) {
 		for range n {
@@ -397,6 +399,9 @@ func TestCongestionDelaysOnlyTheBusyFlow(t *testing.T) {
 	}
 	if wait := lastStart(busy, 1000); wait != 0 {
 		t.Errorf("after the congestion, a request waits for %v", wait)
+	}
+	if lines := strings.Split(logged.String(), "\n"); len(lines) != 3 || !strings.Contains(lines[1], "no longer") {
+		t.Errorf("want the start and the end of the overload in the log, got:\n%s", &logged)
 	}
 }
 
