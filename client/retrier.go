@@ -43,7 +43,7 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		r.received = false
 		start, late := c.clock.Now(), nearDeadline(ctx)
 		limit := tryTimeout(n)
-		if r.slow {
+		if r.slow && n > 0 {
 			limit = slowTryTimeout
 		}
 		done, err := try(limit)
@@ -52,7 +52,7 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 			return nil
 		case done:
 			return err
-		case r.slow && n == 0 && hasNextStep(err), ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
+		case r.slow && n <= 1 && hasNextStep(err), ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
 			r.lastErr = err
 		}
 		c.log.Debug("retrying", "op", r.op, "try", n, "err", err)
@@ -153,9 +153,9 @@ func withRetry[T any](
 	return retryCall(ctx, &retrier{client: c, op: op}, call)
 }
 
-// withSlowRetry is withRetry for a request that may make many calls to the arbiter. A short first try would
-// abandon it halfway, so the transport must detect a hung node. That try may last until ctx ends. Its error is
-// reported even then, if it says what to do.
+// withSlowRetry is withRetry for a request that may make many calls to the arbiter. The first try is short,
+// because only its node may have a slow link. Later ones must not be abandoned halfway, so the transport detects a
+// hung node. They may last until ctx ends. The second one's error is reported even then, if it says what to do.
 func withSlowRetry[T any](ctx context.Context, c *Client, op string, call func(context.Context) (T, error)) (T, error) {
 	return retryCall(ctx, &retrier{client: c, op: op, slow: true}, call)
 }

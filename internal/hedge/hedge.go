@@ -19,13 +19,15 @@ import (
 
 const (
 	maxTries = 5
-	// A try is late after the usual latency plus minDelay, and byteDelay for each byte that it writes.
+	// A try is late after its usual latency plus minDelay, and byteDelay for each byte that it writes.
 	minDelay  = 100 * time.Millisecond
 	byteDelay = time.Microsecond
 	// firstLatency is assumed until there is a response, which may need credentials and a connection.
 	firstLatency = time.Second
 	// A repeated try costs two responses, so it adds at most half to the load. maxCredit of them can be saved up.
 	repeatCost, maxCredit = 2, 64
+	// probeQueue pending calls double the wait for a probe, and more add to it. They are more likely queued than lost.
+	probeQueue = 4
 	// maxProbeInterval limits the backoff between probes of a silent store.
 	maxProbeInterval = 2 * time.Second
 )
@@ -37,26 +39,24 @@ type Store struct {
 	inner arbiter.Store
 
 	mu            sync.Mutex // guards the fields below; innermost lock
-	reads, writes latency
-	answered      time.Time // the latest start of a try that got a response
+	reads, writes stream
 	credit        int
-	probeAt       time.Time // the earliest time for the next probe
-	probes        int       // since the last response
 }
 
 // New wraps a single store. Duplicates of a call to a replicated arbiter would compete for ballots.
 func New(inner arbiter.Store) *Store { return &Store{inner: inner, credit: maxCredit} }
 
-// latency estimates a bound on the usual duration of a try, as TCP does (RFC 6298).
-type latency struct{ mean, deviation time.Duration }
-
-func (l *latency) add(took time.Duration) {
-	l.mean = cmp.Or(l.mean, took)
-	l.deviation += ((took - l.mean).Abs() - l.deviation) / 4
-	l.mean += (took - l.mean) / 8
+// stream tracks the reads or the writes. They may wait in separate queues, so neither says that the other is lost.
+type stream struct {
+	mean, deviation time.Duration // of the latency, as in RFC 6298
+	answered        time.Time     // the latest start of a try that got a response
+	pending         int           // calls
+	probeAt         time.Time     // the earliest time for the next probe
+	probes          int           // since the last response
 }
 
-func (l *latency) bound() time.Duration { return l.mean + 4*l.deviation }
+// usual returns the longest time that a try normally takes, or 0 if none has got a response.
+func (s *stream) usual() time.Duration { return s.mean + max(s.mean, 4*s.deviation) }
 
 // result is the outcome of one try.
 type result struct {
@@ -97,16 +97,21 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		return results[max(lost, 0)].err
 	}
 	// Only the version after from shows that no other try was applied.
-	if c, ok := errors.AsType[*arbiter.ConflictError](results[response].err); ok && lost >= 0 && c.Found.Version != from+1 {
+	if c, ok := errors.AsType[*arbiter.ConflictError](
+		results[response].err,
+	); ok && lost >= 0 &&
+		c.Found.Version != from+1 {
 		return &arbiter.UnknownError{Key: key, Found: c.Found, Err: cmp.Or(c.Unwrap(), errOverwritten)}
 	}
 	return results[response].err
 }
 
 // call starts tries until one gets a response or none is pending, and returns all results in their order of arrival.
-func (s *Store) call(ctx context.Context, kind *latency, size int, try func(context.Context) result) (all []result) {
+func (s *Store) call(ctx context.Context, kind *stream, size int, try func(context.Context) result) (all []result) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	s.countPending(kind, 1)
+	defer s.countPending(kind, -1)
 	results, tries, latest := make(chan result, maxTries), 0, time.Time{}
 	start := func() {
 		began := time.Now()
@@ -139,31 +144,42 @@ func (s *Store) call(ctx context.Context, kind *latency, size int, try func(cont
 	return all
 }
 
-func (s *Store) record(kind *latency, began time.Time) {
+func (s *Store) countPending(kind *stream, n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	kind.add(max(time.Since(began), 1))
-	s.credit, s.probes = min(s.credit+1, maxCredit), 0
-	if began.After(s.answered) {
-		s.answered = began
+	kind.pending += n
+}
+
+// record notes a response to the try that began at the given time.
+func (s *Store) record(kind *stream, began time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	took := max(time.Since(began), 1)
+	kind.mean = cmp.Or(kind.mean, took)
+	kind.deviation += ((took - kind.mean).Abs() - kind.deviation) / 4
+	kind.mean += (took - kind.mean) / 8
+	s.credit, kind.probes = min(s.credit+1, maxCredit), 0
+	if began.After(kind.answered) {
+		kind.answered = began
 	}
 }
 
 // mayRepeat reports whether to repeat a call whose latest try began at the given time. If so, it counts the new one.
-func (s *Store) mayRepeat(kind *latency, size int, began time.Time) bool {
+func (s *Store) mayRepeat(kind *stream, size int, began time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now, late := time.Now(), minDelay+cmp.Or(max(kind.bound(), s.reads.bound()), firstLatency)
-	switch {
-	case now.Sub(began) < late+time.Duration(size)*byteDelay:
+	now := time.Now()
+	late := cmp.Or(max(kind.usual(), s.reads.usual()), firstLatency) + minDelay + time.Duration(size)*byteDelay
+	switch age := now.Sub(began); {
+	case age < late:
 		return false
-	case s.answered.After(began) && s.credit >= repeatCost:
+	case kind.answered.After(began) && s.credit >= repeatCost:
 		s.credit -= repeatCost
-	case now.Before(s.probeAt):
+	case now.Before(kind.probeAt), age < late*time.Duration(1+kind.pending/probeQueue):
 		return false
 	default:
-		s.probeAt = now.Add(retry.Exponential(s.probes, late, max(late, maxProbeInterval)))
-		s.probes++
+		kind.probeAt = now.Add(retry.Exponential(kind.probes, late, max(late, maxProbeInterval)))
+		kind.probes++
 	}
 	return true
 }

@@ -92,7 +92,12 @@ func TestOutcomeOfARepeatedWrite(t *testing.T) {
 				defer time.AfterFunc(roundTrip/2, func() {
 					for range tc.others {
 						reg, _ := f.memory.Load(t.Context(), "key")
-						f.memory.CompareAndSwap(t.Context(), "key", reg.Version, arbiter.Write{Nonce: arbiter.NewNonce()})
+						f.memory.CompareAndSwap(
+							t.Context(),
+							"key",
+							reg.Version,
+							arbiter.Write{Nonce: arbiter.NewNonce()},
+						)
 					}
 				}).Stop()
 				start := time.Now()
@@ -151,6 +156,32 @@ func (r recorder) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 		r.applied.Store(w.Nonce, true)
 	}
 	return err
+}
+
+// Reads overtake the writes, which is no sign that those are lost.
+func TestQueueOfWritesGetsFewDuplicates(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const writers = 32
+		var writes atomic.Int64
+		link := faulty.New(arbiter.NewMemory())
+		link.SetPlan(func(call faulty.Call) faulty.Fault {
+			if call.Swap {
+				return faulty.Fault{Before: delay(time.Duration(writes.Add(1)+10) * 50 * time.Millisecond)}
+			}
+			return prompt
+		})
+		s := hedge.New(link)
+		var running sync.WaitGroup
+		for i := range writers {
+			running.Go(func() { s.CompareAndSwap(timeout(t), fmt.Sprint(i), 0, arbiter.Write{}) })
+		}
+		for range 100 {
+			s.Load(timeout(t), "key")
+		}
+		if running.Wait(); writes.Load() > writers+1 {
+			t.Errorf("%d writes took %d tries", writers, writes.Load())
+		}
+	})
 }
 
 // Forty callers each make 50 reads.

@@ -70,7 +70,7 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 		c.slowArbiter(slowRoundTrip)
 		time.Sleep(10 * time.Second)
 
-		// Each limit is too short for a step that abandons a request and repeats it.
+		// Each limit is too short for a step that abandons more than its first, short try.
 		step := func(name string, limit time.Duration, call func(context.Context) error) {
 			began := time.Now()
 			err := call(c.within(cliTimeout))
@@ -81,15 +81,15 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 			}
 		}
 		var run runs.Run
-		step("start", 7*time.Second, func(ctx context.Context) (err error) {
+		step("start", 8*time.Second, func(ctx context.Context) (err error) {
 			run, _, err = worker.StartRun(ctx, l, "monday", false)
 			return err
 		})
-		step("finish", 4*time.Second, func(ctx context.Context) error {
+		step("finish", 5*time.Second, func(ctx context.Context) error {
 			_, err := worker.FinishRun(ctx, l, run, runs.Result{})
 			return err
 		})
-		step("schedule", 5*time.Second, func(ctx context.Context) error {
+		step("schedule", 6*time.Second, func(ctx context.Context) error {
 			s, _ := runs.ParseSchedule("0 3 * * *")
 			_, err := worker.SetSchedule(ctx, "nightly", s)
 			return err
@@ -102,7 +102,7 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 			_, err := records.Jobs(ctx, "")
 			return err
 		})
-		step("list leases", 7*time.Second, func(ctx context.Context) (err error) {
+		step("list leases", 8*time.Second, func(ctx context.Context) (err error) {
 			for _, err = range worker.Pages(ctx, "") {
 			}
 			return err
@@ -147,7 +147,7 @@ func TestTimeoutsNameSlowArbiter(t *testing.T) {
 				t.Errorf("%s: got %v, want an error that blames only the arbiter", name, err)
 			}
 		}
-		for limit := 2 * time.Second; limit <= 5*time.Second; limit += slowRoundTrip { // ends at each step
+		for limit := 4 * time.Second; limit <= 7*time.Second; limit += slowRoundTrip { // ends at each step
 			key := fmt.Sprint(limit)
 			if _, _, err := worker.StartRun(c.within(limit), l, key, false); err != nil {
 				check("start within "+key, err)
@@ -163,25 +163,27 @@ func TestTimeoutsNameSlowArbiter(t *testing.T) {
 	})
 }
 
-func TestStartLeavesMemberWhoseArbiterHangs(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		c := New(t, slowArbiterConfig())
-		worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
-		defer closeWorker()
-		l, err := worker.Acquire(c.within(time.Minute), "billing")
-		if err != nil {
-			t.Fatal(err)
-		}
-		for i := range 2 {
-			c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
-				return faulty.Fault{Before: faulty.Delay(c.True, time.Minute)}
-			})
-		}
-		if _, _, err := worker.StartRun(c.within(9*time.Second), l, "monday", false); err != nil {
-			t.Error(err)
-		}
-		c.HealArbiter()
-	})
+func TestStartLeavesMembersWithASlowLink(t *testing.T) {
+	for _, delay := range []time.Duration{1500 * time.Millisecond, time.Minute} {
+		bubble.Test(t, func(t *testing.T) {
+			c := New(t, slowArbiterConfig())
+			worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+			defer closeWorker()
+			l, err := worker.Acquire(c.within(time.Minute), "billing")
+			if err != nil {
+				t.Fatal(err)
+			}
+			for i := range 2 {
+				c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault {
+					return faulty.Fault{Before: faulty.Delay(c.True, delay)}
+				})
+			}
+			if _, _, err := worker.StartRun(c.within(5*time.Second), l, "monday", false); err != nil {
+				t.Errorf("with a delay of %v: %v", delay, err)
+			}
+			c.HealArbiter()
+		})
+	}
 }
 
 func TestListLeavesFrozenMember(t *testing.T) {
@@ -227,7 +229,7 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 		for key, want := range map[string]runs.Run{
 			"monday": {Attempt: 1, Outcome: runs.Failed}, "tuesday": {Attempt: 2, Outcome: runs.Interrupted},
 		} {
-			ctx := c.within(3500 * time.Millisecond) // ends after the record is written, but before it is listed
+			ctx := c.within(5500 * time.Millisecond) // ends after the record is written, but before it is listed
 			_, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { return nil })
 			if ran || err == nil {
 				t.Fatalf("%s: got %v, %v, want a start that times out", key, ran, err)

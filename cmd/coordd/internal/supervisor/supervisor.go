@@ -112,6 +112,9 @@ type Tree struct {
 // The calling process becomes a child subreaper. If the supervisor is killed, it reaps all of its
 // children, so it must not start others while the command runs.
 func Start(c Command) (*Tree, error) {
+	if newPlan(c.Limits, c.Deadline).tooLate(clock.System().Now()) {
+		return nil, ErrTooLate // the backstop would kill the supervisor before it could say so
+	}
 	if err := becomeSubreaper(); err != nil {
 		return nil, err
 	}
@@ -189,11 +192,11 @@ func (t *Tree) awaitStart(path string) (*Tree, error) {
 	}
 	<-t.done
 	switch {
-	case !ok && t.result.SupervisorKilled && !t.result.Lost:
-		return t, nil // the command itself may have killed the supervisor
-	case ok && first.kind == reportExecFailed:
+	case !ok:
+		return t, nil // the command may have run: it can kill or stop the supervisor before the report
+	case first.kind == reportExecFailed:
 		return nil, &exec.Error{Name: path, Err: syscall.Errno(first.value)}
-	case ok && first.kind == reportSetupFailed:
+	case first.kind == reportSetupFailed:
 		return nil, fmt.Errorf("set up supervisor: %w", syscall.Errno(first.value))
 	}
 	return nil, ErrTooLate

@@ -591,6 +591,17 @@ func TestWrapperTakesOverFromStoppedSupervisor(t *testing.T) {
 	}
 }
 
+// Callers take ErrTooLate as proof that no work was done.
+func TestSupervisorThatNeverReportedMayHaveStartedTheCommand(t *testing.T) {
+	tree := &Tree{started: make(chan frame), done: make(chan struct{})}
+	tree.result = Result{SupervisorKilled: true, Lost: true}
+	close(tree.started)
+	close(tree.done)
+	if got, err := tree.awaitStart("job"); err != nil || !got.Wait().Lost {
+		t.Errorf("got %v, want a tree whose lease was lost", err)
+	}
+}
+
 func TestTerminateSendsTermFirst(t *testing.T) {
 	t.Parallel()
 	for name, script := range map[string]string{
