@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"net/url"
@@ -28,6 +29,9 @@ const DefaultTable = "coordd_arbiter"
 
 // maxConns lets five members stay below PostgreSQL's default limit of 100 connections.
 const maxConns = 16
+
+// poolerPeriod is how long logins omit tcpSettings after a rejection, which may have had another cause.
+const poolerPeriod = time.Hour
 
 var tableName = regexp.MustCompile(`^(\w{1,63}\.)?\w{1,63}$`)
 
@@ -119,6 +123,9 @@ func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 	login = login.Copy()
 	c.Password, c.TLSConfig, c.Fallbacks = login.Password, login.TLSConfig, login.Fallbacks
 	c.LookupFunc = hostaddr.Lookup
+	if at := s.poolerAt.Load(); at == nil || time.Since(*at) > poolerPeriod {
+		maps.Copy(c.RuntimeParams, tcpSettings)
+	}
 	// After a timeout, pgx dials again to cancel the query. That adds load to a slow server, and can
 	// make a commit visible before a synchronous standby has it. statement_timeout ends the query.
 	var connected atomic.Bool

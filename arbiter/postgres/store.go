@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -34,13 +36,16 @@ const (
 	updateSQL = `UPDATE %s SET version = $2::text::numeric, nonce = $3, data = $4, checksum = $5
 		WHERE key = $1 AND version = $6::text::numeric AND nonce = coalesce($7, nonce)`
 
-	// beginSQL starts every transaction, so that it also holds behind a connection pooler. The TCP
-	// settings make the server release the locks and connections of a member that is cut off.
+	// beginSQL starts every transaction, so that it also holds behind a connection pooler.
 	beginSQL = `SELECT pg_is_in_recovery()::text,
-		set_config('synchronous_commit', 'on', true), set_config('statement_timeout', '5s', true),
-		set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '2', false),
-		set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '11s', false)`
+		set_config('synchronous_commit', 'on', true), set_config('statement_timeout', '5s', true)`
 )
+
+// tcpSettings make the server release a silent connection and its locks within 5 s. Otherwise those that members
+// have abandoned use up its max_connections. They are sent with the login, because the first query may be lost.
+var tcpSettings = map[string]string{
+	"tcp_keepalives_idle": "2", "tcp_keepalives_interval": "1", "tcp_keepalives_count": "3", "tcp_user_timeout": "5000",
+}
 
 var errStandby = errs.Errorf(nil, "the server is a standby; use the address of the primary")
 
@@ -51,6 +56,8 @@ type Store struct {
 	login *remote.Credential[*pgconn.Config]
 	calls *remote.Caller
 	table string // quoted
+
+	poolerAt atomic.Pointer[time.Time] // when the server last rejected a login as a pooler does with tcpSettings
 }
 
 var _ arbiter.Lister = (*Store)(nil)
@@ -195,6 +202,9 @@ func (s *Store) connectFailed(err error) (remote.Outcome, error) {
 		err = response
 	} else if _, ok := errors.AsType[*pgconn.ConnectError](err); ok {
 		err = errors.New(strings.Join(strings.Fields(err.Error()), " ")) // it has a line for each address
+	}
+	if hasCode(err, "08P01", "0A", "42704") { // protocol violation, unsupported feature, unknown parameter
+		s.poolerAt.Store(new(time.Now()))
 	}
 	if hasCode(err, "28") { // invalid authorization
 		return remote.Rejected, s.login.Rejected(err)

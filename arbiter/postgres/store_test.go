@@ -105,8 +105,47 @@ func TestCommitIsSynchronousWhateverTheDefault(t *testing.T) {
 func TestSettingsThatLoseWrites(t *testing.T) {
 	s := createLocal(t) // the test server has fsync off
 	exec(t, s, "ALTER TABLE %s SET UNLOGGED")
-	if f := s.Settings(t.Context()); len(f) != 2 || f[0].Severity != check.Failed || f[1].Severity != check.Warning {
+	if f := s.Settings(t.Context()); len(f) != 3 || f[0].Severity != check.Failed || f[1].Severity != check.Warning {
 		t.Errorf("got %v", f)
+	}
+}
+
+func TestCheckCountsConnections(t *testing.T) {
+	s := createLocal(t)
+	before := s.Settings(t.Context())[2]
+	for range maxConns - 1 {
+		conn, err := s.pool.Acquire(t.Context())
+		must(t, err)
+		defer conn.Release()
+	}
+	if after := s.Settings(t.Context())[2]; after == before || after.Severity == check.Warning {
+		t.Errorf("got %v and then %v, want a higher share without a warning", before, after)
+	}
+	if f := checkConnections("81"); f.Severity != check.Warning {
+		t.Errorf("got %v, want a warning", f)
+	}
+}
+
+func TestServerDetectsASilentConnectionBeforeItsFirstQuery(t *testing.T) {
+	var idle string
+	must(t, openAt(t, address(t), Config{}).pool.QueryRow(t.Context(), "SHOW tcp_keepalives_idle").Scan(&idle))
+	if idle != "2" {
+		t.Errorf("tcp_keepalives_idle is %s, want 2", idle)
+	}
+}
+
+func TestLoginAtAPooler(t *testing.T) {
+	t.Setenv("PGPASSWORD", "new")
+	address, connections := fakeServer(t, 0)
+	s := openAt(t, address, Config{})
+	remotetest.Eventually(t, 30*time.Second, time.Second/2, func(ctx context.Context) error {
+		if err := s.CompareAndSwap(ctx, "k", 0, write("x")); !errors.Is(err, arbiter.ErrUnknown) {
+			return fmt.Errorf("got %v, want the write to be sent", err)
+		}
+		return nil
+	})
+	if connections.Load() < 2 {
+		t.Error("the first login was not rejected")
 	}
 }
 
@@ -134,7 +173,8 @@ func TestTLSIsVerifiedBeyondLoopback(t *testing.T) {
 	}
 }
 
-// fakeServer accepts the password "new" after a delay, and then never responds.
+// fakeServer accepts the password "new" after a delay, and then never responds. Like PgBouncer, it rejects
+// TCP settings.
 func fakeServer(t *testing.T, delay time.Duration) (address string, connections *atomic.Int32) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -143,7 +183,12 @@ func fakeServer(t *testing.T, delay time.Duration) (address string, connections 
 	serve := func(conn net.Conn) {
 		defer conn.Close()
 		b := pgproto3.NewBackend(conn, conn)
-		_, _ = b.ReceiveStartupMessage()
+		first, _ := b.ReceiveStartupMessage()
+		if m, ok := first.(*pgproto3.StartupMessage); ok && m.Parameters["tcp_user_timeout"] != "" {
+			b.Send(&pgproto3.ErrorResponse{Severity: "FATAL", Code: "08P01", Message: "unsupported startup parameter"})
+			_ = b.Flush()
+			return
+		}
 		<-time.After(delay) // latency
 		b.Send(&pgproto3.AuthenticationCleartextPassword{})
 		_, _ = b.Flush(), b.SetAuthType(pgproto3.AuthTypeCleartextPassword)
@@ -196,6 +241,7 @@ func TestTimeoutSendsNoCancelRequest(t *testing.T) {
 	t.Setenv("PGPASSWORD", "new")
 	address, connections := fakeServer(t, 0)
 	s := openAt(t, address, Config{})
+	s.poolerAt.Store(new(time.Now()))
 	conn, err := s.pool.Acquire(t.Context())
 	must(t, err)
 	closed := conn.Conn().PgConn().CleanupDone()

@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"errors"
+	"strconv"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
@@ -11,7 +12,8 @@ import (
 const (
 	keysSQL = `SELECT key FROM %s WHERE key > $1 ORDER BY key LIMIT 1000`
 	// settingsSQL fails unless the table exists and is readable.
-	settingsSQL = `SELECT relpersistence::text, current_setting('fsync'), (SELECT count(*) FROM %s WHERE false)::text
+	settingsSQL = `SELECT relpersistence::text, current_setting('fsync'), (SELECT count(*) FROM %s WHERE false)::text,
+		((SELECT sum(numbackends) FROM pg_stat_database) * 100 / current_setting('max_connections')::int)::text
 		FROM pg_class WHERE oid = $1::text::regclass`
 
 	codeNoTable = "42P01"
@@ -57,6 +59,7 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 		return []check.Finding{check.Fail(name, "%v", err)}
 	}
 	table, fsync := check.Pass(name, "%s", s.table), check.Pass("fsync", "on")
+	var connections check.Finding
 	for _, row := range query.result.Rows {
 		if string(row[0]) != "p" {
 			table = check.Fail(name, "unlogged, so a crash empties it; run ALTER TABLE %s SET LOGGED", s.table)
@@ -64,6 +67,16 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 		if string(row[1]) != "on" {
 			fsync = check.Warn("fsync", "off: a power failure loses acknowledged writes; turn it on")
 		}
+		connections = checkConnections(string(row[3]))
 	}
-	return []check.Finding{table, fsync}
+	return []check.Finding{table, fsync, connections}
+}
+
+// checkConnections takes the percentage of the server's connections that are in use.
+func checkConnections(percent string) check.Finding {
+	const name = "connections"
+	if n, _ := strconv.Atoi(percent); n > 80 {
+		return check.Warn(name, "%d%% are in use, so a failover may find none; raise max_connections", n)
+	}
+	return check.Pass(name, "%s%% are in use", percent)
 }
