@@ -32,6 +32,7 @@ import (
 type listeners struct {
 	*env
 	local      *localMember
+	links      *linkChecker
 	backend    *localBackend
 	router     *router
 	syncer     *statesync.Syncer
@@ -180,7 +181,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 		Reflection:  ls.cfg.Reflection,
 		Drill:       ls.drills(),
 		Peer:        ls.peers,
-		AcceptRaft:  ls.local.acceptRaft,
+		AcceptRaft:  ls.links.acceptRaft,
 		AddressOf:   ls.local.addressOf,
 		Members:     ls.reporter.memberAddresses,
 		Recovery:    ls.router.recovery,

@@ -107,7 +107,7 @@ func (n *Node) start(ctx context.Context) error {
 			return err
 		}
 	}
-	n.loops.Go(func() { n.local.dispatchRaft(n.listeners.server.Raft()) })
+	n.loops.Go(func() { n.local.dispatchRaft(checkedListener{n.listeners.server.Raft(), n.links}) })
 	if useArbiter {
 		n.driver.enable()
 	} else {
@@ -117,6 +117,7 @@ func (n *Node) start(ctx context.Context) error {
 		}
 	}
 	n.loops.Go(n.members.run)
+	n.loops.Go(n.links.run)
 	n.loops.Go(n.health.watchCertificate)
 	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)

@@ -36,6 +36,7 @@ type parts struct {
 	router      *router
 	watches     *watchMonitor
 	prober      *prober
+	links       *linkChecker
 	joiner      *joiner
 	members     *membership
 	levels      *levelNegotiator
@@ -60,7 +61,7 @@ func newParts(e *env) parts {
 		joiner: new(joiner), members: new(membership), reporter: new(reporter), health: new(healthChecker),
 		listeners: new(listeners), authority: new(authorityAdmin), admin: new(adminServer), peers: new(peerServer),
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
-		journal: new(journal), levels: new(levelNegotiator), floors: new(floorKeeper),
+		journal: new(journal), levels: new(levelNegotiator), floors: new(floorKeeper), links: new(linkChecker),
 	}
 	connections := maxConnections()
 	e.gate = mux.NewGate(min(8192, connections), e.cfg.Policy.CheckRevoked, e.log)
@@ -116,8 +117,9 @@ func (p *parts) connect(e *env) {
 	*p.router = router{env: e, dir: p.dir, lessors: p.lessors, backend: p.backend}
 	*p.watches = watchMonitor{env: e, dir: p.dir, local: p.local, lessors: p.lessors}
 	*p.prober = prober{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer, processID: newNonce(),
+		env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer, links: p.links, processID: newNonce(),
 	}
+	*p.links = linkChecker{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.joiner = joiner{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
@@ -136,7 +138,7 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
 	*p.listeners = listeners{
-		env: e, local: p.local, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
+		env: e, local: p.local, links: p.links, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
 		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
 	}
 	*p.authority = authorityAdmin{
@@ -150,7 +152,7 @@ func (p *parts) connect(e *env) {
 	}
 	*p.peers = peerServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members,
-		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin, floors: p.floors,
+		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin, floors: p.floors, links: p.links,
 	}
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,

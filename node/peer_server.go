@@ -32,6 +32,7 @@ type peerServer struct {
 	local   *localMember
 	driver  *authorityDriver
 	prober  *prober
+	links   *linkChecker
 	members *membership
 	lessors *lessorManager
 	syncer  *statesync.Syncer
@@ -102,6 +103,10 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	}
 	if g != nil && cluster == self.Cluster {
 		if _, in := g.Server(req.GetSelf().GetServerId()); in {
+			if err := p.links.admit(req.GetSelf().GetServerId()); err != nil {
+				p.dir.Hint(memberOf(req.GetSelf())) // it may have moved
+				return nil, err
+			}
 			p.dir.RecordContact(req.GetSelf(), nil)
 		}
 	}

@@ -26,6 +26,7 @@ type prober struct {
 	local  *localMember
 	driver *authorityDriver
 	syncer *statesync.Syncer
+	links  *linkChecker
 
 	processID uint64   // tells this process from another one with a copy of its data
 	tlsErrors sync.Map // by address: the error text, if the latest probe failed in the TLS handshake
@@ -177,6 +178,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		return
 	}
 	pr.dir.ObserveProcesses(pr.nodeInfo(), resp.GetSelf())
+	pr.links.recordResponse(resp.GetSelf().GetServerId())
 	slow := 0
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
 		e.RoundTrip, e.Applied, e.Unsynced = roundTrip, resp.GetApplied(), resp.GetUnsynced()
@@ -218,11 +220,15 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	for _, p := range resp.GetPeers() {
 		p.Name = identity.NameOf(p.GetServerId())
 		if validateNode(p) == nil {
-			pr.dir.Hint(identity.Member{
-				ServerID: p.GetServerId(), Address: p.GetAddress(), StartCount: p.GetStartCount(), Site: p.GetSite(),
-				SiteKnown: p.GetSiteKnown(),
-			})
+			pr.dir.Hint(memberOf(p))
 		}
+	}
+}
+
+func memberOf(n *peerv1.Node) identity.Member {
+	return identity.Member{
+		ServerID: n.GetServerId(), Address: n.GetAddress(), StartCount: n.GetStartCount(), Site: n.GetSite(),
+		SiteKnown: n.GetSiteKnown(),
 	}
 }
 

@@ -72,9 +72,13 @@ func (c *replayConn) Read(p []byte) (int, error) {
 // trackedConn removes itself from its Mux when it is closed.
 type trackedConn struct {
 	net.Conn
-	raw net.Conn
-	mux *Mux
+	raw  net.Conn
+	mux  *Mux
+	from string
 }
+
+// RaftPeer returns the server ID of the member that opened a connection from Mux.Raft.
+func RaftPeer(conn net.Conn) string { return conn.(*trackedConn).from }
 
 func (c *trackedConn) Close() error {
 	c.mux.untrack(c.raw)

@@ -323,7 +323,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 	}
 	raw.SetDeadline(time.Time{})
 	Authenticated(raw.LocalAddr(), nil)
-	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m}) {
+	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m, from: hello.From}) {
 		m.untrack(raw)
 		raw.Close()
 	}

@@ -113,6 +113,8 @@ const (
 	TransferLeadership
 	// TransferProbe: a leader that cannot make its first write also looks for a successor (V26).
 	TransferProbe
+	// OneWayIgnored: a node ignores a member that it cannot connect to (V28).
+	OneWayIgnored
 	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
 	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).

@@ -33,8 +33,8 @@ type Stats struct {
 type direction struct{ from, to string }
 
 type link struct {
-	cut, refuse   bool
-	delay, jitter time.Duration
+	cut, refuse, filter bool
+	delay, jitter       time.Duration
 }
 
 // New returns an empty network. The seed determines the jitter.
@@ -79,10 +79,10 @@ func (f *Fabric) Partition(a, b []string) {
 	f.each(f.cut, directions...)
 }
 
-// Heal undoes Cut and Refuse in one direction. Buffered data then arrives in order.
+// Heal undoes Cut, Filter and Refuse in one direction. Buffered data then arrives in order.
 func (f *Fabric) Heal(from, to string) { f.each(f.heal, direction{from, to}) }
 
-// HealAll undoes every Cut, Partition and Refuse. Delays stay.
+// HealAll undoes every Cut, Partition, Filter and Refuse. Delays stay.
 func (f *Fabric) HealAll() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -95,6 +95,11 @@ func (f *Fabric) HealAll() {
 // Refuse makes new dials in one direction fail immediately.
 func (f *Fabric) Refuse(from, to string) {
 	f.each(func(w direction) { f.link(w).refuse = true }, direction{from, to})
+}
+
+// Filter makes new dials in one direction block, as a firewall does. Dials in the other direction still work.
+func (f *Fabric) Filter(from, to string) {
+	f.each(func(w direction) { f.link(w).filter = true }, direction{from, to})
 }
 
 // Delay sets a link's latency to d plus a random part of jitter. Data is never reordered.
@@ -170,7 +175,7 @@ func (f *Fabric) cut(w direction) { f.link(w).cut = true }
 
 func (f *Fabric) heal(w direction) {
 	l := f.link(w)
-	l.cut, l.refuse = false, false
+	l.cut, l.refuse, l.filter = false, false, false
 }
 
 func (f *Fabric) link(w direction) *link {

@@ -103,7 +103,7 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 			return nil, &net.DNSError{Err: "no such host in this fabric", Name: name, IsNotFound: true}
 		case out.refuse:
 			return nil, syscall.ECONNREFUSED
-		case out.cut || back.cut:
+		case out.cut || back.cut || out.filter:
 			f.wait(ctx.Done(), time.Time{}, &f.changed)
 			continue
 		case now.Before(connectedAt):
