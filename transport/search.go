@@ -60,6 +60,8 @@ type failure struct {
 	timedOut  bool
 }
 
+func (f failure) isResponse() bool { return f.responded }
+
 func newSearch(addrs []string, first, avoid string) *search {
 	s := &search{wanted: "serving node", avoid: avoid, tried: make(map[string]bool)}
 	for _, addr := range addrs {
@@ -299,6 +301,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		addr, limit, ok := s.next()
 		if !ok {
 			break
+		}
+		if s.slow && slices.Contains(s.frozen, addr) && slices.ContainsFunc(s.failures, failure.isResponse) {
+			continue // the network is not slow, and the others may soon have a leader
 		}
 		l, err := c.acquireLink(addr)
 		if err != nil {

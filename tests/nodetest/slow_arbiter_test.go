@@ -191,7 +191,7 @@ func TestListLeavesFrozenMember(t *testing.T) {
 		worker, closeWorker := c.dialWorker()
 		defer closeWorker()
 		list := func() {
-			ctx := c.within(11 * time.Second) // less than a slow member may take
+			ctx := c.within(cliTimeout)
 			for _, err := range worker.Pages(ctx, "") {
 				if err != nil {
 					t.Error(err)

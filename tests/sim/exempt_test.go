@@ -32,6 +32,7 @@ var exempt = []struct{ labels, reason string }{
 	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
 	{"V17 V18 V19", "arbiter throughput is not simulated; see capacity_test.go in nodetest"},
 	{"V27", "a stop is a crash, which is simulated; see removal_test.go in nodetest"},
+	{"V28", "connections are not simulated, and the rule only loses messages; see one_way_test.go in nodetest"},
 	{"V10", "known and accepted costs"},
 	{"V11", "log recovery is not simulated; see TestSoleVoterWithoutWindowTakesOver in authority"},
 }

@@ -9,6 +9,8 @@ type Rule uint
 const (
 	// Identity: a node accepts only Raft connections addressed to it (section 7, S18).
 	Identity Rule = iota
+	// OneWayIgnored: a node ignores a member that it cannot connect to (V28).
+	OneWayIgnored
 	// DecidedTerm: an entry applies only in the term in which it was proposed (section 2, S41).
 	DecidedTerm
 	// QuorumCheckFreshness: a quorum check covers only requests that preceded it (N4, S19).
@@ -113,8 +115,6 @@ const (
 	TransferLeadership
 	// TransferProbe: a leader that cannot make its first write also looks for a successor (V26).
 	TransferProbe
-	// OneWayIgnored: a node ignores a member that it cannot connect to (V28).
-	OneWayIgnored
 	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
 	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).
