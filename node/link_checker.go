@@ -2,8 +2,10 @@ package node
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -35,6 +37,7 @@ type linkChecker struct {
 // link is the state of the connections to and from one member.
 type link struct {
 	received, responded atomic.Int64 // the clock.Instant of its last message, and of its last response to a probe
+	rejected            atomic.Int64 // when it last rejected a probe
 	dialing, ignored    atomic.Bool
 }
 
@@ -50,12 +53,22 @@ func (lc *linkChecker) link(id string) *link {
 
 func (lc *linkChecker) recordResponse(id string) { lc.link(id).responded.Store(int64(lc.clock.Now())) }
 
-// admit records a message from a member, and returns an error if it must be ignored.
+// recordRejection notes that the member at address ignores this node. It accepts connections then, and two
+// members that both ignored each other would never get a response again.
+func (lc *linkChecker) recordRejection(address string) {
+	for _, m := range lc.dir.Members() {
+		if m.Address == address {
+			lc.link(m.ServerID).rejected.Store(int64(lc.clock.Now()))
+		}
+	}
+}
+
+// admit records a message from a member. If that must be ignored, it returns an error that matches leases.ErrInvalid.
 func (lc *linkChecker) admit(id string) error {
 	l := lc.link(id)
 	if l.received.Store(int64(lc.clock.Now())); l.ignored.Load() {
 		return errs.Errorf(
-			leases.ErrUnavailable,
+			leases.ErrInvalid,
 			"%s cannot connect to %s; check its address, load balancer and firewall",
 			lc.cfg.Name,
 			identity.NameOf(id),
@@ -116,64 +129,86 @@ func (lc *linkChecker) run() {
 func (lc *linkChecker) check(servers []raft.Server) {
 	for id, v := range lc.links.Range {
 		id, l := id.(string), v.(*link)
-		e, known := lc.dir.Get(id)
-		received := clock.Instant(l.received.Load())
-		// In an ordinary partition, messages end with the responses. So it is never mistaken for this fault.
-		overdue := clock.Instant(l.responded.Load()).Add(lc.cfg.ElectionTimeout * 3 / 2)
-		switch {
+		switch e, known := lc.dir.Get(id); {
 		case !known:
 			l.ignored.Store(false)
-			if !lc.dir.Recent(received) {
+			if !lc.recent(&l.received) {
 				lc.links.Delete(id)
 			}
-		case received.Before(overdue) || !lc.dir.Recent(received) || !lc.servesWithout(id, servers):
+		case !lc.seemsOneWay(l) || !lc.servesWithout(id, servers):
 			lc.setIgnored(l, e, nil)
 		case !l.dialing.Swap(true):
 			lc.loops.Go(func() {
 				defer l.dialing.Store(false)
-				if timely, err := lc.dial(e.Address); timely {
-					lc.setIgnored(l, e, err)
-				}
+				lc.verify(l, e)
 			})
 		}
 	}
 }
 
-// servesWithout reports whether the arbiter or the other voters can replace a member. Otherwise it is better left to
-// lead, for any clients that reach it.
+func (lc *linkChecker) recent(at *atomic.Int64) bool { return lc.dir.Recent(clock.Instant(at.Load())) }
+
+// seemsOneWay reports whether a member keeps sending although it answers no probe. In an ordinary partition, both
+// end together.
+func (lc *linkChecker) seemsOneWay(l *link) bool {
+	patience := lc.cfg.ElectionTimeout * 3 / 2
+	if !lc.driver.inUse() { // a mistake can stop all service, and no takeover needs the time
+		patience *= 2
+	}
+	return l.received.Load()-l.responded.Load() >= int64(patience) && lc.recent(&l.received) && !lc.recent(&l.rejected)
+}
+
+// servesWithout reports whether a member can be replaced. Otherwise it is better left to lead, for any clients that
+// reach it. If there is an arbiter, even a new leader needs it.
 func (lc *linkChecker) servesWithout(id string, servers []raft.Server) bool {
-	if lc.driver.inUse() && lc.driver.arbiterReachable() {
-		return true
+	if lc.driver.inUse() {
+		return lc.driver.arbiterReachable() && lc.driver.writes.Err() == nil
 	}
 	self, responding := lc.local.identity().ServerID(), 0
 	for _, s := range servers {
 		other := string(s.ID)
-		if s.Suffrage == raft.Voter && other != id &&
-			(other == self || lc.dir.Recent(clock.Instant(lc.link(other).responded.Load()))) {
+		if s.Suffrage == raft.Voter && other != id && (other == self || lc.recent(&lc.link(other).responded)) {
 			responding++
 		}
 	}
 	return responding > raftgroup.Voters(servers)/2
 }
 
-// dial makes two tries to open a connection. The kernel accepts one however busy the member is, so an overloaded
-// leader passes. timely is false if this process was too busy to tell.
-func (lc *linkChecker) dial(address string) (timely bool, err error) {
-	timeout := lc.cfg.ElectionTimeout / 3
-	for range 2 {
-		began := time.Now() // same clock as the timeout
-		ctx, cancel := context.WithTimeout(lc.ctx, timeout)
-		var conn net.Conn
-		conn, err = lc.cfg.Network.Dial(ctx, address)
-		if cancel(); err == nil {
-			_ = conn.Close()
-			return true, nil
+// verify ignores a member if two dials fail, and stops doing so if one succeeds.
+func (lc *linkChecker) verify(l *link, e directory.Peer) {
+	timely, err := lc.dial(e)
+	if timely && err != nil && !l.ignored.Load() {
+		var probe sync.WaitGroup
+		if lc.driver.inUse() { // a follower rarely writes, so it may not know that it cannot take over
+			probe.Go(lc.driver.probe)
 		}
-		if time.Since(began) > timeout*5/4 || lc.ctx.Err() != nil {
-			return false, err
+		timely, err = lc.dial(e)
+		if probe.Wait(); !lc.seemsOneWay(l) ||
+			lc.driver.inUse() && !lc.driver.writes.Succeeded(lc.cfg.ElectionTimeout) {
+			return
 		}
 	}
-	return true, err
+	if timely {
+		lc.setIgnored(l, e, err)
+	}
+}
+
+// dial tests whether a member accepts a connection. Its kernel does so however busy it is, so an overloaded leader
+// passes. timely is false if this process was too busy to tell.
+func (lc *linkChecker) dial(e directory.Peer) (timely bool, _ error) {
+	timeout := max(lc.cfg.ElectionTimeout/3, 3*e.RoundTrip)
+	deadline := time.Now().Add(timeout)
+	ctx, cancel := context.WithDeadline(lc.ctx, deadline)
+	defer cancel()
+	conn, err := lc.cfg.Network.Dial(ctx, e.Address)
+	if err == nil {
+		defer conn.Close()
+		_ = conn.SetReadDeadline(deadline) // a proxy without a backend accepts and then closes
+		if _, err = conn.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+			return true, nil
+		}
+	}
+	return time.Since(deadline) <= timeout/4 && lc.ctx.Err() == nil, err
 }
 
 // setIgnored ignores a member because of err, or stops doing so if err is nil.

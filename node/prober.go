@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
@@ -126,7 +127,10 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self),
 	})
 	if err != nil {
-		return nil, transport.FromGRPC(err)
+		if err = transport.FromGRPC(err); errors.Is(err, leases.ErrInvalid) {
+			pr.links.recordRejection(address)
+		}
+		return nil, err
 	}
 	if err := validateNode(resp.GetSelf()); err != nil {
 		return nil, err

@@ -1,15 +1,21 @@
 package nodetest
 
 import (
+	"context"
 	"maps"
+	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
 )
 
 // blockInbound ends the connections to some nodes, and applies block to new ones. The nodes can still dial out.
@@ -71,4 +77,99 @@ func TestJobsSurviveMembersThatAcceptNoConnections(t *testing.T) {
 
 func TestLeaderThatAcceptsNoConnectionsMustBeIgnored(t *testing.T) {
 	requireViolation(t, oneWay(ThreeClouds(), leadersSite), rules.OneWayIgnored, 0)
+}
+
+// Clients still reach the leader, and nothing could replace it.
+func TestLeaderIsNotIgnoredWithoutAWritableArbiter(t *testing.T) {
+	skipUnderRace(t)
+	for name, readable := range map[string]bool{"down": false, "read-only": true} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 6, oneStore: true, run: func(c *Cluster) {
+				_, other := c.LeaderSite()
+				jobs, leader := c.startJobs(other, 4), c.Leader()
+				for i := range c.Size() {
+					c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+						if call.Swap || !readable {
+							f.Kind = faulty.Unreachable
+						}
+						return f
+					})
+				}
+				time.Sleep(2 * authority.DefaultLease)
+				for _, i := range c.NodesAt(other) {
+					c.Net.Filter(c.Host(i), c.Host(leader))
+					c.Net.Break(c.Host(i), c.Host(leader))
+				}
+				c.checkSurvivors(jobs)
+			}})
+		})
+	}
+}
+
+// dialHook is a network whose dials a test can replace.
+type dialHook struct {
+	transport.Network
+	dial func(ctx context.Context, next transport.Network, addr string) (net.Conn, error)
+}
+
+func (n dialHook) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	return n.dial(ctx, n.Network, addr)
+}
+
+func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	var broken atomic.Value // address
+	cfg := TwoSites()
+	cfg.Configure = func(cfg *node.Config) {
+		cfg.Network = dialHook{
+			cfg.Network,
+			func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
+				if addr != broken.Load() {
+					return next.Dial(ctx, addr)
+				}
+				conn, proxy := net.Pipe()
+				return conn, proxy.Close()
+			},
+		}
+	}
+	scenario{config: cfg, run: func(c *Cluster) {
+		_, other := c.LeaderSite()
+		jobs := c.startJobs(other, 4)
+		broken.Store(c.Addr(c.Leader()))
+		c.blockInbound(c.Net.Refuse, c.Leader())
+		c.checkSurvivors(jobs)
+	}}.verify(t, 0)
+}
+
+// Slow dials make each side of a partition ignore the other when it heals.
+func TestMembersDoNotIgnoreEachOtherPermanently(t *testing.T) {
+	skipUnderRace(t)
+	cfg := TwoSites()
+	cfg.Configure = func(cfg *node.Config) {
+		cfg.Network = dialHook{
+			cfg.Network,
+			func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
+				pause(ctx, 600*time.Millisecond)
+				return next.Dial(ctx, addr)
+			},
+		}
+	}
+	explore(t, scenario{config: cfg, cost: 6, oneStore: true, run: func(c *Cluster) {
+		for range 3 {
+			c.PartitionSite("a")
+			time.Sleep(c.between(1500*time.Millisecond, 3*time.Second))
+			for _, a := range c.NodesAt("a") {
+				for _, b := range c.NodesAt("b") {
+					c.Net.Break(c.Host(a), c.Host(b))
+				}
+			}
+			c.HealAll()
+			time.Sleep(10 * time.Second)
+		}
+		c.eventually("the cluster is healthy", func() bool {
+			_, serving := c.Serving()
+			return serving && c.Root().Mode == authority.Raft && c.verdict().Health == health.Healthy
+		})
+	}})
 }
