@@ -100,15 +100,11 @@ func (c *Client) StartRun(
 	if err != nil {
 		return run, false, err
 	}
-	run, err = withSlowRetry(
-		ctx,
-		c,
-		fmt.Sprintf("start key %q", key),
-		func(ctx context.Context) (r runs.Run, err error) {
-			r, started, err = b.Start(ctx, l.holderOf(key), noRetry)
-			return r, err
-		},
-	)
+	op := fmt.Sprintf("start key %q", key)
+	run, err = withSlowRetry(ctx, c, op, func(ctx context.Context) (r runs.Run, err error) {
+		r, started, err = b.Start(ctx, l.holderOf(key), noRetry)
+		return r, err
+	})
 	if err == nil && !started && run.Outcome != runs.Completed {
 		err = fmt.Errorf("%w: %v", runs.ErrNotRetried, run)
 	}

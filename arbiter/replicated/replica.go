@@ -78,16 +78,10 @@ func (r *replica) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 // observe records the outcome of a request in last.
 func (r *replica) observe(ctx context.Context, last *result, start time.Time, err error) {
 	failed := errors.Is(err, arbiter.ErrUnreachable) || errors.Is(err, arbiter.ErrUnknown)
-	if _, found := foundInstead(
-		err,
-		0,
-	); !failed || found ||
-		errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister) {
+	_, found := foundInstead(err, 0)
+	if !failed || found || errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister) {
 		err = nil // the store responded
-	} else if errors.Is(
-		ctx.Err(),
-		context.Canceled,
-	) {
+	} else if errors.Is(ctx.Err(), context.Canceled) {
 		return
 	}
 	r.mu.Lock()

@@ -96,11 +96,8 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if response < 0 {
 		return results[max(lost, 0)].err
 	}
-	// Only the version after from shows that no other try was applied.
-	if c, ok := errors.AsType[*arbiter.ConflictError](
-		results[response].err,
-	); ok && lost >= 0 &&
-		c.Found.Version != from+1 {
+	c, conflict := errors.AsType[*arbiter.ConflictError](results[response].err)
+	if conflict && lost >= 0 && c.Found.Version != from+1 { // only that version shows that no other try was applied
 		return &arbiter.UnknownError{Key: key, Found: c.Found, Err: cmp.Or(c.Unwrap(), errOverwritten)}
 	}
 	return results[response].err
