@@ -67,12 +67,8 @@ func (lc *linkChecker) recordRejection(address string) {
 func (lc *linkChecker) admit(id string) error {
 	l := lc.link(id)
 	if l.received.Store(int64(lc.clock.Now())); l.ignored.Load() {
-		return errs.Errorf(
-			leases.ErrInvalid,
-			"%s cannot connect to %s; check its address, load balancer and firewall",
-			lc.cfg.Name,
-			identity.NameOf(id),
-		)
+		const format = "%s cannot connect to %s; check its address, load balancer and firewall"
+		return errs.Errorf(leases.ErrInvalid, format, lc.cfg.Name, identity.NameOf(id))
 	}
 	return nil
 }
