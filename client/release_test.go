@@ -119,7 +119,13 @@ func TestReleaseOutlivesItsContext(t *testing.T) {
 				a := c.client()
 				defer closeClient(t, a)
 				l := acquire(t, a, "x")
-				c.setFault(first(1, "release", f))
+				c.setFault(func(k call) fault {
+					if k.op == "release" && k.n == 1 {
+						return f
+					}
+					// An instant retry could finish before Release sees that its context has ended.
+					return fault{responseDelay: time.Millisecond}
+				})
 				err := l.Release(within(t, 500*time.Millisecond))
 				mustBe(t, "Release", err, leases.ErrUnknownOutcome, context.DeadlineExceeded)
 				if got := time.Since(bubbleStart); got != 500*time.Millisecond {
