@@ -57,6 +57,8 @@ type Store struct {
 	calls *remote.Caller
 	table string // quoted
 
+	reads, writes waitQueue // apart, so that reads still work if the server rejects writes
+
 	poolerAt atomic.Pointer[time.Time] // when the server last rejected a login as a pooler does with tcpSettings
 }
 
@@ -78,7 +80,7 @@ func (s *Store) Plain() bool { return true }
 // Load implements arbiter.Store.
 func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	read := s.statement(selectSQL, []byte(key), nil, nil)
-	if _, err := s.calls.Do(ctx, s.transaction(read)); err != nil {
+	if _, err := s.calls.Do(ctx, s.sharedTransaction(&s.reads, key, read)); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
 	r, err := decode(key, read.result.Rows, nil)
@@ -107,7 +109,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	}
 	// The read is a second statement so that it sees a concurrent write that the first waited for.
 	write, read := s.statement(sql, args...), s.statement(selectSQL, []byte(key), checksum, w.Nonce[:])
-	lost, err := s.calls.Do(ctx, s.transaction(write, read))
+	lost, err := s.calls.Do(ctx, s.sharedTransaction(&s.writes, key, write, read))
 	switch {
 	case err != nil:
 		return remote.Failed(key, err, lost)
@@ -148,37 +150,63 @@ func (s *Store) statement(format string, args ...[]byte) *statement {
 
 // transaction sends the statements together. They commit or fail as one.
 func (s *Store) transaction(statements ...*statement) remote.Request {
+	return s.sharedTransaction(new(waitQueue), "", statements...)
+}
+
+// sharedTransaction is like transaction, for statements on one key. If they must wait for a connection, they join
+// others from q. The pool would otherwise allow only maxConns calls per round trip.
+func (s *Store) sharedTransaction(q *waitQueue, key string, statements ...*statement) remote.Request {
 	return func(ctx context.Context) (remote.Outcome, error) {
-		conn, err := s.pool.Acquire(ctx)
-		if err != nil {
-			return s.connectFailed(err)
-		}
-		var batch pgconn.Batch
-		binary := []int16{1}
-		batch.ExecParams(beginSQL, nil, nil, nil, binary)
-		for _, st := range statements {
-			batch.ExecParams(st.sql, st.args, nil, binary, binary)
-		}
-		results, err := conn.Conn().PgConn().ExecBatch(ctx, &batch).ReadAll()
-		outcome := classify(err)
-		if len(results) > 0 && len(results[0].Rows) > 0 && string(results[0].Rows[0][0]) == "true" {
-			outcome, err = remote.Rejected, errStandby
-		} else if hasCode(err, codeNoTable) {
-			err = arbiter.ErrNoStore
-		}
-		if outcome == remote.Lost || err == errStandby {
-			// The pool would wait for a clean close. After a failover, a new connection may find the primary.
-			_ = conn.Hijack().PgConn().Conn().Close()
-			return outcome, err
-		}
-		conn.Release()
-		if err == nil {
-			for i, st := range statements {
-				st.result = results[i+1]
+		waiting, stop := context.WithCancel(ctx)
+		defer stop()
+		c := &call{ctx: ctx, key: key, statements: statements, stopWaiting: stop, done: make(chan response, 1)}
+		q.add(c)
+		if conn, err := s.pool.Acquire(waiting); err != nil {
+			if q.remove(c) {
+				return s.connectFailed(err)
 			}
+		} else if b := q.takeBatch(c); b != nil {
+			go b.run(func(ctx context.Context, all []*statement) response { return execute(ctx, conn, all) })
+		} else {
+			conn.Release()
 		}
-		return outcome, err
+		select {
+		case r := <-c.done:
+			for i, result := range r.results {
+				statements[i].result = result
+			}
+			return r.outcome, r.err
+		case <-ctx.Done():
+			return remote.Lost, ctx.Err()
+		}
 	}
+}
+
+// execute runs one transaction in one round trip, and then releases or closes conn.
+func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) response {
+	var messages pgconn.Batch
+	binary := []int16{1}
+	messages.ExecParams(beginSQL, nil, nil, nil, binary)
+	for _, st := range statements {
+		messages.ExecParams(st.sql, st.args, nil, binary, binary)
+	}
+	results, err := conn.Conn().PgConn().ExecBatch(ctx, &messages).ReadAll()
+	r := response{outcome: classify(err), err: err}
+	switch {
+	case len(results) > 0 && len(results[0].Rows) > 0 && string(results[0].Rows[0][0]) == "true":
+		r.outcome, r.err = remote.Rejected, errStandby
+	case hasCode(err, codeNoTable):
+		r.err = arbiter.ErrNoStore
+	case err == nil:
+		r.results = results[1:]
+	}
+	if r.outcome == remote.Lost || r.err == errStandby {
+		// The pool would wait for a clean close. After a failover, a new connection may find the primary.
+		_ = conn.Hijack().PgConn().Conn().Close()
+	} else {
+		conn.Release()
+	}
+	return r
 }
 
 // classify maps the error of a transaction to an outcome. Only errors that are known to come before

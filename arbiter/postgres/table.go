@@ -57,19 +57,18 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 		return []check.Finding{check.Fail(name, "not found in this database")}
 	case err != nil:
 		return []check.Finding{check.Fail(name, "%v", err)}
+	case len(query.result.Rows) == 0:
+		return []check.Finding{check.Fail(name, "not found in pg_class")}
 	}
 	table, fsync := check.Pass(name, "%s", s.table), check.Pass("fsync", "on")
-	var connections check.Finding
-	for _, row := range query.result.Rows {
-		if string(row[0]) != "p" {
-			table = check.Fail(name, "unlogged, so a crash empties it; run ALTER TABLE %s SET LOGGED", s.table)
-		}
-		if string(row[1]) != "on" {
-			fsync = check.Warn("fsync", "off: a power failure loses acknowledged writes; turn it on")
-		}
-		connections = checkConnections(string(row[3]))
+	row := query.result.Rows[0]
+	if string(row[0]) != "p" {
+		table = check.Fail(name, "unlogged, so a crash empties it; run ALTER TABLE %s SET LOGGED", s.table)
 	}
-	return []check.Finding{table, fsync, connections}
+	if string(row[1]) != "on" {
+		fsync = check.Warn("fsync", "off: a power failure loses acknowledged writes; turn it on")
+	}
+	return []check.Finding{table, fsync, checkConnections(string(row[3]))}
 }
 
 // checkConnections takes the percentage of the server's connections that are in use.
