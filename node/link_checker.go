@@ -2,10 +2,8 @@ package node
 
 import (
 	"context"
-	"errors"
 	"io"
 	"net"
-	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -76,16 +74,13 @@ func (lc *linkChecker) admit(id string) error {
 // checkedConn is an incoming Raft connection that ends when its member is ignored.
 type checkedConn struct {
 	net.Conn
-	clock clock.Clock
-	link  *link
+	checker *linkChecker
+	peer    string // server ID
 }
 
 func (c checkedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if n > 0 {
-		c.link.received.Store(int64(c.clock.Now()))
-	}
-	if c.link.ignored.Load() {
+	if n > 0 && c.checker.admit(c.peer) != nil {
 		return 0, io.EOF
 	}
 	return n, err
@@ -102,7 +97,7 @@ func (l checkedListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return checkedConn{conn, l.checker.clock, l.checker.link(mux.RaftPeer(conn))}, nil
+	return checkedConn{conn, l.checker, mux.RaftPeer(conn)}, nil
 }
 
 // acceptRaft is for mux.Config.AcceptRaft.
@@ -189,8 +184,10 @@ func (lc *linkChecker) verify(l *link, e directory.Peer) {
 	}
 }
 
-// dial tests whether a member accepts a connection. Its kernel does so however busy it is, so an overloaded leader
-// passes. timely is false if this process was too busy to tell.
+// dial tests whether a new connection reaches a member. timely is false if this process was too busy to tell.
+//
+// The member's kernel accepts however busy it is, but so does a proxy without a backend. So the member must also
+// respond. That gets more time, and needs no turn in any of its queues, so that an overloaded leader passes.
 func (lc *linkChecker) dial(e directory.Peer) (timely bool, _ error) {
 	timeout := max(lc.cfg.ElectionTimeout/3, 3*e.RoundTrip)
 	deadline := time.Now().Add(timeout)
@@ -199,12 +196,12 @@ func (lc *linkChecker) dial(e directory.Peer) (timely bool, _ error) {
 	conn, err := lc.cfg.Network.Dial(ctx, e.Address)
 	if err == nil {
 		defer conn.Close()
-		_ = conn.SetReadDeadline(deadline) // a proxy without a backend accepts and then closes
-		if _, err = conn.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-			return true, nil
-		}
+		deadline = deadline.Add(lc.cfg.ElectionTimeout * 2 / 3)
+		ctx, cancel := context.WithDeadline(lc.ctx, deadline)
+		defer cancel()
+		err = mux.Ping(ctx, conn, e.Address, lc.local.clientTLS())
 	}
-	return time.Since(deadline) <= timeout/4 && lc.ctx.Err() == nil, err
+	return err == nil || time.Since(deadline) <= timeout/4 && lc.ctx.Err() == nil, err
 }
 
 // setIgnored ignores a member because of err, or stops doing so if err is nil.

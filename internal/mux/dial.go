@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -77,6 +78,34 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 		return nil, fmt.Errorf("the server does not support protocol %q", proto)
 	}
 	return &dialedConn{Conn: tlsConn{tc, raw}}, nil
+}
+
+// Ping reports whether a Mux responds on conn, a new connection to addr, before ctx ends. It leaves conn unusable.
+//
+// Ping only starts a TLS handshake, which also passes a proxy that routes by server name. A Mux responds to that
+// at once, even if its handshakes are queued or it uses plaintext. t may be nil.
+func Ping(ctx context.Context, conn net.Conn, addr string, t *tls.Config) error {
+	dial := func(context.Context, string) (net.Conn, error) { return OnQueued(pingConn{conn}, func() {}), nil }
+	switch _, err := Dial(ctx, dial, addr, cmp.Or(t, new(tls.Config)), ProtoGRPC); {
+	case errors.Is(err, errResponded):
+		return nil
+	case ctx.Err() != nil:
+		return errors.New("the connection was accepted, but got no response")
+	default:
+		return errors.New("the connection was accepted, but closed without a response")
+	}
+}
+
+var errResponded = errors.New("the server responded")
+
+// pingConn fails with errResponded as soon as it receives data.
+type pingConn struct{ net.Conn }
+
+func (c pingConn) Read(p []byte) (int, error) {
+	if n, err := c.Conn.Read(p); n == 0 {
+		return 0, err
+	}
+	return 0, errResponded
 }
 
 // DialRaft opens a Raft connection within 5s. It returns a *RejectedError if the server rejects h.

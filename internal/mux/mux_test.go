@@ -3,6 +3,7 @@ package mux_test
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -185,6 +186,40 @@ func TestTLSClientGetsPlaintextNotice(t *testing.T) {
 	conn.SetReadDeadline(time.Now().Add(10 * time.Second))
 	if b, err := io.ReadAll(conn); err != nil || string(b) != "coordd: this port uses plaintext, not TLS\n" {
 		t.Errorf("got %q, %v", b, err)
+	}
+}
+
+func TestPingNeedsNoTurn(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	served, end := make(chan struct{}, slots()+1), make(chan struct{})
+	m := mux.New(mux.Config{Listener: l, AcceptRaft: acceptAll, TLS: &tls.Config{
+		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+			served <- struct{}{}
+			<-end
+			return nil, net.ErrClosed
+		},
+	}})
+	m.Start()
+	defer m.Close()
+	defer close(end)
+	busy := l.Addr().String()
+	for range slots() {
+		go mux.Dial(t.Context(), dialTCP, busy, new(tls.Config), mux.ProtoGRPC)
+		<-served
+	}
+	_, plaintext := start(t, acceptAll)
+	for name, addr := range map[string]string{"busy": busy, "plaintext": plaintext} {
+		conn, err := dialTCP(t.Context(), addr)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		if err := mux.Ping(timeout(t, 10*time.Second), conn, addr, nil); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
 	}
 }
 

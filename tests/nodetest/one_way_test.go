@@ -2,6 +2,7 @@ package nodetest
 
 import (
 	"context"
+	"io"
 	"maps"
 	"net"
 	"slices"
@@ -118,28 +119,34 @@ func (n dialHook) Dial(ctx context.Context, addr string) (net.Conn, error) {
 
 func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
 	skipUnderRace(t)
-	t.Parallel()
-	var broken atomic.Value // address
-	cfg := TwoSites()
-	cfg.Configure = func(cfg *node.Config) {
-		cfg.Network = dialHook{
-			cfg.Network,
-			func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
-				if addr != broken.Load() {
-					return next.Dial(ctx, addr)
+	for name, serve := range map[string]func(net.Conn){
+		"closes":     func(conn net.Conn) { conn.Close() },
+		"drops data": func(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var broken atomic.Value // address
+			cfg := TwoSites()
+			cfg.Configure = func(cfg *node.Config) {
+				dial := func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
+					if addr != broken.Load() {
+						return next.Dial(ctx, addr)
+					}
+					conn, proxy := net.Pipe()
+					go serve(proxy)
+					return conn, nil
 				}
-				conn, proxy := net.Pipe()
-				return conn, proxy.Close()
-			},
-		}
+				cfg.Network = dialHook{cfg.Network, dial}
+			}
+			scenario{config: cfg, run: func(c *Cluster) {
+				_, other := c.LeaderSite()
+				jobs := c.startJobs(other, 4)
+				broken.Store(c.Addr(c.Leader()))
+				c.blockInbound(c.Net.Refuse, c.Leader())
+				c.checkSurvivors(jobs)
+			}}.verify(t, 0)
+		})
 	}
-	scenario{config: cfg, run: func(c *Cluster) {
-		_, other := c.LeaderSite()
-		jobs := c.startJobs(other, 4)
-		broken.Store(c.Addr(c.Leader()))
-		c.blockInbound(c.Net.Refuse, c.Leader())
-		c.checkSurvivors(jobs)
-	}}.verify(t, 0)
 }
 
 // Slow dials make each side of a partition ignore the other when it heals.
