@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -25,8 +26,8 @@ type retrier struct {
 	received bool   // the current try has received data
 }
 
-// slowTryTimeout is longer than a transport waits for one node.
-const slowTryTimeout = 8 * maxRequestTimeout
+// maxTryTimeout is longer than a transport waits for one node.
+const maxTryTimeout = 8 * maxRequestTimeout
 
 // errStopped means that the caller broke out of an iterator. run converts it to nil.
 var errStopped = errors.New("iteration stopped")
@@ -44,7 +45,7 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		start, late := c.clock.Now(), nearDeadline(ctx)
 		limit := tryTimeout(n)
 		if r.slow && n > 0 {
-			limit = slowTryTimeout
+			limit = maxTryTimeout
 		}
 		done, err := try(limit)
 		switch {
@@ -89,7 +90,7 @@ func (o *outage) shouldWarn(start, now clock.Instant) bool {
 }
 
 // tryTimeout returns the timeout after n failures. It grows in case the network is just slow.
-func tryTimeout(n int) time.Duration { return maxRequestTimeout << min(n, 3) }
+func tryTimeout(n int) time.Duration { return retry.Exponential(n, maxRequestTimeout, maxTryTimeout) }
 
 // nearDeadline reports whether a try could fail merely because ctx is about to end. Its error would
 // be less useful than the previous one.

@@ -75,7 +75,7 @@ func (p *pacer) recordRead(took time.Duration) {
 func (p *pacer) recordRoundTrip(took time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	copy(p.roundTrips[:], append(p.roundTrips[1:], took))
+	p.roundTrips[copy(p.roundTrips[:], p.roundTrips[1:])] = took
 }
 
 // record takes the result of any call.
