@@ -14,8 +14,9 @@ import (
 )
 
 const (
-	// maxBatch calls on each connection give a member 200 calls per second at a round trip of 600 ms.
-	maxBatch = 8
+	// A batch has at most maxBatch calls with maxBatchBytes of arguments, so that it fits TCP's initial window.
+	// The server locks each row as its statement arrives, and must not wait a round trip for the rest.
+	maxBatch, maxBatchBytes = 8, 8 << 10
 	// batchAfter is how long a call waits for a connection of its own. In a batch, it shares the others' delays.
 	batchAfter = 10 * time.Millisecond
 )
@@ -31,11 +32,21 @@ type call struct {
 	done        chan response      // has room for the one response
 }
 
+func (c *call) size() (n int) {
+	for _, st := range c.statements {
+		for _, arg := range st.args {
+			n += len(arg)
+		}
+	}
+	return n
+}
+
 // response is the result of some statements. results has one entry for each if err is nil.
 type response struct {
 	results []*pgconn.Result
 	outcome remote.Outcome
 	err     error
+	shared  bool // with other calls, which may have caused err
 }
 
 // waitQueue holds the calls that wait for a connection. It is safe for concurrent use.
@@ -69,13 +80,15 @@ func (q *waitQueue) takeBatch(c *call) batch {
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	b := batch{c}
-	for len(b) < maxBatch && len(q.calls) > 0 && time.Since(q.calls[0].began) >= batchAfter {
-		next := q.calls[0]
-		q.calls = slices.Delete(q.calls, 0, 1)
+	b, size := batch{c}, c.size()
+	q.calls = slices.DeleteFunc(q.calls, func(next *call) bool {
+		if len(b) == maxBatch || time.Since(next.began) < batchAfter || size+next.size() > maxBatchBytes {
+			return false
+		}
 		next.stopWaiting()
-		b = append(b, next)
-	}
+		b, size = append(b, next), size+next.size()
+		return true
+	})
 	return b
 }
 
@@ -90,7 +103,10 @@ func (b batch) run(exec func(context.Context, []*statement) response) {
 	// All members lock rows in the same order, so their batches cannot deadlock.
 	slices.SortStableFunc(b, func(x, y *call) int { return cmp.Compare(x.key, y.key) })
 	var ended atomic.Int32
-	var statements []*statement
+	shared, statements := len(b) > 1, []*statement{{sql: beginSQL}}
+	if shared {
+		statements[0].sql += lockTimeoutSQL
+	}
 	for _, c := range b {
 		statements = append(statements, c.statements...)
 		defer context.AfterFunc(c.ctx, func() {
@@ -100,6 +116,9 @@ func (b batch) run(exec func(context.Context, []*statement) response) {
 		})()
 	}
 	all := exec(ctx, statements)
+	if all.shared = shared; all.err == nil {
+		all.results = all.results[1:]
+	}
 	for _, c := range b {
 		own := all
 		if n := len(c.statements); all.err == nil {

@@ -39,6 +39,8 @@ const (
 	// beginSQL starts every transaction, so that it also holds behind a connection pooler.
 	beginSQL = `SELECT pg_is_in_recovery()::text,
 		set_config('synchronous_commit', 'on', true), set_config('statement_timeout', '5s', true)`
+	// lockTimeoutSQL extends beginSQL, so that one locked row does not delay the other calls of a batch.
+	lockTimeoutSQL = `, set_config('lock_timeout', '100ms', true)`
 )
 
 // tcpSettings make the server release a silent connection and its locks within 5 s. Otherwise those that members
@@ -172,6 +174,10 @@ func (s *Store) sharedTransaction(q *waitQueue, key string, statements ...*state
 		}
 		select {
 		case r := <-c.done:
+			if r.shared && (r.outcome == remote.Rejected || r.outcome == remote.Retryable) {
+				q = new(waitQueue) // retry alone
+				return remote.Retryable, r.err
+			}
 			for i, result := range r.results {
 				statements[i].result = result
 			}
@@ -182,11 +188,10 @@ func (s *Store) sharedTransaction(q *waitQueue, key string, statements ...*state
 	}
 }
 
-// execute runs one transaction in one round trip, and then releases or closes conn.
+// execute runs one transaction, which starts with beginSQL, in one round trip. It then releases or closes conn.
 func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) response {
 	var messages pgconn.Batch
 	binary := []int16{1}
-	messages.ExecParams(beginSQL, nil, nil, nil, binary)
 	for _, st := range statements {
 		messages.ExecParams(st.sql, st.args, nil, binary, binary)
 	}
@@ -198,7 +203,7 @@ func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) r
 	case hasCode(err, codeNoTable):
 		r.err = arbiter.ErrNoStore
 	case err == nil:
-		r.results = results[1:]
+		r.results = results
 	}
 	if r.outcome == remote.Lost || r.err == errStandby {
 		// The pool would wait for a clean close. After a failover, a new connection may find the primary.
