@@ -167,15 +167,18 @@ func (lc *linkChecker) servesWithout(id string, servers []raft.Server) bool {
 
 // verify ignores a member if two dials fail, and stops doing so if one succeeds.
 func (lc *linkChecker) verify(l *link, e directory.Peer) {
-	timely, err := lc.dial(e)
+	// A longer wait would leave too little of the leases for a takeover.
+	respondBy := time.Now().Add(lc.cfg.ElectionTimeout * 5 / 3)
+	timely, err := lc.dial(e, respondBy)
 	if timely && err != nil && !l.ignored.Load() {
 		var probe sync.WaitGroup
+		began := time.Now()
 		if lc.driver.inUse() { // a follower rarely writes, so it may not know that it cannot take over
 			probe.Go(lc.driver.probe)
 		}
-		timely, err = lc.dial(e)
+		timely, err = lc.dial(e, respondBy)
 		if probe.Wait(); !lc.seemsOneWay(l) ||
-			lc.driver.inUse() && !lc.driver.writes.Succeeded(lc.cfg.ElectionTimeout) {
+			lc.driver.inUse() && !lc.driver.writes.Succeeded(time.Since(began)+lc.cfg.ElectionTimeout/2) {
 			return
 		}
 	}
@@ -186,17 +189,18 @@ func (lc *linkChecker) verify(l *link, e directory.Peer) {
 
 // dial tests whether a new connection reaches a member. timely is false if this process was too busy to tell.
 //
-// The member's kernel accepts however busy it is, but so does a proxy without a backend. So the member must also
-// respond. That gets more time, and needs no turn in any of its queues, so that an overloaded leader passes.
-func (lc *linkChecker) dial(e directory.Peer) (timely bool, _ error) {
-	timeout := max(lc.cfg.ElectionTimeout/3, 3*e.RoundTrip)
+// The member's kernel accepts at once, but so does a proxy without a backend. So the member must also respond. That
+// needs no turn in any of its queues, and may take until respondBy, because it may be overloaded.
+func (lc *linkChecker) dial(e directory.Peer, respondBy time.Time) (timely bool, _ error) {
+	least := lc.cfg.ElectionTimeout / 3
+	timeout := min(max(least, 3*e.RoundTrip), lc.cfg.ElectionTimeout) // the last probe may have been unusually slow
 	deadline := time.Now().Add(timeout)
 	ctx, cancel := context.WithDeadline(lc.ctx, deadline)
 	defer cancel()
 	conn, err := lc.cfg.Network.Dial(ctx, e.Address)
 	if err == nil {
 		defer conn.Close()
-		deadline = deadline.Add(lc.cfg.ElectionTimeout * 2 / 3)
+		deadline = time.Now().Add(max(least, time.Until(respondBy)))
 		ctx, cancel := context.WithDeadline(lc.ctx, deadline)
 		defer cancel()
 		err = mux.Ping(ctx, conn, e.Address, lc.local.clientTLS())

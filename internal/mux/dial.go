@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -92,20 +93,23 @@ func Ping(ctx context.Context, conn net.Conn, addr string, t *tls.Config) error 
 	case ctx.Err() != nil:
 		return errors.New("the connection was accepted, but got no response")
 	default:
-		return errors.New("the connection was accepted, but closed without a response")
+		return errors.New("the connection was accepted, but ended without a member's response")
 	}
 }
 
 var errResponded = errors.New("the server responded")
 
-// pingConn fails with errResponded as soon as it receives data.
+// pingConn fails at its first read, with errResponded if that returns the start of a Mux's response.
 type pingConn struct{ net.Conn }
 
 func (c pingConn) Read(p []byte) (int, error) {
-	if n, err := c.Conn.Read(p); n == 0 {
-		return 0, err
+	n, err := c.Conn.Read(p)
+	for _, response := range [][]byte{tlsHandshake, queuedAlert, plaintextNotice} {
+		if n > 0 && bytes.HasPrefix(response, p[:min(n, len(response))]) {
+			return 0, errResponded
+		}
 	}
-	return 0, errResponded
+	return 0, cmp.Or(err, io.EOF) // a proxy may report an error of its own
 }
 
 // DialRaft opens a Raft connection within 5s. It returns a *RejectedError if the server rejects h.

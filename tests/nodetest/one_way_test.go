@@ -122,11 +122,16 @@ func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
 	for name, serve := range map[string]func(net.Conn){
 		"closes":     func(conn net.Conn) { conn.Close() },
 		"drops data": func(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) },
+		"sends an alert": func(conn net.Conn) {
+			go conn.Write([]byte{21, 3, 3, 0, 2, 2, 112}) // fatal: unrecognized_name
+			_, _ = io.Copy(io.Discard, conn)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var broken atomic.Value // address
 			cfg := TwoSites()
+			cfg.SiteRoundTrip = 150 * time.Millisecond
 			cfg.Configure = func(cfg *node.Config) {
 				dial := func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
 					if addr != broken.Load() {
