@@ -297,6 +297,27 @@ func TestResultIsRetriedUntilItIsListed(t *testing.T) {
 	}
 }
 
+func TestRecordedResultIsConfirmedWhileTheListHangs(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFixture()
+		h := f.grant("k")
+		f.Start(t.Context(), h, false)
+		f.arbiter.SetPlan(func(c faulty.Call) (fault faulty.Fault) {
+			if strings.Contains(c.Key, "/jobs/") {
+				fault.Kind, fault.Before = faulty.Unreachable, func(ctx context.Context) { <-ctx.Done() }
+			}
+			return fault
+		})
+		f.Finish(t.Context(), h, 1, runs.Result{})
+		f.now = f.now.Add(listPatience)
+		try, cancel := context.WithTimeout(t.Context(), 8*time.Second) // as in the clients
+		defer cancel()
+		if _, err := f.Finish(try, h, 1, runs.Result{}); err != nil || try.Err() != nil {
+			t.Errorf("got %v with the try's error %v, want a confirmation in time", err, try.Err())
+		}
+	})
+}
+
 func TestAThousandJobsAreDueAtOnce(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFixture()

@@ -256,8 +256,12 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return r, err
 	}
 	// The caller retries for a while, because the list could otherwise report the job as overdue.
-	if err := s.summarize(ctx, h.Name, r); errors.Is(err, leases.ErrUnavailable) &&
-		s.now().Sub(r.FinishedAt).Abs() < listPatience {
+	patient := s.now().Sub(r.FinishedAt).Abs() < listPatience
+	if !patient { // respond before the caller's try ends, or it would retry forever
+		ctx, cancel = context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+	}
+	if err := s.summarize(ctx, h.Name, r); patient && errors.Is(err, leases.ErrUnavailable) {
 		return r, unknownOutcome("the result is recorded, but not yet listed", err)
 	}
 	return r, nil
