@@ -33,7 +33,8 @@ var memberProblems = []struct {
 	{
 		func(m member) bool { return !m.Reachable && m.partitioned },
 		"network partition: the arbiter shows %s running but unreachable",
-		"repair the network; in fallback mode, coordd failover --to raft --force gives up the other side",
+		"repair the network or the members' load balancer; " +
+			"in fallback mode, coordd failover --to raft --force gives up the other side",
 	},
 	{
 		func(m member) bool { return m.Reachable && m.Excluded },
