@@ -129,29 +129,82 @@ func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var broken atomic.Value // address
-			cfg := TwoSites()
+			cfg, leader := proxiedLeader()
 			cfg.SiteRoundTrip = 150 * time.Millisecond
-			cfg.Configure = func(cfg *node.Config) {
-				dial := func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
-					if addr != broken.Load() {
-						return next.Dial(ctx, addr)
-					}
-					conn, proxy := net.Pipe()
-					go serve(proxy)
-					return conn, nil
-				}
-				cfg.Network = dialHook{cfg.Network, dial}
-			}
 			scenario{config: cfg, run: func(c *Cluster) {
 				_, other := c.LeaderSite()
-				jobs := c.startJobs(other, 4)
-				broken.Store(c.Addr(c.Leader()))
+				jobs, addr := c.startJobs(other, 4), c.Addr(c.Leader())
+				leader.Store(&proxy{addr: addr, delay: 400 * time.Millisecond}) // must not lengthen the dials
+				time.Sleep(3 * time.Second)
+				leader.Store(&proxy{addr: addr, serve: serve})
 				c.blockInbound(c.Net.Refuse, c.Leader())
 				c.checkSurvivors(jobs)
 			}}.verify(t, 0)
 		})
 	}
+}
+
+func TestSlowLeaderIsNotIgnored(t *testing.T) {
+	skipUnderRace(t)
+	t.Parallel()
+	cfg, leader := proxiedLeader()
+	scenario{config: cfg, run: func(c *Cluster) {
+		before := c.Leader()
+		leader.Store(&proxy{addr: c.Addr(before), delay: 1200 * time.Millisecond})
+		time.Sleep(15 * time.Second)
+		leader.Store(nil)
+		time.Sleep(2 * time.Second) // until the delayed writes have ended
+		if c.Leader() != before {
+			c.Violationf("%s lost the leadership", c.Host(before))
+		}
+	}}.verify(t, 0)
+}
+
+// proxy is a fault of the connections from members to one address.
+type proxy struct {
+	addr  string
+	delay time.Duration  // of each write
+	serve func(net.Conn) // if set, new connections go here instead
+}
+
+// proxiedLeader returns TwoSites, and the place for a proxy.
+func proxiedLeader() (Config, *atomic.Pointer[proxy]) {
+	cfg, current := TwoSites(), new(atomic.Pointer[proxy])
+	dial := func(ctx context.Context, next transport.Network, addr string) (net.Conn, error) {
+		if p := current.Load(); p != nil && p.addr == addr && p.serve != nil {
+			conn, other := net.Pipe()
+			go p.serve(other)
+			return conn, nil
+		}
+		conn, err := next.Dial(ctx, addr)
+		if err != nil {
+			return nil, err
+		}
+		open, end := context.WithCancel(context.Background())
+		return proxiedConn{conn, addr, current, open, end}, nil
+	}
+	cfg.Configure = func(cfg *node.Config) { cfg.Network = dialHook{cfg.Network, dial} }
+	return cfg, current
+}
+
+type proxiedConn struct {
+	net.Conn
+	addr  string
+	proxy *atomic.Pointer[proxy]
+	open  context.Context // ends with Close
+	end   context.CancelFunc
+}
+
+func (c proxiedConn) Close() error {
+	c.end()
+	return c.Conn.Close()
+}
+
+func (c proxiedConn) Write(b []byte) (int, error) {
+	if p := c.proxy.Load(); p != nil && p.addr == c.addr {
+		pause(c.open, p.delay)
+	}
+	return c.Conn.Write(b)
 }
 
 // Slow dials make each side of a partition ignore the other when it heals.
