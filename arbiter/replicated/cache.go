@@ -25,6 +25,7 @@ type entry struct {
 	records []record  // by replica
 	owned   *proposal // this node's last write, whose ballot it may use again (P3)
 	reached bool      // the last round found a majority
+	passed  ballot    // this node's last ballot, or the last that it waited for
 	bytes   int
 }
 

@@ -16,11 +16,10 @@ import (
 // register runs the Paxos rounds of one call.
 type register struct {
 	*Store
-	key    string
-	sent   bool          // a store may have accepted the call's write
-	turn   chan struct{} // set while this call may take ballots
-	passed ballot        // the call's last ballot, or the last that it waited for
-	waits  int
+	key   string
+	sent  bool          // a store may have accepted the call's write
+	turn  chan struct{} // set while this call may take ballots
+	waits int
 }
 
 // lock waits until no other call of this node may take a ballot for the key, since they would only refuse each
@@ -160,8 +159,10 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 		return set, p, err
 	}
 	b := ballot{Generation: set.Generation, ID: rand.Uint64()}
-	g.cache.with(g.key, func(e *entry) { b.Round = promised(e.in(set), set).Round + 1 })
-	g.passed = b
+	g.cache.with(g.key, func(e *entry) {
+		b.Round = promised(e.in(set), set).Round + 1
+		e.passed = b
+	})
 	var started atomic.Bool // giving up now would leave the other writer's value blocked and unfinished
 	records, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
 		switch order := r.Promised.compare(b); {
@@ -195,23 +196,23 @@ func (g *register) accept(ctx context.Context, set marker, p proposal) error {
 	return err
 }
 
-// yield waits if another node has obtained a promise and not used it yet, and reports whether it did. It waits once
-// per ballot, because that node may have failed: for one to two round trips, and longer each time.
-func (g *register) yield(ctx context.Context) bool {
+// yield waits if another node has obtained a promise and not used it yet, and reports whether it did. It waits for
+// one to two round trips, and longer each time. The node waits once per ballot, even across calls, because the other
+// may have failed. A caller with a short deadline would otherwise never get further.
+func (g *register) yield(ctx context.Context) (pending bool) {
 	set := g.current()
-	var pending ballot
 	g.cache.with(g.key, func(e *entry) {
-		if records := e.in(set); promised(records, set).compare(highest(records).Ballot) > 0 {
-			pending = promised(records, set)
+		records := e.in(set)
+		if b := promised(records, set); b.Round > 0 && b != e.passed && b.compare(highest(records).Ballot) > 0 {
+			pending, e.passed = true, b
 		}
 	})
-	if pending.Round == 0 || pending == g.passed {
-		return false
+	if pending {
+		trip := time.Duration(g.roundTrip.Load()) + time.Millisecond
+		sleep(ctx, trip+rand.N(trip<<min(g.waits, 3)))
+		g.waits++
 	}
-	trip := time.Duration(g.roundTrip.Load()) + time.Millisecond
-	sleep(ctx, trip+rand.N(trip<<min(g.waits, 3)))
-	g.passed, g.waits = pending, g.waits+1
-	return true
+	return pending
 }
 
 // sleep waits for d or until ctx ends.

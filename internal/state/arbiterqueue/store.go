@@ -18,6 +18,9 @@ const (
 	minCallTime = 2 * time.Second
 	// maxRequestCall ends a request that makes no progress, so that its client has time to try another member.
 	maxRequestCall = 3 * time.Second
+	// A replicated write may need callRoundTrips. If the arbiter is slow, both limits above grow to allow them, up to
+	// maxSlowCall. A write that is cut off leaves a promise, which makes the next one take even longer.
+	callRoundTrips, maxSlowCall = 10, 7 * time.Second
 )
 
 var errBusy = errors.New("too many calls for clients are waiting for the arbiter")
@@ -54,11 +57,16 @@ func WithRequest(ctx context.Context) context.Context {
 }
 
 // limitCall returns the context for one call, which may belong to a request.
-func limitCall(ctx context.Context) (context.Context, context.CancelFunc) {
+func (l *Limiter) limitCall(ctx context.Context) (context.Context, context.CancelFunc) {
 	if ctx.Value(requestKey{}) == nil {
 		return ctx, func() {}
 	}
-	return context.WithTimeout(ctx, maxRequestCall)
+	return context.WithTimeout(ctx, l.callTime(maxRequestCall))
+}
+
+// callTime returns how long a call may need, but at least the given time.
+func (l *Limiter) callTime(least time.Duration) time.Duration {
+	return min(max(least, callRoundTrips*l.RoundTrip()), maxSlowCall)
 }
 
 // Limit returns a store whose calls wait in l.
@@ -73,7 +81,7 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if err := s.limiter.enter(ctx, Normal); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
-	ctx, cancel := limitCall(ctx)
+	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
 	r, ok := s.limiter.run(ctx, s.limiter.pacer.slowRead(), func(ctx context.Context) (r result) {
 		began := time.Now()
@@ -92,7 +100,7 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 	if err := s.limiter.enter(ctx, Urgent); err != nil { // a write follows a read
 		return arbiter.Unreachable(key, err)
 	}
-	ctx, cancel := limitCall(ctx)
+	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
 	w.Data = slices.Clone(w.Data) // the call may outlast this method
 	r, ok := s.limiter.run(ctx, minCallTime, func(ctx context.Context) result {
@@ -191,7 +199,7 @@ func (l *Limiter) run(ctx context.Context, slow time.Duration, call func(context
 		return r, true
 	case <-ctx.Done():
 	}
-	if left := minCallTime - time.Since(began); left > 0 {
+	if left := l.callTime(minCallTime) - time.Since(began); left > 0 {
 		time.AfterFunc(left, func() { cancel(nil) })
 		return result{}, false
 	}

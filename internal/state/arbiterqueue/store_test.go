@@ -137,6 +137,27 @@ func TestDistanceIsNotOverload(t *testing.T) {
 	})
 }
 
+func TestCallsToADistantArbiterAreNotCutOff(t *testing.T) {
+	const roundTrip = 600 * time.Millisecond
+	bubble.Test(t, func(t *testing.T) {
+		l := New(t.Context(), func(context.Context) string { return "" })
+		p, _ := newPool(t, roundTrip)
+		for range 3 {
+			_, _ = l.Observe(p).Load(t.Context(), "k")
+		}
+		p.roundTrip *= 6 // as for a replicated write after an abandoned one
+		if _, err := l.Limit(p).Load(WithRequest(t.Context()), "k"); err != nil {
+			t.Error(err)
+		}
+		short, cancel := context.WithTimeout(t.Context(), roundTrip)
+		defer cancel()
+		_, _ = l.Limit(p).Load(short, "k")
+		if time.Sleep(maxSlowCall); p.canceled.Load() > 0 {
+			t.Error("a call was canceled")
+		}
+	})
+}
+
 func TestOrderWithinARule(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		_, s := newPool(t, 100*time.Millisecond)
