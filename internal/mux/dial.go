@@ -81,13 +81,14 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	return &dialedConn{Conn: tlsConn{tc, raw}}, nil
 }
 
-// Ping reports whether a Mux responds on conn, a new connection to addr, before ctx ends. It leaves conn unusable.
+// Ping returns nil if a Mux responds on conn, a new connection to addr, before ctx ends. It leaves conn unusable.
 //
 // Ping only starts a TLS handshake, which also passes a proxy that routes by server name. A Mux responds to that
 // at once, even if its handshakes are queued or it uses plaintext. t may be nil.
 func Ping(ctx context.Context, conn net.Conn, addr string, t *tls.Config) error {
 	dial := func(context.Context, string) (net.Conn, error) { return OnQueued(pingConn{conn}, func() {}), nil }
-	switch _, err := Dial(ctx, dial, addr, cmp.Or(t, new(tls.Config)), ProtoGRPC); {
+	t = cmp.Or(t, &tls.Config{ServerName: "coordd"}) // without TLS, addr need not have a host name
+	switch _, err := Dial(ctx, dial, addr, t, ProtoGRPC); {
 	case errors.Is(err, errResponded):
 		return nil
 	case ctx.Err() != nil:
