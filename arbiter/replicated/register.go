@@ -193,7 +193,8 @@ func (g *register) newBallot(set marker) ballot {
 }
 
 // prepare obtains promises for a new ballot, and returns the current value with that ballot (P1). A store
-// with a version above limit refuses, unless another has already promised.
+// refuses if it has a version above limit, or if another writer was first in this round, unless another store has
+// already promised.
 func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set marker, p proposal, err error) {
 	if set, err = g.set(ctx); err != nil {
 		return set, p, err
@@ -201,8 +202,9 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 	b := g.newBallot(set)
 	var started atomic.Bool // giving up now would leave the other writer's value blocked and unfinished
 	records, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
+		late := r.Accepted.Version > limit || r.Promised.Generation == b.Generation && r.Promised.Round == b.Round
 		switch order := r.Promised.compare(b); {
-		case order > 0 || order < 0 && r.Accepted.Version > limit && !started.Load():
+		case order > 0 || order < 0 && late && !started.Load():
 			return false, errRefused
 		case !g.rules.On(rules.BallotPromised), order == 0:
 			started.Store(true)

@@ -51,6 +51,7 @@ type Machine struct {
 
 	reading       bool
 	readStart     clock.Instant // start of the latest read
+	readTime      time.Duration // of the latest successful read, up to L/5
 	nextRead      clock.Instant
 	inflight      *Swap
 	nextTry       clock.Instant // earliest retry of a failed write
@@ -170,7 +171,8 @@ func (m *Machine) wake(now clock.Instant) clock.Instant {
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
 	if m.known && m.mayTakeOver(now) {
-		if m.readStart.Before(m.windowsClosed) && m.windowsClosed < due {
+		// A poll that is still in progress then would delay the takeover by a round trip.
+		if m.readStart.Before(m.windowsClosed) && m.windowsClosed < max(due, now).Add(m.readTime) {
 			due = m.windowsClosed // if this read fails, regular polling resumes
 		}
 	}
@@ -186,6 +188,7 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 	m.reading = false
 	if err == nil {
 		m.observe(sent, now, reg)
+		m.readTime = min(now.Sub(sent), m.lease()/5)
 	} else if errors.Is(err, arbiter.ErrDamaged) {
 		m.rootErr = err
 	}

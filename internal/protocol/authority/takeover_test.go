@@ -37,6 +37,25 @@ func TestTakeoverWaitsForAuthorityLease(t *testing.T) {
 	}
 }
 
+func TestPollDoesNotDelayTakeover(t *testing.T) {
+	for trip := lease / 100; trip <= lease/5; trip += lease / 100 {
+		w := newHarness(t)
+		w.raftRoot()
+		b := w.node("b").asFollower()
+		for due := start.Add(trip + takeoverDelay); w.now < due; {
+			actions, wake := b.Next(w.now, b.state)
+			sent := w.now
+			if !slices.Contains(actions, Action(Load{})) {
+				w.now = wake
+			} else if w.advance(trip); w.now > due {
+				t.Errorf("round trip %v: a poll ended %v after the takeover was due", trip, w.now.Sub(due))
+			} else {
+				b.Loaded(sent, w.now, w.reg, nil)
+			}
+		}
+	}
+}
+
 // A leader with a lower term than the root register's owner gets no window. It takes over itself
 // only if it is the sole voter (V11).
 func TestSoleVoterWithoutWindowTakesOver(t *testing.T) {
