@@ -29,6 +29,8 @@ SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
 # A process then uses only one core, so two run at once.
 RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
+# These have hundreds of clients, and are too slow for the fast tier.
+LARGE_SCENARIOS := ReconnectStorm|LeaveStrandedSite|LostOnlyTheLeader
 # The race detector has nothing to check in these.
 NO_RACE := ./tests/arch ./tests/deploytest
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(NO_RACE)),$(shell go list ./...))
@@ -117,6 +119,7 @@ test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
 	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
 	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
+	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '$(LARGE_SCENARIOS)' $(SCENARIOS)
 	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
@@ -181,6 +182,7 @@ func TestStandbyIsKeptThroughABalancer(t *testing.T) {
 // A site has lost the others and cannot take over, but the balancer still reaches it. With many
 // clients, each new connection is as likely to lead there as to a survivor, and members queue them.
 func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
+	tier.Require(t, tier.Integration) // see LARGE_SCENARIOS in the Makefile
 	skipUnderRace(t)
 	threeSites := TwoSites()
 	threeSites.Nodes, threeSites.Sites = 5, append(threeSites.Sites, "c")
@@ -209,6 +211,7 @@ func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
 
 // The follower still reaches a majority, so it could expect an election and queue its clients.
 func TestJobsLeaveAFollowerThatHasLostOnlyTheLeader(t *testing.T) {
+	tier.Require(t, tier.Integration) // see LARGE_SCENARIOS in the Makefile
 	skipUnderRace(t)
 	explore(t, scenario{cost: 30, oneStore: true, run: func(c *Cluster) {
 		jobs, leader := c.startBalancedJobs("", 300), c.Leader()
