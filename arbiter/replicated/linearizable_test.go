@@ -190,9 +190,8 @@ type scenario struct {
 }
 
 var scenarios = map[string]scenario{
-	"fixed":     {[]int{a, b, c}, false, func(*history) {}},
-	"one store": {[]int{a}, false, func(*history) {}},
-	"wipe":      {[]int{a, b, c}, false, func(h *history) { h.sites[a].wipe() }},
+	"fixed": {[]int{a, b, c}, false, func(*history) {}},
+	"wipe":  {[]int{a, b, c}, false, func(h *history) { h.sites[a].wipe() }},
 	"foreign": {[]int{a, b, c}, false, func(h *history) {
 		other := []Replica{h.replica(d), {Store: arbiter.NewMemory()}}
 		h.must(Init(h.Context(), other, Options{}))

@@ -1,7 +1,6 @@
 package replicated
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -115,8 +114,7 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 	var current bool // the last round found the expected version
 	g.cache.with(g.key, func(e *entry) {
 		records := e.in(set)
-		p = highest(records)
-		current = e.reached && p.matches(from, w)
+		current = e.reached && highest(records).matches(from, w)
 		if e.owned != nil && e.owned.matches(from, w) && e.owned.Ballot.compare(promised(records, set)) >= 0 {
 			owned = e.owned
 		}
@@ -129,12 +127,6 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 			if p, err = g.load(ctx); err != nil || !p.matches(from, w) {
 				return p, err
 			}
-		}
-		if only := g.current(); len(only.Members) == 1 {
-			if p, err = g.swapInOnlyStore(ctx, only, *cmp.Or(owned, &p), w); !errors.Is(err, errRefused) {
-				return p, err
-			}
-			continue
 		}
 		switch {
 		case owned != nil:
@@ -160,38 +152,6 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 	}
 }
 
-// swapInOnlyStore applies w if the only store of a set still holds old. P1 and P2 then form one conditional write,
-// so no writer waits for another's promise (P11).
-func (g *register) swapInOnlyStore(ctx context.Context, set marker, old proposal, w arbiter.Write) (proposal, error) {
-	p := old.apply(w)
-	p.Ballot = g.newBallot(set)
-	_, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
-		switch {
-		case r.Accepted.compare(p) == 0:
-			return false, nil
-		case r.Accepted.compare(old) != 0 || r.Promised.compare(p.Ballot) > 0:
-			return false, errRefused
-		}
-		r.Promised, r.Accepted = p.Ballot, p
-		return true, nil
-	})
-	g.sent = g.sent || !errors.Is(err, errConflict)
-	if err == nil {
-		g.cache.with(g.key, func(e *entry) { e.owned = &p })
-	}
-	return p, err
-}
-
-// newBallot returns a ballot above all that this node has seen.
-func (g *register) newBallot(set marker) ballot {
-	b := ballot{Generation: set.Generation, ID: rand.Uint64()}
-	g.cache.with(g.key, func(e *entry) {
-		b.Round = promised(e.in(set), set).Round + 1
-		e.passed = b
-	})
-	return b
-}
-
 // prepare obtains promises for a new ballot, and returns the current value with that ballot (P1). A store
 // refuses if it has a version above limit, or if another writer was first in this round, unless another store has
 // already promised.
@@ -199,7 +159,11 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 	if set, err = g.set(ctx); err != nil {
 		return set, p, err
 	}
-	b := g.newBallot(set)
+	b := ballot{Generation: set.Generation, ID: rand.Uint64()}
+	g.cache.with(g.key, func(e *entry) {
+		b.Round = promised(e.in(set), set).Round + 1
+		e.passed = b
+	})
 	var started atomic.Bool // giving up now would leave the other writer's value blocked and unfinished
 	records, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
 		late := r.Accepted.Version > limit || r.Promised.Generation == b.Generation && r.Promised.Round == b.Round

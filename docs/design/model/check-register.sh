@@ -6,7 +6,6 @@ rows='
 -  | two writers and a reader                               | -DWRITERS=2 -DREADERS=1 -DWRITES=2
 -  | two writers, three writes                              | -DWRITERS=2 -DREADERS=0 -DWRITES=3
 -  | three writers                                          | -DWRITERS=3 -DREADERS=0 -DWRITES=2
--  | one store: two writers and a reader                    | -DWRITERS=2 -DREADERS=1 -DWRITES=3 -DSINGLE
 -  | a store is wiped: two writers                          | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DWIPE
 -  | a store is wiped: writer and reader                    | -DWRITERS=1 -DREADERS=1 -DWRITES=2 -DWIPE
 -  | a foreign store: writer and reader                     | -DWRITERS=1 -DREADERS=1 -DWRITES=2 -DFOREIGN
@@ -36,7 +35,6 @@ I9 | no rewrite between two additions (P9)                  | -DWRITERS=1 -DREAD
 I9 | three stores to one in one step (P9)                   | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DM_JUMP
 I9 | reads ignore the generation (P8)                       | -DWRITERS=2 -DREADERS=1 -DWRITES=1 -DM_FENCE -DSHRINK
 I9 | records do not name their store (P10)                  | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DM_OWNER -DFOREIGN
-I9 | the only store is written without a comparison (P11)   | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DM_BLIND -DSINGLE
 '
 [ $full ] && rows="$rows
 -  | large: A, AB, ABC: two writers                         | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DGROW

@@ -7,7 +7,7 @@
  * a late request. A step at a store is atomic because it is a conditional write on the record.
  *
  * WIPE empties any one store at any time, and FOREIGN puts another arbiter's store at its address.
- * SHRINK, GROW, REPLACE and DETOUR change the set of stores twice. SINGLE has one store. */
+ * SHRINK, GROW, REPLACE and DETOUR change the set of stores twice. */
 #ifndef WRITERS
 #define WRITERS 2
 #endif
@@ -28,9 +28,6 @@
 #define SET(g) (g == 1 -> 7 : (g == 2 -> 3 : 5))
 #elif defined(M_JUMP) /* ABC to B in one step */
 #define SET(g) (g == 1 -> 7 : 2)
-#elif defined(SINGLE)
-#define SET(g) 1
-#define FIXED
 #else
 #define SET(g) 7
 #define FIXED
@@ -158,39 +155,21 @@ inline prepare() {
   od
 }
 
-inline replace() { /* P11: top and topBallot are from an earlier read */
-  if
-#ifdef M_BLIND
-  :: promised[s] < b
-#else
-  :: promised[s] < b && ballot[s] == topBallot && VERSION(chain[s]) == VERSION(top)
-#endif
-  :: else -> STOP
-  fi;
-  top = top * 4 + w; topBallot = 0; accept(false)
-}
-
 #define LOCALS byte g, b, s, done, agree, top, topBallot, floor, armed, w
 
 proctype writer(byte id) {
   LOCALS;
   atomic { begin(); b = 4 * g + id };
-  if
-  :: prepare();
-     atomic {
-       if
-       :: writes < WRITES -> writes++; w = writes; top = top * 4 + w /* the version matches */
-       :: true -> /* a conflict, or a Load that needs a ballot: write the value back unchanged */
+  prepare();
+  atomic {
+    if
+    :: writes < WRITES -> writes++; w = writes; top = top * 4 + w /* the version matches */
+    :: true -> /* a conflict, or a Load that needs a ballot: write the value back unchanged */
 #ifdef M_NOREWRITE
-         result(top);
+      result(top);
 #endif
-       fi
-     }
-  :: atomic {
-       COUNT(SET(g)) == 1 && writes < WRITES -> pick(); note(); s = 0; done = 0; agree = 0; writes++; w = writes
-     };
-     WRITE(replace())
-  fi;
+    fi
+  };
   do
   :: WRITE(accept(false))
   :: atomic { MAJORITY(done) -> result(top); done = 0; w = 0 };
