@@ -24,7 +24,6 @@ import (
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
-	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
 )
@@ -79,17 +78,12 @@ func (ls *listeners) open(ctx context.Context) error {
 	return ls.listenHTTP(ctx)
 }
 
-// enforceRevocations closes the connections that each reload of the policy revokes, and replaces the keys
-// that their owners may know.
+// enforceRevocations closes the connections that each reload of the policy revokes.
 func (ls *listeners) enforceRevocations() {
-	for enforced := auth.NoRevocations; ; {
-		reloaded, revocations := ls.cfg.Policy.Reloaded(), ls.cfg.Policy.Revocations()
+	for {
+		reloaded := ls.cfg.Policy.Reloaded()
 		if closed := ls.gate.CloseRevoked(); closed > 0 {
 			ls.log.Warn("closed the connections of revoked certificates", "connections", closed)
-		}
-		if revocations != enforced {
-			enforced = revocations
-			ls.gate.ReplaceTicketKeys()
 		}
 		select {
 		case <-reloaded:

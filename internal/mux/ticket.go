@@ -17,8 +17,6 @@ import (
 const (
 	ticketPrefix = "coordd-ticket/"
 	memberGroup  = "members"
-	// outdatedGroup has the tickets that fail the check of TicketKeys. Each source counts as one of its clients.
-	outdatedGroup = "outdated"
 )
 
 // NoTicket takes the place of a ticket for a client that holds no lease. A busy member fails its handshake with
@@ -29,9 +27,8 @@ const NoTicket = "coordd-new"
 // outlives those credentials, so a flood with it must not delay the rest of the group.
 type ticketID struct{ group, client string }
 
-// ticketFormat captures the two parts of a ticketID, and their MAC with the issuer's key. A MAC of all three with
-// the cluster's secret follows.
-var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{8})[0-9a-f]{24}$`)
+// ticketFormat captures the two parts of a ticketID, which a MAC follows.
+var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{8})([0-9a-f]{8})[0-9a-f]{24}$`)
 
 // TicketFor returns the reconnect ticket for the subject of an authenticated connection, given its LocalAddr.
 // It returns "" if the connection has no Gate, or the Gate has no key yet.
@@ -75,8 +72,7 @@ func ticketToPresent(ctx context.Context, conn net.Conn) string {
 func (g *Gate) ticket(group, client string) string {
 	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule or subject.
 	secret := g.Secret()
-	id := fmt.Sprintf("%x%x", ticketMAC(secret, "group "+group)[:2], ticketMAC(secret, "client "+client)[:2])
-	return g.sign(id + issuerMAC(g.TicketKeys().Own(), id))
+	return g.sign(fmt.Sprintf("%x%x", ticketMAC(secret, "group "+group)[:4], ticketMAC(secret, "client "+client)[:4]))
 }
 
 func (g *Gate) sign(id string) string {
@@ -101,16 +97,12 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 		return false
 	}
 	parts := ticketFormat.FindStringSubmatch(protos[i])
-	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]+parts[2]+parts[3]))) {
+	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]+parts[2]))) {
 		return false
-	}
-	id := ticketID{parts[1], parts[2]}
-	if !c.gate.TicketKeys().verify(id.group+id.client, parts[3]) {
-		id = ticketID{outdatedGroup, c.source}
 	}
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
-	c.ticket = id
+	c.ticket = ticketID{parts[1], parts[2]}
 	c.admitted.Store(true)
 	return true
 }

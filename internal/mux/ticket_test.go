@@ -176,41 +176,6 @@ func TestFloodWithATicketDelaysNoOtherClient(t *testing.T) {
 	}
 }
 
-func TestOnlyCurrentMembersChooseTheGroupOfATicket(t *testing.T) {
-	g, connect := ticketGate(1024)
-	peer, _ := ticketGate(1)
-	former, _ := ticketGate(1)
-	check := func(name string, issuer *Gate, wantOutdated bool) {
-		t.Helper()
-		c := connect(7)
-		if !c.acceptTicket([]string{issuer.ticket("rule", "holder")}) {
-			t.Errorf("%s: the ticket was rejected", name)
-		} else if (c.ticket == ticketID{outdatedGroup, c.source}) != wantOutdated {
-			t.Errorf("%s: got %v, want outdated %v", name, c.ticket, wantOutdated)
-		}
-	}
-	peer.ReplaceTicketKeys()
-	former.ReplaceTicketKeys()
-	check("a member that has reloaded first", peer, false)
-
-	g.ReplaceTicketKeys()
-	earlier := g.TicketKeys()
-	earlier.Trust("former", former.TicketKeys().Own())
-	check("before its revocation", former, false)
-
-	g.ReplaceTicketKeys()
-	earlier.Trust("former", former.TicketKeys().Own()) // a late response
-	check("after its revocation", former, true)
-	check("the member itself", g, false)
-	check("a member before its first response", peer, true)
-	g.TicketKeys().Trust("peer", peer.TicketKeys().Own())
-	check("another member", peer, false)
-
-	keyless, _ := ticketGate(1)
-	g.TicketKeys().Trust("keyless", nil)
-	check("a member without a key", keyless, true)
-}
-
 func TestTicketsDifferBySubjectAndKey(t *testing.T) {
 	g, connect := ticketGate(16)
 	g.checkRevoked = func(*x509.Certificate) error { return nil }
