@@ -104,7 +104,7 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 			unreachable = append(unreachable, identity.NameOf(string(s.ID)))
 		}
 	}
-	if !ad.driver.arbiterReachable() {
+	if !ad.driver.arbiterUsable() {
 		unreachable = append(unreachable, ad.cfg.Name)
 	}
 	if len(unreachable) > 0 {

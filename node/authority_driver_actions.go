@@ -128,9 +128,10 @@ func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 
 func (a *authorityDriver) requestPromise(
 	ctx context.Context, name string, p authority.Promise,
-) (promised, reachesArbiter bool) {
+) (promised, canLead bool) {
 	if name == a.cfg.Name {
-		return a.promise(p), false
+		promised, _ = a.promise(p)
+		return promised, false
 	}
 	g := a.local.raftGroup()
 	if g == nil {
@@ -153,18 +154,20 @@ func (a *authorityDriver) requestPromise(
 
 // promise handles a promise request. If it returns true, this node starts no takeover for one
 // authority lease plus clock drift. The request must match this node's group and term.
-func (a *authorityDriver) promise(p authority.Promise) (promised bool) {
+func (a *authorityDriver) promise(p authority.Promise) (promised, canLead bool) {
 	self, g := a.local.identityAndGroup()
 	follows := g != nil && self.Group == p.Group && g.Raft.CurrentTerm() == p.Term
 	if follows {
 		_, id := g.Raft.LeaderWithID()
 		follows = id != "" // a term has at most one leader, so it is the requester
 	}
-	a.update(func(m *authority.Machine, now clock.Instant) { promised = m.Promise(now, p, follows) })
-	return promised
+	a.update(func(m *authority.Machine, now clock.Instant) {
+		promised, canLead = m.Promise(now, p, follows), m.CanLead(now)
+	})
+	return promised, canLead
 }
 
-// transferLeadership moves leadership to a voter that can reach the arbiter (V2).
+// transferLeadership moves leadership to a voter that can write to the arbiter (V2).
 func (a *authorityDriver) transferLeadership(action authority.TransferLeadership) {
 	g := a.local.raftGroup()
 	if g == nil || g.Raft.State() != raft.Leader || raftgroup.Voters(g.Servers()) < 2 {
@@ -176,7 +179,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 		if s.Suffrage != raft.Voter || !slices.Contains(action.Targets, identity.NameOf(string(s.ID))) {
 			continue
 		}
-		a.log.Warn("authority window is closed; transferring leadership to a member that can reach the arbiter",
+		a.log.Warn("authority window is closed; transferring leadership to a member that can write to the arbiter",
 			"to", s.ID)
 		if err := g.TransferLeadership(ctx, s); err != nil {
 			a.log.Warn("failed to transfer leadership", "err", err)

@@ -43,7 +43,11 @@ func (a *authorityDriver) mayVote(name string) (candidate bool) {
 	return candidate
 }
 
-func (a *authorityDriver) arbiterReachable() (ok bool) {
+// arbiterUsable reports whether the arbiter responds, and is not known to reject writes.
+func (a *authorityDriver) arbiterUsable() (ok bool) {
+	if a.writes.Err() != nil {
+		return false
+	}
 	if !a.active.Load() {
 		last := clock.Instant(a.probed.Load())
 		return last != 0 && a.clock.Now().Sub(last) < 5*a.cfg.ElectionTimeout

@@ -97,7 +97,7 @@ func (c *domainCluster) DomainTTL() time.Duration {
 		return timing.DomainTTL(c.cfg.MaxDelegatedTTL, c.cfg.Authority.Lease)
 	}
 	ttl := timing.DomainTTL(c.cfg.MaxDelegatedTTL, root.Params.Lease())
-	if root.Mode == authority.Fallback || !c.driver.arbiterReachable() { // the ceiling cannot rise
+	if root.Mode == authority.Fallback || !c.driver.arbiterUsable() { // the ceiling cannot rise
 		return min(ttl, root.Ceiling())
 	}
 	return ttl

@@ -153,7 +153,7 @@ func (lc *linkChecker) seemsOneWay(l *link) bool {
 // reach it. If there is an arbiter, even a new leader needs it.
 func (lc *linkChecker) servesWithout(id string, servers []raft.Server) bool {
 	if lc.driver.inUse() {
-		return lc.driver.arbiterReachable() && lc.driver.writes.Err() == nil
+		return lc.driver.arbiterUsable()
 	}
 	self, responding := lc.local.identity().ServerID(), 0
 	for _, s := range servers {

@@ -82,7 +82,7 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 
 func (ms *membership) canRecordRemoval() bool {
 	root, _ := ms.driver.root()
-	return root.Mode == authority.Raft && ms.driver.arbiterReachable()
+	return root.Mode == authority.Raft && ms.driver.arbiterUsable()
 }
 
 // removeFormer removes a member of a previous Raft group. The root register is the only lasting
@@ -157,6 +157,12 @@ func (ms *membership) quorumWithout(g *group, excluded raft.ServerID) (reachable
 	return reachable, all
 }
 
+// leaderMustWrite reports whether a new leader serves only after a write to the arbiter (W1).
+func (ms *membership) leaderMustWrite() bool {
+	root, known := ms.driver.root()
+	return known && root.Mode == authority.Raft
+}
+
 // transferLeadership makes another voter the leader and returns its name.
 func (ms *membership) transferLeadership(ctx context.Context, g *group, to string) (string, error) {
 	self, term := ms.local.identity().ServerID(), g.Raft.CurrentTerm()
@@ -164,6 +170,14 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 	if to == "" {
 		if raftgroup.Voters(g.Servers()) < 2 {
 			return "", &leases.UnavailableError{Reason: ms.cfg.Name + " is the only voter, so no other member can lead"}
+		}
+		if ms.leaderMustWrite() && !ms.driver.arbiterUsable() {
+			return "", errs.Errorf(
+				leases.ErrUnavailable,
+				"cannot transfer leadership: %s cannot write to the arbiter, "+
+					"so a new leader might not serve; name a member that can, or run coordd arbiter check",
+				ms.cfg.Name,
+			)
 		}
 		failed = await.Future(ctx, g.Raft.LeadershipTransfer())
 	} else {
@@ -182,6 +196,9 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 			return "", &leases.UnavailableError{
 				Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.Address),
 			}
+		} else if e.NoArbiter && ms.leaderMustWrite() {
+			return "", errs.Errorf(leases.ErrUnavailable,
+				"%s cannot write to the arbiter, so it would not serve as the leader; run coordd arbiter check", to)
 		}
 		failed = g.TransferLeadership(ctx, server)
 	}

@@ -124,7 +124,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
 		ownDomains(p.domains)
 	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.Policy)
-	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterReachable() && p.driver.writes.Err() == nil
+	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterUsable()
 	resp.FailedStores, resp.StoreErrors = failedStores(p.cfg.Arbiter)
 	if g != nil {
 		resp.Group = idBytes(self.Group)
@@ -166,11 +166,10 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 		req.GetServerId() != p.local.identity().ServerID() {
 		return resp, err
 	}
-	resp.Promised = p.driver.promise(authority.Promise{
+	resp.Promised, resp.ReachesArbiter = p.driver.promise(authority.Promise{
 		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(),
 		Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
 	})
-	resp.ReachesArbiter = p.driver.arbiterReachable()
 	return resp, nil
 }
 

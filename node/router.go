@@ -82,7 +82,7 @@ func (r *router) recovery() server.Recovery {
 		return server.RecoveryUnknown
 	}
 	recovery := server.RecoveryElsewhere
-	if driver.inUse() {
+	if driver.inUse() && driver.writes.Err() == nil {
 		driver.view(func(m *authority.Machine, now clock.Instant) {
 			// A leader without a majority may write until it notices.
 			if m.ArbiterReachable(now) && !m.LeaderWroteWithin(now, alone-2*r.cfg.ElectionTimeout) {

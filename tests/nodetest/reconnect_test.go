@@ -161,21 +161,28 @@ func TestTransfersToACrashedMemberDoNotBlockTheLeader(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
 		k, leader := c.Client("k", ClientConfig{}), c.Leader()
 		down := (leader + 1) % c.Size()
-		conn, err := c.Operator("operator").dial(c.Addr(leader))
-		if err != nil {
-			c.t.Fatal(err)
-		}
 		c.hold(k, "first")
 		c.Crash(down) // it counts as reachable for two more seconds
 		c.hold(k, "second")
 		for range 3 {
-			_, _ = peerv1.NewPeerClient(conn).Admin(c.within(5*time.Second), &peerv1.AdminRequest{
-				ForwardedBy:        c.serverID((leader + 2) % c.Size()),
-				TransferLeadership: &adminv1.TransferLeadershipRequest{To: c.Host(down)},
-			})
+			_ = c.transferLeadership(leader, c.Host(down))
 		}
 		if _, err := k.Acquire(c.within(5*time.Second), "third"); err != nil {
 			c.Violationf("%w", err)
 		}
 	}})
+}
+
+// transferLeadership sends an operator's request to the leader. to may be empty.
+func (c *Cluster) transferLeadership(leader int, to string) error {
+	conn, err := transport.NewClientConn(c.Addr(leader), nil, c.Net.Host("operator"))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	defer conn.Close()
+	_, err = peerv1.NewPeerClient(conn).Admin(c.within(5*time.Second), &peerv1.AdminRequest{
+		ForwardedBy:        c.serverID((leader + 2) % c.Size()),
+		TransferLeadership: &adminv1.TransferLeadershipRequest{To: to},
+	})
+	return transport.FromGRPC(err)
 }

@@ -191,3 +191,41 @@ func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
 		time.Sleep(5 * time.Second) // the queues drain
 	}})
 }
+
+// While the arbiter rejects writes, only the current leader can serve (V29).
+func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
+		site, other := c.LeaderSite()
+		jobs, leader, follower := c.startJobs(site, 4), c.Leader(), c.NodesAt(other)[0]
+		time.Sleep(authority.DefaultLease)
+		for i := range c.Size() {
+			c.rejectWrites(i)
+		}
+		time.Sleep(2 * authority.DefaultLease)
+		for _, to := range []string{"", c.Host(follower)} {
+			c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
+		}
+		c.Partition(c.nodes(follower), c.others(follower))
+		time.Sleep(3 * authority.DefaultLease / 2)
+		c.HealAll()
+		c.checkSurvivors(jobs)
+		c.HealArbiter()
+	}})
+}
+
+// The successor proves in time that it can write, although its first heartbeat takes several round trips.
+func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: distantClouds(), cost: 3, run: func(c *Cluster) {
+		site, other := c.LeaderSite()
+		jobs, leader := c.startJobs(site, 4), c.Leader()
+		c.rejectWrites(leader)
+		c.Crash(c.NodesAt(other)[0])
+		time.Sleep(2 * authority.DefaultLease)
+		if c.checkSurvivors(jobs); c.Leader() == leader {
+			c.Violationf("%s still leads", c.Host(leader))
+		}
+		c.HealArbiter()
+	}})
+}

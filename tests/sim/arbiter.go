@@ -87,7 +87,7 @@ func (a *store) swap(n *node, key int, from arbiter.Version, w arbiter.Write, do
 		return
 	}
 	switch late := n.chance(s.p.Late) || s.now < n.slow; {
-	case s.now < n.throttled:
+	case s.now < max(n.throttled, n.readOnly):
 		a.respond(c, n.latency(), errUnreachable)
 	case s.now < n.arbiterCut && n.chance(0.5):
 		a.respond(c, n.timeout(), errUnreachable) // failed to connect

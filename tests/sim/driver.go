@@ -171,13 +171,13 @@ func (n *node) requestPromise(m *node, p authority.Promise) {
 		}
 		v := m.server
 		follows := v != nil && v.g.id == p.Group && v.term == p.Term && v.leader >= 0
-		yes, reaches := m.machine.Promise(m.clock(), p, follows), m.machine.ArbiterReachable(m.clock())
+		yes, canLead := m.machine.Promise(m.clock(), p, follows), m.machine.CanLead(m.clock())
 		if !s.linked(m, n) {
 			return
 		}
 		deliver := func() {
 			s.after(m.latency(), &n.process, driver, func() {
-				n.machine.Promised(n.clock(), p, m.name, yes, reaches && m != n)
+				n.machine.Promised(n.clock(), p, m.name, yes, canLead && m != n)
 				n.drive()
 			})
 		}

@@ -843,6 +843,23 @@ func transferProbe(s *Sim) {
 	)...)
 }
 
+// The arbiter rejects all writes, and n2 cannot promise for a while (V29).
+func transferWritable(s *Sim) {
+	s.script(stages(
+		s.settled(0),
+		s.wait(s.lease),
+		do("the arbiter is read-only, and n2 is isolated", func() {
+			for _, n := range s.nodes {
+				n.readOnly = forever
+			}
+			s.isolate(2)
+		}),
+		s.wait(3*s.lease),
+		do("n2 returns", s.reconnectAll),
+		stage{desc: "n0 serves", when: func() bool { return s.serving(0) }, timeout: s.lease, invariant: "live"},
+	)...)
+}
+
 // The node that bootstraps the cluster dies permanently (V3).
 func importingTakeover(s *Sim) {
 	s.script(stages(

@@ -31,7 +31,7 @@ type RequestPromises struct {
 	Promise Promise
 }
 
-// TransferLeadership transfers leadership to one of the listed nodes, which can reach the arbiter.
+// TransferLeadership transfers leadership to one of the listed nodes, which can write to the arbiter.
 // If none is a voter, the driver does nothing (V2).
 type TransferLeadership struct{ Targets []string }
 

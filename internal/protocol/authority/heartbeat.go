@@ -6,12 +6,13 @@ import (
 	"slices"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
 // Heartbeats distinguish a partitioned member from a dead one (H1). A wrong verdict costs only
-// availability. A fully connected cluster with a leader neither writes nor reads them.
+// availability. A fully connected cluster with a working leader neither writes nor reads them.
 
 // HeartbeatKey returns the key of a member's heartbeat register. Only its version matters.
 func HeartbeatKey(name string, cluster leases.ID, member string) string {
@@ -96,15 +97,32 @@ func (m *Machine) trackAbsent() {
 	}
 }
 
-// exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while
-// a node that could exclude it may be out of reach: the owner or, in fallback mode, any member.
-func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
-	root := &m.r.root
-	cutOff := !m.reaches(root.Owner.Node)
-	if root.Mode == Fallback {
-		cutOff = len(m.absent) > 0 || !m.node.HasLeader
+// cutOff reports whether a node that could exclude this one may be out of reach: the owner or, in
+// fallback mode, any member.
+func (m *Machine) cutOff() bool {
+	if m.r.root.Mode == Fallback {
+		return len(m.absent) > 0 || !m.node.HasLeader
 	}
-	if cutOff && m.heartbeat.start(now) {
+	return !m.reaches(m.r.root.Owner.Node)
+}
+
+// leaderStalled reports whether this node follows a leader that has missed two writes, and may soon need a successor.
+func (m *Machine) leaderStalled(now clock.Instant) bool {
+	return m.r.root.Mode == Raft && m.leader == nil && m.ArbiterReachable(now) &&
+		m.unchangedTo.Sub(m.unchangedFrom) >= m.lease()/2
+}
+
+// CanLead reports whether this node could open a window as a new leader. Reads do not show that, because an
+// arbiter may reject only writes (V29). It is meaningful only while the leader makes no writes.
+func (m *Machine) CanLead(now clock.Instant) bool {
+	wrote := m.heartbeatAt != 0 && now.Sub(m.heartbeatAt) <= m.lease()
+	return m.ArbiterReachable(now) && (wrote || !m.on(rules.TransferWritable))
+}
+
+// exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while it is
+// cut off, and to learn whether it could replace the leader.
+func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
+	if (m.cutOff() || m.leaderStalled(now)) && m.heartbeat.start(now) {
 		return WriteHeartbeat{
 			m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name},
 		}
@@ -120,13 +138,15 @@ func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 // HeartbeatWritten reports the result of a WriteHeartbeat.
 func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err error) {
 	h := &m.heartbeat
-	h.busy, h.next = false, now.Add(m.lease()/10)
+	h.busy, h.next, m.heartbeatAt = false, now.Add(m.lease()/10), 0
 	var conflict *arbiter.ConflictError
 	switch {
 	case err == nil:
-		h.version, h.next = a.From+1, now.Add(m.lease()/2)
+		h.version, h.next, m.heartbeatAt = a.From+1, now.Add(m.lease()/2), now
 	case errors.As(err, &conflict): // after a restart or a lost response
 		h.version = conflict.Found.Version
+	case !m.cutOff(): // leave a throttled arbiter to the leader
+		h.next = now.Add(m.lease() / 2)
 	}
 }
 

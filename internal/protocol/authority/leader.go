@@ -37,7 +37,7 @@ type leaderState struct {
 	importTask    *task
 	nextHeartbeat clock.Instant // next write of the root register during an import
 	raiseTask     *task
-	arbiterSeen   map[string]uint64 // by node: the last poll in which it reached the arbiter
+	arbiterSeen   map[string]uint64 // by node: the last poll in which it could write to the arbiter
 }
 
 // task tracks an action that the driver performs for one epoch.

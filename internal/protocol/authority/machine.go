@@ -72,7 +72,8 @@ type Machine struct {
 	pendingGroup    leases.ID // formed by this node but not yet in the root register
 	changingGroup   bool      // a FormGroup or JoinGroup is in progress
 
-	heartbeat          heartbeat // this node's register
+	heartbeat          heartbeat     // this node's register
+	heartbeatAt        clock.Instant // end of its latest write, or 0 if that failed
 	absent             []*absentPeer
 	formedAt           clock.Instant // when this node last formed a group
 	forcedRebootstraps int           // operator requests in progress

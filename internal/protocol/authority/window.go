@@ -218,7 +218,7 @@ func (m *Machine) IsCandidate(name string) bool {
 
 func (m *Machine) requestPromises(now clock.Instant) Action {
 	l := m.leader
-	// A leader that cannot make its first write polls only to learn who reaches the arbiter (V26).
+	// A leader that cannot make its first write polls only to learn who can lead (V26).
 	// Its sequence number is 0, for which no node promises (S3, S4).
 	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0
 	probeDue := m.on(rules.TransferProbe) && now.Sub(l.readyAt) >= m.lease()/2
@@ -254,8 +254,8 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 }
 
 // Promised reports one node's response to RequestPromises: whether it made the promise, and whether
-// it can reach the arbiter.
-func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, arbiterReachable bool) {
+// it can lead (see CanLead).
+func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, canLead bool) {
 	l := m.leader
 	if l == nil || l.term != p.Term || l.group != p.Group || l.poll == nil || m.r.root.Mode != Raft {
 		return
@@ -264,7 +264,7 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 		return // a promise for an earlier request expires sooner (S25)
 	}
 	delete(l.arbiterSeen, name) // an earlier response may predate an outage that affects all nodes
-	if arbiterReachable && name != m.cfg.Name {
+	if canLead && name != m.cfg.Name {
 		l.arbiterSeen[name] = p.Nonce
 	}
 	if !promised || l.candidates == nil {

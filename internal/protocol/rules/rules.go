@@ -115,6 +115,8 @@ const (
 	TransferLeadership
 	// TransferProbe: a leader that cannot make its first write also looks for a successor (V26).
 	TransferProbe
+	// TransferWritable: leadership moves only to a node that has just written to the arbiter (V29).
+	TransferWritable
 	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
 	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).

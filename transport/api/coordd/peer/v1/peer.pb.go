@@ -973,7 +973,7 @@ type PromiseResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Promised       bool                   `protobuf:"varint,1,opt,name=promised,proto3" json:"promised,omitempty"` // the node starts no takeover for one authority lease plus clock drift
 	Nonce          uint64                 `protobuf:"varint,2,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	ReachesArbiter bool                   `protobuf:"varint,3,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
+	ReachesArbiter bool                   `protobuf:"varint,3,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node wrote to the arbiter recently
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
