@@ -3,6 +3,8 @@ package node
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
+	"crypto/sha256"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -24,6 +26,7 @@ import (
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
 )
@@ -64,6 +67,7 @@ func maxConnections() int {
 // open starts all listeners.
 func (ls *listeners) open(ctx context.Context) error {
 	if ls.cfg.Policy != nil {
+		ls.gate.SetTicketKey(ls.ticketKey()) // before the first dial
 		ls.loops.Go(ls.enforceRevocations)
 	}
 	if ls.cfg.CPUs > 0 {
@@ -78,19 +82,39 @@ func (ls *listeners) open(ctx context.Context) error {
 	return ls.listenHTTP(ctx)
 }
 
-// enforceRevocations closes the connections that each reload of the policy revokes.
+// enforceRevocations closes the connections that each reload of the policy revokes, and replaces the key
+// that their owners may know.
 func (ls *listeners) enforceRevocations() {
 	for {
-		reloaded := ls.cfg.Policy.Reloaded()
+		reloaded, key := ls.cfg.Policy.Reloaded(), ls.ticketKey()
 		if closed := ls.gate.CloseRevoked(); closed > 0 {
 			ls.log.Warn("closed the connections of revoked certificates", "connections", closed)
 		}
+		ls.gate.SetTicketKey(key)
 		select {
 		case <-reloaded:
+		case <-time.After(10 * time.Second): // the TLS key may have changed
 		case <-ls.ctx.Done():
 			return
 		}
 	}
+}
+
+// processSecret stands in for a TLS key that the node cannot read.
+var processSecret = rand.Text()
+
+// ticketKey returns this member's key for reconnect tickets, or nil if the policy revokes nobody. It survives
+// a restart, so that the other members let this one skip a flood as it rejoins.
+func (ls *listeners) ticketKey() []byte {
+	revocations := ls.cfg.Policy.Revocations()
+	if revocations == auth.NoRevocations {
+		return nil
+	}
+	if key := ls.cfg.TLS.DeriveKey("coordd reconnect tickets " + revocations); key != nil {
+		return key
+	}
+	key := sha256.Sum256([]byte(processSecret + ls.cfg.Name + revocations))
+	return key[:]
 }
 
 // gatedNetwork applies revocations and the reconnect ticket to the connections that the node opens.

@@ -114,6 +114,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		Self: p.prober.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: p.local.mayBootstrap(self),
 		Unsynced: !p.syncer.Synced(), Security: p.security(), Clients: uint32(p.gate.Clients.Here()),
 		ClientCapacity: uint32(p.cfg.clientCapacity(p.cpus.Available())), ShortOfCpu: p.cpus.Short(),
+		TicketKey: p.gate.TicketKeys().Own(),
 	}
 	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
 		resp.ProofKey = self.ProofKey[:]

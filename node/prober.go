@@ -122,7 +122,7 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 	defer cancel()
 	self := pr.local.identity()
 	joined := pr.local.joined() // read first, because the node may join while the response is in flight
-	sent := pr.clock.Now()
+	sent, ticketKeys := pr.clock.Now(), pr.gate.TicketKeys()
 	resp, err := client.Hello(ctx, &peerv1.HelloRequest{
 		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self),
 	})
@@ -139,11 +139,19 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 		pr.local.fail(err)
 		return nil, err
 	}
-	pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
+	if pr.inOwnCluster(resp) {
+		pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
+		ticketKeys.Trust(resp.GetSelf().GetName(), resp.GetTicketKey())
+	}
 	if joined && self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
 		pr.failIfRemoved(resp)
 	}
 	return resp, nil
+}
+
+func (pr *prober) inOwnCluster(resp *peerv1.HelloResponse) bool {
+	cluster, err := parseID(resp.GetCluster())
+	return err == nil && !cluster.IsZero() && cluster == pr.local.identity().Cluster
 }
 
 // checkLevel returns an error if this release lacks the feature level of its cluster, or of the one
@@ -177,10 +185,6 @@ const slowProbeThreshold = 5
 
 // recordRoundTrip records a probe and warns if latency is too high for the election timeout.
 func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Duration) {
-	cluster, err := parseID(resp.GetCluster())
-	if self := pr.local.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {
-		return
-	}
 	pr.dir.ObserveProcesses(pr.nodeInfo(), resp.GetSelf())
 	pr.links.recordResponse(resp.GetSelf().GetServerId())
 	slow := 0
@@ -209,8 +213,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 
 // recordPeers updates the directory from a Hello response.
 func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
-	cluster, err := parseID(resp.GetCluster())
-	if self := pr.local.identity(); err != nil || cluster.IsZero() || cluster != self.Cluster {
+	if !pr.inOwnCluster(resp) {
 		return
 	}
 	group, err := parseID(resp.GetGroup())

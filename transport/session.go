@@ -41,7 +41,9 @@ type session struct {
 	balanced bool        // it leads through a load balancer
 	settled  atomic.Bool // it has renewed or reclaimed a lease within promptRenewal
 
+	// Only receive uses these.
 	delivering []*call // buffer for deliver
+	ticket     *string // the node's latest reconnect ticket, or nil
 
 	mu         sync.Mutex // guards the fields below
 	err        error      // why the session ended
@@ -127,7 +129,8 @@ func (c *Conn) openFor(
 	}
 	c.learnMembers(opened.Members)
 	if opened.ReconnectTicket != "" || c.isNew() {
-		c.ticket.Store(&opened.ReconnectTicket)
+		s.ticket = &opened.ReconnectTicket
+		c.ticket.Store(s.ticket)
 	}
 	if !c.startSession(s, token, opened.Standbys) {
 		cancel(nil)

@@ -2,6 +2,8 @@ package transport
 
 import (
 	"cmp"
+	"crypto/hkdf"
+	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
@@ -77,6 +79,18 @@ func (t *TLS) Status() CertificateStatus {
 	// Short-lived certificates are usually renewed when a third of their lifetime remains.
 	expiring := time.Until(first.NotAfter) < min(7*24*time.Hour, first.NotAfter.Sub(first.NotBefore)/4)
 	return CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
+}
+
+// DeriveKey returns 32 secret bytes that depend only on label and the private key in use (HKDF, RFC 5869).
+// It returns nil if t is nil or was not made by LoadTLS.
+func (t *TLS) DeriveKey(label string) []byte {
+	if t == nil || t.pair == nil {
+		return nil
+	}
+	cert, _ := t.pair.current()                            // an expired one has the same key
+	der, _ := x509.MarshalPKCS8PrivateKey(cert.PrivateKey) // it accepts every key that crypto/tls loads
+	key, _ := hkdf.Key(sha256.New, der, nil, label, sha256.Size)
+	return key
 }
 
 // client returns nil only for plaintext. A missing Client config makes handshakes fail.

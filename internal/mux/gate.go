@@ -41,6 +41,7 @@ type Gate struct {
 	anonymous    *fairQueue      // for all other reads and requests of connections that have shown no credentials
 	busyRules    *fairQueue      // for rules: reads beyond freeBytes or before a token, and pages
 	memory       memoryGuard
+	ticketKeys   atomic.Pointer[TicketKeys]
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
@@ -53,7 +54,7 @@ type Gate struct {
 
 // NewGate returns a Gate that keeps at most limit unauthenticated connections. checkRevoked must not block.
 func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Logger) *Gate {
-	return &Gate{
+	g := &Gate{
 		limit:        limit,
 		checkRevoked: checkRevoked,
 		log:          logqueue.Throttle(log, 1, 10*time.Second, nil),
@@ -72,6 +73,8 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		anonymous:  newFairQueue(maxTurn, quantum),
 		busyRules:  newFairQueue(maxTurn, shortQuantum),
 	}
+	g.ticketKeys.Store(&TicketKeys{replaced: make(chan struct{})})
+	return g
 }
 
 // Listener returns a listener whose connections count towards the limit until Authenticated is called.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"net"
 	"regexp"
@@ -17,6 +18,8 @@ import (
 const (
 	ticketPrefix = "coordd-ticket/"
 	memberGroup  = "members"
+	// outdatedGroup has the tickets that fail the check of TicketKeys.
+	outdatedGroup = "outdated"
 )
 
 // NoTicket takes the place of a ticket for a client that holds no lease. A busy member fails its handshake with
@@ -27,8 +30,8 @@ const NoTicket = "coordd-new"
 // outlives those credentials, so a flood with it must not delay the rest of the group.
 type ticketID struct{ group, client string }
 
-// ticketFormat captures the two parts of a ticketID, which a MAC follows.
-var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{8})([0-9a-f]{8})[0-9a-f]{24}$`)
+// ticketFormat captures an encoded ticketID, which a MAC with the cluster's secret follows.
+var ticketFormat = regexp.MustCompile(`^` + ticketPrefix + `([0-9a-f]{16})[0-9a-f]{24}$`)
 
 // TicketFor returns the reconnect ticket for the subject of an authenticated connection, given its LocalAddr.
 // It returns "" if the connection has no Gate, or the Gate has no key yet.
@@ -72,7 +75,8 @@ func ticketToPresent(ctx context.Context, conn net.Conn) string {
 func (g *Gate) ticket(group, client string) string {
 	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule or subject.
 	secret := g.Secret()
-	return g.sign(fmt.Sprintf("%x%x", ticketMAC(secret, "group "+group)[:4], ticketMAC(secret, "client "+client)[:4]))
+	part := func(text string) string { return hex.EncodeToString(ticketMAC(secret, text)[:4]) }
+	return g.sign(g.TicketKeys().encode(ticketID{part("group " + group), part("client " + client)}))
 }
 
 func (g *Gate) sign(id string) string {
@@ -97,12 +101,13 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 		return false
 	}
 	parts := ticketFormat.FindStringSubmatch(protos[i])
-	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]+parts[2]))) {
+	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]))) {
 		return false
 	}
+	id := c.gate.TicketKeys().decode(parts[1])
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
-	c.ticket = ticketID{parts[1], parts[2]}
+	c.ticket = id
 	c.admitted.Store(true)
 	return true
 }

@@ -176,6 +176,44 @@ func TestFloodWithATicketDelaysNoOtherClient(t *testing.T) {
 	}
 }
 
+func TestOnlyCurrentMembersChooseTheGroupOfATicket(t *testing.T) {
+	g, connect := ticketGate(1024)
+	peer, _ := ticketGate(1)
+	former, _ := ticketGate(1)
+	check := func(name string, issuer *Gate, wantOutdated bool) {
+		t.Helper()
+		a, b := connect(7), connect(7)
+		if !a.acceptTicket([]string{issuer.ticket("rule", "a")}) ||
+			!b.acceptTicket([]string{issuer.ticket("rule", "b")}) {
+			t.Errorf("%s: a ticket was rejected", name)
+		} else if (a.ticket.group == outdatedGroup) != wantOutdated ||
+			a.ticket == b.ticket {
+			t.Errorf("%s: got %v and %v, want different IDs, and outdated %v", name, a.ticket, b.ticket, wantOutdated)
+		}
+	}
+	peer.SetTicketKey([]byte("peer"))
+	former.SetTicketKey([]byte("former"))
+	check("a member that has reloaded first", peer, false)
+
+	g.SetTicketKey([]byte("first"))
+	earlier := g.TicketKeys()
+	earlier.Trust("former", former.TicketKeys().Own())
+	g.SetTicketKey([]byte("first"))
+	check("before its revocation", former, false)
+
+	g.SetTicketKey([]byte("second"))
+	earlier.Trust("former", former.TicketKeys().Own()) // a late response
+	check("after its revocation", former, true)
+	check("the member itself", g, false)
+	check("a member before its first response", peer, true)
+	g.TicketKeys().Trust("peer", peer.TicketKeys().Own())
+	check("another member", peer, false)
+
+	keyless, _ := ticketGate(1)
+	g.TicketKeys().Trust("keyless", nil)
+	check("a member without a key", keyless, true)
+}
+
 func TestTicketsDifferBySubjectAndKey(t *testing.T) {
 	g, connect := ticketGate(16)
 	g.checkRevoked = func(*x509.Certificate) error { return nil }

@@ -204,6 +204,7 @@ func (ss *serverStream) run() error {
 	info := ss.session.Info() // the leader's, if the session is forwarded
 	info.ReconnectTime = max(info.ReconnectTime, mux.ReconnectTime(localAddr(ss.ctx)))
 	opened := wire.ToOpened(info)
+	ticketReplaced := mux.TicketsReplaced(localAddr(ss.ctx))
 	opened.ReconnectTicket = TicketFor(ss.ctx, localAddr(ss.ctx))
 	if ss.members != nil {
 		opened.Members, opened.Standbys = ss.members()
@@ -212,7 +213,7 @@ func (ss *serverStream) run() error {
 	ss.sendMu.Lock() // for write, whose first message must precede all replies
 	ss.running.Go(func() {
 		defer close(written)
-		ss.write(&coorddv1.SessionResponse{Opened: opened})
+		ss.write(&coorddv1.SessionResponse{Opened: opened}, ticketReplaced)
 	})
 	close(ss.opened)
 
@@ -339,7 +340,7 @@ func (ss *serverStream) flush() {
 }
 
 // write sends messages until the last one. The caller must have locked sendMu.
-func (ss *serverStream) write(first *coorddv1.SessionResponse) {
+func (ss *serverStream) write(first *coorddv1.SessionResponse, ticketReplaced <-chan struct{}) {
 	for ok := ss.send(first); ok; ss.sendMu.Lock() {
 		last, sent := ss.sendQueued()
 		if last != nil {
@@ -351,6 +352,12 @@ func (ss *serverStream) write(first *coorddv1.SessionResponse) {
 		ss.sendMu.Unlock()
 		select {
 		case <-ss.out.wake:
+		case <-ticketReplaced:
+			local := localAddr(ss.ctx)
+			ticketReplaced = mux.TicketsReplaced(local)
+			ss.sendMu.Lock()
+			ok = ss.send(&coorddv1.SessionResponse{ReconnectTicket: TicketFor(ss.ctx, local)})
+			ss.sendMu.Unlock()
 		case <-ss.stream.Context().Done():
 			ok = false
 		}

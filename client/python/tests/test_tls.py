@@ -5,6 +5,7 @@ import ipaddress
 import re
 import socket
 import socketserver
+import ssl
 import subprocess
 import threading
 import traceback
@@ -21,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from harness import BINARY, PATIENCE, free_ports, server
 
 import coordd
-from coordd import _request
+from coordd import _request, _tls
 
 PEM = serialization.Encoding.PEM
 MEMBER = Usage.SERVER_AUTH, Usage.CLIENT_AUTH
@@ -138,6 +139,21 @@ def test_reconnection_presents_the_ticket(member: Member, valid: dict[str, Any])
         _request.Request(address, transport._credentials).send("/healthz", None, 0.1)
         with other.accept()[0] as conn:
             assert re.search(rb"coordd-ticket/[0-9a-f]{40}", conn.recv(1 << 16))
+
+
+def test_ticket_is_replaced_once_responses_stop_repeating_it(
+    valid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    credentials, clock = _tls.Credentials(valid["ca"], valid["cert"], valid["key"], ""), [0.0]
+    monkeypatch.setattr(_tls, "now", lambda: clock[0])
+    context = credentials.context()
+    for clock[0], received, want in [(0, "a", "a"), (5, "a", "a"), (5.5, "b", "a"), (7, "b", "b"), (9, "c", "c")]:
+        credentials.use_ticket("coordd-ticket/" + received * 40)
+        hello = ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            credentials.for_handshake(context).wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+        assert f"coordd-ticket/{want * 40}".encode() in hello.read()
+    assert credentials.context() is context  # so the connections stay
 
 
 def test_new_client_backs_off_from_a_busy_member(valid: dict[str, Any]) -> None:

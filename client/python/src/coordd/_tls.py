@@ -12,9 +12,12 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ._threads import now
+
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
+KEEP_TICKET = 1.0  # seconds after a response had it
 NO_TICKET = "coordd-new"  # in its place, it lets a busy member refuse a client that holds no lease
 # The second protocol asks a member to send QUEUED_ALERT while the handshake waits (internal/mux/throttle.go).
 PROTOCOLS, QUEUED_ALERT = ["http/1.1", "coordd-queued"], bytes([21, 3, 3, 0, 2, 1, 112])
@@ -34,33 +37,46 @@ class Credentials:
         self._ca = read_ca(Path(ca))
         self._pair = [Path(cert).absolute(), Path(key).absolute()] if cert else []
         self._token_file = Path(token_file).absolute() if token_file else None
-        self._ticket, self._first_ticket = "", threading.Lock()
-        self._loaded = self._versions(), self._load_context()
-        self._while_new: tuple[ssl.SSLContext, ssl.SSLContext] | None = self._loaded[1], self._load_context()
-        self._while_new[1].set_alpn_protocols(["http/1.1", NO_TICKET])
+        self._ticket, self._ticket_seen, self._ticket_lock = "", now(), threading.Lock()
+        self._loaded = self._versions(), self._load_context("")
+        self._copy: tuple[ssl.SSLContext, ssl.SSLContext] | None = self._loaded[1], self._load_context("")
+        self._copy[1].set_alpn_protocols(["http/1.1", NO_TICKET])
         self._headers = self._load_headers()
 
     def context(self) -> ssl.SSLContext:
         """Return the same context until the certificate or key changes."""
         with contextlib.suppress(OSError, ValueError):
             if (versions := self._versions()) != self._loaded[0]:
-                self._loaded = versions, self._load_context()
+                self._loaded = versions, self._load_context(self._ticket)
         return self._loaded[1]
 
     def for_handshake(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        """Return context or, until use_ticket is called, its copy that presents NO_TICKET."""
-        pair = self._while_new
+        """Return context, or its copy that presents NO_TICKET or a later ticket."""
+        pair = self._copy
         return pair[1] if pair and pair[0] is context else context
 
     def use_ticket(self, ticket: str) -> None:
         """Present a holder's reconnect ticket in later handshakes, so that they skip a flood.
 
-        Only the first counts. It stays valid, and OpenSSL would free it while other threads copy it.
+        Each member may have its own, so the current one stays while responses repeat it.
         """
-        self._while_new = None
-        if not self._ticket and TICKET.fullmatch(ticket) and self._first_ticket.acquire(blocking=False):
-            self._loaded[1].set_alpn_protocols([*PROTOCOLS, ticket])
-            self._ticket = ticket
+        if not self._ticket_lock.acquire(blocking=False):
+            return
+        try:
+            if not self._ticket:
+                if TICKET.fullmatch(ticket):
+                    self._loaded[1].set_alpn_protocols([*PROTOCOLS, ticket])
+                    self._ticket, self._ticket_seen = ticket, now()
+                self._copy = None
+            elif ticket == self._ticket:
+                self._ticket_seen = now()
+            elif now() - self._ticket_seen > KEEP_TICKET and TICKET.fullmatch(ticket):
+                self._ticket_seen = now()
+                # It needs a copy, because OpenSSL would free the last ticket while other threads read it.
+                with contextlib.suppress(OSError, ValueError):
+                    self._copy, self._ticket = (self._loaded[1], self._load_context(ticket)), ticket
+        finally:
+            self._ticket_lock.release()
 
     def headers(self) -> dict[str, str]:
         with contextlib.suppress(OSError, ValueError):
@@ -70,7 +86,7 @@ class Credentials:
     def _versions(self) -> list[tuple[int, int, int]]:
         return [(s.st_ino, s.st_ctime_ns, s.st_size) for s in map(os.stat, self._pair)]
 
-    def _load_context(self) -> ssl.SSLContext:
+    def _load_context(self, ticket: str) -> ssl.SSLContext:
         def refuse_password() -> str:
             raise ValueError(f"{self._pair[1]} is encrypted: use a key without a password")
 
@@ -79,8 +95,8 @@ class Credentials:
         context.check_hostname = False  # handshake does it, because OpenSSL rejects *.coordd
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA need not be a root
         context.set_ciphers("DEFAULT:@SECLEVEL=1")  # Go's key sizes; TLS 1.3 has its own ciphers
-        if self._ticket:
-            context.set_alpn_protocols([*PROTOCOLS, self._ticket])
+        if ticket:
+            context.set_alpn_protocols([*PROTOCOLS, ticket])
         context.load_verify_locations(cadata=self._ca)
         if self._pair:
             if problem := validity_problem(read_certificates(self._pair[0])[0]):

@@ -1529,6 +1529,7 @@ type HelloResponse struct {
 	ClientCapacity uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"` // the clients for which the node gets enough CPU; 0 if unknown
 	ShortOfCpu     bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`           // other programs starve the node
 	DomainQuotas   []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`        // the fullest ones in the node's domains, up to 16; only for status
+	TicketKey      []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                 // the node's secret for reconnect tickets; empty if its policy revokes nobody
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1720,6 +1721,13 @@ func (x *HelloResponse) GetShortOfCpu() bool {
 func (x *HelloResponse) GetDomainQuotas() []*v11.QuotaUse {
 	if x != nil {
 		return x.DomainQuotas
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetTicketKey() []byte {
+	if x != nil {
+		return x.TicketKey
 	}
 	return nil
 }
@@ -2206,7 +2214,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xe0\x06\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xff\x06\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2235,7 +2243,9 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0fclient_capacity\x18\x17 \x01(\rR\x0eclientCapacity\x12 \n" +
 	"\fshort_of_cpu\x18\x18 \x01(\bR\n" +
 	"shortOfCpu\x128\n" +
-	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotasJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotas\x12\x1d\n" +
+	"\n" +
+	"ticket_key\x18\x1b \x01(\fR\tticketKeyJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
