@@ -124,7 +124,7 @@ func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	}
 	await("HEALTHY", 0)
 	s.reload(follower, "", allowCerts+"\nrevoked: [cert:stolen]")
-	await("revokes other certificates", 1)
+	await("the revoked list of", 1)
 	s.write(name+".yaml", "invalid")
 	if s.policies[follower].Reload() == nil {
 		t.Fatal("the policy is valid")
@@ -145,7 +145,7 @@ func TestStatusWarnsOfAMemberWithoutARevokedList(t *testing.T) {
 	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), other))
 	eventually(t, "status warns", func() bool {
 		r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
-		return strings.Contains(r.GetVerdict().String(), "revokes other certificates")
+		return strings.Contains(r.GetVerdict().String(), "the revoked list of")
 	})
 }
 

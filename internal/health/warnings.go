@@ -66,7 +66,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		add(names+" cannot reload the policy, or cannot reach one of its issuers", "read the member's log")
 	}
 	if len(lists) > 1 {
-		add(fmt.Sprintf("the policy of %s revokes other certificates than that of %s",
+		add(fmt.Sprintf("the revoked list of %s differs from that of %s",
 			v.names(func(m member) bool { return m.Reachable && m.Revocations == lists[0] }),
 			v.names(func(m member) bool { return m.Reachable && slices.Contains(lists[1:], m.Revocations) })),
 			"give every member the same revoked list, and send it SIGHUP")

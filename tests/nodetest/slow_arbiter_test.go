@@ -285,3 +285,25 @@ func TestStatusWarnsOfSlowArbiter(t *testing.T) {
 		}
 	})
 }
+
+// Most registers of a job are missing, and a replicated arbiter needs two round trips to say so.
+func TestListOfRunsWorksWithDistantStores(t *testing.T) {
+	cfg := ThreeClouds()
+	for i := range cfg.Stores {
+		cfg.Stores[i].Far = 250 * time.Millisecond // coordd status warns above this
+	}
+	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
+		worker, closeWorker := c.dialWorker()
+		defer closeWorker()
+		records, _ := worker.Runs()
+		_, _, err := worker.RunOnce(c.within(time.Minute), "billing", "monday", func(context.Context, runs.Run) error {
+			return nil
+		})
+		c.expect("run", err, nil)
+		began := time.Now()
+		_, err = records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Limit: 10})
+		if took := time.Since(began); err != nil || took > cliTimeout/2 {
+			c.Violationf("got %v after %v, want a list within half of the default timeout", err, took)
+		}
+	}})
+}

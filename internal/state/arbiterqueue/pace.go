@@ -29,8 +29,7 @@ const (
 type pacer struct {
 	mu               sync.Mutex // guards the fields below
 	slowAt, failedAt time.Time
-	fastest          [2]time.Duration // in the current and the previous period
-	periodEnd        time.Time
+	found, missing   baseline         // a replicated arbiter needs a second round trip for a missing register
 	failure          error            // at failedAt
 	roundTrips       [5]time.Duration // of the latest observed reads, oldest first
 }
@@ -50,26 +49,48 @@ func (p *pacer) recordSlow() {
 	p.slowAt = time.Now()
 }
 
-// slowRead returns the duration from which a read is slow.
+// baseline tracks the fastest recent read of one kind.
+type baseline struct {
+	fastest   [2]time.Duration // in the current and the previous period
+	periodEnd time.Time        // zero before the first read
+}
+
+func (b *baseline) get() time.Duration { return min(b.fastest[0], b.fastest[1]) }
+
+func (b *baseline) add(took time.Duration) {
+	if now := time.Now(); b.periodEnd.IsZero() {
+		b.fastest, b.periodEnd = [2]time.Duration{took, took}, now.Add(fastestPeriod)
+	} else if now.After(b.periodEnd) {
+		b.fastest, b.periodEnd = [2]time.Duration{took, b.fastest[0]}, now.Add(fastestPeriod)
+	}
+	b.fastest[0] = min(b.fastest[0], took)
+}
+
+// slowRead returns the duration from which a read is slow, whatever it finds.
 func (p *pacer) slowRead() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.periodEnd.IsZero() {
-		return minCallTime
+	switch {
+	case !p.missing.periodEnd.IsZero():
+		return max(p.found.get(), p.missing.get()) + queueDelay
+	case !p.found.periodEnd.IsZero():
+		return 2*p.found.get() + queueDelay
 	}
-	return min(p.fastest[0], p.fastest[1]) + queueDelay
+	return minCallTime
 }
 
-// recordRead takes the duration of a successful read.
-func (p *pacer) recordRead(took time.Duration) {
+// recordRead takes the duration of a successful read, and whether its register exists.
+func (p *pacer) recordRead(took time.Duration, found bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if now := time.Now(); p.periodEnd.IsZero() {
-		p.fastest, p.periodEnd = [2]time.Duration{took, took}, now.Add(fastestPeriod)
-	} else if now.After(p.periodEnd) {
-		p.fastest, p.periodEnd = [2]time.Duration{took, p.fastest[0]}, now.Add(fastestPeriod)
+	b := &p.missing
+	if found {
+		b = &p.found
 	}
-	p.fastest[0] = min(p.fastest[0], took)
+	if !b.periodEnd.IsZero() && took >= b.get()+queueDelay {
+		p.slowAt = time.Now()
+	}
+	b.add(took)
 }
 
 func (p *pacer) recordRoundTrip(took time.Duration) {

@@ -86,7 +86,7 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	r, ok := s.limiter.run(ctx, s.limiter.pacer.slowRead(), func(ctx context.Context) (r result) {
 		began := time.Now()
 		if r.register, r.err = s.next.Load(ctx, key); r.err == nil {
-			s.limiter.pacer.recordRead(time.Since(began))
+			s.limiter.pacer.recordRead(time.Since(began), r.register.Version > 0)
 		}
 		return r
 	})

@@ -183,7 +183,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	}
 	if err == nil && started {
 		if err := s.listStart(ctx, h.Name, r, marked); err != nil {
-			return r, false, unknownOutcome("the start is recorded, but not yet listed", err)
+			return r, false, unknownOutcome("the start is recorded, but the list of jobs is not updated yet", err)
 		}
 	} else if err == nil {
 		// A skipped start repairs an entry that is out of date, but need not wait for that.
@@ -262,7 +262,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		defer cancel()
 	}
 	if err := s.summarize(ctx, h.Name, r); patient && errors.Is(err, leases.ErrUnavailable) {
-		return r, unknownOutcome("the result is recorded, but not yet listed", err)
+		return r, unknownOutcome("the result is recorded, but the list of jobs is not updated yet", err)
 	}
 	return r, nil
 }
