@@ -67,7 +67,7 @@ func maxConnections() int {
 // open starts all listeners.
 func (ls *listeners) open(ctx context.Context) error {
 	if ls.cfg.Policy != nil {
-		ls.gate.SetTicketKey(ls.ticketKey()) // before the first dial
+		ls.configureTickets(ls.ticketKey()) // before the first connection
 		ls.loops.Go(ls.enforceRevocations)
 	}
 	if ls.cfg.CPUs > 0 {
@@ -90,7 +90,7 @@ func (ls *listeners) enforceRevocations() {
 		if closed := ls.gate.CloseRevoked(); closed > 0 {
 			ls.log.Warn("closed the connections of revoked certificates", "connections", closed)
 		}
-		ls.gate.SetTicketKey(key)
+		ls.configureTickets(key)
 		select {
 		case <-reloaded:
 		case <-time.After(10 * time.Second): // the TLS key may have changed
@@ -98,6 +98,11 @@ func (ls *listeners) enforceRevocations() {
 			return
 		}
 	}
+}
+
+func (ls *listeners) configureTickets(key []byte) {
+	ls.gate.SetTicketRules(ls.cfg.Policy.QuotaIDs())
+	ls.gate.SetTicketKey(key)
 }
 
 // processSecret stands in for a TLS key that the node cannot read.

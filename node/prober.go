@@ -141,7 +141,11 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 	}
 	if pr.inOwnCluster(resp) {
 		pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
-		ticketKeys.Trust(resp.GetSelf().GetName(), resp.GetTicketKey())
+		var key []byte
+		if resp.GetSecurity().GetRevocations() == pr.cfg.Policy.Revocations() {
+			key = resp.GetTicketKey()
+		}
+		ticketKeys.Trust(resp.GetSelf().GetName(), key)
 	}
 	if joined && self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
 		pr.failIfRemoved(resp)

@@ -52,7 +52,7 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	if _, ok := raw.(*queuedConn); ok {
 		t.NextProtos = append(t.NextProtos, protoQueued)
 	}
-	if ticket := ticketToPresent(ctx, raw); ticket != "" {
+	if ticket := ticketToPresent(ctx, raw, addr); ticket != "" {
 		t.NextProtos = append(t.NextProtos, ticket)
 	}
 	if t.ServerName == "" {

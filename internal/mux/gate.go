@@ -42,6 +42,7 @@ type Gate struct {
 	busyRules    *fairQueue      // for rules: reads beyond freeBytes or before a token, and pages
 	memory       memoryGuard
 	ticketKeys   atomic.Pointer[TicketKeys]
+	ticketGroups atomic.Pointer[func() map[string]bool] // the first 4 digits of the groups that exist
 
 	mu      sync.Mutex // guards the fields below
 	pending map[*gatedConn]struct{}
@@ -74,6 +75,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		busyRules:  newFairQueue(maxTurn, shortQuantum),
 	}
 	g.ticketKeys.Store(&TicketKeys{replaced: make(chan struct{})})
+	g.SetTicketRules(nil)
 	return g
 }
 

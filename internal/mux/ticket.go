@@ -18,7 +18,8 @@ import (
 const (
 	ticketPrefix = "coordd-ticket/"
 	memberGroup  = "members"
-	// outdatedGroup has the tickets that fail the check of TicketKeys.
+	ruleGroup    = "rule" // followed by the ID of a quota
+	// outdatedGroup starts the groups of the tickets that fail the check of TicketKeys.
 	outdatedGroup = "outdated"
 )
 
@@ -40,7 +41,7 @@ func TicketFor(local net.Addr, subject string) string {
 	if !ok {
 		return ""
 	}
-	group := "rule"
+	group := ruleGroup
 	if q := a.conn.rule.Load(); q != nil {
 		group += q.ID
 	}
@@ -63,21 +64,24 @@ func WithTicket(ctx context.Context, ticket string) context.Context {
 	return context.WithValue(ctx, ticketKey{}, ticket)
 }
 
-// ticketToPresent returns the ticket for a new outgoing connection, or "".
-func ticketToPresent(ctx context.Context, conn net.Conn) string {
+// ticketToPresent returns the ticket for a new outgoing connection to addr, or "".
+func ticketToPresent(ctx context.Context, conn net.Conn, addr string) string {
 	if a, ok := conn.LocalAddr().(gatedAddr); ok {
-		return a.conn.gate.ticket(memberGroup, "")
+		return a.conn.gate.ticket(memberGroup, addr) // a former member may listen there, and replay the ticket
 	}
 	ticket, _ := ctx.Value(ticketKey{}).(string)
 	return ticket
 }
 
 func (g *Gate) ticket(group, client string) string {
-	// Tickets are not encrypted, and a plain hash would confirm a guess of the rule or subject.
-	secret := g.Secret()
-	part := func(text string) string { return hex.EncodeToString(ticketMAC(secret, text)[:4]) }
-	return g.sign(g.TicketKeys().encode(ticketID{part("group " + group), part("client " + client)}))
+	return g.sign(g.TicketKeys().encode(ticketID{g.groupDigits(group), g.digits("client " + client)}))
 }
+
+func (g *Gate) groupDigits(group string) string { return g.digits("group " + group) }
+
+// digits returns 8 digits that stand for text. Tickets are not encrypted, and a plain hash would confirm a guess of
+// the rule or subject.
+func (g *Gate) digits(text string) string { return hex.EncodeToString(ticketMAC(g.Secret(), text)[:4]) }
 
 func (g *Gate) sign(id string) string {
 	secret := g.Secret()
@@ -104,10 +108,12 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]))) {
 		return false
 	}
-	id := c.gate.TicketKeys().decode(parts[1])
+	id := c.gate.decodeTicket(parts[1])
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
-	c.ticket = id
+	if c.ticket = id; c.known { // a copy of the ticket may come from many other addresses
+		c.ticket.client += " known"
+	}
 	c.admitted.Store(true)
 	return true
 }

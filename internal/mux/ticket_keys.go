@@ -41,7 +41,8 @@ func TicketsReplaced(local net.Addr) <-chan struct{} {
 // Own returns this member's key, or nil if it has none. The caller must not modify it.
 func (k *TicketKeys) Own() []byte { return k.own }
 
-// Trust records another member's latest result of Own.
+// Trust records another member's latest result of Own. key must be nil if that member has another revoked list,
+// because a member that this one has revoked may know its key.
 func (k *TicketKeys) Trust(member string, key []byte) {
 	if len(key) == 0 {
 		k.others.Delete(member)
@@ -50,8 +51,19 @@ func (k *TicketKeys) Trust(member string, key []byte) {
 	}
 }
 
+// SetTicketRules sets the IDs of the policy's quotas. Their outdated tickets do not wait for each other.
+func (g *Gate) SetTicketRules(ids []string) {
+	g.ticketGroups.Store(new(sync.OnceValue(func() map[string]bool { // a new member has no secret yet
+		groups := map[string]bool{g.groupDigits(memberGroup)[:4]: true, g.groupDigits(ruleGroup)[:4]: true}
+		for _, id := range ids {
+			groups[g.groupDigits(ruleGroup + id)[:4]] = true
+		}
+		return groups
+	})))
+}
+
 // encode returns the 16 digits that stand for id in a ticket. With a key, they are the first half of each part,
-// and a MAC of those. Members without a key then see each client as a group of its own.
+// and a MAC of those.
 func (k *TicketKeys) encode(id ticketID) string {
 	if k.own == nil {
 		return id.group + id.client
@@ -60,13 +72,16 @@ func (k *TicketKeys) encode(id ticketID) string {
 	return short + issuerMAC(k.own, short)
 }
 
-// decode returns the ID under which a ticket with the given 16 digits waits.
-func (k *TicketKeys) decode(digits string) ticketID {
-	switch {
-	case k.own == nil:
-		return ticketID{digits[:8], digits[8:]}
-	case k.verify(digits[:8], digits[8:]):
-		return ticketID{digits[:4], digits[4:8]}
+// decodeTicket returns the ID under which a ticket with the given 16 digits waits. A forger can add clients only
+// to the outdated groups, and the policy limits their number.
+func (g *Gate) decodeTicket(digits string) ticketID {
+	switch keys, group := g.TicketKeys(), digits[:4]; {
+	case keys.own == nil:
+		return ticketID{group, digits[4:]}
+	case keys.verify(digits[:8], digits[8:]):
+		return ticketID{group, digits[4:8]}
+	case (*g.ticketGroups.Load())()[group]:
+		return ticketID{outdatedGroup + group, digits[4:]}
 	}
 	return ticketID{outdatedGroup, digits}
 }

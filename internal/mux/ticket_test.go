@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"runtime"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -149,11 +150,13 @@ func TestFloodWithATicketDelaysNoOtherClient(t *testing.T) {
 		"a former client, the same address": {same, "rule", "former"},
 		"a former client, many addresses":   {many, "rule", "former"},
 		"a copied ticket, another address":  {func(int) int { return 1 }, "rule", "holder"},
+		"a copied ticket, many addresses":   {func(i int) int { return 1 + i }, "rule", "holder"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
 				g, connect := ticketGate(8192)
+				g.rememberSource(connect(0).source) // by a standby connection
 				start := time.Now()
 				request := func(host int, rule, client string) {
 					c := connect(host)
@@ -186,7 +189,7 @@ func TestOnlyCurrentMembersChooseTheGroupOfATicket(t *testing.T) {
 		if !a.acceptTicket([]string{issuer.ticket("rule", "a")}) ||
 			!b.acceptTicket([]string{issuer.ticket("rule", "b")}) {
 			t.Errorf("%s: a ticket was rejected", name)
-		} else if (a.ticket.group == outdatedGroup) != wantOutdated ||
+		} else if strings.HasPrefix(a.ticket.group, outdatedGroup) != wantOutdated ||
 			a.ticket == b.ticket {
 			t.Errorf("%s: got %v and %v, want different IDs, and outdated %v", name, a.ticket, b.ticket, wantOutdated)
 		}
@@ -212,6 +215,42 @@ func TestOnlyCurrentMembersChooseTheGroupOfATicket(t *testing.T) {
 	keyless, _ := ticketGate(1)
 	g.TicketKeys().Trust("keyless", nil)
 	check("a member without a key", keyless, true)
+}
+
+func TestOutdatedTicketsKeepOnlyGroupsThatExist(t *testing.T) {
+	g, connect := ticketGate(1024)
+	issuer, _ := ticketGate(1)
+	issuer.SetTicketKey([]byte("unknown"))
+	g.SetTicketRules([]string{"a", "b"})
+	countGroups := func(groups ...string) int {
+		seen := map[string]bool{}
+		for _, group := range groups {
+			for _, client := range []string{"x", "y"} {
+				c := connect(0)
+				c.acceptTicket([]string{issuer.ticket(group, client)})
+				seen[c.ticket.group] = true
+			}
+		}
+		return len(seen)
+	}
+	for _, key := range []string{"", "own"} {
+		g.SetTicketKey([]byte(key))
+		if got := countGroups(memberGroup, ruleGroup, ruleGroup+"a", ruleGroup+"b"); got != 4 {
+			t.Errorf("with key %q: got %d groups for the members and three rules, want 4", key, got)
+		}
+	}
+	if got := countGroups("forged 1", "forged 2", "forged 3"); got != 1 {
+		t.Errorf("got %d groups for forged rules, want 1", got)
+	}
+}
+
+func TestMembersTicketDependsOnTheAddress(t *testing.T) {
+	g, _ := ticketGate(16)
+	raw, _ := net.Pipe()
+	conn := g.Dialed(raw)
+	if ticketToPresent(t.Context(), conn, "former:7420") == ticketToPresent(t.Context(), conn, "n1:7420") {
+		t.Error("a former member gets the ticket that is presented to current ones")
+	}
 }
 
 func TestTicketsDifferBySubjectAndKey(t *testing.T) {
