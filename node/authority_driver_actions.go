@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -41,7 +42,24 @@ func (a *authorityDriver) writeHeartbeat(action authority.WriteHeartbeat) {
 	sent := a.clock.Now()
 	err := a.store.CompareAndSwap(ctx, a.heartbeatKey(a.cfg.Name), action.From, action.Write)
 	a.metrics.observeArbiterCall("swap", sent, err)
+	if errors.Is(err, arbiter.ErrUnknown) {
+		err = a.resolveHeartbeat(action, err)
+	}
 	a.update(func(m *authority.Machine, now clock.Instant) { m.HeartbeatWritten(now, action, err) })
+}
+
+// resolveHeartbeat reads the outcome of a write, as a leader does for the root register. It returns unknown if the
+// register is unchanged.
+func (a *authorityDriver) resolveHeartbeat(action authority.WriteHeartbeat, unknown error) error {
+	ctx, cancel := a.callContext()
+	defer cancel()
+	switch reg, err := a.store.Load(ctx, a.heartbeatKey(a.cfg.Name)); {
+	case err != nil || reg.Nonce == action.Write.Nonce:
+		return err
+	case reg.Version != action.From:
+		return &arbiter.ConflictError{From: action.From, Found: reg}
+	}
+	return unknown
 }
 
 func (a *authorityDriver) loadHeartbeat(action authority.LoadHeartbeat) {

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -54,6 +55,29 @@ func (a *authorityDriver) arbiterUsable() (ok bool) {
 	}
 	a.view(func(m *authority.Machine, now clock.Instant) { ok = m.ArbiterReachable(now) })
 	return ok
+}
+
+// checkSuccessor returns an error if a new leader might not serve, since it must first write to the arbiter (W1).
+// Its name is empty if Raft chooses it. a may be nil.
+func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
+	if root, known := a.root(); !known || root.Mode != authority.Raft {
+		return nil
+	}
+	var proved bool
+	a.view(func(m *authority.Machine, _ clock.Instant) { proved = slices.Contains(m.Successors(), successor.Name) })
+	if proved {
+		return nil
+	}
+	name := successor.Name
+	if !successor.NoArbiter { // members report failing writes only after several seconds
+		began := a.clock.Now()
+		if a.probe(); a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
+			return nil
+		}
+		name = a.cfg.Name
+	}
+	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: a new leader must write to the arbiter, "+
+		"and %s cannot; run coordd arbiter check, or name a member that can", name)
 }
 
 // adoptionParams returns the parameters for the new root register while an adoption is pending.

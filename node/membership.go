@@ -157,12 +157,6 @@ func (ms *membership) quorumWithout(g *group, excluded raft.ServerID) (reachable
 	return reachable, all
 }
 
-// leaderMustWrite reports whether a new leader serves only after a write to the arbiter (W1).
-func (ms *membership) leaderMustWrite() bool {
-	root, known := ms.driver.root()
-	return known && root.Mode == authority.Raft
-}
-
 // transferLeadership makes another voter the leader and returns its name.
 func (ms *membership) transferLeadership(ctx context.Context, g *group, to string) (string, error) {
 	self, term := ms.local.identity().ServerID(), g.Raft.CurrentTerm()
@@ -171,13 +165,8 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 		if raftgroup.Voters(g.Servers()) < 2 {
 			return "", &leases.UnavailableError{Reason: ms.cfg.Name + " is the only voter, so no other member can lead"}
 		}
-		if ms.leaderMustWrite() && !ms.driver.arbiterUsable() {
-			return "", errs.Errorf(
-				leases.ErrUnavailable,
-				"cannot transfer leadership: %s cannot write to the arbiter, "+
-					"so a new leader might not serve; name a member that can, or run coordd arbiter check",
-				ms.cfg.Name,
-			)
+		if err := ms.driver.checkSuccessor(directory.Peer{}); err != nil {
+			return "", err
 		}
 		failed = await.Future(ctx, g.Raft.LeadershipTransfer())
 	} else {
@@ -196,9 +185,8 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 			return "", &leases.UnavailableError{
 				Reason: fmt.Sprintf("%s is unreachable at %s and cannot become leader", to, e.Address),
 			}
-		} else if e.NoArbiter && ms.leaderMustWrite() {
-			return "", errs.Errorf(leases.ErrUnavailable,
-				"%s cannot write to the arbiter, so it would not serve as the leader; run coordd arbiter check", to)
+		} else if err := ms.driver.checkSuccessor(e); err != nil {
+			return "", err
 		}
 		failed = g.TransferLeadership(ctx, server)
 	}

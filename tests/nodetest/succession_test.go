@@ -202,9 +202,11 @@ func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 		for i := range c.Size() {
 			c.rejectWrites(i)
 		}
-		time.Sleep(2 * authority.DefaultLease)
-		for _, to := range []string{"", c.Host(follower)} {
-			c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
+		for range 3 {
+			for _, to := range []string{"", c.Host(follower)} {
+				c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
+			}
+			time.Sleep(authority.DefaultLease / 2)
 		}
 		c.Partition(c.nodes(follower), c.others(follower))
 		time.Sleep(3 * authority.DefaultLease / 2)
@@ -217,15 +219,45 @@ func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 // The successor proves in time that it can write, although its first heartbeat takes several round trips.
 func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 	skipUnderRace(t)
-	explore(t, scenario{config: distantClouds(), cost: 3, run: func(c *Cluster) {
-		site, other := c.LeaderSite()
-		jobs, leader := c.startJobs(site, 4), c.Leader()
-		c.rejectWrites(leader)
-		c.Crash(c.NodesAt(other)[0])
-		time.Sleep(2 * authority.DefaultLease)
-		if c.checkSurvivors(jobs); c.Leader() == leader {
-			c.Violationf("%s still leads", c.Host(leader))
-		}
-		c.HealArbiter()
-	}})
+	for name, fail := range map[string]func(c *Cluster, leader, follower int){
+		"a follower is down": func(c *Cluster, leader, follower int) {
+			c.rejectWrites(leader)
+			c.Crash(follower)
+		},
+		"the others get no responses": func(c *Cluster, leader, follower int) {
+			for i := range c.Size() {
+				c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+					if call.Swap {
+						f.Kind = faulty.LostResponse
+					}
+					return f
+				})
+			}
+			c.rejectWrites(leader)
+			c.Crash(follower)
+		},
+		"a handover stalls": func(c *Cluster, leader, _ int) {
+			c.ArbiterLink(leader).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+				if root, err := authority.DecodeRoot(call.Write.Data); err == nil && root.Mode == authority.Fallback {
+					f.Kind = faulty.LostRequest
+					time.AfterFunc(0, func() { c.CutArbiter(leader) })
+				}
+				return f
+			})
+			_, _ = c.Node(leader).Handover(c.within(10*time.Second), "fallback")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: distantClouds(), cost: 3, run: func(c *Cluster) {
+				site, other := c.LeaderSite()
+				jobs, leader := c.startJobs(site, 4), c.Leader()
+				fail(c, leader, c.NodesAt(other)[0])
+				time.Sleep(2 * authority.DefaultLease)
+				if c.checkSurvivors(jobs); c.Leader() == leader {
+					c.Violationf("%s still leads", c.Host(leader))
+				}
+				c.HealArbiter()
+			}})
+		})
+	}
 }

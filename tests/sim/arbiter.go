@@ -91,7 +91,7 @@ func (a *store) swap(n *node, key int, from arbiter.Version, w arbiter.Write, do
 		a.respond(c, n.latency(), errUnreachable)
 	case s.now < n.arbiterCut && n.chance(0.5):
 		a.respond(c, n.timeout(), errUnreachable) // failed to connect
-	case s.now < n.arbiterCut && !late:
+	case s.now < n.arbiterCut && !late, s.now < n.writesLost:
 		a.timeOut(c, n.timeout()) // request lost
 	case late:
 		a.timeOut(c, n.timeout())

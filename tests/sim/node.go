@@ -28,7 +28,7 @@ type node struct {
 	server  *server   // nil if the node is in no Raft group
 
 	// End times of the faults between this node and the arbiter.
-	arbiterCut, responsesCut, throttled, readOnly, slow Time
+	arbiterCut, responsesCut, throttled, readOnly, writesLost, slow Time
 
 	root           authority.Root // the machine's copy
 	version        arbiter.Version

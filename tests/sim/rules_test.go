@@ -155,7 +155,8 @@ var ruleCases = []ruleCase{
 	// Liveness.
 	{"TransferLeadership", "V2", rules.TransferLeadership, "live", scripted(transferLeadership), nil},
 	{"TransferProbe", "V26", rules.TransferProbe, "live", scripted(transferProbe), nil},
-	{"TransferWritable", "V29", rules.TransferWritable, "live", scripted(transferWritable), nil},
+	{"TransferWritable", "V29", rules.TransferWritable, "live", scripted(writesFail(false)), nil},
+	{"TakeoverWritable", "V30", rules.TakeoverWritable, "live", scripted(writesFail(true)), nil},
 	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", scripted(importingTakeover), nil},
 	{"Forced", "V4", rules.Forced, "live", schedule{script: forcedTakeover, spare: true}, nil},
 	{"OwnerWrites", "V5", rules.OwnerWrites, "live", scripted(ownerWrites), nil},

@@ -843,21 +843,28 @@ func transferProbe(s *Sim) {
 	)...)
 }
 
-// The arbiter rejects all writes, and n2 cannot promise for a while (V29).
-func transferWritable(s *Sim) {
-	s.script(stages(
-		s.settled(0),
-		s.wait(s.lease),
-		do("the arbiter is read-only, and n2 is isolated", func() {
-			for _, n := range s.nodes {
-				n.readOnly = forever
-			}
-			s.isolate(2)
-		}),
-		s.wait(3*s.lease),
-		do("n2 returns", s.reconnectAll),
-		stage{desc: "n0 serves", when: func() bool { return s.serving(0) }, timeout: s.lease, invariant: "live"},
-	)...)
+// All writes are rejected (V29) or hang (V30), and n2 cannot promise for a while.
+func writesFail(hang bool) func(*Sim) {
+	return func(s *Sim) {
+		s.script(stages(
+			s.settled(0),
+			s.wait(s.lease),
+			do("writes fail", func() {
+				for _, n := range s.nodes {
+					if hang {
+						n.writesLost = forever
+					} else {
+						n.readOnly = forever
+					}
+				}
+			}),
+			s.wait(s.lease),
+			do("n2 is isolated", func() { s.isolate(2) }),
+			s.wait(3*s.lease),
+			do("n2 returns", s.reconnectAll),
+			stage{desc: "n0 serves", when: func() bool { return s.serving(0) }, timeout: s.lease, invariant: "live"},
+		)...)
+	}
 }
 
 // The node that bootstraps the cluster dies permanently (V3).

@@ -230,7 +230,7 @@ func (s *Sim) heal() {
 	}
 	for _, n := range s.nodes {
 		s.resume(&n.process)
-		n.arbiterCut, n.responsesCut, n.throttled, n.readOnly, n.slow = 0, 0, 0, 0, 0
+		n.arbiterCut, n.responsesCut, n.throttled, n.readOnly, n.writesLost, n.slow = 0, 0, 0, 0, 0, 0
 		if !n.up {
 			n.start()
 		}

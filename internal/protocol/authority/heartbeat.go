@@ -19,7 +19,8 @@ func HeartbeatKey(name string, cluster leases.ID, member string) string {
 	return fmt.Sprintf("%s/%v/heartbeat/%s", name, cluster, member)
 }
 
-// WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten.
+// WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten. Report
+// arbiter.ErrUnknown only if a later read finds the register unchanged.
 type WriteHeartbeat struct {
 	From  arbiter.Version
 	Write arbiter.Write
@@ -139,6 +140,9 @@ func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err error) {
 	h := &m.heartbeat
 	h.busy, h.next, m.heartbeatAt = false, now.Add(m.lease()/10), 0
+	if m.lostHeartbeats++; !errors.Is(err, arbiter.ErrUnknown) {
+		m.lostHeartbeats = 0
+	}
 	var conflict *arbiter.ConflictError
 	switch {
 	case err == nil:

@@ -151,18 +151,27 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {
 		return nil
 	}
-	var targets []string
-	for n, nonce := range l.arbiterSeen {
-		if nonce+1 >= l.polls { // the current poll may have only just started
-			targets = append(targets, n)
-		}
-	}
+	targets := m.Successors()
 	if len(targets) == 0 {
 		return nil
 	}
 	l.lastTransfer = now
-	slices.Sort(targets)
 	return TransferLeadership{Targets: targets}
+}
+
+// Successors returns the sorted names of the nodes that have just told this leader that they can lead.
+// See CanLead.
+func (m *Machine) Successors() (names []string) {
+	if m.leader == nil {
+		return nil
+	}
+	for n, nonce := range m.leader.arbiterSeen {
+		if nonce+1 >= m.leader.polls { // the current poll may have only just started
+			names = append(names, n)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 // leaderDeadlines returns the times at which a leader has work to do.

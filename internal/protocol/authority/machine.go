@@ -74,6 +74,7 @@ type Machine struct {
 
 	heartbeat          heartbeat     // this node's register
 	heartbeatAt        clock.Instant // end of its latest write, or 0 if that failed
+	lostHeartbeats     int           // consecutive writes with an unknown outcome since the root register changed
 	absent             []*absentPeer
 	formedAt           clock.Instant // when this node last formed a group
 	forcedRebootstraps int           // operator requests in progress
@@ -261,7 +262,7 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 		m.wantRetry = nil
 	}
 	previous := m.r.version
-	m.r, m.changedAfter = r, m.unchangedTo
+	m.r, m.changedAfter, m.lostHeartbeats = r, m.unchangedTo, 0
 	m.unchangedFrom, m.unchangedTo = now, now
 	m.trackWindows(now, previous)
 	if r.version > 0 {

@@ -96,6 +96,9 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 	case m.r.root.Mode != Raft || !m.ready():
 		return nil
 	case m.handover != nil && m.handover.stage != stageWait: // if it stalls, change leaders
+		if a := m.requestPromises(now); a != nil {
+			return a
+		}
 		return m.transferLeadership(now)
 	}
 	for _, step := range []func(clock.Instant) Action{m.raise, m.writeWindow, m.requestPromises, m.transferLeadership} {
@@ -218,9 +221,9 @@ func (m *Machine) IsCandidate(name string) bool {
 
 func (m *Machine) requestPromises(now clock.Instant) Action {
 	l := m.leader
-	// A leader that cannot make its first write polls only to learn who can lead (V26).
+	// A leader that cannot make its first write, or that is handing over, polls only to learn who can lead (V26).
 	// Its sequence number is 0, for which no node promises (S3, S4).
-	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0
+	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0 || m.HandingOver()
 	probeDue := m.on(rules.TransferProbe) && now.Sub(l.readyAt) >= m.lease()/2
 	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
@@ -238,7 +241,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	l.polls++
 	l.poll = &promisePoll{nonce: l.polls, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
 	seq := l.lastWrite
-	if seq == 0 && !probe {
+	if probe {
+		seq = 0
+	} else if seq == 0 {
 		seq = m.r.version // reached only if CandidatesWritten is disabled
 	}
 	a := RequestPromises{Promise: Promise{

@@ -117,6 +117,8 @@ const (
 	TransferProbe
 	// TransferWritable: leadership moves only to a node that has just written to the arbiter (V29).
 	TransferWritable
+	// TakeoverWritable: a follower whose writes hang sends no takeover (V30).
+	TakeoverWritable
 	// ImportingTakeover: any node may take over from a stalled import (V3).
 	ImportingTakeover
 	// Forced: an operator can force a takeover by a node that is not a candidate (section 7, V4).
