@@ -63,18 +63,20 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	if root, known := a.root(); !known || root.Mode != authority.Raft {
 		return nil
 	}
-	var proved bool
-	a.view(func(m *authority.Machine, _ clock.Instant) { proved = slices.Contains(m.Successors(), successor.Name) })
-	if proved {
+	var proved, rejected bool
+	a.view(func(m *authority.Machine, now clock.Instant) {
+		proved, rejected = slices.Contains(m.Successors(now), successor.Name), m.WriteRejected()
+	})
+	name, began := a.cfg.Name, a.clock.Now()
+	switch {
+	case proved:
 		return nil
-	}
-	name := successor.Name
-	if !successor.NoArbiter { // members report failing writes only after several seconds
-		began := a.clock.Now()
+	case successor.NoArbiter:
+		name = successor.Name
+	case !rejected: // members report failing writes only after several seconds
 		if a.probe(); a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
 			return nil
 		}
-		name = a.cfg.Name
 	}
 	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: a new leader must write to the arbiter, "+
 		"and %s cannot; run coordd arbiter check, or name a member that can", name)

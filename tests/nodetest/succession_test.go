@@ -2,6 +2,7 @@ package nodetest
 
 import (
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -195,25 +196,39 @@ func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
 // While the arbiter rejects writes, only the current leader can serve (V29).
 func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 	skipUnderRace(t)
-	explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
-		site, other := c.LeaderSite()
-		jobs, leader, follower := c.startJobs(site, 4), c.Leader(), c.NodesAt(other)[0]
-		time.Sleep(authority.DefaultLease)
-		for i := range c.Size() {
-			c.rejectWrites(i)
-		}
-		for range 3 {
-			for _, to := range []string{"", c.Host(follower)} {
-				c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
+	for name, prefix := range map[string]string{"every key": "", "the root register": authority.RootKey("coordd")} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
+				site, other := c.LeaderSite()
+				jobs, leader, follower := c.startJobs(site, 4), c.Leader(), c.NodesAt(other)[0]
+				time.Sleep(authority.DefaultLease)
+				c.failWrites(prefix, faulty.Throttled)
+				for range 3 {
+					time.Sleep(authority.DefaultLease / 2)
+					for _, to := range []string{"", c.Host(follower)} {
+						c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
+					}
+				}
+				c.Partition(c.nodes(follower), c.others(follower))
+				time.Sleep(3 * authority.DefaultLease / 2)
+				c.HealAll()
+				c.checkSurvivors(jobs)
+				c.HealArbiter()
+			}})
+		})
+	}
+}
+
+// failWrites applies a fault to every node's writes of the keys that start with prefix.
+func (c *Cluster) failWrites(prefix string, kind faulty.Kind) {
+	for i := range c.Size() {
+		c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
+			if call.Swap && strings.HasPrefix(call.Key, prefix) {
+				f.Kind = kind
 			}
-			time.Sleep(authority.DefaultLease / 2)
-		}
-		c.Partition(c.nodes(follower), c.others(follower))
-		time.Sleep(3 * authority.DefaultLease / 2)
-		c.HealAll()
-		c.checkSurvivors(jobs)
-		c.HealArbiter()
-	}})
+			return f
+		})
+	}
 }
 
 // The successor proves in time that it can write, although its first heartbeat takes several round trips.
@@ -225,14 +240,7 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 			c.Crash(follower)
 		},
 		"the others get no responses": func(c *Cluster, leader, follower int) {
-			for i := range c.Size() {
-				c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-					if call.Swap {
-						f.Kind = faulty.LostResponse
-					}
-					return f
-				})
-			}
+			c.failWrites("", faulty.LostResponse)
 			c.rejectWrites(leader)
 			c.Crash(follower)
 		},

@@ -107,9 +107,9 @@ func (m *Machine) cutOff() bool {
 	return !m.reaches(m.r.root.Owner.Node)
 }
 
-// leaderStalled reports whether this node follows a leader that has missed two writes, and may soon need a successor.
+// leaderStalled reports whether the leader has missed two writes, and may soon need a successor.
 func (m *Machine) leaderStalled(now clock.Instant) bool {
-	return m.r.root.Mode == Raft && m.leader == nil && m.ArbiterReachable(now) &&
+	return m.r.root.Mode == Raft && m.ArbiterReachable(now) &&
 		m.unchangedTo.Sub(m.unchangedFrom) >= m.lease()/2
 }
 
@@ -121,7 +121,7 @@ func (m *Machine) CanLead(now clock.Instant) bool {
 }
 
 // exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while it is
-// cut off, and to learn whether it could replace the leader.
+// cut off, and to learn which node could lead.
 func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 	if (m.cutOff() || m.leaderStalled(now)) && m.heartbeat.start(now) {
 		return WriteHeartbeat{

@@ -151,7 +151,7 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {
 		return nil
 	}
-	targets := m.Successors()
+	targets := m.Successors(now)
 	if len(targets) == 0 {
 		return nil
 	}
@@ -161,9 +161,9 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 
 // Successors returns the sorted names of the nodes that have just told this leader that they can lead.
 // See CanLead.
-func (m *Machine) Successors() (names []string) {
-	if m.leader == nil {
-		return nil
+func (m *Machine) Successors(now clock.Instant) (names []string) {
+	if m.leader == nil || m.on(rules.TransferWritable) && m.rejected && m.CanLead(now) {
+		return nil // if only the root register rejects writes, the heartbeats of others prove nothing
 	}
 	for n, nonce := range m.leader.arbiterSeen {
 		if nonce+1 >= m.leader.polls { // the current poll may have only just started

@@ -55,6 +55,7 @@ type Machine struct {
 	nextRead      clock.Instant
 	inflight      *Swap
 	nextTry       clock.Instant // earliest retry of a failed write
+	rejected      bool          // the arbiter rejected the latest write, and the register has not changed since
 	unresolved    []*Swap       // writes whose responses were lost
 	promisedUntil clock.Instant // no takeover before this time
 
@@ -262,7 +263,7 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 		m.wantRetry = nil
 	}
 	previous := m.r.version
-	m.r, m.changedAfter, m.lostHeartbeats = r, m.unchangedTo, 0
+	m.r, m.changedAfter, m.lostHeartbeats, m.rejected = r, m.unchangedTo, 0, false
 	m.unchangedFrom, m.unchangedTo = now, now
 	m.trackWindows(now, previous)
 	if r.version > 0 {
@@ -330,7 +331,7 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 	}
 	var conflict *arbiter.ConflictError
 	var unknown *arbiter.UnknownError
-	switch {
+	switch m.rejected = false; {
 	case err == nil:
 		m.inflight = nil
 		m.lastResponse = now
@@ -348,7 +349,7 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 		m.addUnresolved(s)
 		m.nextRead, m.nextTry = now, now.Add(m.lease()/20)
 	default:
-		m.inflight = nil
+		m.inflight, m.rejected = nil, true
 		m.nextTry = now.Add(m.lease() / 10)
 	}
 	if s.purpose == forHandover {
@@ -436,6 +437,10 @@ func (m *Machine) Err() error { return m.rootErr }
 func (m *Machine) ArbiterReachable(now clock.Instant) bool {
 	return m.known && now.Sub(m.lastResponse) <= m.lease()/2
 }
+
+// WriteRejected reports whether this node's latest write of the root register failed without effect, and no other
+// node has written it since.
+func (m *Machine) WriteRejected() bool { return m.rejected }
 
 // ArbiterDown reports whether the arbiter has not responded for a whole authority lease.
 func (m *Machine) ArbiterDown(now clock.Instant) bool { return now.Sub(m.lastResponse) > m.lease() }
