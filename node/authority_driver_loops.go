@@ -126,7 +126,14 @@ const idleProbeInterval = time.Minute
 // probeWrites keeps a.writes and the health of the stores current while the node has nothing else to write.
 // Only a write shows that a store has recovered from a failed write.
 func (a *authorityDriver) probeWrites() {
-	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
+	for warned := false; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
+		if err := a.writes.Err(); err != nil && !warned && !a.unreachable.Load() {
+			warned = true
+			a.log.Warn("cannot write to the arbiter; one more failure may interrupt service", "err", err)
+		} else if err == nil && warned {
+			warned = false
+			a.log.Info("can write to the arbiter again")
+		}
 		root, known := a.root()
 		interval := idleProbeInterval
 		if failed, _ := failedStores(a.cfg.Arbiter); len(failed) > 0 || root.Mode == authority.Fallback {

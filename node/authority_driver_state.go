@@ -67,7 +67,7 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		proved, rejected = slices.Contains(m.Successors(now), successor.Name), m.WriteRejected()
 	})
-	name, began := a.cfg.Name, a.clock.Now()
+	name, began := "the current leader", a.clock.Now()
 	switch {
 	case proved:
 		return nil
@@ -78,8 +78,8 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 			return nil
 		}
 	}
-	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: a new leader must write to the arbiter, "+
-		"and %s cannot; run coordd arbiter check, or name a member that can", name)
+	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %s cannot write to the arbiter, "+
+		"which a new leader must do before it serves; run coordd arbiter check", name)
 }
 
 // adoptionParams returns the parameters for the new root register while an adoption is pending.

@@ -24,7 +24,7 @@ const (
 type anyNodeCall struct {
 	timeout      time.Duration // per node
 	fullDeadline bool          // one node may use the whole deadline
-	long         bool          // the first node may use half of it, because an equal part may be too short for any
+	long         bool          // the first node may use most of it, because an equal part may be too short for any
 	final        func(error) bool
 	call         func(context.Context, *link) error
 }

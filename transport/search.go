@@ -315,10 +315,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
 				shares++
 			}
+			share := time.Until(end) / time.Duration(shares)
 			if s.long && !slices.ContainsFunc(s.failures, func(f failure) bool { return f.responded || f.timedOut }) {
-				shares = min(shares, 2)
+				share = max(share, time.Until(end)/5*4)
 			}
-			limit = min(limit, time.Until(end)/time.Duration(shares))
+			limit = min(limit, share)
 		}
 		try, done := context.WithTimeoutCause(ctx, limit,
 			fmt.Errorf("timed out after %v", limit.Round(time.Millisecond)))

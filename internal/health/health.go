@@ -247,7 +247,7 @@ func (v view) arbiterProblem() (cause, next string) {
 		affected := func(m member) bool { return m.Name == v.Node || m.Reachable && m.NoArbiter }
 		names = cmp.Or(v.names(affected), v.Node)
 		if v.granting && v.names(func(m member) bool { return m.Reachable && !affected(m) }) == "" {
-			effect = ", so run --once is stopped"
+			effect, next = ", so run --once is stopped", next+", and restart no member until it works"
 		}
 	}
 	return fmt.Sprintf("%s cannot use the arbiter (%s)%s: %s", names, h.GetStore(), effect, reason), next

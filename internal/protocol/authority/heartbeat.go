@@ -24,6 +24,7 @@ func HeartbeatKey(name string, cluster leases.ID, member string) string {
 type WriteHeartbeat struct {
 	From  arbiter.Version
 	Write arbiter.Write
+	sent  clock.Instant
 }
 
 // LoadHeartbeat reads a member's heartbeat register. Report the result to HeartbeatLoaded.
@@ -113,6 +114,12 @@ func (m *Machine) leaderStalled(now clock.Instant) bool {
 		m.unchangedTo.Sub(m.unchangedFrom) >= m.lease()/2
 }
 
+// leaderMayNeedSuccessor reports whether the last write's window has closed, and a member is out of reach, so that
+// promises cannot keep it open.
+func (m *Machine) leaderMayNeedSuccessor(now clock.Instant) bool {
+	return len(m.absent) > 0 && !now.Before(m.windowsClosed)
+}
+
 // CanLead reports whether this node could open a window as a new leader. Reads do not show that, because an
 // arbiter may reject only writes (V29). It is meaningful only while the leader makes no writes.
 func (m *Machine) CanLead(now clock.Instant) bool {
@@ -125,7 +132,7 @@ func (m *Machine) CanLead(now clock.Instant) bool {
 func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 	if (m.cutOff() || m.leaderStalled(now)) && m.heartbeat.start(now) {
 		return WriteHeartbeat{
-			m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name},
+			m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name}, now,
 		}
 	}
 	for _, p := range m.absent {
@@ -149,6 +156,9 @@ func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err erro
 		h.version, h.next, m.heartbeatAt = a.From+1, now.Add(m.lease()/2), now
 	case errors.As(err, &conflict): // after a restart or a lost response
 		h.version = conflict.Found.Version
+	case m.lostHeartbeats > 0 && m.cutOff(): // a takeover may wait for the next one (V30)
+		h.next = a.sent.Add(m.lease() / 10)
+	case m.leaderMayNeedSuccessor(now): // retry soon, because holders have only a few seconds left
 	case !m.cutOff(): // leave a throttled arbiter to the leader
 		h.next = now.Add(m.lease() / 2)
 	}

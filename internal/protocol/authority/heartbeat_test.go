@@ -4,6 +4,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/coordd/coordd/arbiter"
 )
 
 // runFor runs n for d and returns the actions that run does not perform.
@@ -33,5 +35,29 @@ func TestArbiterOutageDoesNotMakeMembersDead(t *testing.T) {
 	a.runFor(2 * lease)
 	if got := w.root().Candidates; len(got) != 2 || a.Partitioned() != nil {
 		t.Errorf("got candidates %v and partitioned members %v, want c in neither", got, a.Partitioned())
+	}
+}
+
+func TestFailedHeartbeatIsRetriedSoonOnlyIfServiceDependsOnIt(t *testing.T) {
+	lost := &arbiter.UnknownError{Err: errDisconnected}
+	for name, tc := range map[string]struct {
+		alive []string
+		err   error
+		want  time.Duration // from the result to the retry
+	}{
+		"the leader has all promises":  {[]string{"a", "b", "c"}, errDisconnected, lease / 2},
+		"the leader needs a successor": {[]string{"a", "b"}, errDisconnected, lease / 10},
+		"a takeover is waiting":        {[]string{"b"}, lost, 0},
+	} {
+		w := newHarness(t)
+		w.raftRoot()
+		w.put(func(r *Root) { r.Owner.Node = "a" })
+		b := w.node("b").asFollower()
+		b.state.Alive, b.state.HasLeader = tc.alive, true
+		b.runFor(2 * lease)
+		b.HeartbeatWritten(w.now, WriteHeartbeat{sent: w.now.Add(-lease / 5)}, tc.err)
+		if got := max(b.heartbeat.next.Sub(w.now), 0); got != tc.want {
+			t.Errorf("%s: got a retry after %v, want %v", name, got, tc.want)
+		}
 	}
 }
