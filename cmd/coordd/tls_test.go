@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,12 +18,15 @@ import (
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
-// serveTLS starts a one-member cluster.
+// serveTLS starts a one-member cluster. It runs under nohup, which must not disable reloads.
 func serveTLS(t *testing.T, own certFiles, flags ...string) (*process, string) {
 	addr := ports.Loopback(freePorts(t, 1))
-	return launch(t, append([]string{
-		"serve", "--name", "n1", "--bootstrap", "--listen", addr, "--data-dir", filepath.Join(t.TempDir(), "d"),
-	}, append(own.flags(), flags...)...)...), addr
+	cmd := exec.Command("nohup", slices.Concat([]string{
+		binary(t), "serve", "--name", "n1", "--bootstrap", "--listen", addr,
+		"--data-dir", filepath.Join(t.TempDir(), "d"),
+	}, own.flags(), flags)...)
+	cmd.Env = environ(t)
+	return startProcess(t, cmd), addr
 }
 
 func TestPolicyAppliesToCommandsAndReloads(t *testing.T) {

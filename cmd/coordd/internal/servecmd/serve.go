@@ -55,7 +55,7 @@ Flags override environment variables, which override the --config file.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			hangups := make(chan os.Signal, 1)
-			cli.Notify(hangups, syscall.SIGHUP) // even without a policy, because log rotation sends it
+			signal.Notify(hangups, syscall.SIGHUP) // even under nohup, and without a policy: log rotation sends it
 			config, err := o.config(cmd.Context(), cmd.Flags(), cli.QueueStderr(cmd))
 			defer cli.CloseStore(config.Arbiter)
 			if err != nil || o.check {
