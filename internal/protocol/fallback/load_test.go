@@ -191,6 +191,41 @@ func (p *onePeer) Extend(ctx context.Context, _ string, ops []table.Op) ([]bool,
 	return p.ExtendForPeer(ctx, ops)
 }
 
+// lostPeer adds a member that never responds.
+type lostPeer struct{ *onePeer }
+
+func (lostPeer) Addresses() (string, []string) { return "n1", []string{"n2", "lost"} }
+
+func (p lostPeer) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
+	if address == "lost" {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return p.onePeer.Extend(ctx, address, ops)
+}
+
+func TestLostMemberDoesNotDelayForwarding(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const shards = 8
+		store := newTestStore(arbiterLatency)
+		remote := newTestStore(arbiterLatency)
+		remote.Memory = store.Memory
+		_, held := serveLeases(t, config(store, shards), 4*shards)
+		p := &onePeer{}
+		p.Replicator, _ = serveLeases(t, config(remote, shards), 0)
+		cfg := config(store, shards)
+		cfg.Peers = lostPeer{p}
+		r, _ := serveLeases(t, cfg, 0)
+		if _, err := r.ConfirmAll(t.Context()); err != nil { // takes one round trip
+			t.Fatal(err)
+		}
+		timeRenewal(t, r, table.Renewed, held...)
+		if _, swaps := remote.counts(); swaps == 0 {
+			t.Error("no renewal was forwarded")
+		}
+	})
+}
+
 func TestRenewalsSurviveLossOfPreferredMember(t *testing.T) {
 	for _, tc := range []struct {
 		name  string

@@ -258,56 +258,73 @@ func (s *Shard) shared() bool {
 	return len(s.view.Leases) > 1 || s.cfg.Epoch != 0 && !s.cfg.GraceDone
 }
 
-// trackPeers assigns the shards to the members that answer pings, until the Replicator is closed.
+// peerSet tracks which members answer pings.
+type peerSet struct {
+	mu      sync.Mutex // guards the fields below
+	live    []*peer
+	pinging map[string]bool // by address
+}
+
+// trackPeers pings the other members until the Replicator is closed. It starts at once, and no member waits for a
+// silent one, because the reclaims after a takeover are the most likely ops to conflict.
 func (r *Replicator) trackPeers() {
-	var live []*peer
-	for clock.Wait(r.ctx, r.cfg.Clock, r.cfg.Clock.Now().Add(pingInterval)) == nil {
-		self, others := r.cfg.Peers.Addresses()
-		peers := len(others)
-		if !slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
+	for first := true; first || clock.Wait(r.ctx, r.cfg.Clock, r.cfg.Clock.Now().Add(pingInterval)) == nil; first = false {
+		_, others := r.cfg.Peers.Addresses()
+		needed := first || slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
 			d.inspect(func() { shared = d.shard.shared() })
 			return shared
-		}) {
-			others = nil // nothing to route
+		})
+		r.peers.mu.Lock()
+		r.dropPeers(func(p *peer) bool { return !needed || !slices.Contains(others, p.address) })
+		if !needed {
+			r.flows.peers.Store(int32(len(others))) // those that were not asked count too
 		}
-		next := r.ping(others, live)
-		r.flows.peers.Store(int32(peers - len(others) + len(next))) // those that were not asked count too
-		if slices.Equal(next, live) {
-			continue
-		}
-		for _, d := range r.drivers {
-			d.preferred.Store(preferred(d.index, self, next))
-		}
-		for _, p := range live {
-			if !slices.Contains(next, p) {
-				p.cancel() // its pending renewals continue on this node
+		for _, address := range others {
+			if needed && !r.peers.pinging[address] {
+				r.peers.pinging[address] = r.spawn(func() { r.ping(address) })
 			}
 		}
-		live = next
+		r.peers.mu.Unlock()
 	}
 }
 
-// ping returns the members that respond. It reuses the entries in live.
-func (r *Replicator) ping(addresses []string, live []*peer) []*peer {
+// ping gives a member its shards if it responds, and otherwise takes them away.
+func (r *Replicator) ping(address string) {
 	ctx, cancel := context.WithTimeout(r.ctx, pingTimeout)
 	defer cancel()
-	peers := make([]*peer, len(addresses))
-	var pings sync.WaitGroup
-	for i, address := range addresses {
-		pings.Go(func() {
-			if _, err := r.cfg.Peers.Extend(ctx, address, nil); err != nil {
-				return
-			}
-			if j := slices.IndexFunc(live, func(p *peer) bool { return p.address == address }); j >= 0 {
-				peers[i] = live[j]
-				return
-			}
-			peers[i] = &peer{address: address}
-			peers[i].ctx, peers[i].cancel = context.WithCancel(r.ctx)
-		})
+	_, err := r.cfg.Peers.Extend(ctx, address, nil)
+	r.peers.mu.Lock()
+	defer r.peers.mu.Unlock()
+	delete(r.peers.pinging, address)
+	if same := func(p *peer) bool { return p.address == address }; err != nil {
+		r.dropPeers(same)
+	} else if !slices.ContainsFunc(r.peers.live, same) {
+		p := &peer{address: address}
+		p.ctx, p.cancel = context.WithCancel(r.ctx)
+		r.assign(append(r.peers.live, p))
 	}
-	pings.Wait()
-	return slices.DeleteFunc(peers, func(p *peer) bool { return p == nil })
+	r.flows.peers.Store(int32(len(r.peers.live)))
+}
+
+// dropPeers takes the shards from the members that match. The caller must hold peers.mu.
+func (r *Replicator) dropPeers(match func(*peer) bool) {
+	if old := r.peers.live; slices.ContainsFunc(old, match) {
+		r.assign(slices.DeleteFunc(slices.Clone(old), match))
+		for _, p := range old {
+			if match(p) {
+				p.cancel() // its pending renewals continue on this node
+			}
+		}
+	}
+}
+
+// assign divides the shards among this member and live. The caller must hold peers.mu.
+func (r *Replicator) assign(live []*peer) {
+	self, _ := r.cfg.Peers.Addresses()
+	r.peers.live = live
+	for _, d := range r.drivers {
+		d.preferred.Store(preferred(d.index, self, live))
+	}
 }
 
 // preferred returns a shard's preferred member, or nil for self. It uses rendezvous hashing (Thaler
